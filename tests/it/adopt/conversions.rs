@@ -4,7 +4,7 @@ use sqlx::{AssertSqlSafe, PgConnection};
 
 use super::fixture::Fixture;
 use crate::fixtures::database::{number, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 
 const TABLE: &str = "outboxevent";
 
@@ -177,55 +177,49 @@ async fn server() -> Fixture {
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_over_rollback_and_requeue_scripts_convert_column_types() {
     let fixture = server().await;
-    within(seconds(200), async {
-        for &old in ALL {
-            for &[column, kind, value, expected] in CONVERSIONS {
-                let change = format!("ALTER TABLE $table DROP {column}, ADD {column} {kind}");
-                let insert = format!("SET ROLE service; INSERT INTO $table ({column}) VALUES ({value}); RESET ROLE");
-                let forwarded = format!("outbox.events WHERE {expected}");
-                let mut migration = Migration::prepare(&fixture, old, &change).await;
-                let (cut_over, rollback) = (migration.script("cutover"), migration.script("rollback"));
-                migration.run(&[GRANT, &cut_over, &insert]).await;
+    for &old in ALL {
+        for &[column, kind, value, expected] in CONVERSIONS {
+            let change = format!("ALTER TABLE $table DROP {column}, ADD {column} {kind}");
+            let insert = format!("SET ROLE service; INSERT INTO $table ({column}) VALUES ({value}); RESET ROLE");
+            let forwarded = format!("outbox.events WHERE {expected}");
+            let mut migration = Migration::prepare(&fixture, old, &change).await;
+            let (cut_over, rollback) = (migration.script("cutover"), migration.script("rollback"));
+            migration.run(&[GRANT, &cut_over, &insert]).await;
+            migration.assert_rows(1, &forwarded).await;
+            migration.assert_rows(i64::from(old != DELETES), TABLE).await;
+
+            migration.run(&[BEFORE_ROLLBACK, &rollback, "RESET ROLE"]).await;
+            migration.assert_rows(1, if old == DELETES { TABLE } else { RESTORED }).await;
+
+            // The old table now has a row. The second cut-over uses it to test the conversion, but must not enqueue
+            // it.
+            migration.run(&[FAIL, &cut_over, "RESET ROLE"]).await;
+            migration.assert_rows(0, "outbox.events").await;
+            if [PROCESSED_AT, STATUS].contains(&old) {
+                let requeue = migration.script("requeue");
+                migration.run(&["SET ROLE table_owner", &requeue, "RESET ROLE"]).await;
                 migration.assert_rows(1, &forwarded).await;
-                migration.assert_rows(i64::from(old != DELETES), TABLE).await;
-
-                migration.run(&[BEFORE_ROLLBACK, &rollback, "RESET ROLE"]).await;
-                migration.assert_rows(1, if old == DELETES { TABLE } else { RESTORED }).await;
-
-                // The old table now has a row. The second cut-over uses it to test the conversion, but must not enqueue
-                // it.
-                migration.run(&[FAIL, &cut_over, "RESET ROLE"]).await;
-                migration.assert_rows(0, "outbox.events").await;
-                if [PROCESSED_AT, STATUS].contains(&old) {
-                    let requeue = migration.script("requeue");
-                    migration.run(&["SET ROLE table_owner", &requeue, "RESET ROLE"]).await;
-                    migration.assert_rows(1, &forwarded).await;
-                }
             }
         }
-    })
-    .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_over_script_rejects_unsupported_tables_and_leaves_inserts_working() {
     let fixture = server().await;
-    within(seconds(100), async {
-        for &(relays, change, expected) in REFUSALS {
-            for &old in relays {
-                let mut migration = Migration::prepare(&fixture, old, change).await;
-                let script = migration.try_script(MAPPING, "cutover");
-                migration.assert_refused(script, expected).await;
-            }
+    for &(relays, change, expected) in REFUSALS {
+        for &old in relays {
+            let mut migration = Migration::prepare(&fixture, old, change).await;
+            let script = migration.try_script(MAPPING, "cutover");
+            migration.assert_refused(script, expected).await;
         }
-        for &[change, expected] in LATER_CHANGES {
-            let mut migration = Migration::prepare(&fixture, STATUS, "SELECT").await;
-            let script = migration.script("cutover");
-            migration.run(&[change]).await;
-            migration.assert_refused(Ok(script), expected).await;
-        }
-    })
-    .await;
+    }
+    for &[change, expected] in LATER_CHANGES {
+        let mut migration = Migration::prepare(&fixture, STATUS, "SELECT").await;
+        let script = migration.script("cutover");
+        migration.run(&[change]).await;
+        migration.assert_refused(Ok(script), expected).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -243,17 +237,14 @@ async fn cut_over_that_maps_created_at_names_the_privilege_that_it_needs() {
 #[tokio::test(flavor = "multi_thread")]
 async fn application_role_can_still_insert_after_the_cut_over() {
     let fixture = server().await;
-    within(seconds(100), async {
-        for &old in ALL {
-            for &grant in PRIVILEGES {
-                let mut migration = Migration::prepare(&fixture, old, grant).await;
-                let cut_over = migration.script("cutover");
-                migration.run(&[&cut_over, INSERT]).await;
-                migration.assert_rows(1, "outbox.events").await;
-            }
+    for &old in ALL {
+        for &grant in PRIVILEGES {
+            let mut migration = Migration::prepare(&fixture, old, grant).await;
+            let cut_over = migration.script("cutover");
+            migration.run(&[&cut_over, INSERT]).await;
+            migration.assert_rows(1, "outbox.events").await;
         }
-    })
-    .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -264,7 +255,7 @@ async fn row_with_an_invalid_name_becomes_a_dead_letter() {
     let insert = "SET ROLE service; INSERT INTO $table (aggregateid) VALUES (NULL), (''), ('1')";
     migration.run(&[&cut_over, insert, "RESET ROLE"]).await;
     let relay = fixture.relay.clone().with("route.0.stdout", "{}").start_with(&[]).await;
-    until(seconds(30), "the outbox is empty", async || fixture.db.count("events").await == 0).await;
+    until("the outbox is empty", async || fixture.db.count("events").await == 0).await;
     migration.assert_rows(2, "outbox.dead_letters WHERE reason LIKE '%public.outboxevent: aggregate_id%'").await;
     assert_eq!(relay.output().lines().count(), 1);
 }

@@ -108,7 +108,7 @@ pub(super) struct Fixture {
 
 impl Fixture {
     pub(super) async fn shared(name: &str) -> Self {
-        Self::new(Database::shared(name).await)
+        Self::new(Database::shared(name))
     }
 
     /// Starts a dedicated server, which supports logical replication and has its own roles.

@@ -8,7 +8,7 @@ use sqlx::Connection as _;
 use uuid::Uuid;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{
     Destination, KafkaTopic, NatsStream, RabbitMqQueue, RedisStream, SnsTopic, SqsKind, SqsQueue, WebhookEndpoint, key,
 };
@@ -133,43 +133,40 @@ async fn assert_only_bad_events_are_dead_lettered(
     keys: &[(&str, &str)],
     kinds: &[Bad],
 ) {
-    let db = Database::shared(&format!("bad_{}", destination.kind())).await;
+    let db = Database::shared(&format!("bad_{}", destination.kind()));
     let config = RelayConfig::new(&db.url());
-    within(seconds(90), async {
-        destination.provision().await;
-        let config = config.with("relay.lease", "15s");
-        let mut config = destination.configure(config).with(&key(&destination, "max_message_bytes"), "64KiB");
-        for (name, value) in keys {
-            config = config.with(&key(&destination, name), value);
-        }
-        let relay = config.start().await;
-        let mut history = History::default();
-        let nested: Bad = (|_| {}, &["headers must be a JSON object", "line 1"]);
-        for (round, (invalidate, reasons)) in kinds.iter().chain([&nested]).enumerate() {
-            let invalid_by_sql = round == kinds.len();
-            let bad = commit(&db, &mut history, round, *invalidate, invalid_by_sql).await;
-            until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-            let sql = format!("SELECT reason_kind, attempts, reason FROM outbox.dead_letters WHERE event_id = '{bad}'");
-            let dead = db.psql(&sql);
-            let kind = if invalid_by_sql { "undecodable" } else { "rejected" };
-            assert!(dead.starts_with(&format!("{kind}|0|")), "{reasons:?}: {dead}");
-            assert!(reasons.iter().all(|part| dead.contains(part)), "{reasons:?}: {dead}");
-            assert_eq!(
-                db.count("dead_letters").await,
-                i64::try_from(round + 1).unwrap(),
-                "only the bad event is dead-lettered"
-            );
-            assert!(relay.reason().await.is_empty(), "a bad event must not affect readiness");
-        }
-        assert_eq!(db.count("retries").await, 0);
-        assert!(relay.logged("") < 40, "{:?}", relay.log());
-        assert_eq!(relay.stop().await, Some(0));
-        let verdict = history.judge(destination.arrived().await);
-        assert_eq!(verdict.committed, 99 * (kinds.len() + 1));
-        assert_eq!((verdict.lost, verdict.invented, verdict.duplicates), (0, 0, 0), "{verdict}");
-        assert!(verdict.order_violations == 0 || !destination.guarantees_order(), "{verdict}");
-    })
-    .await;
+    destination.provision().await;
+    let config = config.with("relay.lease", "15s");
+    let mut config = destination.configure(config).with(&key(&destination, "max_message_bytes"), "64KiB");
+    for (name, value) in keys {
+        config = config.with(&key(&destination, name), value);
+    }
+    let relay = config.start().await;
+    let mut history = History::default();
+    let nested: Bad = (|_| {}, &["headers must be a JSON object", "line 1"]);
+    for (round, (invalidate, reasons)) in kinds.iter().chain([&nested]).enumerate() {
+        let invalid_by_sql = round == kinds.len();
+        let bad = commit(&db, &mut history, round, *invalidate, invalid_by_sql).await;
+        until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+        let sql = format!("SELECT reason_kind, attempts, reason FROM outbox.dead_letters WHERE event_id = '{bad}'");
+        let dead = db.psql(&sql);
+        let kind = if invalid_by_sql { "undecodable" } else { "rejected" };
+        assert!(dead.starts_with(&format!("{kind}|0|")), "{reasons:?}: {dead}");
+        assert!(reasons.iter().all(|part| dead.contains(part)), "{reasons:?}: {dead}");
+        assert_eq!(
+            db.count("dead_letters").await,
+            i64::try_from(round + 1).unwrap(),
+            "only the bad event is dead-lettered"
+        );
+        assert!(relay.reason().await.is_empty(), "a bad event must not affect readiness");
+    }
+    assert_eq!(db.count("retries").await, 0);
+    assert!(relay.logged("") < 40, "{:?}", relay.log());
+    assert_eq!(relay.stop().await, Some(0));
+    let verdict = history.judge(destination.arrived().await);
+    assert_eq!(verdict.committed, 99 * (kinds.len() + 1));
+    assert_eq!((verdict.lost, verdict.invented, verdict.duplicates), (0, 0, 0), "{verdict}");
+    assert!(verdict.order_violations == 0 || !destination.guarantees_order(), "{verdict}");
 }
 
 /// Commits 100 events for ten aggregates in one transaction. Returns the bad event, which is not added to `history`.

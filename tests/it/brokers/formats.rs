@@ -7,7 +7,7 @@ use tokio::task::block_in_place;
 use uuid::Uuid;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, KafkaTopic, WebhookEndpoint, header};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
@@ -40,48 +40,44 @@ const EXPECTED: &str = r#"
 #[tokio::test(flavor = "multi_thread")]
 async fn cloudevents_sdk_decodes_events_delivered_over_http_and_amqp() {
     let url = broker();
-    let db = Database::shared("cloudevents").await;
+    let db = Database::shared("cloudevents");
     let config = RelayConfig::new(&db.url());
-    within(seconds(120), async {
-        let mut endpoint = WebhookEndpoint::own().await;
-        endpoint.provision().await;
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        db.psql(EVENTS);
-        let expected: BTreeMap<String, Value> = serde_json::from_str(&db.psql(EXPECTED)).unwrap();
+    let mut endpoint = WebhookEndpoint::own().await;
+    endpoint.provision().await;
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    db.psql(EVENTS);
+    let expected: BTreeMap<String, Value> = serde_json::from_str(&db.psql(EXPECTED)).unwrap();
 
-        let config =
-            endpoint.configure(config).with("route.0.name", "http").with("route.0.match.aggregate_type", "http");
-        let config = config.with("route.1.name", "amqp").with("route.1.rabbitmq.url", &url);
-        let mut config = config.with("route.1.rabbitmq.exchange", &queue.name);
-        for route in ["route.0", "route.1"] {
-            config = config.with(&format!("{route}.format"), "cloudevents");
-            config = config.with(&format!("{route}.cloudevents_source"), "https://example.com/orders");
-        }
-        let relay = config.start().await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        consumer.wait_for(2, seconds(30)).await;
-        assert_eq!(relay.stop().await, Some(0));
+    let config = endpoint.configure(config).with("route.0.name", "http").with("route.0.match.aggregate_type", "http");
+    let config = config.with("route.1.name", "amqp").with("route.1.rabbitmq.url", &url);
+    let mut config = config.with("route.1.rabbitmq.exchange", &queue.name);
+    for route in ["route.0", "route.1"] {
+        config = config.with(&format!("{route}.format"), "cloudevents");
+        config = config.with(&format!("{route}.cloudevents_source"), "https://example.com/orders");
+    }
+    let relay = config.start().await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    consumer.wait_for(2).await;
+    assert_eq!(relay.stop().await, Some(0));
 
-        let over_http = endpoint.received().into_iter().map(|request| {
-            let text = |name: &str| request.headers[name].to_str().unwrap().to_owned();
-            let headers = request.headers.keys().map(|name| (name.to_string(), text(name.as_str()))).collect();
-            Received { protocol: "http", content_type: text("content-type"), headers, body: request.body.to_vec() }
-        });
-        let over_amqp = consumer.messages().into_iter().map(|message| Received {
-            protocol: "amqp",
-            content_type: message.content_type,
-            headers: message.headers,
-            body: message.body,
-        });
-        let received: Vec<Received> = over_http.chain(over_amqp).collect();
-        let read = block_in_place(|| read(&received));
-        assert_eq!(read.len(), 4);
-        let id = |event: &Value| event["attributes"]["id"].as_str().unwrap().to_owned();
-        let read: BTreeMap<String, Value> = read.into_iter().map(|event| (id(&event), event)).collect();
-        assert_eq!(read, expected);
-    })
-    .await;
+    let over_http = endpoint.received().into_iter().map(|request| {
+        let text = |name: &str| request.headers[name].to_str().unwrap().to_owned();
+        let headers = request.headers.keys().map(|name| (name.to_string(), text(name.as_str()))).collect();
+        Received { protocol: "http", content_type: text("content-type"), headers, body: request.body.to_vec() }
+    });
+    let over_amqp = consumer.messages().into_iter().map(|message| Received {
+        protocol: "amqp",
+        content_type: message.content_type,
+        headers: message.headers,
+        body: message.body,
+    });
+    let received: Vec<Received> = over_http.chain(over_amqp).collect();
+    let read = block_in_place(|| read(&received));
+    assert_eq!(read.len(), 4);
+    let id = |event: &Value| event["attributes"]["id"].as_str().unwrap().to_owned();
+    let read: BTreeMap<String, Value> = read.into_iter().map(|event| (id(&event), event)).collect();
+    assert_eq!(read, expected);
 }
 
 /// The expected record is the output of Debezium's outbox event router with default settings and `eventType` placed in
@@ -92,32 +88,29 @@ async fn debezium_format_matches_outbox_event_router() {
     let aggregate_type = format!("order-{}", Uuid::now_v7().simple());
     let topic = format!("outbox.event.{aggregate_type}");
     let mut topic = KafkaTopic::shared_as(&topic);
-    let db = Database::shared("debezium").await;
+    let db = Database::shared("debezium");
     let config = RelayConfig::new(&db.url());
-    within(seconds(90), async {
-        topic.provision().await;
-        let id = db.psql(&format!(
-            r#"INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
-               VALUES ('{aggregate_type}', '42', 'order.placed', '{{"total": 1.10,  "note": "ü"}}',
-                       '{{"traceparent": "{TRACE}"}}') RETURNING event_id"#
-        ));
-        let config = topic.configure(config).with("route.0.kafka.topic", "outbox.event.{aggregate_type}");
-        let relay = config.with("route.0.format", "debezium").start().await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        assert_eq!(relay.stop().await, Some(0));
+    topic.provision().await;
+    let id = db.psql(&format!(
+        r#"INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+           VALUES ('{aggregate_type}', '42', 'order.placed', '{{"total": 1.10,  "note": "ü"}}',
+                   '{{"traceparent": "{TRACE}"}}') RETURNING event_id"#
+    ));
+    let config = topic.configure(config).with("route.0.kafka.topic", "outbox.event.{aggregate_type}");
+    let relay = config.with("route.0.format", "debezium").start().await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    assert_eq!(relay.stop().await, Some(0));
 
-        let records = topic.records().await;
-        assert_eq!(records.len(), 1);
-        let record = &records[0];
-        assert_eq!(record.key.as_deref(), Some(&b"42"[..]));
-        assert_eq!(record.value.as_deref(), Some(r#"{"total": 1.10,  "note": "ü"}"#.as_bytes()));
-        let id = id.lines().next().unwrap();
-        for (name, value) in [("id", id), ("eventType", "order.placed"), ("traceparent", TRACE)] {
-            assert_eq!(header(record, name).as_deref(), Some(value), "{name}");
-        }
-        // The relay adds `content-type`, which Debezium does not send and existing consumers ignore.
-        assert_eq!(header(record, "content-type").as_deref(), Some("application/json"));
-        assert_eq!(record.headers.len(), 4, "{:?}", record.headers);
-    })
-    .await;
+    let records = topic.records().await;
+    assert_eq!(records.len(), 1);
+    let record = &records[0];
+    assert_eq!(record.key.as_deref(), Some(&b"42"[..]));
+    assert_eq!(record.value.as_deref(), Some(r#"{"total": 1.10,  "note": "ü"}"#.as_bytes()));
+    let id = id.lines().next().unwrap();
+    for (name, value) in [("id", id), ("eventType", "order.placed"), ("traceparent", TRACE)] {
+        assert_eq!(header(record, name).as_deref(), Some(value), "{name}");
+    }
+    // The relay adds `content-type`, which Debezium does not send and existing consumers ignore.
+    assert_eq!(header(record, "content-type").as_deref(), Some("application/json"));
+    assert_eq!(record.headers.len(), 4, "{:?}", record.headers);
 }

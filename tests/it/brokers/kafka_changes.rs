@@ -50,13 +50,13 @@ async fn added_partitions_quotas_and_password_rotation_cause_no_reordering_or_du
         async || db.number("SELECT (SELECT count(*) FROM ledger) - (SELECT count(*) FROM outbox.events)").await;
     let delivers = async || {
         let before = delivered().await;
-        until(seconds(60), "events are delivered", async || delivered().await > before + 100).await;
+        until("events are delivered", async || delivered().await > before + 100).await;
     };
     delivers().await;
 
     // Follow the procedure for adding partitions in `docs/brokers/kafka.md`.
     succeeds(&["routes", "pause", "orders", "--reason", "adding partitions"]);
-    until(seconds(60), "the relay has paused and has no event in flight", async || {
+    until("the relay has paused and has no event in flight", async || {
         let metrics = relay.scrape().await;
         ["outbox_route_paused{route=\"orders\"} 1\n", "outbox_events_in_flight{route=\"orders\"} 0\n"]
             .iter()
@@ -80,14 +80,14 @@ async fn added_partitions_quotas_and_password_rotation_cause_no_reordering_or_du
                FROM generate_series(1, {large}) AS n)
          INSERT INTO ledger SELECT id, 'large-' || n, 1 FROM written"
     ));
-    until(seconds(60), "the log names throttling", async || relay.logged("kafka is throttling") > 0).await;
+    until("the log names throttling", async || relay.logged("kafka is throttling") > 0).await;
 
     fs::write(&password, "second").unwrap();
     db.psql("ALTER ROLE relay PASSWORD 'second'");
     db.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'relay'");
     delivers().await;
     writers.stop().await;
-    until(seconds(240), "the outbox is empty", async || db.count("events").await == 0).await;
+    until("the outbox is empty", async || db.count("events").await == 0).await;
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
     assert_eq!(relay.stop().await, Some(0));
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{
     Destination, KafkaTopic, NatsStream, RabbitMqQueue, RedisStream, SnsTopic, SqsKind, SqsQueue, WebhookEndpoint,
 };
@@ -49,28 +49,23 @@ async fn missing_sqs_queue_pauses_delivery_until_created() {
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_sns_topic_pauses_delivery_without_using_attempts() {
     let mut topic = SnsTopic::shared(SqsKind::Fifo);
-    let db = Database::shared("missing_sns").await;
+    let db = Database::shared("missing_sns");
     let config = RelayConfig::new(&db.url());
-    within(seconds(90), async {
-        load::prepare(&db).await;
-        load::fill(&db, 100, 20).await;
-        let config = topic.configure(config);
-        let relay = config.start().await;
-        until(seconds(30), "the relay reports the missing topic", || async {
-            relay.reason().await.contains(topic.name_when_missing())
-        })
+    load::prepare(&db).await;
+    load::fill(&db, 100, 20).await;
+    let config = topic.configure(config);
+    let relay = config.start().await;
+    until("the relay reports the missing topic", || async { relay.reason().await.contains(topic.name_when_missing()) })
         .await;
-        assert_eq!(relay.stop().await, Some(0));
-        assert_eq!((db.count("events").await, db.count("retries").await, db.count("dead_letters").await), (100, 0, 0));
+    assert_eq!(relay.stop().await, Some(0));
+    assert_eq!((db.count("events").await, db.count("retries").await, db.count("dead_letters").await), (100, 0, 0));
 
-        topic.provision().await;
-        let relay = config.start().await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        assert_eq!(relay.stop().await, Some(0));
-        let verdict = load::history(&db).await.judge(topic.arrived().await);
-        assert_eq!((verdict.lost, verdict.invented, verdict.order_violations), (0, 0, 0), "{verdict}");
-    })
-    .await;
+    topic.provision().await;
+    let relay = config.start().await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let verdict = load::history(&db).await.judge(topic.arrived().await);
+    assert_eq!((verdict.lost, verdict.invented, verdict.order_violations), (0, 0, 0), "{verdict}");
 }
 
 /// Redis creates a missing stream, unless its key holds another type.
@@ -86,32 +81,28 @@ async fn missing_webhook_path_pauses_delivery_until_created() {
 }
 
 async fn assert_pauses_until_created(mut destination: impl Destination) {
-    let db = Database::shared(&format!("missing_{}", destination.kind())).await;
+    let db = Database::shared(&format!("missing_{}", destination.kind()));
     let config = RelayConfig::new(&db.url());
-    within(seconds(90), async {
-        load::prepare(&db).await;
-        load::fill(&db, 500, 20).await;
-        let relay = destination.configure(config).start().await;
-        until(seconds(30), "the relay reports the missing destination", || async {
-            relay.reason().await.contains(destination.name_when_missing())
-        })
-        .await;
-        // The route must stay paused across several probes.
-        let pauses =
-            async { until(seconds(60), "the relay is ready", || async { relay.reason().await.is_empty() }).await };
-        assert!(tokio::time::timeout(OBSERVED, pauses).await.is_err(), "ready without a destination");
-        assert_eq!((db.count("events").await, db.count("retries").await, db.count("dead_letters").await), (500, 0, 0));
-        assert!(relay.logged("") < 40, "{:?}", relay.log());
-
-        destination.provision().await;
-        until(seconds(30), "the first event is delivered", || async { db.count("events").await < 500 }).await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
-        assert_eq!(relay.stop().await, Some(0));
-        let verdict = load::history(&db).await.judge(destination.arrived().await);
-        assert_eq!((verdict.lost, verdict.invented, verdict.duplicates), (0, 0, 0), "{verdict}");
-        assert!(verdict.order_violations == 0 || !destination.guarantees_order(), "{verdict}");
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    load::prepare(&db).await;
+    load::fill(&db, 500, 20).await;
+    let relay = destination.configure(config).start().await;
+    until("the relay reports the missing destination", || async {
+        relay.reason().await.contains(destination.name_when_missing())
     })
     .await;
+    // The route must stay paused across several probes.
+    let pauses = async { until("the relay is ready", || async { relay.reason().await.is_empty() }).await };
+    assert!(tokio::time::timeout(OBSERVED, pauses).await.is_err(), "ready without a destination");
+    assert_eq!((db.count("events").await, db.count("retries").await, db.count("dead_letters").await), (500, 0, 0));
+    assert!(relay.logged("") < 40, "{:?}", relay.log());
+
+    destination.provision().await;
+    until("the first event is delivered", || async { db.count("events").await < 500 }).await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    until("the relay is ready", || async { relay.reason().await.is_empty() }).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let verdict = load::history(&db).await.judge(destination.arrived().await);
+    assert_eq!((verdict.lost, verdict.invented, verdict.duplicates), (0, 0, 0), "{verdict}");
+    assert!(verdict.order_violations == 0 || !destination.guarantees_order(), "{verdict}");
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
 }

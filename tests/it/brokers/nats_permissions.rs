@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_testkit::services::nats::Version;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::deadline::{is_full, pass, until};
 use crate::fixtures::destination::{Destination as _, NatsStream};
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
@@ -28,44 +28,41 @@ async fn events_for_a_denied_subject_wait_until_publish_permission_is_granted() 
     // How many seconds the subject stays denied: five minutes with `--full`, otherwise enough for a few probes.
     let length = if is_full() { 300 } else { 5 };
     let mut stream = NatsStream::own_with(Version::New, &users("\"*.orders.>\"")).await;
-    let db = Database::shared("permissions").await;
+    let db = Database::shared("permissions");
     let config = RelayConfig::new(&db.url());
-    within(seconds(length + 150), async {
-        stream.provision().await;
-        load::prepare(&db).await;
-        load::fill_types(&db, 600, &["orders", "billing"]).await;
-        let left = async |kind: &str| {
-            db.number(&format!("SELECT count(*) FROM outbox.events WHERE aggregate_type = '{kind}'")).await
-        };
-        let config = stream.configure(config).with("route.0.nats.user", "relay").with("route.0.nats.password", "r");
-        let relay = config.start().await;
-        until(seconds(30), "the orders are delivered", async || left("orders").await == 0).await;
-        until(seconds(30), "the relay reports the denied subject", async || {
-            let reason = relay.reason().await.to_lowercase();
-            reason.contains(REFUSED) && reason.contains("billing.changed")
-        })
-        .await;
-
-        // Order events are still delivered while the billing subject is denied.
-        for _ in 0..length {
-            load::fill_types(&db, 20, &["orders"]).await;
-            until(seconds(30), "more orders are delivered", async || left("orders").await == 0).await;
-            pass(Duration::from_secs(1)).await;
-        }
-        assert!(relay.reason().await.to_lowercase().contains(REFUSED));
-        assert_eq!((left("billing").await, db.count("retries").await, db.count("dead_letters").await), (300, 0, 0));
-        let log = relay.log();
-        let reports = log.iter().filter(|line| line.to_string().to_lowercase().contains(REFUSED)).count();
-        println!("denied for {length} s: {reports} of {} log lines report it", log.len());
-        assert!((1..=3 + length / 20).contains(&(reports as u64)), "{log:?}");
-
-        stream.reload(&users("\"*.orders.>\", \"*.billing.>\""));
-        until(seconds(20), "the outbox is empty", async || db.count("events").await == 0).await;
-        until(seconds(30), "the relay is ready", async || relay.reason().await.is_empty()).await;
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "no attempts are used");
-        assert_eq!(relay.stop().await, Some(0));
-        let verdict = load::history(&db).await.judge(stream.arrived().await);
-        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+    stream.provision().await;
+    load::prepare(&db).await;
+    load::fill_types(&db, 600, &["orders", "billing"]).await;
+    let left = async |kind: &str| {
+        db.number(&format!("SELECT count(*) FROM outbox.events WHERE aggregate_type = '{kind}'")).await
+    };
+    let config = stream.configure(config).with("route.0.nats.user", "relay").with("route.0.nats.password", "r");
+    let relay = config.start().await;
+    until("the orders are delivered", async || left("orders").await == 0).await;
+    until("the relay reports the denied subject", async || {
+        let reason = relay.reason().await.to_lowercase();
+        reason.contains(REFUSED) && reason.contains("billing.changed")
     })
     .await;
+
+    // Order events are still delivered while the billing subject is denied.
+    for _ in 0..length {
+        load::fill_types(&db, 20, &["orders"]).await;
+        until("more orders are delivered", async || left("orders").await == 0).await;
+        pass(Duration::from_secs(1)).await;
+    }
+    assert!(relay.reason().await.to_lowercase().contains(REFUSED));
+    assert_eq!((left("billing").await, db.count("retries").await, db.count("dead_letters").await), (300, 0, 0));
+    let log = relay.log();
+    let reports = log.iter().filter(|line| line.to_string().to_lowercase().contains(REFUSED)).count();
+    println!("denied for {length} s: {reports} of {} log lines report it", log.len());
+    assert!((1..=3 + length / 20).contains(&(reports as u64)), "{log:?}");
+
+    stream.reload(&users("\"*.orders.>\", \"*.billing.>\""));
+    until("the outbox is empty", async || db.count("events").await == 0).await;
+    until("the relay is ready", async || relay.reason().await.is_empty()).await;
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "no attempts are used");
+    assert_eq!(relay.stop().await, Some(0));
+    let verdict = load::history(&db).await.judge(stream.arrived().await);
+    assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
 }

@@ -12,7 +12,7 @@ use outbox_testkit::services::require;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::load;
-use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
+use crate::fixtures::relay::RelayConfig;
 
 /// SCRAM verifiers of `s3cret-pg-1` and `s3cret-pg-2` with one iteration. With the usual 4,096, the concurrent logins of an
 /// unoptimized relay can exceed its connect timeout on a busy machine.
@@ -72,13 +72,13 @@ async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_se
     let config = config.with("relay.max_attempts", "1").with("relay.lease", "30s").with("log.level", "trace");
     let relay = config.start_with(&[]).await;
     load::fill_types(&db, 400, &["full", "ok"]).await;
-    until(WAIT_TIMEOUT, "the healthy stream has its events", async || stored(&healthy).await == 200).await;
+    until("the healthy stream has its events", async || stored(&healthy).await == 200).await;
 
     nats.reload(&nats_users(2)).unwrap();
     db.psql(&format!("ALTER ROLE relay PASSWORD '{}'", VERIFIERS[1]));
     load::fill_types(&db, 400, &["full", "ok"]).await;
     let mut output = String::new();
-    until(WAIT_TIMEOUT, "the old password is refused", async || {
+    until("the old password is refused", async || {
         db.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'relay'");
         output += &relay.reason().await;
         output.contains("password authentication failed")
@@ -86,7 +86,7 @@ async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_se
     .await;
     output += &format!("{:?}", config.call(&["check", "--connect", "--show"]));
     write_secrets(2);
-    until(WAIT_TIMEOUT, "delivery resumes", async || stored(&healthy).await == 400).await;
+    until("delivery resumes", async || stored(&healthy).await == 400).await;
     for (generation, status) in [(1, "HTTP/1.1 401"), (2, "HTTP/1.1 200")] {
         let (head, body) = relay
             .http_get("/api/v1/status", &format!("Authorization: Bearer s3cret-admin-token-{generation}\r\n"))
@@ -97,7 +97,7 @@ async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_se
 
     assert_eq!(stored(&full).await, 1);
     admin.update_stream(stream("full", -1)).await.unwrap();
-    until(WAIT_TIMEOUT, "the outbox drains", async || db.count("events").await == 0).await;
+    until("the outbox drains", async || db.count("events").await == 0).await;
     assert_eq!(db.count("dead_letters").await, 0);
     let mut arrivals = Vec::<EventId>::new();
     for stream in [&full, &healthy] {
@@ -117,27 +117,27 @@ async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_se
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_use_no_attempts_while_a_replicated_stream_is_full_on_nats_2_11() {
-    let db = Database::shared("nats_2_11").await;
+    let db = Database::shared("nats_2_11");
     let config = RelayConfig::new(&db.url());
     let nodes = require("nats-2.11", Binary::pinned("2.11.11").and_then(|binary| Nats::start_cluster(&binary)));
     let admin = jetstream::new(async_nats::connect(nodes[0].url()).await.unwrap());
     let limited = Config { num_replicas: 3, duplicate_window: seconds(600), ..stream("order", 10) };
-    until(seconds(90), "the cluster is ready", async || admin.create_stream(limited.clone()).await.is_ok()).await;
+    until("the cluster is ready", async || admin.create_stream(limited.clone()).await.is_ok()).await;
     load::prepare(&db).await;
     let relay = config.with("route.0.nats.url", &nodes[0].url()).with("relay.max_attempts", "1").start_with(&[]).await;
     load::fill(&db, 10, 10).await;
-    until(WAIT_TIMEOUT, "the stream is full", async || db.count("events").await == 0).await;
+    until("the stream is full", async || db.count("events").await == 0).await;
     load::fill(&db, 5, 5).await;
-    until(WAIT_TIMEOUT, "the topic pauses", async || relay.reason().await.contains("deliveries paused: topic")).await;
+    until("the topic pauses", async || relay.reason().await.contains("deliveries paused: topic")).await;
     admin.get_stream("order").await.unwrap().purge().await.unwrap();
-    until(WAIT_TIMEOUT, "the error code is logged", async || relay.logged("10158") > 0).await;
+    until("the error code is logged", async || relay.logged("10158") > 0).await;
     assert!(relay.reason().await.contains("deliveries paused: topic"));
     assert_eq!((db.count("events").await, db.count("dead_letters").await), (5, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn oversized_event_is_dead_lettered_and_relays_warn_if_their_destinations_for_one_route_differ() {
-    let db = Database::shared("oversized_row").await;
+    let db = Database::shared("oversized_row");
     let config = RelayConfig::new(&db.url());
     let nats = require("nats", Nats::start(Version::New));
     let admin = jetstream::new(async_nats::connect(nats.url()).await.unwrap());
@@ -145,21 +145,18 @@ async fn oversized_event_is_dead_lettered_and_relays_warn_if_their_destinations_
     db.psql("SELECT outbox.enqueue('order', '1', 'x', to_json(repeat('x', size))) FROM unnest('{20000000,1}'::int[]) AS size");
     let config = config.with("route.0.nats.url", &nats.url());
     let relay = config.start_with(&[]).await;
-    until(WAIT_TIMEOUT, "the next event is delivered", async || stored(&orders).await == 1).await;
+    until("the next event is delivered", async || stored(&orders).await == 1).await;
     let reason = db.psql("SELECT reason_kind, length(payload::text), reason FROM outbox.dead_letters");
     assert!(reason.starts_with("rejected|20000002|the event is too large: 20000002 bytes"), "{reason}");
 
     assert_eq!(relay.logged("not fanned out"), 0);
     let other = config.with("route.0.nats.topic", "audit").start_with(&[]).await;
-    until(WAIT_TIMEOUT, "both relays warn", async || {
-        [&relay, &other].iter().all(|relay| relay.logged("not fanned out") > 0)
-    })
-    .await;
+    until("both relays warn", async || [&relay, &other].iter().all(|relay| relay.logged("not fanned out") > 0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn check_warns_of_an_interest_stream_without_consumers() {
-    let db = Database::shared("interest").await;
+    let db = Database::shared("interest");
     let config = RelayConfig::new(&db.url());
     let nats = require("nats", Nats::start(Version::New));
     let admin = jetstream::new(async_nats::connect(nats.url()).await.unwrap());

@@ -12,7 +12,7 @@ use tokio::task::block_in_place;
 use uuid::Uuid;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::relay::RelayConfig;
 
 /// Runs a command that must exit with `code`, and returns its output.
@@ -47,7 +47,7 @@ fn init(db: &Database, file: &Path, arguments: &[&str], edits: &[(&str, &str)]) 
 
 /// Takes an event from `init` to a consumer. `edits` change only addresses and, on a shared server, names.
 async fn delivers_from_nothing(broker: &str, edits: &[(&str, &str)], source_edits: &[(&str, &str)]) {
-    let (db, directory) = (Database::shared("provision").await, tempfile::tempdir().unwrap());
+    let (db, directory) = (Database::shared("provision"), tempfile::tempdir().unwrap());
     let producer = init(&db, &directory.path().join("outbox.toml"), &["--broker", broker], edits);
     let arguments = ["--source", broker, "--broker", "stdout"];
     let consumer = init(&db, &directory.path().join("billing.toml"), &arguments, source_edits);
@@ -79,7 +79,7 @@ async fn delivers_from_nothing(broker: &str, edits: &[(&str, &str)], source_edit
     call(&producer, &enqueue.split(' ').collect::<Vec<_>>(), 0);
     let start = async |config: RelayConfig| config.with("log.level", "info").start_with(&[]).await;
     let (_relay, consumer) = (start(producer).await, start(consumer).await);
-    until(seconds(90), "the consumer has the event", async || consumer.output().contains(r#""payload":4711"#)).await;
+    until("the consumer has the event", async || consumer.output().contains(r#""payload":4711"#)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -232,7 +232,7 @@ async fn kafka_that_starts_one_node_at_a_time_gets_a_safe_topic_private_broker()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unsafe_nats_stream_and_uncaptured_sample_are_reported() {
-    let (server, db) = (nats::private_server_with(Version::New, ""), Database::shared("provision_nats").await);
+    let (server, db) = (nats::private_server_with(Version::New, ""), Database::shared("provision_nats"));
     let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
     let stream = json!({ "name": "EVENTS", "subjects": ["events.refund.>"], "storage": "memory", "max_msgs": 10 });
     nats::set_stream(&jetstream, "CREATE", &stream).await;
@@ -301,7 +301,7 @@ async fn listing_nats_streams_is_enough_to_report_that_the_expected_one_discards
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
-    let (address, name, db) = (kafka::shared_address(), unique(), Database::shared("provision_kafka").await);
+    let (address, name, db) = (kafka::shared_address(), unique(), Database::shared("provision_kafka"));
     block_in_place(|| {
         create_topic(&address, &format!("{name}.refund"), 1, &[("cleanup.policy", "compact"), ("retention.ms", "1000")])
     })

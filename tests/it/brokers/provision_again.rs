@@ -40,10 +40,10 @@ async fn is_accepted(publisher: &str) -> bool {
 }
 
 async fn assert_arrives(publisher: &str, source: &str) {
-    until(seconds(60), "the broker accepts an event", async || is_accepted(publisher).await).await;
+    until("the broker accepts an event", async || is_accepted(publisher).await).await;
     let mut subscriber = url::subscriber(source).unwrap();
     let arrives = async || subscriber.receive(1).await.is_ok_and(|batch| !batch.is_empty());
-    until(seconds(60), "the event arrives", arrives).await;
+    until("the event arrives", arrives).await;
 }
 
 /// Forwards a connection, and asks for permission before each response.
@@ -90,7 +90,7 @@ async fn interrupt(db: &Database, source: &str, server: &str, responses: usize) 
 
 /// Returns the number of interruptions. `options` complete the source's URL.
 async fn events_arrive_after_each_interruption(broker: &str, options: &str) -> usize {
-    let (sibling, db) = (Subscription::provision(broker).await, Database::shared("provision_again").await);
+    let (sibling, db) = (Subscription::provision(broker).await, Database::shared("provision_again"));
     let server = sibling.url.rsplit("//").next().unwrap().rsplit('@').next().unwrap().split('/').next().unwrap();
     let mut interruptions = 0;
     loop {
@@ -121,7 +121,7 @@ async fn interrupted_run_is_completed_on_nats_and_redis() {
 /// The emulator would put a proxy's address into the queue's URL. Creating the queue is the only step.
 #[tokio::test(flavor = "multi_thread")]
 async fn run_that_created_its_queue_is_completed_on_the_sqs_emulator() {
-    let (sibling, db) = (Subscription::provision("sqs").await, Database::shared("provision_again").await);
+    let (sibling, db) = (Subscription::provision("sqs").await, Database::shared("provision_again"));
     let renamed = |url: String| url.replace(&sibling.name, &format!("x{}", sibling.name));
     let [publisher, source] = sibling.urls().map(|url| renamed(url) + "&access_key_id=demo&secret_access_key=demo");
     for state in ["created", "exists"] {
@@ -133,7 +133,7 @@ async fn run_that_created_its_queue_is_completed_on_the_sqs_emulator() {
 /// A Kafka client leaves a proxy for the advertised address. Its only steps are the topics.
 #[tokio::test(flavor = "multi_thread")]
 async fn run_that_created_one_of_two_topics_is_completed_on_kafka() {
-    let (name, db) = (unique(), Database::shared("provision_again").await);
+    let (name, db) = (unique(), Database::shared("provision_again"));
     let server = format!("kafka://{}", kafka::shared_address());
     let source = format!("{server}?group={name}&topic={name}.a");
     apply(&consumer(&db, &source));
@@ -144,7 +144,7 @@ async fn run_that_created_one_of_two_topics_is_completed_on_kafka() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rabbitmq_queue_keeps_its_bindings_only_while_something_shows_them() {
-    let (server, name, db) = (rabbitmq::shared_url(), unique(), Database::shared("provision_again").await);
+    let (server, name, db) = (rabbitmq::shared_url(), unique(), Database::shared("provision_again"));
     let publisher = format!("{server}?exchange={name}");
     let alone = consumer(&db, &format!("{publisher}&queue={name}"));
     let routed = alone.clone().with_rabbitmq(&server, &name).with("route.0.rabbitmq.bindings", &format!("{name}=no.*"));

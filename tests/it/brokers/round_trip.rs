@@ -24,7 +24,7 @@ fn sent() -> [NewEvent; 2] {
 
 /// Publishes the same events in each decodable format, using a new destination each time, and compares the results.
 async fn assert_round_trip<D: Destination>(name: &str, fresh: impl AsyncFn() -> D) {
-    let db = Database::shared(name).await;
+    let db = Database::shared(name);
     for format in ["plain", "cloudevents", "cloudevents-structured"] {
         let mut destination = fresh().await;
         let config = RelayConfig::new(&db.url());
@@ -35,7 +35,7 @@ async fn assert_round_trip<D: Destination>(name: &str, fresh: impl AsyncFn() -> 
             let created = "SELECT (extract(epoch FROM created_at) * 1000000)::bigint FROM outbox.events LIMIT 1";
             let created = SystemTime::UNIX_EPOCH + Duration::from_micros(db.number(created).await.unsigned_abs());
             let relay = destination.configure(config).with("route.0.format", format).start().await;
-            until(seconds(30), "the outbox is empty", async || db.count("events").await == 0).await;
+            until("the outbox is empty", async || db.count("events").await == 0).await;
             assert_eq!(relay.stop().await, Some(0));
 
             let received = destination.received(&format.parse().unwrap()).await;

@@ -24,7 +24,7 @@ const LEASE: &str = "9s";
 
 async fn run(seed: u64, healthy: PathBuf, length: Duration) {
     let mut rng = fastrand::Rng::with_seed(seed);
-    let db = Database::shared(&format!("broken_replicas_{seed}")).await;
+    let db = Database::shared(&format!("broken_replicas_{seed}"));
     let mut destination = NatsStream::own(Version::New).await.batching();
     destination.provision().await;
     load::prepare(&db).await;
@@ -54,13 +54,13 @@ async fn run(seed: u64, healthy: PathBuf, length: Duration) {
         while Instant::now() < end {
             pass(Duration::from_millis(250)).await;
             let started = Instant::now();
-            load::wait_delivered(db, "outbox", WAIT_LIMIT).await;
+            load::wait_delivered(db, "outbox").await;
             longest = longest.max(started.elapsed());
         }
         longest
     };
     let ((), longest) = tokio::join!(flap, watch);
-    until(WAIT_LIMIT, "the relay has yielded", async || cut_off.relay().buckets().await == 0).await;
+    until("the relay has yielded", async || cut_off.relay().buckets().await == 0).await;
 
     cut_off.to_broker.set_mode(Mode::Pass);
     scenario.wait_balanced().await;

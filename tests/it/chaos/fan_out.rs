@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, authority};
-use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::deadline::{is_full, seconds, until};
 use crate::fixtures::destination::{Destination, KafkaTopic, Proxyable as _, RabbitMqQueue};
 use crate::fixtures::load::{self, Background};
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -94,71 +94,68 @@ fn down_in_status(config: &RelayConfig) -> Vec<&'static str> {
 async fn wait_healthy(db: &Database, relay: &Relay) {
     let written = "SELECT count(*) FROM ledger";
     let target = db.number(written).await + 20;
-    until(LIMIT, "new events are written", async || db.number(written).await >= target).await;
+    until("new events are written", async || db.number(written).await >= target).await;
     let last = db.number("SELECT coalesce(max(id), 0) FROM outbox.events").await;
     let pending = format!("SELECT count(*) FROM outbox.events WHERE id <= {last}");
-    until(LIMIT, "the backlog is published", async || db.number(&pending).await == 0).await;
-    until(LIMIT, "the relay is ready", async || relay.reason().await.is_empty()).await;
-    until(LIMIT, "the metrics report no outage", async || down_in_metrics(relay).await.is_empty()).await;
+    until("the backlog is published", async || db.number(&pending).await == 0).await;
+    until("the relay is ready", async || relay.reason().await.is_empty()).await;
+    until("the metrics report no outage", async || down_in_metrics(relay).await.is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn both_brokers_receive_everything_in_order_when_each_is_cut_off_in_turn() {
     let mut queue = RabbitMqQueue::shared().await;
     let mut topic = KafkaTopic::shared();
-    let db = Database::shared("chaos_fan_out").await;
+    let db = Database::shared("chaos_fan_out");
     let config = RelayConfig::new(&db.url());
     let rounds = if is_full() { 5 } else { 1 };
-    within(seconds(180) * rounds, async {
-        load::prepare(&db).await;
-        queue.provision().await;
-        topic.provision().await;
-        let (amqp_url, kafka_url) = (queue.url(), topic.url());
-        let to_rabbitmq = FaultProxy::start(authority(&amqp_url)).await.unwrap();
-        let to_kafka = FaultProxy::start(authority(&kafka_url)).await.unwrap();
-        let brokers = to_kafka.addr().to_string();
-        let gateway = Gateway::start(authority(&kafka_url), &brokers).await.unwrap();
-        to_kafka.set_upstream(&gateway.address);
+    load::prepare(&db).await;
+    queue.provision().await;
+    topic.provision().await;
+    let (amqp_url, kafka_url) = (queue.url(), topic.url());
+    let to_rabbitmq = FaultProxy::start(authority(&amqp_url)).await.unwrap();
+    let to_kafka = FaultProxy::start(authority(&kafka_url)).await.unwrap();
+    let brokers = to_kafka.addr().to_string();
+    let gateway = Gateway::start(authority(&kafka_url), &brokers).await.unwrap();
+    to_kafka.set_upstream(&gateway.address);
 
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("outbox.toml");
-        let proxied = to_rabbitmq.url_for(&amqp_url);
-        fs::write(&file, route(&proxied, queue.name_when_missing(), &brokers, topic.name_when_missing())).unwrap();
-        let config = config.with_config_file(&file);
-        let mut sides = [
-            Side { name: NAMES[0], destination: Box::new(queue), proxy: to_rabbitmq },
-            Side { name: NAMES[1], destination: Box::new(topic), proxy: to_kafka },
-        ];
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("outbox.toml");
+    let proxied = to_rabbitmq.url_for(&amqp_url);
+    fs::write(&file, route(&proxied, queue.name_when_missing(), &brokers, topic.name_when_missing())).unwrap();
+    let config = config.with_config_file(&file);
+    let mut sides = [
+        Side { name: NAMES[0], destination: Box::new(queue), proxy: to_rabbitmq },
+        Side { name: NAMES[1], destination: Box::new(topic), proxy: to_kafka },
+    ];
 
-        let relay = config.start_with(&[]).await;
-        let writers = Background::start(&db.url(), 4);
+    let relay = config.start_with(&[]).await;
+    let writers = Background::start(&db.url(), 4);
+    wait_healthy(&db, &relay).await;
+    for mode in (0..rounds).flat_map(|_| [Mode::Refuse, Mode::Refuse, Mode::Blackhole, Mode::Blackhole]) {
+        let [down, healthy] = &mut sides;
+        let (name, before) = (down.name, healthy.duplicates().await);
+        println!("{name}: {mode:?}");
+        down.proxy.set_mode(mode);
+        until("/readyz names the destination", async || named(&relay.reason().await) == [name]).await;
+        until("the metrics name the destination", async || down_in_metrics(&relay).await == [name]).await;
+        until("status names the destination", async || down_in_status(&config) == [name]).await;
+        until("the route is held", async || db.count("events").await > 100).await;
+        down.proxy.set_mode(Mode::Pass);
         wait_healthy(&db, &relay).await;
-        for mode in (0..rounds).flat_map(|_| [Mode::Refuse, Mode::Refuse, Mode::Blackhole, Mode::Blackhole]) {
-            let [down, healthy] = &mut sides;
-            let (name, before) = (down.name, healthy.duplicates().await);
-            println!("{name}: {mode:?}");
-            down.proxy.set_mode(mode);
-            until(LIMIT, "/readyz names the destination", async || named(&relay.reason().await) == [name]).await;
-            until(LIMIT, "the metrics name the destination", async || down_in_metrics(&relay).await == [name]).await;
-            until(LIMIT, "status names the destination", async || down_in_status(&config) == [name]).await;
-            until(LIMIT, "the route is held", async || db.count("events").await > 100).await;
-            down.proxy.set_mode(Mode::Pass);
-            wait_healthy(&db, &relay).await;
-            let duplicates = healthy.duplicates().await - before;
-            assert!(duplicates <= MAX_DUPLICATES, "{} received {duplicates} duplicates", healthy.name);
-            sides.reverse();
-        }
-        writers.stop().await;
-        until(LIMIT, "the outbox is empty", async || db.count("events").await == 0).await;
-        assert_eq!(db.count("dead_letters").await, 0);
-        assert_eq!(relay.stop().await, Some(0));
+        let duplicates = healthy.duplicates().await - before;
+        assert!(duplicates <= MAX_DUPLICATES, "{} received {duplicates} duplicates", healthy.name);
+        sides.reverse();
+    }
+    writers.stop().await;
+    until("the outbox is empty", async || db.count("events").await == 0).await;
+    assert_eq!(db.count("dead_letters").await, 0);
+    assert_eq!(relay.stop().await, Some(0));
 
-        let history = load::history(&db).await;
-        for side in &mut sides {
-            let verdict = history.judge(side.destination.arrived().await);
-            println!("{}: {verdict}", side.name);
-            assert!(verdict.holds(), "{}: {verdict}", side.name);
-        }
-    })
-    .await;
+    let history = load::history(&db).await;
+    for side in &mut sides {
+        let verdict = history.judge(side.destination.arrived().await);
+        println!("{}: {verdict}", side.name);
+        assert!(verdict.holds(), "{}: {verdict}", side.name);
+    }
 }

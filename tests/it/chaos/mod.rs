@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use self::schedule::{Fault, Schedule, Side};
 use crate::fixtures::database::{Database, authority, run as run_sql};
-use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::deadline::{pass, seconds, until};
 use crate::fixtures::destination::{Destination as _, KafkaTopic, NatsStream, Proxyable, RabbitMqQueue};
 use crate::fixtures::load::{self, Background, Load};
 use crate::fixtures::relay::{Relay, RelayConfig, binary};
@@ -151,16 +151,13 @@ async fn run<D: Proxyable>(params: Params, destination: D) {
     println!("seed {seed}, {length:?}, {broker}, {RELAYS} relays:\n{schedule}");
     let db = Database::own_with(postgres::Options::default().durable()).await;
     // Relay starts and server restarts take time in addition to the schedule.
-    within(length * 4 + seconds(200), async {
-        let start_pooler =
-            |_| block_in_place(|| postgres::Pooler::start(&db.authority(), &|line| println!("{line}"))).unwrap();
-        let pooler = std::env::var_os("OUTBOX_CHAOS_PGBOUNCER").map(start_pooler);
-        let relay_url = |url| pooler.as_ref().map_or(url, |pooler| pooler.url_of("postgres"));
-        let mut scenario = Scenario::new(db, destination, relay_url).await;
-        scenario.play(&schedule).await;
-        scenario.judge(&schedule).await;
-    })
-    .await;
+    let start_pooler =
+        |_| block_in_place(|| postgres::Pooler::start(&db.authority(), &|line| println!("{line}"))).unwrap();
+    let pooler = std::env::var_os("OUTBOX_CHAOS_PGBOUNCER").map(start_pooler);
+    let relay_url = |url| pooler.as_ref().map_or(url, |pooler| pooler.url_of("postgres"));
+    let mut scenario = Scenario::new(db, destination, relay_url).await;
+    scenario.play(&schedule).await;
+    scenario.judge(&schedule).await;
 }
 
 /// The checker must detect relays that miss late commits. The schedule has no fault that restarts a relay, because a
@@ -169,21 +166,18 @@ async fn run<D: Proxyable>(params: Params, destination: D) {
 async fn checker_detects_relays_that_miss_late_commits() {
     let destination = NatsStream::own(Version::New).await;
     let db = Database::own().await;
-    within(seconds(200), async {
-        run_sql(&mut db.connect().await, BLIND).await;
-        let mut scenario = Scenario::new(db, destination, |url| url.replace("postgres@", "blind@")).await;
-        scenario.wait_balanced().await;
-        let faults = [Fault::Cut(0, Side::Broker), Fault::LateCommit(seconds(1)), Fault::LateCommit(seconds(2))];
-        scenario.play(&Schedule::of(&faults)).await;
-        // Let in-flight events arrive. Skipped events stay in the outbox.
-        pass(seconds(2)).await;
-        scenario.members.clear();
-        let verdict = load::history(&scenario.db).await.judge(scenario.destination.arrived().await);
-        println!("{verdict}");
-        assert!(verdict.lost + verdict.order_violations > 0, "{verdict}");
-        assert_eq!(verdict.invented, 0, "{verdict}");
-    })
-    .await;
+    run_sql(&mut db.connect().await, BLIND).await;
+    let mut scenario = Scenario::new(db, destination, |url| url.replace("postgres@", "blind@")).await;
+    scenario.wait_balanced().await;
+    let faults = [Fault::Cut(0, Side::Broker), Fault::LateCommit(seconds(1)), Fault::LateCommit(seconds(2))];
+    scenario.play(&Schedule::of(&faults)).await;
+    // Let in-flight events arrive. Skipped events stay in the outbox.
+    pass(seconds(2)).await;
+    scenario.members.clear();
+    let verdict = load::history(&scenario.db).await.judge(scenario.destination.arrived().await);
+    println!("{verdict}");
+    assert!(verdict.lost + verdict.order_violations > 0, "{verdict}");
+    assert_eq!(verdict.invented, 0, "{verdict}");
 }
 
 /// A light and a heavy workload, which run concurrently.
@@ -235,11 +229,11 @@ impl<D: Proxyable> Scenario<D> {
     }
 
     async fn all_delivered(&self, limit: Duration, what: &str) {
-        until(limit, what, || async { self.db.count("events").await == 0 }).await;
+        until(what, || async { self.db.count("events").await == 0 }).await;
     }
 
     async fn wait_balanced(&self) {
-        until(RECOVERY_TIMEOUT, "the buckets are balanced", || async {
+        until("the buckets are balanced", || async {
             let mut shares = Vec::new();
             for member in &self.members {
                 shares.push(member.relay().buckets().await);

@@ -77,7 +77,7 @@ pub(super) async fn nothing_passes_a_failed_event(cluster: &impl Batching, obsta
 
 /// Returns how many events were stored although an earlier event of their aggregate was not.
 async fn events_that_passed(cluster: &impl Batching, obstacle: Obstacle, pipelines: bool) -> usize {
-    let db = Database::shared("cluster_batches").await;
+    let db = Database::shared("cluster_batches");
     let name = format!("{obstacle:?}{pipelines}").to_lowercase();
     let inner = cluster.create(&name).await;
     if obstacle == Obstacle::SizeLimit {
@@ -87,7 +87,7 @@ async fn events_that_passed(cluster: &impl Batching, obstacle: Obstacle, pipelin
     let relay = Embedded::alone(&db.url(), embedded::config().with_on_dead(OnDead::Block), &publisher).await;
 
     let mut written = insert(&db, &name, WARM_UP_EVENTS, 0, 0).await;
-    until(STEP_LIMIT, "the first events are delivered", async || db.count("events").await == 0).await;
+    until("the first events are delivered", async || db.count("events").await == 0).await;
     assert!(publisher.longest_run.load(Relaxed) >= 100, "{obstacle:?}: events were not published in runs");
     if matches!(obstacle, Obstacle::LoweredSizeLimit | Obstacle::Full) {
         cluster.obstruct(&name, obstacle).await;
@@ -96,7 +96,7 @@ async fn events_that_passed(cluster: &impl Batching, obstacle: Obstacle, pipelin
     let bytes = if obstacle == Obstacle::Invalid { 0 } else { FAILING_BYTES };
     let failing = written.len() + NEIGHBOURS as usize;
     written.extend(insert(&db, &name, 2 * NEIGHBOURS + 1, NEIGHBOURS + 1, bytes).await);
-    until(STEP_LIMIT, "the failing event holds its aggregate", async || match obstacle {
+    until("the failing event holds its aggregate", async || match obstacle {
         Obstacle::Full => publisher.failures.load(Relaxed) >= 3,
         _ => db.number("SELECT count(*) FROM outbox.retries WHERE blocked").await == 1,
     })

@@ -79,7 +79,7 @@ impl Batching for KafkaCluster {
             let admin = client(&node.address()).await.admin();
             set_topic_config(&admin, name, "max.message.bytes", &limit).await;
             let is_applied = async || has_topic_config(&admin, name, "max.message.bytes", &limit).await;
-            until(STEP_LIMIT, "the broker reports the new limit", is_applied).await;
+            until("the broker reports the new limit", is_applied).await;
         }
     }
 

@@ -86,7 +86,7 @@ trait Cluster: Sized {
 /// Provisions with the default number of replicas, as soon as a new cluster is ready for that.
 async fn provision(publisher: &dyn Publisher) -> Vec<BrokerObject> {
     let mut objects = Vec::new();
-    until(STEP_LIMIT, "the destination is provisioned", async || {
+    until("the destination is provisioned", async || {
         let result = publisher.provision(Provision::Create).await;
         objects = result.inspect_err(|error| println!("not yet: {error}")).unwrap_or_default();
         !objects.is_empty()
@@ -98,7 +98,7 @@ async fn provision(publisher: &dyn Publisher) -> Vec<BrokerObject> {
 
 async fn survives_node_failures<C: Cluster>() {
     let started = Instant::now();
-    let db = Database::shared("clusters").await;
+    let db = Database::shared("clusters");
     let config = RelayConfig::new(&db.url());
     let cluster = C::start().await;
     load::prepare(&db).await;
@@ -115,7 +115,7 @@ async fn survives_node_failures<C: Cluster>() {
     writer.stop().await;
     scenario.wait_for_replicas().await;
     scenario.expect_delivery("after the writer has stopped").await;
-    relay.wait_owner(STEP_LIMIT).await;
+    relay.wait_owner().await;
     assert_eq!(relay.stop().await, Some(0));
 
     let verdict = load::history(&db).await.judge(scenario.cluster.stored().await);
@@ -154,7 +154,7 @@ impl<C: Cluster> Scenario<'_, C> {
         self.cluster.apply(Action::Kill, second);
 
         load::fill_types(self.db, 50, &["stalled"]).await;
-        let reported = until(STEP_LIMIT, "the relay reports the outage", async || !relay.reason().await.is_empty());
+        let reported = until("the relay reports the outage", async || !relay.reason().await.is_empty());
         tokio::join!(reported, pass(MAJORITY_OUTAGE));
         self.assert_no_attempts("without a majority").await;
         let pending = self.db.number("SELECT count(*) FROM outbox.events WHERE aggregate_type = 'stalled'").await;
@@ -171,14 +171,14 @@ impl<C: Cluster> Scenario<'_, C> {
         let mut conn = self.db.connect().await;
         load::fill(self.db, BURST, 10).await;
         let pending = "SELECT count(*) FROM outbox.events WHERE aggregate_id LIKE 'filled-%'";
-        until(STEP_LIMIT, "the burst is being delivered", async || number(&mut conn, pending).await < BURST).await;
+        until("the burst is being delivered", async || number(&mut conn, pending).await < BURST).await;
         self.cluster.apply(action, node);
     }
 
     /// Waits until all nodes replicate the destination, and returns its leader.
     async fn wait_for_replicas(&self) -> usize {
         let mut leader = None;
-        until(STEP_LIMIT, "both followers have joined the leader", async || {
+        until("both followers have joined the leader", async || {
             leader = self.cluster.leader().await;
             leader.is_some()
         })
@@ -193,7 +193,7 @@ impl<C: Cluster> Scenario<'_, C> {
         let last = number(&mut conn, "SELECT coalesce(max(id), 0) FROM outbox.events").await;
         let pending = format!("SELECT count(*) FROM outbox.events WHERE id <= {last}");
         let goal = format!("events are delivered {phase}");
-        until(STEP_LIMIT, &goal, async || number(&mut conn, &pending).await == 0).await;
+        until(&goal, async || number(&mut conn, &pending).await == 0).await;
         self.assert_no_attempts(phase).await;
         println!("{:.1?}: {goal}", self.started.elapsed());
     }

@@ -60,7 +60,7 @@ impl Cluster for NatsCluster {
         // Reading a message also needs the cluster's metadata leader, which is elected separately from the stream's.
         // Only that leader returns account information.
         let admin = self.admin().await;
-        until(STEP_LIMIT, "the cluster has a metadata leader", async || admin.query_account().await.is_ok()).await;
+        until("the cluster has a metadata leader", async || admin.query_account().await.is_ok()).await;
         self.read(STREAM).await
     }
 }
@@ -74,7 +74,7 @@ impl NatsCluster {
     async fn update_stream(&self, mut config: Value) {
         (config["num_replicas"], config["allow_batched"]) = (NODES.into(), true.into());
         let (admin, subject) = (self.admin().await, format!("STREAM.UPDATE.{}", config["name"].as_str().unwrap()));
-        until(STEP_LIMIT, &subject, async || {
+        until(&subject, async || {
             let response: Result<Value, _> = admin.request(subject.clone(), &config).await;
             response.is_ok_and(|response| response["error"].is_null())
         })

@@ -50,8 +50,8 @@ pub(super) fn publishing_to(config: RelayConfig, Subscription { broker, url, nam
 
 async fn ledger_is_exact(broker: &str, access: Access, mode: &str) {
     let direct = Subscription::provision(broker).await;
-    let source = Database::shared("chaos_source").await;
-    let mut sink = if access == Access::Direct { Database::shared("chaos_sink").await } else { Database::own().await };
+    let source = Database::shared("chaos_source");
+    let mut sink = if access == Access::Direct { Database::shared("chaos_sink") } else { Database::own().await };
     let (primary, mut sink_url) = (sink.authority(), sink.url());
     let pooler = (access == Access::Pooler).then(|| require("pgbouncer", Pooler::start(&primary, &|_| {})));
     let mut standby = (access == Access::Failover).then(|| sink.server().start_standby(&primary).unwrap());
@@ -92,12 +92,12 @@ async fn ledger_is_exact(broker: &str, access: Access, mode: &str) {
             pass(Duration::from_millis(rng.u64(500..2_000))).await;
             if let Some(standby) = standby.take_if(|_| step == 5) {
                 let handled = "SELECT count(*) FROM ledger";
-                until(seconds(60), "the primary has a ledger", async || sink.number(handled).await > 0).await;
+                until("the primary has a ledger", async || sink.number(handled).await > 0).await;
                 sink.server().stop(Mode::Immediate).unwrap();
                 standby.promote().unwrap();
                 drop(sink.replace_server(standby));
                 let before = sink.number(handled).await;
-                until(seconds(60), "the same consumers resume", async || sink.number(handled).await > before).await;
+                until("the same consumers resume", async || sink.number(handled).await > before).await;
             }
             match step % 3 {
                 0 => proxy.cut(),
@@ -116,8 +116,8 @@ async fn ledger_is_exact(broker: &str, access: Access, mode: &str) {
     tokio::join!(produce, faults);
     let committed = source.number("SELECT sum(version)::bigint FROM accounts").await;
     let handled = "SELECT count(*) FROM ledger";
-    until(seconds(180), "every event is handled", async || sink.number(handled).await >= committed).await;
-    until(seconds(60), "the outbox is empty", async || source.count("events").await == 0).await;
+    until("every event is handled", async || sink.number(handled).await >= committed).await;
+    until("the outbox is empty", async || source.count("events").await == 0).await;
     println!("{broker}: {committed} events");
     assert_eq!((sink.number(handled).await, sink.number(MISPLACED).await), (committed, 0));
     assert_eq!(sink.number("SELECT count(*) FROM consumer_ledger.all_events").await, 0);

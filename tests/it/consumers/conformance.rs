@@ -4,7 +4,7 @@ use outbox_fixtures::subscription::{Connected, Subscription};
 use outbox_testkit::memory::{MemoryLog, MemoryQueue};
 use outbox_testkit::subscriber_suite as suite;
 
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 
 async fn connected(broker: &str) -> Connected {
     let subscription = Subscription::provision(broker).await;
@@ -63,7 +63,7 @@ async fn missing_destination_is_an_error_that_names_it() {
             broker != "redis",
             "{checked:?}"
         );
-        until(seconds(60), broker, async || {
+        until(broker, async || {
             let error = subscriber.receive(1).await.err();
             error.inspect(|error| println!("{error}")).is_some_and(|error| error.to_string().contains("absent"))
         })

@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::chaos::MISPLACED;
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{pass, seconds, until};
+use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::relay::RelayConfig;
 
 const ACCOUNTS: i64 = 5;
@@ -45,7 +45,7 @@ async fn all_new(events: &[New], cx: &mut Context) -> HandlerResult {
 
 /// If `has_groups`, the new version has groups, and its new handler is a batch handler.
 async fn every_event_is_handled_in_order(broker: &str, has_groups: bool) {
-    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("deploys").await);
+    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("deploys"));
     db.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
     let start = |is_new: bool| {
         let builder = Consumer::builder("ledger", PgConfig::new(db.url()), subscription.subscriber()).on(old);
@@ -61,9 +61,9 @@ async fn every_event_is_handled_in_order(broker: &str, has_groups: bool) {
         (service.health(), stop.clone(), AbortOnDropHandle::new(tokio::spawn(service.run(stop.cancelled_owned()))))
     };
     let mut replicas = vec![start(false), start(false)];
-    until(seconds(60), "the old version runs", async || replicas.iter().all(|replica| replica.0.is_ready())).await;
+    until("the old version runs", async || replicas.iter().all(|replica| replica.0.is_ready())).await;
     replicas.push(start(true));
-    until(seconds(60), "the new version runs", async || replicas[2].0.is_ready()).await;
+    until("the new version runs", async || replicas[2].0.is_ready()).await;
 
     let (sent, is_done) = (AtomicI64::new(0), AtomicBool::new(false));
     let produce = async {
@@ -87,7 +87,7 @@ async fn every_event_is_handled_in_order(broker: &str, has_groups: bool) {
     let deploy = async {
         for next in [Some(true), Some(false), Some(false), Some(false), Some(true), Some(true), None] {
             let (target, received) = (sent.load(SeqCst) + 15, "SELECT count(*) FROM inbox.processed_events");
-            until(seconds(90), "these replicas receive", async || db.number(received).await >= target).await;
+            until("these replicas receive", async || db.number(received).await >= target).await;
             let (_, stop, task) = replicas.remove(0);
             stop.cancel();
             task.await.unwrap().unwrap();
@@ -97,7 +97,7 @@ async fn every_event_is_handled_in_order(broker: &str, has_groups: bool) {
     };
     tokio::join!(produce, deploy);
     let (sent, handled) = (sent.load(SeqCst), "SELECT count(*) FROM ledger");
-    until(seconds(90), "every event is handled", async || db.number(handled).await >= sent).await;
+    until("every event is handled", async || db.number(handled).await >= sent).await;
     assert_eq!((db.number(handled).await, db.number(MISPLACED).await), (sent, 0));
 }
 
@@ -123,12 +123,12 @@ async fn on_redis_with_groups_and_a_batch_handler() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn operator_ends_the_wait_after_a_rollback() {
-    let (queue, db) = (MemoryQueue::new(), Database::shared("rollback").await);
+    let (queue, db) = (MemoryQueue::new(), Database::shared("rollback"));
     db.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
     let builder = || Consumer::builder("ledger", PgConfig::new(db.url()), queue.subscriber()).on(old);
     let newer = builder().on(new).build().unwrap();
     let health = newer.health();
-    newer.run(until(seconds(60), "the new version runs", async || health.is_ready())).await.unwrap();
+    newer.run(until("the new version runs", async || health.is_ready())).await.unwrap();
 
     let older = builder().with_route(|route| route.with_lease(RouteConfig::MIN_LEASE)).build().unwrap();
     let _running = AbortOnDropHandle::new(tokio::spawn(older.run(std::future::pending::<()>())));
@@ -139,7 +139,7 @@ async fn operator_ends_the_wait_after_a_rollback() {
         let output = config.call(arguments);
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    until(seconds(60), "status names the wait", async || call(&["status"]).contains("handler_missing")).await;
+    until("status names the wait", async || call(&["status"]).contains("handler_missing")).await;
     let status = call(&["status"]);
     assert!(status.contains("handlers expire") && !status.contains("topic_paused"), "{status}");
     assert!(call(&["handlers", "list"]).contains("account new: "));
@@ -147,6 +147,6 @@ async fn operator_ends_the_wait_after_a_rollback() {
     assert!(call(&["handlers", "list", "--set", "database.schema=outbox"]).contains("add --outbox NAME"));
 
     assert!(call(&["handlers", "expire", "account", "new"]).contains("has expired"));
-    until(seconds(60), "the aggregate continues", async || db.psql("SELECT version FROM ledger") == "2").await;
+    until("the aggregate continues", async || db.psql("SELECT version FROM ledger") == "2").await;
     assert_eq!(db.psql("SELECT event_type FROM consumer_ledger.dead_letters"), "new");
 }

@@ -13,7 +13,7 @@ use tokio::task::block_in_place;
 
 use super::chaos::MISPLACED;
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{pass, seconds, until};
+use crate::fixtures::deadline::{pass, until};
 
 const ACCOUNTS: i64 = 7;
 const HANDLED: &str = "SELECT count(*) FROM ledger";
@@ -45,7 +45,7 @@ impl Producer {
     async fn expect_exact_ledger(&self, db: &Database) {
         let sent = self.sent.load(SeqCst);
         let mut last = String::new();
-        until(seconds(120), "every event is handled", async || {
+        until("every event is handled", async || {
             let state = db.psql(STATE);
             if state != last {
                 println!("{sent} sent, {state}");
@@ -67,7 +67,7 @@ fn start_consumers(database_url: &str, Subscription { broker, url, name }: &Subs
 
 async fn handle_more(db: &Database, events: i64) {
     let target = db.number(HANDLED).await + events;
-    until(seconds(90), "events are handled", async || db.number(HANDLED).await >= target).await;
+    until("events are handled", async || db.number(HANDLED).await >= target).await;
 }
 
 async fn ledger_is_exact(broker: &str, mode: &str) {
@@ -92,10 +92,10 @@ async fn ledger_is_exact(broker: &str, mode: &str) {
     let fail_over = async {
         handle_more(&db, 50).await;
         let has_ledger = async || block_in_place(|| standby.psql(HANDLED)).is_ok_and(|count| count != "0");
-        until(seconds(60), "the standby has events", has_ledger).await;
+        until("the standby has events", has_ledger).await;
         replication.hold_replies();
         let replicated = db.number(RECEIVED).await;
-        until(seconds(90), "the standby is behind", async || db.number(HANDLED).await > replicated + 50).await;
+        until("the standby is behind", async || db.number(HANDLED).await > replicated + 50).await;
         let lost =
             db.number(RECEIVED).await - block_in_place(|| standby.psql(RECEIVED)).unwrap().parse::<i64>().unwrap();
         assert!(lost > 0);

@@ -12,7 +12,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, until};
-use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
+use crate::fixtures::relay::RelayConfig;
 use crate::fixtures::tap::Tap;
 
 /// `step` says what the handler does after it has written the ledger.
@@ -53,7 +53,7 @@ struct Case {
 
 impl Case {
     async fn new(name: &str) -> Self {
-        let db = Database::shared(name).await;
+        let db = Database::shared(name);
         db.psql("CREATE TABLE ledger (place serial, step text)");
         Self { db, queue: MemoryQueue::new(), fixed: Fixed::default() }
     }
@@ -73,10 +73,7 @@ impl Case {
     }
 
     async fn wait_ledger(&self, steps: i64) {
-        until(WAIT_TIMEOUT, "the ledger is written", async || {
-            self.db.number("SELECT count(*) FROM ledger").await >= steps
-        })
-        .await;
+        until("the ledger is written", async || self.db.number("SELECT count(*) FROM ledger").await >= steps).await;
     }
 
     fn ledger(&self) -> String {
@@ -98,7 +95,7 @@ async fn duplicates_and_unhandled_types_are_skipped_and_new_events_continue_the_
     case.wait_ledger(2).await;
     assert_eq!(case.ledger(), "emit last");
     assert_eq!(case.db.psql("SELECT headers ->> 'traceparent' FROM outbox.events").trim(), "00-ab-cd-01");
-    until(WAIT_TIMEOUT, "all is acknowledged", async || case.queue.unacknowledged() == 0 && health.is_ready()).await;
+    until("all is acknowledged", async || case.queue.unacknowledged() == 0 && health.is_ready()).await;
     for sample in [
         r#"received_total{route="test"} 5"#,
         r#"duplicates_total{route="test"} 2"#,
@@ -122,7 +119,7 @@ async fn failing_events_roll_back_become_dead_letters_and_can_be_redriven() {
     let _running = case.start(&case.db.url(), |builder| builder.with_timeout(Duration::from_secs(2)));
     case.wait_ledger(1).await;
     let dead = "SELECT count(*) FROM consumer_test.dead_letters";
-    until(WAIT_TIMEOUT, "all failures are dead letters", async || case.db.number(dead).await == 7).await;
+    until("all failures are dead letters", async || case.db.number(dead).await == 7).await;
     assert_eq!(case.ledger(), "last");
     let cli = cli.with("database.schema", "consumer_test");
     let listed = String::from_utf8(cli.call(&["dead-letters", "list", "--output", "json"]).stdout).unwrap();
@@ -147,7 +144,7 @@ async fn backlog_stays_in_the_broker_while_the_local_queue_is_full() {
             .with_route(|route| route.with_max_attempts(u32::MAX).with_retry_max(Duration::from_millis(50)))
     };
     let _running = case.start(&case.db.url(), retrying);
-    until(WAIT_TIMEOUT, "the local queue fills", async || case.queue.unacknowledged() <= 20).await;
+    until("the local queue fills", async || case.queue.unacknowledged() <= 20).await;
     pass(Duration::from_secs(1)).await;
     assert_eq!(case.queue.unacknowledged(), 20);
     case.fixed.store(true, SeqCst);
@@ -160,9 +157,8 @@ async fn outages_are_reported_and_nothing_is_acknowledged_before_it_is_stored() 
     let proxy = FaultProxy::start(case.db.authority()).await.unwrap();
     proxy.set_mode(Mode::Refuse);
     let (health, _running) = case.start(&proxy.url_for(&case.db.url()), |builder| builder);
-    let reports = async |text: &str| {
-        until(WAIT_TIMEOUT, text, async || health.problem().is_some_and(|problem| problem.contains(text))).await
-    };
+    let reports =
+        async |text: &str| until(text, async || health.problem().is_some_and(|problem| problem.contains(text))).await;
     reports("creating the consumer's tables").await;
     case.queue.set_down(true);
     proxy.set_mode(Mode::Pass);
@@ -174,7 +170,7 @@ async fn outages_are_reported_and_nothing_is_acknowledged_before_it_is_stored() 
     assert!(case.queue.unacknowledged() == 1 && health.is_live());
     proxy.set_mode(Mode::Pass);
     case.wait_ledger(1).await;
-    until(WAIT_TIMEOUT, "the consumer recovers", async || health.is_ready()).await;
+    until("the consumer recovers", async || health.is_ready()).await;
 }
 
 #[tokio::test]

@@ -60,16 +60,16 @@ impl System {
     /// Waits until new events have been written and published.
     async fn wait_published(&self) {
         let target = self.source.number(COMMITTED).await + STAGE;
-        until(LIMIT, "new events are written", async || self.source.number(COMMITTED).await >= target).await;
+        until("new events are written", async || self.source.number(COMMITTED).await >= target).await;
         let last = self.source.number("SELECT coalesce(max(id), 0) FROM outbox.events").await;
         let pending = format!("SELECT count(*) FROM outbox.events WHERE id <= {last}");
-        until(LIMIT, "new events are published", async || self.source.number(&pending).await == 0).await;
+        until("new events are published", async || self.source.number(&pending).await == 0).await;
     }
 
     /// Waits until the handler has caught up and handled new events.
     async fn wait_handled(&self) {
         let target = self.source.number(COMMITTED).await + STAGE;
-        until(LIMIT, "new events are handled", async || self.sink.number(HANDLED).await >= target).await;
+        until("new events are handled", async || self.sink.number(HANDLED).await >= target).await;
     }
 
     /// Starts a relay, which stands by, and stops the old one.
@@ -115,8 +115,8 @@ impl System {
 async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
     let rabbitmq = Subscription::provision("rabbitmq").await;
     let kafka = Subscription::provision("kafka").await;
-    let source = Database::shared("moving_source").await;
-    let sink = Database::shared("moving_sink").await;
+    let source = Database::shared("moving_source");
+    let sink = Database::shared("moving_sink");
     let config = RelayConfig::new(&source.url());
     source.psql("CREATE TABLE accounts AS SELECT generate_series(1, 12) AS account, 0 AS version");
     sink.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
@@ -154,7 +154,7 @@ async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
         // Step 2.
         let received = received.replace("billing", "ledger").replace("EVENT_ID", source.psql(MARKER).trim());
         let consumer = system.consumer(rabbitmq);
-        until(LIMIT, "the marker is in the inbox", async || sink.number(&received).await == 1).await;
+        until("the marker is in the inbox", async || sink.number(&received).await == 1).await;
         system.outlast_kafka().await;
 
         // Step 3, its rollback, and step 3 again.
@@ -170,9 +170,9 @@ async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
     let ((), _running) = tokio::join!(produce, follow_guide);
 
     let committed = source.number(COMMITTED).await;
-    until(LIMIT, "the outbox is empty", async || source.count("events").await == 0).await;
-    until(LIMIT, "every event is handled", async || sink.number(HANDLED).await >= committed).await;
-    until(LIMIT, "the queue is empty", async || source.number(QUEUED).await == 0).await;
+    until("the outbox is empty", async || source.count("events").await == 0).await;
+    until("every event is handled", async || sink.number(HANDLED).await >= committed).await;
+    until("the queue is empty", async || source.number(QUEUED).await == 0).await;
     println!("{committed} events");
     assert_eq!((sink.number(HANDLED).await, sink.number(MISPLACED).await), (committed, 0));
     assert_eq!(sink.number("SELECT count(*) FROM consumer_ledger.all_events").await, 0);

@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{pass, seconds, until};
+use crate::fixtures::deadline::{pass, until};
 
 const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
 
@@ -32,7 +32,7 @@ impl Replica {
         let consumer = builder.handle(async |_: Changed, _: &mut Context| HandlerResult::Ok(())).build().unwrap();
         let (health, stop) = (consumer.health(), CancellationToken::new());
         let task = tokio::spawn(consumer.run(stop.clone().cancelled_owned()).map(Result::unwrap));
-        until(seconds(60), "the replica is ready", async || health.is_ready()).await;
+        until("the replica is ready", async || health.is_ready()).await;
         Self { health, stop, task: AbortOnDropHandle::new(task) }
     }
 
@@ -53,12 +53,12 @@ async fn connected(broker: &str) -> Connected {
 }
 
 async fn wait_received(db: &Database, count: i64) {
-    until(seconds(60), "the events are stored", async || db.number(RECEIVED).await == count).await;
+    until("the events are stored", async || db.number(RECEIVED).await == count).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_nats_replicas_need_few_temporary_consumers() {
-    let (broker, db) = (connected("nats").await, Database::shared("churn").await);
+    let (broker, db) = (connected("nats").await, Database::shared("churn"));
     let client = Box::pin(async_nats::connect(&broker.0.url)).await.unwrap();
     let mut created =
         client.subscribe(format!("$JS.EVENT.ADVISORY.CONSUMER.CREATED.{}.*", broker.0.name)).await.unwrap();
@@ -78,7 +78,7 @@ async fn three_nats_replicas_need_few_temporary_consumers() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn graceful_stop_leaves_no_sqs_poll_that_takes_messages() {
-    let (broker, db) = (connected("sqs").await, Database::shared("sqs_stop").await);
+    let (broker, db) = (connected("sqs").await, Database::shared("sqs_stop"));
     let url = broker.0.urls()[1].replace("visibility_timeout=6s", "visibility_timeout=10m");
     let subscriber = || url::subscriber(&format!("{url}&access_key_id=demo&secret_access_key=demo")).unwrap();
     let replica = Replica::start(&db, subscriber()).await;
@@ -92,7 +92,7 @@ async fn graceful_stop_leaves_no_sqs_poll_that_takes_messages() {
 
 /// Starts a consumer on a stream that has lost its first messages, and restarts it after all have been deleted.
 async fn deletion_of_nothing_unread_is_no_gap(broker: &str, option: &str) {
-    let (broker, db) = (connected(broker).await, Database::shared("no_gap").await);
+    let (broker, db) = (connected(broker).await, Database::shared("no_gap"));
     let url = format!("{}{}", broker.0.urls()[1], option.replace("NAME", &broker.0.name));
     let subscriber = || url::subscriber(&url).unwrap();
     send(&broker, "other").await;

@@ -7,7 +7,7 @@ use outbox_fixtures::redis::{command, create_stream};
 use outbox_fixtures::subscription::Subscription;
 use outbox_redis::{RedisConfig, RedisSubscriber, RedisSubscriberConfig};
 
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 
 /// Adds entries that are not events, with the given bodies.
 async fn add(stream: &Subscription, bodies: &[&str]) {
@@ -87,7 +87,7 @@ async fn subscriber_that_waited_behind_another_starts_at_its_entry() {
         }
     };
     let publish = async {
-        until(seconds(60), "both subscribers are blocked", async || {
+        until("both subscribers are blocked", async || {
             command::<String>(&stream.url, &["INFO", "clients"]).await.contains("blocked_clients:2")
         })
         .await;
@@ -107,5 +107,5 @@ async fn idle_read_may_block_for_longer_than_the_timeout() {
     let config = RedisSubscriberConfig::new("", &stream.name, "test").with_connection(connection);
     let mut subscriber = RedisSubscriber::connect(config).unwrap();
     // A busy machine can exceed the short timeout, so one successful read is enough.
-    until(seconds(60), "an idle read succeeds", async || subscriber.receive(1).await == Ok(Vec::new())).await;
+    until("an idle read succeeds", async || subscriber.receive(1).await == Ok(Vec::new())).await;
 }

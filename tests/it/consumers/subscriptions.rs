@@ -9,7 +9,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 
 #[derive(serde::Deserialize, outbox_core::Event)]
 #[event(aggregate_type = "account", event_type = "changed")]
@@ -41,7 +41,7 @@ impl Running {
 }
 
 async fn setup(broker: &str) -> (Subscription, Database) {
-    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("subscriptions").await);
+    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("subscriptions"));
     db.psql("CREATE TABLE seen (place bigserial, consumer text, number int)");
     (subscription, db)
 }
@@ -57,16 +57,16 @@ async fn publish(subscription: &Subscription, numbers: std::ops::RangeInclusive<
 
 async fn until_seen(db: &Database, consumer: &str, expected: &str) {
     let seen = format!("SELECT string_agg(number::text, ' ' ORDER BY place) FROM seen WHERE consumer = '{consumer}'");
-    until(seconds(90), expected, async || db.psql(&seen) == expected).await;
+    until(expected, async || db.psql(&seen) == expected).await;
 }
 
 async fn second_name_receives_only_if_it_starts_after_the_first_has_stopped(broker: &str) {
     let (subscription, db) = setup(broker).await;
     let first = Running::start("first", &db, subscription.subscriber());
-    until(seconds(60), "the first consumer receives", async || first.health.is_ready()).await;
+    until("the first consumer receives", async || first.health.is_ready()).await;
     let second = Running::start("second", &db, subscription.subscriber());
     let is_refused = || second.health.problem().is_some_and(|problem| problem.contains("consumer `first` receives"));
-    until(seconds(60), "the second consumer says why it waits", async || is_refused()).await;
+    until("the second consumer says why it waits", async || is_refused()).await;
     publish(&subscription, 1..=6).await;
     until_seen(&db, "first", "1 2 3 4 5 6").await;
     first.stop().await;
@@ -101,7 +101,7 @@ async fn new_name_and_subscription_receive_the_past_and_the_future(broker: &str)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refused_name_does_not_take_over_while_the_owner_restarts() {
-    let db = Database::shared("claims").await;
+    let db = Database::shared("claims");
     let (mut conn, inbox) = (db.connect().await, Inbox::default());
     inbox.create(&mut conn).await.unwrap();
     let [owner, restarted, other] = [(); 3].map(|()| Replicas::new(&inbox));

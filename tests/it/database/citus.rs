@@ -15,7 +15,7 @@ use tokio::task::{JoinSet, block_in_place};
 
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::{Database, number, run};
-use crate::fixtures::deadline::{pass, seconds, until};
+use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::pages::shell;
 use crate::fixtures::relay::RelayConfig;
 
@@ -149,8 +149,8 @@ async fn citus_that_is_added_later_is_reported_until_the_migrator_sets_it_up() {
         let running = config.start_with(&[]).await;
         cluster.db.psql(ENQUEUE);
         let reported = r#"code="unsafe_database",severity="error"} 1"#;
-        until(seconds(90), "the gauge reports it", async || running.scrape().await.contains(reported)).await;
-        until(seconds(60), "delivery continues", async || cluster.db.count("events").await == 0).await;
+        until("the gauge reports it", async || running.scrape().await.contains(reported)).await;
+        until("delivery continues", async || cluster.db.count("events").await == 0).await;
         assert_eq!(running.probe("/readyz").await.0, 200);
         assert_eq!(running.stop().await, Some(0));
     }
@@ -264,7 +264,7 @@ async fn crash_coordinator(has_triggers: bool) -> Faults {
     let _consumer =
         consumer.args([&cluster.db.url(), "nats", &url, &name, "single"]).kill_on_drop(true).spawn().unwrap();
     change(&mut cluster.db.connect().await, 1).await.unwrap();
-    until(seconds(60), "the consumer has started", async || cluster.db.number(HANDLED).await == 1).await;
+    until("the consumer has started", async || cluster.db.number(HANDLED).await == 1).await;
     if !has_triggers {
         cluster.db.psql("DROP FUNCTION outbox.force_two_phase_commit, consumer_ledger.force_two_phase_commit CASCADE");
     }
@@ -275,7 +275,7 @@ async fn crash_coordinator(has_triggers: bool) -> Faults {
     let db = &mut cluster.db;
     for crash in 0..CRASHES {
         let (handled, committed) = (db.number(HANDLED).await, commits.load(SeqCst));
-        until(seconds(90), "both sides are working", async || {
+        until("both sides are working", async || {
             db.number(HANDLED).await > handled + 10 && commits.load(SeqCst) > committed + 10
         })
         .await;
@@ -288,14 +288,14 @@ async fn crash_coordinator(has_triggers: bool) -> Faults {
     }
     producers.shutdown().await;
     let sessions = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'app'";
-    until(seconds(60), "the producers' transactions have ended", async || db.number(sessions).await == 0).await;
+    until("the producers' transactions have ended", async || db.number(sessions).await == 0).await;
 
     let is_recovered = |worker: &Postgres| worker.psql("SELECT count(*) FROM pg_prepared_xacts").unwrap() == "0";
     let db = &cluster.db;
-    until(seconds(60), "the outbox is empty", async || db.count("events").await == 0).await;
+    until("the outbox is empty", async || db.count("events").await == 0).await;
     // This event follows all others in the stream, so they have been received when it has.
     db.psql(r#"SELECT outbox.enqueue('account', '0', 'changed', '{"account": 0, "version": 1}')"#);
-    until(seconds(180), "every event is handled", async || {
+    until("every event is handled", async || {
         db.number("SELECT count(*) FROM ledger WHERE account = 0").await > 0
             && db.number("SELECT count(*) FROM consumer_ledger.all_events").await == 0
             && block_in_place(|| cluster.workers.iter().all(is_recovered))

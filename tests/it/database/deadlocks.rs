@@ -23,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::deadline::{is_full, seconds, until};
 use crate::fixtures::embedded::config;
 use crate::fixtures::load::{self, Load, event};
 use crate::fixtures::recorder::Recorder;
@@ -182,57 +182,54 @@ async fn settle(store: &PgStore, confirmed: &[Confirmed]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_relay_and_operator_actions_do_not_deadlock() {
-    let db = Database::shared("deadlocks").await;
+    let db = Database::shared("deadlocks");
     let length = if is_full() { seconds(600) } else { seconds(10) };
-    within(length + seconds(120), async {
-        load::prepare(&db).await;
-        let (recorder, end) = (Recorder::new(), Instant::now() + length);
-        let publisher = Arc::new(Flaky { recorder: Arc::clone(&recorder), is_healthy: AtomicBool::new(false) });
-        let mut working = JoinSet::new();
-        for number in 0..RELAYS {
-            working.spawn(relays(db.url(), number, Arc::clone(&publisher), end));
-        }
-        let done = Arc::new(AtomicU64::new(0));
-        for _ in 0..3 {
-            working.spawn(operate(db.url(), end, Arc::clone(&done)));
-        }
-        for _ in 0..2 {
-            working.spawn(confirm_late(db.url(), end));
-        }
-        let mut retaining = JoinSet::new();
-        for _ in 0..2 {
-            let retention = Retention::new(&PgConfig::new(db.url())).unwrap();
-            let retention = retention.with_history(seconds(86_400), Partition::Day).with_dead_letters(seconds(86_400));
-            retaining.spawn(async move { retention.run().await });
-        }
-        let mut writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(usize::MAX) });
-        while let Some(ended) = working.join_next().await {
-            ended.unwrap();
-        }
-        writers.shutdown().await;
-        retaining.shutdown().await;
+    load::prepare(&db).await;
+    let (recorder, end) = (Recorder::new(), Instant::now() + length);
+    let publisher = Arc::new(Flaky { recorder: Arc::clone(&recorder), is_healthy: AtomicBool::new(false) });
+    let mut working = JoinSet::new();
+    for number in 0..RELAYS {
+        working.spawn(relays(db.url(), number, Arc::clone(&publisher), end));
+    }
+    let done = Arc::new(AtomicU64::new(0));
+    for _ in 0..3 {
+        working.spawn(operate(db.url(), end, Arc::clone(&done)));
+    }
+    for _ in 0..2 {
+        working.spawn(confirm_late(db.url(), end));
+    }
+    let mut retaining = JoinSet::new();
+    for _ in 0..2 {
+        let retention = Retention::new(&PgConfig::new(db.url())).unwrap();
+        let retention = retention.with_history(seconds(86_400), Partition::Day).with_dead_letters(seconds(86_400));
+        retaining.spawn(async move { retention.run().await });
+    }
+    let mut writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(usize::MAX) });
+    while let Some(ended) = working.join_next().await {
+        ended.unwrap();
+    }
+    writers.shutdown().await;
+    retaining.shutdown().await;
 
-        // Drain the outbox with failures switched off, redriving dead letters and retrying blocked events.
-        publisher.is_healthy.store(true, Relaxed);
-        let last = tokio::spawn(relays(db.url(), 1, Arc::clone(&publisher), Instant::now() + seconds(60)));
-        let (schema, all, operator) = (SchemaName::default(), Selector::default(), Operator::default());
-        until(seconds(60), "all events are delivered", || async {
-            let mut conn = db.connect().await;
-            dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 1_000).await.unwrap();
-            blocked::retry(&mut conn, &schema, &all, &operator, 0).await.unwrap();
-            (db.count("events").await, db.count("dead_letters").await) == (0, 0)
-        })
-        .await;
-        last.abort();
-        let verdict = load::history(&db).await.judge(recorder.arrivals());
-        println!("{verdict}; operators changed {}", done.load(Relaxed));
-        assert!(verdict.lost == 0 && verdict.committed > 100 && done.load(Relaxed) > 100, "{verdict}");
-        // Wait for all sessions to end before reading the deadlock count, because a session may not report its
-        // statistics until then.
-        let sessions = "SELECT count(*) - 1 FROM pg_stat_activity WHERE datname = current_database()";
-        until(seconds(20), "all sessions have ended", || async { db.number(sessions).await == 0 }).await;
-        let deadlocks = "SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()";
-        assert_eq!(db.number(deadlocks).await, 0);
+    // Drain the outbox with failures switched off, redriving dead letters and retrying blocked events.
+    publisher.is_healthy.store(true, Relaxed);
+    let last = tokio::spawn(relays(db.url(), 1, Arc::clone(&publisher), Instant::now() + seconds(60)));
+    let (schema, all, operator) = (SchemaName::default(), Selector::default(), Operator::default());
+    until("all events are delivered", || async {
+        let mut conn = db.connect().await;
+        dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 1_000).await.unwrap();
+        blocked::retry(&mut conn, &schema, &all, &operator, 0).await.unwrap();
+        (db.count("events").await, db.count("dead_letters").await) == (0, 0)
     })
     .await;
+    last.abort();
+    let verdict = load::history(&db).await.judge(recorder.arrivals());
+    println!("{verdict}; operators changed {}", done.load(Relaxed));
+    assert!(verdict.lost == 0 && verdict.committed > 100 && done.load(Relaxed) > 100, "{verdict}");
+    // Wait for all sessions to end before reading the deadlock count, because a session may not report its
+    // statistics until then.
+    let sessions = "SELECT count(*) - 1 FROM pg_stat_activity WHERE datname = current_database()";
+    until("all sessions have ended", || async { db.number(sessions).await == 0 }).await;
+    let deadlocks = "SELECT deadlocks FROM pg_stat_database WHERE datname = current_database()";
+    assert_eq!(db.number(deadlocks).await, 0);
 }

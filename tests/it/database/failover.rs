@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::load::{self, Background, Load};
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -53,7 +53,7 @@ impl Scenario {
     async fn relay(&self) -> Relay {
         let relay = self.config.start().await;
         if self.tenants.is_empty() {
-            relay.wait_owner(seconds(20)).await;
+            relay.wait_owner().await;
         }
         wait_ready(&relay).await;
         relay
@@ -71,10 +71,7 @@ impl Scenario {
             run(&mut conn, &write).await;
             written.insert(EventId::from_uuid(id));
         }
-        until(limit, "every outbox delivers", async || {
-            written.is_subset(&self.consumer.events().into_iter().collect())
-        })
-        .await;
+        until("every outbox delivers", async || written.is_subset(&self.consumer.events().into_iter().collect())).await;
     }
 
     /// Starts a standby that replicates from `upstream`.
@@ -89,12 +86,12 @@ impl Scenario {
     }
 
     async fn wait_for_more(&self, messages: usize) {
-        self.consumer.wait_for(self.consumer.count() + messages, seconds(40)).await;
+        self.consumer.wait_for(self.consumer.count() + messages).await;
     }
 
     async fn drained(&self, relay: &Relay) {
         self.deliver_one_each(seconds(60)).await;
-        until(seconds(60), "the outbox is empty", || async { self.db.count("events").await == 0 }).await;
+        until("the outbox is empty", || async { self.db.count("events").await == 0 }).await;
         wait_ready(relay).await;
         assert!(relay.is_alive());
         assert_eq!((self.db.count("retries").await, self.db.count("dead_letters").await), (0, 0));
@@ -102,12 +99,12 @@ impl Scenario {
 }
 
 async fn wait_ready(relay: &Relay) {
-    until(seconds(30), "the relay is ready", async || relay.probe("/readyz").await.0 == 200).await;
+    until("the relay is ready", async || relay.probe("/readyz").await.0 == 200).await;
 }
 
 /// Waits until `/readyz` gives this reason. One of many outboxes is listed with it, and may leave the relay ready.
 async fn wait_for_reason(relay: &Relay, reason: &str) {
-    until(seconds(30), reason, async || {
+    until(reason, async || {
         let body = relay.probe("/readyz").await.1;
         if body.get("outboxes").is_some() {
             return body.to_string().contains(reason);
@@ -147,68 +144,62 @@ with_one_outbox_and_with_40! {
 
 /// The old primary keeps its connections open and never responds again.
 async fn delivery_resumes_after_the_primary_freezes(outboxes: usize) {
-    within(seconds(200), async {
-        let mut scenario = Scenario::start(outboxes).await;
-        let upstream = scenario.db.authority();
-        let primary = FaultProxy::start(&upstream).await.unwrap();
-        scenario.address.set_upstream(primary.addr().to_string());
-        let standby = scenario.standby(&upstream);
-        let relay = scenario.relay().await;
-        // Most outboxes sleep, so only their watcher can notice the failover.
-        load::write(&mut scenario.db.connect().await, "before").await.unwrap();
-        scenario.consumer.wait_for(1, seconds(40)).await;
+    let mut scenario = Scenario::start(outboxes).await;
+    let upstream = scenario.db.authority();
+    let primary = FaultProxy::start(&upstream).await.unwrap();
+    scenario.address.set_upstream(primary.addr().to_string());
+    let standby = scenario.standby(&upstream);
+    let relay = scenario.relay().await;
+    // Most outboxes sleep, so only their watcher can notice the failover.
+    load::write(&mut scenario.db.connect().await, "before").await.unwrap();
+    scenario.consumer.wait_for(1).await;
 
-        primary.set_mode(Mode::Blackhole);
-        block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
-        scenario.address.set_upstream(format!("127.0.0.1:{}", standby.port()));
-        let _old = scenario.db.replace_server(standby);
-        block_in_place(|| scenario.db.server().promote()).unwrap();
-        let promoted = Instant::now();
-        // Waiting for a probe on the old connection to time out would take over 30 s.
-        scenario.deliver_one_each(seconds(28)).await;
-        println!("all {outboxes} outboxes had delivered {:?} after the promotion", promoted.elapsed());
-        scenario.drained(&relay).await;
-        let verdict = load::history(&scenario.db).await.judge(scenario.consumer.events());
-        assert!(verdict.holds(), "{verdict}");
-    })
-    .await;
+    primary.set_mode(Mode::Blackhole);
+    block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
+    scenario.address.set_upstream(format!("127.0.0.1:{}", standby.port()));
+    let _old = scenario.db.replace_server(standby);
+    block_in_place(|| scenario.db.server().promote()).unwrap();
+    let promoted = Instant::now();
+    // Waiting for a probe on the old connection to time out would take over 30 s.
+    scenario.deliver_one_each(seconds(28)).await;
+    println!("all {outboxes} outboxes had delivered {:?} after the promotion", promoted.elapsed());
+    scenario.drained(&relay).await;
+    let verdict = load::history(&scenario.db).await.judge(scenario.consumer.events());
+    assert!(verdict.holds(), "{verdict}");
 }
 
 /// A planned switchover. The address points to the replica before its promotion, and the relay must not read from it
 /// until then.
 async fn switchover_to_up_to_date_replica_loses_no_events(outboxes: usize) {
-    within(seconds(200), async {
-        let mut scenario = Scenario::start(outboxes).await;
-        let upstream = scenario.db.authority();
-        let standby = scenario.standby(&upstream);
-        let relay = scenario.relay().await;
-        let url = scenario.address.url_for(&scenario.db.url());
-        let writers = Background::start(&url, 6);
-        scenario.wait_for_more(2 * WINDOW).await;
+    let mut scenario = Scenario::start(outboxes).await;
+    let upstream = scenario.db.authority();
+    let standby = scenario.standby(&upstream);
+    let relay = scenario.relay().await;
+    let url = scenario.address.url_for(&scenario.db.url());
+    let writers = Background::start(&url, 6);
+    scenario.wait_for_more(2 * WINDOW).await;
 
-        block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
-        scenario.redirect_to(standby.port());
-        wait_for_reason(&relay, "the server is a replica").await;
-        let checked = String::from_utf8(scenario.config.call(&["check", "--connect"]).stdout).unwrap();
-        assert!(checked.contains(": error: the server is a replica") && checked.contains("the primary"), "{checked}");
-        let _old = scenario.db.replace_server(standby);
-        block_in_place(|| scenario.db.server().promote()).unwrap();
-        let promoted = Instant::now();
-        scenario.wait_for_more(1).await;
-        println!("delivery resumed {:?} after the promotion", promoted.elapsed());
+    block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
+    scenario.redirect_to(standby.port());
+    wait_for_reason(&relay, "the server is a replica").await;
+    let checked = String::from_utf8(scenario.config.call(&["check", "--connect"]).stdout).unwrap();
+    assert!(checked.contains(": error: the server is a replica") && checked.contains("the primary"), "{checked}");
+    let _old = scenario.db.replace_server(standby);
+    block_in_place(|| scenario.db.server().promote()).unwrap();
+    let promoted = Instant::now();
+    scenario.wait_for_more(1).await;
+    println!("delivery resumed {:?} after the promotion", promoted.elapsed());
 
-        scenario.wait_for_more(WINDOW).await;
-        writers.stop().await;
-        scenario.drained(&relay).await;
-        let history = load::history(&scenario.db).await;
-        assert_eq!(relay.stop().await, Some(0));
-        let consumer = &scenario.consumer;
-        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
-        let verdict = history.judge(consumer.events());
-        println!("{verdict}");
-        assert!(verdict.holds() && verdict.duplicates <= WINDOW, "{verdict}");
-    })
-    .await;
+    scenario.wait_for_more(WINDOW).await;
+    writers.stop().await;
+    scenario.drained(&relay).await;
+    let history = load::history(&scenario.db).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let consumer = &scenario.consumer;
+    until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+    let verdict = history.judge(consumer.events());
+    println!("{verdict}");
+    assert!(verdict.holds() && verdict.duplicates <= WINDOW, "{verdict}");
 }
 
 /// Whether the relay's lease was replicated to the standby.
@@ -230,147 +221,135 @@ async fn events_with_reused_row_ids_are_delivered_after_failover_to_a_replica_th
 /// reused. Every event on the new primary must be delivered, even if its row ID matches one that the relay has queued,
 /// has in flight or has delivered.
 async fn fail_over_with_reused_ids(outboxes: usize, owner: Owner) {
-    within(seconds(200), async {
-        let mut scenario = Scenario::start(outboxes).await;
-        let link = FaultProxy::start(scenario.db.authority()).await.unwrap();
-        let standby = scenario.standby(&link.addr().to_string());
-        load::fill(&scenario.db, 500, 50).await;
-        let early = match owner {
-            Owner::Replicated => Some(scenario.relay().await),
-            Owner::Unknown => None,
-        };
-        if owner == Owner::Replicated {
-            until(seconds(20), "the outbox is empty", || async { scenario.db.count("events").await == 0 }).await;
-        }
-        // Wait until the standby has replayed all WAL written so far. Lease renewals keep adding more.
-        let end = scenario.db.psql("SELECT pg_current_wal_lsn()");
-        let caught_up = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'::pg_lsn");
-        until(seconds(20), "the standby has caught up", || async {
-            block_in_place(|| standby.psql(&caught_up)).unwrap() == "t"
-        })
-        .await;
-        link.apply(Mode::Closed).await;
-        let relay = match early {
-            Some(relay) => relay,
-            None => scenario.relay().await,
-        };
+    let mut scenario = Scenario::start(outboxes).await;
+    let link = FaultProxy::start(scenario.db.authority()).await.unwrap();
+    let standby = scenario.standby(&link.addr().to_string());
+    load::fill(&scenario.db, 500, 50).await;
+    let early = match owner {
+        Owner::Replicated => Some(scenario.relay().await),
+        Owner::Unknown => None,
+    };
+    if owner == Owner::Replicated {
+        until("the outbox is empty", || async { scenario.db.count("events").await == 0 }).await;
+    }
+    // Wait until the standby has replayed all WAL written so far. Lease renewals keep adding more.
+    let end = scenario.db.psql("SELECT pg_current_wal_lsn()");
+    let caught_up = format!("SELECT pg_last_wal_replay_lsn() >= '{end}'::pg_lsn");
+    until("the standby has caught up", || async { block_in_place(|| standby.psql(&caught_up)).unwrap() == "t" }).await;
+    link.apply(Mode::Closed).await;
+    let relay = match early {
+        Some(relay) => relay,
+        None => scenario.relay().await,
+    };
 
-        // These writes reach only the old primary. The writers on the new primary use the same aggregates.
-        let load = Load { writers: 8, pause_ms: 0..4, ..Load::ordinary(1_000_000) };
-        let writers = load::spawn(&scenario.db.url(), &load);
-        scenario.wait_for_more(1_500).await;
-        block_in_place(|| scenario.db.server().kill9()).unwrap();
-        scenario.address.apply(Mode::Closed).await;
-        drop(writers);
-        let mut old = scenario.db.replace_server(standby);
-        block_in_place(|| scenario.db.server().promote()).unwrap();
-        // Events still in the new primary's outbox were already delivered, but their deletion was not replicated.
-        let back = usize::try_from(scenario.db.count("events").await).unwrap();
-        assert_eq!(back, if owner == Owner::Replicated { 0 } else { 500 });
-        let first = scenario.db.number("SELECT nextval('outbox.events_id_seq')").await;
+    // These writes reach only the old primary. The writers on the new primary use the same aggregates.
+    let load = Load { writers: 8, pause_ms: 0..4, ..Load::ordinary(1_000_000) };
+    let writers = load::spawn(&scenario.db.url(), &load);
+    scenario.wait_for_more(1_500).await;
+    block_in_place(|| scenario.db.server().kill9()).unwrap();
+    scenario.address.apply(Mode::Closed).await;
+    drop(writers);
+    let mut old = scenario.db.replace_server(standby);
+    block_in_place(|| scenario.db.server().promote()).unwrap();
+    // Events still in the new primary's outbox were already delivered, but their deletion was not replicated.
+    let back = usize::try_from(scenario.db.count("events").await).unwrap();
+    assert_eq!(back, if owner == Owner::Replicated { 0 } else { 500 });
+    let first = scenario.db.number("SELECT nextval('outbox.events_id_seq')").await;
 
-        // Advance the new primary's ID sequence beyond the old primary's before the relay connects. The relay then
-        // cannot notice the failover by a lower sequence value, only by the server's identity.
-        load::finish(load::spawn(&scenario.db.url(), &Load { events: 4_000, batch: 20, ..load.clone() })).await;
-        let port = scenario.db.server().port();
-        scenario.redirect_to(port);
-        scenario.address.apply(Mode::Pass).await;
-        let redirected = Instant::now();
-        scenario.wait_for_more(1).await;
-        println!("delivery resumed {:?} after the address moved to the new primary", redirected.elapsed());
-        load::finish(load::spawn(&scenario.db.url(), &Load { events: 500, ..load })).await;
-        scenario.drained(&relay).await;
-        assert_eq!(relay.stop().await, Some(0));
+    // Advance the new primary's ID sequence beyond the old primary's before the relay connects. The relay then
+    // cannot notice the failover by a lower sequence value, only by the server's identity.
+    load::finish(load::spawn(&scenario.db.url(), &Load { events: 4_000, batch: 20, ..load.clone() })).await;
+    let port = scenario.db.server().port();
+    scenario.redirect_to(port);
+    scenario.address.apply(Mode::Pass).await;
+    let redirected = Instant::now();
+    scenario.wait_for_more(1).await;
+    println!("delivery resumed {:?} after the address moved to the new primary", redirected.elapsed());
+    load::finish(load::spawn(&scenario.db.url(), &Load { events: 500, ..load })).await;
+    scenario.drained(&relay).await;
+    assert_eq!(relay.stop().await, Some(0));
 
-        block_in_place(|| old.start_again()).unwrap();
-        let last = block_in_place(|| old.psql("SELECT last_value FROM outbox.events_id_seq")).unwrap();
-        let reused = last.parse::<i64>().unwrap() - first;
-        assert!(reused > 500, "only {reused} IDs were reused");
-        assert!(scenario.db.number("SELECT last_value FROM outbox.events_id_seq").await > first + reused);
-        let history = load::history(&scenario.db).await;
-        let consumer = &scenario.consumer;
-        until(seconds(20), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
-        let verdict = history.judge(consumer.events());
-        println!("{reused} IDs were reused, {back} events reappeared: {verdict}");
-        assert_eq!((verdict.lost, verdict.order_violations, verdict.contradictory), (0, 0, 0), "{verdict}");
-        assert!(verdict.duplicates <= back + WINDOW, "{verdict}");
-        // Any delivered event that the new primary lacks must have been committed on the old one.
-        let text = block_in_place(|| old.psql("SELECT event_id FROM ledger")).unwrap();
-        let committed: HashSet<EventId> = text.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
-        let here = scenario.db.psql("SELECT event_id FROM ledger");
-        let here: HashSet<EventId> = here.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
-        let unknown = consumer.events().into_iter().filter(|id| !here.contains(id) && !committed.contains(id));
-        assert_eq!(unknown.count(), 0, "an uncommitted event was delivered");
-        assert!(verdict.invented > 500, "{verdict}");
-    })
-    .await;
+    block_in_place(|| old.start_again()).unwrap();
+    let last = block_in_place(|| old.psql("SELECT last_value FROM outbox.events_id_seq")).unwrap();
+    let reused = last.parse::<i64>().unwrap() - first;
+    assert!(reused > 500, "only {reused} IDs were reused");
+    assert!(scenario.db.number("SELECT last_value FROM outbox.events_id_seq").await > first + reused);
+    let history = load::history(&scenario.db).await;
+    let consumer = &scenario.consumer;
+    until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+    let verdict = history.judge(consumer.events());
+    println!("{reused} IDs were reused, {back} events reappeared: {verdict}");
+    assert_eq!((verdict.lost, verdict.order_violations, verdict.contradictory), (0, 0, 0), "{verdict}");
+    assert!(verdict.duplicates <= back + WINDOW, "{verdict}");
+    // Any delivered event that the new primary lacks must have been committed on the old one.
+    let text = block_in_place(|| old.psql("SELECT event_id FROM ledger")).unwrap();
+    let committed: HashSet<EventId> = text.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
+    let here = scenario.db.psql("SELECT event_id FROM ledger");
+    let here: HashSet<EventId> = here.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
+    let unknown = consumer.events().into_iter().filter(|id| !here.contains(id) && !committed.contains(id));
+    assert_eq!(unknown.count(), 0, "an uncommitted event was delivered");
+    assert!(verdict.invented > 500, "{verdict}");
 }
 
 /// Administrators and cloud providers make a database read-only when its disk is nearly full.
 async fn read_only_database_pauses_delivery_until_writable(outboxes: usize) {
-    within(seconds(150), async {
-        let scenario = Scenario::start(outboxes).await;
-        let relay = scenario.relay().await;
-        let mut conn = scenario.db.connect().await;
-        let url = scenario.address.url_for(&scenario.db.url());
-        let writers = Background::start(&url, 6);
-        for (set, reset) in [
-            // `ALTER SYSTEM` affects existing sessions, whereas `ALTER DATABASE` affects only new ones.
-            ("ALTER SYSTEM SET default_transaction_read_only = on", "ALTER SYSTEM RESET default_transaction_read_only"),
-            (
-                "ALTER DATABASE postgres SET default_transaction_read_only = on",
-                "ALTER DATABASE postgres RESET default_transaction_read_only",
-            ),
-        ] {
-            scenario.wait_for_more(800).await;
-            run(&mut conn, set).await;
-            run(&mut conn, "SELECT pg_reload_conf()").await;
-            scenario.address.cut();
-            wait_for_reason(&relay, "the database is read-only").await;
-            let before = scenario.consumer.count();
-            assert_eq!(relay.probe("/livez").await.0, 200);
-            until(seconds(20), "no lease is left", || async {
-                scenario.db.number("SELECT count(*) FROM outbox.relays WHERE lease_end > now()").await == 0
-            })
-            .await;
-            assert!(scenario.consumer.count() <= before + 2 * WINDOW, "the relay kept publishing without a lease");
-            run(&mut conn, "SET default_transaction_read_only = off").await;
-            run(&mut conn, reset).await;
-            run(&mut conn, "SELECT pg_reload_conf()").await;
-            let writable = Instant::now();
-            scenario.wait_for_more(1).await;
-            println!("delivery resumed {:?} after writes were allowed again", writable.elapsed());
-        }
-        writers.stop().await;
-        scenario.drained(&relay).await;
-        let history = load::history(&scenario.db).await;
-        assert_eq!(relay.stop().await, Some(0));
-        let consumer = &scenario.consumer;
-        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
-        let verdict = history.judge(consumer.events());
-        println!("{verdict}");
-        assert!(verdict.holds() && verdict.duplicates <= 2 * WINDOW, "{verdict}");
-    })
-    .await;
+    let scenario = Scenario::start(outboxes).await;
+    let relay = scenario.relay().await;
+    let mut conn = scenario.db.connect().await;
+    let url = scenario.address.url_for(&scenario.db.url());
+    let writers = Background::start(&url, 6);
+    for (set, reset) in [
+        // `ALTER SYSTEM` affects existing sessions, whereas `ALTER DATABASE` affects only new ones.
+        ("ALTER SYSTEM SET default_transaction_read_only = on", "ALTER SYSTEM RESET default_transaction_read_only"),
+        (
+            "ALTER DATABASE postgres SET default_transaction_read_only = on",
+            "ALTER DATABASE postgres RESET default_transaction_read_only",
+        ),
+    ] {
+        scenario.wait_for_more(800).await;
+        run(&mut conn, set).await;
+        run(&mut conn, "SELECT pg_reload_conf()").await;
+        scenario.address.cut();
+        wait_for_reason(&relay, "the database is read-only").await;
+        let before = scenario.consumer.count();
+        assert_eq!(relay.probe("/livez").await.0, 200);
+        until("no lease is left", || async {
+            scenario.db.number("SELECT count(*) FROM outbox.relays WHERE lease_end > now()").await == 0
+        })
+        .await;
+        assert!(scenario.consumer.count() <= before + 2 * WINDOW, "the relay kept publishing without a lease");
+        run(&mut conn, "SET default_transaction_read_only = off").await;
+        run(&mut conn, reset).await;
+        run(&mut conn, "SELECT pg_reload_conf()").await;
+        let writable = Instant::now();
+        scenario.wait_for_more(1).await;
+        println!("delivery resumed {:?} after writes were allowed again", writable.elapsed());
+    }
+    writers.stop().await;
+    scenario.drained(&relay).await;
+    let history = load::history(&scenario.db).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let consumer = &scenario.consumer;
+    until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+    let verdict = history.judge(consumer.events());
+    println!("{verdict}");
+    assert!(verdict.holds() && verdict.duplicates <= 2 * WINDOW, "{verdict}");
 }
 
 async fn relay_started_on_replica_delivers_after_promotion(outboxes: usize) {
-    within(seconds(100), async {
-        let mut scenario = Scenario::start(outboxes).await;
-        load::fill(&scenario.db, 100, 10).await;
-        let upstream = scenario.db.authority();
-        let standby = scenario.standby(&upstream);
-        scenario.redirect_to(standby.port());
-        let relay = scenario.config.start().await;
-        wait_for_reason(&relay, "the server is a replica").await;
-        block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
-        let _old = scenario.db.replace_server(standby);
-        block_in_place(|| scenario.db.server().promote()).unwrap();
-        scenario.consumer.wait_for(100, seconds(20)).await;
-        scenario.drained(&relay).await;
-        assert_eq!(relay.stop().await, Some(0));
-        let verdict = load::history(&scenario.db).await.judge(scenario.consumer.events());
-        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
-    })
-    .await;
+    let mut scenario = Scenario::start(outboxes).await;
+    load::fill(&scenario.db, 100, 10).await;
+    let upstream = scenario.db.authority();
+    let standby = scenario.standby(&upstream);
+    scenario.redirect_to(standby.port());
+    let relay = scenario.config.start().await;
+    wait_for_reason(&relay, "the server is a replica").await;
+    block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
+    let _old = scenario.db.replace_server(standby);
+    block_in_place(|| scenario.db.server().promote()).unwrap();
+    scenario.consumer.wait_for(100).await;
+    scenario.drained(&relay).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let verdict = load::history(&scenario.db).await.judge(scenario.consumer.events());
+    assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
 }

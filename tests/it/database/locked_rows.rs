@@ -10,53 +10,50 @@ use outbox_testkit::memory::{MemoryPublisher, Scripted};
 use tokio_util::sync::CancellationToken;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::embedded::config;
 use crate::fixtures::recorder::Recorder;
 
 /// Writes 10,000 events while two rows are locked. Only the locked rows stay in the table.
 async fn deliver_past_locked_rows(name: &str, keeps_history: bool) {
     const ROUNDS: usize = 5;
-    let db = Database::shared(name).await;
-    within(seconds(60), async {
-        let fill = |events: usize| {
-            format!(
-                "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
-                 SELECT 'order', n % 100, 'changed', '1' FROM generate_series(1, {events}) AS n"
-            )
-        };
-        let (mut conn, mut reader, mut deleter) = (db.connect().await, db.connect().await, db.connect().await);
-        run(&mut conn, &fill(10)).await;
-        run(&mut reader, "BEGIN; SELECT FROM outbox.events WHERE id = 3 FOR UPDATE").await;
-        run(&mut deleter, "BEGIN; DELETE FROM outbox.events WHERE id = 7").await;
+    let db = Database::shared(name);
+    let fill = |events: usize| {
+        format!(
+            "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
+             SELECT 'order', n % 100, 'changed', '1' FROM generate_series(1, {events}) AS n"
+        )
+    };
+    let (mut conn, mut reader, mut deleter) = (db.connect().await, db.connect().await, db.connect().await);
+    run(&mut conn, &fill(10)).await;
+    run(&mut reader, "BEGIN; SELECT FROM outbox.events WHERE id = 3 FOR UPDATE").await;
+    run(&mut deleter, "BEGIN; DELETE FROM outbox.events WHERE id = 7").await;
 
-        let (recorder, shutdown) = (Recorder::new(), CancellationToken::new());
-        let store = PgStore::new(&PgConfig::new(db.url()), "locked").unwrap();
-        let store = if keeps_history { store.with_history() } else { store };
-        let mut config = config();
-        config.window = 500;
-        let route = Route::new(config, Arc::new(store), Arc::clone(&recorder) as Arc<dyn Publisher>).unwrap();
-        let health = route.health();
-        let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
-        for round in 1..=ROUNDS {
-            run(&mut conn, &fill(2_000)).await;
-            recorder.wait_distinct(10 + round * 2_000, seconds(30)).await;
-            until(seconds(30), "all other events are deleted", || async { db.count("events").await == 2 }).await;
-        }
-        until(seconds(15), "the status reports the locked events", || async { health.status().locked == 2 }).await;
-        assert_eq!(health.status().not_ready(), None);
-        run(&mut reader, "ROLLBACK").await;
-        run(&mut deleter, "ROLLBACK").await;
-        until(seconds(30), "the unlocked events are deleted", || async { db.count("events").await == 0 }).await;
-        shutdown.cancel();
-        running.await.unwrap().unwrap();
-        let all = 10 + ROUNDS * 2_000;
-        assert_eq!((recorder.distinct(), recorder.arrivals().len()), (all, all), "no event is duplicated");
-        let copies = "SELECT count(DISTINCT event_id) FROM outbox.history";
-        let kept = if keeps_history { i64::try_from(all).unwrap() } else { 0 };
-        assert_eq!((db.number(copies).await, db.count("history").await), (kept, kept));
-    })
-    .await;
+    let (recorder, shutdown) = (Recorder::new(), CancellationToken::new());
+    let store = PgStore::new(&PgConfig::new(db.url()), "locked").unwrap();
+    let store = if keeps_history { store.with_history() } else { store };
+    let mut config = config();
+    config.window = 500;
+    let route = Route::new(config, Arc::new(store), Arc::clone(&recorder) as Arc<dyn Publisher>).unwrap();
+    let health = route.health();
+    let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+    for round in 1..=ROUNDS {
+        run(&mut conn, &fill(2_000)).await;
+        recorder.wait_distinct(10 + round * 2_000).await;
+        until("all other events are deleted", || async { db.count("events").await == 2 }).await;
+    }
+    until("the status reports the locked events", || async { health.status().locked == 2 }).await;
+    assert_eq!(health.status().not_ready(), None);
+    run(&mut reader, "ROLLBACK").await;
+    run(&mut deleter, "ROLLBACK").await;
+    until("the unlocked events are deleted", || async { db.count("events").await == 0 }).await;
+    shutdown.cancel();
+    running.await.unwrap().unwrap();
+    let all = 10 + ROUNDS * 2_000;
+    assert_eq!((recorder.distinct(), recorder.arrivals().len()), (all, all), "no event is duplicated");
+    let copies = "SELECT count(DISTINCT event_id) FROM outbox.history";
+    let kept = if keeps_history { i64::try_from(all).unwrap() } else { 0 };
+    assert_eq!((db.number(copies).await, db.count("history").await), (kept, kept));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -72,44 +69,41 @@ async fn locked_events_are_copied_to_history_once() {
 /// An operator's uncommitted `UPDATE` locks all retry rows. The relay can still record the failures of other events.
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_retry_rows_delay_only_their_events() {
-    let db = Database::shared("locked_retries").await;
-    within(seconds(60), async {
-        let fill = |aggregate: &str, events: usize| {
-            format!(
-                "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
-                 SELECT 'order', '{aggregate}' || n, 'changed', '1' FROM generate_series(1, {events}) AS n"
-            )
-        };
-        // The first five events keep failing, and so keep their retry rows, until those rows are locked.
-        static IS_LOCKED: AtomicBool = AtomicBool::new(false);
-        let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| {
-            let awaits_lock = event.aggregate_id.starts_with("bad one") && !IS_LOCKED.load(Relaxed);
-            let fails = awaits_lock || event.aggregate_id.starts_with("bad") && nth <= 2;
-            if fails { Scripted::fail(outbox_core::ErrorKind::Failed) } else { Scripted::Confirm }
-        }));
-        let mut config = config();
-        (config.retry_initial, config.retry_max) = (seconds(1), seconds(1));
-        (config.window, config.max_attempts) = (100, 1_000);
-        let store = Arc::new(PgStore::new(&PgConfig::new(db.url()), "locked").unwrap());
-        let route = Route::new(config, store, Arc::clone(&publisher) as Arc<dyn Publisher>).unwrap();
-        let (health, shutdown) = (route.health(), CancellationToken::new());
-        let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
-        let (mut conn, mut operator) = (db.connect().await, db.connect().await);
-        run(&mut conn, &fill("bad one ", 5)).await;
-        until(seconds(30), "five events have retry rows", || async { db.count("retries").await == 5 }).await;
-        run(&mut operator, "BEGIN; UPDATE outbox.retries SET next_attempt_at = now()").await;
-        IS_LOCKED.store(true, Relaxed);
-        for round in 0..5 {
-            run(&mut conn, &fill(&format!("good {round} "), 300)).await;
-            run(&mut conn, &fill(&format!("bad {round} "), 10)).await;
-            until(seconds(15), "all other events are delivered", || async { db.count("events").await == 5 }).await;
-        }
-        until(seconds(15), "the status reports the locked events", || async { health.status().locked == 5 }).await;
-        run(&mut operator, "ROLLBACK").await;
-        until(seconds(15), "the unlocked events are delivered", || async { db.count("events").await == 0 }).await;
-        assert_eq!((db.count("retries").await, publisher.view(|view| view.copies())), (0, 0));
-        shutdown.cancel();
-        running.await.unwrap().unwrap();
-    })
-    .await;
+    let db = Database::shared("locked_retries");
+    let fill = |aggregate: &str, events: usize| {
+        format!(
+            "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
+             SELECT 'order', '{aggregate}' || n, 'changed', '1' FROM generate_series(1, {events}) AS n"
+        )
+    };
+    // The first five events keep failing, and so keep their retry rows, until those rows are locked.
+    static IS_LOCKED: AtomicBool = AtomicBool::new(false);
+    let publisher = Arc::new(MemoryPublisher::new().with_script(|event, nth| {
+        let awaits_lock = event.aggregate_id.starts_with("bad one") && !IS_LOCKED.load(Relaxed);
+        let fails = awaits_lock || event.aggregate_id.starts_with("bad") && nth <= 2;
+        if fails { Scripted::fail(outbox_core::ErrorKind::Failed) } else { Scripted::Confirm }
+    }));
+    let mut config = config();
+    (config.retry_initial, config.retry_max) = (seconds(1), seconds(1));
+    (config.window, config.max_attempts) = (100, 1_000);
+    let store = Arc::new(PgStore::new(&PgConfig::new(db.url()), "locked").unwrap());
+    let route = Route::new(config, store, Arc::clone(&publisher) as Arc<dyn Publisher>).unwrap();
+    let (health, shutdown) = (route.health(), CancellationToken::new());
+    let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
+    let (mut conn, mut operator) = (db.connect().await, db.connect().await);
+    run(&mut conn, &fill("bad one ", 5)).await;
+    until("five events have retry rows", || async { db.count("retries").await == 5 }).await;
+    run(&mut operator, "BEGIN; UPDATE outbox.retries SET next_attempt_at = now()").await;
+    IS_LOCKED.store(true, Relaxed);
+    for round in 0..5 {
+        run(&mut conn, &fill(&format!("good {round} "), 300)).await;
+        run(&mut conn, &fill(&format!("bad {round} "), 10)).await;
+        until("all other events are delivered", || async { db.count("events").await == 5 }).await;
+    }
+    until("the status reports the locked events", || async { health.status().locked == 5 }).await;
+    run(&mut operator, "ROLLBACK").await;
+    until("the unlocked events are delivered", || async { db.count("events").await == 0 }).await;
+    assert_eq!((db.count("retries").await, publisher.view(|view| view.copies())), (0, 0));
+    shutdown.cancel();
+    running.await.unwrap().unwrap();
 }

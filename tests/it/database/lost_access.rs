@@ -6,7 +6,7 @@ use outbox_testkit::proxy::FaultProxy;
 use tokio::time::Instant;
 
 use crate::fixtures::database::{Database, drop_live_schema, run};
-use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
 
@@ -27,16 +27,16 @@ async fn assert_recovers(
     // Use the default lease. A failed renewal is retried ten times per lease period, so a shorter lease would exceed
     // the limit on connection attempts that is asserted below.
     let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
-    relay.wait_owner(seconds(20)).await;
+    relay.wait_owner().await;
     let delivers = async || {
         load::write(&mut db.connect().await, "one").await.unwrap();
-        until(seconds(20), "an event is delivered", || async { db.count("events").await == 0 }).await;
+        until("an event is delivered", || async { db.count("events").await == 0 }).await;
     };
     delivers().await;
     for sql in take {
         run(&mut db.connect().await, sql).await;
     }
-    until(seconds(20), "the relay reports the cause", || async {
+    until("the relay reports the cause", || async {
         let reported = relay.reason().await;
         reported.starts_with("database: ") && reported.contains(reason)
     })
@@ -46,10 +46,10 @@ async fn assert_recovers(
     let (attempts, cpu_used, took) = (proxy.accepted() - attempts, relay.cpu_time() - cpu_used, begun.elapsed());
     relay.wait_idle().await;
     // Allow 40 s: during an outage the relay logs only every 20 s, and its first line may have shown a different error.
-    until(seconds(40), "the log reports the cause", || std::future::ready(relay.logged(line) > 0)).await;
+    until("the log reports the cause", || std::future::ready(relay.logged(line) > 0)).await;
     restore().await;
     let restored = Instant::now();
-    until(seconds(40), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+    until("the relay is ready", || async { relay.reason().await.is_empty() }).await;
     println!(
         "{reason}: {attempts} connections in {took:?}, {cpu_used:?} of CPU time, {} lines; ready after {:?}",
         relay.logged(""),
@@ -65,35 +65,22 @@ async fn assert_recovers(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_recovers_after_dropped_schema_is_recreated() {
-    let db = Database::shared("no_tables").await;
-    within(seconds(250), async {
-        let restore = async || migrate::up(&mut db.connect().await, &SchemaName::default()).await.map(drop).unwrap();
-        assert_recovers(&db, "postgres", &[&drop_live_schema("outbox")], ("migrate up", "migrate up"), restore).await;
-    })
-    .await;
+    let db = Database::shared("no_tables");
+    let restore = async || migrate::up(&mut db.connect().await, &SchemaName::default()).await.map(drop).unwrap();
+    assert_recovers(&db, "postgres", &[&drop_live_schema("outbox")], ("migrate up", "migrate up"), restore).await;
 }
 
 /// The role has only the privileges granted by `migrate roles`.
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_recovers_after_connect_privilege_is_restored() {
     let db = Database::own().await;
-    within(seconds(250), async {
-        let mut conn = db.connect().await;
-        run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await;
-        run(&mut conn, "CREATE ROLE humble LOGIN IN ROLE outbox_relay").await;
-        let name: String = sqlx::query_scalar("SELECT current_database()::text").fetch_one(&mut conn).await.unwrap();
-        let revoke = format!("REVOKE CONNECT ON DATABASE {name} FROM PUBLIC");
-        let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'humble'";
-        let restore =
-            async || run(&mut db.connect().await, &format!("GRANT CONNECT ON DATABASE {name} TO PUBLIC")).await;
-        assert_recovers(
-            &db,
-            "humble",
-            &[&revoke, end],
-            ("lacks a privilege", "permission denied for database"),
-            restore,
-        )
+    let mut conn = db.connect().await;
+    run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await;
+    run(&mut conn, "CREATE ROLE humble LOGIN IN ROLE outbox_relay").await;
+    let name: String = sqlx::query_scalar("SELECT current_database()::text").fetch_one(&mut conn).await.unwrap();
+    let revoke = format!("REVOKE CONNECT ON DATABASE {name} FROM PUBLIC");
+    let end = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'humble'";
+    let restore = async || run(&mut db.connect().await, &format!("GRANT CONNECT ON DATABASE {name} TO PUBLIC")).await;
+    assert_recovers(&db, "humble", &[&revoke, end], ("lacks a privilege", "permission denied for database"), restore)
         .await;
-    })
-    .await;
 }

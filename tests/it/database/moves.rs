@@ -8,7 +8,7 @@ use tokio::task::block_in_place;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::doorbell::{DOORBELL_LOCKS, wait_asleep};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
@@ -36,9 +36,9 @@ fn move_to_copy(db: &mut Database, address: &FaultProxy) -> Postgres {
 
 async fn expect_everything_to_follow(relay: &Relay, db: &Database, old: &Postgres) {
     db.psql(ENQUEUE);
-    until(seconds(90), "the new server's event is published", async || relay.output().contains("moved")).await;
-    until(seconds(90), "the doorbell follows", async || db.number(DOORBELL_LOCKS).await == 1).await;
-    until(seconds(90), "no connection to the old server is left", async || old.psql(CLIENTS).unwrap() == "0").await;
+    until("the new server's event is published", async || relay.output().contains("moved")).await;
+    until("the doorbell follows", async || db.number(DOORBELL_LOCKS).await == 1).await;
+    until("no connection to the old server is left", async || old.psql(CLIENTS).unwrap() == "0").await;
 }
 
 async fn relay_follows(old_server_change: &[&str]) {
@@ -50,7 +50,7 @@ async fn relay_follows(old_server_change: &[&str]) {
         old.psql(statement).unwrap();
     }
     expect_everything_to_follow(&relay, &db, &old).await;
-    until(seconds(30), "the crash lock follows", async || db.number(CRASH_LOCKS).await == 1).await;
+    until("the crash lock follows", async || db.number(CRASH_LOCKS).await == 1).await;
     assert_eq!(relay.stop().await, Some(0));
 }
 
@@ -96,7 +96,7 @@ async fn consumer_leaves_an_old_server_that_stays_writable() {
     let _running = AbortOnDropHandle::new(tokio::spawn(consumer.run(std::future::pending::<()>())));
     let handles_more = async |db: &Database| {
         let before = db.number("SELECT count(*) FROM ledger").await;
-        until(seconds(120), "new messages are handled in this database", async || {
+        until("new messages are handled in this database", async || {
             queue.send(&Placed(1));
             db.number("SELECT count(*) FROM ledger").await > before + 20
         })

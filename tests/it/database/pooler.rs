@@ -12,7 +12,7 @@ use tokio::task::{JoinSet, block_in_place};
 use uuid::Uuid;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::load::event;
 use crate::fixtures::relay::{Relay, RelayConfig};
 use crate::fixtures::tap::Tap;
@@ -30,7 +30,7 @@ struct Pooled {
 
 impl Pooled {
     async fn start(name: &str) -> Self {
-        let db = Database::shared(name).await;
+        let db = Database::shared(name);
         let pooler = block_in_place(|| Pooler::start(&db.authority(), &|line| println!("{line}")));
         let pooler = require("pgbouncer", pooler);
         let url = pooler.url_of(db.url().rsplit('/').next().unwrap());
@@ -76,7 +76,7 @@ fn text(output: &std::process::Output) -> String {
 }
 
 async fn delivered(relays: &[&str], relay: &Relay, events: &[EventId]) {
-    until(seconds(30), "all events are delivered", || async {
+    until("all events are delivered", || async {
         let output = relays.iter().fold(relay.output(), |all, more| all + more);
         events.iter().all(|id| output.contains(&id.to_string()))
     })
@@ -88,82 +88,79 @@ async fn relay_and_commands_work_through_transaction_pooler() {
     let pooled = Pooled::start("pooler").await;
     let config = RelayConfig::new(&pooled.url);
     let config = config.with_short_lease().with("route.0.stdout", "{}");
-    within(seconds(150), async {
-        migrate::down(&mut pooled.connect().await, &SchemaName::default(), 0).await.unwrap();
-        text(&config.call(&["migrate", "up"]));
-        assert!(migrate::status(&mut pooled.connect().await, &SchemaName::default()).await.unwrap().is_current());
-        let report = text(&config.call(&["check", "--connect"]));
-        assert!(report.contains("warning: database.url: ") && report.contains("set database.listen_url"), "{report}");
+    migrate::down(&mut pooled.connect().await, &SchemaName::default(), 0).await.unwrap();
+    text(&config.call(&["migrate", "up"]));
+    assert!(migrate::status(&mut pooled.connect().await, &SchemaName::default()).await.unwrap().is_current());
+    let report = text(&config.call(&["check", "--connect"]));
+    assert!(report.contains("warning: database.url: ") && report.contains("set database.listen_url"), "{report}");
 
-        // Without `listen_url` the relays poll. One of them is killed during delivery.
-        let (first, second) = (config.start().await, config.start().await);
-        let early = pooled.produce(1_600).await;
-        // Pause the relay before reading its output, so that it cannot print more events before the kill.
-        first.pause();
-        let before = first.output();
-        first.kill9().await;
-        let late = pooled.produce(1_600).await;
-        delivered(&[&before], &second, &late).await;
-        until(seconds(30), "the outbox is empty", || async { pooled.db.count("events").await == 0 }).await;
-        delivered(&[&before], &second, &early).await;
-        assert!(second.logged("set database.listen_url") == 1, "{}", second.log_text());
+    // Without `listen_url` the relays poll. One of them is killed during delivery.
+    let (first, second) = (config.start().await, config.start().await);
+    let early = pooled.produce(1_600).await;
+    // Pause the relay before reading its output, so that it cannot print more events before the kill.
+    first.pause();
+    let before = first.output();
+    first.kill9().await;
+    let late = pooled.produce(1_600).await;
+    delivered(&[&before], &second, &late).await;
+    until("the outbox is empty", || async { pooled.db.count("events").await == 0 }).await;
+    delivered(&[&before], &second, &early).await;
+    assert!(second.logged("set database.listen_url") == 1, "{}", second.log_text());
 
-        // Operator commands also work through the pooler.
-        let dead = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload,
-                           created_at, attempts, reason_kind, reason)
-                    SELECT n, gen_random_uuid(), 'a', 'b', 'c', '1', now(), 1, 'rejected', 'x'
-                      FROM generate_series(1, 20) AS n RETURNING event_id";
-        let rows = pooled.connect().await.fetch_all(sqlx::raw_sql(dead)).await.unwrap();
-        let ids = rows.iter().map(|row| EventId::from_uuid(sqlx::Row::get(row, 0))).collect::<Vec<_>>();
-        assert!(text(&config.call(&["status"])).contains("dead letters    20\n"));
-        assert_eq!(text(&config.call(&["dead-letters", "list"])).lines().count(), 20);
-        text(&config.call(&["dead-letters", "show", &ids[0].to_string()]));
-        text(&config.call(&["dead-letters", "redrive", "--all", "--reason", "mended"]));
-        delivered(&[], &second, &ids).await;
-        let written = text(&config.call(&[
-            "enqueue",
-            "--aggregate-type",
-            "a",
-            "--aggregate-id",
-            "b",
-            "--event-type",
-            "c",
-            "--payload",
-            "1",
-        ]));
-        until(seconds(30), "the event is delivered", || async { second.output().contains(written.trim()) }).await;
-        assert_eq!(second.stop().await, Some(0));
+    // Operator commands also work through the pooler.
+    let dead = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload,
+                       created_at, attempts, reason_kind, reason)
+                SELECT n, gen_random_uuid(), 'a', 'b', 'c', '1', now(), 1, 'rejected', 'x'
+                  FROM generate_series(1, 20) AS n RETURNING event_id";
+    let rows = pooled.connect().await.fetch_all(sqlx::raw_sql(dead)).await.unwrap();
+    let ids = rows.iter().map(|row| EventId::from_uuid(sqlx::Row::get(row, 0))).collect::<Vec<_>>();
+    assert!(text(&config.call(&["status"])).contains("dead letters    20\n"));
+    assert_eq!(text(&config.call(&["dead-letters", "list"])).lines().count(), 20);
+    text(&config.call(&["dead-letters", "show", &ids[0].to_string()]));
+    text(&config.call(&["dead-letters", "redrive", "--all", "--reason", "mended"]));
+    delivered(&[], &second, &ids).await;
+    let written = text(&config.call(&[
+        "enqueue",
+        "--aggregate-type",
+        "a",
+        "--aggregate-id",
+        "b",
+        "--event-type",
+        "c",
+        "--payload",
+        "1",
+    ]));
+    until("the event is delivered", || async { second.output().contains(written.trim()) }).await;
+    assert_eq!(second.stop().await, Some(0));
 
-        // The doorbell check must always detect the pooler. The server sessions that a check gets depend on how many
-        // checks run at once, so try several levels of concurrency.
-        let doorbell = Doorbell::new(&PgConfig::new(&pooled.url), seconds(60)).unwrap();
-        for together in [1, 2, 3, 4].repeat(10) {
-            for checked in join_all((0..together).map(|_| doorbell.check())).await {
-                assert!(checked.unwrap_err().to_string().contains("shares its session"));
-            }
+    // The doorbell check must always detect the pooler. The server sessions that a check gets depend on how many
+    // checks run at once, so try several levels of concurrency.
+    let doorbell = Doorbell::new(&PgConfig::new(&pooled.url), seconds(60)).unwrap();
+    for together in [1, 2, 3, 4].repeat(10) {
+        for checked in join_all((0..together).map(|_| doorbell.check())).await {
+            assert!(checked.unwrap_err().to_string().contains("shares its session"));
         }
+    }
 
-        // No locks or `LISTEN` subscriptions remain in the pooled sessions.
-        assert_eq!(pooled.db.number(ADVISORY_LOCKS).await, 0);
-        let mut conn = pooled.connect().await;
-        for _ in 0..8 {
-            let channels = "SELECT count(*) FROM pg_listening_channels()";
-            assert_eq!(sqlx::Row::get::<i64, _>(&conn.fetch_one(sqlx::raw_sql(channels)).await.unwrap(), 0), 0);
-        }
+    // No locks or `LISTEN` subscriptions remain in the pooled sessions.
+    assert_eq!(pooled.db.number(ADVISORY_LOCKS).await, 0);
+    let mut conn = pooled.connect().await;
+    for _ in 0..8 {
+        let channels = "SELECT count(*) FROM pg_listening_channels()";
+        assert_eq!(sqlx::Row::get::<i64, _>(&conn.fetch_one(sqlx::raw_sql(channels)).await.unwrap(), 0), 0);
+    }
 
-        // With a direct `listen_url`, an idle relay sleeps until a commit notifies it.
-        let config = config.with("database.listen_url", &pooled.db.url()).with("relay.poll_interval", "60s");
-        let report = text(&config.call(&["check", "--connect"]));
-        assert!(!report.contains("polls"), "{report}");
-        let relay = config.start().await;
-        for _ in 0..3 {
-            until(seconds(20), "the relay sleeps", || async { pooled.db.number(ADVISORY_LOCKS).await == 1 }).await;
-            let events = pooled.produce(8).await;
-            delivered(&[], &relay, &events).await;
-        }
-        assert_eq!(relay.stop().await, Some(0));
-    })
-    .await;
+    // With a direct `listen_url`, an idle relay sleeps until a commit notifies it.
+    let config = config.with("database.listen_url", &pooled.db.url()).with("relay.poll_interval", "60s");
+    let report = text(&config.call(&["check", "--connect"]));
+    assert!(!report.contains("polls"), "{report}");
+    let relay = config.start().await;
+    for _ in 0..3 {
+        until("the relay sleeps", || async { pooled.db.number(ADVISORY_LOCKS).await == 1 }).await;
+        let events = pooled.produce(8).await;
+        delivered(&[], &relay, &events).await;
+    }
+    assert_eq!(relay.stop().await, Some(0));
 }
 
 /// Delivers 30 events one at a time, and returns the statements that the relay sent meanwhile.
@@ -180,15 +177,12 @@ async fn reads_through_a_pooler_are_prepared_once_per_backend() {
     let pooled = Pooled::start("pooler_plans").await;
     let tap = Tap::start(&pooled.url).await;
     let config = RelayConfig::new(&tap.url(&pooled.url)).with("database.listen_url", &pooled.db.url());
-    within(seconds(100), async {
-        let relay = config.with("route.0.stdout", "{}").start().await;
-        // A read whose text is sent may be planned. That ends once each of the pooler's backends has been met.
-        until(seconds(60), "30 reads only execute their plans", async || {
-            let statements = statements_of_a_trickle(&pooled.db, &relay, &tap).await;
-            let count = |text: &str| statements.iter().filter(|statement| statement.contains(text)).count();
-            count("READ ONLY;\nEXECUTE outbox_") >= 30 && count("AS processes") == 0
-        })
-        .await;
+    let relay = config.with("route.0.stdout", "{}").start().await;
+    // A read whose text is sent may be planned. That ends once each of the pooler's backends has been met.
+    until("30 reads only execute their plans", async || {
+        let statements = statements_of_a_trickle(&pooled.db, &relay, &tap).await;
+        let count = |text: &str| statements.iter().filter(|statement| statement.contains(text)).count();
+        count("READ ONLY;\nEXECUTE outbox_") >= 30 && count("AS processes") == 0
     })
     .await;
 }
@@ -196,13 +190,10 @@ async fn reads_through_a_pooler_are_prepared_once_per_backend() {
 /// The proxy stands in for a pooler that disconnects clients who use SQL `PREPARE`.
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_are_unprepared_after_a_pooler_refuses_prepare() {
-    let db = Database::shared("pooler_refusing").await;
+    let db = Database::shared("pooler_refusing");
     let refuses = |statement: &str| statement.contains("PREPARE outbox_");
     let tap = Tap::refusing(&db.url(), refuses).await;
-    within(seconds(100), async {
-        let relay = RelayConfig::new(&tap.url(&db.url())).with("route.0.stdout", "{}").start().await;
-        let statements = statements_of_a_trickle(&db, &relay, &tap).await;
-        assert_eq!(statements.iter().filter(|statement| refuses(statement)).count(), 1);
-    })
-    .await;
+    let relay = RelayConfig::new(&tap.url(&db.url())).with("route.0.stdout", "{}").start().await;
+    let statements = statements_of_a_trickle(&db, &relay, &tap).await;
+    assert_eq!(statements.iter().filter(|statement| refuses(statement)).count(), 1);
 }

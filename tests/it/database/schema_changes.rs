@@ -13,7 +13,7 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::load::event;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
@@ -52,41 +52,35 @@ fn assert_no_warnings(relay: &Relay) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn online_schema_changes_do_not_disrupt_delivery() {
-    let db = Database::shared("schema_changes").await;
+    let db = Database::shared("schema_changes");
     let config = RelayConfig::new(&db.url());
-    within(seconds(120), async {
-        let mut conn = db.connect().await;
-        Inbox::default().create(&mut conn).await.unwrap();
-        let config = config.with("route.0.stdout", "{}").with("history.keep", "7d").with("relay.lease", "15s");
-        let mut before = config.start().await;
-        before.wait_owner(seconds(20)).await;
-        let (end, mut working) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
-        for _ in 0..4 {
-            working.spawn(work(db.url(), Arc::clone(&end)));
-        }
-        for change in CHANGES {
-            let delivered = before.output().lines().count();
-            run(&mut conn, change).await;
-            until(seconds(20), change, || std::future::ready(before.output().lines().count() > delivered + 20)).await;
-        }
-        let after = config.start().await;
-        until(seconds(30), "the second relay also publishes", || {
-            std::future::ready(after.output().lines().count() > 20)
-        })
-        .await;
-        assert_no_warnings(&before);
-        before.signal("TERM");
-        assert_eq!(before.exit_code().await, Some(0));
-        end.store(true, Relaxed);
-        let written: BTreeSet<String> = working.join_all().await.into_iter().flatten().collect();
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        let output = before.output() + &after.output();
-        let arrived = output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["event_id"].clone());
-        let arrived: Vec<String> = arrived.map(|id| id.as_str().unwrap().to_owned()).collect();
-        assert_eq!((arrived.len(), arrived.into_iter().collect::<BTreeSet<_>>()), (written.len(), written));
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
-        assert_no_warnings(&after);
-        assert_eq!(after.stop().await, Some(0));
-    })
-    .await;
+    let mut conn = db.connect().await;
+    Inbox::default().create(&mut conn).await.unwrap();
+    let config = config.with("route.0.stdout", "{}").with("history.keep", "7d").with("relay.lease", "15s");
+    let mut before = config.start().await;
+    before.wait_owner().await;
+    let (end, mut working) = (Arc::new(AtomicBool::new(false)), JoinSet::new());
+    for _ in 0..4 {
+        working.spawn(work(db.url(), Arc::clone(&end)));
+    }
+    for change in CHANGES {
+        let delivered = before.output().lines().count();
+        run(&mut conn, change).await;
+        until(change, || std::future::ready(before.output().lines().count() > delivered + 20)).await;
+    }
+    let after = config.start().await;
+    until("the second relay also publishes", || std::future::ready(after.output().lines().count() > 20)).await;
+    assert_no_warnings(&before);
+    before.signal("TERM");
+    assert_eq!(before.exit_code().await, Some(0));
+    end.store(true, Relaxed);
+    let written: BTreeSet<String> = working.join_all().await.into_iter().flatten().collect();
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    let output = before.output() + &after.output();
+    let arrived = output.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["event_id"].clone());
+    let arrived: Vec<String> = arrived.map(|id| id.as_str().unwrap().to_owned()).collect();
+    assert_eq!((arrived.len(), arrived.into_iter().collect::<BTreeSet<_>>()), (written.len(), written));
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    assert_no_warnings(&after);
+    assert_eq!(after.stop().await, Some(0));
 }

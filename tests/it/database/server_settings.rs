@@ -62,8 +62,8 @@ async fn exercise(db: Database, name: &str) {
     writers.stop().await;
     // A lock timeout rolls back the whole statement, so retry it as the writers do.
     let enqueue = "SELECT outbox.enqueue('order', 'psql', 'x', payload_bytes => decode('00ff', 'hex'))";
-    until(seconds(20), name, || async { db.try_psql(enqueue).is_ok() }).await;
-    until(seconds(20), name, || async { db.count("events").await == 0 }).await;
+    until(name, || async { db.try_psql(enqueue).is_ok() }).await;
+    until(name, || async { db.count("events").await == 0 }).await;
     let verdict = load::history(&db).await.judge(recorder.arrivals());
     // The event from `psql` is not in the `ledger` table of committed events, so the history checker counts one
     // `invented` event.
@@ -82,7 +82,7 @@ async fn exercise(db: Database, name: &str) {
     let all = Selector::default();
     let redriven = dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 100).await.unwrap();
     assert_eq!(redriven.affected, 20, "{name}");
-    recorder.wait_distinct(before + 20, seconds(20)).await;
+    recorder.wait_distinct(before + 20).await;
     let report = status::status(&mut conn, &schema).await.unwrap();
     assert_eq!((report.retries.rows, report.dead_letters.rows), (0, 0), "{name}: no attempts are used");
     let findings = check::facts(&mut conn, &schema).await.unwrap().findings();
@@ -92,7 +92,7 @@ async fn exercise(db: Database, name: &str) {
 }
 
 async fn database_with(name: &str, settings: &[&str]) -> Database {
-    let db = Database::shared(&format!("settings_{name}")).await;
+    let db = Database::shared(&format!("settings_{name}"));
     let mut conn = db.connect().await;
     for setting in settings {
         let alter = format!("ALTER DATABASE %I SET {}", setting.replace('\'', "''"));
@@ -122,8 +122,8 @@ async fn short_server_timeouts_do_not_affect_delivery() {
 /// Runs the scenario in a database with the given collation, such as byte order or a language's rules for case and
 /// numbers. `probe` verifies that the collation is in effect.
 async fn exercise_with_collation(collation: &str, name: &str, probe: &str) {
-    let db = Database::shared(&format!("collation_{name}")).await;
-    let other = Database::shared(&format!("collation_{name}_beside")).await;
+    let db = Database::shared(&format!("collation_{name}"));
+    let other = Database::shared(&format!("collation_{name}_beside"));
     let own = db.url().rsplit('/').next().unwrap().to_owned();
     other.psql(&format!("DROP DATABASE \"{own}\" WITH (FORCE)"));
     other.psql(&format!("CREATE DATABASE \"{own}\" TEMPLATE template0 {collation}"));
@@ -139,7 +139,7 @@ async fn c_collation_does_not_affect_delivery() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn icu_collation_does_not_affect_delivery() {
-    let db = Database::shared("collation_asked").await;
+    let db = Database::shared("collation_asked");
     require_major(&db.url(), 15);
     let german = "LOCALE 'C' LOCALE_PROVIDER icu ICU_LOCALE 'de-u-kn-true-kf-lower'";
     exercise_with_collation(german, "icu", "'a10' > 'a9' AND 'a' < 'B' AND 'a' < 'A'").await;
@@ -149,29 +149,26 @@ async fn icu_collation_does_not_affect_delivery() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn idle_session_timeout_is_not_reported_as_outage() {
-    let db = Database::shared("settings_rest").await;
+    let db = Database::shared("settings_rest");
     let config = RelayConfig::new(&db.url());
-    within(seconds(60), async {
-        // While idle, the relay only renews its lease, every five seconds, so the 4 s timeout closes its sessions in
-        // between. The relay pings a session before use only if it was idle for a second, so the timeout must be well
-        // above that.
-        let config = config.with("relay.lease", "15s").with("relay.poll_interval", "60s");
-        let set = "ALTER DATABASE %I SET idle_session_timeout = ''4s''";
-        db.psql(&format!("DO $$ BEGIN EXECUTE format('{set}', current_database()); END $$"));
-        let relay = config.with("route.0.stdout", "{}").start().await;
-        relay.wait_owner(seconds(20)).await;
-        for round in 1..=3 {
-            pass(seconds(5)).await;
-            db.psql("SELECT outbox.enqueue('order', n::text, 'x', '1') FROM generate_series(1, 100) AS n");
-            until(seconds(30), "all events arrive", || async { relay.output().lines().count() == round * 100 }).await;
-        }
-        // The gauges refresh every 15 s, and the three rounds took at least that long. Two more seconds let that
-        // refresh finish; it finds its session closed by the server.
-        pass(seconds(2)).await;
-        assert!(relay.scrape().await.contains("\noutbox_events_pending{"));
-        let warnings = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));
-        assert_eq!(warnings.collect::<Vec<_>>(), [serde_json::Value::Null; 0]);
-        assert_eq!(relay.stop().await, Some(0));
-    })
-    .await;
+    // While idle, the relay only renews its lease, every five seconds, so the 4 s timeout closes its sessions in
+    // between. The relay pings a session before use only if it was idle for a second, so the timeout must be well
+    // above that.
+    let config = config.with("relay.lease", "15s").with("relay.poll_interval", "60s");
+    let set = "ALTER DATABASE %I SET idle_session_timeout = ''4s''";
+    db.psql(&format!("DO $$ BEGIN EXECUTE format('{set}', current_database()); END $$"));
+    let relay = config.with("route.0.stdout", "{}").start().await;
+    relay.wait_owner().await;
+    for round in 1..=3 {
+        pass(seconds(5)).await;
+        db.psql("SELECT outbox.enqueue('order', n::text, 'x', '1') FROM generate_series(1, 100) AS n");
+        until("all events arrive", || async { relay.output().lines().count() == round * 100 }).await;
+    }
+    // The gauges refresh every 15 s, and the three rounds took at least that long. Two more seconds let that
+    // refresh finish; it finds its session closed by the server.
+    pass(seconds(2)).await;
+    assert!(relay.scrape().await.contains("\noutbox_events_pending{"));
+    let warnings = relay.log().into_iter().filter(|line| matches!(line["level"].as_str(), Some("WARN" | "ERROR")));
+    assert_eq!(warnings.collect::<Vec<_>>(), [serde_json::Value::Null; 0]);
+    assert_eq!(relay.stop().await, Some(0));
 }

@@ -74,7 +74,7 @@ impl Fixture {
     /// Waits until a running relay has published every committed row.
     pub(super) async fn drain(&self) {
         self.wal("wait");
-        until(TIMEOUT, "the outbox is empty", || async { self.db.count("events").await == 0 }).await;
+        until("the outbox is empty", || async { self.db.count("events").await == 0 }).await;
         assert_eq!(self.db.count("dead_letters").await, 0);
     }
 

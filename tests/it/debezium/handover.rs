@@ -53,7 +53,7 @@ async fn hand_over(crash: bool) {
     for aggregate in 0..WRITERS {
         writers.spawn(write(fixture.db.connect().await, fixture.aggregate_type.clone(), aggregate, stop.clone()));
     }
-    until(TIMEOUT, "Debezium publishes", || async { !fixture.published().await.debezium.is_empty() }).await;
+    until("Debezium publishes", || async { !fixture.published().await.debezium.is_empty() }).await;
     let before_handover: BTreeSet<_> = fixture.published().await.debezium.iter().map(event).collect();
 
     let init = fixture.relay.command(&["wal", "init", "--after-slot", "outboxevent"], &std::env::temp_dir());
@@ -71,7 +71,7 @@ async fn hand_over(crash: bool) {
     fixture.db.psql("SELECT pg_drop_replication_slot('outboxevent')");
 
     let _relay = fixture.relay.start().await;
-    until(TIMEOUT, "the relay publishes", || async { fixture.published().await.relay.len() >= 200 }).await;
+    until("the relay publishes", || async { fixture.published().await.relay.len() >= 200 }).await;
     stop.cancel();
     let committed: BTreeMap<_, _> = writers.join_all().await.into_iter().collect();
     fixture.drain().await;

@@ -140,7 +140,7 @@ async fn compare(converter: &str, connect_class: &str, schemas: &str) {
         .with("route.0.kafka.tombstone_header", "outbox-null-payload");
     let _relay = config.start().await;
     fixture.drain().await;
-    until(TIMEOUT, "Debezium has published", || async { fixture.published().await.debezium.len() >= rows }).await;
+    until("Debezium has published", || async { fixture.published().await.debezium.len() >= rows }).await;
 
     let published = fixture.published().await;
     assert_eq!((published.relay.len(), published.debezium.len()), (rows, rows));

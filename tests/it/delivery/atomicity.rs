@@ -7,7 +7,7 @@ use outbox_testkit::services::postgres::Binaries;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::load;
 use crate::fixtures::recorder::Recorder;
@@ -57,40 +57,36 @@ impl Producer {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn event_and_business_row_stay_atomic_when_producer_is_killed_around_commit() {
-    let db = Database::shared("producer_kill").await;
-    within(seconds(60), async {
-        load::prepare(&db).await;
-        let recorder = Recorder::new();
-        let relay = Embedded::start(&db.url(), config(), &recorder).await;
-        let mut before = Producer::start(&db.url());
-        before.begin_and_write(1);
-        before.done();
-        before.kill9();
-        let mut after = Producer::start(&db.url());
-        after.begin_and_write(2);
-        after.send("COMMIT;");
-        after.done();
-        after.kill9();
-        // Kill the producer while `COMMIT` is in flight. Either outcome is valid if the row and the event agree.
-        for version in 3..13 {
-            let mut during = Producer::start(&db.url());
-            during.begin_and_write(version);
-            during.done();
-            during.send("COMMIT;");
-            during.kill9();
-        }
-        let gone =
-            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'psql'";
-        until(seconds(20), "the producers' sessions have ended", || async { db.number(gone).await == 0 }).await;
-        run(&mut db.connect().await, "SELECT 1").await;
-        let history = load::history(&db).await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        relay.stop().await;
-        let verdict = history.judge(recorder.arrivals());
-        println!("{verdict}");
-        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
-        let versions = db.psql("SELECT string_agg(version::text, ' ' ORDER BY version) FROM ledger WHERE version < 3");
-        assert_eq!(versions, "2");
-    })
-    .await;
+    let db = Database::shared("producer_kill");
+    load::prepare(&db).await;
+    let recorder = Recorder::new();
+    let relay = Embedded::start(&db.url(), config(), &recorder).await;
+    let mut before = Producer::start(&db.url());
+    before.begin_and_write(1);
+    before.done();
+    before.kill9();
+    let mut after = Producer::start(&db.url());
+    after.begin_and_write(2);
+    after.send("COMMIT;");
+    after.done();
+    after.kill9();
+    // Kill the producer while `COMMIT` is in flight. Either outcome is valid if the row and the event agree.
+    for version in 3..13 {
+        let mut during = Producer::start(&db.url());
+        during.begin_and_write(version);
+        during.done();
+        during.send("COMMIT;");
+        during.kill9();
+    }
+    let gone = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND application_name = 'psql'";
+    until("the producers' sessions have ended", || async { db.number(gone).await == 0 }).await;
+    run(&mut db.connect().await, "SELECT 1").await;
+    let history = load::history(&db).await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    relay.stop().await;
+    let verdict = history.judge(recorder.arrivals());
+    println!("{verdict}");
+    assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+    let versions = db.psql("SELECT string_agg(version::text, ' ' ORDER BY version) FROM ledger WHERE version < 3");
+    assert_eq!(versions, "2");
 }

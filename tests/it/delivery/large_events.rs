@@ -6,7 +6,7 @@ use outbox_core::{EventId, NewEvent, Payload};
 use outbox_pg::Outbox;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::load::event;
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
@@ -21,42 +21,38 @@ const MAX_RESIDENT: u64 = 400 * 1024 * 1024;
 async fn large_events_arrive_intact_with_bounded_memory() {
     let count: u32 = if is_full() { 100 } else { 12 };
     let url = broker();
-    let db = Database::shared("large_events").await;
+    let db = Database::shared("large_events");
     let config = RelayConfig::new(&db.url());
-    within(seconds(250), async {
-        let queue = Queue::declared(&url).await;
-        let (mut conn, outbox, mut large) =
-            (db.connect().await, Outbox::default(), BTreeMap::<EventId, Vec<u8>>::new());
-        for number in 0..count {
-            // Random bytes cannot be compressed.
-            let mut bytes = vec![0_u8; SIZE];
-            fastrand::Rng::with_seed(u64::from(number)).fill(&mut bytes);
-            let payload = Payload::bytes(bytes.clone(), "application/octet-stream");
-            let scan = NewEvent::new("scan", (number % 5).to_string(), "scan.made", payload);
-            large.insert(outbox.enqueue(&mut conn, &scan).await.unwrap(), bytes);
-            for _ in 0..20 {
-                outbox.enqueue(&mut conn, &event(uuid::Uuid::now_v7(), "small", 1)).await.unwrap();
-            }
+    let queue = Queue::declared(&url).await;
+    let (mut conn, outbox, mut large) = (db.connect().await, Outbox::default(), BTreeMap::<EventId, Vec<u8>>::new());
+    for number in 0..count {
+        // Random bytes cannot be compressed.
+        let mut bytes = vec![0_u8; SIZE];
+        fastrand::Rng::with_seed(u64::from(number)).fill(&mut bytes);
+        let payload = Payload::bytes(bytes.clone(), "application/octet-stream");
+        let scan = NewEvent::new("scan", (number % 5).to_string(), "scan.made", payload);
+        large.insert(outbox.enqueue(&mut conn, &scan).await.unwrap(), bytes);
+        for _ in 0..20 {
+            outbox.enqueue(&mut conn, &event(uuid::Uuid::now_v7(), "small", 1)).await.unwrap();
         }
-        let relay = config.with_rabbitmq(&url, &queue.name).start().await;
-        let mut peak = 0;
-        until(seconds(200), "all events are delivered", async || {
-            peak = peak.max(relay.resident_bytes());
-            db.count("events").await == 0
-        })
-        .await;
-        println!("{count} events of {SIZE} bytes: the relay's peak memory was {} MiB", peak / 1024 / 1024);
-        let messages = queue.take_all().await;
-        assert_eq!(messages.len(), usize::try_from(count).unwrap() * 21);
-        for message in messages {
-            if let Some(bytes) = large.remove(&message.event) {
-                assert!(message.body == bytes, "the payload changed in transit");
-            }
-        }
-        assert!(large.is_empty());
-        assert!(peak < MAX_RESIDENT, "{peak} bytes");
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
-        assert_eq!(relay.stop().await, Some(0));
+    }
+    let relay = config.with_rabbitmq(&url, &queue.name).start().await;
+    let mut peak = 0;
+    until("all events are delivered", async || {
+        peak = peak.max(relay.resident_bytes());
+        db.count("events").await == 0
     })
     .await;
+    println!("{count} events of {SIZE} bytes: the relay's peak memory was {} MiB", peak / 1024 / 1024);
+    let messages = queue.take_all().await;
+    assert_eq!(messages.len(), usize::try_from(count).unwrap() * 21);
+    for message in messages {
+        if let Some(bytes) = large.remove(&message.event) {
+            assert!(message.body == bytes, "the payload changed in transit");
+        }
+    }
+    assert!(large.is_empty());
+    assert!(peak < MAX_RESIDENT, "{peak} bytes");
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    assert_eq!(relay.stop().await, Some(0));
 }

@@ -39,14 +39,14 @@ impl Scenario {
     /// Commits an event for another aggregate and waits for its delivery.
     async fn successor(&self) -> EventId {
         let committed = self.enqueue(&mut self.db.connect().await, "other").await;
-        self.recorder.wait_for(committed, seconds(30)).await;
+        self.recorder.wait_for(committed).await;
         committed
     }
 
     /// Asserts that the look-back finds the event within a few reads. Call it immediately after the commit.
     async fn assert_found_by_look_back(&self, event: EventId) {
         let before = self.relay.reads_by_relay();
-        until(seconds(30), "the late event is read", async || {
+        until("the late event is read", async || {
             let now = self.relay.reads_by_relay();
             let reads = now.iter().zip(&before).map(|(now, before)| now - before).min().unwrap();
             let found = self.relay.late_by_look_back() > 0;
@@ -54,13 +54,13 @@ impl Scenario {
             found
         })
         .await;
-        self.recorder.wait_for(event, seconds(30)).await;
+        self.recorder.wait_for(event).await;
     }
 
     /// Asserts that the outbox drains without duplicates and without help from the full sweep.
     async fn end(self, events: usize, late: u64) {
         let db = &self.db;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until("the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert_eq!((self.recorder.arrivals().len(), self.recorder.distinct()), (events, events));
         assert_eq!(self.relay.late_by_full_sweep(), 0);
         assert_eq!(self.relay.late_by_look_back(), late);
@@ -92,23 +92,20 @@ async fn event_of_a_transaction_open_for_three_seconds_is_delivered() {
 /// event.
 #[tokio::test(flavor = "multi_thread")]
 async fn late_commit_is_delivered_after_thousands_of_later_events() {
-    within(seconds(60), async {
-        let scenario = Scenario::start().await;
-        let mut conn = scenario.db.connect().await;
-        let mut tx = conn.begin().await.unwrap();
-        let late = scenario.enqueue(&mut tx, "late").await;
-        scenario.recorder.assert_absent_for(late, seconds(3)).await;
-        let mut other = scenario.db.connect().await;
-        for _ in 0..30 {
-            let events: Vec<_> = (0..100).map(|number| event(Uuid::now_v7(), &format!("a{number}"), 1)).collect();
-            let ids = scenario.outbox.enqueue_many(&mut other, &events).await.unwrap();
-            scenario.recorder.wait_for(ids[99], seconds(30)).await;
-        }
-        tx.commit().await.unwrap();
-        scenario.assert_found_by_look_back(late).await;
-        scenario.end(3001, 1).await;
-    })
-    .await;
+    let scenario = Scenario::start().await;
+    let mut conn = scenario.db.connect().await;
+    let mut tx = conn.begin().await.unwrap();
+    let late = scenario.enqueue(&mut tx, "late").await;
+    scenario.recorder.assert_absent_for(late, seconds(3)).await;
+    let mut other = scenario.db.connect().await;
+    for _ in 0..30 {
+        let events: Vec<_> = (0..100).map(|number| event(Uuid::now_v7(), &format!("a{number}"), 1)).collect();
+        let ids = scenario.outbox.enqueue_many(&mut other, &events).await.unwrap();
+        scenario.recorder.wait_for(ids[99]).await;
+    }
+    tx.commit().await.unwrap();
+    scenario.assert_found_by_look_back(late).await;
+    scenario.end(3001, 1).await;
 }
 
 /// The `INSERT` pauses for five seconds after allocating its ID and before writing its row.
@@ -121,24 +118,21 @@ async fn event_whose_insert_is_paused_in_a_before_insert_trigger_is_delivered() 
           RETURN NEW;
         END $$;
         CREATE TRIGGER pause BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION pause();";
-    within(seconds(60), async {
-        let scenario = Scenario::start().await;
-        run(&mut scenario.db.connect().await, TRIGGER).await;
-        let mut gate = scenario.db.connect().await;
-        run(&mut gate, "SELECT pg_advisory_lock(1)").await;
-        let (mut conn, outbox, id) = (scenario.db.connect().await, Outbox::default(), Uuid::now_v7());
-        let inserting = tokio::spawn(async move { outbox.enqueue(&mut conn, &event(id, "late", 1)).await.unwrap() });
-        let waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
-        until(seconds(30), "the producer pauses", || async { scenario.db.number(waiting).await == 1 }).await;
-        scenario.successor().await;
-        scenario.recorder.assert_absent_for(EventId::from_uuid(id), seconds(5)).await;
-        assert!(!inserting.is_finished());
-        run(&mut gate, "SELECT pg_advisory_unlock(1)").await;
-        let late = inserting.await.unwrap();
-        scenario.assert_found_by_look_back(late).await;
-        scenario.end(2, 1).await;
-    })
-    .await;
+    let scenario = Scenario::start().await;
+    run(&mut scenario.db.connect().await, TRIGGER).await;
+    let mut gate = scenario.db.connect().await;
+    run(&mut gate, "SELECT pg_advisory_lock(1)").await;
+    let (mut conn, outbox, id) = (scenario.db.connect().await, Outbox::default(), Uuid::now_v7());
+    let inserting = tokio::spawn(async move { outbox.enqueue(&mut conn, &event(id, "late", 1)).await.unwrap() });
+    let waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
+    until("the producer pauses", || async { scenario.db.number(waiting).await == 1 }).await;
+    scenario.successor().await;
+    scenario.recorder.assert_absent_for(EventId::from_uuid(id), seconds(5)).await;
+    assert!(!inserting.is_finished());
+    run(&mut gate, "SELECT pg_advisory_unlock(1)").await;
+    let late = inserting.await.unwrap();
+    scenario.assert_found_by_look_back(late).await;
+    scenario.end(2, 1).await;
 }
 
 /// Transaction IDs and row IDs are allocated in opposite orders. T2 writes its business row, T1 writes its row and
@@ -154,7 +148,7 @@ async fn overtaken_by_an_older_transaction(open: Duration) {
     let late = scenario.enqueue(&mut t1, "late").await;
     let early = scenario.enqueue(&mut t2, "early").await;
     t2.commit().await.unwrap();
-    scenario.recorder.wait_for(early, seconds(30)).await;
+    scenario.recorder.wait_for(early).await;
     scenario.recorder.assert_absent_for(late, open).await;
     t1.commit().await.unwrap();
     scenario.assert_found_by_look_back(late).await;

@@ -1,7 +1,7 @@
 //! Large row IDs, unusual schema names and invalid configuration keys.
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
@@ -13,92 +13,76 @@ async fn row_ids_up_to_i64_max_are_delivered() {
         SELECT 'order', (n % 7)::text, 'placed', to_json(repeat('x', CASE n WHEN 50 THEN 70000 ELSE 1 END))
           FROM generate_series(1, 100) AS n";
     let url = broker();
-    let db = Database::shared("large_ids").await;
+    let db = Database::shared("large_ids");
     let config = RelayConfig::new(&db.url());
-    within(seconds(90), async {
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        let config = config.with_rabbitmq(&url, &queue.name).with("route.0.rabbitmq.max_message_bytes", "64KiB");
-        let config = config.with("relay.lease", "15s");
-        let mut relay = config.start().await;
-        let mut expected = 0;
-        for first in [1_i64, 3_000_000_000, (1 << 53) + 1, i64::MAX - 807] {
-            run(&mut db.connect().await, &format!("ALTER SEQUENCE outbox.events_id_seq RESTART {first}")).await;
-            // Test each ID range with a relay that was running when the sequence was restarted, and with one started
-            // afterwards.
-            for started_here in [false, true] {
-                if started_here {
-                    assert_eq!(relay.stop().await, Some(0));
-                    relay = config.start().await;
-                }
-                db.psql(EVENTS);
-                expected += 99;
-                consumer.wait_for(expected, seconds(20)).await;
-                until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-                let last = first + if started_here { 149 } else { 49 };
-                assert_eq!(db.number("SELECT max(id) FROM outbox.dead_letters").await, last);
-                assert!(relay.reason().await.is_empty());
-                assert_eq!(consumer.count(), expected);
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    let config = config.with_rabbitmq(&url, &queue.name).with("route.0.rabbitmq.max_message_bytes", "64KiB");
+    let config = config.with("relay.lease", "15s");
+    let mut relay = config.start().await;
+    let mut expected = 0;
+    for first in [1_i64, 3_000_000_000, (1 << 53) + 1, i64::MAX - 807] {
+        run(&mut db.connect().await, &format!("ALTER SEQUENCE outbox.events_id_seq RESTART {first}")).await;
+        // Test each ID range with a relay that was running when the sequence was restarted, and with one started
+        // afterwards.
+        for started_here in [false, true] {
+            if started_here {
+                assert_eq!(relay.stop().await, Some(0));
+                relay = config.start().await;
             }
+            db.psql(EVENTS);
+            expected += 99;
+            consumer.wait_for(expected).await;
+            until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+            let last = first + if started_here { 149 } else { 49 };
+            assert_eq!(db.number("SELECT max(id) FROM outbox.dead_letters").await, last);
+            assert!(relay.reason().await.is_empty());
+            assert_eq!(consumer.count(), expected);
         }
-        // Use the largest possible ID.
-        run(&mut db.connect().await, &format!("ALTER SEQUENCE outbox.events_id_seq RESTART {}", i64::MAX)).await;
-        let before = consumer.count();
-        db.psql(
-            "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')",
-        );
-        consumer.wait_for(before + 1, seconds(30)).await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        assert_eq!(relay.stop().await, Some(0));
-    })
-    .await;
+    }
+    // Use the largest possible ID.
+    run(&mut db.connect().await, &format!("ALTER SEQUENCE outbox.events_id_seq RESTART {}", i64::MAX)).await;
+    let before = consumer.count();
+    db.psql(
+        "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')",
+    );
+    consumer.wait_for(before + 1).await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    assert_eq!(relay.stop().await, Some(0));
 }
 
 /// Every operation goes through the binary, including the migration.
 #[tokio::test(flavor = "multi_thread")]
 async fn schema_names_with_special_characters_work() {
-    let db = Database::shared("schema_names").await;
+    let db = Database::shared("schema_names");
     let config = RelayConfig::new(&db.url());
-    within(seconds(120), async {
-        run(&mut db.connect().await, "CREATE TABLE victim (alive boolean)").await;
-        for schema in ["My-Schema", "a\"b", "o'brien $$ ż", "x; drop table victim; --", "select"] {
-            let config = config.clone().with("database.schema", schema).with("route.0.stdout", "{}");
-            let call = |arguments: &[&str]| {
-                let done = config.call(arguments);
-                let printed =
-                    format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
-                assert!(done.status.success(), "{schema}: {arguments:?}: {printed}");
-                printed
-            };
-            call(&["migrate", "up"]);
-            call(&["migrate", "status"]);
-            let event = [
-                "--aggregate-type",
-                "order",
-                "--aggregate-id",
-                "1",
-                "--event-type",
-                "placed",
-                "--payload",
-                "{\"n\":1}",
-            ];
-            call(&[&["enqueue"][..], &event].concat());
-            let relay = config.start().await;
-            until(seconds(20), "the event is on stdout", || std::future::ready(relay.output().contains("{\"n\":1}")))
-                .await;
-            let quoted = schema.replace('"', "\"\"");
-            let left = format!("SELECT count(*) FROM \"{quoted}\".events");
-            until(seconds(30), "the outbox is empty", || async { db.number(&left).await == 0 }).await;
-            call(&["check", "--connect"]);
-            call(&["status"]);
-            assert_eq!(relay.stop().await, Some(0), "{schema}");
-        }
-        assert_eq!(db.number("SELECT count(*) FROM victim").await, 0);
-        assert_eq!(db.count("events").await, 0);
-        let long = config.clone().with("database.schema", &"s".repeat(64)).with("route.0.stdout", "{}");
-        assert_eq!(long.call(&["run"]).status.code(), Some(2));
-    })
-    .await;
+    run(&mut db.connect().await, "CREATE TABLE victim (alive boolean)").await;
+    for schema in ["My-Schema", "a\"b", "o'brien $$ ż", "x; drop table victim; --", "select"] {
+        let config = config.clone().with("database.schema", schema).with("route.0.stdout", "{}");
+        let call = |arguments: &[&str]| {
+            let done = config.call(arguments);
+            let printed = format!("{}{}", String::from_utf8_lossy(&done.stdout), String::from_utf8_lossy(&done.stderr));
+            assert!(done.status.success(), "{schema}: {arguments:?}: {printed}");
+            printed
+        };
+        call(&["migrate", "up"]);
+        call(&["migrate", "status"]);
+        let event =
+            ["--aggregate-type", "order", "--aggregate-id", "1", "--event-type", "placed", "--payload", "{\"n\":1}"];
+        call(&[&["enqueue"][..], &event].concat());
+        let relay = config.start().await;
+        until("the event is on stdout", || std::future::ready(relay.output().contains("{\"n\":1}"))).await;
+        let quoted = schema.replace('"', "\"\"");
+        let left = format!("SELECT count(*) FROM \"{quoted}\".events");
+        until("the outbox is empty", || async { db.number(&left).await == 0 }).await;
+        call(&["check", "--connect"]);
+        call(&["status"]);
+        assert_eq!(relay.stop().await, Some(0), "{schema}");
+    }
+    assert_eq!(db.number("SELECT count(*) FROM victim").await, 0);
+    assert_eq!(db.count("events").await, 0);
+    let long = config.clone().with("database.schema", &"s".repeat(64)).with("route.0.stdout", "{}");
+    assert_eq!(long.call(&["run"]).status.code(), Some(2));
 }
 
 /// `run` rejects an invalid configuration, naming the key, the problem and the closest valid key.

@@ -12,85 +12,78 @@ use outbox_testkit::memory::{MemoryPublisher, Scripted};
 use sqlx::Connection as _;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::embedded::{Embedded, config};
 
 /// With `on_dead = "continue"`, later events overtake a dead letter. A redrive appends it to the end of its aggregate.
 #[tokio::test(flavor = "multi_thread")]
 async fn redriven_dead_letter_is_delivered_after_events_enqueued_before_the_redrive() {
-    let db = Database::shared("redriven").await;
-    within(seconds(60), async {
-        let new = |name: &str| NewEvent::new("order", "a", name, Payload::raw_json("1"));
-        let mut conn = db.connect().await;
-        Outbox::default().enqueue_many(&mut conn, &[new("a1"), new("a2"), new("a3")]).await.unwrap();
-        let script = |event: &outbox_core::Envelope, nth: usize| match nth {
-            1 if event.event_type == "a1" => Scripted::fail(ErrorKind::Rejected),
-            _ => Scripted::Confirm,
-        };
-        let publisher = Arc::new(MemoryPublisher::new().with_script(script));
-        let relay = Embedded::start(&db.url(), config(), &publisher).await;
-        let names = || publisher.delivered().into_iter().map(|event| event.event_type).collect::<Vec<_>>();
-        until(seconds(20), "a1 is dead-lettered and the others are delivered", || async {
-            db.count("dead_letters").await == 1 && db.count("events").await == 0
-        })
-        .await;
-        assert_eq!(names(), ["a2", "a3"]);
-        let mut tx = conn.begin().await.unwrap();
-        Outbox::default().enqueue(&mut tx, &new("a4")).await.unwrap();
-        run(&mut tx, "SELECT outbox.redrive((SELECT event_id FROM outbox.dead_letters))").await;
-        Outbox::default().enqueue(&mut tx, &new("a5")).await.unwrap();
-        tx.commit().await.unwrap();
-        until(seconds(20), "all events arrive", || std::future::ready(names().len() == 5)).await;
-        assert_eq!(names(), ["a2", "a3", "a4", "a1", "a5"]);
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        relay.stop().await;
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    let db = Database::shared("redriven");
+    let new = |name: &str| NewEvent::new("order", "a", name, Payload::raw_json("1"));
+    let mut conn = db.connect().await;
+    Outbox::default().enqueue_many(&mut conn, &[new("a1"), new("a2"), new("a3")]).await.unwrap();
+    let script = |event: &outbox_core::Envelope, nth: usize| match nth {
+        1 if event.event_type == "a1" => Scripted::fail(ErrorKind::Rejected),
+        _ => Scripted::Confirm,
+    };
+    let publisher = Arc::new(MemoryPublisher::new().with_script(script));
+    let relay = Embedded::start(&db.url(), config(), &publisher).await;
+    let names = || publisher.delivered().into_iter().map(|event| event.event_type).collect::<Vec<_>>();
+    until("a1 is dead-lettered and the others are delivered", || async {
+        db.count("dead_letters").await == 1 && db.count("events").await == 0
     })
     .await;
+    assert_eq!(names(), ["a2", "a3"]);
+    let mut tx = conn.begin().await.unwrap();
+    Outbox::default().enqueue(&mut tx, &new("a4")).await.unwrap();
+    run(&mut tx, "SELECT outbox.redrive((SELECT event_id FROM outbox.dead_letters))").await;
+    Outbox::default().enqueue(&mut tx, &new("a5")).await.unwrap();
+    tx.commit().await.unwrap();
+    until("all events arrive", || std::future::ready(names().len() == 5)).await;
+    assert_eq!(names(), ["a2", "a3", "a4", "a1", "a5"]);
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    relay.stop().await;
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
 }
 
 /// With `on_dead = "block"`, the aggregate waits, even across a restart, until an operator retries or skips its first
 /// event.
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_aggregate_resumes_in_order_after_retry_or_skip() {
-    let db = Database::shared("blocked").await;
-    within(seconds(100), async {
-        let new = |aggregate: &str, name: &str| NewEvent::new("order", aggregate, name, Payload::raw_json("1"));
-        let events = [new("a", "a1"), new("a", "a2"), new("b", "b1"), new("c", "c1"), new("c", "c2")];
-        let mut conn = db.connect().await;
-        Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
-        let script = |event: &outbox_core::Envelope, _| match event.event_type.as_str() {
-            "a1" => Scripted::fail(ErrorKind::Failed),
-            "c1" => Scripted::fail(ErrorKind::Rejected),
-            _ => Scripted::Confirm,
-        };
-        let mut config = config();
-        (config.on_dead, config.max_attempts) = (OnDead::Block, 2);
-        (config.retry_initial, config.retry_max) = (Duration::from_millis(100), Duration::from_millis(100));
-        let publisher = Arc::new(MemoryPublisher::new().with_script(script));
-        let relay = Embedded::start(&db.url(), config.clone(), &publisher).await;
-        let blocked = "SELECT count(*) FROM outbox.retries WHERE blocked AND aggregate_id IN ('a', 'c')";
-        until(seconds(20), "both aggregates are blocked", || async { db.number(blocked).await == 2 }).await;
-        relay.stop().await;
+    let db = Database::shared("blocked");
+    let new = |aggregate: &str, name: &str| NewEvent::new("order", aggregate, name, Payload::raw_json("1"));
+    let events = [new("a", "a1"), new("a", "a2"), new("b", "b1"), new("c", "c1"), new("c", "c2")];
+    let mut conn = db.connect().await;
+    Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+    let script = |event: &outbox_core::Envelope, _| match event.event_type.as_str() {
+        "a1" => Scripted::fail(ErrorKind::Failed),
+        "c1" => Scripted::fail(ErrorKind::Rejected),
+        _ => Scripted::Confirm,
+    };
+    let mut config = config();
+    (config.on_dead, config.max_attempts) = (OnDead::Block, 2);
+    (config.retry_initial, config.retry_max) = (Duration::from_millis(100), Duration::from_millis(100));
+    let publisher = Arc::new(MemoryPublisher::new().with_script(script));
+    let relay = Embedded::start(&db.url(), config.clone(), &publisher).await;
+    let blocked = "SELECT count(*) FROM outbox.retries WHERE blocked AND aggregate_id IN ('a', 'c')";
+    until("both aggregates are blocked", || async { db.number(blocked).await == 2 }).await;
+    relay.stop().await;
 
-        let publisher = Arc::new(MemoryPublisher::new());
-        let relay = Embedded::start(&db.url(), config, &publisher).await;
-        let names = || publisher.delivered().into_iter().map(|event| event.event_type).collect::<Vec<_>>();
-        Outbox::default().enqueue_many(&mut conn, &[new("a", "a3"), new("d", "d1")]).await.unwrap();
-        until(seconds(20), "another aggregate is delivered", || std::future::ready(names() == ["d1"])).await;
-        let (schema, operator) = (SchemaName::default(), Operator::default());
-        let of = |id: &str| Selector::default().with_aggregate_id(id);
-        assert_eq!(retry(&mut conn, &schema, &of("a"), &operator, 0).await.unwrap().affected, 1);
-        until(seconds(20), "the retried aggregate resumes", || std::future::ready(names() == ["d1", "a1", "a2", "a3"]))
-            .await;
-        assert_eq!(skip(&mut conn, &schema, &of("c"), &operator, 0).await.unwrap().affected, 1);
-        until(seconds(20), "the aggregate resumes without the skipped event", || {
-            std::future::ready(names() == ["d1", "a1", "a2", "a3", "c2"])
-        })
-        .await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        relay.stop().await;
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await, db.count("audit").await), (0, 1, 2));
+    let publisher = Arc::new(MemoryPublisher::new());
+    let relay = Embedded::start(&db.url(), config, &publisher).await;
+    let names = || publisher.delivered().into_iter().map(|event| event.event_type).collect::<Vec<_>>();
+    Outbox::default().enqueue_many(&mut conn, &[new("a", "a3"), new("d", "d1")]).await.unwrap();
+    until("another aggregate is delivered", || std::future::ready(names() == ["d1"])).await;
+    let (schema, operator) = (SchemaName::default(), Operator::default());
+    let of = |id: &str| Selector::default().with_aggregate_id(id);
+    assert_eq!(retry(&mut conn, &schema, &of("a"), &operator, 0).await.unwrap().affected, 1);
+    until("the retried aggregate resumes", || std::future::ready(names() == ["d1", "a1", "a2", "a3"])).await;
+    assert_eq!(skip(&mut conn, &schema, &of("c"), &operator, 0).await.unwrap().affected, 1);
+    until("the aggregate resumes without the skipped event", || {
+        std::future::ready(names() == ["d1", "a1", "a2", "a3", "c2"])
     })
     .await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    relay.stop().await;
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await, db.count("audit").await), (0, 1, 2));
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 
 use crate::fixtures::database::{Database, authority};
-use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::destination::{Destination as _, NatsStream, Proxyable as _};
 use crate::fixtures::load::{self, Background};
 use crate::fixtures::queue::{Consumer, Queue, broker};
@@ -36,7 +36,7 @@ async fn round(db: &Database, types: &[&str]) {
     load::fill_types(db, ROUND * i64::try_from(types.len()).unwrap(), types).await;
     let newest = db.number("SELECT max(id) FROM outbox.events").await;
     let orders = format!("SELECT count(*) FROM outbox.events WHERE id <= {newest} AND aggregate_type = 'order'");
-    until(seconds(60), "the orders are delivered", async || db.number(&orders).await == 0).await;
+    until("the orders are delivered", async || db.number(&orders).await == 0).await;
 }
 
 /// Orders are delivered while carts are undeliverable, and the relay's memory stays bounded.
@@ -75,7 +75,7 @@ async fn route(relay: &Relay, index: usize) -> (bool, bool, String) {
 }
 
 async fn wait_owner(relay: &Relay, index: usize) {
-    until(seconds(20), "the relay owns the route", || async { route(relay, index).await.1 }).await;
+    until("the relay owns the route", || async { route(relay, index).await.1 }).await;
 }
 
 fn both(consumers: [&Consumer; 2]) -> Vec<outbox_core::EventId> {
@@ -86,42 +86,39 @@ fn both(consumers: [&Consumer; 2]) -> Vec<outbox_core::EventId> {
 async fn missing_exchange_on_one_route_does_not_block_another() {
     let url = broker();
     let mut stream = NatsStream::shared().await;
-    let db = Database::shared("routes_missing").await;
+    let db = Database::shared("routes_missing");
     let config = RelayConfig::new(&db.url());
-    within(seconds(if is_full() { 900 } else { 200 }), async {
-        let missing = Queue::bare(&url).await;
-        stream.provision().await;
-        load::prepare(&db).await;
-        let relay = stream.configure(config.clone()).start().await;
-        relay.wait_owner(seconds(20)).await;
-        round(&db, &["order"]).await;
-        assert_eq!(relay.stop().await, Some(0));
+    let missing = Queue::bare(&url).await;
+    stream.provision().await;
+    load::prepare(&db).await;
+    let relay = stream.configure(config.clone()).start().await;
+    relay.wait_owner().await;
+    round(&db, &["order"]).await;
+    assert_eq!(relay.stop().await, Some(0));
 
-        let relay = two_brokers(config, &stream, "order", &url, &missing.name).start().await;
-        wait_owner(&relay, 0).await;
-        wait_owner(&relay, 1).await;
-        assert_orders_are_delivered(&db, &relay).await;
-        until(seconds(30), "the relay reports the missing destination", || async {
-            let (ready, owner, reason) = route(&relay, 1).await;
-            !ready && owner && reason.contains(&missing.name)
-        })
-        .await;
-        assert_eq!(route(&relay, 0).await, (true, true, String::new()));
-
-        missing.declare_exchange().await;
-        missing.declare_queue(&[]).await;
-        let late = missing.consume().await;
-        until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        assert_eq!(relay.stop().await, Some(0));
-        let history = load::history(&db).await;
-        let orders = stream.arrived().await;
-        let all = || [orders.clone(), late.events()].concat();
-        until(seconds(30), "all events are consumed", || async { history.judge(all()).lost == 0 }).await;
-        let verdict = history.judge(all());
-        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
-        assert!(late.messages().iter().all(|message| message.headers["aggregate-type"] == "cart"));
+    let relay = two_brokers(config, &stream, "order", &url, &missing.name).start().await;
+    wait_owner(&relay, 0).await;
+    wait_owner(&relay, 1).await;
+    assert_orders_are_delivered(&db, &relay).await;
+    until("the relay reports the missing destination", || async {
+        let (ready, owner, reason) = route(&relay, 1).await;
+        !ready && owner && reason.contains(&missing.name)
     })
     .await;
+    assert_eq!(route(&relay, 0).await, (true, true, String::new()));
+
+    missing.declare_exchange().await;
+    missing.declare_queue(&[]).await;
+    let late = missing.consume().await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let history = load::history(&db).await;
+    let orders = stream.arrived().await;
+    let all = || [orders.clone(), late.events()].concat();
+    until("all events are consumed", || async { history.judge(all()).lost == 0 }).await;
+    let verdict = history.judge(all());
+    assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+    assert!(late.messages().iter().all(|message| message.headers["aggregate-type"] == "cart"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,125 +126,113 @@ async fn missing_exchange_on_one_route_does_not_block_another() {
 async fn unresponsive_broker_on_one_route_does_not_block_another() {
     let url = broker();
     let mut stream = NatsStream::shared().await;
-    let db = Database::shared("routes_silent").await;
+    let db = Database::shared("routes_silent");
     let config = RelayConfig::new(&db.url());
-    within(seconds(if is_full() { 900 } else { 200 }), async {
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        let proxy = FaultProxy::start(authority(&stream.url())).await.unwrap();
-        stream.provision().await;
-        load::prepare(&db).await;
-        let relay = config.clone().with_rabbitmq(&url, &queue.name).start().await;
-        relay.wait_owner(seconds(20)).await;
-        round(&db, &["order"]).await;
-        assert_eq!(relay.stop().await, Some(0));
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    let proxy = FaultProxy::start(authority(&stream.url())).await.unwrap();
+    stream.provision().await;
+    load::prepare(&db).await;
+    let relay = config.clone().with_rabbitmq(&url, &queue.name).start().await;
+    relay.wait_owner().await;
+    round(&db, &["order"]).await;
+    assert_eq!(relay.stop().await, Some(0));
 
-        let config = two_brokers(config, &stream, "cart", &url, &queue.name);
-        let config = config.with("route.0.nats.url", &proxy.url_for(&stream.url()));
-        let relay = config.with("route.0.nats.confirm_timeout", "2s").start().await;
-        wait_owner(&relay, 0).await;
-        wait_owner(&relay, 1).await;
-        proxy.set_mode(Mode::Blackhole);
-        assert_orders_are_delivered(&db, &relay).await;
-        until(seconds(60), "the route with the unresponsive broker is not ready", || async {
-            !route(&relay, 0).await.0
-        })
-        .await;
-        assert_eq!(route(&relay, 1).await, (true, true, String::new()));
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    let config = two_brokers(config, &stream, "cart", &url, &queue.name);
+    let config = config.with("route.0.nats.url", &proxy.url_for(&stream.url()));
+    let relay = config.with("route.0.nats.confirm_timeout", "2s").start().await;
+    wait_owner(&relay, 0).await;
+    wait_owner(&relay, 1).await;
+    proxy.set_mode(Mode::Blackhole);
+    assert_orders_are_delivered(&db, &relay).await;
+    until("the route with the unresponsive broker is not ready", || async { !route(&relay, 0).await.0 }).await;
+    assert_eq!(route(&relay, 1).await, (true, true, String::new()));
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
 
-        proxy.set_mode(Mode::Pass);
-        until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        assert_eq!(relay.stop().await, Some(0));
-        let history = load::history(&db).await;
-        let carts = stream.arrived().await;
-        let all = || [carts.clone(), consumer.events()].concat();
-        until(seconds(30), "all events are consumed", || async { history.judge(all()).lost == 0 }).await;
-        let verdict = history.judge(all());
-        assert!(verdict.holds() && verdict.duplicates <= 500, "{verdict}");
-        assert_eq!(consumer.duplicates(), 0, "the healthy route must have no duplicates");
-    })
-    .await;
+    proxy.set_mode(Mode::Pass);
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let history = load::history(&db).await;
+    let carts = stream.arrived().await;
+    let all = || [carts.clone(), consumer.events()].concat();
+    until("all events are consumed", || async { history.judge(all()).lost == 0 }).await;
+    let verdict = history.judge(all());
+    assert!(verdict.holds() && verdict.duplicates <= 500, "{verdict}");
+    assert_eq!(consumer.duplicates(), 0, "the healthy route must have no duplicates");
 }
 
 /// Changes the routes in a rolling update under load. The new relay is a ready standby until the old one stops.
 #[tokio::test(flavor = "multi_thread")]
 async fn rolling_route_change_causes_no_loss_or_duplicates() {
     let url = broker();
-    let db = Database::shared("routes_changed").await;
+    let db = Database::shared("routes_changed");
     let config = RelayConfig::new(&db.url());
-    within(seconds(150), async {
-        let (first, second) = (Queue::declared(&url).await, Queue::declared(&url).await);
-        let (first_consumer, second_consumer) = (first.consume().await, second.consume().await);
-        load::prepare(&db).await;
-        // The writers produce orders, which the old routes send to the second exchange and the new routes to the first.
-        let old = two_routes(config, (&url, &first.name), (&url, &second.name));
-        let new = old.clone().with("route.0.match.aggregate_type", "cart,order");
-        // This lease outlasts the test, so the new relay can take over only if the old one releases its buckets.
-        let before = old.with("relay.lease", "1h").start().await;
-        wait_owner(&before, 0).await;
-        wait_owner(&before, 1).await;
-        let writers = Background::start(&db.url(), 6);
-        second_consumer.wait_for(100, seconds(30)).await;
-        let after = new.start().await;
-        until(seconds(30), "the new relay stands by", || async {
-            let (ready, owner, detail) = route(&after, 0).await;
-            ready && !owner && detail.contains(r#"`carts` matches aggregate_type = ["cart", "order"] instead of"#)
-        })
-        .await;
-        let mismatches = || after.logged("active relays have a different route configuration");
-        until(seconds(30), "each route logs the mismatch", || async { mismatches() >= 2 }).await;
-        second_consumer.wait_for(second_consumer.count() + 500, seconds(30)).await;
-        assert_eq!(first_consumer.count(), 0, "the old routes are still active");
-        assert_eq!(mismatches(), 2, "each route logs the mismatch once per minute");
-        assert_eq!(before.stop().await, Some(0));
-        wait_owner(&after, 0).await;
-        wait_owner(&after, 1).await;
-        first_consumer.wait_for(501, seconds(60)).await;
-        writers.stop().await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        assert_eq!(after.stop().await, Some(0));
-        let history = load::history(&db).await;
-        let all = || both([&second_consumer, &first_consumer]);
-        until(seconds(30), "all events are consumed", || async { history.judge(all()).lost == 0 }).await;
-        let verdict = history.judge(all());
-        println!("{verdict}");
-        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
-        assert!(first_consumer.count() > 500 && second_consumer.count() > 500, "both configurations delivered events");
-        assert_eq!(db.number("SELECT count(owner) FROM outbox.buckets").await, 0);
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    let (first, second) = (Queue::declared(&url).await, Queue::declared(&url).await);
+    let (first_consumer, second_consumer) = (first.consume().await, second.consume().await);
+    load::prepare(&db).await;
+    // The writers produce orders, which the old routes send to the second exchange and the new routes to the first.
+    let old = two_routes(config, (&url, &first.name), (&url, &second.name));
+    let new = old.clone().with("route.0.match.aggregate_type", "cart,order");
+    // This lease outlasts the test, so the new relay can take over only if the old one releases its buckets.
+    let before = old.with("relay.lease", "1h").start().await;
+    wait_owner(&before, 0).await;
+    wait_owner(&before, 1).await;
+    let writers = Background::start(&db.url(), 6);
+    second_consumer.wait_for(100).await;
+    let after = new.start().await;
+    until("the new relay stands by", || async {
+        let (ready, owner, detail) = route(&after, 0).await;
+        ready && !owner && detail.contains(r#"`carts` matches aggregate_type = ["cart", "order"] instead of"#)
     })
     .await;
+    let mismatches = || after.logged("active relays have a different route configuration");
+    until("each route logs the mismatch", || async { mismatches() >= 2 }).await;
+    second_consumer.wait_for(second_consumer.count() + 500).await;
+    assert_eq!(first_consumer.count(), 0, "the old routes are still active");
+    assert_eq!(mismatches(), 2, "each route logs the mismatch once per minute");
+    assert_eq!(before.stop().await, Some(0));
+    wait_owner(&after, 0).await;
+    wait_owner(&after, 1).await;
+    first_consumer.wait_for(501).await;
+    writers.stop().await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    assert_eq!(after.stop().await, Some(0));
+    let history = load::history(&db).await;
+    let all = || both([&second_consumer, &first_consumer]);
+    until("all events are consumed", || async { history.judge(all()).lost == 0 }).await;
+    let verdict = history.judge(all());
+    println!("{verdict}");
+    assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+    assert!(first_consumer.count() > 500 && second_consumer.count() > 500, "both configurations delivered events");
+    assert_eq!(db.number("SELECT count(owner) FROM outbox.buckets").await, 0);
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
 }
 
 /// Unrouted events stay in the outbox, are logged once per minute, and are delivered once a route matches them.
 #[tokio::test(flavor = "multi_thread")]
 async fn unrouted_events_wait_until_a_route_matches() {
-    let db = Database::shared("routes_unrouted").await;
+    let db = Database::shared("routes_unrouted");
     let config = RelayConfig::new(&db.url());
-    within(seconds(90), async {
-        load::prepare(&db).await;
-        load::fill_types(&db, 1_000, &["cart", "order"]).await;
-        let config = config.with("route.0.name", "carts").with("route.0.stdout", "{}");
-        let relay = config.clone().with("route.0.match.aggregate_type", "cart").start().await;
-        until(seconds(20), "the carts are delivered", || async { left(&db, "cart").await == 0 }).await;
-        until(seconds(20), "the first unrouted event is reported", || async {
-            let (status, body) = relay.probe("/readyz").await;
-            let unrouted = &body["unrouted"];
-            status == 200 && unrouted["aggregate_type"] == "order" && unrouted["event_type"] == "changed"
-        })
-        .await;
-        assert_eq!(relay.logged("no route matches this event"), 1);
-        assert_eq!((relay.logged("\\\"version\\\""), left(&db, "order").await), (0, 500), "no payload is logged");
-        assert_eq!(relay.output().lines().count(), 500);
-        assert_eq!(relay.stop().await, Some(0));
-
-        let relay = config.start().await;
-        until(seconds(20), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        let (_, body) = relay.probe("/readyz").await;
-        assert!(body["unrouted"].is_null(), "{body}");
-        assert_eq!(relay.output().lines().count(), 500);
-        assert_eq!(relay.stop().await, Some(0));
+    load::prepare(&db).await;
+    load::fill_types(&db, 1_000, &["cart", "order"]).await;
+    let config = config.with("route.0.name", "carts").with("route.0.stdout", "{}");
+    let relay = config.clone().with("route.0.match.aggregate_type", "cart").start().await;
+    until("the carts are delivered", || async { left(&db, "cart").await == 0 }).await;
+    until("the first unrouted event is reported", || async {
+        let (status, body) = relay.probe("/readyz").await;
+        let unrouted = &body["unrouted"];
+        status == 200 && unrouted["aggregate_type"] == "order" && unrouted["event_type"] == "changed"
     })
     .await;
+    assert_eq!(relay.logged("no route matches this event"), 1);
+    assert_eq!((relay.logged("\\\"version\\\""), left(&db, "order").await), (0, 500), "no payload is logged");
+    assert_eq!(relay.output().lines().count(), 500);
+    assert_eq!(relay.stop().await, Some(0));
+
+    let relay = config.start().await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    let (_, body) = relay.probe("/readyz").await;
+    assert!(body["unrouted"].is_null(), "{body}");
+    assert_eq!(relay.output().lines().count(), 500);
+    assert_eq!(relay.stop().await, Some(0));
 }

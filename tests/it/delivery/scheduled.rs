@@ -8,7 +8,7 @@ use sqlx::{Connection as _, PgConnection};
 use uuid::Uuid;
 
 use crate::fixtures::database::{Database, number, run};
-use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::deadline::{pass, seconds, until};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 fn event() -> NewEvent {
@@ -16,13 +16,13 @@ fn event() -> NewEvent {
 }
 
 async fn is_printed(relay: &Relay, id: EventId) {
-    until(seconds(15), "the event is printed", async || relay.output().contains(&id.to_string())).await;
+    until("the event is printed", async || relay.output().contains(&id.to_string())).await;
 }
 
 /// The producer and the relay start with the privileges from `migrate roles`. One of the relay's is then revoked.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_privilege_on_the_scheduled_table_delays_scheduled_events_but_not_ordinary_ones() {
-    let db = Database::shared("scheduled_rights").await;
+    let db = Database::shared("scheduled_rights");
     let mut admin = db.connect().await;
     run(&mut admin, &migrate::roles_sql(&SchemaName::default())).await;
     // Roles are cluster-wide, so their names must be unique.
@@ -32,34 +32,31 @@ async fn missing_privilege_on_the_scheduled_table_delays_scheduled_events_but_no
     run(&mut admin, &format!("CREATE ROLE {relay} LOGIN IN ROLE outbox_relay")).await;
     let url = |role: &str| db.url().replacen("postgres://postgres", &format!("postgres://{role}"), 1);
     let config = RelayConfig::new(&url(relay));
-    within(seconds(100), async {
-        let config = config.with("relay.poll_interval", "500ms").with("relay.lease", "15s");
-        let mut conn = PgConnection::connect(&url(producer)).await.unwrap();
-        let outbox = Outbox::default();
-        let cancelled = outbox.enqueue_in(&mut conn, seconds(1), &event()).await.unwrap();
-        assert_eq!(outbox.cancel(&mut conn, cancelled).await.unwrap(), Cancellation::Cancelled);
-        let relay = config.with("route.0.stdout", "{}").start().await;
-        relay.wait_owner(seconds(20)).await;
-        let now_ms = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
-        let due = number(&mut admin, now_ms).await + 2_000;
-        let later = outbox.enqueue_in(&mut conn, seconds(2), &event()).await.unwrap();
-        is_printed(&relay, later).await;
-        let arrived = number(&mut admin, now_ms).await;
-        assert!(arrived >= due, "delivered {} ms early", due - arrived);
-        assert_eq!(outbox.cancel(&mut conn, later).await.unwrap(), Cancellation::NotScheduled);
+    let config = config.with("relay.poll_interval", "500ms").with("relay.lease", "15s");
+    let mut conn = PgConnection::connect(&url(producer)).await.unwrap();
+    let outbox = Outbox::default();
+    let cancelled = outbox.enqueue_in(&mut conn, seconds(1), &event()).await.unwrap();
+    assert_eq!(outbox.cancel(&mut conn, cancelled).await.unwrap(), Cancellation::Cancelled);
+    let relay = config.with("route.0.stdout", "{}").start().await;
+    relay.wait_owner().await;
+    let now_ms = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
+    let due = number(&mut admin, now_ms).await + 2_000;
+    let later = outbox.enqueue_in(&mut conn, seconds(2), &event()).await.unwrap();
+    is_printed(&relay, later).await;
+    let arrived = number(&mut admin, now_ms).await;
+    assert!(arrived >= due, "delivered {} ms early", due - arrived);
+    assert_eq!(outbox.cancel(&mut conn, later).await.unwrap(), Cancellation::NotScheduled);
 
-        run(&mut admin, "REVOKE UPDATE (id) ON outbox.scheduled FROM outbox_relay").await;
-        let held_up = outbox.enqueue_in(&mut conn, Duration::ZERO, &event()).await.unwrap();
-        until(seconds(15), "the relay logs the missing privilege", async || relay.logged("check --connect") > 0).await;
-        let other = outbox.enqueue(&mut conn, &event()).await.unwrap();
-        is_printed(&relay, other).await;
-        assert!(relay.reason().await.is_empty() && !relay.output().contains(&held_up.to_string()));
-        run(&mut admin, "GRANT UPDATE (id) ON outbox.scheduled TO outbox_relay").await;
-        is_printed(&relay, held_up).await;
-        assert_eq!(relay.output().lines().count(), 3);
-        assert_eq!(relay.stop().await, Some(0));
-    })
-    .await;
+    run(&mut admin, "REVOKE UPDATE (id) ON outbox.scheduled FROM outbox_relay").await;
+    let held_up = outbox.enqueue_in(&mut conn, Duration::ZERO, &event()).await.unwrap();
+    until("the relay logs the missing privilege", async || relay.logged("check --connect") > 0).await;
+    let other = outbox.enqueue(&mut conn, &event()).await.unwrap();
+    is_printed(&relay, other).await;
+    assert!(relay.reason().await.is_empty() && !relay.output().contains(&held_up.to_string()));
+    run(&mut admin, "GRANT UPDATE (id) ON outbox.scheduled TO outbox_relay").await;
+    is_printed(&relay, held_up).await;
+    assert_eq!(relay.output().lines().count(), 3);
+    assert_eq!(relay.stop().await, Some(0));
     for role in names {
         run(&mut admin, &format!("DROP ROLE {role}")).await;
     }
@@ -78,73 +75,66 @@ async fn backlog(conn: &mut PgConnection, aggregate_type: &str, events: i64) {
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduled_events_are_promoted_once_and_in_order_despite_frozen_and_killed_relays() {
     const EVENTS: i64 = 20_000;
-    let db = Database::shared("scheduled_kills").await;
+    let db = Database::shared("scheduled_kills");
     let config = RelayConfig::new(&db.url());
     // No route matches the promoted events, so they stay in `events` and can be counted.
     let config = config.with("route.0.stdout", "{}").with("route.0.match.aggregate_type", "none");
     let config = config.with_short_lease().with("relay.poll_interval", "20ms");
-    within(seconds(100), async {
-        let mut conn = db.connect().await;
-        let (killed, frozen) = (config.start().await, config.start().await);
-        backlog(&mut conn, "order", EVENTS).await;
-        until(seconds(20), "some events are promoted", async || db.count("events").await > 0).await;
-        killed.kill9().await;
-        frozen.signal("STOP");
-        println!("{} of {EVENTS} were promoted when one was killed and the other stopped", db.count("events").await);
-        let third = config.start().await;
-        until(seconds(30), "the third relay promotes the remaining events", async || db.count("scheduled").await == 0)
-            .await;
-        frozen.signal("CONT");
-        backlog(&mut conn, "cart", EVENTS / 10).await;
-        until(seconds(30), "all events are promoted", async || db.count("scheduled").await == 0).await;
-        assert_eq!(db.count("events").await, EVENTS + EVENTS / 10);
-        assert_eq!(db.number("SELECT count(DISTINCT event_id) FROM outbox.events").await, EVENTS + EVENTS / 10);
-        let disordered = "SELECT count(*) FROM (SELECT created_at, lag(created_at) OVER
-                            (PARTITION BY aggregate_type, aggregate_id ORDER BY id) AS before FROM outbox.events) AS e
-                           WHERE created_at < before";
-        assert_eq!(db.number(disordered).await, 0);
-        assert_eq!((frozen.stop().await, third.stop().await), (Some(0), Some(0)));
-    })
-    .await;
+    let mut conn = db.connect().await;
+    let (killed, frozen) = (config.start().await, config.start().await);
+    backlog(&mut conn, "order", EVENTS).await;
+    until("some events are promoted", async || db.count("events").await > 0).await;
+    killed.kill9().await;
+    frozen.signal("STOP");
+    println!("{} of {EVENTS} were promoted when one was killed and the other stopped", db.count("events").await);
+    let third = config.start().await;
+    until("the third relay promotes the remaining events", async || db.count("scheduled").await == 0).await;
+    frozen.signal("CONT");
+    backlog(&mut conn, "cart", EVENTS / 10).await;
+    until("all events are promoted", async || db.count("scheduled").await == 0).await;
+    assert_eq!(db.count("events").await, EVENTS + EVENTS / 10);
+    assert_eq!(db.number("SELECT count(DISTINCT event_id) FROM outbox.events").await, EVENTS + EVENTS / 10);
+    let disordered = "SELECT count(*) FROM (SELECT created_at, lag(created_at) OVER
+                        (PARTITION BY aggregate_type, aggregate_id ORDER BY id) AS before FROM outbox.events) AS e
+                       WHERE created_at < before";
+    assert_eq!(db.number(disordered).await, 0);
+    assert_eq!((frozen.stop().await, third.stop().await), (Some(0), Some(0)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cancel_racing_with_promotion_has_one_winner() {
-    let db = Database::shared("scheduled_race").await;
+    let db = Database::shared("scheduled_race");
     let config = RelayConfig::new(&db.url());
-    within(seconds(100), async {
-        let relay = config.with("route.0.stdout", "{}").with("relay.poll_interval", "10ms").start().await;
-        relay.wait_owner(seconds(20)).await;
-        let (outbox, mut conn) = (Outbox::default(), db.connect().await);
-        let (mut cancelled, mut sent) = (Vec::new(), Vec::new());
-        // Make the cancellation race with the promotion: wait longer after a cancellation that succeeded, and less
-        // after one that came too late.
-        let mut pause = Duration::from_millis(30);
-        for _ in 0..50 {
-            let id = outbox.enqueue_in(&mut conn, Duration::from_millis(10), &event()).await.unwrap();
-            pass(pause).await;
-            match outbox.cancel(&mut conn, id).await.unwrap() {
-                Cancellation::Cancelled => {
-                    cancelled.push(id.to_string());
-                    pause = pause.mul_f64(1.3);
-                }
-                Cancellation::NotScheduled => {
-                    sent.push(id.to_string());
-                    pause = pause.mul_f64(0.8);
-                }
+    let relay = config.with("route.0.stdout", "{}").with("relay.poll_interval", "10ms").start().await;
+    relay.wait_owner().await;
+    let (outbox, mut conn) = (Outbox::default(), db.connect().await);
+    let (mut cancelled, mut sent) = (Vec::new(), Vec::new());
+    // Make the cancellation race with the promotion: wait longer after a cancellation that succeeded, and less
+    // after one that came too late.
+    let mut pause = Duration::from_millis(30);
+    for _ in 0..50 {
+        let id = outbox.enqueue_in(&mut conn, Duration::from_millis(10), &event()).await.unwrap();
+        pass(pause).await;
+        match outbox.cancel(&mut conn, id).await.unwrap() {
+            Cancellation::Cancelled => {
+                cancelled.push(id.to_string());
+                pause = pause.mul_f64(1.3);
+            }
+            Cancellation::NotScheduled => {
+                sent.push(id.to_string());
+                pause = pause.mul_f64(0.8);
             }
         }
-        println!("{} were cancelled, {} were sent", cancelled.len(), sent.len());
-        assert!(!cancelled.is_empty() && !sent.is_empty());
-        until(seconds(20), "the uncancelled events are printed", async || {
-            let output = relay.output();
-            sent.iter().all(|id| output.contains(id))
-        })
-        .await;
-        assert_eq!(relay.output().lines().count(), sent.len());
-        assert_eq!(relay.stop().await, Some(0));
-        // Deletion follows the output, and a graceful stop waits for it.
-        assert_eq!((db.count("events").await, db.count("scheduled").await), (0, 0));
+    }
+    println!("{} were cancelled, {} were sent", cancelled.len(), sent.len());
+    assert!(!cancelled.is_empty() && !sent.is_empty());
+    until("the uncancelled events are printed", async || {
+        let output = relay.output();
+        sent.iter().all(|id| output.contains(id))
     })
     .await;
+    assert_eq!(relay.output().lines().count(), sent.len());
+    assert_eq!(relay.stop().await, Some(0));
+    // Deletion follows the output, and a graceful stop waits for it.
+    assert_eq!((db.count("events").await, db.count("scheduled").await), (0, 0));
 }

@@ -10,7 +10,7 @@ use outbox_testkit::services::process::{Guard, Identity, private_dir};
 use uuid::Uuid;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::load::{self, Load};
 
 /// Starts and restarts the `killable` binary, as a process supervisor would.
@@ -51,89 +51,80 @@ const CRASH_STATE: &str = "SELECT (SELECT count(*) FROM outbox.retries) + (SELEC
 
 #[tokio::test(flavor = "multi_thread")]
 async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
-    let db = Database::shared("killing_event").await;
+    let db = Database::shared("killing_event");
     let mut killable = Killable::new(&db, "killer", 50);
-    within(seconds(200), async {
-        let mut conn = db.connect().await;
-        let names = (0..120).map(|n| if n == 60 { "killer".to_owned() } else { format!("a{}", n % 15) });
-        let events: Vec<NewEvent> =
-            names.map(|name| NewEvent::new("order", name, "e", Payload::raw_json("1"))).collect();
-        let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
-        let mut crashes = 0;
-        let (mut child, process) = loop {
-            let (mut child, process) = killable.start();
-            let mut dead = None;
-            until(seconds(40), "the relay crashes or the outbox is empty", || {
-                dead = child.try_wait().unwrap();
-                let over = async { db.count("events").await == 0 };
-                let dead = dead.is_some();
-                async move { dead || over.await }
-            })
-            .await;
-            if dead.is_none() && child.try_wait().unwrap().is_none() {
-                break (child, process);
-            }
-            crashes += 1;
-            assert!(crashes <= 5, "the poison event is not isolated after {crashes} crashes");
-        };
-        assert!((4..=5).contains(&crashes), "{crashes} crashes");
-        until(seconds(30), "the crash counters are reset", || async { db.number(CRASH_STATE).await == 0 }).await;
-        process.signal("TERM").unwrap();
-        until(seconds(20), "the relay exits", || std::future::ready(child.try_wait().unwrap().is_some())).await;
-        let dead = "SELECT count(*) FROM outbox.dead_letters WHERE aggregate_id = 'killer' AND reason_kind = 'crash' \
-                      AND attempts = 0 AND reason LIKE '3 relays in a row%'";
-        assert_eq!((db.number(dead).await, db.count("dead_letters").await), (1, 1));
-        let mut first = Vec::new();
-        for id in killable.arrived() {
-            if !first.contains(&id) {
-                first.push(id);
-            }
+    let mut conn = db.connect().await;
+    let names = (0..120).map(|n| if n == 60 { "killer".to_owned() } else { format!("a{}", n % 15) });
+    let events: Vec<NewEvent> = names.map(|name| NewEvent::new("order", name, "e", Payload::raw_json("1"))).collect();
+    let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+    let mut crashes = 0;
+    let (mut child, process) = loop {
+        let (mut child, process) = killable.start();
+        let mut dead = None;
+        until("the relay crashes or the outbox is empty", || {
+            dead = child.try_wait().unwrap();
+            let over = async { db.count("events").await == 0 };
+            let dead = dead.is_some();
+            async move { dead || over.await }
+        })
+        .await;
+        if dead.is_none() && child.try_wait().unwrap().is_none() {
+            break (child, process);
         }
-        assert_eq!(first.len(), 119);
-        for aggregate in 0..15 {
-            let of =
-                |arrived: &EventId| ids.iter().position(|id| id == arrived).filter(|n| *n != 60 && n % 15 == aggregate);
-            assert!(first.iter().filter_map(of).is_sorted(), "aggregate a{aggregate}");
+        crashes += 1;
+        assert!(crashes <= 5, "the poison event is not isolated after {crashes} crashes");
+    };
+    assert!((4..=5).contains(&crashes), "{crashes} crashes");
+    until("the crash counters are reset", || async { db.number(CRASH_STATE).await == 0 }).await;
+    process.signal("TERM").unwrap();
+    until("the relay exits", || std::future::ready(child.try_wait().unwrap().is_some())).await;
+    let dead = "SELECT count(*) FROM outbox.dead_letters WHERE aggregate_id = 'killer' AND reason_kind = 'crash' \
+                  AND attempts = 0 AND reason LIKE '3 relays in a row%'";
+    assert_eq!((db.number(dead).await, db.count("dead_letters").await), (1, 1));
+    let mut first = Vec::new();
+    for id in killable.arrived() {
+        if !first.contains(&id) {
+            first.push(id);
         }
-        println!("{crashes} crashes, {} duplicates", killable.arrived().len() - first.len());
-    })
-    .await;
+    }
+    assert_eq!(first.len(), 119);
+    for aggregate in 0..15 {
+        let of =
+            |arrived: &EventId| ids.iter().position(|id| id == arrived).filter(|n| *n != 60 && n % 15 == aggregate);
+        assert!(first.iter().filter_map(of).is_sorted(), "aggregate a{aggregate}");
+    }
+    println!("{crashes} crashes, {} duplicates", killable.arrived().len() - first.len());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn no_event_is_dead_lettered_when_the_relay_is_repeatedly_killed_from_outside() {
     let (events, kills) = (8_000, 10);
-    let db = Database::shared("ordinary_kills").await;
+    let db = Database::shared("ordinary_kills");
     let mut killable = Killable::new(&db, "nobody", 200);
-    within(seconds(280), async {
-        load::prepare(&db).await;
-        load::fill(&db, 4_000, 300).await;
-        let writers = load::spawn(&db.url(), &Load { pause_ms: 0..20, ..Load::ordinary(events - 4_000) });
-        for kill in 0..kills {
-            let (mut child, process) = killable.start();
-            let before = killable.arrived().len();
-            let more = random_below(150);
-            until(seconds(60), "more events arrive", || std::future::ready(killable.arrived().len() > before + more))
-                .await;
-            process.signal("KILL").unwrap();
-            until(seconds(20), "the relay has exited", || std::future::ready(child.try_wait().unwrap().is_some()))
-                .await;
-            let charged = db.number("SELECT count(*) FROM outbox.retries WHERE crashes > 0").await;
-            assert!(charged <= kill + 1, "{charged} events have a crash count after {} kills", kill + 1);
-        }
+    load::prepare(&db).await;
+    load::fill(&db, 4_000, 300).await;
+    let writers = load::spawn(&db.url(), &Load { pause_ms: 0..20, ..Load::ordinary(events - 4_000) });
+    for kill in 0..kills {
         let (mut child, process) = killable.start();
-        load::finish(writers).await;
-        until(seconds(100), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(30), "the crash counters are reset", || async { db.number(CRASH_STATE).await == 0 }).await;
-        process.signal("TERM").unwrap();
-        until(seconds(20), "the relay exits", || std::future::ready(child.try_wait().unwrap().is_some())).await;
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
-        let verdict = load::history(&db).await.judge(killable.arrived());
-        assert!(verdict.holds(), "{verdict}");
-        println!("{kills} kills: {verdict}");
-    })
-    .await;
+        let before = killable.arrived().len();
+        let more = random_below(150);
+        until("more events arrive", || std::future::ready(killable.arrived().len() > before + more)).await;
+        process.signal("KILL").unwrap();
+        until("the relay has exited", || std::future::ready(child.try_wait().unwrap().is_some())).await;
+        let charged = db.number("SELECT count(*) FROM outbox.retries WHERE crashes > 0").await;
+        assert!(charged <= kill + 1, "{charged} events have a crash count after {} kills", kill + 1);
+    }
+    let (mut child, process) = killable.start();
+    load::finish(writers).await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    until("the crash counters are reset", || async { db.number(CRASH_STATE).await == 0 }).await;
+    process.signal("TERM").unwrap();
+    until("the relay exits", || std::future::ready(child.try_wait().unwrap().is_some())).await;
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    let verdict = load::history(&db).await.judge(killable.arrived());
+    assert!(verdict.holds(), "{verdict}");
+    println!("{kills} kills: {verdict}");
 }
 
 /// Returns a random number below `most`, so that the timing of kills varies between runs.

@@ -5,7 +5,7 @@ use outbox_testkit::services::postgres;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::load::{self, Background};
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -42,13 +42,13 @@ impl Scenario {
             .with("relay.window", &WINDOW.to_string())
             .start()
             .await;
-        relay.wait_owner(seconds(20)).await;
+        relay.wait_owner().await;
         let writers = Background::start(&db.url(), 6);
         Self { db, proxy, relay, _queue: queue, consumer, writers }
     }
 
     async fn wait_for_more(&self, messages: usize) {
-        self.consumer.wait_for(self.consumer.count() + messages, seconds(40)).await;
+        self.consumer.wait_for(self.consumer.count() + messages).await;
     }
 
     /// Asserts that all events arrive in order, with at most one window of duplicates per fault and no attempts used.
@@ -56,14 +56,14 @@ impl Scenario {
         let (db, relay) = (&self.db, self.relay);
         self.writers.stop().await;
         let history = load::history(db).await;
-        until(seconds(40), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+        until("the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert!(relay.is_alive());
-        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+        until("the relay is ready", || async { relay.reason().await.is_empty() }).await;
         let lines = relay.logged("");
         assert!(lines < faults * MAX_LINES, "{lines} lines: {:?}", relay.log());
         assert_eq!(relay.stop().await, Some(0));
         let consumer = &self.consumer;
-        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+        until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
         println!("{faults} faults: {verdict}; {lines} log lines");
         assert!(verdict.holds(), "{verdict}");
@@ -74,54 +74,45 @@ impl Scenario {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn database_restart_under_load_loses_no_events() {
-    within(seconds(150), async {
-        let mut scenario = Scenario::start().await;
-        for _ in 0..2 {
-            scenario.wait_for_more(400).await;
-            block_in_place(|| scenario.db.server().restart(postgres::Mode::Immediate)).unwrap();
-        }
-        scenario.wait_for_more(500).await;
-        scenario.end(2).await;
-    })
-    .await;
+    let mut scenario = Scenario::start().await;
+    for _ in 0..2 {
+        scenario.wait_for_more(400).await;
+        block_in_place(|| scenario.db.server().restart(postgres::Mode::Immediate)).unwrap();
+    }
+    scenario.wait_for_more(500).await;
+    scenario.end(2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_database_connection_resets_lose_no_events() {
     const CUTS: usize = 8;
-    within(seconds(150), async {
-        let scenario = Scenario::start().await;
-        for _ in 0..CUTS {
-            scenario.wait_for_more(150).await;
-            let before = scenario.proxy.accepted();
-            scenario.proxy.cut();
-            scenario.proxy.wait_accepted(before + 1).await;
-        }
-        scenario.end(CUTS).await;
-    })
-    .await;
+    let scenario = Scenario::start().await;
+    for _ in 0..CUTS {
+        scenario.wait_for_more(150).await;
+        let before = scenario.proxy.accepted();
+        scenario.proxy.cut();
+        scenario.proxy.wait_accepted(before + 1).await;
+    }
+    scenario.end(CUTS).await;
 }
 
 /// The connections are neither reset nor answered, so only the relay's timeouts can detect the outage.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn unresponsive_database_times_out_and_delivery_resumes() {
-    within(seconds(200), async {
-        let scenario = Scenario::start().await;
-        scenario.wait_for_more(500).await;
-        scenario.proxy.set_mode(Mode::Blackhole);
-        until(seconds(45), "the relay reports why it is not ready", || async {
-            scenario.relay.reason().await.starts_with("database: ")
-        })
-        .await;
-        assert_eq!(scenario.relay.probe("/livez").await.0, 200);
-        scenario.proxy.set_mode(Mode::Pass);
-        let passes = tokio::time::Instant::now();
-        scenario.wait_for_more(1).await;
-        println!("delivery resumed {:?} after the blackhole ended", passes.elapsed());
-        scenario.end(1).await;
+    let scenario = Scenario::start().await;
+    scenario.wait_for_more(500).await;
+    scenario.proxy.set_mode(Mode::Blackhole);
+    until("the relay reports why it is not ready", || async {
+        scenario.relay.reason().await.starts_with("database: ")
     })
     .await;
+    assert_eq!(scenario.relay.probe("/livez").await.0, 200);
+    scenario.proxy.set_mode(Mode::Pass);
+    let passes = tokio::time::Instant::now();
+    scenario.wait_for_more(1).await;
+    println!("delivery resumed {:?} after the blackhole ended", passes.elapsed());
+    scenario.end(1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,21 +120,15 @@ async fn relay_waits_for_database_at_startup() {
     let url = broker();
     let mut db = Database::own().await;
     let config = RelayConfig::new(&db.url());
-    within(seconds(90), async {
-        load::prepare(&db).await;
-        load::fill(&db, 100, 10).await;
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        block_in_place(|| db.server().stop(postgres::Mode::Fast)).unwrap();
-        let relay = config.with_rabbitmq(&url, &queue.name).start().await;
-        until(seconds(20), "the relay reports why it is not ready", || async {
-            relay.reason().await.starts_with("database: ")
-        })
-        .await;
-        block_in_place(|| db.server().start_again()).unwrap();
-        consumer.wait_for(100, seconds(30)).await;
-        assert_eq!(relay.stop().await, Some(0));
-        assert!(load::history(&db).await.judge(consumer.events()).holds());
-    })
-    .await;
+    load::prepare(&db).await;
+    load::fill(&db, 100, 10).await;
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    block_in_place(|| db.server().stop(postgres::Mode::Fast)).unwrap();
+    let relay = config.with_rabbitmq(&url, &queue.name).start().await;
+    until("the relay reports why it is not ready", || async { relay.reason().await.starts_with("database: ") }).await;
+    block_in_place(|| db.server().start_again()).unwrap();
+    consumer.wait_for(100).await;
+    assert_eq!(relay.stop().await, Some(0));
+    assert!(load::history(&db).await.judge(consumer.events()).holds());
 }

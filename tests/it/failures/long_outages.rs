@@ -9,7 +9,7 @@ use tokio::task::block_in_place;
 use tokio::time::Instant;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::destination::{NatsStream, RabbitMqQueue, Restartable};
 use crate::fixtures::load;
 use crate::fixtures::queue::{Queue, broker};
@@ -36,58 +36,55 @@ async fn events_use_no_attempts_during_a_long_nats_outage() {
 
 async fn survives_long_outage(mut destination: impl Restartable) {
     let minutes = if is_full() { 10 } else { 1 };
-    let db = Database::shared(&format!("long_{}", destination.kind())).await;
+    let db = Database::shared(&format!("long_{}", destination.kind()));
     let config = RelayConfig::new(&db.url());
-    within(seconds(minutes * 60 + 200), async {
-        load::prepare(&db).await;
-        destination.provision().await;
-        let relay = destination.configure(config).with("relay.window", &WINDOW.to_string()).start().await;
-        relay.wait_owner(seconds(20)).await;
-        let writer = load::trickle(&db.url(), GAP, 100);
-        until(seconds(30), "events are delivered", || async {
-            db.number("SELECT (SELECT count(*) FROM ledger) - (SELECT count(*) FROM outbox.events)").await > 100
-        })
-        .await;
-
-        let lines = relay.logged("");
-        destination.kill_server().await;
-        for minute in 1..=minutes {
-            pass(seconds(60)).await;
-            let reason = relay.reason().await;
-            assert!(reason.starts_with("destination: "), "minute {minute}: {reason}");
-            let logged = (relay.logged("") - lines) as u64;
-            assert!(logged <= minute * MAX_LINES_PER_MINUTE, "{logged} lines in {minute} minutes: {:?}", relay.log());
-            assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "minute {minute}");
-        }
-        let logged = relay.logged("") - lines;
-        let backlog = i64::try_from(minutes * 60 * 20).unwrap();
-        until(seconds(60), "a backlog builds up", || async { db.count("events").await > backlog }).await;
-        let waited = db.count("events").await;
-        let newest = db.number("SELECT max(id) FROM outbox.events").await;
-        destination.restart_server().await;
-        // Measure recovery from here: `restart_server` returns only once the broker accepts clients.
-        let back = Instant::now();
-        let waiting = format!("SELECT count(*) FROM outbox.events WHERE id <= {newest}");
-        until(seconds(60), "delivery resumes", || async { db.number(&waiting).await < waited }).await;
-        let resumed = back.elapsed();
-        until(seconds(60), "the backlog is delivered", || async { db.number(&waiting).await == 0 }).await;
-        println!(
-            "{}: {waited} events waited {minutes} min, {logged} log lines; resumed {resumed:?} after the broker \
-             restarted, and the backlog was delivered after {:?}",
-            destination.kind(),
-            back.elapsed()
-        );
-
-        writer.stop().await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
-        assert_eq!(relay.stop().await, Some(0));
-        let verdict = load::history(&db).await.judge(destination.arrived().await);
-        println!("{verdict}");
-        assert!(verdict.holds() && verdict.duplicates <= WINDOW, "{verdict}");
+    load::prepare(&db).await;
+    destination.provision().await;
+    let relay = destination.configure(config).with("relay.window", &WINDOW.to_string()).start().await;
+    relay.wait_owner().await;
+    let writer = load::trickle(&db.url(), GAP, 100);
+    until("events are delivered", || async {
+        db.number("SELECT (SELECT count(*) FROM ledger) - (SELECT count(*) FROM outbox.events)").await > 100
     })
     .await;
+
+    let lines = relay.logged("");
+    destination.kill_server().await;
+    for minute in 1..=minutes {
+        pass(seconds(60)).await;
+        let reason = relay.reason().await;
+        assert!(reason.starts_with("destination: "), "minute {minute}: {reason}");
+        let logged = (relay.logged("") - lines) as u64;
+        assert!(logged <= minute * MAX_LINES_PER_MINUTE, "{logged} lines in {minute} minutes: {:?}", relay.log());
+        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "minute {minute}");
+    }
+    let logged = relay.logged("") - lines;
+    let backlog = i64::try_from(minutes * 60 * 20).unwrap();
+    until("a backlog builds up", || async { db.count("events").await > backlog }).await;
+    let waited = db.count("events").await;
+    let newest = db.number("SELECT max(id) FROM outbox.events").await;
+    destination.restart_server().await;
+    // Measure recovery from here: `restart_server` returns only once the broker accepts clients.
+    let back = Instant::now();
+    let waiting = format!("SELECT count(*) FROM outbox.events WHERE id <= {newest}");
+    until("delivery resumes", || async { db.number(&waiting).await < waited }).await;
+    let resumed = back.elapsed();
+    until("the backlog is delivered", || async { db.number(&waiting).await == 0 }).await;
+    println!(
+        "{}: {waited} events waited {minutes} min, {logged} log lines; resumed {resumed:?} after the broker \
+         restarted, and the backlog was delivered after {:?}",
+        destination.kind(),
+        back.elapsed()
+    );
+
+    writer.stop().await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    until("the relay is ready", || async { relay.reason().await.is_empty() }).await;
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    assert_eq!(relay.stop().await, Some(0));
+    let verdict = load::history(&db).await.judge(destination.arrived().await);
+    println!("{verdict}");
+    assert!(verdict.holds() && verdict.duplicates <= WINDOW, "{verdict}");
 }
 
 /// The relay limits its connection rate so that it does not overload a recovering server, and does not spin.
@@ -97,46 +94,42 @@ async fn relay_limits_reconnects_and_logging_during_a_long_database_outage() {
     let length = if is_full() { seconds(90) } else { seconds(20) };
     let url = broker();
     let mut db = Database::own().await;
-    within(seconds(250), async {
-        let proxy = FaultProxy::start(db.authority()).await.unwrap();
-        let config = RelayConfig::new(&proxy.url_for(&db.url()));
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        load::prepare(&db).await;
-        // Use the default lease. A failed renewal is retried ten times per lease period, so a shorter lease would
-        // exceed the limit on connection attempts that is asserted below.
-        let relay = config.with_rabbitmq(&url, &queue.name).with("relay.lease", "15s").start().await;
-        relay.wait_owner(seconds(20)).await;
-        let writer = load::trickle(&db.url(), GAP, 100);
-        consumer.wait_for(200, seconds(30)).await;
+    let proxy = FaultProxy::start(db.authority()).await.unwrap();
+    let config = RelayConfig::new(&proxy.url_for(&db.url()));
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    load::prepare(&db).await;
+    // Use the default lease. A failed renewal is retried ten times per lease period, so a shorter lease would
+    // exceed the limit on connection attempts that is asserted below.
+    let relay = config.with_rabbitmq(&url, &queue.name).with("relay.lease", "15s").start().await;
+    relay.wait_owner().await;
+    let writer = load::trickle(&db.url(), GAP, 100);
+    consumer.wait_for(200).await;
 
-        block_in_place(|| db.server().stop(postgres::Mode::Immediate)).unwrap();
-        until(seconds(30), "the relay reports the outage", || async { relay.reason().await.starts_with("database: ") })
-            .await;
-        let (lines, attempts, cpu_used, begun) = (relay.logged(""), proxy.accepted(), relay.cpu_time(), Instant::now());
-        pass(length).await;
-        let (attempts, cpu_used) = (proxy.accepted() - attempts, relay.cpu_time() - cpu_used);
-        let (logged, took) = (relay.logged("") - lines, begun.elapsed());
-        relay.wait_idle().await;
-        block_in_place(|| db.server().start_again()).unwrap();
-        let back = Instant::now();
-        consumer.wait_for(consumer.count() + 1, seconds(60)).await;
-        println!(
-            "{attempts} connections in {took:?}, {cpu_used:?} of CPU time, {logged} lines; resumed after {:?}",
-            back.elapsed()
-        );
-        // Allow three connection attempts per second. The connections for reads, settles and the lease each reconnect
-        // at most once per second, and the doorbell's less often.
-        assert!(attempts < 3 * took.as_secs(), "{attempts} connections tried in {took:?}");
-        assert!(logged <= 20, "{logged} lines");
+    block_in_place(|| db.server().stop(postgres::Mode::Immediate)).unwrap();
+    until("the relay reports the outage", || async { relay.reason().await.starts_with("database: ") }).await;
+    let (lines, attempts, cpu_used, begun) = (relay.logged(""), proxy.accepted(), relay.cpu_time(), Instant::now());
+    pass(length).await;
+    let (attempts, cpu_used) = (proxy.accepted() - attempts, relay.cpu_time() - cpu_used);
+    let (logged, took) = (relay.logged("") - lines, begun.elapsed());
+    relay.wait_idle().await;
+    block_in_place(|| db.server().start_again()).unwrap();
+    let back = Instant::now();
+    consumer.wait_for(consumer.count() + 1).await;
+    println!(
+        "{attempts} connections in {took:?}, {cpu_used:?} of CPU time, {logged} lines; resumed after {:?}",
+        back.elapsed()
+    );
+    // Allow three connection attempts per second. The connections for reads, settles and the lease each reconnect
+    // at most once per second, and the doorbell's less often.
+    assert!(attempts < 3 * took.as_secs(), "{attempts} connections tried in {took:?}");
+    assert!(logged <= 20, "{logged} lines");
 
-        writer.stop().await;
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
-        assert_eq!(relay.stop().await, Some(0));
-        let history = load::history(&db).await;
-        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
-        assert!(history.judge(consumer.events()).holds());
-    })
-    .await;
+    writer.stop().await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    assert_eq!(relay.stop().await, Some(0));
+    let history = load::history(&db).await;
+    until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+    assert!(history.judge(consumer.events()).holds());
 }

@@ -3,7 +3,7 @@
 use outbox_testkit::services::nats::Version;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::deadline::{is_full, seconds, until};
 use crate::fixtures::destination::{
     KafkaTopic, NatsStream, RabbitMqQueue, RedisStream, Restartable, SnsTopic, SqsKind, SqsQueue, WebhookEndpoint,
 };
@@ -83,54 +83,46 @@ async fn no_event_is_lost_when_the_webhook_endpoint_is_repeatedly_killed() {
 async fn survives_repeated_kills(mut destination: impl Restartable) {
     // The number of events written around each of the three kills, and once more after them.
     let part = if is_full() { 5_000 } else { 1_250 };
-    let db = Database::shared(&format!("outage_{}", destination.kind())).await;
+    let db = Database::shared(&format!("outage_{}", destination.kind()));
     let config = RelayConfig::new(&db.url());
     // The timeout is generous, because on a busy machine an SQS emulator accepts only tens of events per second.
     let limit = seconds(if is_full() { 240 } else { 60 });
-    within(limit * 4 + seconds(40), async {
-        load::prepare(&db).await;
-        destination.provision().await;
-        let relay = destination.configure(config).with("relay.window", &WINDOW.to_string()).start().await;
-        let load = Load { writers: 8, aggregates: AGGREGATES, pause_ms: 0..4, ..Load::ordinary(part) };
-        for kill in 1..=KILLS {
-            let before = delivered(&db).await;
-            let writers = load::spawn(&db.url(), &load);
-            let third = before + i64::try_from(part / 3).unwrap();
-            until(limit, "a third of the events is delivered", || async { delivered(&db).await > third }).await;
-            destination.kill_server().await;
-            until(seconds(30), "the relay reports why it is not ready", || async {
-                relay.reason().await.starts_with("destination: ")
-            })
+    load::prepare(&db).await;
+    destination.provision().await;
+    let relay = destination.configure(config).with("relay.window", &WINDOW.to_string()).start().await;
+    let load = Load { writers: 8, aggregates: AGGREGATES, pause_ms: 0..4, ..Load::ordinary(part) };
+    for kill in 1..=KILLS {
+        let before = delivered(&db).await;
+        let writers = load::spawn(&db.url(), &load);
+        let third = before + i64::try_from(part / 3).unwrap();
+        until("a third of the events is delivered", || async { delivered(&db).await > third }).await;
+        destination.kill_server().await;
+        until("the relay reports why it is not ready", || async { relay.reason().await.starts_with("destination: ") })
             .await;
-            load::finish(writers).await;
-            let left = db.count("events").await;
-            assert!(left > 0, "kill {kill} came too late");
-            assert_no_attempts_used(&db).await;
-            destination.restart_server().await;
-            let back = tokio::time::Instant::now();
-            until(seconds(30), "delivery resumes", || async { db.count("events").await < left }).await;
-            println!(
-                "kill {kill}: {left} events were pending, delivery resumed {:?} after the restart",
-                back.elapsed()
-            );
-        }
-        load::finish(load::spawn(&db.url(), &load)).await;
-        // With `--full`, the larger backlog needs extra time to drain through an SQS emulator.
-        let drains = if is_full() { limit * 2 } else { limit };
-        until(drains, "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
+        load::finish(writers).await;
+        let left = db.count("events").await;
+        assert!(left > 0, "kill {kill} came too late");
         assert_no_attempts_used(&db).await;
-        assert!(relay.is_alive());
-        assert!(relay.logged("") < 40 * KILLS, "{:?}", relay.log());
-        assert_eq!(relay.stop().await, Some(0));
-        let verdict = load::history(&db).await.judge(destination.arrived().await);
-        println!("{}: {verdict}", destination.kind());
-        assert!(verdict.committed >= part * (KILLS + 1), "{verdict}");
-        assert_eq!((verdict.lost, verdict.invented, verdict.contradictory), (0, 0, 0), "{verdict}");
-        assert!(verdict.order_violations == 0 || !destination.guarantees_order(), "{verdict}");
-        assert!(verdict.duplicates <= KILLS * WINDOW * relays(), "{verdict}");
-    })
-    .await;
+        destination.restart_server().await;
+        let back = tokio::time::Instant::now();
+        until("delivery resumes", || async { db.count("events").await < left }).await;
+        println!("kill {kill}: {left} events were pending, delivery resumed {:?} after the restart", back.elapsed());
+    }
+    load::finish(load::spawn(&db.url(), &load)).await;
+    // With `--full`, the larger backlog needs extra time to drain through an SQS emulator.
+    let drains = if is_full() { limit * 2 } else { limit };
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    until("the relay is ready", || async { relay.reason().await.is_empty() }).await;
+    assert_no_attempts_used(&db).await;
+    assert!(relay.is_alive());
+    assert!(relay.logged("") < 40 * KILLS, "{:?}", relay.log());
+    assert_eq!(relay.stop().await, Some(0));
+    let verdict = load::history(&db).await.judge(destination.arrived().await);
+    println!("{}: {verdict}", destination.kind());
+    assert!(verdict.committed >= part * (KILLS + 1), "{verdict}");
+    assert_eq!((verdict.lost, verdict.invented, verdict.contradictory), (0, 0, 0), "{verdict}");
+    assert!(verdict.order_violations == 0 || !destination.guarantees_order(), "{verdict}");
+    assert!(verdict.duplicates <= KILLS * WINDOW * relays(), "{verdict}");
 }
 
 /// Counts the committed events that have left the outbox.

@@ -7,7 +7,7 @@ use outbox_testkit::services::require;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::load::{self, Load};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::{RelayConfig, relays};
@@ -18,82 +18,75 @@ const WINDOW: usize = 500;
 async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
     let (events, written, kills) = if is_full() { (60_000, 6_000, 20) } else { (14_000, 1_500, 3) };
     let url = broker();
-    let db = Database::shared("kills").await;
+    let db = Database::shared("kills");
     let config = RelayConfig::new(&db.url());
-    within(seconds(280), async {
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        let config =
-            config.with_rabbitmq(&url, &queue.name).with_short_lease().with("relay.window", &WINDOW.to_string());
-        load::prepare(&db).await;
-        load::fill(&db, i64::try_from(events - written).unwrap(), 300).await;
-        let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(written) });
-        let mut duplicates = 0;
-        for kill in 1..=kills {
-            let relay = config.start().await;
-            let before = consumer.count();
-            // Wait until delivery is under way, so that the kill happens with events in flight.
-            consumer.wait_for(before + events / (2 * kills), seconds(120)).await;
-            assert!(db.count("events").await > 0, "kill {kill} came too late");
-            // The duplicates caused by the previous kill have all arrived by now, because a new relay first resends the
-            // events that its predecessor had not settled.
-            let so_far = consumer.duplicates();
-            assert!(so_far - duplicates <= WINDOW * relays(), "{} duplicates before kill {kill}", so_far - duplicates);
-            duplicates = so_far;
-            relay.kill9().await;
-            // After two crashes in a row, every successor publishes its first window one event at a time, which takes
-            // 500 round trips. The first kills cover that path, so later successors start at full speed.
-            if kill > 3 {
-                run(&mut db.connect().await, "UPDATE outbox.buckets SET deaths = 0").await;
-            }
-        }
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    let config = config.with_rabbitmq(&url, &queue.name).with_short_lease().with("relay.window", &WINDOW.to_string());
+    load::prepare(&db).await;
+    load::fill(&db, i64::try_from(events - written).unwrap(), 300).await;
+    let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(written) });
+    let mut duplicates = 0;
+    for kill in 1..=kills {
         let relay = config.start().await;
-        load::finish(writers).await;
-        let history = load::history(&db).await;
-        until(seconds(120), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        assert_eq!(relay.stop().await, Some(0));
-        let committed = db.number("SELECT count(*) FROM ledger").await;
-        until(seconds(30), "all events are consumed", || async {
-            history.judge(consumer.events()).delivered == usize::try_from(committed).unwrap()
-        })
-        .await;
-        let verdict = history.judge(consumer.events());
-        assert!(verdict.holds(), "{verdict}");
-        assert!(verdict.committed >= events, "{verdict}");
-        assert!(verdict.duplicates - duplicates <= WINDOW * relays(), "{duplicates} before the last kill; {verdict}");
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "a kill must use no attempts");
-        println!("{kills} kills: {verdict}");
+        let before = consumer.count();
+        // Wait until delivery is under way, so that the kill happens with events in flight.
+        consumer.wait_for(before + events / (2 * kills)).await;
+        assert!(db.count("events").await > 0, "kill {kill} came too late");
+        // The duplicates caused by the previous kill have all arrived by now, because a new relay first resends the
+        // events that its predecessor had not settled.
+        let so_far = consumer.duplicates();
+        assert!(so_far - duplicates <= WINDOW * relays(), "{} duplicates before kill {kill}", so_far - duplicates);
+        duplicates = so_far;
+        relay.kill9().await;
+        // After two crashes in a row, every successor publishes its first window one event at a time, which takes
+        // 500 round trips. The first kills cover that path, so later successors start at full speed.
+        if kill > 3 {
+            run(&mut db.connect().await, "UPDATE outbox.buckets SET deaths = 0").await;
+        }
+    }
+    let relay = config.start().await;
+    load::finish(writers).await;
+    let history = load::history(&db).await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let committed = db.number("SELECT count(*) FROM ledger").await;
+    until("all events are consumed", || async {
+        history.judge(consumer.events()).delivered == usize::try_from(committed).unwrap()
     })
     .await;
+    let verdict = history.judge(consumer.events());
+    assert!(verdict.holds(), "{verdict}");
+    assert!(verdict.committed >= events, "{verdict}");
+    assert!(verdict.duplicates - duplicates <= WINDOW * relays(), "{duplicates} before the last kill; {verdict}");
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "a kill must use no attempts");
+    println!("{kills} kills: {verdict}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn relay_waits_for_stopped_private_broker_at_startup() {
     let mut node = block_in_place(|| require("amqp", RabbitMq::start()));
-    let db = Database::shared("broker_late").await;
+    let db = Database::shared("broker_late");
     let config = RelayConfig::new(&db.url());
-    within(seconds(150), async {
-        let mut queue = Queue::declared(&node.url()).await;
-        block_in_place(|| node.stop()).unwrap();
-        load::prepare(&db).await;
-        load::fill(&db, 100, 10).await;
-        let relay = config.with_rabbitmq(&node.url(), &queue.name).start().await;
-        until(seconds(30), "the relay reports why it is not ready", || async {
-            relay.reason().await.starts_with("destination: ") && !relay.reason().await.contains("not checked")
-        })
-        .await;
-        assert_eq!(relay.probe("/livez").await.0, 200);
-        block_in_place(|| node.start_again()).unwrap();
-        until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        until(seconds(30), "the relay is ready", || async { relay.reason().await.is_empty() }).await;
-        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
-        queue.reconnect().await;
-        let consumer = queue.consume().await;
-        consumer.wait_for(100, Duration::from_secs(10)).await;
-        assert_eq!(relay.stop().await, Some(0));
-        let verdict = load::history(&db).await.judge(consumer.events());
-        assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+    let mut queue = Queue::declared(&node.url()).await;
+    block_in_place(|| node.stop()).unwrap();
+    load::prepare(&db).await;
+    load::fill(&db, 100, 10).await;
+    let relay = config.with_rabbitmq(&node.url(), &queue.name).start().await;
+    until("the relay reports why it is not ready", || async {
+        relay.reason().await.starts_with("destination: ") && !relay.reason().await.contains("not checked")
     })
     .await;
+    assert_eq!(relay.probe("/livez").await.0, 200);
+    block_in_place(|| node.start_again()).unwrap();
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    until("the relay is ready", || async { relay.reason().await.is_empty() }).await;
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
+    queue.reconnect().await;
+    let consumer = queue.consume().await;
+    consumer.wait_for(100).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let verdict = load::history(&db).await.judge(consumer.events());
+    assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
 }

@@ -76,7 +76,7 @@ async fn assert_handled(route: &str, address: &str, command: impl Fn() -> Comman
 
 async fn assert_handled_after(first: First, route: &str, address: &str, command: Command) {
     println!("first: {first:?}");
-    let db = Database::shared("frameworks").await;
+    let db = Database::shared("frameworks");
     let name = format!("f{}", Uuid::now_v7().simple());
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("outbox.toml");

@@ -12,7 +12,7 @@ use crate::fixtures::deadline::{seconds, until, within};
 use crate::fixtures::relay::binary;
 
 async fn orders_are_billed([publish, subscribe]: [String; 2]) {
-    let db = Database::shared("axum_brokers").await;
+    let db = Database::shared("axum_brokers");
     let mut command = Command::new(binary().with_file_name("axum-service"));
     command.args([&db.url(), "127.0.0.1:0"]).env_clear().env("OUTBOX_TOKEN", "operator-0123456789");
     command.envs([("PUBLISH_URL", publish), ("SUBSCRIBE_URL", subscribe)]);
@@ -30,7 +30,7 @@ async fn orders_are_billed([publish, subscribe]: [String; 2]) {
         within(seconds(60), stream.read_to_string(&mut response)).await.unwrap();
         assert!(response.contains("201 Created"), "{response}");
     }
-    until(seconds(90), "every order is billed", async || db.number("SELECT count(*) FROM invoices").await == 20).await;
+    until("every order is billed", async || db.number("SELECT count(*) FROM invoices").await == 20).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

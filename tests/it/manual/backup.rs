@@ -5,7 +5,7 @@ use outbox_testkit::services::postgres::{Options, Postgres};
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, NatsStream};
 use crate::fixtures::load::{self, Load};
 use crate::fixtures::pages::{below, page, shell};
@@ -47,67 +47,63 @@ async fn events_restored_from_a_dump_are_delivered_without_loss_or_duplicates() 
     let page = page("operations/backup.md");
     let [move_all] = below(&page, "## Dump and restore", "sh");
     let [dump_outbox, restore_outbox] = below(&page, "## Restoring only the outbox", "sh");
-    within(seconds(120), async {
-        let directory = tempfile::tempdir().unwrap();
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        db.psql(&migrate::roles_sql(&SchemaName::default()));
-        db.psql("CREATE ROLE relay LOGIN IN ROLE outbox_relay");
-        db.psql(ADVANCE_TRANSACTION_ID);
-        load::prepare(&db).await;
-        load::fill(&db, 1_000, 50).await;
-        let config = config.with_rabbitmq(&url, &queue.name).with_short_lease().with("history.keep", "7d");
-        let relay = config.start().await;
-        until(seconds(30), "the first 1000 events are published", || async { db.count("events").await == 0 }).await;
-        assert_eq!(relay.stop().await, Some(0));
+    let directory = tempfile::tempdir().unwrap();
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    db.psql(&migrate::roles_sql(&SchemaName::default()));
+    db.psql("CREATE ROLE relay LOGIN IN ROLE outbox_relay");
+    db.psql(ADVANCE_TRANSACTION_ID);
+    load::prepare(&db).await;
+    load::fill(&db, 1_000, 50).await;
+    let config = config.with_rabbitmq(&url, &queue.name).with_short_lease().with("history.keep", "7d");
+    let relay = config.start().await;
+    until("the first 1000 events are published", || async { db.count("events").await == 0 }).await;
+    assert_eq!(relay.stop().await, Some(0));
 
-        load::fill(&db, 1_000, 50).await;
-        run(&mut db.connect().await, OTHER_STATES).await;
-        let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_000_000) });
-        until(seconds(20), "producers write", || async { db.count("events").await > 1_050 }).await;
-        let options = Options::default().with_own_identity();
-        let new = block_in_place(|| Postgres::start(options)).unwrap();
-        let (from, to) = (db.url(), new.url());
-        shell(move_all, &new, directory.path(), &[("OLD", &from), ("NEW", &to)]);
-        drop(writers);
-        let (transaction, written) = ("SELECT pg_current_xact_id()::text::bigint", "SELECT count(*) FROM ledger");
-        let before = (db.number(transaction).await, db.number(written).await);
-        drop(db.replace_server(new));
-        assert!(db.number(transaction).await < before.0, "the new cluster must have lower transaction IDs");
-        assert!(db.number(written).await < before.1, "producers must write during the dump");
+    load::fill(&db, 1_000, 50).await;
+    run(&mut db.connect().await, OTHER_STATES).await;
+    let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_000_000) });
+    until("producers write", || async { db.count("events").await > 1_050 }).await;
+    let options = Options::default().with_own_identity();
+    let new = block_in_place(|| Postgres::start(options)).unwrap();
+    let (from, to) = (db.url(), new.url());
+    shell(move_all, &new, directory.path(), &[("OLD", &from), ("NEW", &to)]);
+    drop(writers);
+    let (transaction, written) = ("SELECT pg_current_xact_id()::text::bigint", "SELECT count(*) FROM ledger");
+    let before = (db.number(transaction).await, db.number(written).await);
+    drop(db.replace_server(new));
+    assert!(db.number(transaction).await < before.0, "the new cluster must have lower transaction IDs");
+    assert!(db.number(written).await < before.1, "producers must write during the dump");
 
-        // Only the URL changes; the restored database needs no repair.
-        let config = config.with("database.url", &as_relay(&db));
-        let pending = db.count("events").await;
-        assert!(pending > 1_000, "{pending}");
-        let relay = config.start().await;
-        load::fill(&db, 200, 50).await;
-        let operator = config.clone().with("database.url", &db.url());
-        let redriven = operator.call(&["dead-letters", "redrive", "--all", "--reason", "restored"]);
-        assert!(redriven.status.success(), "{redriven:?}");
-        let written = db.number(written).await;
-        until(seconds(30), "all events are published", || published(&db, written)).await;
-        let verdict = load::history(&db).await.judge(consumer.events());
-        println!("{pending} were pending: {verdict}");
-        assert_eq!(db.number("SELECT count(*) FROM outbox.history WHERE attempts = 3").await, 10);
+    // Only the URL changes; the restored database needs no repair.
+    let config = config.with("database.url", &as_relay(&db));
+    let pending = db.count("events").await;
+    assert!(pending > 1_000, "{pending}");
+    let relay = config.start().await;
+    load::fill(&db, 200, 50).await;
+    let operator = config.clone().with("database.url", &db.url());
+    let redriven = operator.call(&["dead-letters", "redrive", "--all", "--reason", "restored"]);
+    assert!(redriven.status.success(), "{redriven:?}");
+    let written = db.number(written).await;
+    until("all events are published", || published(&db, written)).await;
+    let verdict = load::history(&db).await.judge(consumer.events());
+    println!("{pending} were pending: {verdict}");
+    assert_eq!(db.number("SELECT count(*) FROM outbox.history WHERE attempts = 3").await, 10);
 
-        // Restore an older dump of the outbox schema while the relay is running, so that row IDs are reused.
-        let database = db.url();
-        let variables = [("DATABASE", database.as_str())];
-        shell(dump_outbox, db.server(), directory.path(), &variables);
-        load::fill(&db, 300, 50).await;
-        until(seconds(30), "the events written after the dump are published", || published(&db, written + 300)).await;
-        shell(restore_outbox, db.server(), directory.path(), &variables);
-        load::fill(&db, 400, 50).await;
-        until(seconds(30), "the events written after the restore are published", || published(&db, written + 400))
-            .await;
-        assert_eq!(relay.stop().await, Some(0));
-        let history = load::history(&db).await;
-        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
-        let verdict = history.judge(consumer.events());
-        assert!(verdict.holds_with(0), "{verdict}");
-    })
-    .await;
+    // Restore an older dump of the outbox schema while the relay is running, so that row IDs are reused.
+    let database = db.url();
+    let variables = [("DATABASE", database.as_str())];
+    shell(dump_outbox, db.server(), directory.path(), &variables);
+    load::fill(&db, 300, 50).await;
+    until("the events written after the dump are published", || published(&db, written + 300)).await;
+    shell(restore_outbox, db.server(), directory.path(), &variables);
+    load::fill(&db, 400, 50).await;
+    until("the events written after the restore are published", || published(&db, written + 400)).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let history = load::history(&db).await;
+    until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+    let verdict = history.judge(consumer.events());
+    assert!(verdict.holds_with(0), "{verdict}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -9,7 +9,7 @@ use tokio::process::{Child, Command};
 use uuid::Uuid;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::binary;
 
@@ -32,34 +32,31 @@ fn placed(order: i64) -> Envelope {
 #[tokio::test(flavor = "multi_thread")]
 async fn idempotent_consumer_bills_each_order_once() {
     let url = broker();
-    let db = Database::shared("idempotent_consumer").await;
+    let db = Database::shared("idempotent_consumer");
     let program = binary().with_file_name("idempotent-consumer");
-    within(seconds(90), async {
-        db.psql("CREATE TABLE invoices (order_id bigint NOT NULL, cents bigint NOT NULL)");
-        let queue = Queue::declared(&url).await;
-        let publisher = RabbitMqPublisher::connect(RabbitMqConfig::new(&url, &queue.name)).unwrap();
-        let publish = async |events: &[Envelope]| {
-            let outcomes = publisher.publish(events).await.into_outcomes(events.len());
-            assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-        };
-        let start = || -> Child {
-            let mut command = Command::new(&program);
-            command.args([&db.url(), &url, &queue.name]).stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap()
-        };
-        let billed = "SELECT count(DISTINCT order_id) FROM invoices";
-        let events: Vec<Envelope> = (1..=ORDERS).map(placed).collect();
-        let (mut first, _second) = (start(), start());
-        // Publish duplicates both concurrently and sequentially, and kill one of the two consumers partway through.
-        tokio::join!(publish(&events), publish(&events), publish(&events));
-        until(seconds(30), "some orders are billed", async || db.number(billed).await > ORDERS / 4).await;
-        first.kill().await.unwrap();
-        publish(&events).await;
-        until(seconds(30), "all orders are billed", async || db.number(billed).await == ORDERS).await;
-        // The queue is FIFO, so all duplicates have been delivered by the time this final order is billed.
-        publish(&[placed(ORDERS + 1)]).await;
-        until(seconds(30), "the last order is billed", async || db.number(billed).await == ORDERS + 1).await;
-        assert_eq!(db.number("SELECT count(*) FROM invoices").await, ORDERS + 1);
-        assert_eq!(db.number("SELECT count(*) FROM inbox.processed_events").await, ORDERS + 1);
-    })
-    .await;
+    db.psql("CREATE TABLE invoices (order_id bigint NOT NULL, cents bigint NOT NULL)");
+    let queue = Queue::declared(&url).await;
+    let publisher = RabbitMqPublisher::connect(RabbitMqConfig::new(&url, &queue.name)).unwrap();
+    let publish = async |events: &[Envelope]| {
+        let outcomes = publisher.publish(events).await.into_outcomes(events.len());
+        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+    };
+    let start = || -> Child {
+        let mut command = Command::new(&program);
+        command.args([&db.url(), &url, &queue.name]).stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap()
+    };
+    let billed = "SELECT count(DISTINCT order_id) FROM invoices";
+    let events: Vec<Envelope> = (1..=ORDERS).map(placed).collect();
+    let (mut first, _second) = (start(), start());
+    // Publish duplicates both concurrently and sequentially, and kill one of the two consumers partway through.
+    tokio::join!(publish(&events), publish(&events), publish(&events));
+    until("some orders are billed", async || db.number(billed).await > ORDERS / 4).await;
+    first.kill().await.unwrap();
+    publish(&events).await;
+    until("all orders are billed", async || db.number(billed).await == ORDERS).await;
+    // The queue is FIFO, so all duplicates have been delivered by the time this final order is billed.
+    publish(&[placed(ORDERS + 1)]).await;
+    until("the last order is billed", async || db.number(billed).await == ORDERS + 1).await;
+    assert_eq!(db.number("SELECT count(*) FROM invoices").await, ORDERS + 1);
+    assert_eq!(db.number("SELECT count(*) FROM inbox.processed_events").await, ORDERS + 1);
 }

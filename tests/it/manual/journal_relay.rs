@@ -2,11 +2,11 @@
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
-use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT, binary};
+use crate::fixtures::relay::{RelayConfig, binary};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn custom_binary_checks_runs_and_reports_its_publisher() {
-    let (db, directory) = (Database::shared("journal").await, tempfile::tempdir().unwrap());
+    let (db, directory) = (Database::shared("journal"), tempfile::tempdir().unwrap());
     let journal = directory.path().join("journal");
     let config = RelayConfig::new(&db.url())
         .with_binary(binary().with_file_name("journal-relay"))
@@ -30,14 +30,12 @@ async fn custom_binary_checks_runs_and_reports_its_publisher() {
     expect(&["check", "--connect"], 1, "cannot open the journal");
     let relay = config.start_with(&[]).await;
     db.psql("SELECT outbox.enqueue('order', '1', 'placed', '{}')");
-    until(WAIT_TIMEOUT, "the console says why", async || {
-        relay.http_get("/ui/", "").await.1.contains("cannot open the journal")
-    })
-    .await;
+    until("the console says why", async || relay.http_get("/ui/", "").await.1.contains("cannot open the journal"))
+        .await;
 
     std::fs::write(&journal, "").unwrap();
     expect(&["check", "--connect"], 0, "destination `file`: the destination is reachable");
-    until(WAIT_TIMEOUT, "the event is delivered", async || db.count("events").await == 0).await;
+    until("the event is delivered", async || db.count("events").await == 0).await;
     assert!(std::fs::read_to_string(&journal).unwrap().contains(r#""region": "eu""#));
     assert!(relay.output().contains(r#""region":"eu""#));
     expect(&["status"], 0, "file (Journal)");

@@ -14,7 +14,7 @@ use sqlx::PgConnection;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, number, run};
-use crate::fixtures::deadline::{seconds, within};
+use crate::fixtures::deadline::seconds;
 use crate::fixtures::pages::blocks;
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
@@ -59,44 +59,41 @@ async fn assert_identical_rows(conn: &mut PgConnection, sql: &'static str) {
 
 /// Runs a producer, then writes the same events with `Outbox`. The rows and the delivered messages must be equivalent.
 async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str) -> EventId) {
-    let db = Database::shared(name).await;
+    let db = Database::shared(name);
     let url = broker();
     let config = RelayConfig::new(&db.url());
-    within(seconds(100), async {
-        let mut conn = db.connect().await;
-        run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, total_cents bigint NOT NULL)").await;
-        let theirs = produce(&db.url()).await;
-        assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "one order was rolled back");
-        // The bulk insert preserves the order of its 20,000 events, which would exceed PostgreSQL's parameter limit if
-        // each value were bound separately.
-        let in_order = "SELECT count(*) FROM (SELECT aggregate_id::bigint - lag(aggregate_id::bigint, 1, -1::bigint)
-                          OVER (ORDER BY id) AS step FROM outbox.events WHERE event_type = 'order.imported') AS e WHERE step = 1";
-        assert_eq!(number(&mut conn, in_order).await, 20_000);
-        run(&mut conn, "DELETE FROM outbox.events WHERE event_type = 'order.imported'").await;
+    let mut conn = db.connect().await;
+    run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, total_cents bigint NOT NULL)").await;
+    let theirs = produce(&db.url()).await;
+    assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "one order was rolled back");
+    // The bulk insert preserves the order of its 20,000 events, which would exceed PostgreSQL's parameter limit if
+    // each value were bound separately.
+    let in_order = "SELECT count(*) FROM (SELECT aggregate_id::bigint - lag(aggregate_id::bigint, 1, -1::bigint)
+                      OVER (ORDER BY id) AS step FROM outbox.events WHERE event_type = 'order.imported') AS e WHERE step = 1";
+    assert_eq!(number(&mut conn, in_order).await, 20_000);
+    run(&mut conn, "DELETE FROM outbox.events WHERE event_type = 'order.imported'").await;
 
-        let outbox = Outbox::default();
-        let paid = Payload::raw_json(r#"{"order":17,"customer":"Zoë"}"#);
-        let paid = NewEvent::new("order", "17", "order.paid", paid).with_header("tenant", "acme");
-        let ours = outbox.enqueue(&mut conn, &paid).await.unwrap();
-        let review = NewEvent::new("order", "17", "order.review", Payload::raw_json(r#"{"order":17}"#));
-        outbox.enqueue_in(&mut conn, seconds(7 * 86_400), &review).await.unwrap();
-        assert_identical_rows(&mut conn, EVENTS).await;
-        assert_identical_rows(&mut conn, SCHEDULED).await;
+    let outbox = Outbox::default();
+    let paid = Payload::raw_json(r#"{"order":17,"customer":"Zoë"}"#);
+    let paid = NewEvent::new("order", "17", "order.paid", paid).with_header("tenant", "acme");
+    let ours = outbox.enqueue(&mut conn, &paid).await.unwrap();
+    let review = NewEvent::new("order", "17", "order.review", Payload::raw_json(r#"{"order":17}"#));
+    outbox.enqueue_in(&mut conn, seconds(7 * 86_400), &review).await.unwrap();
+    assert_identical_rows(&mut conn, EVENTS).await;
+    assert_identical_rows(&mut conn, SCHEDULED).await;
 
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        let relay = config.with_rabbitmq(&url, &queue.name).start().await;
-        consumer.wait_for(2, seconds(30)).await;
-        assert_eq!(relay.stop().await, Some(0));
-        assert_eq!(consumer.events(), [theirs, ours]);
-        let [theirs, ours] = consumer.messages().try_into().expect("two messages arrived");
-        let read = |body: &[u8]| serde_json::from_slice::<Value>(body).unwrap();
-        assert_eq!(read(&theirs.body), read(&ours.body));
-        assert_eq!(theirs.content_type, ours.content_type);
-        assert_eq!(theirs.headers["tenant"], "acme");
-        assert!(theirs.headers.keys().eq(ours.headers.keys()), "{theirs:?}, {ours:?}");
-    })
-    .await;
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    let relay = config.with_rabbitmq(&url, &queue.name).start().await;
+    consumer.wait_for(2).await;
+    assert_eq!(relay.stop().await, Some(0));
+    assert_eq!(consumer.events(), [theirs, ours]);
+    let [theirs, ours] = consumer.messages().try_into().expect("two messages arrived");
+    let read = |body: &[u8]| serde_json::from_slice::<Value>(body).unwrap();
+    assert_eq!(read(&theirs.body), read(&ours.body));
+    assert_eq!(theirs.content_type, ours.content_type);
+    assert_eq!(theirs.headers["tenant"], "acme");
+    assert!(theirs.headers.keys().eq(ours.headers.keys()), "{theirs:?}, {ours:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,7 +7,7 @@ use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::relay::binary;
 
 const ORDERS: i64 = 200;
@@ -15,8 +15,8 @@ const ORDERS: i64 = 200;
 async fn saga_keeps_balance_and_stock_consistent(broker: &str) {
     let to_payments = Subscription::provision(broker).await;
     let to_orders = Subscription::provision(broker).await;
-    let orders = Database::shared("saga_orders").await;
-    let payments = Database::shared("saga_payments").await;
+    let orders = Database::shared("saga_orders");
+    let payments = Database::shared("saga_payments");
     let program = binary().with_file_name("saga");
     let start = |service: &str, db: &Database, to: &Subscription, from: &Subscription| -> Child {
         let mut command = Command::new(&program);
@@ -29,12 +29,12 @@ async fn saga_keeps_balance_and_stock_consistent(broker: &str) {
     let mut taking = start("orders", &orders, &to_payments, &to_orders);
     let lines: String = (1..=ORDERS).map(|order| format!("{order} {}\n", 50 + order % 7 * 20)).collect();
     taking.stdin.as_mut().unwrap().write_all(lines.as_bytes()).await.unwrap();
-    until(seconds(60), "the orders service has started", async || orders.count("relays").await == 1).await;
+    until("the orders service has started", async || orders.count("relays").await == 1).await;
     let concluded = "SELECT count(*) FROM orders WHERE state <> 'placed'";
-    until(seconds(60), "some orders are concluded", async || orders.number(concluded).await > 0).await;
+    until("some orders are concluded", async || orders.number(concluded).await > 0).await;
     first.kill().await.unwrap();
     let _second = start("payments", &payments, &to_orders, &to_payments);
-    until(seconds(120), "all orders are concluded", async || orders.number(concluded).await == ORDERS).await;
+    until("all orders are concluded", async || orders.number(concluded).await == ORDERS).await;
 
     let paid = orders.number("SELECT sum(cents)::bigint FROM orders WHERE state = 'paid'").await;
     assert_eq!(payments.number("SELECT cents FROM purse").await, 10_000 - paid);

@@ -8,7 +8,7 @@ use tokio::task::block_in_place;
 
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::pages::{below, page, shell};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
@@ -64,8 +64,8 @@ async fn moved_tenant_keeps_its_events_and_former_places_are_reported() {
     new.psql("CREATE ROLE relay").unwrap();
     let relay = config.with_short_lease().start_with(&[]).await;
     old.psql(&enqueue(1, 10));
-    until(seconds(60), "the first events are published", async || published(&relay).len() == 10).await;
-    until(seconds(60), "they are deleted", async || old.psql("SELECT count(*) FROM acme_outbox.events") == "0").await;
+    until("the first events are published", async || published(&relay).len() == 10).await;
+    until("they are deleted", async || old.psql("SELECT count(*) FROM acme_outbox.events") == "0").await;
 
     let variables = [("OLD", &*from), ("NEW", &*to), ("CATALOG", &*from), ("OUTBOX__DATABASE__URL", &*from)];
     let step = |commands| shell(commands, &new, directory.path(), &variables);
@@ -75,7 +75,7 @@ async fn moved_tenant_keeps_its_events_and_former_places_are_reported() {
     step(switch);
     new.psql(&enqueue(21, 30)).unwrap();
     new.psql("UPDATE acme_outbox.scheduled SET due_at = now()").unwrap();
-    until(seconds(60), "all events are published", async || published(&relay).len() >= 31).await;
+    until("all events are published", async || published(&relay).len() >= 31).await;
     assert_eq!(new.psql("SELECT id FROM acme.orders").unwrap(), "7");
 
     // One tenant is removed, and another only gets a new connection string.
@@ -88,13 +88,13 @@ async fn moved_tenant_keeps_its_events_and_former_places_are_reported() {
         )
     });
     let expected = HashSet::from(expected);
-    until(seconds(60), "both former places are reported", async || stranded(&relay).await == expected).await;
+    until("both former places are reported", async || stranded(&relay).await == expected).await;
     assert!(relay.scrape().await.contains(STRANDED));
     assert_eq!(relay.probe("/readyz").await.0, 200);
 
     step(clean_up);
     old.psql("INSERT INTO tenants SELECT 'globex', 'globex_outbox', url FROM tenants WHERE name = 'initech'");
-    until(seconds(90), "the warnings end", async || stranded(&relay).await.is_empty()).await;
+    until("the warnings end", async || stranded(&relay).await.is_empty()).await;
     assert_eq!(relay.logged("a removed outbox"), 2, "{}", relay.log_text());
     assert_eq!(published(&relay), (1..=31).collect::<Vec<_>>());
 }

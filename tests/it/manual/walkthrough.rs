@@ -15,7 +15,7 @@ use outbox_testkit::services::{ServiceError, drivers, require};
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::authority;
-use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::pages::{blocks, page};
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::binary;
@@ -177,33 +177,30 @@ async fn walkthrough_commands_print_documented_output() {
     let server = block_in_place(|| require("pg", Postgres::start(Options::default())));
     let page = page("../examples/walkthrough.md");
     let steps = steps(&page);
-    within(seconds(250), async {
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        let proxy = FaultProxy::start(authority(&url)).await.unwrap();
-        let probes = [(); 2].map(|()| format!("127.0.0.1:{}", free_port().unwrap()));
-        let mut session = Session::begin(
-            &steps,
-            &server,
-            &[
-                ("BUILT", relay.to_str().unwrap()),
-                ("DATABASE", server.url().strip_prefix("postgres://postgres@").unwrap()),
-                ("AMQP_URL", &proxy.url_for(&url)),
-                ("EXCHANGE", &queue.name),
-                ("FIRST", &probes[0]),
-                ("SECOND", &probes[1]),
-                ("BATCH", if is_full() { "1000" } else { "100" }),
-                // Shorten the lease: with the default, a new relay would wait five seconds before it receives buckets.
-                ("OUTBOX__RELAY__LEASE", "3s"),
-            ],
-        );
-        until(seconds(220), "the script exits", async || session.serve_broker_command(&proxy).await).await;
-        session.judge(&steps);
-        let written = session.read("written");
-        consumer.wait_for(written.lines().count() - 1, seconds(20)).await;
-        assert_arrived(&consumer, &written);
-    })
-    .await;
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    let proxy = FaultProxy::start(authority(&url)).await.unwrap();
+    let probes = [(); 2].map(|()| format!("127.0.0.1:{}", free_port().unwrap()));
+    let mut session = Session::begin(
+        &steps,
+        &server,
+        &[
+            ("BUILT", relay.to_str().unwrap()),
+            ("DATABASE", server.url().strip_prefix("postgres://postgres@").unwrap()),
+            ("AMQP_URL", &proxy.url_for(&url)),
+            ("EXCHANGE", &queue.name),
+            ("FIRST", &probes[0]),
+            ("SECOND", &probes[1]),
+            ("BATCH", if is_full() { "1000" } else { "100" }),
+            // Shorten the lease: with the default, a new relay would wait five seconds before it receives buckets.
+            ("OUTBOX__RELAY__LEASE", "3s"),
+        ],
+    );
+    until("the script exits", async || session.serve_broker_command(&proxy).await).await;
+    session.judge(&steps);
+    let written = session.read("written");
+    consumer.wait_for(written.lines().count() - 1).await;
+    assert_arrived(&consumer, &written);
 }
 
 /// Runs a variant of the tutorial, and then the steps in `sequel`.
@@ -231,7 +228,7 @@ async fn tutorial_prints_documented_output(tutorial: &str, sequel: &str) {
         ("PORT", &port),
     ];
     let mut shell = Session::begin(&steps, &server, &variables);
-    until(seconds(150), "the script exits", || std::future::ready(shell.watch())).await;
+    until("the script exits", || std::future::ready(shell.watch())).await;
     shell.judge(&steps);
 }
 

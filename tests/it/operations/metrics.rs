@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
@@ -105,98 +105,92 @@ const EVENTS: &str = "
 async fn metrics_report_relay_activity_and_are_still_served_while_the_database_is_down() {
     let mut db = Database::own().await;
     let config = RelayConfig::new(&db.url());
-    within(seconds(150), async {
-        let mut endpoint = WebhookEndpoint::own().await;
-        endpoint.provision().await;
-        let config = endpoint.configure(config).with("route.0.webhook.max_message_bytes", "64KiB");
-        let config = config.with("route.0.webhook.authorization", "config-planted").with("route.0.name", "to \"all\"");
-        let relay = config.start().await;
-        relay.wait_owner(seconds(20)).await;
-        run(&mut db.connect().await, EVENTS).await;
-        until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+    let mut endpoint = WebhookEndpoint::own().await;
+    endpoint.provision().await;
+    let config = endpoint.configure(config).with("route.0.webhook.max_message_bytes", "64KiB");
+    let config = config.with("route.0.webhook.authorization", "config-planted").with("route.0.name", "to \"all\"");
+    let relay = config.start().await;
+    relay.wait_owner().await;
+    run(&mut db.connect().await, EVENTS).await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
 
-        let route = ("route", "to \"all\"");
-        let of_route = |samples: &Samples, name: &str| value(samples, name, &[route]);
-        let mut last = String::new();
-        until(seconds(40), "the gauges reflect the drained outbox", async || {
-            last = relay.scrape().await;
-            let samples = parse(&last);
-            global_value(&samples, "outbox_dead_letters") == Some(300.0)
-                && global_value(&samples, "outbox_events_pending") == Some(0.0)
-                && global_value(&samples, "outbox_oldest_writer_age_seconds").is_some_and(|age| age < 5.0)
-        })
-        .await;
+    let route = ("route", "to \"all\"");
+    let of_route = |samples: &Samples, name: &str| value(samples, name, &[route]);
+    let mut last = String::new();
+    until("the gauges reflect the drained outbox", async || {
+        last = relay.scrape().await;
         let samples = parse(&last);
-        assert_eq!(of_route(&samples, "outbox_events_published_total"), Some(2700.0));
-        assert_eq!(of_route(&samples, "outbox_delivery_latency_seconds_count"), Some(2700.0));
-        let dead = |kind| value(&samples, "outbox_dead_letters_total", &[route, ("kind", kind)]);
-        assert_eq!((dead("rejected"), dead("failed")), (Some(300.0), Some(0.0)));
-        let failed = samples.iter().filter(|((name, _), _)| name == "outbox_events_failed_total");
-        let (types, failures) = failed.fold((0, 0.0), |(types, sum), (_, value)| (types + 1, sum + value));
-        assert_eq!((types, failures), (101, 300.0), "100 event types and one overflow series");
-        for (gauge, expected) in [
-            ("outbox_events_pending_estimated", 0.0),
-            ("outbox_oldest_pending_age_seconds", 0.0),
-            ("outbox_retries_waiting", 0.0),
-            ("outbox_blocked_aggregates", 0.0),
-            ("outbox_unrouted_oldest_age_seconds", 0.0),
-            ("outbox_listener_up", 1.0),
-        ] {
-            assert_eq!(global_value(&samples, gauge), Some(expected), "{gauge}");
-        }
-        assert!(global_value(&samples, "outbox_oldest_xmin_age_transactions").is_some());
-        assert!(global_value(&samples, "outbox_events_dead_rows").is_some());
-        assert_eq!(of_route(&samples, "outbox_buckets_owned"), Some(64.0));
-        assert_eq!(of_route(&samples, "outbox_breaker_state"), Some(0.0));
-        assert!(samples.len() < 300, "{}", samples.len());
-        for planted in ["planted", "whsec_", "postgres://"] {
-            assert!(!last.contains(planted), "{planted} in {last}");
-        }
-        assert_scrape_is_cached(&db, &relay).await;
-        checked_by_promtool(&last);
-
-        block_in_place(|| db.server().stop(postgres::Mode::Fast)).unwrap();
-        until(seconds(40), "the gauges that need the database are omitted", async || {
-            last = relay.scrape().await;
-            let samples = parse(&last);
-            let left_out = ["outbox_events_pending", "outbox_dead_letters", "outbox_oldest_xmin_age_transactions"];
-            left_out.into_iter().all(|name| global_value(&samples, name).is_none())
-                && global_value(&samples, "outbox_listener_up") == Some(0.0)
-        })
-        .await;
-        assert_eq!(of_route(&parse(&last), "outbox_events_published_total"), Some(2700.0));
+        global_value(&samples, "outbox_dead_letters") == Some(300.0)
+            && global_value(&samples, "outbox_events_pending") == Some(0.0)
+            && global_value(&samples, "outbox_oldest_writer_age_seconds").is_some_and(|age| age < 5.0)
     })
     .await;
+    let samples = parse(&last);
+    assert_eq!(of_route(&samples, "outbox_events_published_total"), Some(2700.0));
+    assert_eq!(of_route(&samples, "outbox_delivery_latency_seconds_count"), Some(2700.0));
+    let dead = |kind| value(&samples, "outbox_dead_letters_total", &[route, ("kind", kind)]);
+    assert_eq!((dead("rejected"), dead("failed")), (Some(300.0), Some(0.0)));
+    let failed = samples.iter().filter(|((name, _), _)| name == "outbox_events_failed_total");
+    let (types, failures) = failed.fold((0, 0.0), |(types, sum), (_, value)| (types + 1, sum + value));
+    assert_eq!((types, failures), (101, 300.0), "100 event types and one overflow series");
+    for (gauge, expected) in [
+        ("outbox_events_pending_estimated", 0.0),
+        ("outbox_oldest_pending_age_seconds", 0.0),
+        ("outbox_retries_waiting", 0.0),
+        ("outbox_blocked_aggregates", 0.0),
+        ("outbox_unrouted_oldest_age_seconds", 0.0),
+        ("outbox_listener_up", 1.0),
+    ] {
+        assert_eq!(global_value(&samples, gauge), Some(expected), "{gauge}");
+    }
+    assert!(global_value(&samples, "outbox_oldest_xmin_age_transactions").is_some());
+    assert!(global_value(&samples, "outbox_events_dead_rows").is_some());
+    assert_eq!(of_route(&samples, "outbox_buckets_owned"), Some(64.0));
+    assert_eq!(of_route(&samples, "outbox_breaker_state"), Some(0.0));
+    assert!(samples.len() < 300, "{}", samples.len());
+    for planted in ["planted", "whsec_", "postgres://"] {
+        assert!(!last.contains(planted), "{planted} in {last}");
+    }
+    assert_scrape_is_cached(&db, &relay).await;
+    checked_by_promtool(&last);
+
+    block_in_place(|| db.server().stop(postgres::Mode::Fast)).unwrap();
+    until("the gauges that need the database are omitted", async || {
+        last = relay.scrape().await;
+        let samples = parse(&last);
+        let left_out = ["outbox_events_pending", "outbox_dead_letters", "outbox_oldest_xmin_age_transactions"];
+        left_out.into_iter().all(|name| global_value(&samples, name).is_none())
+            && global_value(&samples, "outbox_listener_up") == Some(0.0)
+    })
+    .await;
+    assert_eq!(of_route(&parse(&last), "outbox_events_published_total"), Some(2700.0));
 }
 
 /// One unrouted event is an hour old, and the transaction that inserts another stays open.
 #[tokio::test(flavor = "multi_thread")]
 async fn gauges_report_age_of_unrouted_event_and_of_open_transaction() {
-    let db = Database::shared("metrics_gauges").await;
+    let db = Database::shared("metrics_gauges");
     let config = RelayConfig::new(&db.url());
-    within(seconds(90), async {
-        let mut endpoint = WebhookEndpoint::own().await;
-        endpoint.provision().await;
-        let config = endpoint.configure(config).with("route.0.match.aggregate_type", "cart");
-        let insert = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, created_at)
-                      VALUES ('order', '1', 'order.placed', '1', now() - interval '1 hour')";
-        run(&mut db.connect().await, insert).await;
-        let mut writer = db.connect().await;
-        run(&mut writer, "BEGIN").await;
-        run(&mut writer, insert).await;
-        let relay = config.start().await;
-        until(seconds(60), "the gauges report the unrouted event and the open writer", || async {
-            let samples = parse(&relay.scrape().await);
-            global_value(&samples, "outbox_unrouted_oldest_age_seconds") >= Some(3600.0)
-                && global_value(&samples, "outbox_oldest_pending_age_seconds") >= Some(3600.0)
-                && global_value(&samples, "outbox_events_pending") == Some(1.0)
-                && global_value(&samples, "outbox_oldest_writer_age_seconds") > Some(0.0)
-        })
-        .await;
-        run(&mut writer, "COMMIT").await;
-        assert_eq!(relay.stop().await, Some(0));
+    let mut endpoint = WebhookEndpoint::own().await;
+    endpoint.provision().await;
+    let config = endpoint.configure(config).with("route.0.match.aggregate_type", "cart");
+    let insert = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, created_at)
+                  VALUES ('order', '1', 'order.placed', '1', now() - interval '1 hour')";
+    run(&mut db.connect().await, insert).await;
+    let mut writer = db.connect().await;
+    run(&mut writer, "BEGIN").await;
+    run(&mut writer, insert).await;
+    let relay = config.start().await;
+    until("the gauges report the unrouted event and the open writer", || async {
+        let samples = parse(&relay.scrape().await);
+        global_value(&samples, "outbox_unrouted_oldest_age_seconds") >= Some(3600.0)
+            && global_value(&samples, "outbox_oldest_pending_age_seconds") >= Some(3600.0)
+            && global_value(&samples, "outbox_events_pending") == Some(1.0)
+            && global_value(&samples, "outbox_oldest_writer_age_seconds") > Some(0.0)
     })
     .await;
+    run(&mut writer, "COMMIT").await;
+    assert_eq!(relay.stop().await, Some(0));
 }
 
 pub(super) fn promtool() -> Command {

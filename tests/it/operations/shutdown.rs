@@ -7,7 +7,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use tokio::time::Instant;
 
 use crate::fixtures::database::{Database, authority};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::load;
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -29,7 +29,7 @@ struct Scenario {
 impl Scenario {
     async fn start(name: &str) -> Self {
         let url = broker();
-        let db = Database::shared(name).await;
+        let db = Database::shared(name);
         let to_database = FaultProxy::start(db.authority()).await.unwrap();
         let to_broker = FaultProxy::start(authority(&url)).await.unwrap();
         let queue = Queue::declared(&url).await;
@@ -47,10 +47,10 @@ impl Scenario {
     /// Starts a relay and delivers one event, so that its connections and channels are open.
     async fn relay(&self, config: &RelayConfig) -> Relay {
         let relay = config.start_with(&[]).await;
-        relay.wait_owner(seconds(20)).await;
+        relay.wait_owner().await;
         load::fill(&self.db, 1, 1).await;
-        self.consumer.wait_for(1, seconds(20)).await;
-        until(seconds(30), "the first event is settled", || async { self.db.count("events").await == 0 }).await;
+        self.consumer.wait_for(1).await;
+        until("the first event is settled", || async { self.db.count("events").await == 0 }).await;
         relay
     }
 
@@ -63,7 +63,7 @@ impl Scenario {
         let relay = self.relay(&config).await;
         self.to_broker.hold_replies();
         load::fill(&self.db, EVENTS, EVENTS).await;
-        self.consumer.wait_for(WINDOW + 1, seconds(30)).await;
+        self.consumer.wait_for(WINDOW + 1).await;
         relay
     }
 
@@ -84,11 +84,10 @@ impl Scenario {
             proxy.apply(Mode::Pass).await;
         }
         let relay = self.config.start_with(&[]).await;
-        until(seconds(40), "the outbox is empty", || async { self.db.count("events").await == 0 }).await;
+        until("the outbox is empty", || async { self.db.count("events").await == 0 }).await;
         assert_eq!(relay.stop().await, Some(0));
         let history = load::history(&self.db).await;
-        until(seconds(30), "all events are consumed", || async { history.judge(self.consumer.events()).lost == 0 })
-            .await;
+        until("all events are consumed", || async { history.judge(self.consumer.events()).lost == 0 }).await;
         let verdict = history.judge(self.consumer.events());
         println!("{verdict}");
         assert!(verdict.holds() && verdict.duplicates <= WINDOW, "{verdict}");
@@ -99,128 +98,107 @@ impl Scenario {
 
 async fn begin_shutdown(relay: &Relay) {
     relay.signal("TERM");
-    until(seconds(30), "shutdown begins", async || relay.logged("waiting for broker acknowledgements") == 1).await;
+    until("shutdown begins", async || relay.logged("waiting for broker acknowledgements") == 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_waits_for_slow_acknowledgements() {
-    within(seconds(120), async {
-        let scenario = Scenario::start("stop_slow").await;
-        let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
-        let mut relay = scenario.relay_awaiting_confirms().await;
-        begin_shutdown(&relay).await;
-        assert_eq!(scenario.db.count("events").await, EVENTS);
-        scenario.to_broker.release_replies();
-        assert_eq!(relay.exit_code().await, Some(0));
-        let left = usize::try_from(scenario.db.count("events").await).unwrap();
-        let events = usize::try_from(EVENTS).unwrap();
-        // Add one for the event that `Scenario::relay` delivered to open the relay's connections.
-        scenario.consumer.wait_for(events + 1 - left, seconds(30)).await;
-        assert_eq!(scenario.consumer.count() + left, events + 1, "exactly the published events are settled");
-        assert!(left >= events - 2 * WINDOW, "the relay kept publishing: {left} left");
-        assert_eq!(scenario.drain_with_new_relay().await, 0, "a graceful shutdown must cause no duplicates");
-    })
-    .await;
+    let scenario = Scenario::start("stop_slow").await;
+    let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
+    let mut relay = scenario.relay_awaiting_confirms().await;
+    begin_shutdown(&relay).await;
+    assert_eq!(scenario.db.count("events").await, EVENTS);
+    scenario.to_broker.release_replies();
+    assert_eq!(relay.exit_code().await, Some(0));
+    let left = usize::try_from(scenario.db.count("events").await).unwrap();
+    let events = usize::try_from(EVENTS).unwrap();
+    // Add one for the event that `Scenario::relay` delivered to open the relay's connections.
+    scenario.consumer.wait_for(events + 1 - left).await;
+    assert_eq!(scenario.consumer.count() + left, events + 1, "exactly the published events are settled");
+    assert!(left >= events - 2 * WINDOW, "the relay kept publishing: {left} left");
+    assert_eq!(scenario.drain_with_new_relay().await, 0, "a graceful shutdown must cause no duplicates");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_does_not_wait_for_unavailable_broker() {
-    within(seconds(120), async {
-        let scenario = Scenario::start("stop_away").await;
-        let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
-        let relay = scenario.relay(&scenario.config).await;
-        scenario.to_broker.apply(Mode::Closed).await;
-        load::fill(&scenario.db, EVENTS, EVENTS).await;
-        until(seconds(30), "the relay reports the outage", || async {
-            relay.reason().await.starts_with("destination: ")
-        })
-        .await;
-        let (code, _) = scenario.stop(relay, "unavailable broker").await;
-        assert_eq!(code, Some(0));
-        assert_eq!(scenario.drain_with_new_relay().await, 0);
-    })
-    .await;
+    let scenario = Scenario::start("stop_away").await;
+    let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
+    let relay = scenario.relay(&scenario.config).await;
+    scenario.to_broker.apply(Mode::Closed).await;
+    load::fill(&scenario.db, EVENTS, EVENTS).await;
+    until("the relay reports the outage", || async { relay.reason().await.starts_with("destination: ") }).await;
+    let (code, _) = scenario.stop(relay, "unavailable broker").await;
+    assert_eq!(code, Some(0));
+    assert_eq!(scenario.drain_with_new_relay().await, 0);
 }
 
 /// The acknowledgements never arrive, so the grace period expires and the next relay resends those events.
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_waits_grace_period_for_unresponsive_broker() {
-    within(seconds(120), async {
-        let scenario = Scenario::start("stop_silent").await;
-        let relay = scenario.relay_awaiting_confirms().await;
-        let (code, took) = scenario.stop(relay, "unresponsive broker").await;
-        assert_eq!(code, Some(0));
-        assert!(took >= GRACE, "{took:?}");
-        assert_eq!(scenario.db.count("events").await, EVENTS, "unacknowledged events must stay in the outbox");
-        assert_eq!(scenario.drain_with_new_relay().await, WINDOW, "unacknowledged events are published again");
-    })
-    .await;
+    let scenario = Scenario::start("stop_silent").await;
+    let relay = scenario.relay_awaiting_confirms().await;
+    let (code, took) = scenario.stop(relay, "unresponsive broker").await;
+    assert_eq!(code, Some(0));
+    assert!(took >= GRACE, "{took:?}");
+    assert_eq!(scenario.db.count("events").await, EVENTS, "unacknowledged events must stay in the outbox");
+    assert_eq!(scenario.drain_with_new_relay().await, WINDOW, "unacknowledged events are published again");
 }
 
 /// The events are acknowledged but cannot be deleted, so the next relay publishes them again.
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_waits_grace_period_for_unavailable_database() {
-    within(seconds(150), async {
-        for mode in [Mode::Closed, Mode::Blackhole] {
-            let scenario = Scenario::start("stop_database").await;
-            let relay = scenario.relay_awaiting_confirms().await;
-            scenario.to_database.apply(mode).await;
-            scenario.to_broker.release_replies();
-            let (code, took) = scenario.stop(relay, &format!("a database in {mode:?}")).await;
-            assert_eq!(code, Some(0));
-            assert!(took >= GRACE, "{took:?}");
-            scenario.drain_with_new_relay().await;
-        }
-    })
-    .await;
+    for mode in [Mode::Closed, Mode::Blackhole] {
+        let scenario = Scenario::start("stop_database").await;
+        let relay = scenario.relay_awaiting_confirms().await;
+        scenario.to_database.apply(mode).await;
+        scenario.to_broker.release_replies();
+        let (code, took) = scenario.stop(relay, &format!("a database in {mode:?}")).await;
+        assert_eq!(code, Some(0));
+        assert!(took >= GRACE, "{took:?}");
+        scenario.drain_with_new_relay().await;
+    }
 }
 
 /// The signal arrives while the first connection to the database or the broker is still hanging.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn shutdown_interrupts_hanging_connect() {
-    within(seconds(150), async {
-        for (database, to_broker) in
-            [(Mode::Blackhole, Mode::Pass), (Mode::Pass, Mode::Blackhole), (Mode::Blackhole, Mode::Blackhole)]
-        {
-            let scenario = Scenario::start("stop_connect").await;
-            load::fill(&scenario.db, EVENTS, EVENTS).await;
-            scenario.to_database.set_mode(database);
-            scenario.to_broker.set_mode(to_broker);
-            let hanging = if database == Mode::Blackhole { &scenario.to_database } else { &scenario.to_broker };
-            let relay = scenario
-                .config
-                .clone()
-                .with("route.0.rabbitmq.connect_timeout", "1h")
-                .with("route.0.publish_timeout", "4h")
-                .start_with(&[])
-                .await;
-            hanging.wait_accepted(1).await;
-            let (code, _) = scenario.stop(relay, &format!("database {database:?}, broker {to_broker:?}")).await;
-            assert_eq!(code, Some(0));
-            assert_eq!(scenario.drain_with_new_relay().await, 0);
-        }
-    })
-    .await;
+    for (database, to_broker) in
+        [(Mode::Blackhole, Mode::Pass), (Mode::Pass, Mode::Blackhole), (Mode::Blackhole, Mode::Blackhole)]
+    {
+        let scenario = Scenario::start("stop_connect").await;
+        load::fill(&scenario.db, EVENTS, EVENTS).await;
+        scenario.to_database.set_mode(database);
+        scenario.to_broker.set_mode(to_broker);
+        let hanging = if database == Mode::Blackhole { &scenario.to_database } else { &scenario.to_broker };
+        let relay = scenario
+            .config
+            .clone()
+            .with("route.0.rabbitmq.connect_timeout", "1h")
+            .with("route.0.publish_timeout", "4h")
+            .start_with(&[])
+            .await;
+        hanging.wait_accepted(1).await;
+        let (code, _) = scenario.stop(relay, &format!("database {database:?}, broker {to_broker:?}")).await;
+        assert_eq!(code, Some(0));
+        assert_eq!(scenario.drain_with_new_relay().await, 0);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn second_signal_exits_despite_unresponsive_database() {
-    within(seconds(120), async {
-        let scenario = Scenario::start("stop_twice").await;
-        let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
-        let mut relay = scenario.relay_awaiting_confirms().await;
-        scenario.to_database.set_mode(Mode::Blackhole);
-        scenario.to_broker.release_replies();
-        begin_shutdown(&relay).await;
-        assert!(relay.is_alive());
-        until(seconds(20), "a second signal ends the process", async || {
-            relay.signal("TERM");
-            !relay.is_alive()
-        })
-        .await;
-        assert_eq!((relay.exit_code().await, relay.logged("exiting immediately")), (Some(1), 1));
-        scenario.drain_with_new_relay().await;
+    let scenario = Scenario::start("stop_twice").await;
+    let scenario = Scenario { config: scenario.config.with("relay.shutdown_grace", "1h"), ..scenario };
+    let mut relay = scenario.relay_awaiting_confirms().await;
+    scenario.to_database.set_mode(Mode::Blackhole);
+    scenario.to_broker.release_replies();
+    begin_shutdown(&relay).await;
+    assert!(relay.is_alive());
+    until("a second signal ends the process", async || {
+        relay.signal("TERM");
+        !relay.is_alive()
     })
     .await;
+    assert_eq!((relay.exit_code().await, relay.logged("exiting immediately")), (Some(1), 1));
+    scenario.drain_with_new_relay().await;
 }

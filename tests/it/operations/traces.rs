@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio_rustls::TlsAcceptor;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::relay::RelayConfig;
 
@@ -104,133 +104,120 @@ fn insert(db: &Database, numbers: std::ops::Range<usize>, traceparent: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_publish_attempt_of_sampled_event_exports_a_span() {
-    let db = Database::shared("traces").await;
+    let db = Database::shared("traces");
     let config = RelayConfig::new(&db.url());
-    within(seconds(60), async {
-        let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
-        let mut endpoint = WebhookEndpoint::own().await;
-        endpoint.provision().await;
-        endpoint.refuse(1);
-        let config = with_collector(endpoint.configure(config), collector.address).with("relay.name", "shop");
-        let begun = nanoseconds_now();
-        let relay = config.start().await;
-        insert(&db, 0..1, &sampled());
-        until(seconds(20), "the first event arrives", || async { endpoint.received().len() == 1 }).await;
-        insert(&db, 1..2, &format!("00-{TRACE}-{PARENT}-00"));
-        insert(&db, 2..3, "nonsense");
-        until(seconds(20), "all events arrive", || async { endpoint.received().len() == 3 }).await;
-        assert_eq!(relay.stop().await, Some(0));
-        let ended = nanoseconds_now();
+    let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
+    let mut endpoint = WebhookEndpoint::own().await;
+    endpoint.provision().await;
+    endpoint.refuse(1);
+    let config = with_collector(endpoint.configure(config), collector.address).with("relay.name", "shop");
+    let begun = nanoseconds_now();
+    let relay = config.start().await;
+    insert(&db, 0..1, &sampled());
+    until("the first event arrives", || async { endpoint.received().len() == 1 }).await;
+    insert(&db, 1..2, &format!("00-{TRACE}-{PARENT}-00"));
+    insert(&db, 2..3, "nonsense");
+    until("all events arrive", || async { endpoint.received().len() == 3 }).await;
+    assert_eq!(relay.stop().await, Some(0));
+    let ended = nanoseconds_now();
 
-        let mut spans = collector.spans();
-        spans.sort_by_key(|span| span.start_time_unix_nano);
-        let [refused, confirmed] = spans.as_slice() else { panic!("one event, sent twice: {spans:#?}") };
-        let received = endpoint.received();
-        let message = &received[0].headers;
-        assert_eq!(message["traceparent"], sampled().as_str(), "the message is unchanged");
-        let id = message["webhook-id"].to_str().unwrap();
-        let destination = format!("{}/*", endpoint.url().trim_end_matches("/hook"));
-        let expected = BTreeMap::from([
-            ("messaging.system", "webhook"),
-            ("messaging.operation.name", "publish"),
-            ("messaging.operation.type", "send"),
-            ("messaging.destination.name", destination.as_str()),
-            ("messaging.message.id", id),
-            ("outbox.route", "default"),
-            ("outbox.event_type", "placed"),
-        ]);
-        for (span, error) in [(refused, Some("failed")), (confirmed, None)] {
-            assert_eq!((hex(&span.trace_id), hex(&span.parent_span_id)), (TRACE.to_owned(), PARENT.to_owned()));
-            let mut expected = expected.clone();
-            expected.extend(error.map(|kind| ("error.type", kind)));
-            assert_eq!(texts(&span.attributes), expected);
-            let code = if error.is_some() { StatusCode::Error } else { StatusCode::Unset };
-            assert_eq!(span.status.as_ref().unwrap().code(), code);
-            assert_eq!(span.kind(), SpanKind::Client);
-            assert!(begun <= span.start_time_unix_nano && span.end_time_unix_nano <= ended, "{span:?}");
-            assert!(span.start_time_unix_nano < span.end_time_unix_nano, "{span:?}");
-        }
-        assert!(refused.end_time_unix_nano <= confirmed.start_time_unix_nano);
-        assert_ne!(refused.span_id, confirmed.span_id);
-        let received = collector.received.lock().unwrap();
-        let resource = texts(&received[0].resource.as_ref().unwrap().attributes);
-        assert_eq!(resource["service.name"], "shop");
-        assert!(!format!("{received:?}").contains("secret"), "spans must not contain payloads or headers");
-    })
-    .await;
+    let mut spans = collector.spans();
+    spans.sort_by_key(|span| span.start_time_unix_nano);
+    let [refused, confirmed] = spans.as_slice() else { panic!("one event, sent twice: {spans:#?}") };
+    let received = endpoint.received();
+    let message = &received[0].headers;
+    assert_eq!(message["traceparent"], sampled().as_str(), "the message is unchanged");
+    let id = message["webhook-id"].to_str().unwrap();
+    let destination = format!("{}/*", endpoint.url().trim_end_matches("/hook"));
+    let expected = BTreeMap::from([
+        ("messaging.system", "webhook"),
+        ("messaging.operation.name", "publish"),
+        ("messaging.operation.type", "send"),
+        ("messaging.destination.name", destination.as_str()),
+        ("messaging.message.id", id),
+        ("outbox.route", "default"),
+        ("outbox.event_type", "placed"),
+    ]);
+    for (span, error) in [(refused, Some("failed")), (confirmed, None)] {
+        assert_eq!((hex(&span.trace_id), hex(&span.parent_span_id)), (TRACE.to_owned(), PARENT.to_owned()));
+        let mut expected = expected.clone();
+        expected.extend(error.map(|kind| ("error.type", kind)));
+        assert_eq!(texts(&span.attributes), expected);
+        let code = if error.is_some() { StatusCode::Error } else { StatusCode::Unset };
+        assert_eq!(span.status.as_ref().unwrap().code(), code);
+        assert_eq!(span.kind(), SpanKind::Client);
+        assert!(begun <= span.start_time_unix_nano && span.end_time_unix_nano <= ended, "{span:?}");
+        assert!(span.start_time_unix_nano < span.end_time_unix_nano, "{span:?}");
+    }
+    assert!(refused.end_time_unix_nano <= confirmed.start_time_unix_nano);
+    assert_ne!(refused.span_id, confirmed.span_id);
+    let received = collector.received.lock().unwrap();
+    let resource = texts(&received[0].resource.as_ref().unwrap().attributes);
+    assert_eq!(resource["service.name"], "shop");
+    assert!(!format!("{received:?}").contains("secret"), "spans must not contain payloads or headers");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unresponsive_collector_blocks_neither_delivery_nor_shutdown() {
     const EVENTS: usize = 20_000;
-    let db = Database::shared("traces_into_nothing").await;
+    let db = Database::shared("traces_into_nothing");
     let config = RelayConfig::new(&db.url());
-    within(seconds(90), async {
-        // The kernel accepts connections on this socket, but the test never reads from them.
-        let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
-        let config = with_collector(config, silent.local_addr().unwrap()).with("route.0.stdout", "{}");
-        let mut relay = config.start().await;
-        insert(&db, 0..EVENTS, &sampled());
-        until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        assert_eq!(relay.output().lines().count(), EVENTS);
-        assert!(relay.logged("trace export") + relay.logged("trace collector") <= 1);
-        relay.signal("TERM");
-        assert_eq!(relay.exit_code().await, Some(0));
-        assert_eq!(relay.logged("final trace export timed out"), 1, "the export is abandoned: {:?}", relay.log());
-    })
-    .await;
+    // The kernel accepts connections on this socket, but the test never reads from them.
+    let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    let config = with_collector(config, silent.local_addr().unwrap()).with("route.0.stdout", "{}");
+    let mut relay = config.start().await;
+    insert(&db, 0..EVENTS, &sampled());
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    assert_eq!(relay.output().lines().count(), EVENTS);
+    assert!(relay.logged("trace export") + relay.logged("trace collector") <= 1);
+    relay.signal("TERM");
+    assert_eq!(relay.exit_code().await, Some(0));
+    assert_eq!(relay.logged("final trace export timed out"), 1, "the export is abandoned: {:?}", relay.log());
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn buffered_spans_are_exported_over_tls_once_the_collector_starts() {
-    let db = Database::shared("traces_late").await;
+    let db = Database::shared("traces_late");
     let config = RelayConfig::new(&db.url());
-    within(seconds(60), async {
-        let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port().unwrap()));
-        let (authority, dir) = (Authority::new(), tempfile::tempdir().unwrap());
-        let file = dir.path().join("ca.pem");
-        std::fs::write(&file, authority.pem()).unwrap();
-        let config = with_collector(config, address).with("traces.endpoint", &format!("https://{address}"));
-        // `SSL_CERT_FILE` replaces the system trust store.
-        let trusts = [("SSL_CERT_FILE", file.to_str().unwrap())];
-        let relay = config.with("route.0.stdout", "{}").start_with(&trusts).await;
-        insert(&db, 0..1, &sampled());
-        let away = "trace export failed";
-        until(seconds(20), "the export failure is logged", || async { relay.logged(away) == 1 }).await;
-        let identity = authority.issue("127.0.0.1", Validity::Valid);
-        let collector = Collector::at(address, Some(acceptor(&identity, None))).await;
-        until(seconds(20), "the span arrives", || async { collector.spans().len() == 1 }).await;
-        until(seconds(20), "the recovery is logged", || async { relay.logged("trace export has recovered") == 1 })
-            .await;
-        assert_eq!((relay.logged(away), relay.logged("geheim")), (1, 0));
-        assert_eq!(relay.stop().await, Some(0));
-    })
-    .await;
+    let address = SocketAddr::from((Ipv4Addr::LOCALHOST, free_port().unwrap()));
+    let (authority, dir) = (Authority::new(), tempfile::tempdir().unwrap());
+    let file = dir.path().join("ca.pem");
+    std::fs::write(&file, authority.pem()).unwrap();
+    let config = with_collector(config, address).with("traces.endpoint", &format!("https://{address}"));
+    // `SSL_CERT_FILE` replaces the system trust store.
+    let trusts = [("SSL_CERT_FILE", file.to_str().unwrap())];
+    let relay = config.with("route.0.stdout", "{}").start_with(&trusts).await;
+    insert(&db, 0..1, &sampled());
+    let away = "trace export failed";
+    until("the export failure is logged", || async { relay.logged(away) == 1 }).await;
+    let identity = authority.issue("127.0.0.1", Validity::Valid);
+    let collector = Collector::at(address, Some(acceptor(&identity, None))).await;
+    until("the span arrives", || async { collector.spans().len() == 1 }).await;
+    until("the recovery is logged", || async { relay.logged("trace export has recovered") == 1 }).await;
+    assert_eq!((relay.logged(away), relay.logged("geheim")), (1, 0));
+    assert_eq!(relay.stop().await, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn otel_variables_configure_the_export() {
-    let db = Database::shared("traces_otel").await;
+    let db = Database::shared("traces_otel");
     let config = RelayConfig::new(&db.url());
-    within(seconds(60), async {
-        let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
-        let endpoint = format!("http://{}", collector.address);
-        let variables = [
-            ("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint.as_str()),
-            // The collector requires this authorization.
-            ("OTEL_EXPORTER_OTLP_HEADERS", "x-tenant=shop,Authorization=Bearer%20geheim"),
-            ("OTEL_SERVICE_NAME", "orders"),
-            ("OTEL_RESOURCE_ATTRIBUTES", "service.name=other,team=shop,service.instance.id=pod-1"),
-        ];
-        let relay = config.with("route.0.stdout", "{}").with("relay.name", "pod-1").start_with(&variables).await;
-        insert(&db, 0..1, &sampled());
-        until(seconds(30), "the span arrives", || async { collector.spans().len() == 1 }).await;
-        assert_eq!(relay.logged("geheim"), 0);
-        assert_eq!(relay.stop().await, Some(0));
-        let received = collector.received.lock().unwrap();
-        let resource = texts(&received[0].resource.as_ref().unwrap().attributes);
-        let found = ["service.name", "service.instance.id", "team"].map(|key| resource[key]);
-        assert_eq!(found, ["orders", "pod-1", "shop"]);
-    })
-    .await;
+    let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
+    let endpoint = format!("http://{}", collector.address);
+    let variables = [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", endpoint.as_str()),
+        // The collector requires this authorization.
+        ("OTEL_EXPORTER_OTLP_HEADERS", "x-tenant=shop,Authorization=Bearer%20geheim"),
+        ("OTEL_SERVICE_NAME", "orders"),
+        ("OTEL_RESOURCE_ATTRIBUTES", "service.name=other,team=shop,service.instance.id=pod-1"),
+    ];
+    let relay = config.with("route.0.stdout", "{}").with("relay.name", "pod-1").start_with(&variables).await;
+    insert(&db, 0..1, &sampled());
+    until("the span arrives", || async { collector.spans().len() == 1 }).await;
+    assert_eq!(relay.logged("geheim"), 0);
+    assert_eq!(relay.stop().await, Some(0));
+    let received = collector.received.lock().unwrap();
+    let resource = texts(&received[0].resource.as_ref().unwrap().attributes);
+    let found = ["service.name", "service.instance.id", "team"].map(|key| resource[key]);
+    assert_eq!(found, ["orders", "pod-1", "shop"]);
 }

@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
-use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
+use crate::fixtures::relay::RelayConfig;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_cover_all_outboxes_or_the_selected_one() {
-    let db = Database::shared("outboxes_cli").await;
+    let db = Database::shared("outboxes_cli");
     let config = RelayConfig::new(&db.url());
     db.psql("CREATE SCHEMA t_a; CREATE SCHEMA t_clash; CREATE TABLE t_clash.events (); CREATE SCHEMA other");
     let config = config
@@ -46,8 +46,8 @@ async fn commands_cover_all_outboxes_or_the_selected_one() {
     expect(call(&config.clone().with("capture.slot", "s"), "check"), 2, &["cannot be combined with `[outboxes]`"]);
 
     let relay = config.start_with(&[]).await;
-    until(WAIT_TIMEOUT, "the event is printed", async || relay.output().contains(r#""outbox-name":"42""#)).await;
-    until(WAIT_TIMEOUT, "only the clashing outbox fails", async || {
+    until("the event is printed", async || relay.output().contains(r#""outbox-name":"42""#)).await;
+    until("only the clashing outbox fails", async || {
         let (status, body) = relay.probe("/readyz").await;
         status == 200 && body["outboxes"]["failing"] == 1 && body["outboxes"]["problems"][0]["name"] == "t_clash"
     })

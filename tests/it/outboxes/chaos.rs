@@ -15,7 +15,7 @@ use super::{create_outbox, enqueue};
 use crate::fixtures::database::{Database, drop_live_schema, number, run};
 use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::destination::{Destination as _, NatsStream};
-use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
+use crate::fixtures::relay::RelayConfig;
 
 const BUDGET: usize = 20;
 const SEED: u64 = 39;
@@ -122,7 +122,7 @@ async fn three_processes_lose_and_reorder_nothing_within_their_budgets() {
                 2 => {
                     let leaving = live.write().await.remove(0);
                     let pending = format!("SELECT count(*) FROM {leaving}.events");
-                    until(WAIT_TIMEOUT, "the leaving tenant drains", async || db.number(&pending).await == 0).await;
+                    until("the leaving tenant drains", async || db.number(&pending).await == 0).await;
                     run(&mut conn, &drop_live_schema(&leaving)).await;
                 }
                 _ => run(&mut conn, "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'relay' AND random() < 0.5").await,
@@ -136,7 +136,7 @@ async fn three_processes_lose_and_reorder_nothing_within_their_budgets() {
     let mut relays = relays.into_inner();
     relays.remove(0).kill9().await;
     let mut pending: HashSet<String> = live.into_inner().into_iter().collect();
-    until(seconds(120), "all outboxes drain", async || {
+    until("all outboxes drain", async || {
         for schema in pending.clone() {
             if number(&mut conn, &format!("SELECT count(*) FROM {schema}.events")).await == 0 {
                 pending.remove(&schema);
@@ -154,7 +154,7 @@ async fn three_processes_lose_and_reorder_nothing_within_their_budgets() {
     println!("{schemas} schemas, {databases} databases, at most {peak:?} connections per process: {verdict:?}");
     assert!(verdict.holds() && verdict.committed > 0, "{verdict:?}");
     assert!((BUDGET / 2..=BUDGET).contains(&peak.load(SeqCst)), "{peak:?} connections");
-    until(WAIT_TIMEOUT, "only the broken tenant fails", async || {
+    until("only the broken tenant fails", async || {
         let outboxes = &relays[0].probe("/readyz").await.1["outboxes"];
         outboxes["failing"] == 1 && outboxes["problems"][0]["name"] == "tenant_broken"
     })

@@ -15,7 +15,7 @@ use uuid::Uuid;
 use super::create_outbox;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, until};
-use crate::fixtures::relay::{RelayConfig, WAIT_TIMEOUT};
+use crate::fixtures::relay::RelayConfig;
 
 struct Tenants {
     conn: PgConnection,
@@ -42,7 +42,7 @@ impl Tenants {
     }
 
     async fn wait_seen(&self, ids: &HashSet<String>, what: &str) {
-        until(WAIT_TIMEOUT, what, async || ids.is_subset(&self.seen.lock().unwrap())).await;
+        until(what, async || ids.is_subset(&self.seen.lock().unwrap())).await;
     }
 }
 
@@ -56,7 +56,7 @@ fn respond(request: &Request<Bytes>, seen: &Mutex<HashSet<String>>) -> Reply {
 }
 
 async fn failures_stay_isolated(is_many: bool) {
-    let db = Database::shared(if is_many { "isolation_many" } else { "isolation_one" }).await;
+    let db = Database::shared(if is_many { "isolation_many" } else { "isolation_one" });
     // Both counts exceed the relay's 20 connections and the 12 tenants whose URLs hang.
     let count = if is_full() { 100 } else { 24 };
     let schemas = (0..count).map(|tenant| if is_many { format!("t{tenant}") } else { "outbox".to_owned() });
@@ -91,7 +91,7 @@ async fn failures_stay_isolated(is_many: bool) {
 
     tenants.enqueue(0, "order", "poison").await;
     let dead_letters = format!("SELECT count(*) FROM {}.dead_letters", tenants.schemas[0]);
-    until(WAIT_TIMEOUT, "other tenants' successes show that the event is at fault", async || {
+    until("other tenants' successes show that the event is at fault", async || {
         tenants.enqueue(1, "order", "fine").await;
         db.number(&dead_letters).await == 1
     })
@@ -106,7 +106,7 @@ async fn failures_stay_isolated(is_many: bool) {
     change_route("pause", "dead");
     change_route("pause", "hooks");
     let held = tenants.enqueue_for_all("order").await;
-    until(WAIT_TIMEOUT, "paused routes are ready", async || relay.probe("/readyz").await.0 == 200).await;
+    until("paused routes are ready", async || relay.probe("/readyz").await.0 == 200).await;
     assert!(held.is_disjoint(&tenants.seen.lock().unwrap()));
     change_route("resume", "hooks");
     tenants.wait_seen(&held, "the route resumes").await;
@@ -115,8 +115,7 @@ async fn failures_stay_isolated(is_many: bool) {
     for tenant in (0..12).cycle().take(120) {
         hanging.insert(tenants.enqueue(tenant, &format!("hang{tenant}"), "fine").await);
     }
-    until(WAIT_TIMEOUT, "12 URLs hang", async || hanging.intersection(&tenants.seen.lock().unwrap()).count() == 12)
-        .await;
+    until("12 URLs hang", async || hanging.intersection(&tenants.seen.lock().unwrap()).count() == 12).await;
     let healthy = tenants.enqueue_for_all("order").await;
     tenants.wait_seen(&healthy, "hanging URLs hold up no other").await;
 }

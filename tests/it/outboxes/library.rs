@@ -26,7 +26,7 @@ struct Running {
 }
 
 async fn tenants(test: &str, count: usize) -> (Database, PgOutboxesBuilder) {
-    let db = Database::shared(test).await;
+    let db = Database::shared(test);
     let mut conn = db.connect().await;
     for tenant in 0..count {
         create_outbox(&mut conn, &format!("t{tenant}")).await;
@@ -45,12 +45,12 @@ impl Running {
     }
 
     async fn wait_delivered(&self, event: EventId) {
-        until(WAIT_TIMEOUT, "the event is delivered", async || self.publisher.view(|view| view.times(event) > 0)).await;
+        until("the event is delivered", async || self.publisher.view(|view| view.times(event) > 0)).await;
     }
 
     /// Waits until an outbox is in a state and its problem contains `problem`.
     async fn wait_state(&self, name: &str, state: OutboxState, problem: &str) {
-        until(WAIT_TIMEOUT, &format!("{name} is {state:?}: {problem}"), async || {
+        until(&format!("{name} is {state:?}: {problem}"), async || {
             let found = self.health.outboxes().into_iter().find(|outbox| outbox.name == name);
             found.is_some_and(|outbox| outbox.state == state && outbox.problem.unwrap_or_default().contains(problem))
         })
@@ -66,7 +66,7 @@ async fn commit_wakes_a_sleeping_outbox_whose_name_cannot_be_forged() {
     let relay = Running::start(builder.with_poll_interval(Duration::from_secs(3_600)), RouteConfig::new("all"));
     let mut conn = db.connect().await;
     for schema in ["t1", "t2", "t1"] {
-        until(WAIT_TIMEOUT, "all outboxes sleep", async || {
+        until("all outboxes sleep", async || {
             db.number(DOORBELL_LOCKS).await == 3
                 && relay.health.outboxes().iter().all(|outbox| outbox.state == OutboxState::Sleeping)
         })
@@ -107,7 +107,7 @@ async fn sleeping_outbox_still_gets_scheduled_events_retries_and_retention() {
     relay.publisher.set_script(|_, _| Scripted::fail(ErrorKind::Rejected));
     let mut conn = db.connect().await;
     let blocked = enqueue(&mut conn, "t0", "1").await.unwrap();
-    until(WAIT_TIMEOUT, "the blocked outbox sleeps", async || {
+    until("the blocked outbox sleeps", async || {
         let worst = relay.health.outboxes().into_iter().next();
         worst.is_some_and(|worst| (worst.state, worst.backlog.blocked) == (OutboxState::Sleeping, 1))
     })
@@ -123,7 +123,7 @@ async fn sleeping_outbox_still_gets_scheduled_events_retries_and_retention() {
     relay.wait_delivered(blocked).await;
     relay.wait_delivered(scheduled).await;
     let partitions = "SELECT count(*) FROM t1.history_partitions()";
-    until(WAIT_TIMEOUT, "retention creates partitions", async || db.number(partitions).await > 0).await;
+    until("retention creates partitions", async || db.number(partitions).await > 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -165,12 +165,12 @@ async fn failing_outboxes_are_named_and_do_not_starve_the_others() {
     for event in waiting {
         relay.wait_delivered(event).await;
     }
-    until(WAIT_TIMEOUT, "no outbox is failing", async || relay.health.outboxes()[0].problem.is_none()).await;
+    until("no outbox is failing", async || relay.health.outboxes()[0].problem.is_none()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn failed_discovery_keeps_the_previous_outboxes() {
-    let db = Database::shared("outboxes_discovery").await;
+    let db = Database::shared("outboxes_discovery");
     let listed = Arc::new(Mutex::new(Ok(vec![("main", PgConfig::new(db.url()))])));
     let source = Arc::clone(&listed);
     let builder =
@@ -179,11 +179,11 @@ async fn failed_discovery_keeps_the_previous_outboxes() {
     relay.wait_state("main", OutboxState::Sleeping, "").await;
     *listed.lock().unwrap() = Err("the catalog is down");
     let expected = Some("discovery: the catalog is down".to_owned());
-    until(WAIT_TIMEOUT, "the failure is reported", async || relay.health.problem() == expected).await;
+    until("the failure is reported", async || relay.health.problem() == expected).await;
     relay.wait_delivered(enqueue(&mut db.connect().await, "outbox", "1").await.unwrap()).await;
     *listed.lock().unwrap() = Ok(Vec::new());
     let others = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()";
-    until(WAIT_TIMEOUT, "its connections are closed", async || db.number(others).await == 0).await;
+    until("its connections are closed", async || db.number(others).await == 0).await;
     assert!(relay.health.outboxes().is_empty() && relay.health.is_ready());
 }
 
@@ -206,10 +206,10 @@ async fn locked_tenants_leave_connections_for_the_others() {
     for _ in 0..10 {
         let event = enqueue(&mut conn, "t3", "1").await.unwrap();
         let is_delivered = async || relay.publisher.view(|view| view.times(event) > 0);
-        until(Duration::from_secs(12), "the other tenant delivers", is_delivered).await;
+        until("the other tenant delivers", is_delivered).await;
     }
     relay.wait_state("t0", OutboxState::Failing, "lock").await;
-    until(WAIT_TIMEOUT, "at most one connection waits", async || db.number(waiting).await <= 1).await;
+    until("at most one connection waits", async || db.number(waiting).await <= 1).await;
     run(&mut locker, "COMMIT").await;
     relay.wait_delivered(enqueue(&mut conn, "t0", "1").await.unwrap()).await;
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{create_outbox, enqueue};
 use crate::fixtures::database::{Database, number};
-use crate::fixtures::deadline::{pass, seconds, until};
+use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::relay::RelayConfig;
 
@@ -37,7 +37,7 @@ async fn held(servers: &mut [PgConnection; 2]) -> BTreeMap<String, usize> {
 async fn wait_for(servers: &mut [PgConnection; 2], expected: &[(&str, usize)]) {
     let expected: BTreeMap<_, _> = expected.iter().map(|&(name, count)| (name.to_owned(), count)).collect();
     let (started, mut last) = (Instant::now(), BTreeMap::new());
-    until(seconds(120), "the outboxes are shared evenly", async || {
+    until("the outboxes are shared evenly", async || {
         let now = held(servers).await;
         if now != last {
             println!("{:.1?}: {now:?}", started.elapsed());
@@ -51,7 +51,7 @@ async fn wait_for(servers: &mut [PgConnection; 2], expected: &[(&str, usize)]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn added_processes_take_their_share_without_duplicates() {
-    let dbs = [Database::shared("outboxes_sharing").await, Database::own().await];
+    let dbs = [Database::shared("outboxes_sharing"), Database::own().await];
     let mut servers = [dbs[0].connect().await, dbs[1].connect().await];
     let mut rows = Vec::new();
     for (server, conn) in servers.iter_mut().enumerate() {
@@ -90,7 +90,7 @@ async fn added_processes_take_their_share_without_duplicates() {
     for conn in &mut servers {
         for schema in SCHEMAS {
             let pending = format!("SELECT count(*) FROM {schema}.events");
-            until(seconds(60), "the outbox is empty", async || number(conn, &pending).await == 0).await;
+            until("the outbox is empty", async || number(conn, &pending).await == 0).await;
         }
     }
     let verdict = history.into_inner().unwrap().judge(endpoint.arrived().await);

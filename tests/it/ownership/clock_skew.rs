@@ -28,60 +28,55 @@ async fn clock_skew_does_not_affect_leases_or_delivery() {
 
 /// Runs two relays. The clock of one is off by `offset` at startup, and jumps to `later` during delivery.
 async fn run_with_skew(library: &Path, url: &str, offset: &str, later: &str) {
-    let db = Database::shared("clocks").await;
+    let db = Database::shared("clocks");
     let config = RelayConfig::new(&db.url());
-    within(seconds(90), async {
-        let queue = Queue::declared(url).await;
-        let consumer = queue.consume().await;
-        let config = config.with_rabbitmq(url, &queue.name).with("relay.lease", "8s");
-        load::prepare(&db).await;
-        load::fill(&db, 500, 50).await;
-        let directory = tempfile::tempdir().unwrap();
-        let file = directory.path().join("offset");
-        fs::write(&file, offset).unwrap();
-        let mut skewed = config.start_with(&fake(library, &file)).await;
-        skewed.wait_owner(seconds(20)).await;
-        let started = skewed.log()[0]["timestamp"].as_str().unwrap().to_owned();
-        let off = format!("SELECT round(extract(epoch FROM '{started}'::timestamptz - now()) / 3600)::bigint");
-        assert_eq!(
-            db.number(&off).await,
-            offset.trim_end_matches('h').parse::<i64>().unwrap(),
-            "libfaketime must skew the clock"
-        );
-        let accurate = config.start().await;
-        let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_500) });
-        until(seconds(20), "half of the events are delivered", || std::future::ready(consumer.count() > 1_000)).await;
-        fs::write(&file, later).unwrap();
-        let changed = db.psql("SELECT clock_timestamp()");
-        load::finish(writers).await;
-        until(seconds(20), "the outbox is empty", || async { db.count("events").await == 0 }).await;
-        // Wait for more than one lease period after the clock jump, then check that ownership has not changed.
-        let early =
-            format!("SELECT count(*) FROM outbox.relays WHERE renewed_at <= '{changed}'::timestamptz + interval '8 s'");
-        until(seconds(30), "both relays have renewed a full lease period after the jump", || async {
-            db.number(&early).await == 0
-        })
+    let queue = Queue::declared(url).await;
+    let consumer = queue.consume().await;
+    let config = config.with_rabbitmq(url, &queue.name).with("relay.lease", "8s");
+    load::prepare(&db).await;
+    load::fill(&db, 500, 50).await;
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("offset");
+    fs::write(&file, offset).unwrap();
+    let mut skewed = config.start_with(&fake(library, &file)).await;
+    skewed.wait_owner().await;
+    let started = skewed.log()[0]["timestamp"].as_str().unwrap().to_owned();
+    let off = format!("SELECT round(extract(epoch FROM '{started}'::timestamptz - now()) / 3600)::bigint");
+    assert_eq!(
+        db.number(&off).await,
+        offset.trim_end_matches('h').parse::<i64>().unwrap(),
+        "libfaketime must skew the clock"
+    );
+    let accurate = config.start().await;
+    let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_500) });
+    until("half of the events are delivered", || std::future::ready(consumer.count() > 1_000)).await;
+    fs::write(&file, later).unwrap();
+    let changed = db.psql("SELECT clock_timestamp()");
+    load::finish(writers).await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+    // Wait for more than one lease period after the clock jump, then check that ownership has not changed.
+    let early =
+        format!("SELECT count(*) FROM outbox.relays WHERE renewed_at <= '{changed}'::timestamptz + interval '8 s'");
+    until("both relays have renewed a full lease period after the jump", || async { db.number(&early).await == 0 })
         .await;
-        let (_, body) = skewed.probe("/readyz").await;
-        assert_eq!(body["routes"][0]["owner"], true, "{offset} {later}: {body}");
-        assert_eq!(skewed.logged("lost the route lease"), 0);
-        assert_eq!(accurate.logged("this relay owns the route"), 0);
-        // Lease expiry is computed from the database clock.
-        let far = "SELECT count(*) FROM outbox.relays WHERE abs(extract(epoch FROM lease_end - now())) > 60";
-        assert_eq!(db.number(far).await, 0);
-        let stopping = Instant::now();
-        skewed.signal("TERM");
-        assert_eq!(skewed.exit_code().await, Some(0));
-        println!("{offset} {later}: stopped in {:?}", stopping.elapsed());
-        assert_eq!(skewed.logged("failed to release the route lease"), 0);
-        accurate.wait_owner(seconds(20)).await;
-        assert_eq!(accurate.stop().await, Some(0));
-        let history = load::history(&db).await;
-        until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
-        let verdict = history.judge(consumer.events());
-        assert!(verdict.holds() && verdict.duplicates == 0, "{offset} {later}: {verdict}");
-    })
-    .await;
+    let (_, body) = skewed.probe("/readyz").await;
+    assert_eq!(body["routes"][0]["owner"], true, "{offset} {later}: {body}");
+    assert_eq!(skewed.logged("lost the route lease"), 0);
+    assert_eq!(accurate.logged("this relay owns the route"), 0);
+    // Lease expiry is computed from the database clock.
+    let far = "SELECT count(*) FROM outbox.relays WHERE abs(extract(epoch FROM lease_end - now())) > 60";
+    assert_eq!(db.number(far).await, 0);
+    let stopping = Instant::now();
+    skewed.signal("TERM");
+    assert_eq!(skewed.exit_code().await, Some(0));
+    println!("{offset} {later}: stopped in {:?}", stopping.elapsed());
+    assert_eq!(skewed.logged("failed to release the route lease"), 0);
+    accurate.wait_owner().await;
+    assert_eq!(accurate.stop().await, Some(0));
+    let history = load::history(&db).await;
+    until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+    let verdict = history.judge(consumer.events());
+    assert!(verdict.holds() && verdict.duplicates == 0, "{offset} {later}: {verdict}");
 }
 
 /// Copies each new retry row, which exists for only a few seconds.
@@ -101,7 +96,7 @@ async fn clock_skew_does_not_affect_retry_delay() {
     let library = tokio::task::block_in_place(|| install::faketime(&|line| println!("{line}")));
     let library = require("faketime", library);
     for offset in ["+2h", "-2h"] {
-        let db = Database::shared("clocks_retry").await;
+        let db = Database::shared("clocks_retry");
         let config = RelayConfig::new(&db.url());
         within(seconds(90), async {
             let mut endpoint = WebhookEndpoint::own().await;
@@ -115,9 +110,9 @@ async fn clock_skew_does_not_affect_retry_delay() {
             let config = endpoint.configure(config).with("relay.retry_initial", "3s").with("relay.retry_max", "3s");
             let config = config.with("relay.blame_after", "0s");
             let relay = config.start_with(&fake(&library, &file)).await;
-            relay.wait_owner(seconds(20)).await;
+            relay.wait_owner().await;
             load::write(&mut db.connect().await, "one").await.unwrap();
-            until(seconds(30), "the event is delivered", || async { db.count("events").await == 0 }).await;
+            until("the event is delivered", || async { db.count("events").await == 0 }).await;
             let left = db.number("SELECT due_ms - written_ms FROM recorded_retries").await;
             assert!(left <= 3_000, "{offset}: the retry was scheduled {left} ms ahead");
             let due = db.number("SELECT due_ms FROM recorded_retries").await;

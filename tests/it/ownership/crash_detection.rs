@@ -39,8 +39,7 @@ fn store(config: &PgConfig) -> PgStore {
 
 async fn wait_for(db: &Database, query: &str, expected: i64) {
     let mut connection = db.connect().await;
-    until(TIMEOUT, &format!("{query} returns {expected}"), async || number(&mut connection, query).await == expected)
-        .await;
+    until(&format!("{query} returns {expected}"), async || number(&mut connection, query).await == expected).await;
 }
 
 /// Simulates a relay on the route, but renews its lease only when the test calls `renew`. Dropping it closes its
@@ -62,7 +61,7 @@ impl Member {
     async fn with_marker(db: &Database, config: &PgConfig) -> Self {
         let member = Self::join(store(config)).await;
         let marked = format!("{MARKERS} AND id = '{}'", member.ownership.owner);
-        until(TIMEOUT, "the relay has a marker", async || {
+        until("the relay has a marker", async || {
             member.renew().await;
             db.number(&marked).await == 1
         })
@@ -81,7 +80,7 @@ async fn assert_no_member_is_evicted(db: &Database, url: &str) {
     let (config, members) = (PgConfig::new(url), db.count("relays").await);
     let observer = Member::with_marker(db, &config).await;
     let crashed = Member::with_marker(db, &config).await.ownership.owner;
-    until(TIMEOUT, "the crashed relay is evicted", async || {
+    until("the crashed relay is evicted", async || {
         observer.renew().await;
         db.number(&format!("SELECT count(*) FROM outbox.relays WHERE id = '{crashed}'")).await == 0
     })
@@ -92,7 +91,7 @@ async fn assert_no_member_is_evicted(db: &Database, url: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn successor_of_a_killed_relay_resumes_delivery_without_waiting_for_the_lease_to_expire() {
-    let db = Database::shared("crash_kill").await;
+    let db = Database::shared("crash_kill");
     let config = RelayConfig::new(&db.url());
     let config = config.with("route.0.stdout", "{}").with("relay.lease", "1h");
     let mut relay = config.start_with(&[]).await;
@@ -111,7 +110,7 @@ async fn successor_of_a_killed_relay_resumes_delivery_without_waiting_for_the_le
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_relay_with_crash_detection_disabled_keeps_its_lease() {
-    let db = Database::shared("crash_disabled").await;
+    let db = Database::shared("crash_disabled");
     let config = RelayConfig::new(&db.url());
     let config = config.with("route.0.stdout", "{}").with("route.0.name", "orders").with("relay.lease", "1h");
     let relay = config.with("relay.crash_detection", "false").start_with(&[]).await;
@@ -122,7 +121,7 @@ async fn killed_relay_with_crash_detection_disabled_keeps_its_lease() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_is_not_evicted_if_it_regains_its_liveness_lock_or_renews_its_lease() {
-    let db = Database::shared("crash_reconnect").await;
+    let db = Database::shared("crash_reconnect");
     let _reconnecting = Member::with_marker(&db, &PgConfig::new(db.url())).await;
     let backend = db.number(&format!("SELECT pid::bigint FROM {LOCKS}")).await;
     db.psql(&format!("SELECT pg_terminate_backend({backend})"));
@@ -156,22 +155,22 @@ async fn database_restart_is_not_mistaken_for_a_relay_crash() {
     let (mut victim, mut bystander) = (db.connect().await, db.connect().await);
     let backend = number(&mut victim, "SELECT pg_backend_pid()::bigint").await;
     Identity::of(backend.try_into().unwrap()).unwrap().signal("KILL").unwrap();
-    until(TIMEOUT, "the server ends all sessions", async || bystander.ping().await.is_err()).await;
-    until(TIMEOUT, "the server has recovered", async || PgConnection::connect(&url).await.is_ok()).await;
+    until("the server ends all sessions", async || bystander.ping().await.is_err()).await;
+    until("the server has recovered", async || PgConnection::connect(&url).await.is_ok()).await;
     assert_no_member_is_evicted(&db, &url).await;
     assert_eq!(db.number(MARKERS).await, 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn crash_detection_falls_back_to_lease_expiry_behind_a_transaction_pooler() {
-    let db = Database::shared("crash_pooler").await;
+    let db = Database::shared("crash_pooler");
     let pooler = block_in_place(|| Pooler::start(&db.authority(), &|line| println!("{line}")));
     let pooler = require("pgbouncer", pooler);
     let url = pooler.url_of(db.url().rsplit('/').next().unwrap());
     let config = RelayConfig::new(&url);
     let config = config.with("route.0.stdout", "{}").with("route.0.name", "orders").with("relay.lease", "1h");
     let relay = config.start_with(&[]).await;
-    until(TIMEOUT, "the pooler is detected", async || relay.logged("crash detection is unavailable") == 1).await;
+    until("the pooler is detected", async || relay.logged("crash detection is unavailable") == 1).await;
     wait_for(&db, "SELECT count(renewed_at) FROM outbox.relays", 1).await;
     assert_eq!(db.number(&format!("SELECT count(*) FROM {LOCKS}")).await, 0);
     relay.kill9().await;
@@ -212,7 +211,7 @@ impl Publisher for Gate {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn evicting_a_live_relay_causes_duplicates_but_no_reordering() {
-    let db = Database::shared("crash_overlap").await;
+    let db = Database::shared("crash_overlap");
     load::prepare(&db).await;
     load::fill(&db, 3_000, 10).await;
     let (recorder, mut running) = (Recorder::new(), JoinSet::new());
@@ -223,7 +222,7 @@ async fn evicting_a_live_relay_causes_duplicates_but_no_reordering() {
         let route = Route::new(config, Arc::new(store(&PgConfig::new(url))), Arc::<Gate>::clone(&gate)).unwrap();
         let health = route.health();
         running.spawn(route.run(std::future::pending()));
-        until(TIMEOUT, "the relay is publishing", async || gate.open.receiver_count() > 0).await;
+        until("the relay is publishing", async || gate.open.receiver_count() > 0).await;
         (gate, health)
     };
     let proxy = FaultProxy::start(db.authority()).await.unwrap();
@@ -234,11 +233,11 @@ async fn evicting_a_live_relay_causes_duplicates_but_no_reordering() {
 
     // Both relays now consider themselves the owner of every aggregate.
     evicted.open.send_replace(true);
-    recorder.wait_distinct(1, TIMEOUT).await;
+    recorder.wait_distinct(1).await;
     successor.open.send_replace(true);
     proxy.set_mode(Mode::Pass);
     wait_for(&db, "SELECT count(*) FROM outbox.events", 0).await;
-    until(TIMEOUT, "the relay notices its eviction", async || health.counters().lease_losses.load(Relaxed) > 0).await;
+    until("the relay notices its eviction", async || health.counters().lease_losses.load(Relaxed) > 0).await;
     let verdict = load::history(&db).await.judge(recorder.arrivals());
     assert!(verdict.holds() && verdict.duplicates > 0, "{verdict}");
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));

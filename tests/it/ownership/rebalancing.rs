@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::deadline::{is_full, seconds, until};
 use crate::fixtures::load::{self, Background};
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -13,7 +13,7 @@ const WINDOW: usize = 200;
 /// Waits until all 64 buckets are divided evenly among `relays`, and returns the time that took.
 async fn wait_balanced(relays: &[&Relay], limit: Duration) -> Duration {
     let (began, count) = (Instant::now(), relays.len() as u64);
-    until(limit, "each relay has its share", || async {
+    until("each relay has its share", || async {
         let mut all = 0;
         for relay in relays {
             let buckets = relay.buckets().await;
@@ -30,9 +30,9 @@ async fn wait_balanced(relays: &[&Relay], limit: Duration) -> Duration {
 
 /// Waits for the outbox to drain, then asserts that all events arrived in order with at most `duplicates` duplicates.
 async fn assert_drained(db: &Database, consumer: &Consumer, duplicates: usize) {
-    until(seconds(60), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     let history = load::history(db).await;
-    until(seconds(30), "all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
+    until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
     let verdict = history.judge(consumer.events());
     println!("{verdict}");
     assert!(verdict.holds() && verdict.duplicates <= duplicates, "{verdict}");
@@ -42,41 +42,35 @@ async fn assert_drained(db: &Database, consumer: &Consumer, duplicates: usize) {
 #[tokio::test(flavor = "multi_thread")]
 async fn buckets_rebalance_when_relays_join_leave_and_crash() {
     let url = broker();
-    let db = Database::shared("shares").await;
+    let db = Database::shared("shares");
     let config = RelayConfig::new(&db.url());
-    within(seconds(200), async {
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
-        let config = config.with("relay.lease", "6s");
-        load::prepare(&db).await;
-        let writers = Background::start(&db.url(), 3);
-        let first = config.start().await;
-        first.wait_owner(seconds(20)).await;
-        let (second, third) = (config.start().await, config.start().await);
-        println!("three relays: {:?}", wait_balanced(&[&first, &second, &third], seconds(30)).await);
-        let report = config.call(&["status"]);
-        let report = String::from_utf8(report.stdout).unwrap();
-        assert_eq!(report.lines().filter(|line| line.contains("buckets owned by")).count(), 3, "{report}");
-        let fourth = config.start().await;
-        println!(
-            "rebalanced after a join: {:?}",
-            wait_balanced(&[&first, &second, &third, &fourth], seconds(30)).await
-        );
-        assert_eq!(second.stop().await, Some(0));
-        println!("rebalanced after a shutdown: {:?}", wait_balanced(&[&first, &third, &fourth], seconds(30)).await);
-        let history = load::history(&db).await;
-        assert_eq!(history.judge(consumer.events()).duplicates, 0, "joining and leaving must cause no duplicates");
-        consumer.wait_for(consumer.count() + 100, seconds(20)).await;
-        first.kill9().await;
-        println!("rebalanced after a kill: {:?}", wait_balanced(&[&third, &fourth], seconds(60)).await);
-        writers.stop().await;
-        assert_drained(&db, &consumer, WINDOW).await;
-        assert_eq!((third.stop().await, fourth.stop().await), (Some(0), Some(0)));
-        assert_eq!(db.number("SELECT count(owner) FROM outbox.buckets").await, 0);
-        assert_eq!(db.count("relays").await, 0);
-    })
-    .await;
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
+    let config = config.with("relay.lease", "6s");
+    load::prepare(&db).await;
+    let writers = Background::start(&db.url(), 3);
+    let first = config.start().await;
+    first.wait_owner().await;
+    let (second, third) = (config.start().await, config.start().await);
+    println!("three relays: {:?}", wait_balanced(&[&first, &second, &third], seconds(30)).await);
+    let report = config.call(&["status"]);
+    let report = String::from_utf8(report.stdout).unwrap();
+    assert_eq!(report.lines().filter(|line| line.contains("buckets owned by")).count(), 3, "{report}");
+    let fourth = config.start().await;
+    println!("rebalanced after a join: {:?}", wait_balanced(&[&first, &second, &third, &fourth], seconds(30)).await);
+    assert_eq!(second.stop().await, Some(0));
+    println!("rebalanced after a shutdown: {:?}", wait_balanced(&[&first, &third, &fourth], seconds(30)).await);
+    let history = load::history(&db).await;
+    assert_eq!(history.judge(consumer.events()).duplicates, 0, "joining and leaving must cause no duplicates");
+    consumer.wait_for(consumer.count() + 100).await;
+    first.kill9().await;
+    println!("rebalanced after a kill: {:?}", wait_balanced(&[&third, &fourth], seconds(60)).await);
+    writers.stop().await;
+    assert_drained(&db, &consumer, WINDOW).await;
+    assert_eq!((third.stop().await, fourth.stop().await), (Some(0), Some(0)));
+    assert_eq!(db.number("SELECT count(owner) FROM outbox.buckets").await, 0);
+    assert_eq!(db.count("relays").await, 0);
 }
 
 /// A crashed relay's buckets are unserved until its lease expires, so a relay in a crash loop must not receive any. A
@@ -84,71 +78,62 @@ async fn buckets_rebalance_when_relays_join_leave_and_crash() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn crash_looping_relay_receives_no_buckets() {
-    let db = Database::shared("dying").await;
+    let db = Database::shared("dying");
     let config = RelayConfig::new(&db.url());
-    within(seconds(100), async {
-        let config = config.with("route.0.stdout", "{}").with("relay.lease", "15s");
-        let healthy = config.start().await;
-        healthy.wait_owner(seconds(20)).await;
-        // A relay becomes eligible for buckets, and sets `shares_until`, after running for a third of its lease period.
-        let shares = "SELECT count(*) FROM outbox.relays WHERE shares_until IS NOT NULL";
-        until(seconds(15), "the relay is eligible for a share", || async { db.number(shares).await == 1 }).await;
-        // Detect a join by the newest start time. The row count may not grow, because a joining relay also removes the
-        // rows of long-expired relays.
-        let newest = "SELECT coalesce((extract(epoch FROM max(started_at)) * 1000000)::bigint, 0) FROM outbox.relays";
-        for dead in 1..=12 {
-            let before = db.number(newest).await;
-            let crashing = config.start().await;
-            until(seconds(30), "the new relay has joined", || async { db.number(newest).await > before }).await;
-            assert_eq!(healthy.buckets().await, 64, "after {dead}");
-            crashing.kill9().await;
-        }
-        let stable = config.start().await;
-        println!("rebalanced with a stable relay: {:?}", wait_balanced(&[&healthy, &stable], seconds(20)).await);
-        assert_eq!(healthy.logged("this relay owns a share of the route"), 1);
-        assert_eq!((healthy.stop().await, stable.stop().await), (Some(0), Some(0)));
-    })
-    .await;
+    let config = config.with("route.0.stdout", "{}").with("relay.lease", "15s");
+    let healthy = config.start().await;
+    healthy.wait_owner().await;
+    // A relay becomes eligible for buckets, and sets `shares_until`, after running for a third of its lease period.
+    let shares = "SELECT count(*) FROM outbox.relays WHERE shares_until IS NOT NULL";
+    until("the relay is eligible for a share", || async { db.number(shares).await == 1 }).await;
+    // Detect a join by the newest start time. The row count may not grow, because a joining relay also removes the
+    // rows of long-expired relays.
+    let newest = "SELECT coalesce((extract(epoch FROM max(started_at)) * 1000000)::bigint, 0) FROM outbox.relays";
+    for dead in 1..=12 {
+        let before = db.number(newest).await;
+        let crashing = config.start().await;
+        until("the new relay has joined", || async { db.number(newest).await > before }).await;
+        assert_eq!(healthy.buckets().await, 64, "after {dead}");
+        crashing.kill9().await;
+    }
+    let stable = config.start().await;
+    println!("rebalanced with a stable relay: {:?}", wait_balanced(&[&healthy, &stable], seconds(20)).await);
+    assert_eq!(healthy.logged("this relay owns a share of the route"), 1);
+    assert_eq!((healthy.stop().await, stable.stop().await), (Some(0), Some(0)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn frozen_relay_resumes_without_losing_or_reordering_events() {
     let rounds = if is_full() { 20 } else { 1 };
     let url = broker();
-    let db = Database::shared("frozen").await;
+    let db = Database::shared("frozen");
     let config = RelayConfig::new(&db.url());
-    within(seconds(60 + 25 * rounds), async {
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
-        let config = config.with("relay.lease", "5s");
-        load::prepare(&db).await;
-        let (frozen, other) = (config.start().await, config.start().await);
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
+    let config = config.with("relay.lease", "5s");
+    load::prepare(&db).await;
+    let (frozen, other) = (config.start().await, config.start().await);
+    wait_balanced(&[&frozen, &other], seconds(20)).await;
+    let writers = Background::start(&db.url(), 4);
+    let mut duplicates = 0;
+    for round in 1..=rounds {
+        consumer.wait_for(consumer.count() + 200).await;
+        frozen.signal("STOP");
+        let stopped = Instant::now();
+        until("the other relay has taken over", || async { other.buckets().await == 64 }).await;
+        println!("round {round}: taken over after {:?}", stopped.elapsed());
+        until("the relay has been frozen for 12 s", || std::future::ready(stopped.elapsed() > seconds(12))).await;
+        frozen.signal("CONT");
         wait_balanced(&[&frozen, &other], seconds(20)).await;
-        let writers = Background::start(&db.url(), 4);
-        let mut duplicates = 0;
-        for round in 1..=rounds {
-            consumer.wait_for(consumer.count() + 200, seconds(20)).await;
-            frozen.signal("STOP");
-            let stopped = Instant::now();
-            until(seconds(30), "the other relay has taken over", || async { other.buckets().await == 64 }).await;
-            println!("round {round}: taken over after {:?}", stopped.elapsed());
-            until(seconds(30), "the relay has been frozen for 12 s", || {
-                std::future::ready(stopped.elapsed() > seconds(12))
-            })
-            .await;
-            frozen.signal("CONT");
-            wait_balanced(&[&frozen, &other], seconds(20)).await;
-            let so_far = consumer.duplicates();
-            assert!(so_far - duplicates <= WINDOW, "round {round}: {} duplicates", so_far - duplicates);
-            duplicates = so_far;
-        }
-        writers.stop().await;
-        assert_drained(&db, &consumer, duplicates).await;
-        assert!(frozen.logged("lost the route lease") >= usize::try_from(rounds).unwrap());
-        assert_eq!((frozen.stop().await, other.stop().await), (Some(0), Some(0)));
-    })
-    .await;
+        let so_far = consumer.duplicates();
+        assert!(so_far - duplicates <= WINDOW, "round {round}: {} duplicates", so_far - duplicates);
+        duplicates = so_far;
+    }
+    writers.stop().await;
+    assert_drained(&db, &consumer, duplicates).await;
+    assert!(frozen.logged("lost the route lease") >= usize::try_from(rounds).unwrap());
+    assert_eq!((frozen.stop().await, other.stop().await), (Some(0), Some(0)));
 }
 
 /// A crashed relay's buckets hold a large backlog (100,000 events with `--full`). The next owner must start publishing
@@ -157,43 +142,38 @@ async fn frozen_relay_resumes_without_losing_or_reordering_events() {
 #[ignore = "slow; runs with --full"]
 async fn relay_that_takes_over_buckets_starts_publishing_before_it_has_read_their_whole_backlog() {
     let url = broker();
-    let db = Database::shared("taken_backlog").await;
+    let db = Database::shared("taken_backlog");
     let config = RelayConfig::new(&db.url());
-    within(seconds(150), async {
-        let queue = Queue::declared(&url).await;
-        let consumer = queue.consume().await;
-        load::prepare(&db).await;
-        // The first relay keeps its lease while it is frozen. Crash detection ends it after the kill.
-        let config = config.with("relay.lease", "60s").with_rabbitmq(&url, &queue.name);
-        let stalled = config.start().await;
-        until(seconds(20), "the first relay owns all buckets", || async { stalled.buckets().await == 64 }).await;
-        let healthy = config.with("log.level", "debug").start().await;
-        // A new relay gets a share only after a third of its lease.
-        wait_balanced(&[&stalled, &healthy], seconds(60)).await;
-        // A relay that runs but cannot deliver would yield its buckets before they have a backlog.
-        stalled.signal("STOP");
-        let events = if is_full() { 200_000 } else { 40_000 };
-        load::fill(&db, events, 5_000).await;
-        let stalled_backlog = "SELECT count(*) FROM outbox.events e JOIN outbox.buckets b USING (bucket)
-                          JOIN outbox.relays r ON r.id = b.owner WHERE r.started_at = (SELECT min(started_at) FROM outbox.relays)";
-        until(seconds(60), "the other half is delivered", || async {
-            db.count("events").await == db.number(stalled_backlog).await
-        })
+    let queue = Queue::declared(&url).await;
+    let consumer = queue.consume().await;
+    load::prepare(&db).await;
+    // The first relay keeps its lease while it is frozen. Crash detection ends it after the kill.
+    let config = config.with("relay.lease", "60s").with_rabbitmq(&url, &queue.name);
+    let stalled = config.start().await;
+    until("the first relay owns all buckets", || async { stalled.buckets().await == 64 }).await;
+    let healthy = config.with("log.level", "debug").start().await;
+    // A new relay gets a share only after a third of its lease.
+    wait_balanced(&[&stalled, &healthy], seconds(60)).await;
+    // A relay that runs but cannot deliver would yield its buckets before they have a backlog.
+    stalled.signal("STOP");
+    let events = if is_full() { 200_000 } else { 40_000 };
+    load::fill(&db, events, 5_000).await;
+    let stalled_backlog = "SELECT count(*) FROM outbox.events e JOIN outbox.buckets b USING (bucket)
+                      JOIN outbox.relays r ON r.id = b.owner WHERE r.started_at = (SELECT min(started_at) FROM outbox.relays)";
+    until("the other half is delivered", || async { db.count("events").await == db.number(stalled_backlog).await })
         .await;
-        let waiting = db.count("events").await;
-        assert!(waiting > events / 5 * 2 && waiting < events / 5 * 3, "{waiting}");
-        let before = healthy.log().len();
-        stalled.kill9().await;
-        until(seconds(60), "the backlog is taken over", async || db.count("events").await < waiting).await;
-        let lines = healthy.log();
-        let since = lines[before..].iter().skip_while(|line| line["message"] != "this relay owns the route");
-        let reads = since.take_while(|line| line["message"] != "published").filter(|line| line["message"] == "read");
-        let read: u64 = reads.map(|line| line["events"].as_u64().unwrap()).sum();
-        println!("{waiting} events taken over, {read} of them read before the first was confirmed");
-        // The events read before the first publish must fit in the relay's queue, which holds 10,000 by default.
-        assert!((1..=10_000).contains(&read), "{read}");
-        assert_drained(&db, &consumer, 0).await;
-        assert_eq!(healthy.stop().await, Some(0));
-    })
-    .await;
+    let waiting = db.count("events").await;
+    assert!(waiting > events / 5 * 2 && waiting < events / 5 * 3, "{waiting}");
+    let before = healthy.log().len();
+    stalled.kill9().await;
+    until("the backlog is taken over", async || db.count("events").await < waiting).await;
+    let lines = healthy.log();
+    let since = lines[before..].iter().skip_while(|line| line["message"] != "this relay owns the route");
+    let reads = since.take_while(|line| line["message"] != "published").filter(|line| line["message"] == "read");
+    let read: u64 = reads.map(|line| line["events"].as_u64().unwrap()).sum();
+    println!("{waiting} events taken over, {read} of them read before the first was confirmed");
+    // The events read before the first publish must fit in the relay's queue, which holds 10,000 by default.
+    assert!((1..=10_000).contains(&read), "{read}");
+    assert_drained(&db, &consumer, 0).await;
+    assert_eq!(healthy.stop().await, Some(0));
 }

@@ -58,7 +58,7 @@ async fn rollout_of_a_mistake_halts_and_every_event_arrives_in_order() {
         for (name, key, value, cause) in &mistakes {
             let new = config.clone().with(key, value).with("relay.name", name).start_with(&[]).await;
             let started = Instant::now();
-            until(LIMIT, &format!("the replica with the wrong {name} says why"), async || {
+            until(&format!("the replica with the wrong {name} says why"), async || {
                 if is_ready(&new).await {
                     old.pop().unwrap().stop().await;
                 }
@@ -66,10 +66,10 @@ async fn rollout_of_a_mistake_halts_and_every_event_arrives_in_order() {
                 started.elapsed() > LEASE / 2 && new.reason().await.contains(cause)
             })
             .await;
-            load::wait_delivered(&db, "outbox", LIMIT).await;
+            load::wait_delivered(&db, "outbox").await;
             if *name != "role" {
                 let warning = format!("relay_yielded (route orders, relay {name})");
-                until(LIMIT, "status warns", async || {
+                until("status warns", async || {
                     let (code, text) = call(&good, "status --exit-code");
                     code == 1 && text.contains(&warning)
                 })
@@ -84,39 +84,39 @@ async fn rollout_of_a_mistake_halts_and_every_event_arrives_in_order() {
     let mut new = Vec::new();
     for replaced in old {
         let replica = with_route_change(&good).start_with(&[]).await;
-        until(LIMIT, "a correct replica is ready", async || is_ready(&replica).await).await;
+        until("a correct replica is ready", async || is_ready(&replica).await).await;
         assert_eq!(replaced.stop().await, Some(0));
         new.push(replica);
     }
     writer.stop().await;
-    load::wait_delivered(&db, "outbox", LIMIT).await;
+    load::wait_delivered(&db, "outbox").await;
     let verdict = load::history(&db).await.judge(queue.arrived().await);
     assert!(verdict.holds(), "{verdict}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_replica_that_restarts_during_a_halted_rollout_takes_over_again() {
-    let db = Database::shared("rollout_restart").await;
+    let db = Database::shared("rollout_restart");
     let mut queue = RabbitMqQueue::shared().await;
     queue.provision().await;
     load::prepare(&db).await;
     let good = queue.configure(RelayConfig::new(&db.url())).with("route.0.name", "orders").with_short_lease();
     let writer = load::trickle(&db.url(), Duration::from_millis(50), 40);
     let broken = with_route_change(&good).with("route.0.rabbitmq.exchange", "misspelt").start_with(&[]).await;
-    until(LIMIT, "the new routes are active", async || broken.buckets().await == 64).await;
+    until("the new routes are active", async || broken.buckets().await == 64).await;
 
     let old = good.start_with(&[]).await;
-    old.wait_owner(LIMIT).await;
-    until(LIMIT, "the broken replica stands by", async || {
+    old.wait_owner().await;
+    until("the broken replica stands by", async || {
         let (status, body) = broken.probe("/readyz").await;
         status == 503 && body["routes"][0]["standby"].is_string() && body["routes"][1]["standby"].is_string()
     })
     .await;
     writer.stop().await;
-    load::wait_delivered(&db, "outbox", LIMIT).await;
+    load::wait_delivered(&db, "outbox").await;
     let verdict = load::history(&db).await.judge(queue.arrived().await);
     assert!(verdict.holds(), "{verdict}");
 
     expect(call(&good, "routes pause orders --reason outage"), 0, &["paused"]);
-    until(LIMIT, "a pause lets the rollout go on", async || is_ready(&broken).await).await;
+    until("a pause lets the rollout go on", async || is_ready(&broken).await).await;
 }

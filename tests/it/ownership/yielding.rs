@@ -31,19 +31,19 @@ async fn yields_and_returns(db: &Database, config: RelayConfig, webhook: &str, s
     load::prepare(db).await;
     let writer = load::trickle(&db.url(), Duration::from_millis(50), 40);
     let broken = replica("broken", &proxy.url_for(&endpoint.url())).start_with(&[]).await;
-    until(LIMIT, "the first replica delivers", async || endpoint.received().len() > 5).await;
+    until("the first replica delivers", async || endpoint.received().len() > 5).await;
 
     proxy.set_mode(Mode::Closed);
     let _healthy = healthy.start_with(&[]).await;
-    until(LIMIT, "the first replica yields", async || db.number(&owned).await == 0).await;
-    load::wait_delivered(db, schema, LIMIT).await;
-    until(LIMIT, "status warns", async || {
+    until("the first replica yields", async || db.number(&owned).await == 0).await;
+    load::wait_delivered(db, schema).await;
+    until("status warns", async || {
         let (code, text) = call(&healthy, "status --exit-code");
         code == 1 && text.contains("relay_yielded") && text.contains("relay broken")
     })
     .await;
     assert_eq!(broken.probe("/readyz").await.0, 503);
-    until(LIMIT, "its metrics warn, and do not page", async || {
+    until("its metrics warn, and do not page", async || {
         let metrics = broken.scrape().await;
         let has = |text| metrics.lines().any(|line| line.contains(text) && !line.ends_with(" 0"));
         has(r#"code="relay_yielded""#) && !has(r#"severity="error""#) && !has("outbox_breaker_state{")
@@ -51,19 +51,18 @@ async fn yields_and_returns(db: &Database, config: RelayConfig, webhook: &str, s
     .await;
 
     proxy.set_mode(Mode::Pass);
-    until(LIMIT, "it takes its share back", async || db.number(&owned).await == 32).await;
-    until(LIMIT, "it is ready", async || broken.probe("/readyz").await.0 == 200).await;
+    until("it takes its share back", async || db.number(&owned).await == 32).await;
+    until("it is ready", async || broken.probe("/readyz").await.0 == 200).await;
     writer.stop().await;
     let committed = usize::try_from(db.number("SELECT count(*) FROM ledger").await).unwrap();
-    until(LIMIT, "every event arrives", async || HashSet::<_>::from_iter(endpoint.arrived().await).len() == committed)
-        .await;
+    until("every event arrives", async || HashSet::<_>::from_iter(endpoint.arrived().await).len() == committed).await;
     let verdict = load::history(db).await.judge(endpoint.arrived().await);
     assert!(verdict.holds(), "{verdict}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_yields_a_queue() {
-    let db = Database::shared("yield_queue").await;
+    let db = Database::shared("yield_queue");
     let config = RelayConfig::new(&db.url())
         .with("route.0.destination.0.name", "partner")
         .with("route.0.destination.0.queue", "true");
@@ -72,14 +71,14 @@ async fn replica_yields_a_queue() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_yields_a_tenant() {
-    let db = Database::shared("yield_tenant").await;
+    let db = Database::shared("yield_tenant");
     let config = RelayConfig::new(&db.url()).with("outboxes.schemas", "outbox");
     Box::pin(yields_and_returns(&db, config, "route.0.webhook", "outbox")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replica_yields_the_events_of_a_nats_source() {
-    let db = Database::shared("yield_source").await;
+    let db = Database::shared("yield_source");
     let subscription = Subscription::provision("nats").await;
     let producer = PgRelay::builder(PgConfig::new(db.url())).publish("orders", subscription.publisher());
     let [_, url] = subscription.urls();

@@ -14,7 +14,7 @@ use outbox_testkit::services::postgres::Options;
 use sqlx::PgConnection;
 
 use crate::fixtures::database::{Database, number, run};
-use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::doorbell::{DoorbellRelay, enqueue, wait_asleep};
 use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::recorder::Recorder;
@@ -68,7 +68,7 @@ fn per_thousand(trips: &[String]) -> f64 {
 async fn assert_nothing_was_updated(conn: &mut PgConnection) {
     let counted =
         |what| format!("SELECT {what} FROM pg_stat_user_tables WHERE schemaname = 'outbox' AND relname = 'events'");
-    until(seconds(30), "the statistics include all deletions", async || {
+    until("the statistics include all deletions", async || {
         number(conn, &counted("n_tup_del")).await == i64::try_from(EVENTS).unwrap()
     })
     .await;
@@ -78,24 +78,21 @@ async fn assert_nothing_was_updated(conn: &mut PgConnection) {
 #[allow(clippy::cast_precision_loss, reason = "small numbers")]
 async fn drains_a_backlog(ordering: Ordering) {
     let db = database().await;
-    within(seconds(60), async {
-        let mut conn = db.connect().await;
-        write(&mut conn, EVENTS).await;
-        let (tap, recorder, written) = (Tap::start(&db.url()).await, Recorder::new(), number(&mut conn, WAL).await);
-        let mut config = config();
-        config.ordering = ordering;
-        let relay = Embedded::alone(&tap.url(&db.url()), config, &recorder).await;
-        recorder.wait_distinct(EVENTS, seconds(40)).await;
-        // Shutdown deletes all acknowledged events. Polling the table instead would prune pages, which writes WAL.
-        relay.stop().await;
-        let (trips, wal) = (per_thousand(&tap.take()), number(&mut conn, WAL).await - written);
-        let wal = wal as f64 / EVENTS as f64;
-        println!("{wal:.1} bytes of WAL for each event");
-        assert_nothing_was_updated(&mut conn).await;
-        assert!(trips <= MAX_ROUND_TRIPS, "{trips} round trips for 1000 events");
-        assert!(wal <= MAX_WAL_BYTES, "{wal} bytes of WAL for each event");
-    })
-    .await;
+    let mut conn = db.connect().await;
+    write(&mut conn, EVENTS).await;
+    let (tap, recorder, written) = (Tap::start(&db.url()).await, Recorder::new(), number(&mut conn, WAL).await);
+    let mut config = config();
+    config.ordering = ordering;
+    let relay = Embedded::alone(&tap.url(&db.url()), config, &recorder).await;
+    recorder.wait_distinct(EVENTS).await;
+    // Shutdown deletes all acknowledged events. Polling the table instead would prune pages, which writes WAL.
+    relay.stop().await;
+    let (trips, wal) = (per_thousand(&tap.take()), number(&mut conn, WAL).await - written);
+    let wal = wal as f64 / EVENTS as f64;
+    println!("{wal:.1} bytes of WAL for each event");
+    assert_nothing_was_updated(&mut conn).await;
+    assert!(trips <= MAX_ROUND_TRIPS, "{trips} round trips for 1000 events");
+    assert!(wal <= MAX_WAL_BYTES, "{wal} bytes of WAL for each event");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -118,7 +115,7 @@ async fn single_event_costs_one_round_trip_of_three_statements_and_no_lock_sampl
     let mut deliver = async |events: usize| {
         let mut trips = Vec::new();
         for _ in 0..events {
-            recorder.wait_for(enqueue(&mut conn).await, seconds(30)).await;
+            recorder.wait_for(enqueue(&mut conn).await).await;
             pass(Duration::from_millis(20)).await;
             trips.push(tap.take());
         }
@@ -144,22 +141,19 @@ async fn single_event_costs_one_round_trip_of_three_statements_and_no_lock_sampl
 
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_of_one_aggregate_is_fetched_about_once() {
-    let db = Database::shared("cost_hot").await;
+    let db = Database::shared("cost_hot");
     let write = format!(
         "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
          SELECT 'order', 'hot', 'order.changed', to_json(repeat('x', 300)) FROM generate_series(1, {EVENTS})"
     );
-    within(seconds(200), async {
-        for (config, max_run) in [(config(), 700), (config().with_large_batches(), 1_300)] {
-            run(&mut db.connect().await, &write).await;
-            let publisher = Arc::new(MemoryPublisher::new().with_ordered_batches(max_run));
-            let relay = Embedded::alone(&db.url(), config, &publisher).await;
-            until(seconds(90), "the outbox is empty", async || db.count("events").await == 0).await;
-            let again = usize::try_from(relay.health.counters().spilled.load(Relaxed)).unwrap();
-            println!("{again} of {EVENTS} events were fetched twice, with runs of {max_run}");
-            assert!(again <= EVENTS / 5, "{again} of {EVENTS} events were fetched twice");
-            relay.stop().await;
-        }
-    })
-    .await;
+    for (config, max_run) in [(config(), 700), (config().with_large_batches(), 1_300)] {
+        run(&mut db.connect().await, &write).await;
+        let publisher = Arc::new(MemoryPublisher::new().with_ordered_batches(max_run));
+        let relay = Embedded::alone(&db.url(), config, &publisher).await;
+        until("the outbox is empty", async || db.count("events").await == 0).await;
+        let again = usize::try_from(relay.health.counters().spilled.load(Relaxed)).unwrap();
+        println!("{again} of {EVENTS} events were fetched twice, with runs of {max_run}");
+        assert!(again <= EVENTS / 5, "{again} of {EVENTS} events were fetched twice");
+        relay.stop().await;
+    }
 }

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use outbox_testkit::services::postgres;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
@@ -35,30 +35,24 @@ async fn idle_relays_keep_transaction_rate_low() {
     let config = RelayConfig::new(&db.url());
     let config =
         config.with("route.0.stdout", "{}").with("relay.lease", "15s").with("relay.full_sweep_interval", "60s");
-    within(seconds(280), async {
-        load::prepare(&db).await;
-        let mut relays: Vec<Relay> = Vec::new();
-        while relays.len() < count {
-            relays.extend(join_all((0..10).map(|_| config.start())).await);
-        }
-        let owners =
-            "SELECT count(DISTINCT owner) FROM outbox.buckets WHERE (SELECT count(owner) FROM outbox.buckets) = 64";
-        until(seconds(100), "each relay owns buckets", || async {
-            db.number(owners).await == i64::try_from(count).unwrap()
-        })
-        .await;
-        // Idle sessions may take ten seconds to report the transactions from their startup.
-        pass(seconds(11)).await;
-        let idle = rate(&db, watched).await;
-        let trickle = load::trickle(&db.url(), seconds(1), 1_000);
-        let active = rate(&db, watched).await;
-        drop(trickle);
-        println!("{count} relays: {idle:.1} transactions a second, {active:.1} with one event a second");
-        // Limits on the transactions per second of all relays together. The idle limit allows 1.2 per relay for 50
-        // relays but 1.5 for 10, because relays renew their leases more often in a smaller group.
-        let (max_idle, max_active) = if is_full() { (60.0, 300.0) } else { (15.0, 60.0) };
-        assert!(idle < max_idle, "{idle} a second");
-        assert!(active < max_active, "{active} a second with one event a second");
-    })
-    .await;
+    load::prepare(&db).await;
+    let mut relays: Vec<Relay> = Vec::new();
+    while relays.len() < count {
+        relays.extend(join_all((0..10).map(|_| config.start())).await);
+    }
+    let owners =
+        "SELECT count(DISTINCT owner) FROM outbox.buckets WHERE (SELECT count(owner) FROM outbox.buckets) = 64";
+    until("each relay owns buckets", || async { db.number(owners).await == i64::try_from(count).unwrap() }).await;
+    // Idle sessions may take ten seconds to report the transactions from their startup.
+    pass(seconds(11)).await;
+    let idle = rate(&db, watched).await;
+    let trickle = load::trickle(&db.url(), seconds(1), 1_000);
+    let active = rate(&db, watched).await;
+    drop(trickle);
+    println!("{count} relays: {idle:.1} transactions a second, {active:.1} with one event a second");
+    // Limits on the transactions per second of all relays together. The idle limit allows 1.2 per relay for 50
+    // relays but 1.5 for 10, because relays renew their leases more often in a smaller group.
+    let (max_idle, max_active) = if is_full() { (60.0, 300.0) } else { (15.0, 60.0) };
+    assert!(idle < max_idle, "{idle} a second");
+    assert!(active < max_active, "{active} a second with one event a second");
 }

@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 use tokio::time::interval;
 
 use crate::fixtures::database::{Database, number, run};
-use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 /// Inserts 20 events. Running it every 10 ms produces 2,000 events per second.
@@ -31,13 +31,10 @@ const WRITTEN: &str = "SELECT last_value FROM outbox.events_id_seq";
 async fn events_table_stays_small_under_load() {
     // Autovacuum checks tables once per minute by default. Without `--full`, the test lowers that interval.
     let (length, naptime) = if is_full() { (150, "1min") } else { (2, "1s") };
-    within(seconds(2 * length + 120), async {
-        println!("{}", busy("with PostgreSQL's options", "", seconds(length), naptime).await);
-        if is_full() {
-            println!("{}", busy("with aggressive options", AGGRESSIVE, seconds(length), naptime).await);
-        }
-    })
-    .await;
+    println!("{}", busy("with PostgreSQL's options", "", seconds(length), naptime).await);
+    if is_full() {
+        println!("{}", busy("with aggressive options", AGGRESSIVE, seconds(length), naptime).await);
+    }
 }
 
 async fn busy(state: &str, options: &str, length: Duration, naptime: &str) -> String {
@@ -45,7 +42,7 @@ async fn busy(state: &str, options: &str, length: Duration, naptime: &str) -> St
     let config = RelayConfig::new(&db.url());
     run(&mut db.connect().await, options).await;
     let relay = config.with("route.0.stdout", "{}").start().await;
-    relay.wait_owner(seconds(20)).await;
+    relay.wait_owner().await;
     let (mut conn, mut writer) = (db.connect().await, JoinSet::new());
     writer.spawn(async move {
         let mut ticks = interval(INSERT_INTERVAL);
@@ -66,12 +63,12 @@ async fn busy(state: &str, options: &str, length: Duration, naptime: &str) -> St
     }
     let after = reads(&relay).await;
     // A row takes about 200 bytes, so less than 100 bytes per written row shows that space is being reused.
-    until(seconds(60), "the table is less than half the size of all rows written", async || {
+    until("the table is less than half the size of all rows written", async || {
         number(&mut conn, SIZE).await < 100 * number(&mut conn, WRITTEN).await
     })
     .await;
     writer.shutdown().await;
-    until(seconds(30), "the outbox is empty", || async { db.count("events").await == 0 }).await;
+    until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     assert_eq!(relay.stop().await, Some(0));
     let written = number(&mut conn, WRITTEN).await;
     let milliseconds = 1000.0 * (after.0 - before.0) / (after.1 - before.1);

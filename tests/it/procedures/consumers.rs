@@ -8,7 +8,7 @@ use outbox_fixtures::subscription::Subscription;
 use super::service::{Service, place, recipe, run, until_history};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::Destination as _;
 use crate::fixtures::relay::RelayConfig;
 
@@ -52,7 +52,7 @@ async fn bill(event: Placed, cx: &mut Context) -> sqlx::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn recipes_work_for_a_rust_consumer_of_another_service_on_rabbitmq() {
     let subscription = Subscription::provision("rabbitmq").await;
-    let shop = Database::shared("procedures_shop").await;
+    let shop = Database::shared("procedures_shop");
     let db = Database::unmigrated("procedures_billing");
     db.psql("CREATE TABLE invoices (number int)");
     let file = tempfile::NamedTempFile::new().unwrap();
@@ -67,7 +67,7 @@ async fn recipes_work_for_a_rust_consumer_of_another_service_on_rabbitmq() {
     };
     let until_billed = async |expected| {
         let billed = || db.psql("SELECT string_agg(number::text, ' ' ORDER BY number) FROM invoices");
-        until(seconds(90), expected, async || billed() == expected).await;
+        until(expected, async || billed() == expected).await;
     };
 
     shop.psql("SELECT outbox.enqueue('order', '1', 'order.viewed', '1')");

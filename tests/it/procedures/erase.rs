@@ -2,7 +2,7 @@
 
 use super::service::{Service, place, recipe, run};
 use crate::fixtures::commands::{call, expect};
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 
 const PERSONAL: &str = r#"'customer', '17', 'changed', '"lives in Zug"'"#;
 
@@ -45,5 +45,5 @@ async fn leaves_no_copy_beside_running_relays_on_rabbitmq() {
 
     service.until_handled(1).await;
     expect(call(config, "routes resume partner"), 0, &[]);
-    until(seconds(90), "the queue drains", async || db.psql("TABLE outbox_queue_partner.events").is_empty()).await;
+    until("the queue drains", async || db.psql("TABLE outbox_queue_partner.events").is_empty()).await;
 }

@@ -4,7 +4,7 @@ use outbox_fixtures::subscription::Subscription;
 
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::pages::{below, page};
 use crate::fixtures::relay::RelayConfig;
@@ -87,7 +87,7 @@ pub(super) fn place(db: &Database, order: usize) -> String {
 
 pub(super) async fn until_history(db: &Database, schema: &str, events: usize) {
     let count = format!("SELECT count(*) FROM {schema}.history");
-    until(seconds(90), &format!("{count} gives {events}"), async || db.psql(&count) == events.to_string()).await;
+    until(&format!("{count} gives {events}"), async || db.psql(&count) == events.to_string()).await;
 }
 
 /// Returns the block of a procedure.

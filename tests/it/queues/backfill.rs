@@ -26,7 +26,7 @@ const PAUSES: &str = "SELECT count(*) FROM outbox_queue_partner.config_in_force 
 async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
     // Both sizes are several times the relay's window.
     let past_events: i64 = if is_full() { 100_000 } else { 10_000 };
-    let db = Database::shared("queues_backfill").await;
+    let db = Database::shared("queues_backfill");
     let mut direct = endpoint().await;
     let before = fan_out(&db.url(), &[("direct", &direct)]).with("history.keep", "7d");
     let partner = [("name", "partner"), ("queue", "true"), ("stdout", "{}")];
@@ -53,21 +53,21 @@ async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
     };
     // The copy would take 50 s, so the kill interrupts it.
     let mut interrupted = backfill().arg(format!("--rate={}", past_events / 50)).spawn().unwrap();
-    until(LIMIT, "the queue is paused", async || db.number(PAUSES).await == 1).await;
+    until("the queue is paused", async || db.number(PAUSES).await == 1).await;
     let new = after.start_with(&[]).await;
     receives_more(&direct, 20).await;
     assert_eq!(old.stop().await, Some(0));
     let copied = format!("{QUEUED} WHERE id <= {past_events}");
-    until(LIMIT, "the copy has begun", async || db.number(&copied).await > 0).await;
+    until("the copy has begun", async || db.number(&copied).await > 0).await;
     interrupted.kill().await.unwrap();
     expect(call(&after, "routes resume partner"), 2, &["repeat `replay --into`"]);
     assert_eq!(new.output(), "");
     let repeated = backfill().output().await.unwrap();
     assert!(repeated.status.success(), "{repeated:?}");
 
-    until(LIMIT, "the history is delivered", async || db.number(&copied).await == 0).await;
+    until("the history is delivered", async || db.number(&copied).await == 0).await;
     writer.stop().await;
-    until(LIMIT, "all is delivered", async || db.count("events").await + db.number(QUEUED).await == 0).await;
+    until("all is delivered", async || db.count("events").await + db.number(QUEUED).await == 0).await;
     let event_id =
         |line: &str| serde_json::from_str::<Value>(line).unwrap()["event_id"].as_str().unwrap().parse().unwrap();
     let arrived: Vec<EventId> = new.output().lines().map(event_id).collect();
@@ -83,5 +83,5 @@ async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
     let printed = new.output().lines().count();
     expect(call(&after, "replay --into partner --late --aggregate-id trickled-1"), 0, &["will be sent to partner"]);
     let again = usize::try_from(db.number("SELECT count(*) FROM ledger WHERE aggregate = 'trickled-1'").await).unwrap();
-    until(LIMIT, "the aggregate is sent again", async || new.output().lines().count() == printed + again).await;
+    until("the aggregate is sent again", async || new.output().lines().count() == printed + again).await;
 }

@@ -17,7 +17,7 @@ const LEASE: &str = "6s";
 /// Starts a relay, and stops the old one once the new one is ready.
 async fn roll_out(old: Relay, config: &RelayConfig) -> Relay {
     let new = config.start_with(&[]).await;
-    until(LIMIT, "the new relay stands by", async || {
+    until("the new relay stands by", async || {
         let (status, body) = new.probe("/readyz").await;
         status == 200 && body["routes"][0]["standby"] == "the queued destinations differ"
     })
@@ -28,7 +28,7 @@ async fn roll_out(old: Relay, config: &RelayConfig) -> Relay {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
-    let db = Database::shared("queues_toggle").await;
+    let db = Database::shared("queues_toggle");
     let (mut direct, mut partner) = (endpoint().await, endpoint().await);
     let off = fan_out(&db.url(), &[("direct", &direct), ("partner", &partner)]).with("relay.lease", LEASE);
     let on = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]).with("relay.lease", LEASE);
@@ -38,12 +38,12 @@ async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     receives_more(&partner, 5).await;
     expect(call(&on, "migrate up"), 0, &[]);
     let relay = roll_out(relay, &on).await;
-    until(LIMIT, "the queue is used", async || relay.buckets().await == 64).await;
+    until("the queue is used", async || relay.buckets().await == 64).await;
     receives_more(&partner, 5).await;
 
     // The pause leaves a backlog for a destination that is up, which direct events could overtake.
     expect(call(&on, "routes pause partner --reason test"), 0, &["paused"]);
-    until(LIMIT, "the queue has a backlog", async || db.number(QUEUED).await > 20).await;
+    until("the queue has a backlog", async || db.number(QUEUED).await > 20).await;
     let checked = endpoint().await;
     expect(
         call(&fan_out(&db.url(), &[("partner", &checked)]), "check --connect"),
@@ -53,50 +53,50 @@ async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     let relay = roll_out(relay, &off).await;
     reports(&relay, "queue_stuck").await;
     let second = off.start_with(&[]).await;
-    second.wait_owner(LIMIT).await;
+    second.wait_owner().await;
     let queued = db.number(QUEUED).await;
     receives_more(&direct, 10).await;
     assert!(db.number(QUEUED).await > queued, "the destination stays queued");
-    relay.wait_owner(LIMIT).await;
-    until(LIMIT, "status says why", async || call(&off, "status").1.contains("queue_stuck")).await;
+    relay.wait_owner().await;
+    until("status says why", async || call(&off, "status").1.contains("queue_stuck")).await;
 
     expect(call(&off, "routes resume partner"), 0, &["resumed"]);
     let active = "SELECT jsonb_array_length(queues::jsonb -> 'active')::bigint FROM outbox.config_in_force";
-    until(LIMIT, "the queue is closed", async || db.number(active).await == 0).await;
+    until("the queue is closed", async || db.number(active).await == 0).await;
     receives_more(&partner, 10).await;
     writer.stop().await;
     assert_complete(&db, &mut direct).await;
     assert_complete(&db, &mut partner).await;
-    until(LIMIT, "no problem is left", async || call(&off, "status --exit-code").0 == 0).await;
+    until("no problem is left", async || call(&off, "status --exit-code").0 == 0).await;
     assert_eq!(relay.stop().await, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renaming_a_queued_destination_halts_the_rollout() {
-    let db = Database::shared("queues_renamed").await;
+    let db = Database::shared("queues_renamed");
     let (direct, partner) = (endpoint().await, endpoint().await);
     let queued = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]);
     expect(call(&queued, "migrate up"), 0, &[]);
     let old = queued.start_with(&[]).await;
-    old.wait_owner(LIMIT).await;
+    old.wait_owner().await;
     for name in ["renamed", "renamed+"] {
         let renamed = fan_out(&db.url(), &[("direct", &direct), (name, &partner)]);
         expect(call(&renamed, "migrate up"), 0, &[]);
         let new = renamed.start_with(&[]).await;
-        until(LIMIT, "/readyz says why", async || {
+        until("/readyz says why", async || {
             let (status, body) = new.probe("/readyz").await;
             assert_eq!(status, 503, "{body}");
             body["routes"][0]["ready"] == true
                 && body["reason"].to_string().contains("renames the queued destination `partner`")
         })
         .await;
-        until(LIMIT, "status says why", async || call(&queued, "status").1.contains("renames the queued")).await;
+        until("status says why", async || call(&queued, "status").1.contains("renames the queued")).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_of_a_former_destination_hold_only_a_route_that_could_overtake_them() {
-    let db = Database::shared("queues_removed").await;
+    let db = Database::shared("queues_removed");
     let (direct, mut partner) = (endpoint().await, endpoint().await);
     let queued = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]);
     let renamed = fan_out(&db.url(), &[("direct", &direct), ("renamed", &partner)]);
@@ -106,7 +106,7 @@ async fn events_of_a_former_destination_hold_only_a_route_that_could_overtake_th
     partner.kill_server().await;
     load::fill(&db, 10, 2).await;
     let relay = queued.start_with(&[]).await;
-    until(LIMIT, "the outbox is empty", async || db.count("events").await == 0).await;
+    until("the outbox is empty", async || db.count("events").await == 0).await;
     assert_eq!(relay.stop().await, Some(0));
     partner.restart_server().await;
 
@@ -124,11 +124,11 @@ async fn events_of_a_former_destination_hold_only_a_route_that_could_overtake_th
     assert_refused().await;
 
     let relay = removed.start_with(&[]).await;
-    until(LIMIT, "the other destination continues", async || direct.received().len() == 20).await;
+    until("the other destination continues", async || direct.received().len() == 20).await;
     reports(&relay, "queue_stranded").await;
-    until(LIMIT, "status says so", async || call(&removed, "status").1.contains("queue_stranded")).await;
+    until("status says so", async || call(&removed, "status").1.contains("queue_stranded")).await;
     db.psql("DROP SCHEMA outbox_queue_partner CASCADE");
-    until(LIMIT, "no problem is left", async || call(&removed, "status --exit-code").0 == 0).await;
+    until("no problem is left", async || call(&removed, "status --exit-code").0 == 0).await;
     assert_eq!(relay.stop().await, Some(0));
     assert!(unaware.acquire(&Selection::everything("orders"), seconds(3)).await.unwrap().owned().is_some());
 }

@@ -48,7 +48,7 @@ async fn roles_of_the_outbox_can_run_backfill_and_erase_a_queue_that_was_set_up_
     partner.kill_server().await;
     db.psql(ENQUEUE);
     let relay = as_relay.start_with(&[]).await;
-    until(LIMIT, "the events are copied", async || db.count("history").await == 3).await;
+    until("the events are copied", async || db.count("history").await == 3).await;
     expect(call(&as_operator, "replay --into partner"), 0, &["will be sent to partner"]);
     expect(call(&as_operator, "replay --into partner --late --aggregate-id 1"), 0, &["1 will be sent to partner"]);
     assert_eq!(relay.stop().await, Some(0));

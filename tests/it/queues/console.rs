@@ -68,7 +68,7 @@ fn has_problem(status: &Value, outbox: &str, code: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_view_shows_the_state_of_each_destination_and_consumer() {
-    let db = Database::shared("queues_console").await;
+    let db = Database::shared("queues_console");
     let database = PgConfig::new(db.url());
     let [partner, archive] = [(); 2].map(|()| Arc::new(MemoryPublisher::new()));
     partner.set_down();

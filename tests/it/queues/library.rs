@@ -19,7 +19,7 @@ const QUEUED_VERSIONS: &str = "SELECT string_agg(payload::text, ' ' ORDER BY id)
 
 #[tokio::test(flavor = "multi_thread")]
 async fn service_migrates_and_runs_the_queue_as_another_outbox() {
-    let db = Database::shared("queues_library").await;
+    let db = Database::shared("queues_library");
     load::prepare(&db).await;
     load::fill(&db, 500, 7).await;
     let [broker, partner] = [(); 2].map(|()| Arc::new(MemoryPublisher::new()));
@@ -43,7 +43,7 @@ async fn service_migrates_and_runs_the_queue_as_another_outbox() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn queued_destination_is_reported_with_its_own_state_and_count() {
-    let db = Database::shared("queues_state").await;
+    let db = Database::shared("queues_state");
     let partner = Arc::new(MemoryPublisher::new());
     partner.set_down();
     let to = [Destination::queued("partner", Arc::clone(&partner))];
@@ -64,11 +64,11 @@ async fn queued_destination_is_reported_with_its_own_state_and_count() {
             .any(|to| to.is_up == Some(false) && to.acknowledged_per_minute == 0)
     };
     let outage = Box::pin(async {
-        until(LIMIT, "the event is queued", async || db.count("events").await == 0).await;
-        until(LIMIT, "it is down", async || shows("up", 0) && shows("acknowledged_total", 0)).await;
-        until(LIMIT, "the route's report says so", is_stored_as_down).await;
+        until("the event is queued", async || db.count("events").await == 0).await;
+        until("it is down", async || shows("up", 0) && shows("acknowledged_total", 0)).await;
+        until("the route's report says so", is_stored_as_down).await;
         partner.set_up();
-        until(LIMIT, "it is up", async || shows("up", 1) && !shows("acknowledged_total", 0)).await;
+        until("it is up", async || shows("up", 1) && !shows("acknowledged_total", 0)).await;
     });
     Box::pin(service.run(outage)).await.unwrap();
 }
@@ -115,20 +115,20 @@ async fn copy_that_a_failover_loses_is_repeated_before_a_successor_or_a_deletion
 
     copy(&*copier, &first).await.unwrap();
     fail_over(&mut db);
-    until(LIMIT, "the successor is copied", async || copy(&*copier, &second).await.is_ok()).await;
+    until("the successor is copied", async || copy(&*copier, &second).await.is_ok()).await;
     assert_eq!(db.psql(QUEUED_VERSIONS).trim(), "1 2");
 
     fail_over(&mut db);
     let confirmed =
         |event: &Envelope| Confirmed { id: event.id, event_id: event.event_id, retried: false, locked: false };
     let both = [confirmed(&first), confirmed(&second)];
-    until(LIMIT, "the originals are deleted", async || store.settle("orders", &both).await.is_ok()).await;
+    until("the originals are deleted", async || store.settle("orders", &both).await.is_ok()).await;
     assert_eq!(db.psql(QUEUED_VERSIONS).trim(), "1 2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn stale_relay_cannot_add_to_a_queue_that_was_found_empty() {
-    let db = Database::shared("queues_stale").await;
+    let db = Database::shared("queues_stale");
     let [first, _] = prepare(&db).await;
     let (route, (stale, copier), (direct, _)) = (Selection::everything("orders"), store(&db, true), store(&db, false));
     assert!(stale.acquire(&route, seconds(600)).await.unwrap().owned().is_some());

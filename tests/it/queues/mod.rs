@@ -49,7 +49,7 @@ fn fan_out(url: &str, destinations: &[(&str, &WebhookEndpoint)]) -> RelayConfig 
 /// Waits until the endpoint has received this many more requests.
 async fn receives_more(endpoint: &WebhookEndpoint, requests: usize) {
     let target = endpoint.request_count() + requests;
-    until(LIMIT, "the endpoint receives events", async || endpoint.request_count() >= target).await;
+    until("the endpoint receives events", async || endpoint.request_count() >= target).await;
 }
 
 /// Waits until the endpoint has every committed event, and checks their order. The writers must have stopped.
@@ -57,7 +57,7 @@ async fn assert_complete(db: &Database, endpoint: &mut WebhookEndpoint) {
     let history = load::history(db).await;
     let committed = usize::try_from(db.number("SELECT count(*) FROM ledger").await).unwrap();
     let distinct = |arrived: Vec<_>| std::collections::HashSet::<_>::from_iter(arrived).len();
-    until(LIMIT, "every event arrives", async || distinct(endpoint.arrived().await) >= committed).await;
+    until("every event arrives", async || distinct(endpoint.arrived().await) >= committed).await;
     let verdict = history.judge(endpoint.arrived().await);
     assert!(verdict.holds(), "{verdict}");
 }
@@ -67,5 +67,5 @@ async fn reports(relay: &Relay, code: &str) {
     let shows = |line: &str| {
         line.starts_with("outbox_problems{") && line.contains(&format!("code=\"{code}\"")) && !line.ends_with(" 0")
     };
-    until(LIMIT, code, async || relay.scrape().await.lines().any(shows)).await;
+    until(code, async || relay.scrape().await.lines().any(shows)).await;
 }

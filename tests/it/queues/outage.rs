@@ -9,7 +9,7 @@ use crate::fixtures::load;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through_a_kill() {
-    let db = Database::shared("queues_outage").await;
+    let db = Database::shared("queues_outage");
     let (mut direct, mut other, mut partner) = (endpoint().await, endpoint().await, endpoint().await);
     let config =
         fan_out(&db.url(), &[("direct", &direct), ("other+", &other), ("partner+", &partner)]).with_short_lease();
@@ -22,19 +22,18 @@ async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through
     partner.kill_server().await;
     let backlog: u16 = if is_full() { 1_000 } else { 300 };
     load::fill(&db, backlog.into(), 5).await;
-    until(LIMIT, "the direct destination has the backlog", async || direct.request_count() > usize::from(backlog))
-        .await;
+    until("the direct destination has the backlog", async || direct.request_count() > usize::from(backlog)).await;
     pass(seconds(if is_full() { 60 } else { 0 })).await;
     receives_more(&other, 10).await;
-    until(LIMIT, "the queue has the backlog", async || db.number(QUEUED).await > i64::from(backlog)).await;
-    until(LIMIT, "/readyz names the destination alone", async || {
+    until("the queue has the backlog", async || db.number(QUEUED).await > i64::from(backlog)).await;
+    until("/readyz names the destination alone", async || {
         let (status, body) = relay.probe("/readyz").await;
         let unready = body["routes"].as_array().unwrap().iter().filter(|route| route["ready"] == false);
         status == 200 && Vec::from_iter(unready.map(|route| route["route"].clone())) == ["partner"]
     })
     .await;
     let is_named = async || call(&config, "status --exit-code").1.contains("broker_unavailable (route partner");
-    until(LIMIT, "status names the destination", is_named).await;
+    until("status names the destination", is_named).await;
     assert!(relay.scrape().await.contains("outbox_breaker_state{outbox=\"partner\",route=\"partner\"}"));
     assert_eq!(relay.probe("/api/v1/status").await.1["schema"], "outbox");
     assert_eq!(relay.probe("/api/v1/status?outbox=partner").await.1["schema"], "outbox_queue_partner");
@@ -54,7 +53,7 @@ async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through
 
 #[tokio::test(flavor = "multi_thread")]
 async fn poison_event_is_a_dead_letter_for_its_destination_alone() {
-    let db = Database::shared("queues_poison").await;
+    let db = Database::shared("queues_poison");
     let (direct, partner) = (endpoint().await, endpoint().await);
     let config = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]);
     expect(call(&config, "migrate up"), 0, &[]);

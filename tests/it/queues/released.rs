@@ -21,12 +21,12 @@ const DEAD: &str = "SELECT count(*) FROM outbox_queue_partner.dead_letters";
 /// Commits three events for each aggregate, and waits until the route has copied them into the queue.
 async fn fill_queue(db: &Database) {
     load::fill(db, 3 * AGGREGATES, AGGREGATES).await;
-    until(LIMIT, "the outbox is empty", async || db.count("events").await == 0).await;
+    until("the outbox is empty", async || db.count("events").await == 0).await;
     assert!(db.number(QUEUED).await >= 3 * AGGREGATES);
 }
 
 async fn wait_drained(db: &Database) {
-    until(LIMIT, "the queue is drained", async || db.number(QUEUED).await == 0).await;
+    until("the queue is drained", async || db.number(QUEUED).await == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,7 +53,7 @@ async fn released_queue_keeps_its_events_in_order_through_an_upgrade_and_a_rollb
     let new = current.start_with(&[]).await;
     for schema in ["outbox", "outbox_queue_partner"] {
         let owners = format!("SELECT count(DISTINCT owner) FROM {schema}.buckets");
-        until(LIMIT, &format!("both relays own buckets of {schema}"), async || db.number(&owners).await == 2).await;
+        until(&format!("both relays own buckets of {schema}"), async || db.number(&owners).await == 2).await;
     }
     fill_queue(&db).await;
     partner.restart_server().await;

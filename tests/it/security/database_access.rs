@@ -66,9 +66,9 @@ async fn every_connection_uses_the_rotated_password_from_the_password_command() 
     let listening = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'database.listen_url'";
     for (event_type, next) in [("before.rotation", Some("planted-second")), ("after.rotation", None)] {
         db.psql(&format!("INSERT INTO outboxevent (aggregateid, type) VALUES (1, '{event_type}')"));
-        until(seconds(60), "the event is captured and published", async || relay.output().contains(event_type)).await;
-        until(seconds(60), "the dedicated connections are open", async || db.number(listening).await >= 2).await;
-        until(seconds(60), "the API reaches the database", async || relay.probe("/api/v1/status").await.0 == 200).await;
+        until("the event is captured and published", async || relay.output().contains(event_type)).await;
+        until("the dedicated connections are open", async || db.number(listening).await >= 2).await;
+        until("the API reaches the database", async || relay.probe("/api/v1/status").await.0 == 200).await;
         if let Some(password) = next {
             fs::write(&token, password).unwrap();
             db.psql(&format!("ALTER ROLE app PASSWORD '{password}'"));
@@ -90,7 +90,7 @@ async fn failing_password_command_is_reported_without_its_output() {
         assert!(!output.status.success() && report.contains(cause) && !report.contains("planted"), "{report}");
     }
     let relay = config.start_with(&[]).await;
-    until(seconds(30), "/readyz gives the cause", async || relay.reason().await.contains(cause)).await;
+    until("/readyz gives the cause", async || relay.reason().await.contains(cause)).await;
     assert!(!relay.log_text().contains("planted"), "{}", relay.log_text());
 
     let both = text(&config.with("database.rds_iam_region", "eu-west-1").call(&["check"]));
@@ -155,5 +155,5 @@ async fn sslmode_verify_ca_logs_a_warning_and_replication_trusts_only_the_ca_fil
     block_in_place(|| private.issue("other.example", Validity::Valid).install(db.server()));
     succeeds(&config, INIT);
     let relay = config.start_with(&[]).await;
-    until(seconds(30), "the relay warns at startup", async || relay.logged(warning) > 0).await;
+    until("the relay warns at startup", async || relay.logged(warning) > 0).await;
 }

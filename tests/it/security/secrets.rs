@@ -5,7 +5,7 @@ use std::path::Path;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::queue::broker;
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -154,7 +154,7 @@ async fn reasons(relay: &Relay) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn logs_commands_and_api_do_not_leak_secrets() {
     let amqp = broker();
-    let db = Database::shared("secrets").await;
+    let db = Database::shared("secrets");
     let address = FaultProxy::start(db.authority()).await.unwrap();
     let url = |of: &str| address.url_for(&db.url()).replacen("postgres@", &format!("postgres:planted-secret-{of}@"), 1);
     let config = RelayConfig::new(&url("relay"));
@@ -162,67 +162,61 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
         config.with_short_lease().with("database.listen_url", &url("listener")).with("admin.database_url", &url("api"));
     let files = tempfile::tempdir().unwrap();
     let mut captured = Captured::default();
-    within(seconds(120), async {
-        for format in ["text", "json"] {
-            let mut endpoint = WebhookEndpoint::own().await;
-            let config = planted(config.clone(), &endpoint, &amqp, files.path()).with("log.format", format);
-            let relay = config.start().await;
-            let text = "to_json('planted-payload'::text)";
-            write(&db, &AGGREGATE_TYPES.map(|aggregate_type| (aggregate_type, text))).await;
-            until(seconds(20), "the webhook's topic is paused", async || {
-                captured.call(&config, &["status"]).contains("1 paused")
-            })
-            .await;
-            captured.http_get(&relay, &PATHS).await;
-            endpoint.provision().await;
-            until(seconds(20), "one event is delivered", async || endpoint.received().len() == 1).await;
-            captured.add(format!("the first log as {format}"), relay.log_text());
-            assert_eq!(relay.stop().await, Some(0));
-            let relay = config.clone().with("relay.blame_after", "0s").start().await;
-            // The endpoint rejects two events with responses that echo the payload or only the headers. The third is
-            // oversized.
-            endpoint.refuse(2);
-            write(&db, &[("order", text), ("order", "'1'"), ("order", "to_json(repeat('planted', 200))")]).await;
-            until(seconds(20), "two events await a retry and one is dead-lettered", async || {
-                (db.count("retries").await, db.count("dead_letters").await) == (2, 1)
-            })
-            .await;
-            until(seconds(30), "the relay reports all six unavailable brokers", async || {
-                let paused = reasons(&relay).await.into_iter().filter(|why| why.starts_with("destination: "));
-                paused.filter(|why| !why.contains("not checked yet")).count() == 6
-            })
-            .await;
-            let printed = captured.call(&config, &["retries", "list"]);
-            assert!(printed.contains("it contains event data") && printed.contains("***"), "not quoted: {printed}");
-            for read in READS {
-                captured.call(&config, read);
-            }
-            captured.http_get(&relay, &PATHS).await;
-            let letter: String = sqlx::query_scalar(LETTER).fetch_one(&mut db.connect().await).await.unwrap();
-            let shown = config.call(&["dead-letters", "show", &letter]);
-            let shown = String::from_utf8(shown.stdout).unwrap();
-            assert!(shown.contains("planted-header") && !shown.contains("planted-secret"), "{shown}");
-
-            address.apply(Mode::Closed).await;
-            until(seconds(20), "each route reports the database outage", async || {
-                reasons(&relay).await.iter().all(|why| why.starts_with("database: "))
-            })
-            .await;
-            captured.call(&config, &["status"]);
-            captured.http_get(&relay, &PATHS).await;
-            address.apply(Mode::Pass).await;
-            until(seconds(20), "the database is back", async || reasons(&relay).await[0].is_empty()).await;
-            captured.add(format!("the log as {format}"), relay.log_text());
-            captured.add("the relay's output", relay.output());
-            assert!(
-                relay.log_text().contains("answered") && relay.log_text().contains("TRACE"),
-                "the log lacks the expected detail"
-            );
-            assert_eq!(relay.stop().await, Some(0));
-            run(&mut db.connect().await, "TRUNCATE outbox.events, outbox.retries, outbox.dead_letters").await;
+    for format in ["text", "json"] {
+        let mut endpoint = WebhookEndpoint::own().await;
+        let config = planted(config.clone(), &endpoint, &amqp, files.path()).with("log.format", format);
+        let relay = config.start().await;
+        let text = "to_json('planted-payload'::text)";
+        write(&db, &AGGREGATE_TYPES.map(|aggregate_type| (aggregate_type, text))).await;
+        until("the webhook's topic is paused", async || captured.call(&config, &["status"]).contains("1 paused")).await;
+        captured.http_get(&relay, &PATHS).await;
+        endpoint.provision().await;
+        until("one event is delivered", async || endpoint.received().len() == 1).await;
+        captured.add(format!("the first log as {format}"), relay.log_text());
+        assert_eq!(relay.stop().await, Some(0));
+        let relay = config.clone().with("relay.blame_after", "0s").start().await;
+        // The endpoint rejects two events with responses that echo the payload or only the headers. The third is
+        // oversized.
+        endpoint.refuse(2);
+        write(&db, &[("order", text), ("order", "'1'"), ("order", "to_json(repeat('planted', 200))")]).await;
+        until("two events await a retry and one is dead-lettered", async || {
+            (db.count("retries").await, db.count("dead_letters").await) == (2, 1)
+        })
+        .await;
+        until("the relay reports all six unavailable brokers", async || {
+            let paused = reasons(&relay).await.into_iter().filter(|why| why.starts_with("destination: "));
+            paused.filter(|why| !why.contains("not checked yet")).count() == 6
+        })
+        .await;
+        let printed = captured.call(&config, &["retries", "list"]);
+        assert!(printed.contains("it contains event data") && printed.contains("***"), "not quoted: {printed}");
+        for read in READS {
+            captured.call(&config, read);
         }
-    })
-    .await;
+        captured.http_get(&relay, &PATHS).await;
+        let letter: String = sqlx::query_scalar(LETTER).fetch_one(&mut db.connect().await).await.unwrap();
+        let shown = config.call(&["dead-letters", "show", &letter]);
+        let shown = String::from_utf8(shown.stdout).unwrap();
+        assert!(shown.contains("planted-header") && !shown.contains("planted-secret"), "{shown}");
+
+        address.apply(Mode::Closed).await;
+        until("each route reports the database outage", async || {
+            reasons(&relay).await.iter().all(|why| why.starts_with("database: "))
+        })
+        .await;
+        captured.call(&config, &["status"]);
+        captured.http_get(&relay, &PATHS).await;
+        address.apply(Mode::Pass).await;
+        until("the database is back", async || reasons(&relay).await[0].is_empty()).await;
+        captured.add(format!("the log as {format}"), relay.log_text());
+        captured.add("the relay's output", relay.output());
+        assert!(
+            relay.log_text().contains("answered") && relay.log_text().contains("TRACE"),
+            "the log lacks the expected detail"
+        );
+        assert_eq!(relay.stop().await, Some(0));
+        run(&mut db.connect().await, "TRUNCATE outbox.events, outbox.retries, outbox.dead_letters").await;
+    }
     captured.assert_no_leak();
 }
 

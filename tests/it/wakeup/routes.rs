@@ -11,7 +11,7 @@ use tokio::task::JoinSet;
 use uuid::Uuid;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::deadline::{pass, seconds, until};
 use crate::fixtures::doorbell::{FALLBACK, wait_asleep};
 use crate::fixtures::recorder::Recorder;
 
@@ -43,7 +43,7 @@ impl Relays {
             running.spawn(async move { relay.run(std::future::pending()).await.unwrap() });
         }
         let has_share = |route: &RouteHealth| route.status().buckets == 64 / relays;
-        until(seconds(60), "the buckets are shared", async || health.iter().all(has_share)).await;
+        until("the buckets are shared", async || health.iter().all(has_share)).await;
         wait_asleep(db).await;
         Self { routes: health, recorder, _running: running }
     }
@@ -63,7 +63,7 @@ impl Relays {
             let columns = "event_id, aggregate_type, aggregate_id, event_type, payload";
             run(conn, &format!("INSERT INTO outbox.events ({columns}) VALUES {rows}")).await;
             for id in ids {
-                self.recorder.wait_for(EventId::from_uuid(id), seconds(30)).await;
+                self.recorder.wait_for(EventId::from_uuid(id)).await;
             }
             pass(seconds(1) / 25).await;
         }
@@ -76,18 +76,15 @@ async fn commit_makes_only_its_route_and_relay_read_once_the_schema_is_migrated(
     // Another test's notifying commits would look like contention, and make the relays poll.
     let db = Database::own().await;
     let (mut conn, schema) = (db.connect().await, SchemaName::default());
-    within(seconds(200), async {
-        migrate::down(&mut conn, &schema, WITHOUT_HINTS).await.unwrap();
-        let relays = Relays::start(&db, 2, 4).await;
-        let unhinted = relays.deliver(&mut conn, 1).await;
-        assert!(unhinted > 400, "{unhinted} reads before the migration, where 8 routes read after each commit");
-        migrate::up(&mut conn, &schema).await.unwrap();
-        let single = relays.deliver(&mut conn, 1).await;
-        assert!(single <= 150, "{single} reads for 100 events");
-        let several = relays.deliver(&mut conn, 20).await;
-        assert!(several <= 300, "{several} reads for 100 transactions, each with events for both relays");
-    })
-    .await;
+    migrate::down(&mut conn, &schema, WITHOUT_HINTS).await.unwrap();
+    let relays = Relays::start(&db, 2, 4).await;
+    let unhinted = relays.deliver(&mut conn, 1).await;
+    assert!(unhinted > 400, "{unhinted} reads before the migration, where 8 routes read after each commit");
+    migrate::up(&mut conn, &schema).await.unwrap();
+    let single = relays.deliver(&mut conn, 1).await;
+    assert!(single <= 150, "{single} reads for 100 events");
+    let several = relays.deliver(&mut conn, 20).await;
+    assert!(several <= 300, "{several} reads for 100 transactions, each with events for both relays");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,10 +92,7 @@ async fn sixteen_idle_routes_keep_at_most_eight_connections() {
     const OTHERS: &str = "SELECT count(*) FROM pg_stat_activity
                            WHERE datname = current_database() AND pid <> pg_backend_pid() AND backend_type = 'client backend'";
     let db = Database::own().await;
-    within(seconds(150), async {
-        let relays = Relays::start(&db, 1, 16).await;
-        until(seconds(90), "surplus connections are closed", async || db.number(OTHERS).await <= 8).await;
-        relays.deliver(&mut db.connect().await, 1).await;
-    })
-    .await;
+    let relays = Relays::start(&db, 1, 16).await;
+    until("surplus connections are closed", async || db.number(OTHERS).await <= 8).await;
+    relays.deliver(&mut db.connect().await, 1).await;
 }

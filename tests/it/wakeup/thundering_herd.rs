@@ -11,7 +11,7 @@ use tokio::task::block_in_place;
 use tokio::time::Instant;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{is_full, pass, seconds, until, within};
+use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
@@ -72,58 +72,52 @@ async fn idle_relays_spread_out_polls_and_reconnects() {
     let mut db = Database::own_with(options).await;
     let config = RelayConfig::new(&db.url());
     let config = config.with("route.0.stdout", "{}").with("relay.poll_interval", "1s").with("relay.lease", "30s");
-    within(seconds(250), async {
-        load::prepare(&db).await;
-        let mut relays: Vec<Relay> = Vec::new();
-        while relays.len() < count {
-            relays.extend(join_all((0..8.min(count - relays.len())).map(|_| config.start())).await);
-        }
-        let owners =
-            "SELECT count(DISTINCT owner) FROM outbox.buckets WHERE (SELECT count(owner) FROM outbox.buckets) = 64";
-        until(seconds(100), "each relay owns buckets", || async {
-            db.number(owners).await == i64::try_from(count).unwrap()
-        })
-        .await;
-        run(&mut db.connect().await, "ALTER SYSTEM SET log_statement = 'all'").await;
-        run(&mut db.connect().await, "SELECT pg_reload_conf()").await;
+    load::prepare(&db).await;
+    let mut relays: Vec<Relay> = Vec::new();
+    while relays.len() < count {
+        relays.extend(join_all((0..8.min(count - relays.len())).map(|_| config.start())).await);
+    }
+    let owners =
+        "SELECT count(DISTINCT owner) FROM outbox.buckets WHERE (SELECT count(owner) FROM outbox.buckets) = 64";
+    until("each relay owns buckets", || async { db.number(owners).await == i64::try_from(count).unwrap() }).await;
+    run(&mut db.connect().await, "ALTER SYSTEM SET log_statement = 'all'").await;
+    run(&mut db.connect().await, "SELECT pg_reload_conf()").await;
 
-        relays.iter().for_each(|relay| relay.signal("STOP"));
-        pass(seconds(3)).await;
-        relays.iter().for_each(|relay| relay.signal("CONT"));
-        // All relays read at once on resuming. Jitter must spread out their later polls.
-        pass(seconds(2)).await;
-        let (begun, log) = (Instant::now(), Log::from_now(&mut db));
-        pass(seconds(OBSERVED_SECONDS)).await;
-        until(seconds(30), "reads are logged", || std::future::ready(log.times(READ).len() > count)).await;
-        let (reads, watched) = (log.times(READ), begun.elapsed().as_secs());
-        // Group the reads by their 50 ms slot within the one-second poll interval.
-        let synchronized = fullest_slot(reads.iter().map(|time| time % 1_000 / 50));
-        println!("{count} idle relays: {} reads in {watched} s, {synchronized} of them in the same slot", reads.len());
-        assert!(synchronized < reads.len() / 2, "polls are synchronized: {reads:?}");
-        let budget = count * usize::try_from(watched).unwrap() * 3 / 2;
-        assert!(reads.len() < budget, "{} reads of {count} idle relays in {watched} s", reads.len());
+    relays.iter().for_each(|relay| relay.signal("STOP"));
+    pass(seconds(3)).await;
+    relays.iter().for_each(|relay| relay.signal("CONT"));
+    // All relays read at once on resuming. Jitter must spread out their later polls.
+    pass(seconds(2)).await;
+    let (begun, log) = (Instant::now(), Log::from_now(&mut db));
+    pass(seconds(OBSERVED_SECONDS)).await;
+    until("reads are logged", || std::future::ready(log.times(READ).len() > count)).await;
+    let (reads, watched) = (log.times(READ), begun.elapsed().as_secs());
+    // Group the reads by their 50 ms slot within the one-second poll interval.
+    let synchronized = fullest_slot(reads.iter().map(|time| time % 1_000 / 50));
+    println!("{count} idle relays: {} reads in {watched} s, {synchronized} of them in the same slot", reads.len());
+    assert!(synchronized < reads.len() / 2, "polls are synchronized: {reads:?}");
+    let budget = count * usize::try_from(watched).unwrap() * 3 / 2;
+    assert!(reads.len() < budget, "{} reads of {count} idle relays in {watched} s", reads.len());
 
-        let (log, written) = (Log::from_now(&mut db), Instant::now());
-        load::write(&mut db.connect().await, "one").await.unwrap();
-        until(seconds(30), "the event is delivered", || async { db.count("events").await == 0 }).await;
-        pass(Duration::from_millis(500)).await;
-        let (wakeup_reads, took) = (log.times(READ).len(), written.elapsed());
-        println!("one event: {wakeup_reads} reads in {took:?}");
-        // The notification wakes every relay, and each polls until it sleeps again. Allow each relay one read per 25
-        // ms, plus 20.
-        let each = 20 + usize::try_from(took.as_millis() / 25).unwrap();
-        assert!(wakeup_reads < count * each, "{wakeup_reads} reads for one event");
+    let (log, written) = (Log::from_now(&mut db), Instant::now());
+    load::write(&mut db.connect().await, "one").await.unwrap();
+    until("the event is delivered", || async { db.count("events").await == 0 }).await;
+    pass(Duration::from_millis(500)).await;
+    let (wakeup_reads, took) = (log.times(READ).len(), written.elapsed());
+    println!("one event: {wakeup_reads} reads in {took:?}");
+    // The notification wakes every relay, and each polls until it sleeps again. Allow each relay one read per 25
+    // ms, plus 20.
+    let each = 20 + usize::try_from(took.as_millis() / 25).unwrap();
+    assert!(wakeup_reads < count * each, "{wakeup_reads} reads for one event");
 
-        block_in_place(|| db.server().restart(postgres::Mode::Fast)).unwrap();
-        let log = Log { path: db.server().log(), begun: 0 };
-        until(seconds(60), "all listeners reconnect", || std::future::ready(log.times(LISTEN).len() >= count)).await;
-        let listened = log.times(LISTEN);
-        let synchronized = fullest_slot(listened.iter().map(|time| time / 250));
-        println!(
-            "after a restart: {synchronized} of {count} listeners reconnect together, the last {} ms after the first",
-            listened[count - 1] - listened[0]
-        );
-        assert!(synchronized <= count / 2, "reconnects are synchronized: {listened:?}");
-    })
-    .await;
+    block_in_place(|| db.server().restart(postgres::Mode::Fast)).unwrap();
+    let log = Log { path: db.server().log(), begun: 0 };
+    until("all listeners reconnect", || std::future::ready(log.times(LISTEN).len() >= count)).await;
+    let listened = log.times(LISTEN);
+    let synchronized = fullest_slot(listened.iter().map(|time| time / 250));
+    println!(
+        "after a restart: {synchronized} of {count} listeners reconnect together, the last {} ms after the first",
+        listened[count - 1] - listened[0]
+    );
+    assert!(synchronized <= count / 2, "reconnects are synchronized: {listened:?}");
 }

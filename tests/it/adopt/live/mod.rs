@@ -16,7 +16,7 @@ use uuid::Uuid;
 
 use super::fixture::Fixture;
 use crate::fixtures::database::run;
-use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::load;
 
 /// The number of writers. Each commits one event every 40 ms, for a total of 200 per second.
@@ -232,88 +232,85 @@ async fn cut_over_and_roll_back(
     start_writers: impl AsyncFnOnce(String, Arc<Service>) -> JoinSet<()>,
 ) -> Vec<Value> {
     let db = &fixture.db;
-    within(seconds(100), async {
-        let mut conn = db.connect().await;
-        load::prepare(db).await;
-        run(&mut conn, legacy.table).await;
-        let script = |part: &str| fixture.adopt(legacy.name, "", &[&[part][..], legacy.flags].concat());
-        let [cut_over, drain, back] = ["--sql=cutover", "--sql=drain", "--sql=rollback"].map(script);
-        let requeue = legacy.delete.is_none().then(|| script("--sql=requeue"));
-        run(
-            &mut conn,
-            "CREATE ROLE service LOGIN;
-             GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO service;
-             GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO service",
-        )
-        .await;
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let mut old_relay = JoinSet::new();
-        let (mut publisher, published) = (db.connect().await, Arc::clone(&seen));
-        old_relay.spawn(async move {
-            loop {
-                publish(&mut publisher, legacy, &published).await.unwrap();
-            }
-        });
-        let service = Arc::new(Service::default());
-        let url = db.url().replacen("postgres://postgres@", "postgres://service@", 1);
-        let services = start_writers(url.clone(), Arc::clone(&service)).await;
-        until(seconds(20), "the old relay publishes", async || seen.lock().await.len() >= 200).await;
-
-        // Stall the old relay and keep a service's transaction open. The cut-over script must wait for that transaction
-        // and hit its lock timeout.
-        let behind = seen.lock().await;
-        let mut slow = PgConnection::connect(&url).await.unwrap();
-        let mut tx = slow.begin().await.unwrap();
-        write(&mut tx, legacy, "slow").await.unwrap();
-        until(seconds(20), "a cut-over attempt blocks no service for a second", async || {
-            let before = service.late.load(Relaxed);
-            assert!(!try_script(&mut conn, &cut_over).await, "the cut-over did not wait for an open transaction");
-            service.late.load(Relaxed) == before
-        })
-        .await;
-        let late = service.late.load(Relaxed);
-        tx.commit().await.unwrap();
-        until(seconds(20), "the cut-over succeeds", async || try_script(&mut conn, &cut_over).await).await;
-        assert_ne!(db.psql(&drain), legacy.drained, "the stalled old relay still has a backlog");
-        drop(behind);
-        until(seconds(20), "the old relay has drained its backlog", async || db.psql(&drain) == legacy.drained).await;
-        let before = seen.lock().await.len();
-        if let Some(requeue) = &requeue {
-            until(seconds(20), "the requeue succeeds", async || try_script(&mut conn, requeue).await).await;
-            assert_eq!(db.psql(&drain), "t|0");
+    let mut conn = db.connect().await;
+    load::prepare(db).await;
+    run(&mut conn, legacy.table).await;
+    let script = |part: &str| fixture.adopt(legacy.name, "", &[&[part][..], legacy.flags].concat());
+    let [cut_over, drain, back] = ["--sql=cutover", "--sql=drain", "--sql=rollback"].map(script);
+    let requeue = legacy.delete.is_none().then(|| script("--sql=requeue"));
+    run(
+        &mut conn,
+        "CREATE ROLE service LOGIN;
+         GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO service;
+         GRANT USAGE ON ALL SEQUENCES IN SCHEMA public TO service",
+    )
+    .await;
+    let seen = Arc::new(Mutex::new(Vec::new()));
+    let mut old_relay = JoinSet::new();
+    let (mut publisher, published) = (db.connect().await, Arc::clone(&seen));
+    old_relay.spawn(async move {
+        loop {
+            publish(&mut publisher, legacy, &published).await.unwrap();
         }
-        until(seconds(20), "events accumulate in the new outbox", async || db.count("events").await > 100).await;
+    });
+    let service = Arc::new(Service::default());
+    let url = db.url().replacen("postgres://postgres@", "postgres://service@", 1);
+    let services = start_writers(url.clone(), Arc::clone(&service)).await;
+    until("the old relay publishes", async || seen.lock().await.len() >= 200).await;
 
-        let relay = fixture.relay.clone().with("route.0.stdout", "{}").start_with(&[]).await;
-        until(seconds(20), "the new relay publishes", async || relay.output().lines().count() > 400).await;
-        assert_eq!(seen.lock().await.len(), before, "the old relay published events after the cut-over");
-        relay.signal("TERM");
-        let mut relay = relay;
-        assert_eq!(relay.exit_code().await, Some(0));
-        let printed: Vec<Value> = relay.output().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
-        let ours: Vec<EventId> = printed.iter().map(ledger_id).collect();
-        until(seconds(20), "events accumulate again", async || db.count("events").await > 50).await;
-        println!("rolling back with {} pending events", db.count("events").await);
-        until(seconds(20), "the rollback succeeds", async || try_script(&mut conn, &back).await).await;
-        until(seconds(20), "the old relay publishes again", async || seen.lock().await.len() > before + 200).await;
-
-        service.stop.store(true, Relaxed);
-        load::finish(services).await;
-        assert_eq!(service.late.load(Relaxed), late, "a service was blocked for a second");
-        let history = load::history(db).await;
-        let arrived = async || {
-            let seen = seen.lock().await;
-            [&seen[..before], &ours, &seen[before..]].concat()
-        };
-        until(seconds(20), "all events are published", async || history.judge(arrived().await).lost == 0).await;
-        old_relay.shutdown().await;
-        let verdict = history.judge(arrived().await);
-        println!("{} by the old relay, {} by ours: {verdict}", seen.lock().await.len(), ours.len());
-        assert!(verdict.holds_with(0), "{verdict}");
-        assert_eq!(db.count("events").await, 0);
-        printed
+    // Stall the old relay and keep a service's transaction open. The cut-over script must wait for that transaction
+    // and hit its lock timeout.
+    let behind = seen.lock().await;
+    let mut slow = PgConnection::connect(&url).await.unwrap();
+    let mut tx = slow.begin().await.unwrap();
+    write(&mut tx, legacy, "slow").await.unwrap();
+    until("a cut-over attempt blocks no service for a second", async || {
+        let before = service.late.load(Relaxed);
+        assert!(!try_script(&mut conn, &cut_over).await, "the cut-over did not wait for an open transaction");
+        service.late.load(Relaxed) == before
     })
-    .await
+    .await;
+    let late = service.late.load(Relaxed);
+    tx.commit().await.unwrap();
+    until("the cut-over succeeds", async || try_script(&mut conn, &cut_over).await).await;
+    assert_ne!(db.psql(&drain), legacy.drained, "the stalled old relay still has a backlog");
+    drop(behind);
+    until("the old relay has drained its backlog", async || db.psql(&drain) == legacy.drained).await;
+    let before = seen.lock().await.len();
+    if let Some(requeue) = &requeue {
+        until("the requeue succeeds", async || try_script(&mut conn, requeue).await).await;
+        assert_eq!(db.psql(&drain), "t|0");
+    }
+    until("events accumulate in the new outbox", async || db.count("events").await > 100).await;
+
+    let relay = fixture.relay.clone().with("route.0.stdout", "{}").start_with(&[]).await;
+    until("the new relay publishes", async || relay.output().lines().count() > 400).await;
+    assert_eq!(seen.lock().await.len(), before, "the old relay published events after the cut-over");
+    relay.signal("TERM");
+    let mut relay = relay;
+    assert_eq!(relay.exit_code().await, Some(0));
+    let printed: Vec<Value> = relay.output().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let ours: Vec<EventId> = printed.iter().map(ledger_id).collect();
+    until("events accumulate again", async || db.count("events").await > 50).await;
+    println!("rolling back with {} pending events", db.count("events").await);
+    until("the rollback succeeds", async || try_script(&mut conn, &back).await).await;
+    until("the old relay publishes again", async || seen.lock().await.len() > before + 200).await;
+
+    service.stop.store(true, Relaxed);
+    load::finish(services).await;
+    assert_eq!(service.late.load(Relaxed), late, "a service was blocked for a second");
+    let history = load::history(db).await;
+    let arrived = async || {
+        let seen = seen.lock().await;
+        [&seen[..before], &ours, &seen[before..]].concat()
+    };
+    until("all events are published", async || history.judge(arrived().await).lost == 0).await;
+    old_relay.shutdown().await;
+    let verdict = history.judge(arrived().await);
+    println!("{} by the old relay, {} by ours: {verdict}", seen.lock().await.len(), ours.len());
+    assert!(verdict.holds_with(0), "{verdict}");
+    assert_eq!(db.count("events").await, 0);
+    printed
 }
 
 /// Runs the scenario with writers that send the SQL of `legacy`.

@@ -38,7 +38,7 @@ const FAULTS: [Fault; 5] =
 
 async fn ledger_is_exact(broker: &str) {
     let direct = Subscription::provision(broker).await;
-    let (producer, sink) = (Database::shared("source_producer").await, Database::shared("source_sink").await);
+    let (producer, sink) = (Database::shared("source_producer"), Database::shared("source_sink"));
     producer.psql("CREATE TABLE accounts AS SELECT generate_series(1, 12) AS account, 0 AS version");
     sink.psql(&format!("{TABLES}; {LEDGER}"));
     let proxy = FaultProxy::start(authority(&direct.url)).await.unwrap();
@@ -67,7 +67,7 @@ async fn ledger_is_exact(broker: &str) {
             }
             // Each fault then hits events on their way.
             let before = sink.number(handled).await;
-            until(seconds(90), "events are handled", async || sink.number(handled).await > before).await;
+            until("events are handled", async || sink.number(handled).await > before).await;
             pass(Duration::from_millis(rng.u64(100..1_000))).await;
             match fault {
                 Fault::CutBroker => proxy.cut(),
@@ -95,9 +95,9 @@ async fn ledger_is_exact(broker: &str) {
     };
     tokio::join!(produce, faults);
     let committed = producer.number("SELECT sum(version)::bigint FROM accounts").await;
-    until(seconds(180), "every event is handled", async || sink.number(handled).await >= committed).await;
+    until("every event is handled", async || sink.number(handled).await >= committed).await;
     let queued = "SELECT count(*) FROM consumer_billing.all_events";
-    until(seconds(60), "the queue is empty", async || sink.number(queued).await == 0).await;
+    until("the queue is empty", async || sink.number(queued).await == 0).await;
     println!("{broker}: {committed} events");
     assert_eq!((sink.number(handled).await, sink.number(MISPLACED).await), (committed, 0));
 }

@@ -10,12 +10,12 @@ use serde_json::{Value, json};
 
 use super::{call, event, publish, source};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::relay::Relay;
 
 /// Waits for `count` events, and returns one member of each.
 async fn printed(relay: &Relay, count: usize, pointer: &str) -> Vec<Value> {
-    until(seconds(90), "the events are printed", async || relay.output().matches('\n').count() >= count).await;
+    until("the events are printed", async || relay.output().matches('\n').count() >= count).await;
     let member = |line: &str| line.parse::<Value>().unwrap().pointer(pointer).unwrap().clone();
     relay.output().lines().map(member).collect()
 }
@@ -41,7 +41,7 @@ fn mapping(always: bool) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn copies_of_one_events_headers_on_kafka_are_each_kept_once() {
     for always in [false, true] {
-        let (subscription, db) = (Subscription::provision("kafka").await, Database::shared("copies").await);
+        let (subscription, db) = (Subscription::provision("kafka").await, Database::shared("copies"));
         let config = source(&db, &subscription).with("route.0.stdout", "{}").with("source.mapping", &mapping(always));
         let relay = config.clone().with_short_lease().start_with(&[]).await;
         let original = event(1, "order.placed", "{}");
@@ -55,10 +55,7 @@ async fn copies_of_one_events_headers_on_kafka_are_each_kept_once() {
         assert_eq!(printed(&relay, 3, "/event_type").await, [if always { "line" } else { "order.placed" }; 3]);
         assert_eq!(relay.logged("mapping.always"), usize::from(!always));
         if !always {
-            until(seconds(60), "status names the key", async || {
-                call(&config, &["status"], 0).contains("mapping.always")
-            })
-            .await;
+            until("status names the key", async || call(&config, &["status"], 0).contains("mapping.always")).await;
             // The relay's own retry has another position, and no other ID.
             let repeated = event(1, "repeated", "{}");
             publish(&subscription, &[repeated.clone(), repeated, event(1, "last", "{}")]).await;
@@ -71,7 +68,7 @@ async fn copies_of_one_events_headers_on_kafka_are_each_kept_once() {
 async fn always_reads_the_original_message_on_nats_rabbitmq_redis_and_sqs() {
     let mapping = r#"{"always": true, "event_type": {"header": "aggregate-type"}, "aggregate_id": {"from": "topic"}}"#;
     for broker in ["nats", "rabbitmq", "redis", "sqs"] {
-        let (subscription, db) = (Subscription::provision(broker).await, Database::shared("always").await);
+        let (subscription, db) = (Subscription::provision(broker).await, Database::shared("always"));
         publish(&subscription, &[event(1, "order.placed", "{}")]).await;
         let config = source(&db, &subscription).with("route.0.stdout", "{}").with("source.mapping", mapping);
         assert_eq!(printed(&config.start_with(&[]).await, 1, "/event_type").await, ["order"], "{broker}");
@@ -80,7 +77,7 @@ async fn always_reads_the_original_message_on_nats_rabbitmq_redis_and_sqs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rabbitmq_exchange_stands_in_for_an_empty_routing_key() {
-    let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("fanout").await);
+    let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("fanout"));
     let topology = Topology::connect(&subscription.url, &subscription.name, &subscription.name).await;
     let channel = &topology.channel;
     channel.confirm_select(ConfirmSelectOptions::default()).await.unwrap();

@@ -6,7 +6,7 @@ use outbox_testkit::proxy::FaultProxy;
 
 use super::{call, placed, publish, source, wait_for};
 use crate::fixtures::database::{Database, authority};
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::relay::RelayConfig;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -24,14 +24,14 @@ async fn relay_role_receives_from_nats_and_every_interface_says_why_it_cannot() 
 
     let relay = config.start_with(&[]).await;
     publish(&direct, &[placed(1, 7)]).await;
-    until(seconds(60), "the event is delivered", async || relay.output().contains(r#""order": 7"#)).await;
-    until(seconds(60), "status names the source", async || call(&config, &["status"], 0).contains(": receiving")).await;
+    until("the event is delivered", async || relay.output().contains(r#""order": 7"#)).await;
+    until("status names the source", async || call(&config, &["status"], 0).contains(": receiving")).await;
     assert!(relay.scrape().await.contains("outbox_consumer_received_total{route=\"billing\"} 1\n"));
     assert_eq!(db.psql("SELECT count(*) FROM inbox.replicas"), "2", "the subscription and the schema are claimed");
 
     drop(proxy);
     assert!(call(&config, &["check", "--connect"], 1).contains("source: error: NATS consumer"));
-    until(seconds(60), "status says why", async || call(&config, &["status"], 0).contains("intake_failing")).await;
+    until("status says why", async || call(&config, &["status"], 0).contains("intake_failing")).await;
     let (status, ready) = relay.probe("/readyz").await;
     assert!(status == 503 && ready["reason"].as_str().unwrap().contains("intake_failing"), "{ready}");
     let page = relay.http_get("/ui/", "").await.1;
@@ -42,7 +42,7 @@ async fn relay_role_receives_from_nats_and_every_interface_says_why_it_cannot() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn rotated_redis_password_is_read_from_the_url_file() {
-    let (server, db) = (private_server_with(&[]), Database::shared("source_rotation").await);
+    let (server, db) = (private_server_with(&[]), Database::shared("source_rotation"));
     let subscription = Subscription { broker: "redis".to_owned(), url: server.url(), name: "orders".to_owned() };
     let mut admin = redis::Client::open(server.url()).unwrap().get_multiplexed_async_connection().await.unwrap();
     let mut run = async |line: &str| {
@@ -111,7 +111,7 @@ fn init_writes_a_valid_file_for_each_source_and_impossible_settings_are_refused(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn inbox_commands_create_and_purge_the_table() {
-    let db = Database::shared("inbox_commands").await;
+    let db = Database::shared("inbox_commands");
     let config = RelayConfig::new(&db.url());
     db.psql(&call(&config, &["inbox", "sql"], 0));
     db.psql("INSERT INTO inbox.processed_events SELECT 'billing', gen_random_uuid(), now() - days * interval '1 day' FROM unnest('{1,31}'::int[]) AS days");

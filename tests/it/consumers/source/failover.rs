@@ -7,7 +7,7 @@ use tokio::task::block_in_place;
 
 use super::{Handler, INVOICES, Language, TABLES, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 
 const QUEUED: &str = "SELECT count(*) FROM consumer_billing.events";
 const OWNED: &str = "SELECT count(owner) > 0 AND count(owner) = count(*) FROM consumer_billing.buckets";
@@ -30,10 +30,8 @@ async fn python_handler_repeats_a_lost_write_on_redis() {
     publish(&subscription, &[placed(1, 1)]).await;
     let relay = config.start_with(&[]).await;
     let standby_gives = |query, expected| block_in_place(|| standby.psql(query)).is_ok_and(|found| found == expected);
-    until(seconds(90), "the standby has the event and leases", async || {
-        standby_gives(QUEUED, "1") && standby_gives(OWNED, "t")
-    })
-    .await;
+    until("the standby has the event and leases", async || standby_gives(QUEUED, "1") && standby_gives(OWNED, "t"))
+        .await;
 
     // The invoice commits on the primary alone.
     replication.hold_replies();

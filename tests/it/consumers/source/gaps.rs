@@ -7,7 +7,7 @@ use tokio::task::block_in_place;
 
 use super::{call, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
@@ -23,7 +23,7 @@ fn orders(numbers: std::ops::Range<i64>) -> Vec<Envelope> {
 }
 
 async fn wait_for_status(config: &RelayConfig, text: &str) -> String {
-    until(seconds(60), text, async || call(config, &["status"], 0).contains(text)).await;
+    until(text, async || call(config, &["status"], 0).contains(text)).await;
     call(config, &["status"], 0)
 }
 
@@ -32,7 +32,7 @@ async fn pages_for_gap(relay: &Relay) -> bool {
 }
 
 async fn gap_is_reported_until_acknowledged(broker: &str, range: &str) {
-    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("gaps").await);
+    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("gaps"));
     let config = printing(&db, &subscription);
     let relay = config.start_with(&[]).await;
     publish(&subscription, &orders(0..3)).await;
@@ -50,12 +50,12 @@ async fn gap_is_reported_until_acknowledged(broker: &str, range: &str) {
     assert!(wait_for_status(&config, "no_relay").await.contains("messages_lost"));
 
     let relay = config.start_with(&[]).await;
-    until(seconds(60), "the problem survives a restart", async || pages_for_gap(&relay).await).await;
-    until(seconds(60), "the replica is ready", async || relay.probe("/readyz").await.0 == 200).await;
+    until("the problem survives a restart", async || pages_for_gap(&relay).await).await;
+    until("the replica is ready", async || relay.probe("/readyz").await.0 == 200).await;
     assert!(call(&config, &["gaps", "list"], 0).contains(range));
     assert!(call(&config, &["gaps", "acknowledge", "--reason", "sent again"], 0).contains("gaps acknowledged: 1"));
     assert!(call(&config, &["audit", "list"], 0).contains("sent again"));
-    until(seconds(60), "the problem ends", async || !pages_for_gap(&relay).await).await;
+    until("the problem ends", async || !pages_for_gap(&relay).await).await;
     assert!(call(&config, &["gaps", "acknowledge"], 0).contains("gaps acknowledged: 0"));
 }
 
@@ -76,7 +76,7 @@ async fn on_redis() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lag_on_redis_is_shown_and_a_position_that_an_operator_has_moved_is_kept() {
-    let (subscription, db) = (Subscription::provision("redis").await, Database::shared("lag").await);
+    let (subscription, db) = (Subscription::provision("redis").await, Database::shared("lag"));
     let config = printing(&db, &subscription);
     // Nothing listens on port 1, so the local queue stays full.
     let stuck = source(&db, &subscription).with("source.max_backlog", "2").with_short_lease();
@@ -100,7 +100,7 @@ async fn lag_on_redis_is_shown_and_a_position_that_an_operator_has_moved_is_kept
 
 #[tokio::test(flavor = "multi_thread")]
 async fn source_on_nats_works_without_the_table_and_says_so() {
-    let (subscription, db) = (Subscription::provision("nats").await, Database::shared("no_positions").await);
+    let (subscription, db) = (Subscription::provision("nats").await, Database::shared("no_positions"));
     let config = printing(&db, &subscription);
     db.psql("DROP TABLE consumer_billing.positions");
     assert!(call(&config, &["migrate", "status"], 1).contains("pending for consumer_billing.positions"));
@@ -128,12 +128,12 @@ async fn check_warns_of_an_asynchronous_standby_with_rabbitmq() {
     assert!(warns());
     db.psql("ALTER SYSTEM SET synchronous_standby_names = '*'");
     db.psql("SELECT pg_reload_conf()");
-    until(seconds(60), "a synchronous standby is safe", async || !warns()).await;
+    until("a synchronous standby is safe", async || !warns()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn source_stands_by_with_growing_lag_while_rabbitmq_waits_for_another_consumer() {
-    let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("standby").await);
+    let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("standby"));
     let config = printing(&db, &subscription);
     let url = format!("{}&prefetch=1", subscription.urls()[1]);
     let mut frozen = outbox_relay::url::subscriber(&url).unwrap();

@@ -7,12 +7,12 @@ use tokio::net::TcpStream;
 
 use super::{Handler, INVOICES, Language, TABLES, call, event, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 
 const DEAD: &str = "SELECT string_agg(reason_kind, ' ' ORDER BY reason_kind) FROM consumer_billing.dead_letters";
 
 async fn handler_bills_rejects_and_waits(language: Language, broker: &str) {
-    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("source_handler").await);
+    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("source_handler"));
     db.psql(&format!("{TABLES}; ALTER TABLE invoices ADD CONSTRAINT unlucky CHECK (order_id <> 13)"));
     let handler = Handler::new(language);
     let config = handler.route(source(&db, &subscription)).with_short_lease().with("relay.max_attempts", "1");
@@ -25,15 +25,14 @@ async fn handler_bills_rejects_and_waits(language: Language, broker: &str) {
     // One failed attempt would make a dead letter. First the handler is down, and then its database.
     // The routes become ready independently, so read the reasons of both.
     let reasons = async || relay.probe("/readyz").await.1.to_string();
-    until(seconds(60), "the handler is missed", async || reasons().await.contains("no connection")).await;
+    until("the handler is missed", async || reasons().await.contains("no connection")).await;
     let mut process = handler.start("postgres://postgres@127.0.0.1:1/absent");
-    until(seconds(60), "the outage is reported", async || relay.logged("503") > 0 || reasons().await.contains("503"))
-        .await;
+    until("the outage is reported", async || relay.logged("503") > 0 || reasons().await.contains("503")).await;
     process.kill().await.unwrap();
     let _process = handler.start(&db.url());
     wait_for(&db, INVOICES, "1 2").await;
     let is_counted = async || relay.scrape().await.contains("outbox_events_dropped_total{route=\"rest\"} 1\n");
-    until(seconds(60), "the unwanted event is counted", is_counted).await;
+    until("the unwanted event is counted", is_counted).await;
 
     publish(&subscription, &[placed(2, 13)]).await;
     wait_for(&db, DEAD, "failed").await;
@@ -64,14 +63,14 @@ async fn node_on_rabbitmq() {
 }
 
 async fn read_only_database_is_an_outage(language: Language) {
-    let db = Database::shared("source_read_only").await;
+    let db = Database::shared("source_read_only");
     db.psql(TABLES);
     let name = db.psql("SELECT quote_ident(current_database())");
     db.psql(&format!("ALTER DATABASE {name} SET default_transaction_read_only = on"));
     let handler = Handler::new(language);
     let _process = handler.start(&db.url());
     let connect = async || TcpStream::connect(("127.0.0.1", handler.port)).await;
-    until(seconds(60), "the handler listens", async || connect().await.is_ok()).await;
+    until("the handler listens", async || connect().await.is_ok()).await;
 
     let body = r#"{"order": 1}"#;
     let request = format!(
@@ -99,7 +98,7 @@ async fn node_takes_a_read_only_database_for_an_outage() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn python_bug_on_a_quiet_route_is_a_retry_at_once_on_nats() {
-    let (subscription, db) = (Subscription::provision("nats").await, Database::shared("source_bug").await);
+    let (subscription, db) = (Subscription::provision("nats").await, Database::shared("source_bug"));
     let handler = Handler::new(Language::Python);
     let config =
         handler.route(source(&db, &subscription)).with("relay.retry_initial", "1h").with("relay.retry_max", "1h");
@@ -115,7 +114,7 @@ async fn python_bug_on_a_quiet_route_is_a_retry_at_once_on_nats() {
 #[tokio::test(flavor = "multi_thread")]
 async fn full_queue_leaves_the_backlog_in_nats_and_a_bridge_to_redis_keeps_its_order() {
     let (from, to) = (Subscription::provision("nats").await, Subscription::provision("redis").await);
-    let db = Database::shared("source_bridge").await;
+    let db = Database::shared("source_bridge");
     let config = source(&db, &from).with("source.max_backlog", "10").with("route.0.name", "bridge");
     let config = config.with("route.0.redis.stream", &to.name).with_short_lease();
     let events: Vec<_> = (1..=40).map(|order| placed(1, order)).collect();
@@ -130,7 +129,7 @@ async fn full_queue_leaves_the_backlog_in_nats_and_a_bridge_to_redis_keeps_its_o
 
     let _relay = config.with("route.0.redis.url", &to.url).start_with(&[]).await;
     let (mut subscriber, mut bridged) = (to.subscriber(), Vec::new());
-    until(seconds(90), "every event is bridged", async || {
+    until("every event is bridged", async || {
         for delivery in subscriber.receive(100).await.unwrap_or_default() {
             let outbox_core::Delivery::Event(event) = delivery else { panic!("{delivery:?}") };
             bridged.push(event.event_id);

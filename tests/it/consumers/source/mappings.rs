@@ -13,7 +13,7 @@ const MAPPING: &str = r#"{"event_type": {"path": ["pattern"]}, "aggregate_type":
                           "aggregate_id": {"path": ["data", "orderId"]}, "payload": {"path": ["data"]}}"#;
 
 async fn plain_client_is_handled_once_the_mapping_is_right(broker: &str) {
-    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("source_mapping").await);
+    let (subscription, db) = (Subscription::provision(broker).await, Database::shared("source_mapping"));
     db.psql(TABLES);
     let handler = Handler::new(Language::Node);
     let _process = handler.start(&db.url());
@@ -68,7 +68,7 @@ const client = new ClientRMQ({ urls: [url], queue, noAssert: true });
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads NestJS"]
 async fn node_handles_nestjs_on_rabbitmq() {
-    let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("source_nestjs").await);
+    let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("source_nestjs"));
     db.psql(TABLES);
     let packages = block_in_place(|| require("node", drivers::nestjs(&|_| {})));
     let mut producer = Command::new("node");

@@ -21,7 +21,7 @@ use tokio::process::{Child, Command};
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::relay::RelayConfig;
 
 /// The tutorial's tables, with a column that records the order of the invoices.
@@ -109,5 +109,5 @@ async fn publish(subscription: &Subscription, events: &[Envelope]) {
 }
 
 async fn wait_for(db: &Database, query: &str, expected: &str) {
-    until(seconds(90), &format!("{query} gives {expected}"), async || db.psql(query) == expected).await;
+    until(&format!("{query} gives {expected}"), async || db.psql(query) == expected).await;
 }

@@ -35,7 +35,7 @@ async fn endpoint() -> WebhookEndpoint {
 /// Waits until the endpoint has received this many distinct events.
 async fn receives(endpoint: &mut WebhookEndpoint, events: usize) {
     let what = format!("{events} events arrive");
-    until(LIMIT, &what, async || HashSet::<_>::from_iter(endpoint.arrived().await).len() >= events).await;
+    until(&what, async || HashSet::<_>::from_iter(endpoint.arrived().await).len() >= events).await;
 }
 
 fn publisher(db: &Database, stream: &Subscription) -> RelayConfig {
@@ -101,7 +101,7 @@ async fn two_variables_move_a_file_between_rabbitmq_nats_and_sqs() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_destination_wraps_once_and_a_binary_payload_is_a_dead_letter() {
-    let db = Database::shared("one_file_wrapper").await;
+    let db = Database::shared("one_file_wrapper");
     let mut queued = endpoint().await;
     let mut plain = endpoint().await;
     let config = RelayConfig::new(&db.url())
@@ -126,7 +126,7 @@ async fn each_destination_wraps_once_and_a_binary_payload_is_a_dead_letter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nats_source_that_is_down_is_named_and_delays_no_other_part() {
-    let db = Database::shared("one_file_outage").await;
+    let db = Database::shared("one_file_outage");
     let orders = Subscription::provision("nats").await;
     let payments = Subscription::provision("nats").await;
     let proxy = FaultProxy::start(authority(&payments.url)).await.unwrap();
@@ -150,7 +150,7 @@ async fn nats_source_that_is_down_is_named_and_delays_no_other_part() {
     };
     let checked = call(&config, &["check", "--connect"], 1);
     assert!(has_line(&checked, "error: ", &payments) && has_line(&checked, "ok: ", &orders), "{checked}");
-    until(LIMIT, "status names the source", async || {
+    until("status names the source", async || {
         let status = call(&config, &["status"], 0);
         status.starts_with("failing: ")
             && has_line(&status, "intake_failing", &payments)
@@ -164,14 +164,14 @@ async fn nats_source_that_is_down_is_named_and_delays_no_other_part() {
     proxy.apply(Mode::Pass).await;
     receives(&mut handler, 3).await;
     assert!(!handler.arrived().await[before..].contains(&in_both.event_id), "the second copy is dropped");
-    until(LIMIT, "status recovers", async || call(&config, &["status"], 0).starts_with("healthy: no problems\n")).await;
-    until(LIMIT, "at most 7 connections stay open", async || (1..=7).contains(&db.number(CONNECTIONS).await)).await;
+    until("status recovers", async || call(&config, &["status"], 0).starts_with("healthy: no problems\n")).await;
+    until("at most 7 connections stay open", async || (1..=7).contains(&db.number(CONNECTIONS).await)).await;
     assert_eq!(relay.stop().await, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nats_source_becomes_a_consumer_in_a_rolling_deploy() {
-    let db = Database::shared("one_file_deploy").await;
+    let db = Database::shared("one_file_deploy");
     let orders = Subscription::provision("nats").await;
     let mut handler = endpoint().await;
     load::prepare(&db).await;

@@ -5,7 +5,7 @@ use outbox_testkit::subscriber_suite::Subscription as _;
 
 use super::{call, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
@@ -27,7 +27,7 @@ struct Case {
 
 impl Case {
     async fn new(broker: &str) -> Self {
-        let (subscription, db) = (Subscription::provision(broker).await, Database::shared("recreated").await);
+        let (subscription, db) = (Subscription::provision(broker).await, Database::shared("recreated"));
         let config = source(&db, &subscription).with("route.0.name", "out").with("route.0.stdout", "{}");
         let mut case =
             Self { subscription, db, config: config.with("source.max_backlog", "3").with_short_lease(), sent: 0 };
@@ -48,7 +48,7 @@ impl Case {
 
     async fn start(&self) -> Relay {
         let relay = self.config.start_with(&[]).await;
-        until(seconds(60), "the relay is ready", async || relay.probe("/readyz").await.0 == 200).await;
+        until("the relay is ready", async || relay.probe("/readyz").await.0 == 200).await;
         relay
     }
 
@@ -84,9 +84,7 @@ impl Case {
 
 async fn forgotten_subscription_resumes_at_its_position(broker: &str, state: State) {
     let mut case = Case::new(broker).await;
-    let forget = async |subscription: &Subscription| {
-        until(seconds(60), "it is deleted", async || subscription.forget().await).await
-    };
+    let forget = async |subscription: &Subscription| until("it is deleted", async || subscription.forget().await).await;
     case.survives(state, forget).await;
     assert_eq!(case.db.psql(JUMPS), "");
 }
@@ -97,7 +95,7 @@ async fn recreated_log_is_received_and_reported(broker: &str, state: State) {
     let _relay = case.survives(state, recreate).await;
     if case.has_positions() {
         wait_for(&case.db, JUMPS, "possible-gap").await;
-        until(seconds(60), "status warns", async || call(&case.config, &["status"], 0).contains("possible_gap")).await;
+        until("status warns", async || call(&case.config, &["status"], 0).contains("possible_gap")).await;
     }
 }
 
@@ -180,7 +178,7 @@ async fn replica_that_stays_full_gives_rabbitmq_its_messages_back() {
     let held = async |subscription: &Subscription| {
         publish(subscription, &[placed(1, 9)]).await;
         let mut other = subscription.subscriber();
-        until(seconds(90), "another subscriber gets it", async || !other.receive(1).await.unwrap().is_empty()).await;
+        until("another subscriber gets it", async || !other.receive(1).await.unwrap().is_empty()).await;
         other.acknowledge().await.unwrap();
     };
     Box::pin(case.survives(State::Full, held)).await;

@@ -21,7 +21,7 @@ use tokio::task::JoinHandle;
 
 use self::store::{Bug, FaultyStore, Gate};
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::embedded::config;
 use crate::fixtures::load;
 use crate::fixtures::recorder::Recorder;
@@ -44,7 +44,7 @@ impl Running {
     }
 
     async fn owns(&self) {
-        until(seconds(30), "the relay owns its share", || async { self.health.status().owner }).await;
+        until("the relay owns its share", || async { self.health.status().owner }).await;
     }
 }
 
@@ -129,7 +129,7 @@ async fn owns_all(relay: &Running, db: &Database) {
     relay.owns().await;
     let all = "SELECT count(*) FROM (SELECT FROM outbox.buckets AS b JOIN outbox.relays AS r ON r.id = b.owner
                 GROUP BY b.owner HAVING count(*) = 64 AND (SELECT count(*) FROM outbox.relays) = 1) AS owners";
-    until(seconds(30), "one relay owns all buckets", || async { db.number(all).await == 1 }).await;
+    until("one relay owns all buckets", || async { db.number(all).await == 1 }).await;
 }
 
 async fn commit(conn: &mut PgConnection, aggregate: &str) {
@@ -140,7 +140,7 @@ async fn commit(conn: &mut PgConnection, aggregate: &str) {
 
 /// Waits for `arrivals` distinct events and any stragglers, then runs the history checker.
 async fn verdict(db: &Database, recorder: &Recorder, arrivals: usize) -> Verdict {
-    recorder.wait_distinct(arrivals, seconds(20)).await;
+    recorder.wait_distinct(arrivals).await;
     pass(GRACE_PERIOD).await;
     let verdict = load::history(db).await.judge(recorder.arrivals());
     println!("{verdict}");
@@ -158,7 +158,7 @@ async fn late_commit(bug: Bug) -> Verdict {
     let mut late = first.begin().await.unwrap();
     load::write(&mut late, "late").await.unwrap();
     commit(&mut db.connect().await, "other").await;
-    recorder.wait_distinct(1, seconds(30)).await;
+    recorder.wait_distinct(1).await;
     let closed = store.reads.write().await;
     late.commit().await.unwrap();
     commit(&mut second, "late").await;
@@ -169,14 +169,11 @@ async fn late_commit(bug: Bug) -> Verdict {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_missing_or_delayed_look_back() {
-    within(seconds(90), async {
-        let control = late_commit(Bug::None).await;
-        assert!(control.holds() && control.committed == 3, "{control}");
-        assert_eq!(late_commit(Bug::NoLookBack).await.lost, 1);
-        assert_eq!(late_commit(Bug::LookBackByTimer).await.order_violations, 1);
-        assert_eq!(late_commit(Bug::OtherSnapshot).await.order_violations, 1);
-    })
-    .await;
+    let control = late_commit(Bug::None).await;
+    assert!(control.holds() && control.committed == 3, "{control}");
+    assert_eq!(late_commit(Bug::NoLookBack).await.lost, 1);
+    assert_eq!(late_commit(Bug::LookBackByTimer).await.order_violations, 1);
+    assert_eq!(late_commit(Bug::OtherSnapshot).await.order_violations, 1);
 }
 
 /// The relay crashes after the publisher has accepted events but before it has sent them.
@@ -191,10 +188,9 @@ async fn crash_before_acknowledgement(acks_early: bool) -> Verdict {
         commit(&mut db.connect().await, &format!("a{number}")).await;
     }
     if acks_early {
-        until(seconds(30), "all events are settled", || async { db.count("events").await == 0 }).await;
+        until("all events are settled", || async { db.count("events").await == 0 }).await;
     } else {
-        until(seconds(30), "all events are in flight", || async { relay.health.gauges().in_flight.load(Relaxed) == 5 })
-            .await;
+        until("all events are in flight", || async { relay.health.gauges().in_flight.load(Relaxed) == 5 }).await;
     }
     drop(relay);
     let next = Running::start(config(), FaultyStore::new(&db.url(), Bug::None), Arc::<Recorder>::clone(&recorder));
@@ -205,12 +201,9 @@ async fn crash_before_acknowledgement(acks_early: bool) -> Verdict {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn checker_detects_premature_acknowledgement() {
-    within(seconds(120), async {
-        let control = crash_before_acknowledgement(false).await;
-        assert!(control.holds() && control.committed == 5, "{control}");
-        assert_eq!(crash_before_acknowledgement(true).await.lost, 5);
-    })
-    .await;
+    let control = crash_before_acknowledgement(false).await;
+    assert!(control.holds() && control.committed == 5, "{control}");
+    assert_eq!(crash_before_acknowledgement(true).await.lost, 5);
 }
 
 /// Two relays share the route. One never gets acknowledgements and then crashes. By then the other relay's cursor has
@@ -226,7 +219,7 @@ async fn crash_of_peer(bug: Bug) -> Verdict {
     let dying = Running::start(config, FaultyStore::new(&db.url(), Bug::None), Arc::new(silent));
     dying.owns().await;
     let halves = "SELECT count(*) FROM (SELECT FROM outbox.buckets GROUP BY owner HAVING count(*) = 32) AS owners";
-    until(seconds(30), "each relay owns half of the buckets", || async { db.number(halves).await == 2 }).await;
+    until("each relay owns half of the buckets", || async { db.number(halves).await == 2 }).await;
     // Commit all events at once, so that the stalled relay sends its events in one or two publish calls. Its calls
     // never return, and it makes at most 16 concurrently.
     let mut conn = db.connect().await;
@@ -235,7 +228,7 @@ async fn crash_of_peer(bug: Bug) -> Verdict {
         load::write(&mut tx, &format!("a{number}")).await.unwrap();
     }
     tx.commit().await.unwrap();
-    until(seconds(20), "the survivor has delivered its own events", || async {
+    until("the survivor has delivered its own events", || async {
         let held = dying.health.gauges().in_flight.load(Relaxed);
         held > 0 && recorder.distinct() as u64 + held == 40
     })
@@ -249,12 +242,9 @@ async fn crash_of_peer(bug: Bug) -> Verdict {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn checker_detects_events_lost_by_a_relay_that_does_not_rescan_after_a_takeover() {
-    within(seconds(180), async {
-        let control = crash_of_peer(Bug::None).await;
-        assert!(control.holds() && control.committed == 40, "{control}");
-        assert!(crash_of_peer(Bug::NoCatchUp).await.lost > 0);
-    })
-    .await;
+    let control = crash_of_peer(Bug::None).await;
+    assert!(control.holds() && control.committed == 40, "{control}");
+    assert!(crash_of_peer(Bug::NoCatchUp).await.lost > 0);
 }
 
 /// A relay freezes before writing back a dead letter. Another relay takes over and is about to publish the same event.
@@ -271,19 +261,17 @@ async fn late_write_back(bug: Bug) -> Verdict {
     frozen.write_backs.set_open(false);
     commit(&mut db.connect().await, "a").await;
     let left = || rejecting.fails.as_ref().map_or(0, |(_, left)| left.load(Relaxed));
-    until(seconds(30), "the event is rejected", || async { left() == 0 }).await;
+    until("the event is rejected", || async { left() == 0 }).await;
     frozen.renewals.set_open(false);
     let second = Gated::new(&recorder);
     second.gate.set_open(false);
     let gate = second.gate.clone();
     let second = Running::start(config, FaultyStore::new(&db.url(), Bug::None), Arc::new(second));
-    until(seconds(30), "the second relay has the event in flight", || async {
-        second.health.gauges().in_flight.load(Relaxed) == 1
-    })
-    .await;
+    until("the second relay has the event in flight", || async { second.health.gauges().in_flight.load(Relaxed) == 1 })
+        .await;
     frozen.write_backs.set_open(true);
     let arrivals = if bug == Bug::NoFencing {
-        until(seconds(20), "the late write-back is done", || async { db.count("dead_letters").await == 1 }).await;
+        until("the late write-back is done", || async { db.count("dead_letters").await == 1 }).await;
         0
     } else {
         pass(GRACE_PERIOD).await;
@@ -305,12 +293,9 @@ async fn late_write_back(bug: Bug) -> Verdict {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "slow; runs with --full"]
 async fn checker_detects_unfenced_write_back() {
-    within(seconds(180), async {
-        let control = late_write_back(Bug::None).await;
-        assert!(control.holds() && control.committed == 1, "{control}");
-        assert_eq!(late_write_back(Bug::NoFencing).await.lost, 1);
-    })
-    .await;
+    let control = late_write_back(Bug::None).await;
+    assert!(control.holds() && control.committed == 1, "{control}");
+    assert_eq!(late_write_back(Bug::NoFencing).await.lost, 1);
 }
 
 /// The ID sequence restarts while an acknowledged event is about to be deleted.
@@ -321,14 +306,14 @@ async fn reused_ids(bug: Bug) -> Verdict {
     relay.owns().await;
     store.settles.set_open(false);
     commit(&mut db.connect().await, "a").await;
-    recorder.wait_distinct(1, seconds(30)).await;
+    recorder.wait_distinct(1).await;
     let closed = store.reads.write().await;
     let mut conn = db.connect().await;
     run(&mut conn, "TRUNCATE outbox.events RESTART IDENTITY").await;
     commit(&mut conn, "b").await;
     store.settles.set_open(true);
     let arrivals = if bug == Bug::SettlesById {
-        until(seconds(20), "the settle is done", || async { db.count("events").await == 0 }).await;
+        until("the settle is done", || async { db.count("events").await == 0 }).await;
         1
     } else {
         pass(GRACE_PERIOD).await;
@@ -340,12 +325,9 @@ async fn reused_ids(bug: Bug) -> Verdict {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_settle_that_matches_row_id_but_not_event_id() {
-    within(seconds(90), async {
-        let control = reused_ids(Bug::None).await;
-        assert!(control.holds() && control.committed == 2, "{control}");
-        assert_eq!(reused_ids(Bug::SettlesById).await.lost, 1);
-    })
-    .await;
+    let control = reused_ids(Bug::None).await;
+    assert!(control.holds() && control.committed == 2, "{control}");
+    assert_eq!(reused_ids(Bug::SettlesById).await.lost, 1);
 }
 
 /// The first of an aggregate's two events fails. If the publisher falsely declares that it keeps order within a batch,
@@ -367,10 +349,7 @@ async fn failed_head(keeps_order_in_batch: bool) -> Verdict {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_later_event_overtaking_a_retry() {
-    within(seconds(90), async {
-        let control = failed_head(false).await;
-        assert!(control.holds() && control.committed == 2, "{control}");
-        assert_eq!(failed_head(true).await.order_violations, 1);
-    })
-    .await;
+    let control = failed_head(false).await;
+    assert!(control.holds() && control.committed == 2, "{control}");
+    assert_eq!(failed_head(true).await.order_violations, 1);
 }

@@ -6,7 +6,7 @@ use outbox_testkit::services::process::free_port;
 
 use super::recording::{Recording, alert_of};
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 const TENANTS: usize = 30;
@@ -20,7 +20,7 @@ async fn scrape(relays: &[(&'static str, &Relay)]) -> Vec<(&'static str, String)
 }
 
 async fn shows(relay: &Relay, line: &str) {
-    until(seconds(90), line, async || relay.scrape().await.contains(line)).await;
+    until(line, async || relay.scrape().await.contains(line)).await;
 }
 
 #[test]
@@ -37,18 +37,18 @@ fn every_error_has_one_critical_alert() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn burst_and_rolling_restart_page_nobody() {
-    let db = Database::shared("alerts_healthy").await;
+    let db = Database::shared("alerts_healthy");
     let config = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");
     let (mut conn, mut recording) = (db.connect().await, Recording::default());
     let burst = "SELECT outbox.enqueue('order', (n % 100)::text, 'placed', '{}') FROM generate_series(1, 20000) AS n";
-    let drained = || until(seconds(120), "the outbox is empty", async || db.count("events").await == 0);
+    let drained = || until("the outbox is empty", async || db.count("events").await == 0);
     let old = config.start().await;
-    old.wait_owner(seconds(20)).await;
+    old.wait_owner().await;
     recording
         .during(async || scrape(&[("old", &old)]).await, async { (run(&mut conn, burst).await, drained().await) })
         .await;
     let new = config.start().await;
-    recording.during(async || scrape(&[("old", &old), ("new", &new)]).await, new.wait_owner(seconds(20))).await;
+    recording.during(async || scrape(&[("old", &old), ("new", &new)]).await, new.wait_owner()).await;
     run(&mut conn, burst).await;
     assert_eq!(old.stop().await, Some(0));
     let settled = async {

@@ -247,12 +247,12 @@ impl Deployment {
         for schema in [self.entry(), self.database.schema.as_str()] {
             let pending = format!("SELECT count(*) FROM {schema}.events");
             let what = format!("{schema} is empty in {}", self.capture.slot);
-            until(DEADLINE, &what, async || number(&mut conn, &pending).await == 0).await;
+            until(&what, async || number(&mut conn, &pending).await == 0).await;
         }
         let relay = self.relay.as_ref().unwrap();
-        until(DEADLINE, "the relay is ready", async || relay.get("/readyz").await.0).await;
+        until("the relay is ready", async || relay.get("/readyz").await.0).await;
         // A recording repeats its last scrape, which must not hold a sample from the start-up.
-        until(DEADLINE, "the sample is healthy", async || is_healthy(&relay.get("/metrics").await.1)).await;
+        until("the sample is healthy", async || is_healthy(&relay.get("/metrics").await.1)).await;
     }
 
     /// Renames the aggregate ID in the table and the mapping, once the status of capture names the missing column.
@@ -260,7 +260,7 @@ impl Deployment {
         let admin = CaptureAdmin::new(&self.database, &self.capture).unwrap();
         let has_reason =
             async || Box::pin(admin.status()).await.unwrap().problem.is_some_and(|text| text.contains(from));
-        until(DEADLINE, "the status has the relay's reason", has_reason).await;
+        until("the status has the relay's reason", has_reason).await;
         self.stop().await;
         self.sql(&format!("ALTER TABLE outboxevent RENAME {from} TO {to}")).await;
         self.capture = CaptureConfig::new(&self.capture.slot)
@@ -305,13 +305,9 @@ impl Deployment {
         }
         let severity = code.map(Code::severity);
         let exit_code = severity.map_or(0, |severity| if severity == Severity::Error { 2 } else { 1 });
-        until(DEADLINE, "the exit code", async || {
-            self.run("status --exit-code").await.status.code() == Some(exit_code)
-        })
-        .await;
+        until("the exit code", async || self.run("status --exit-code").await.status.code() == Some(exit_code)).await;
         if let Some(relay) = &self.relay {
-            until(DEADLINE, &format!("readiness with {code:?}"), async || relay.get("/readyz").await.0 == is_ready)
-                .await;
+            until(&format!("readiness with {code:?}"), async || relay.get("/readyz").await.0 == is_ready).await;
             assert_eq!(
                 relay.get("/metrics").await.1.contains("outbox_consumer_receiving"),
                 matches!(self.kind, Kind::Consumer | Kind::Service | Kind::Binary)
@@ -330,16 +326,14 @@ impl Deployment {
             problems.any(|problem| problem["code"] == code.as_str() && problem["scope"]["outbox"] == part)
         };
         if self.kind.has_file_with_parts() {
-            until(DEADLINE, "status names the part", async || is_listed(self.command("status --output json").await))
-                .await;
+            until("status names the part", async || is_listed(self.command("status --output json").await)).await;
             for server in self.relay.iter().chain([&self.console]) {
-                until(DEADLINE, "the API names the part", async || is_listed(server.get("/api/v1/status").await.1))
-                    .await;
+                until("the API names the part", async || is_listed(server.get("/api/v1/status").await.1)).await;
             }
         }
         let Some(relay) = &self.relay else { return };
         let label = format!("outbox=\"{part}\"");
-        until(DEADLINE, "the other parts are healthy", async || {
+        until("the other parts are healthy", async || {
             let metrics = relay.get("/metrics").await.1;
             is_healthy(&metrics.split_inclusive('\n').filter(|line| !line.contains(&label)).collect::<String>())
         })
