@@ -79,7 +79,7 @@ cargo xtask <command>
   test [--ci|--full] [-p PACKAGE] [-E FILTERSET] [NAME...] [nextest options]
                                            run the tests with the servers that they need; list those that cannot run
        --unit                              only tests that need no server or tool
-       --ignored                           include the slowest tests, in their short variants
+       --ignored                           include the tests of --full, with smaller workloads
        --strict                            fail if a selected test cannot run
        --pg MAJOR, --relays N              set the PostgreSQL version, and the relays per end-to-end test
   bench [SCENARIO...] [--quick] [--help]   benchmark the relay against baselines (docs/performance.md)

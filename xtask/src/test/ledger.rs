@@ -34,14 +34,14 @@ impl Drop for Ledger {
     }
 }
 
-/// Fails if a test skipped itself, or used a service that [`NEEDS`] does not declare for it.
+/// Fails if a test skipped itself, or used a service that its path does not name.
 pub(super) fn verify(ledger: &str) -> Outcome {
     let problem = |line: &str| match line.split('\t').collect::<Vec<_>>()[..] {
         [key, "skipped", name, binary] => Some(format!("{binary} {name} passed without `{key}`; call `require`")),
         [key, "used", name, binary] => {
             let test = Test { binary: binary.to_owned(), name: name.to_owned() };
             let is_declared = NEEDS.iter().any(|need| need.key == key && need.tests.contains(&test));
-            (!is_declared).then(|| format!("{binary} {name} uses `{key}`; add it to xtask/src/test/needs.rs"))
+            (!is_declared).then(|| format!("{binary} {name} uses `{key}`; name it as xtask/src/test/needs.rs says"))
         }
         _ => None,
     };

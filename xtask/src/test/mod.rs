@@ -35,19 +35,24 @@ pub(crate) fn run_with(arguments: &[&str], environment: &[(&str, String)]) -> Ou
 }
 
 fn run_steps(options: &Options, environment: &[(&str, String)]) -> Outcome {
-    let tests = step("build", || list(options))?;
+    let built = step("build", || list(options))?;
+    let mut excluded: Vec<&Need> = NEEDS.iter().filter(|need| !options.allows(need)).collect();
+    excluded.retain(|need| built.iter().any(|test| need.tests.contains(test)));
+
+    let mut tests = built.clone();
+    tests.retain(|test| !excluded.iter().any(|need| need.tests.contains(test)));
     if tests.is_empty() {
         return Err("no test matches the selection; `--ignored` also searches the slowest tests".to_owned());
     }
+
     let needs: Vec<&Need> = NEEDS.iter().filter(|need| tests.iter().any(|test| need.tests.contains(test))).collect();
-    let (provided, mut excluded) = if options.is_unit { (Vec::new(), needs) } else { (needs, Vec::new()) };
-    let (servers, missing) = step("servers and tools", || provision::provide(&provided, options.pg_major))?;
+    let (servers, missing) = step("servers and tools", || provision::provide(&needs, options.pg_major))?;
     let not_run = describe(&missing, &tests);
     if options.is_strict && missing.iter().any(|missing| !missing.is_expected) {
         return Err(format!("these tests cannot run:\n{not_run}"));
     }
     excluded.extend(missing.iter().map(|missing| missing.need));
-    let excluded: Vec<String> = excluded.iter().map(|need| need.tests.filterset(&tests)).collect();
+    let excluded: Vec<String> = excluded.iter().map(|need| need.tests.filterset(&built)).collect();
 
     let (ledger, mut command) = (Ledger::new()?, cargo_tool("nextest", &["run"])?);
     command.args(options.selection(&excluded)).args(&options.runner);
@@ -57,11 +62,13 @@ fn run_steps(options: &Options, environment: &[(&str, String)]) -> Outcome {
     command.envs((options.tier == Tier::Ci).then_some(("OUTBOX_TEST_CI", "1")));
     command.envs((options.tier == Tier::Full).then_some(("OUTBOX_TEST_FULL", "1")));
     command.envs(options.relays.map(|relays| ("OUTBOX_TEST_RELAYS", relays.to_string())));
+
     let passed = step("tests", || run_tests(&mut command, options.tier));
     drop(servers);
     if !missing.is_empty() {
         print!("\n==== not run\n{not_run}");
     }
+
     let recorded = ledger.text()?;
     ledger::verify(&recorded).and(passed)?;
     if options.is_whole_tier() && options.tier >= Tier::Ci {

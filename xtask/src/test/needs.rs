@@ -1,8 +1,8 @@
-//! Which tests need which servers and tools. A run fails if a test uses one that is not declared here.
+//! The servers and tools, and the words by which a test's path names them. A run fails if a test uses any other.
 
 use outbox_services::{Result, browser, drivers, frameworks, install, nats, orms, postgres};
 
-use super::scope::Scope;
+use super::scope::{Scope, Suite};
 use crate::progress;
 
 pub(super) struct Need {
@@ -28,13 +28,17 @@ pub(super) enum Source {
     Installed(fn() -> Result<()>),
 }
 
-const CONSUMER: &str = "outbox-consumer::it";
-const END_TO_END: &str = "outbox-tests::it";
-const EXAMPLES: &str = "outbox-examples::it";
-const KAFKA: &str = "outbox-kafka::it";
-const LAUNCHERS: &str = "outbox-services::it";
-const PG: &str = "outbox-pg::it";
-const RELAY: &str = "outbox-relay::it";
+const AXUM_SERVICE: Suite = Suite { binary: "outbox-examples::bin/axum-service", prefix: "" };
+const COMMAND_LINE: Suite = Suite { binary: "outbox-relay::it", prefix: "cli::" };
+const CONSUMER: Suite = Suite { binary: "outbox-consumer::it", prefix: "" };
+const END_TO_END: Suite = Suite { binary: "outbox-tests::it", prefix: "" };
+const EXAMPLES: Suite = Suite { binary: "outbox-examples::it", prefix: "" };
+const KAFKA_RELAY: Suite = Suite { binary: "outbox-kafka::it", prefix: "relay_config::" };
+const MANUAL: Suite = Suite { binary: "outbox-tests::it", prefix: "manual::" };
+const STORE: Suite = Suite { binary: "outbox-pg::it", prefix: "" };
+
+/// The keys of the needs that `cargo xtask test` meets without a tier. A test with any other need runs with `--ci`.
+pub(super) const QUICK: [&str; 4] = ["pg", "amqp", "nats", "sqs"];
 
 const PYTHON: &str = "Python 3.10 or later with pip";
 const NODE: &str = "Node.js 20 or later with npm";
@@ -44,39 +48,28 @@ pub(super) static NEEDS: &[Need] = &[
         key: "pg",
         source: Source::Postgres,
         prerequisite: "PostgreSQL 14 or later",
-        tests: Scope(&[
-            ("outbox-pg", "db::cache::* db::primary::* db::session::* inbox::pool::* store::settle::*"),
-            (PG, "*"),
-            ("outbox-relay", "source::simulation::conformance::*"),
-            (RELAY, "cli::*"),
-            (CONSUMER, "*"),
-            (KAFKA, "relay_config::*"),
-            (LAUNCHERS, "postgres::*"),
-            (EXAMPLES, "*"),
-            ("outbox-examples::bin/axum-service", "*"),
-            (END_TO_END, "*"),
-        ]),
+        tests: Scope {
+            names: &["postgres"],
+            suites: &[STORE, CONSUMER, COMMAND_LINE, KAFKA_RELAY, EXAMPLES, AXUM_SERVICE, END_TO_END],
+        },
     },
     Need {
         key: "pg-15",
         source: Source::PostgresSince(15),
         prerequisite: "`--pg 15` or later",
-        tests: Scope(&[(END_TO_END, "database::server_settings::icu_*")]),
+        tests: Scope::named(&["postgres_15"]),
     },
     Need {
         key: "pg-17",
         source: Source::PostgresSince(17),
         prerequisite: "`--pg 17` or later",
-        tests: Scope(&[(
-            PG,
-            "unusual_rows::*transaction_timeout wal::setup::transaction_timeout_* wal::health::absent_*",
-        )]),
+        tests: Scope::named(&["postgres_17"]),
     },
     Need {
         key: "pg-18",
         source: Source::PostgresSince(18),
         prerequisite: "`--pg 18`",
-        tests: Scope(&[(PG, "wal::failover::failover_before_*")]),
+        tests: Scope::named(&["postgres_18"]),
     },
     Need {
         key: "pg-15-and-18",
@@ -87,56 +80,37 @@ pub(super) static NEEDS: &[Need] = &[
                 .try_for_each(|major| find(major).or_else(|_| install::postgres(major, &progress).map(drop)))
         }),
         prerequisite: "micromamba, or PostgreSQL 15 and 18",
-        tests: Scope(&[(END_TO_END, "manual::blue_green::*")]),
+        tests: Scope::named(&["blue_green"]),
     },
     Need {
         key: "citus",
         source: Source::Installed(|| postgres::Binaries::with_citus().map(drop)),
         prerequisite: "Citus 11 or later",
-        tests: Scope(&[(END_TO_END, "database::citus::*")]),
+        tests: Scope::named(&["citus"]),
     },
     Need {
         key: "relay",
         source: Source::Binaries("outbox-relay"),
         prerequisite: "the relay binary",
-        tests: Scope(&[(KAFKA, "relay_config::*"), (EXAMPLES, "*"), (END_TO_END, "*")]),
+        tests: Scope { names: &[], suites: &[KAFKA_RELAY, EXAMPLES, END_TO_END] },
     },
     Need {
         key: "examples",
         source: Source::Binaries("outbox-examples"),
         prerequisite: "the sample applications",
-        tests: Scope(&[(END_TO_END, "manual::*")]),
+        tests: Scope { names: &[], suites: &[MANUAL] },
     },
     Need {
         key: "amqp",
         source: Source::Broker("rabbitmq"),
         prerequisite: "RabbitMQ, micromamba or apt-get",
-        tests: Scope(&[
-            ("outbox-rabbitmq::it", "*"),
-            (LAUNCHERS, "rabbitmq::*"),
-            (
-                END_TO_END,
-                "*rabbitmq* brokers::formats::* chaos::* consumers::conformance::missing_* \
-                 database::failover::* delivery::large_events::* delivery::names_and_ids::* delivery::routes::* \
-                 failures::* manual::* operations::* ownership::* security::secrets::* !chaos::broken_replicas::*",
-            ),
-        ]),
+        tests: Scope { names: &["rabbitmq"], suites: &[END_TO_END] },
     },
     Need {
         key: "nats",
         source: Source::Broker("nats"),
         prerequisite: "nats-server 2.14 or later, or Python with pip",
-        tests: Scope(&[
-            ("outbox-nats::it", "*"),
-            (RELAY, "cli::init::*nats*"),
-            (LAUNCHERS, "nats::*"),
-            (
-                END_TO_END,
-                "*nats* manual::walkthrough::tutorial_* \
-                 brokers::production::* chaos::* consumers::conformance::missing_* delivery::routes::* \
-                 outboxes::chaos::*",
-            ),
-        ]),
+        tests: Scope { names: &["nats"], suites: &[END_TO_END] },
     },
     Need {
         key: "nats-2.9",
@@ -146,192 +120,152 @@ pub(super) static NEEDS: &[Need] = &[
                 .or_else(|_| nats::download(nats::Version::Old, &progress).map(drop))
         }),
         prerequisite: "Debian 12, or nats-server 2.9 on the PATH",
-        tests: Scope(&[
-            ("outbox-nats::it", "* !conformance::new_server::*"),
-            (LAUNCHERS, "nats::*"),
-            (END_TO_END, "*old_nats*"),
-        ]),
+        tests: Scope::named(&["old_nats"]),
     },
     Need {
         key: "nats-2.11",
         source: Source::Tool(&[], || nats::Binary::pinned("2.11.11").map(drop)),
         prerequisite: PYTHON,
-        tests: Scope(&[(END_TO_END, "brokers::production::*")]),
+        tests: Scope::named(&["nats_2_11"]),
     },
     Need {
         key: "kafka",
         source: Source::Broker("kafka"),
         prerequisite: "JDK 17 or later and Maven",
-        tests: Scope(&[
-            (KAFKA, "*"),
-            (LAUNCHERS, "kafka::*"),
-            (END_TO_END, "*kafka* *debezium* chaos::* !chaos::broken_replicas::* consumers::conformance::missing_*"),
-        ]),
+        tests: Scope::named(&["kafka", "debezium"]),
     },
     Need {
         key: "redis",
         source: Source::Broker("redis"),
         prerequisite: "valkey-server, redis-server 7 or later, or micromamba",
-        tests: Scope(&[
-            ("outbox-redis::it", "*"),
-            (LAUNCHERS, "redis::*"),
-            (END_TO_END, "*redis* consumers::conformance::missing_*"),
-        ]),
+        tests: Scope::named(&["redis"]),
     },
-    Need {
-        key: "sqs",
-        source: Source::Broker("sqs"),
-        prerequisite: NODE,
-        tests: Scope(&[
-            ("outbox-sqs::it", "*"),
-            (LAUNCHERS, "sqs::*"),
-            (END_TO_END, "*sqs* *sns* consumers::conformance::missing_*"),
-        ]),
-    },
-    Need {
-        key: "sns",
-        source: Source::Broker("sns"),
-        prerequisite: PYTHON,
-        tests: Scope(&[
-            ("outbox-sns::it", "*"),
-            ("outbox-sqs::it", "outages::*"),
-            (LAUNCHERS, "sqs::*"),
-            (END_TO_END, "*sns* failures::outages::*sqs*"),
-        ]),
-    },
+    Need { key: "sqs", source: Source::Broker("sqs"), prerequisite: NODE, tests: Scope::named(&["sqs", "sns"]) },
+    Need { key: "sns", source: Source::Broker("sns"), prerequisite: PYTHON, tests: Scope::named(&["sns", "moto"]) },
     Need {
         key: "pgbouncer",
         source: Source::Tool(&[], || install::pgbouncer(&progress).map(drop)),
         prerequisite: "PgBouncer or apt-get",
-        tests: Scope(&[
-            (LAUNCHERS, "*pooler*"),
-            (CONSUMER, "*pooler*"),
-            (END_TO_END, "*pooler* ownership::crash_detection::*"),
-        ]),
+        tests: Scope::named(&["pooler"]),
     },
     Need {
         key: "faketime",
         source: Source::Tool(&[], || install::faketime(&progress).map(drop)),
         prerequisite: "Linux with libfaketime or apt-get",
-        tests: Scope(&[(END_TO_END, "ownership::clock_skew::*")]),
+        tests: Scope::named(&["clock_skew"]),
     },
     Need {
         key: "promtool",
         source: Source::Tool(&[], || install::promtool(&progress).map(drop)),
         prerequisite: "Prometheus or apt-get",
-        tests: Scope(&[(END_TO_END, "operations::metrics::* operations::problems::*")]),
+        tests: Scope::named(&["promtool"]),
     },
     Need {
         key: "curl",
         source: Source::Tool(&["curl"], || Ok(())),
         prerequisite: "curl",
-        tests: Scope(&[(END_TO_END, "manual::walkthrough::*")]),
+        tests: Scope::named(&["walkthrough"]),
     },
     Need {
         key: "systemd-analyze",
         source: Source::Tool(&["systemd-analyze"], || Ok(())),
         prerequisite: "systemd",
-        tests: Scope(&[("xtask::bin/xtask", "tidy::deploy::*")]),
+        tests: Scope::named(&["systemd"]),
     },
     Need {
         key: "cloudevents-sdk",
         source: Source::Tool(&["python3"], || install::cloudevents_sdk(&progress).map(drop)),
         prerequisite: PYTHON,
-        tests: Scope(&[
-            (CONSUMER, "*python_sdk*"),
-            ("outbox-core::it", "independent_reader::*"),
-            ("outbox-rabbitmq::it", "cloudevents::*"),
-            (END_TO_END, "brokers::formats::*"),
-        ]),
+        tests: Scope::named(&["cloudevents_sdk"]),
     },
     Need {
         key: "python",
         source: Source::Tool(&["python3"], || drivers::psycopg(&progress).map(drop)),
         prerequisite: PYTHON,
-        tests: Scope(&[(END_TO_END, "*python* manual::walkthrough::tutorial_*")]),
+        tests: Scope::named(&["python"]),
     },
     Need {
         key: "node",
         source: Source::Tool(&["node"], || drivers::node_pg(&progress).map(drop)),
         prerequisite: NODE,
-        tests: Scope(&[(END_TO_END, "manual::producers::node_* consumers::source::*node*")]),
+        tests: Scope::named(&["nodejs"]),
     },
     Need {
         key: "java",
         source: Source::Tool(&["java"], || drivers::jdbc(&progress).map(drop)),
         prerequisite: "JDK 17 or later",
-        tests: Scope(&[(END_TO_END, "manual::producers::java_*")]),
+        tests: Scope::named(&["java"]),
     },
     Need {
         key: "hibernate",
         source: Source::Tool(&["javac"], || orms::hibernate(&progress).map(drop)),
         prerequisite: "JDK 17 or later and Maven",
-        tests: Scope(&[(END_TO_END, "adopt::live::orms::*hibernate*")]),
+        tests: Scope::named(&["hibernate"]),
     },
     Need {
         key: "django",
         source: Source::Tool(&["python3"], || orms::django(&progress).map(drop)),
         prerequisite: PYTHON,
-        tests: Scope(&[(END_TO_END, "adopt::live::orms::*django*")]),
+        tests: Scope::named(&["django"]),
     },
     Need {
         key: "nestjs",
         source: Source::Tool(&["node"], || frameworks::nestjs(&progress).map(drop)),
         prerequisite: NODE,
-        tests: Scope(&[(END_TO_END, "frameworks::nestjs_*")]),
+        tests: Scope::named(&["nestjs"]),
     },
     Need {
         key: "celery",
         source: Source::Tool(&["python3"], || frameworks::celery(&progress).map(drop)),
         prerequisite: PYTHON,
-        tests: Scope(&[(END_TO_END, "frameworks::celery_*")]),
+        tests: Scope::named(&["celery"]),
     },
     Need {
         key: "faststream",
         source: Source::Tool(&["python3"], || frameworks::faststream(&progress).map(drop)),
         prerequisite: PYTHON,
-        tests: Scope(&[(END_TO_END, "frameworks::faststream_*")]),
+        tests: Scope::named(&["faststream"]),
     },
     Need {
         key: "spring",
         source: Source::Tool(&["javac"], || frameworks::spring(&progress).map(drop)),
         prerequisite: "JDK 17 or later and Maven",
-        tests: Scope(&[(END_TO_END, "frameworks::spring_*")]),
+        tests: Scope::named(&["spring"]),
     },
     Need {
         key: "watermill",
         source: Source::Tool(&[], || frameworks::watermill(&progress).map(drop)),
         prerequisite: "micromamba, or Go 1.25 or later",
-        tests: Scope(&[(END_TO_END, "frameworks::watermill_*")]),
+        tests: Scope::named(&["watermill"]),
     },
     Need {
         key: "node-orms",
         source: Source::Tool(&["node"], || frameworks::node_orms(&progress).map(drop)),
         prerequisite: NODE,
-        tests: Scope(&[(END_TO_END, "frameworks::orms::*")]),
+        tests: Scope::named(&["node_orms"]),
     },
     Need {
         key: "browser",
         source: Source::Tool(&["node"], || browser::playwright(&progress).map(drop)),
         prerequisite: NODE,
-        tests: Scope(&[(RELAY, "cli::console::*"), (EXAMPLES, "*browser*")]),
+        tests: Scope::named(&["browser"]),
     },
     Need {
         key: "helm",
         source: Source::Tool(&[], || install::kubernetes_tools(&progress).map(drop)),
         prerequisite: "micromamba, or helm and kubectl",
-        tests: Scope(&[(RELAY, "cli::helm_pods::* cli::kubernetes::*")]),
+        tests: Scope::named(&["helm"]),
     },
     Need {
         key: "kubernetes-validate",
         source: Source::Tool(&["python3"], || install::kubernetes_schemas(&progress).map(drop)),
         prerequisite: PYTHON,
-        tests: Scope(&[(RELAY, "cli::helm_pods::* cli::kubernetes::*")]),
+        tests: Scope::named(&["helm"]),
     },
     Need {
         key: "docker-compose",
         source: Source::Tool(&[], || install::compose(&progress).map(drop)),
         prerequisite: "micromamba, or docker-compose",
-        tests: Scope(&[(RELAY, "cli::deploy::compose_*")]),
+        tests: Scope::named(&["compose"]),
     },
 ];

@@ -1,5 +1,6 @@
 //! The arguments of `cargo xtask test`.
 
+use super::needs::{Need, QUICK};
 use crate::Outcome;
 use crate::database::take_major;
 
@@ -106,6 +107,17 @@ impl Options {
         !(self.names.is_empty() && self.filtersets.is_empty())
     }
 
+    /// Whether tests with this need are selected. A broker's own package gets that broker in any tier.
+    pub(super) fn allows(&self, need: &Need) -> bool {
+        if self.is_unit {
+            return false;
+        }
+
+        self.tier > Tier::Default
+            || QUICK.contains(&need.key)
+            || self.packages.iter().any(|package| need.tests.is_named_in(package))
+    }
+
     /// Whether every test of the tier is selected.
     pub(super) fn is_whole_tier(&self) -> bool {
         !self.is_unit && !self.is_filtered() && self.packages.is_empty() && self.targets.is_empty()
@@ -132,7 +144,6 @@ impl Options {
         arguments.extend(self.targets.is_empty().then_some("--tests"));
         arguments.extend(["--profile", self.tier.profile()]);
         arguments.extend(self.includes_ignored.then_some("--run-ignored=all"));
-        arguments.extend((self.tier == Tier::Ci && self.is_filtered()).then_some("--ignore-default-filter"));
         let mut filter = if self.filtersets.is_empty() { "all()".to_owned() } else { self.filtersets.join("|") };
         if !excluded.is_empty() {
             filter = format!("({filter}) - ({})", excluded.join("|"));
@@ -145,6 +156,7 @@ impl Options {
 #[cfg(test)]
 mod tests {
     use super::{Options, Tier};
+    use crate::test::needs::NEEDS;
     use crate::{Outcome, words};
 
     fn parse(text: &str) -> Outcome<Options> {
@@ -171,6 +183,18 @@ mod tests {
         ] {
             assert_eq!(parse(text).unwrap().tier, tier, "{text}");
         }
+    }
+
+    #[test]
+    fn default_tier_starts_only_the_quick_servers_and_a_selected_packages_broker() {
+        let allowed = |text: &str| -> Vec<&str> {
+            let options = parse(text).unwrap();
+            NEEDS.iter().filter(|need| options.allows(need)).map(|need| need.key).collect()
+        };
+        assert_eq!(allowed(""), ["pg", "amqp", "nats", "sqs"]);
+        assert_eq!(allowed("-p outbox-kafka"), ["pg", "amqp", "nats", "kafka", "sqs"]);
+        assert_eq!(allowed("--ci").len(), NEEDS.len());
+        assert_eq!(allowed("--ci --unit"), [""; 0]);
     }
 
     #[test]

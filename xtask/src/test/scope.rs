@@ -1,4 +1,6 @@
-//! Sets of tests, which can be matched here and passed to nextest.
+//! Finds the tests whose path names a server or tool, here and as a filterset for nextest.
+
+use std::collections::BTreeSet;
 
 /// A test, as nextest names it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -7,54 +9,103 @@ pub(super) struct Test {
     pub(super) name: String,
 }
 
-/// Pairs of a test binary and space-separated patterns for its tests' names. `*` matches any text, and a pattern that
-/// starts with `!` removes tests from those that the others match.
+/// The tests of one binary whose names start with `prefix`.
 #[derive(Debug)]
-pub(super) struct Scope(pub(super) &'static [(&'static str, &'static str)]);
+pub(super) struct Suite {
+    pub(super) binary: &'static str,
+    pub(super) prefix: &'static str,
+}
+
+/// The tests that use a server or tool.
+#[derive(Debug)]
+pub(super) struct Scope {
+    /// An integration test has one of these as words in its package, modules or name. Unit tests often mention a
+    /// server without using one, so theirs must be in a module such as `on_postgres`.
+    pub(super) names: &'static [&'static str],
+    /// The suites that use it throughout, and need not name it.
+    pub(super) suites: &'static [Suite],
+}
 
 impl Scope {
+    pub(super) const fn named(names: &'static [&'static str]) -> Self {
+        Self { names, suites: &[] }
+    }
+
     pub(super) fn contains(&self, test: &Test) -> bool {
-        let any = |patterns: Vec<&str>| patterns.iter().any(|pattern| matches(pattern, &test.name));
-        let mut entries = self.0.iter().filter(|(binary, _)| *binary == test.binary).map(|(_, text)| split(text));
-        entries.any(|(added, removed)| any(added) && !any(removed))
+        if self.suites.iter().any(|suite| suite.binary == test.binary && test.name.starts_with(suite.prefix)) {
+            return true;
+        }
+
+        if is_integration(&test.binary) {
+            self.is_named_in(&test.binary) || self.is_named_in(&test.name)
+        } else {
+            let path = format!("::{}", test.name);
+            self.names.iter().any(|name| path.contains(&format!("::on_{name}::")))
+        }
+    }
+
+    /// Whether a package's or test's name has one of the names as whole words.
+    pub(super) fn is_named_in(&self, path: &str) -> bool {
+        let words = format!("_{}_", path.replace([':', '-'], "_"));
+        self.names.iter().any(|name| words.contains(&format!("_{name}_")))
     }
 
     /// The nextest filterset for the scope's tests in the binaries of `tests`. nextest rejects any other binary.
     pub(super) fn filterset(&self, tests: &[Test]) -> String {
-        let any =
-            |patterns: Vec<&str>| patterns.iter().fold("none()".to_owned(), |all, one| format!("{all}|test(#{one})"));
-        let entries = self.0.iter().filter(|(binary, _)| tests.iter().any(|test| test.binary == *binary));
-        entries.fold("none()".to_owned(), |all, (binary, text)| {
-            let (added, removed) = split(text);
-            format!("{all}|binary_id(={binary})&({})&!({})", any(added), any(removed))
-        })
+        let binaries: BTreeSet<&str> = tests.iter().map(|test| test.binary.as_str()).collect();
+        let mut sets = vec!["none()".to_owned()];
+
+        for suite in self.suites.iter().filter(|suite| binaries.contains(suite.binary)) {
+            sets.push(format!("binary_id(={})&test(/^{}/)", suite.binary, suite.prefix));
+        }
+        for binary in binaries.iter().filter(|binary| is_integration(binary) && self.is_named_in(binary)) {
+            sets.push(format!("binary_id(={binary})"));
+        }
+        for name in self.names {
+            sets.push(format!("kind(test)&test(/(^|[:_]){name}([:_]|$)/)|test(/(^|::)on_{name}::/)"));
+        }
+        sets.join("|")
     }
 }
 
-fn split(patterns: &str) -> (Vec<&str>, Vec<&str>) {
-    let added = patterns.split_whitespace().filter(|pattern| !pattern.starts_with('!'));
-    (added.collect(), patterns.split_whitespace().filter_map(|pattern| pattern.strip_prefix('!')).collect())
-}
-
-fn matches(pattern: &str, name: &str) -> bool {
-    let Some((prefix, rest)) = pattern.split_once('*') else { return pattern == name };
-    name.strip_prefix(prefix)
-        .is_some_and(|name| (0..=name.len()).filter_map(|at| name.get(at..)).any(|end| matches(rest, end)))
+/// Each package keeps its integration tests in one binary, `it`.
+fn is_integration(binary: &str) -> bool {
+    binary.ends_with("::it")
 }
 
 #[cfg(test)]
 mod tests {
-    use super::{Scope, Test};
+    use super::{Scope, Suite, Test};
+
+    const SCOPE: Scope = Scope { names: &["kafka", "old_nats"], suites: &[Suite { binary: "a::it", prefix: "cli::" }] };
+
+    fn test(binary: &str, name: &str) -> Test {
+        Test { binary: binary.to_owned(), name: name.to_owned() }
+    }
 
     #[test]
-    fn scope_matches_by_binary_and_pattern() {
-        let scope = Scope(&[("a", "cli::* *kafka* !cli::help"), ("b", "one")]);
-        let test = |binary: &str, name: &str| Test { binary: binary.to_owned(), name: name.to_owned() };
-        for (name, expected) in
-            [("cli::run", true), ("on_kafka", true), ("cli::help", false), ("x::cli::y", false), ("one", false)]
-        {
-            assert_eq!(scope.contains(&test("a", name)), expected, "{name}");
+    fn path_or_suite_names_a_need() {
+        for (binary, name, expected) in [
+            ("a::it", "cli::run", true),
+            ("a::it", "engine::cli::run", false),
+            ("b::it", "cli::run", false),
+            ("b::it", "kafka::run", true),
+            ("b::it", "chaos::exact_on_old_nats", true),
+            ("b::it", "chaos::exact_on_nats", false),
+            ("b::it", "kafkaesque", false),
+            ("outbox-kafka::it", "run", true),
+            ("outbox-kafka", "kafka::tests::run_on_kafka", false),
+            ("b", "store::on_kafka::run", true),
+        ] {
+            assert_eq!(SCOPE.contains(&test(binary, name)), expected, "{binary} {name}");
         }
-        assert_eq!(scope.filterset(&[test("b", "two")]), "none()|binary_id(=b)&(none()|test(#one))&!(none())");
+    }
+
+    #[test]
+    fn filterset_names_only_the_binaries_that_were_built() {
+        let filterset = SCOPE.filterset(&[test("outbox-kafka", "a"), test("outbox-kafka::it", "a")]);
+        assert_eq!(filterset.matches("binary_id").count(), 1);
+        assert!(filterset.contains("|binary_id(=outbox-kafka::it)|"), "{filterset}");
+        assert!(SCOPE.filterset(&[test("a::it", "a")]).contains("|binary_id(=a::it)&test(/^cli::/)|"));
     }
 }

@@ -42,7 +42,7 @@ fn analyze(unit: &str) -> Outcome<Vec<String>> {
 }
 
 #[cfg(test)]
-mod tests {
+mod on_systemd {
     use super::*;
 
     #[test]
