@@ -89,7 +89,7 @@ fn insert(id: &str, column: &str, value: &str) -> String {
 
 /// Returns the events that capture and the trigger store for `inserts`.
 async fn both_ways(inserts: &str) -> [Vec<Stored>; 2] {
-    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_awkward").await);
+    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_awkward"));
     let (create, inserts) = (CREATE.replace("$table", TABLE), format!("{SESSION}\n{inserts}"));
     capture.apply(&create);
     trigger.apply(&create);

@@ -175,6 +175,7 @@ async fn server() -> Fixture {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn cut_over_rollback_and_requeue_scripts_convert_column_types() {
     let fixture = server().await;
     for &old in ALL {
@@ -205,6 +206,7 @@ async fn cut_over_rollback_and_requeue_scripts_convert_column_types() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn cut_over_script_rejects_unsupported_tables_and_leaves_inserts_working() {
     let fixture = server().await;
     for &(relays, change, expected) in REFUSALS {
@@ -223,6 +225,7 @@ async fn cut_over_script_rejects_unsupported_tables_and_leaves_inserts_working()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn cut_over_that_maps_created_at_names_the_privilege_that_it_needs() {
     const PRIVILEGE: &str = "GRANT INSERT (created_at) ON outbox.events TO table_owner";
     let fixture = server().await;
@@ -235,6 +238,7 @@ async fn cut_over_that_maps_created_at_names_the_privilege_that_it_needs() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn application_role_can_still_insert_after_the_cut_over() {
     let fixture = server().await;
     for &old in ALL {
@@ -248,6 +252,7 @@ async fn application_role_can_still_insert_after_the_cut_over() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn row_with_an_invalid_name_becomes_a_dead_letter() {
     let fixture = server().await;
     let mut migration = Migration::prepare(&fixture, STATUS, GRANT).await;

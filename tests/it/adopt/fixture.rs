@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
+use outbox_fixtures::wait::guard;
 use outbox_testkit::services::postgres::{Binaries, Options};
 use tempfile::NamedTempFile;
 use tokio::task::block_in_place;
@@ -107,7 +108,7 @@ pub(super) struct Fixture {
 }
 
 impl Fixture {
-    pub(super) async fn shared(name: &str) -> Self {
+    pub(super) fn shared(name: &str) -> Self {
         Self::new(Database::shared(name))
     }
 
@@ -161,7 +162,7 @@ impl Fixture {
         call(&config, &["wal", "init"]);
         let _relay = config.start_with(&[]).await;
         self.apply(inserts);
-        call(&config, &["wal", "wait", "--timeout", "60s"]);
+        call(&config, &["wal", "wait", "--timeout", &format!("{}s", guard().as_secs())]);
         self.stored().await
     }
 

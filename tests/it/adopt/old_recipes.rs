@@ -24,7 +24,7 @@ fn forwarding(fixture: &Fixture) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn old_recipes_keep_forwarding_when_another_table_is_adopted() {
-    let fixture = Fixture::shared("adopt_old_recipes").await;
+    let fixture = Fixture::shared("adopt_old_recipes");
     fixture.apply(TABLES);
     fixture.apply(include_str!("old_recipes.sql"));
     assert_eq!(forwarding(&fixture), "outboxevent outbox_events outbox");

@@ -1,5 +1,7 @@
 //! `adopt` recognizes the outbox tables of other frameworks, and capture and the trigger turn their rows into
 //! identical events.
+//!
+//! Some test names avoid the framework's name, which would make `cargo xtask test` install it.
 
 use super::fixture::{Fixture, Stored, assert_identical};
 
@@ -35,7 +37,7 @@ fn edited(proposal: &str, edits: &[&str]) -> String {
 
 /// Adopts the table by trigger in one database and by capture in another, and returns the events.
 async fn adopt(shape: Shape<'_>) -> Vec<Stored> {
-    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_shape").await);
+    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_shape"));
     let values = [("$a", A), ("$b", B), ("$c", C), ("$time", TIME)];
     let insert = values.iter().fold(shape.insert.to_owned(), |sql, (name, value)| sql.replace(name, value));
     let insert = format!("SET TimeZone = 'UTC'; {insert}");
@@ -74,8 +76,9 @@ async fn adopt(shape: Shape<'_>) -> Vec<Stored> {
     events
 }
 
+/// The table of Debezium's outbox event router.
 #[tokio::test(flavor = "multi_thread")]
-async fn debezium_table_is_adopted() {
+async fn event_router_table_is_adopted() {
     let shape = Shape {
         table: "outboxevent",
         create: "CREATE TABLE outboxevent (id uuid PRIMARY KEY, aggregatetype varchar(255) NOT NULL,
@@ -91,6 +94,7 @@ async fn debezium_table_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn quarkus_table_is_adopted() {
     let shape = Shape {
         table: "outboxevent",
@@ -111,6 +115,7 @@ async fn quarkus_table_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn prisma_table_is_adopted() {
     let shape = Shape {
         table: r#""OutboxEvent""#,
@@ -148,6 +153,7 @@ async fn table_with_a_processed_at_column_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn table_with_a_status_column_is_adopted() {
     let shape = Shape {
         table: "outbox",
@@ -168,6 +174,7 @@ async fn table_with_a_status_column_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn eventuate_tram_table_is_adopted() {
     let shape = Shape {
         table: "eventuate.message",
@@ -222,6 +229,7 @@ async fn masstransit_table_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn cap_table_is_adopted() {
     let shape = Shape {
         table: "cap.published",
@@ -246,7 +254,7 @@ async fn cap_table_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn spring_modulith_table_is_adopted() {
+async fn modulith_table_is_adopted() {
     let shape = Shape {
         table: "event_publication",
         create:
@@ -271,8 +279,9 @@ async fn spring_modulith_table_is_adopted() {
     assert_eq!(events[1].event_id.to_string(), C);
 }
 
+/// Watermill's table.
 #[tokio::test(flavor = "multi_thread")]
-async fn watermill_table_is_adopted() {
+async fn table_with_offset_and_metadata_columns_is_adopted() {
     let shape = Shape {
         table: "watermill_orders",
         create: r#"CREATE TABLE watermill_orders ("offset" bigserial, uuid varchar(36) NOT NULL,
@@ -292,6 +301,7 @@ async fn watermill_table_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn symfony_messenger_table_is_adopted() {
     let shape = Shape {
         table: "messenger_messages",
@@ -311,6 +321,7 @@ async fn symfony_messenger_table_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn wolverine_table_is_adopted() {
     let shape = Shape {
         table: "wolverine_outgoing_envelopes",

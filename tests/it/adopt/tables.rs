@@ -74,7 +74,7 @@ fn mistakes(fixture: &Fixture, sql: &str) -> Vec<String> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tables_of_ordinary_applications_get_the_right_mapping() {
-    let fixture = Fixture::shared("adopt_tables").await;
+    let fixture = Fixture::shared("adopt_tables");
     let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/it/adopt/tables")).unwrap();
     let judge = |file: std::io::Result<fs::DirEntry>| {
         let file = file.unwrap();

@@ -28,7 +28,7 @@ async fn payloads(fixture: &Fixture) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn committed_row_is_sent_once_by_one_relay() {
-    let fixture = Fixture::shared("adopt_writes").await;
+    let fixture = Fixture::shared("adopt_writes");
     let upsert = |id: u8| {
         format!(
             "INSERT INTO t (id, payload) VALUES ({id}, '[2]')
@@ -70,7 +70,7 @@ async fn committed_row_is_sent_once_by_one_relay() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarding_at_insert_keeps_the_written_order_and_allows_schema_changes() {
-    let fixture = Fixture::shared("adopt_at_insert").await;
+    let fixture = Fixture::shared("adopt_at_insert");
     let direct = "SELECT outbox.enqueue('order', '7', 'paid', '[2]');";
     let changes = "ALTER TABLE t ADD note text; CREATE INDEX ON t (created_at); TRUNCATE t;";
     for old_relay in [STATUS, DELETES] {
@@ -89,7 +89,7 @@ async fn forwarding_at_insert_keeps_the_written_order_and_allows_schema_changes(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
-    let fixture = Fixture::shared("adopt_proof").await;
+    let fixture = Fixture::shared("adopt_proof");
     let trigger = |body: &str| {
         format!(
             "CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {body}; END $$;
@@ -140,7 +140,7 @@ async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn mark_is_never_earlier_than_a_time_that_a_constraint_compares_it_with() {
-    let fixture = Fixture::shared("adopt_related").await;
+    let fixture = Fixture::shared("adopt_related");
     cut_over(&fixture, "ALTER TABLE t ADD CHECK (published_at IS NULL OR published_at >= created_at)", TIME).unwrap();
     fixture.apply(&format!("{INSERT} INSERT INTO t (id, payload, created_at) VALUES (3, '[3]', now() + '1 minute')"));
     assert_eq!(payloads(&fixture).await, "[1][3]");
@@ -149,7 +149,7 @@ async fn mark_is_never_earlier_than_a_time_that_a_constraint_compares_it_with() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn cut_over_warns_of_a_rollback_that_would_fail() {
-    let fixture = Fixture::shared("adopt_rollback").await;
+    let fixture = Fixture::shared("adopt_rollback");
     let required = "ALTER TABLE t ALTER attempts SET NOT NULL, ALTER attempts DROP DEFAULT";
     let identity = "ALTER TABLE t ADD place int GENERATED ALWAYS AS IDENTITY";
     for (change, fails) in [(required, true), (identity, false)] {
@@ -165,7 +165,7 @@ async fn cut_over_warns_of_a_rollback_that_would_fail() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_object_is_read_or_becomes_a_dead_letter() {
-    let fixture = Fixture::shared("adopt_large").await;
+    let fixture = Fixture::shared("adopt_large");
     let insert = "INSERT INTO t (id, payload) VALUES (2, lo_from_bytea(0, '[\"é\"]'))";
     let numbers = "UPDATE t SET payload = lo_from_bytea(0, '[0]');";
     for change in [numbers.to_owned(), format!("{numbers} ALTER TABLE t ALTER payload TYPE oid USING payload::oid")] {
@@ -182,7 +182,7 @@ async fn large_object_is_read_or_becomes_a_dead_letter() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scope_and_zone_are_proposed_and_apply_to_capture_and_the_trigger() {
-    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_zone").await);
+    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_zone"));
     let create = format!(
         "{TABLE} DELETE FROM t; ALTER TABLE t ALTER created_at TYPE timestamp;
          DO $$ BEGIN EXECUTE format('ALTER DATABASE %I SET timezone = ''America/New_York''', current_database()); END $$"
@@ -205,7 +205,7 @@ async fn scope_and_zone_are_proposed_and_apply_to_capture_and_the_trigger() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn row_that_reuses_a_serial_id_gets_its_own_event_id_in_capture_and_the_trigger() {
-    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_salt").await);
+    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_salt"));
     capture.apply(TABLE);
     trigger.apply(TABLE);
     let mapping = trigger.adopt("t", "", &[]);
@@ -221,7 +221,7 @@ async fn row_that_reuses_a_serial_id_gets_its_own_event_id_in_capture_and_the_tr
 
 #[tokio::test(flavor = "multi_thread")]
 async fn due_time_a_moment_ahead_keeps_the_order_in_capture_and_the_trigger() {
-    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_due").await);
+    let (capture, trigger) = (Fixture::own().await, Fixture::shared("adopt_due"));
     let create = format!("{TABLE} DELETE FROM t; ALTER TABLE t ADD available_at timestamptz");
     capture.apply(&create);
     trigger.apply(&create);

@@ -3,24 +3,25 @@
 mod orms;
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use outbox_core::EventId;
+use outbox_fixtures::tier::workload;
 use serde_json::Value;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use tokio::sync::Mutex;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use super::fixture::Fixture;
-use crate::fixtures::database::run;
-use crate::fixtures::deadline::{pass, until};
+use crate::fixtures::database::{Database, run};
+use crate::fixtures::deadline::{guarded, pass, until};
 use crate::fixtures::load;
 
-/// The number of writers. Each commits one event every 40 ms, for a total of 200 per second.
-const WRITERS: usize = 8;
+/// The limit on how long a script's wait for a lock can hold up the services that queue behind it.
+const LOCK_TIMEOUT: &str = "SET LOCAL lock_timeout = '500ms';";
 
 /// The SQL of a legacy outbox and its relay. `$1` is the event ID and `$2` the aggregate ID.
 struct Legacy {
@@ -156,8 +157,7 @@ async fn publish(conn: &mut PgConnection, legacy: &Legacy, seen: &Mutex<Vec<Even
     Ok(())
 }
 
-/// Updates an aggregate and inserts its event in the caller's transaction. The one-second lock timeout applies only to
-/// the outbox table, not to contention on the aggregate.
+/// Updates an aggregate and inserts its event in the caller's transaction.
 async fn write(tx: &mut PgConnection, legacy: &Legacy, aggregate: &str) -> sqlx::Result<()> {
     let event = Uuid::now_v7();
     let sql = "WITH changed AS (
@@ -166,7 +166,6 @@ async fn write(tx: &mut PgConnection, legacy: &Legacy, aggregate: &str) -> sqlx:
                )
                INSERT INTO ledger SELECT $1, $2, version FROM changed";
     sqlx::query(sql).bind(event).bind(aggregate).execute(&mut *tx).await?;
-    run(tx, "SET LOCAL lock_timeout = '1s'").await;
     let written = sqlx::query(legacy.insert).bind(event).bind(aggregate).execute(&mut *tx).await?;
     assert_eq!(written.rows_affected(), 1, "ORMs require an affected row count of 1");
     if let Some(sql) = legacy.delete {
@@ -176,28 +175,16 @@ async fn write(tx: &mut PgConnection, legacy: &Legacy, aggregate: &str) -> sqlx:
     Ok(())
 }
 
-/// State shared between the test and the writers.
-#[derive(Debug, Default)]
-struct Service {
-    stop: AtomicBool,
-    /// The number of lock timeouts. On a busy machine, even a normally short wait can exceed one second.
-    late: AtomicU64,
-}
-
-/// Writes events as an application would. About 5% of transactions roll back.
-async fn serve(url: String, legacy: &'static Legacy, number: usize, service: Arc<Service>) {
+/// Writes an event every 40 ms, as an application would. About 5% of transactions roll back.
+async fn serve(url: String, legacy: &'static Legacy, number: usize, stop: CancellationToken) {
     let mut conn = PgConnection::connect(&url).await.unwrap();
     let mut ticks = interval(Duration::from_millis(40));
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let owner = if legacy.sorts_by_time { number } else { 0 };
-    while !service.stop.load(Relaxed) {
+    while !stop.is_cancelled() {
         ticks.tick().await;
         let mut tx = conn.begin().await.unwrap();
-        if let Err(error) = write(&mut tx, legacy, &format!("{owner}-{}", fastrand::u8(0..10))).await {
-            assert!(is_lock_timeout(&error), "{error}");
-            service.late.fetch_add(1, Relaxed);
-            tx.rollback().await.unwrap();
-            continue;
-        }
+        write(&mut tx, legacy, &format!("{owner}-{}", fastrand::u8(0..10))).await.unwrap();
         if fastrand::u8(0..20) == 0 { tx.rollback().await } else { tx.commit().await }.unwrap();
     }
 }
@@ -218,6 +205,24 @@ fn is_lock_timeout(error: &sqlx::Error) -> bool {
     error.as_database_error().and_then(|error| error.code()).as_deref() == Some("55P03")
 }
 
+/// Runs a script while a service's transaction is open. The script must time out, and the other services must resume
+/// before that transaction ends.
+async fn assert_yields_to_an_open_transaction(db: &Database, service_url: &str, legacy: &Legacy, script: &str) {
+    assert!(script.contains(LOCK_TIMEOUT), "{script}");
+    let mut service = PgConnection::connect(service_url).await.unwrap();
+    let mut tx = service.begin().await.unwrap();
+    write(&mut tx, legacy, "slow").await.unwrap();
+
+    let mut conn = db.connect().await;
+    let is_applied = guarded("the script times out", try_script(&mut conn, script)).await;
+    assert!(!is_applied, "the script did not wait for an open transaction");
+
+    let committed = "SELECT count(*) FROM ledger";
+    let before = db.number(committed).await;
+    until("the other services resume", async || db.number(committed).await > before + 10).await;
+    tx.commit().await.unwrap();
+}
+
 /// Returns the ledger's ID for an event that the relay printed.
 fn ledger_id(event: &Value) -> EventId {
     let id = event["payload"]["event"].as_str().unwrap_or_else(|| panic!("not the committed payload: {event}"));
@@ -225,13 +230,16 @@ fn ledger_id(event: &Value) -> EventId {
 }
 
 /// Cuts over from `legacy` to this outbox and rolls back under load, using the proposed mapping. `start_writers`
-/// receives the services' database URL. Returns the events that the new relay printed.
+/// receives the services' database URL and their stop signal. Returns the events that the new relay printed.
 async fn cut_over_and_roll_back(
     fixture: &Fixture,
     legacy: &'static Legacy,
-    start_writers: impl AsyncFnOnce(String, Arc<Service>) -> JoinSet<()>,
+    start_writers: impl AsyncFnOnce(String, CancellationToken) -> JoinSet<()>,
 ) -> Vec<Value> {
     let db = &fixture.db;
+    // A script's lock timeout ends a deadlock before PostgreSQL looks for one, unless the machine stalls.
+    db.psql("ALTER DATABASE postgres SET deadlock_timeout = '1h'");
+    let events_per_phase: u16 = workload(40, 40, 200);
     let mut conn = db.connect().await;
     load::prepare(db).await;
     run(&mut conn, legacy.table).await;
@@ -253,25 +261,14 @@ async fn cut_over_and_roll_back(
             publish(&mut publisher, legacy, &published).await.unwrap();
         }
     });
-    let service = Arc::new(Service::default());
+    let stop = CancellationToken::new();
     let url = db.url().replacen("postgres://postgres@", "postgres://service@", 1);
-    let services = start_writers(url.clone(), Arc::clone(&service)).await;
-    until("the old relay publishes", async || seen.lock().await.len() >= 200).await;
+    let services = start_writers(url.clone(), stop.clone()).await;
+    until("the old relay publishes", async || seen.lock().await.len() >= usize::from(events_per_phase)).await;
 
-    // Stall the old relay and keep a service's transaction open. The cut-over script must wait for that transaction
-    // and hit its lock timeout.
+    // Stall the old relay, so that it has a backlog at the cut-over.
     let behind = seen.lock().await;
-    let mut slow = PgConnection::connect(&url).await.unwrap();
-    let mut tx = slow.begin().await.unwrap();
-    write(&mut tx, legacy, "slow").await.unwrap();
-    until("a cut-over attempt blocks no service for a second", async || {
-        let before = service.late.load(Relaxed);
-        assert!(!try_script(&mut conn, &cut_over).await, "the cut-over did not wait for an open transaction");
-        service.late.load(Relaxed) == before
-    })
-    .await;
-    let late = service.late.load(Relaxed);
-    tx.commit().await.unwrap();
+    assert_yields_to_an_open_transaction(db, &url, legacy, &cut_over).await;
     until("the cut-over succeeds", async || try_script(&mut conn, &cut_over).await).await;
     assert_ne!(db.psql(&drain), legacy.drained, "the stalled old relay still has a backlog");
     drop(behind);
@@ -281,24 +278,26 @@ async fn cut_over_and_roll_back(
         until("the requeue succeeds", async || try_script(&mut conn, requeue).await).await;
         assert_eq!(db.psql(&drain), "t|0");
     }
-    until("events accumulate in the new outbox", async || db.count("events").await > 100).await;
+    until("events accumulate in the new outbox", async || db.count("events").await > i64::from(events_per_phase / 2))
+        .await;
 
     let relay = fixture.relay.clone().with("route.0.stdout", "{}").start_with(&[]).await;
-    until("the new relay publishes", async || relay.output().lines().count() > 400).await;
+    until("the new relay publishes", async || relay.output().lines().count() > usize::from(events_per_phase * 2)).await;
     assert_eq!(seen.lock().await.len(), before, "the old relay published events after the cut-over");
     relay.signal("TERM");
     let mut relay = relay;
     assert_eq!(relay.exit_code().await, Some(0));
     let printed: Vec<Value> = relay.output().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let ours: Vec<EventId> = printed.iter().map(ledger_id).collect();
-    until("events accumulate again", async || db.count("events").await > 50).await;
+    until("events accumulate again", async || db.count("events").await > i64::from(events_per_phase / 4)).await;
     println!("rolling back with {} pending events", db.count("events").await);
+    assert_yields_to_an_open_transaction(db, &url, legacy, &back).await;
     until("the rollback succeeds", async || try_script(&mut conn, &back).await).await;
-    until("the old relay publishes again", async || seen.lock().await.len() > before + 200).await;
+    until("the old relay publishes again", async || seen.lock().await.len() > before + usize::from(events_per_phase))
+        .await;
 
-    service.stop.store(true, Relaxed);
+    stop.cancel();
     load::finish(services).await;
-    assert_eq!(service.late.load(Relaxed), late, "a service was blocked for a second");
     let history = load::history(db).await;
     let arrived = async || {
         let seen = seen.lock().await;
@@ -315,18 +314,20 @@ async fn cut_over_and_roll_back(
 
 /// Runs the scenario with writers that send the SQL of `legacy`.
 async fn migrate_with_sql_writers(legacy: &'static Legacy) {
-    let writers = async |url: String, service: Arc<Service>| -> JoinSet<()> {
-        (0..WRITERS).map(|number| serve(url.clone(), legacy, number, Arc::clone(&service))).collect()
+    let writers = async |url: String, stop: CancellationToken| -> JoinSet<()> {
+        (0..workload(4, 4, 8)).map(|number| serve(url.clone(), legacy, number, stop.clone())).collect()
     };
-    cut_over_and_roll_back(&Fixture::own().await, legacy, writers).await;
+    let fixture = Fixture::own().await;
+    Box::pin(cut_over_and_roll_back(&fixture, legacy, writers)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn migration_from_a_debezium_outbox_table_and_its_rollback_work_under_load() {
+async fn migration_from_a_table_read_through_a_slot_and_its_rollback_work_under_load() {
     migrate_with_sql_writers(&DEBEZIUM).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn migration_from_a_table_with_a_processed_at_column_and_its_rollback_work_under_load() {
     migrate_with_sql_writers(&PROCESSED_AT).await;
 }

@@ -2,24 +2,21 @@
 //! also writes the pending value again.
 //!
 //! The programs in `adopt/writers` take a mode and a database URL. `create` makes the ORM create its table. `write`
-//! prints `ready`, records each event in the ledger, prints `late` for each lock timeout, and stops when its input ends.
+//! prints `ready`, records each event in the ledger, and stops when its input ends.
 //! About 5% of the transactions roll back.
 
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::Arc;
-use std::sync::atomic::Ordering::Relaxed;
-use std::time::Duration;
 
 use outbox_testkit::services::{orms, require};
 use serde_json::json;
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::task::{JoinSet, block_in_place};
+use tokio_util::sync::CancellationToken;
 
-use super::{Legacy, Service, cut_over_and_roll_back};
+use super::{Legacy, cut_over_and_roll_back};
 use crate::adopt::fixture::Fixture;
-use crate::fixtures::deadline::pass;
 
 /// A value in every payload, which needs UTF-8 and JSON escapes.
 const CUSTOMER: &str = "Zoë \"\\";
@@ -85,24 +82,16 @@ fn command(program: &Command, mode: &str, url: &str) -> tokio::process::Command 
     command
 }
 
-/// Starts the program's writers and waits until they are ready. Returns the tasks that supervise the process.
-async fn start(program: &Command, url: &str, service: Arc<Service>) -> JoinSet<()> {
+/// Starts the program's writers and waits until they are ready. Returns the task that supervises the process.
+async fn start(program: &Command, url: &str, stop: CancellationToken) -> JoinSet<()> {
     let mut child = command(program, "write", url).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let input = child.stdin.take().unwrap();
     let mut lines = BufReader::new(child.stdout.take().unwrap()).lines();
     assert_eq!(lines.next_line().await.unwrap().as_deref(), Some("ready"));
-    let (mut tasks, stopping) = (JoinSet::new(), Arc::clone(&service));
+    let mut tasks = JoinSet::new();
     tasks.spawn(async move {
-        while !stopping.stop.load(Relaxed) {
-            pass(Duration::from_millis(20)).await;
-        }
+        stop.cancelled().await;
         drop(input);
-    });
-    tasks.spawn(async move {
-        while let Some(line) = lines.next_line().await.unwrap() {
-            assert_eq!(line, "late");
-            service.late.fetch_add(1, Relaxed);
-        }
         assert!(child.wait().await.unwrap().success(), "a writer's transaction failed");
     });
     tasks
@@ -113,8 +102,8 @@ async fn migrate(legacy: &'static Legacy, program: &Command) {
     let fixture = Fixture::own().await;
     let created = command(program, "create", &fixture.db.url()).status().await.unwrap();
     assert!(created.success(), "the ORM did not create its table");
-    let writers = async |url: String, service: Arc<Service>| start(program, &url, service).await;
-    let forwarded = cut_over_and_roll_back(&fixture, legacy, writers).await;
+    let writers = async |url: String, stop: CancellationToken| start(program, &url, stop).await;
+    let forwarded = Box::pin(cut_over_and_roll_back(&fixture, legacy, writers)).await;
 
     let sql = "SELECT event_id::text, aggregate, version FROM ledger";
     let rows: Vec<(String, String, i64)> =

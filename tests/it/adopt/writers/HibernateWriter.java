@@ -7,7 +7,6 @@ import jakarta.persistence.Id;
 import jakarta.persistence.Lob;
 import java.io.IOException;
 import java.net.URI;
-import java.sql.SQLException;
 import java.time.Instant;
 import java.util.UUID;
 import java.util.concurrent.Executors;
@@ -50,7 +49,6 @@ public final class HibernateWriter {
         var event = UUID.randomUUID();
         long version = session.createNativeQuery(RECORD, Long.class)
             .setParameter("aggregate", aggregate).setParameter("event", event).getSingleResult();
-        session.createNativeMutationQuery("SET LOCAL lock_timeout = '1s'").executeUpdate();
 
         var message = new OutboxMessage();
         message.aggregateId = aggregate;
@@ -65,11 +63,6 @@ public final class HibernateWriter {
         }
     }
 
-    private static boolean isLockTimeout(Throwable error) {
-        return error != null
-            && (error instanceof SQLException sql && "55P03".equals(sql.getSQLState()) || isLockTimeout(error.getCause()));
-    }
-
     private static void serve(SessionFactory factory) {
         try (var session = factory.openSession()) {
             var transaction = session.beginTransaction();
@@ -81,11 +74,8 @@ public final class HibernateWriter {
                 }
             }
         } catch (RuntimeException error) {
-            if (!isLockTimeout(error)) {
-                error.printStackTrace();
-                System.exit(1);
-            }
-            System.out.println("late");
+            error.printStackTrace();
+            System.exit(1);
         }
     }
 

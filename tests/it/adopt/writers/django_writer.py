@@ -13,7 +13,7 @@ from uuid import UUID, uuid4
 
 import django
 from django.conf import settings
-from django.db import OperationalError, connection, models, transaction
+from django.db import connection, models, transaction
 
 THREADS = 4
 RECORD = """WITH changed AS (
@@ -66,7 +66,6 @@ def write(aggregate: str) -> None:
     with connection.cursor() as cursor:
         cursor.execute(RECORD, [aggregate, event_id])
         (version,) = cursor.fetchone()
-        cursor.execute("SET LOCAL lock_timeout = '1s'")
     if random.randrange(2) == 0:
         event = OutboxEvent.objects.create(event_id=event_id, aggregate_id=aggregate)
         update = random.choice([save, save, update_or_create, upsert])
@@ -83,12 +82,9 @@ def serve(stop: threading.Event) -> None:
     while not stop.wait(0.025):
         try:
             write(f"order-{random.randrange(10)}")
-        except Exception as error:
-            if isinstance(error, OperationalError) and getattr(error.__cause__, "sqlstate", None) == "55P03":
-                os.write(1, b"late\n")
-            else:
-                traceback.print_exc()
-                os._exit(1)
+        except Exception:
+            traceback.print_exc()
+            os._exit(1)
 
 
 def main() -> None:
