@@ -4,11 +4,12 @@ use std::collections::{BTreeSet, HashSet};
 use std::fs;
 
 use outbox_core::EventId;
+use outbox_fixtures::tier::workload;
 use outbox_testkit::services::postgres::Mode;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, pass, seconds, until};
+use crate::fixtures::deadline::{pass, seconds, until};
 use crate::fixtures::destination::{Destination as _, KafkaTopic};
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
@@ -73,7 +74,7 @@ async fn added_partitions_quotas_and_password_rotation_cause_no_reordering_or_du
     // The broker allows an initial burst of about ten seconds' worth of the quota. The remaining events take longer
     // than `confirm_timeout` to send at the quota's rate.
     topic.set_quota(&client_id, QUOTA_BYTES_PER_SECOND).await;
-    let large = if is_full() { 6_000 } else { 2_000 };
+    let large = workload(2_000, 2_000, 6_000);
     db.psql(&format!(
         "WITH written AS (
              SELECT n, outbox.enqueue('large', n::text, 'x', to_json(repeat('x', 16000))) AS id

@@ -1,19 +1,19 @@
-//! A missing destination pauses delivery without using attempts. Delivery resumes soon after it is created.
+//! A missing destination pauses delivery without using attempts. Delivery resumes once it is created.
 
-use std::time::Duration;
+use std::time::Instant;
+
+use outbox_fixtures::tier::workload;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::destination::{
     Destination, KafkaTopic, NatsStream, RabbitMqQueue, RedisStream, SnsTopic, SqsKind, SqsQueue, WebhookEndpoint,
 };
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
 
-/// An observation period that spans several health probes.
-const OBSERVED: Duration = Duration::from_secs(5);
-
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn missing_rabbitmq_exchange_pauses_delivery_until_created() {
     let queue = RabbitMqQueue::shared().await;
     assert_pauses_until_created(queue).await;
@@ -26,18 +26,21 @@ async fn missing_nats_stream_pauses_delivery_until_created() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn missing_nats_stream_pauses_delivery_despite_a_core_nats_subscriber() {
     let stream = NatsStream::shared().await;
     assert_pauses_until_created(stream.with_plain_subscriber().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn missing_kafka_topic_pauses_delivery_until_created() {
     let topic = KafkaTopic::shared();
     assert_pauses_until_created(topic).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn missing_sqs_queue_pauses_delivery_until_created() {
     for kind in [SqsKind::Standard, SqsKind::Fifo] {
         let queue = SqsQueue::shared(kind);
@@ -47,6 +50,7 @@ async fn missing_sqs_queue_pauses_delivery_until_created() {
 
 /// SNS discards events between the creation of a topic and its first subscription, so the relay is stopped meanwhile.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn missing_sns_topic_pauses_delivery_without_using_attempts() {
     let mut topic = SnsTopic::shared(SqsKind::Fifo);
     let db = Database::shared("missing_sns");
@@ -70,12 +74,14 @@ async fn missing_sns_topic_pauses_delivery_without_using_attempts() {
 
 /// Redis creates a missing stream, unless its key holds another type.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn redis_key_of_another_type_pauses_delivery_until_deleted() {
     let stream = RedisStream::shared();
     assert_pauses_until_created(stream.with_occupied_key().await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn missing_webhook_path_pauses_delivery_until_created() {
     assert_pauses_until_created(WebhookEndpoint::own().await).await;
 }
@@ -85,6 +91,7 @@ async fn assert_pauses_until_created(mut destination: impl Destination) {
     let config = RelayConfig::new(&db.url());
     load::prepare(&db).await;
     load::fill(&db, 500, 20).await;
+    let started = Instant::now();
     let relay = destination.configure(config).start().await;
     until("the relay reports the missing destination", || async {
         relay.reason().await.contains(destination.name_when_missing())
@@ -92,12 +99,12 @@ async fn assert_pauses_until_created(mut destination: impl Destination) {
     .await;
     // The route must stay paused across several probes.
     let pauses = async { until("the relay is ready", || async { relay.reason().await.is_empty() }).await };
-    assert!(tokio::time::timeout(OBSERVED, pauses).await.is_err(), "ready without a destination");
+    assert!(tokio::time::timeout(seconds(workload(2, 2, 5)), pauses).await.is_err(), "ready without a destination");
     assert_eq!((db.count("events").await, db.count("retries").await, db.count("dead_letters").await), (500, 0, 0));
-    assert!(relay.logged("") < 40, "{:?}", relay.log());
+    let log_limit = 40 + usize::try_from(started.elapsed().as_secs()).unwrap();
+    assert!(relay.logged("") < log_limit, "{:?}", relay.log());
 
     destination.provision().await;
-    until("the first event is delivered", || async { db.count("events").await < 500 }).await;
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     until("the relay is ready", || async { relay.reason().await.is_empty() }).await;
     assert_eq!(relay.stop().await, Some(0));

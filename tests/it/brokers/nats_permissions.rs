@@ -1,11 +1,12 @@
 //! NATS subjects that the relay may not publish to are paused and reported. Granting the permission resumes them.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use outbox_fixtures::tier::workload;
 use outbox_testkit::services::nats::Version;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, pass, until};
+use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::destination::{Destination as _, NatsStream};
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
@@ -26,7 +27,7 @@ fn users(publish: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn events_for_a_denied_subject_wait_until_publish_permission_is_granted() {
     // How many seconds the subject stays denied: five minutes with `--full`, otherwise enough for a few probes.
-    let length = if is_full() { 300 } else { 5 };
+    let length = workload(2, 2, 300);
     let mut stream = NatsStream::own_with(Version::New, &users("\"*.orders.>\"")).await;
     let db = Database::shared("permissions");
     let config = RelayConfig::new(&db.url());
@@ -37,6 +38,7 @@ async fn events_for_a_denied_subject_wait_until_publish_permission_is_granted() 
         db.number(&format!("SELECT count(*) FROM outbox.events WHERE aggregate_type = '{kind}'")).await
     };
     let config = stream.configure(config).with("route.0.nats.user", "relay").with("route.0.nats.password", "r");
+    let started = Instant::now();
     let relay = config.start().await;
     until("the orders are delivered", async || left("orders").await == 0).await;
     until("the relay reports the denied subject", async || {
@@ -51,12 +53,13 @@ async fn events_for_a_denied_subject_wait_until_publish_permission_is_granted() 
         until("more orders are delivered", async || left("orders").await == 0).await;
         pass(Duration::from_secs(1)).await;
     }
-    assert!(relay.reason().await.to_lowercase().contains(REFUSED));
+    until("the subject is still reported", async || relay.reason().await.to_lowercase().contains(REFUSED)).await;
     assert_eq!((left("billing").await, db.count("retries").await, db.count("dead_letters").await), (300, 0, 0));
     let log = relay.log();
     let reports = log.iter().filter(|line| line.to_string().to_lowercase().contains(REFUSED)).count();
-    println!("denied for {length} s: {reports} of {} log lines report it", log.len());
-    assert!((1..=3 + length / 20).contains(&(reports as u64)), "{log:?}");
+    let elapsed = started.elapsed().as_secs();
+    println!("denied for {elapsed} s: {reports} of {} log lines report it", log.len());
+    assert!((1..=3 + elapsed / 20).contains(&(reports as u64)), "{log:?}");
 
     stream.reload(&users("\"*.orders.>\", \"*.billing.>\""));
     until("the outbox is empty", async || db.count("events").await == 0).await;

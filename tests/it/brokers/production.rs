@@ -6,11 +6,14 @@ use async_nats::jetstream::stream::{Config, DiscardPolicy, Stream};
 use async_nats::{ConnectOptions, jetstream};
 use outbox_core::EventId;
 use outbox_fixtures::nats::stream_config;
+use outbox_fixtures::tier::workload;
+use outbox_fixtures::wait::guard;
 use outbox_testkit::services::nats::{Binary, Nats, Options, Version};
 use outbox_testkit::services::require;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::destination::connect_jetstream;
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
 
@@ -42,7 +45,9 @@ async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_se
     let options = Options { extra: nats_users(1), ..Options::default() };
     let mut nats = require("nats", Nats::start_with(Version::New, options));
     let admin = ConnectOptions::with_user_and_password("admin".into(), "admin".into());
-    let admin = jetstream::new(admin.connect(nats.url()).await.unwrap());
+    let admin = admin.connection_timeout(guard()).request_timeout(Some(guard()));
+    let mut admin = jetstream::new(admin.connect(nats.url()).await.unwrap());
+    admin.set_timeout(guard());
     let full = admin.create_stream(stream("full", 1)).await.unwrap();
     let healthy = admin.create_stream(stream("ok", -1)).await.unwrap();
 
@@ -71,22 +76,23 @@ async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_se
     // With `max_attempts = 1`, any failure that used an attempt would leave a dead letter, which makes it detectable.
     let config = config.with("relay.max_attempts", "1").with("relay.lease", "30s").with("log.level", "trace");
     let relay = config.start_with(&[]).await;
-    load::fill_types(&db, 400, &["full", "ok"]).await;
-    until("the healthy stream has its events", async || stored(&healthy).await == 200).await;
+    let per_stream: u32 = workload(40, 40, 200);
+    load::fill_types(&db, i64::from(2 * per_stream), &["full", "ok"]).await;
+    until("the healthy stream has its events", async || stored(&healthy).await == u64::from(per_stream)).await;
 
     nats.reload(&nats_users(2)).unwrap();
     db.psql(&format!("ALTER ROLE relay PASSWORD '{}'", VERIFIERS[1]));
-    load::fill_types(&db, 400, &["full", "ok"]).await;
+    load::fill_types(&db, i64::from(2 * per_stream), &["full", "ok"]).await;
     let mut output = String::new();
     until("the old password is refused", async || {
-        db.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'relay'");
+        db.number("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'relay'").await;
         output += &relay.reason().await;
         output.contains("password authentication failed")
     })
     .await;
     output += &format!("{:?}", config.call(&["check", "--connect", "--show"]));
     write_secrets(2);
-    until("delivery resumes", async || stored(&healthy).await == 400).await;
+    until("delivery resumes", async || stored(&healthy).await == u64::from(2 * per_stream)).await;
     for (generation, status) in [(1, "HTTP/1.1 401"), (2, "HTTP/1.1 200")] {
         let (head, body) = relay
             .http_get("/api/v1/status", &format!("Authorization: Bearer s3cret-admin-token-{generation}\r\n"))
@@ -116,6 +122,7 @@ async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_se
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn events_use_no_attempts_while_a_replicated_stream_is_full_on_nats_2_11() {
     let db = Database::shared("nats_2_11");
     let config = RelayConfig::new(&db.url());
@@ -129,9 +136,10 @@ async fn events_use_no_attempts_while_a_replicated_stream_is_full_on_nats_2_11()
     until("the stream is full", async || db.count("events").await == 0).await;
     load::fill(&db, 5, 5).await;
     until("the topic pauses", async || relay.reason().await.contains("deliveries paused: topic")).await;
+    let admin = connect_jetstream(&nodes[0].url()).await;
     admin.get_stream("order").await.unwrap().purge().await.unwrap();
     until("the error code is logged", async || relay.logged("10158") > 0).await;
-    assert!(relay.reason().await.contains("deliveries paused: topic"));
+    until("the topic is still paused", async || relay.reason().await.contains("deliveries paused: topic")).await;
     assert_eq!((db.count("events").await, db.count("dead_letters").await), (5, 0));
 }
 
@@ -140,12 +148,13 @@ async fn oversized_event_is_dead_lettered_and_relays_warn_if_their_destinations_
     let db = Database::shared("oversized_row");
     let config = RelayConfig::new(&db.url());
     let nats = require("nats", Nats::start(Version::New));
-    let admin = jetstream::new(async_nats::connect(nats.url()).await.unwrap());
+    let admin = connect_jetstream(&nats.url()).await;
     let orders = admin.create_stream(stream("order", -1)).await.unwrap();
     db.psql("SELECT outbox.enqueue('order', '1', 'x', to_json(repeat('x', size))) FROM unnest('{20000000,1}'::int[]) AS size");
     let config = config.with("route.0.nats.url", &nats.url());
     let relay = config.start_with(&[]).await;
     until("the next event is delivered", async || stored(&orders).await == 1).await;
+    until("the outbox is empty", async || db.count("events").await == 0).await;
     let reason = db.psql("SELECT reason_kind, length(payload::text), reason FROM outbox.dead_letters");
     assert!(reason.starts_with("rejected|20000002|the event is too large: 20000002 bytes"), "{reason}");
 
@@ -159,7 +168,7 @@ async fn check_warns_of_an_interest_stream_without_consumers() {
     let db = Database::shared("interest");
     let config = RelayConfig::new(&db.url());
     let nats = require("nats", Nats::start(Version::New));
-    let admin = jetstream::new(async_nats::connect(nats.url()).await.unwrap());
+    let admin = connect_jetstream(&nats.url()).await;
     let retention = jetstream::stream::RetentionPolicy::Interest;
     let orders = admin.create_stream(Config { retention, ..stream("order", -1) }).await.unwrap();
     let warns = |topic| {

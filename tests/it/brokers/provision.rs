@@ -13,6 +13,7 @@ use uuid::Uuid;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
+use crate::fixtures::destination::connect_jetstream;
 use crate::fixtures::relay::RelayConfig;
 
 /// Runs a command that must exit with `code`, and returns its output.
@@ -83,6 +84,7 @@ async fn delivers_from_nothing(broker: &str, edits: &[(&str, &str)], source_edit
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn init_and_provision_deliver_on_empty_rabbitmq() {
     let (url, name) = (rabbitmq::shared_url(), unique());
     let (quoted, options) = (format!("{name:?}"), format!("queue={name}&exchange={name}"));
@@ -103,6 +105,7 @@ async fn init_and_provision_deliver_on_empty_nats() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn init_and_provision_deliver_on_empty_kafka() {
     let (address, name) = (kafka::shared_address(), unique());
     let (key, options) = (format!("topic = {name:?}"), format!("topic={name}&group={name}"));
@@ -116,6 +119,7 @@ async fn init_and_provision_deliver_on_empty_kafka() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn init_and_provision_deliver_on_empty_sqs_emulator() {
     // The emulator accepts only URLs of its own form, which a sibling queue shows.
     let (endpoint, sibling) = (sqs::shared_url(), sqs::unique_name(sqs::Kind::Fifo));
@@ -130,6 +134,15 @@ async fn init_and_provision_deliver_on_empty_sqs_emulator() {
     let query = options.map(|(key, value)| format!("{key}={value}")).join("&");
     let old = "https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo";
     delivers_from_nothing("sqs", &[(old, &format!("{url}{keys}"))], &[(old, &format!("{url}?{query}"))]).await;
+}
+
+/// Points the first route at the shared Kafka broker. A command fails at its first timeout, so the timeouts are long.
+fn with_shared_kafka(config: RelayConfig) -> RelayConfig {
+    config
+        .with("route.0.kafka.brokers", &kafka::shared_address())
+        .with("route.0.kafka.connect_timeout", "1m")
+        .with("route.0.kafka.confirm_timeout", "1m")
+        .with("relay.publish_timeout", "5m")
 }
 
 /// A configuration whose database is never used.
@@ -233,13 +246,12 @@ async fn kafka_that_starts_one_node_at_a_time_gets_a_safe_topic_private_broker()
 #[tokio::test(flavor = "multi_thread")]
 async fn unsafe_nats_stream_and_uncaptured_sample_are_reported() {
     let (server, db) = (nats::private_server_with(Version::New, ""), Database::shared("provision_nats"));
-    let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
+    let jetstream = connect_jetstream(&server.url()).await;
     let stream = json!({ "name": "EVENTS", "subjects": ["events.refund.>"], "storage": "memory", "max_msgs": 10 });
     nats::set_stream(&jetstream, "CREATE", &stream).await;
     let base = RelayConfig::new(&db.url()).with("route.0.nats.url", &server.url());
     let topic = |template: &str| base.clone().with("route.0.nats.topic", template);
     let config = topic("events.{event_type:tokens}");
-    call(&config, &["migrate", "up"], 0);
     let text = call(&config, &["check", "--connect"], 0);
     for part in ["`EVENTS`: it has memory storage", "max_msgs deletes unread events", "subject `events.order.placed`"] {
         assert!(text.contains(part), "{part}: {text}");
@@ -292,7 +304,7 @@ async fn listing_nats_streams_is_enough_to_report_that_the_expected_one_discards
         ] }
     "#;
     let server = nats::private_server_with(Version::New, users);
-    let jetstream = async_nats::jetstream::new(async_nats::connect(server.url()).await.unwrap());
+    let jetstream = connect_jetstream(&server.url()).await;
     nats::set_stream(&jetstream, "CREATE", &json!({ "name": "events", "retention": "interest" })).await;
     let config = offline().with("route.0.nats.url", &server.url().replace("://", "://relay:hunter2@"));
     let config = config.with("route.0.nats.topic", "events").with("route.0.nats.expected_stream", "events");
@@ -306,9 +318,8 @@ async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
         create_topic(&address, &format!("{name}.refund"), 1, &[("cleanup.policy", "compact"), ("retention.ms", "1000")])
     })
     .unwrap();
-    let config = RelayConfig::new(&db.url()).with("route.0.kafka.brokers", &address);
+    let config = with_shared_kafka(RelayConfig::new(&db.url()));
     let config = config.with("route.0.kafka.topic", &format!("{name}.{{aggregate_type}}"));
-    call(&config, &["migrate", "up"], 0);
     assert!(call(&config, &["provision", "--apply"], 0).contains("list the topics in `provision_topics`"));
     assert!(call(&config, &["check", "--connect"], 0).contains("the sample topic cannot be used"));
 
@@ -327,8 +338,7 @@ async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_on_kafka_and_sqs_is_applied_and_reported_if_it_is_unsafe() {
-    let kafka =
-        offline().with("route.0.kafka.brokers", &kafka::shared_address()).with("route.0.kafka.topic", &unique());
+    let kafka = with_shared_kafka(offline()).with("route.0.kafka.topic", &unique());
     let kafka = kafka.with("route.0.kafka.retention", "2h").with("route.0.kafka.retention_bytes", "1MiB");
     let (endpoint, sibling) = (sqs::shared_url(), sqs::unique_name(sqs::Kind::Fifo));
     let url = sqs::create_queue(&sqs::client(&endpoint), &sibling, &[]).await.replace(&sibling, &format!("x{sibling}"));

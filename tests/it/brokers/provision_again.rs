@@ -108,6 +108,7 @@ async fn events_arrive_after_each_interruption(broker: &str, options: &str) -> u
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn interrupted_run_is_completed_on_rabbitmq() {
     assert!(events_arrive_after_each_interruption("rabbitmq", "&exchange=NAME").await > 3);
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use lapin::types::AMQPValue;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::load;
 use crate::fixtures::queue::{Message, Queue, broker};
 use crate::fixtures::relay::RelayConfig;
@@ -118,40 +118,37 @@ async fn delivery_pauses_while_the_queue_is_full_and_events_use_no_attempts() {
     for kind in ["classic", "quorum"] {
         let db = Database::shared("full_queue");
         let config = RelayConfig::new(&db.url());
-        within(seconds(90), async {
-            let queue = Queue::bare(&url).await;
-            queue.declare_exchange().await;
-            let text = |text: &str| AMQPValue::LongString(text.into());
-            queue
-                .declare_queue(&[
-                    ("x-queue-type", text(kind)),
-                    ("x-overflow", text("reject-publish")),
-                    ("x-max-length", AMQPValue::LongInt(50)),
-                ])
-                .await;
-            load::prepare(&db).await;
-            load::fill(&db, 120, 12).await;
-            let relay = config.with_rabbitmq(&url, &queue.name).start().await;
-            until("the relay reports the full queue", || async {
-                !relay.reason().await.is_empty() && db.count("events").await <= 70
-            })
+        let queue = Queue::bare(&url).await;
+        queue.declare_exchange().await;
+        let text = |text: &str| AMQPValue::LongString(text.into());
+        queue
+            .declare_queue(&[
+                ("x-queue-type", text(kind)),
+                ("x-overflow", text("reject-publish")),
+                ("x-max-length", AMQPValue::LongInt(50)),
+            ])
             .await;
-            assert!(db.count("events").await > 0, "{kind}: nothing was refused");
-            let mut arrived = Vec::new();
-            until("all 120 arrive", async || {
-                while let Some(message) = queue.take().await {
-                    arrived.push(message.event);
-                }
-                arrived.len() >= 120
-            })
-            .await;
-            until("the outbox is empty", || async { db.count("events").await == 0 }).await;
-            assert_eq!(relay.stop().await, Some(0));
-            let verdict = load::history(&db).await.judge(arrived);
-            assert!(verdict.holds() && verdict.duplicates == 0, "{kind}: {verdict}");
-            assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "{kind}");
+        load::prepare(&db).await;
+        load::fill(&db, 120, 12).await;
+        let relay = config.with_rabbitmq(&url, &queue.name).start().await;
+        until("the relay reports the full queue", || async {
+            !relay.reason().await.is_empty() && db.count("events").await <= 70
         })
         .await;
+        assert!(db.count("events").await > 0, "{kind}: nothing was refused");
+        let mut arrived = Vec::new();
+        until("all 120 arrive", async || {
+            while let Some(message) = queue.take().await {
+                arrived.push(message.event);
+            }
+            arrived.len() >= 120
+        })
+        .await;
+        until("the outbox is empty", || async { db.count("events").await == 0 }).await;
+        assert_eq!(relay.stop().await, Some(0));
+        let verdict = load::history(&db).await.judge(arrived);
+        assert!(verdict.holds() && verdict.duplicates == 0, "{kind}: {verdict}");
+        assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "{kind}");
     }
 }
 

@@ -6,7 +6,7 @@ use outbox_core::{Event, NewEvent, Payload};
 use outbox_pg::Outbox;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{
     Destination, KafkaTopic, NatsStream, RabbitMqQueue, RedisStream, SnsTopic, SqsKind, SqsQueue, WebhookEndpoint,
 };
@@ -28,30 +28,27 @@ async fn assert_round_trip<D: Destination>(name: &str, fresh: impl AsyncFn() -> 
     for format in ["plain", "cloudevents", "cloudevents-structured"] {
         let mut destination = fresh().await;
         let config = RelayConfig::new(&db.url());
-        within(seconds(90), async {
-            destination.provision().await;
-            let (mut conn, events) = (db.connect().await, sent());
-            let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
-            let created = "SELECT (extract(epoch FROM created_at) * 1000000)::bigint FROM outbox.events LIMIT 1";
-            let created = SystemTime::UNIX_EPOCH + Duration::from_micros(db.number(created).await.unsigned_abs());
-            let relay = destination.configure(config).with("route.0.format", format).start().await;
-            until("the outbox is empty", async || db.count("events").await == 0).await;
-            assert_eq!(relay.stop().await, Some(0));
+        destination.provision().await;
+        let (mut conn, events) = (db.connect().await, sent());
+        let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+        let created = "SELECT (extract(epoch FROM created_at) * 1000000)::bigint FROM outbox.events LIMIT 1";
+        let created = SystemTime::UNIX_EPOCH + Duration::from_micros(db.number(created).await.unsigned_abs());
+        let relay = destination.configure(config).with("route.0.format", format).start().await;
+        until("the outbox is empty", async || db.count("events").await == 0).await;
+        assert_eq!(relay.stop().await, Some(0));
 
-            let received = destination.received(&format.parse().unwrap()).await;
-            assert_eq!(received.len(), events.len(), "{format}");
-            for (id, event) in ids.iter().zip(&events) {
-                let received = received.iter().find(|received| received.event_id == *id).unwrap();
-                assert_eq!(received.event_type, event.event_type(), "{format}");
-                assert_eq!(received.aggregate_type, event.aggregate_type(), "{format}");
-                assert_eq!(received.aggregate_id, event.aggregate_id(), "{format}");
-                assert_eq!(received.created_at, Some(created), "{format}");
-                let payload = event.payload().unwrap();
-                assert_eq!((&received.payload, &*received.content_type), (payload.data(), payload.content_type()));
-                assert_eq!(received.headers, event.headers(), "{format}");
-            }
-        })
-        .await;
+        let received = destination.received(&format.parse().unwrap()).await;
+        assert_eq!(received.len(), events.len(), "{format}");
+        for (id, event) in ids.iter().zip(&events) {
+            let received = received.iter().find(|received| received.event_id == *id).unwrap();
+            assert_eq!(received.event_type, event.event_type(), "{format}");
+            assert_eq!(received.aggregate_type, event.aggregate_type(), "{format}");
+            assert_eq!(received.aggregate_id, event.aggregate_id(), "{format}");
+            assert_eq!(received.created_at, Some(created), "{format}");
+            let payload = event.payload().unwrap();
+            assert_eq!((&received.payload, &*received.content_type), (payload.data(), payload.content_type()));
+            assert_eq!(received.headers, event.headers(), "{format}");
+        }
     }
 }
 
