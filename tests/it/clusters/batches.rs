@@ -13,7 +13,6 @@ use outbox_core::{Capabilities, Envelope, EventId, PublishError, PublishReport, 
 use outbox_relay::OnDead;
 use uuid::Uuid;
 
-use super::STEP_LIMIT;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
 use crate::fixtures::embedded::{self, Embedded};

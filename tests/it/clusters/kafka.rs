@@ -8,7 +8,7 @@ use outbox_testkit::services::require;
 use tokio::task::block_in_place;
 
 use super::batches::{self, Batching, Obstacle};
-use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, STEP_LIMIT, provision};
+use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, provision};
 use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, KafkaTopic};
 use crate::fixtures::relay::RelayConfig;

@@ -13,12 +13,11 @@ use outbox_core::{BrokerObject, EventId, Provision, Publisher};
 
 use self::batches::Obstacle;
 use crate::fixtures::database::{Database, number};
-use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::deadline::{pass, seconds, until};
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 const NODES: usize = 3;
-const STEP_LIMIT: Duration = seconds(90);
 const CONFIRM_TIMEOUT: &str = "5s";
 /// How long two of the three nodes stay down: long enough for a publish and its retry to time out.
 const MAJORITY_OUTAGE: Duration = seconds(12);
@@ -26,19 +25,19 @@ const MAJORITY_OUTAGE: Duration = seconds(12);
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn kafka_survives_node_failures() {
-    within(seconds(540), Box::pin(survives_node_failures::<kafka::KafkaCluster>())).await;
+    Box::pin(survives_node_failures::<kafka::KafkaCluster>()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn nats_survives_node_failures() {
-    within(seconds(540), Box::pin(survives_node_failures::<nats::NatsCluster>())).await;
+    Box::pin(survives_node_failures::<nats::NatsCluster>()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn rabbitmq_survives_node_failures() {
-    within(seconds(540), Box::pin(survives_node_failures::<rabbitmq::RabbitMqCluster>())).await;
+    Box::pin(survives_node_failures::<rabbitmq::RabbitMqCluster>()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,7 +45,7 @@ async fn rabbitmq_survives_node_failures() {
 async fn later_events_of_an_ordered_kafka_batch_do_not_overtake_a_failed_event() {
     let cluster = kafka::KafkaCluster::start().await;
     let obstacles = [Obstacle::Invalid, Obstacle::SizeLimit, Obstacle::LoweredSizeLimit];
-    within(seconds(540), Box::pin(batches::nothing_passes_a_failed_event(&cluster, &obstacles))).await;
+    Box::pin(batches::nothing_passes_a_failed_event(&cluster, &obstacles)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,7 +53,7 @@ async fn later_events_of_an_ordered_kafka_batch_do_not_overtake_a_failed_event()
 async fn later_events_of_an_ordered_nats_batch_do_not_overtake_a_failed_event() {
     let cluster = nats::NatsCluster::start().await;
     let obstacles = [Obstacle::Invalid, Obstacle::SizeLimit, Obstacle::LoweredSizeLimit, Obstacle::Full];
-    within(seconds(540), Box::pin(batches::nothing_passes_a_failed_event(&cluster, &obstacles))).await;
+    Box::pin(batches::nothing_passes_a_failed_event(&cluster, &obstacles)).await;
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::task::block_in_place;
 
 use super::batches::{self, Batching, Obstacle};
-use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, STEP_LIMIT, provision};
+use super::{Action, CONFIRM_TIMEOUT, Cluster, NODES, provision};
 use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, NatsStream};
 use crate::fixtures::relay::RelayConfig;

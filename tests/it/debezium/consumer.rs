@@ -4,7 +4,7 @@ use outbox_consumer::mapping::{Field, MessageMapping};
 use outbox_consumer::{Consumer, Context, Format, HandlerResult, Mapped, PgConfig};
 use outbox_kafka::{KafkaSubscriber, KafkaSubscriberConfig};
 
-use super::fixture::{Fixture, TIMEOUT};
+use super::fixture::Fixture;
 use super::handover::SCHEMA;
 use crate::fixtures::deadline::until;
 

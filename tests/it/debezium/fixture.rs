@@ -1,7 +1,5 @@
 //! A database and a Kafka topic that Debezium and the relay both publish to.
 
-use std::time::Duration;
-
 use krafka::consumer::ConsumerRecord;
 use outbox_testkit::services::debezium::{Connector, Debezium};
 use outbox_testkit::services::postgres::Options;
@@ -10,12 +8,9 @@ use tokio::task::block_in_place;
 use uuid::Uuid;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, KafkaTopic, header};
 use crate::fixtures::relay::RelayConfig;
-
-/// The timeout includes the startup of Kafka Connect on a busy machine.
-pub(super) const TIMEOUT: Duration = seconds(240);
 
 pub(super) struct Fixture {
     pub(super) db: Database,

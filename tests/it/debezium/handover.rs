@@ -11,8 +11,8 @@ use tokio::process::Command;
 use tokio::task::{JoinSet, block_in_place};
 use tokio_util::sync::CancellationToken;
 
-use super::fixture::{Fixture, Published, TIMEOUT};
-use crate::fixtures::deadline::{pass, until, within};
+use super::fixture::{Fixture, Published};
+use crate::fixtures::deadline::{guarded, pass, until};
 use crate::fixtures::destination::header;
 
 pub(super) const SCHEMA: &str = "CREATE TABLE outboxevent (
@@ -60,14 +60,15 @@ async fn hand_over(crash: bool) {
     let mut init = Command::from(init).stderr(Stdio::piped()).kill_on_drop(true).spawn().unwrap();
     let mut progress = BufReader::new(init.stderr.take().unwrap()).lines();
     loop {
-        let line = within(TIMEOUT, progress.next_line()).await.unwrap().expect("init must wait for the connector");
+        let line = guarded("init reports progress", progress.next_line()).await.unwrap();
+        let line = line.expect("init must wait for the connector");
         eprintln!("{line}");
         if line.contains("stop the connector now") {
             break;
         }
     }
     block_in_place(|| if crash { debezium.process().signal("KILL") } else { debezium.stop() }).unwrap();
-    assert!(within(TIMEOUT, init.wait()).await.unwrap().success());
+    assert!(guarded("init exits", init.wait()).await.unwrap().success());
     fixture.db.psql("SELECT pg_drop_replication_slot('outboxevent')");
 
     let _relay = fixture.relay.start().await;

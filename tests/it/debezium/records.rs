@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use krafka::consumer::ConsumerRecord;
 
-use super::fixture::{Fixture, TIMEOUT};
+use super::fixture::Fixture;
 use crate::fixtures::deadline::until;
 use crate::fixtures::destination::header;
 

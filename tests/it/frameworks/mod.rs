@@ -3,7 +3,7 @@
 //! Each program in `consumers` takes the broker's address and a name that replaces the manual's `events`. It prints
 //! `ready` once, and `handled ORDER_ID EVENT_ID` for each event.
 
-mod orms;
+mod node_orms;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -19,7 +19,7 @@ use uuid::Uuid;
 
 use crate::fixtures::commands::call;
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, within};
+use crate::fixtures::deadline::guarded;
 use crate::fixtures::pages::{below, page};
 use crate::fixtures::relay::RelayConfig;
 
@@ -50,7 +50,7 @@ impl Consumer {
 
     /// Returns the next line that starts with `prefix`. The other lines are the framework's log.
     async fn next_line(&mut self, prefix: &str) -> String {
-        within(seconds(90), async {
+        guarded(&format!("the consumer prints `{prefix}`"), async {
             loop {
                 let line = self.lines.next_line().await.unwrap().expect("the consumer is running");
                 println!("{line}");

@@ -1,5 +1,6 @@
 //! Restores a dump into a new cluster, over a live outbox and as a staging clone, with the commands in `docs/operations/backup.md`.
 
+use outbox_fixtures::tier::workload;
 use outbox_pg::{SchemaName, check, migrate, queues};
 use outbox_testkit::services::postgres::{Options, Postgres};
 use tokio::task::block_in_place;
@@ -7,7 +8,7 @@ use tokio::task::block_in_place;
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, NatsStream};
-use crate::fixtures::load::{self, Load};
+use crate::fixtures::load::{self, Background};
 use crate::fixtures::pages::{below, page, shell};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
@@ -54,31 +55,33 @@ async fn events_restored_from_a_dump_are_delivered_without_loss_or_duplicates() 
     db.psql("CREATE ROLE relay LOGIN IN ROLE outbox_relay");
     db.psql(ADVANCE_TRANSACTION_ID);
     load::prepare(&db).await;
-    load::fill(&db, 1_000, 50).await;
-    let config = config.with_rabbitmq(&url, &queue.name).with_short_lease().with("history.keep", "7d");
+    let backlog = workload(200, 200, 1_000);
+    load::fill(&db, backlog, 50).await;
+    let config = config.with_rabbitmq(&url, &queue.name).with("history.keep", "7d");
     let relay = config.start().await;
-    until("the first 1000 events are published", || async { db.count("events").await == 0 }).await;
+    until("the first events are published", || async { db.count("events").await == 0 }).await;
     assert_eq!(relay.stop().await, Some(0));
 
-    load::fill(&db, 1_000, 50).await;
+    load::fill(&db, backlog, 50).await;
     run(&mut db.connect().await, OTHER_STATES).await;
-    let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_000_000) });
-    until("producers write", || async { db.count("events").await > 1_050 }).await;
     let options = Options::default().with_own_identity();
     let new = block_in_place(|| Postgres::start(options)).unwrap();
+    let writers = Background::start(&db.url(), workload(2, 2, 4));
+    until("producers write", || async { db.count("events").await > backlog + 20 }).await;
     let (from, to) = (db.url(), new.url());
     shell(move_all, &new, directory.path(), &[("OLD", &from), ("NEW", &to)]);
-    drop(writers);
     let (transaction, written) = ("SELECT pg_current_xact_id()::text::bigint", "SELECT count(*) FROM ledger");
-    let before = (db.number(transaction).await, db.number(written).await);
+    let dumped: i64 = new.psql(written).unwrap().parse().unwrap();
+    until("producers have written more than the dump holds", async || db.number(written).await > dumped).await;
+    writers.stop().await;
+    let old_transaction = db.number(transaction).await;
     drop(db.replace_server(new));
-    assert!(db.number(transaction).await < before.0, "the new cluster must have lower transaction IDs");
-    assert!(db.number(written).await < before.1, "producers must write during the dump");
+    assert!(db.number(transaction).await < old_transaction, "the new cluster must have lower transaction IDs");
 
     // Only the URL changes; the restored database needs no repair.
     let config = config.with("database.url", &as_relay(&db));
     let pending = db.count("events").await;
-    assert!(pending > 1_000, "{pending}");
+    assert!(pending > backlog, "{pending}");
     let relay = config.start().await;
     load::fill(&db, 200, 50).await;
     let operator = config.clone().with("database.url", &db.url());
@@ -86,8 +89,6 @@ async fn events_restored_from_a_dump_are_delivered_without_loss_or_duplicates() 
     assert!(redriven.status.success(), "{redriven:?}");
     let written = db.number(written).await;
     until("all events are published", || published(&db, written)).await;
-    let verdict = load::history(&db).await.judge(consumer.events());
-    println!("{pending} were pending: {verdict}");
     assert_eq!(db.number("SELECT count(*) FROM outbox.history WHERE attempts = 3").await, 10);
 
     // Restore an older dump of the outbox schema while the relay is running, so that row IDs are reused.

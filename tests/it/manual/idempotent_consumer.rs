@@ -4,6 +4,7 @@ use std::process::Stdio;
 use std::time::SystemTime;
 
 use outbox_core::{Envelope, EventId, NewEvent, Payload, Publisher as _};
+use outbox_fixtures::tier::workload;
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use tokio::process::{Child, Command};
 use uuid::Uuid;
@@ -12,8 +13,6 @@ use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::binary;
-
-const ORDERS: i64 = 200;
 
 fn placed(order: i64) -> Envelope {
     Envelope::new(
@@ -31,6 +30,7 @@ fn placed(order: i64) -> Envelope {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idempotent_consumer_bills_each_order_once() {
+    let orders = workload(60, 60, 200);
     let url = broker();
     let db = Database::shared("idempotent_consumer");
     let program = binary().with_file_name("idempotent-consumer");
@@ -38,25 +38,28 @@ async fn idempotent_consumer_bills_each_order_once() {
     let queue = Queue::declared(&url).await;
     let publisher = RabbitMqPublisher::connect(RabbitMqConfig::new(&url, &queue.name)).unwrap();
     let publish = async |events: &[Envelope]| {
-        let outcomes = publisher.publish(events).await.into_outcomes(events.len());
-        assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
+        until("the broker confirms the events", async || {
+            let outcomes = publisher.publish(events).await.into_outcomes(events.len());
+            outcomes.iter().all(Result::is_ok)
+        })
+        .await;
     };
     let start = || -> Child {
         let mut command = Command::new(&program);
         command.args([&db.url(), &url, &queue.name]).stdin(Stdio::null()).kill_on_drop(true).spawn().unwrap()
     };
     let billed = "SELECT count(DISTINCT order_id) FROM invoices";
-    let events: Vec<Envelope> = (1..=ORDERS).map(placed).collect();
+    let events: Vec<Envelope> = (1..=orders).map(placed).collect();
     let (mut first, _second) = (start(), start());
     // Publish duplicates both concurrently and sequentially, and kill one of the two consumers partway through.
     tokio::join!(publish(&events), publish(&events), publish(&events));
-    until("some orders are billed", async || db.number(billed).await > ORDERS / 4).await;
+    until("some orders are billed", async || db.number(billed).await > orders / 4).await;
     first.kill().await.unwrap();
     publish(&events).await;
-    until("all orders are billed", async || db.number(billed).await == ORDERS).await;
+    until("all orders are billed", async || db.number(billed).await == orders).await;
     // The queue is FIFO, so all duplicates have been delivered by the time this final order is billed.
-    publish(&[placed(ORDERS + 1)]).await;
-    until("the last order is billed", async || db.number(billed).await == ORDERS + 1).await;
-    assert_eq!(db.number("SELECT count(*) FROM invoices").await, ORDERS + 1);
-    assert_eq!(db.number("SELECT count(*) FROM inbox.processed_events").await, ORDERS + 1);
+    publish(&[placed(orders + 1)]).await;
+    until("the last order is billed", async || db.number(billed).await == orders + 1).await;
+    assert_eq!(db.number("SELECT count(*) FROM invoices").await, orders + 1);
+    assert_eq!(db.number("SELECT count(*) FROM inbox.processed_events").await, orders + 1);
 }

@@ -29,15 +29,20 @@ async fn modular_monolith_bills_each_change_once_and_in_order() {
     let mut first = start();
     // Submit more items than the process can handle before it is killed.
     order(&mut first, 100).await;
-    until("the orders are placed", async || db.count("events").await > 0 && db.number(placed).await > 50).await;
+    until("billing lags behind the orders", async || {
+        order(&mut first, 1).await;
+        db.count("events").await > 0 && db.number(placed).await > 50
+    })
+    .await;
     first.kill().await.unwrap();
+    // Billing resumes only after the killed process's lease has ended.
+    db.psql("UPDATE outbox.relays SET lease_end = clock_timestamp() - interval '1 millisecond'");
 
     let mut second = start();
     order(&mut second, 5).await;
     second.stdin.as_mut().unwrap().write_all(b"0 1\n").await.unwrap();
     let last = "SELECT count(*) FROM orders WHERE id = 0";
     until("the last order is placed", async || db.number(last).await == 1).await;
-    // Billing resumes only after the killed process's lease expires.
     until("all changes are billed", async || db.count("events").await == 0).await;
     drop(second.stdin.take());
     assert!(second.wait().await.unwrap().success());

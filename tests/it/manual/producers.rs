@@ -15,12 +15,9 @@ use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, number, run};
 use crate::fixtures::deadline::seconds;
-use crate::fixtures::pages::blocks;
+use crate::fixtures::pages::{blocks, page};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
-
-/// The page that links to each example program and quotes the Python one.
-const PAGE: &str = include_str!("../../../docs/guides/producers.md");
 
 /// Selects the rows without their generated columns. JSON is normalized, because whitespace differs between languages.
 const EVENTS: &str = "SELECT (to_jsonb(e) - '{id,event_id,created_at}'::text[])::text FROM outbox.events AS e";
@@ -108,7 +105,7 @@ async fn python_producer_matches_rust_enqueue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_producer_matches_rust_enqueue() {
+async fn nodejs_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::node_pg(&|line| println!("{line}")));
     let driver = require("node", driver);
     assert_matches_rust("producers_node", async |url| {
@@ -128,6 +125,7 @@ fn jdbc_url(url: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn java_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::jdbc(&|line| println!("{line}")));
     let driver = require("java", driver);
@@ -147,15 +145,17 @@ async fn psql_producer_matches_rust_enqueue() {
     .await;
 }
 
+/// The guide links to each example program and quotes the Python one.
 #[test]
 fn manual_embeds_current_producer_examples() {
+    let guide = page("guides/producers.md");
     for entry in fs::read_dir(file("")).unwrap() {
         let path = entry.unwrap().path();
         let name = path.file_name().unwrap().to_str().unwrap();
-        assert!(PAGE.contains(&format!("/examples/producers/{name})")), "the page does not link to {name}");
+        assert!(guide.contains(&format!("/examples/producers/{name})")), "the page does not link to {name}");
     }
     let program = fs::read_to_string(file("producer.py")).unwrap();
-    let (_, excerpts) = blocks(PAGE).find(|(kind, _)| *kind == "python").unwrap();
+    let (_, excerpts) = blocks(&guide).find(|(kind, _)| *kind == "python").unwrap();
     for excerpt in excerpts.split("\n\n") {
         assert!(program.contains(excerpt), "producer.py lacks: {excerpt}");
     }

@@ -3,6 +3,7 @@
 use std::process::Stdio;
 
 use outbox_fixtures::subscription::Subscription;
+use outbox_fixtures::tier::workload;
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::{Child, Command};
 
@@ -10,9 +11,9 @@ use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
 use crate::fixtures::relay::binary;
 
-const ORDERS: i64 = 200;
-
 async fn saga_keeps_balance_and_stock_consistent(broker: &str) {
+    // The purse covers about 90 orders.
+    let count: i64 = workload(120, 120, 200);
     let to_payments = Subscription::provision(broker).await;
     let to_orders = Subscription::provision(broker).await;
     let orders = Database::shared("saga_orders");
@@ -27,29 +28,40 @@ async fn saga_keeps_balance_and_stock_consistent(broker: &str) {
     };
     let mut first = start("payments", &payments, &to_orders, &to_payments);
     let mut taking = start("orders", &orders, &to_payments, &to_orders);
-    let lines: String = (1..=ORDERS).map(|order| format!("{order} {}\n", 50 + order % 7 * 20)).collect();
+    let lines: String = (1..=count).map(|order| format!("{order} {}\n", 50 + order % 7 * 20)).collect();
     taking.stdin.as_mut().unwrap().write_all(lines.as_bytes()).await.unwrap();
-    until("the orders service has started", async || orders.count("relays").await == 1).await;
+    until("the orders service has started", async || orders.count("relays").await > 0).await;
     let concluded = "SELECT count(*) FROM orders WHERE state <> 'placed'";
     until("some orders are concluded", async || orders.number(concluded).await > 0).await;
     first.kill().await.unwrap();
     let _second = start("payments", &payments, &to_orders, &to_payments);
-    until("all orders are concluded", async || orders.number(concluded).await == ORDERS).await;
+    until("all orders are concluded", async || orders.number(concluded).await == count).await;
 
     let paid = orders.number("SELECT sum(cents)::bigint FROM orders WHERE state = 'paid'").await;
     assert_eq!(payments.number("SELECT cents FROM purse").await, 10_000 - paid);
     let cancelled = orders.number("SELECT count(*) FROM orders WHERE state = 'cancelled'").await;
-    assert_eq!(orders.number("SELECT items::bigint FROM shelf").await, 1_000 - (ORDERS - cancelled));
-    assert!((1..ORDERS).contains(&cancelled), "{cancelled} were cancelled");
+    assert_eq!(orders.number("SELECT items::bigint FROM shelf").await, 1_000 - (count - cancelled));
+    assert!((1..count).contains(&cancelled), "{cancelled} were cancelled");
 }
 
 macro_rules! on_brokers {
-    ($($test:ident: $broker:literal),*) => {$(
+    ($($(#[$tier:meta])* $test:ident: $broker:literal),*) => {$(
         #[tokio::test(flavor = "multi_thread")]
+        $(#[$tier])*
         async fn $test() {
             Box::pin(saga_keeps_balance_and_stock_consistent($broker)).await;
         }
     )*};
 }
 
-on_brokers!(on_rabbitmq: "rabbitmq", on_nats: "nats", on_kafka: "kafka", on_sqs: "sqs", on_redis: "redis");
+on_brokers!(
+    on_rabbitmq: "rabbitmq",
+    #[ignore = "runs with --full"]
+    on_nats: "nats",
+    #[ignore = "runs with --full"]
+    on_kafka: "kafka",
+    #[ignore = "runs with --full"]
+    on_sqs: "sqs",
+    #[ignore = "runs with --full"]
+    on_redis: "redis"
+);

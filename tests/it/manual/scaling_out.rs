@@ -62,14 +62,20 @@ async fn moved_tenant_keeps_its_events_and_former_places_are_reported() {
         old.psql(&schedule(schema, 31));
     }
     new.psql("CREATE ROLE relay").unwrap();
-    let relay = config.with_short_lease().start_with(&[]).await;
+    let relay = config.start_with(&[]).await;
     old.psql(&enqueue(1, 10));
     until("the first events are published", async || published(&relay).len() == 10).await;
-    until("they are deleted", async || old.psql("SELECT count(*) FROM acme_outbox.events") == "0").await;
+    until("they are deleted", async || old.number("SELECT count(*) FROM acme_outbox.events").await == 0).await;
 
     let variables = [("OLD", &*from), ("NEW", &*to), ("CATALOG", &*from), ("OUTBOX__DATABASE__URL", &*from)];
     let step = |commands| shell(commands, &new, directory.path(), &variables);
     step(pause);
+    until("the relay has seen the pause", async || {
+        let (code, text) = call(&config, "routes pause events --outbox acme --reason moving");
+        assert_eq!(code, 0, "{text}");
+        !text.contains("has not seen the pause")
+    })
+    .await;
     old.psql(&enqueue(11, 20));
     step(copy);
     step(switch);
@@ -89,8 +95,8 @@ async fn moved_tenant_keeps_its_events_and_former_places_are_reported() {
     });
     let expected = HashSet::from(expected);
     until("both former places are reported", async || stranded(&relay).await == expected).await;
-    assert!(relay.scrape().await.contains(STRANDED));
-    assert_eq!(relay.probe("/readyz").await.0, 200);
+    until("the metric reports them", async || relay.scrape().await.contains(STRANDED)).await;
+    until("the relay is ready despite the warning", async || relay.probe("/readyz").await.0 == 200).await;
 
     step(clean_up);
     old.psql("INSERT INTO tenants SELECT 'globex', 'globex_outbox', url FROM tenants WHERE name = 'initech'");

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use outbox_core::EventId;
+use outbox_fixtures::tier::workload;
+use outbox_fixtures::wait::guard;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::nats::{Nats, Version};
 use outbox_testkit::services::postgres::{Options, Postgres};
@@ -114,6 +116,11 @@ impl Session {
         self.watch()
     }
 
+    /// Whether the script has begun the step after this one.
+    fn is_past(&self, step: usize) -> bool {
+        self.dir.join(format!("{}.out", step + 1)).exists()
+    }
+
     /// Reads a file in the working directory. Returns an empty string if it does not exist yet.
     fn read(&self, name: &str) -> String {
         fs::read_to_string(self.dir.join(name)).unwrap_or_default()
@@ -175,7 +182,9 @@ async fn walkthrough_commands_print_documented_output() {
     require("curl", curl);
     // Use a dedicated server, because the walkthrough creates cluster-wide roles.
     let server = block_in_place(|| require("pg", Postgres::start(Options::default())));
-    let page = page("../examples/walkthrough.md");
+    // The page's polling loop must outlast a slow machine, yet report its last answer before the test gives up.
+    let deadline = format!("SECONDS + {}", guard().as_secs() * 3 / 4);
+    let page = page("../examples/walkthrough.md").replace("SECONDS + 60", &deadline).replace("sleep 0.1", "sleep 0.5");
     let steps = steps(&page);
     let queue = Queue::declared(&url).await;
     let consumer = queue.consume().await;
@@ -191,12 +200,12 @@ async fn walkthrough_commands_print_documented_output() {
             ("EXCHANGE", &queue.name),
             ("FIRST", &probes[0]),
             ("SECOND", &probes[1]),
-            ("BATCH", if is_full() { "1000" } else { "100" }),
-            // Shorten the lease: with the default, a new relay would wait five seconds before it receives buckets.
-            ("OUTBOX__RELAY__LEASE", "3s"),
+            ("BATCH", workload("100", "100", "1000")),
         ],
     );
-    until("the script exits", async || session.serve_broker_command(&proxy).await).await;
+    for (number, step) in steps.iter().enumerate() {
+        until(step.shell, async || session.serve_broker_command(&proxy).await || session.is_past(number)).await;
+    }
     session.judge(&steps);
     let written = session.read("written");
     consumer.wait_for(written.lines().count() - 1).await;
@@ -204,12 +213,10 @@ async fn walkthrough_commands_print_documented_output() {
 }
 
 /// Runs a variant of the tutorial, and then the steps in `sequel`.
-async fn tutorial_prints_documented_output(tutorial: &str, sequel: &str) {
+async fn tutorial_prints_documented_output(tutorial: &str, sequel: &str, python_path: &str) {
     let relay = binary();
-    let (server, nats, psycopg) = block_in_place(|| {
-        let psycopg = require("python", drivers::psycopg(&|_| {}));
-        (require("pg", Postgres::start(Options::default())), require("nats", Nats::start(Version::New)), psycopg)
-    });
+    let server = block_in_place(|| require("pg", Postgres::start(Options::default())));
+    let nats = block_in_place(|| require("nats", Nats::start(Version::New)));
     let port = free_port().unwrap().to_string();
     let page = tutorial
         .replace("8080", &port)
@@ -224,23 +231,26 @@ async fn tutorial_prints_documented_output(tutorial: &str, sequel: &str) {
         ("BUILT", relay.parent().unwrap().to_str().unwrap()),
         ("PSQLRC", "/dev/null"),
         ("OUTBOX__ADMIN__LISTEN", "127.0.0.1:0"),
-        ("PYTHONPATH", psycopg.to_str().unwrap()),
+        ("PYTHONPATH", python_path),
         ("PORT", &port),
     ];
     let mut shell = Session::begin(&steps, &server, &variables);
-    until("the script exits", || std::future::ready(shell.watch())).await;
+    for (number, step) in steps.iter().enumerate() {
+        until(step.shell, async || shell.watch() || shell.is_past(number)).await;
+    }
     shell.judge(&steps);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tutorial_works_with_a_python_handler() {
+    let psycopg = block_in_place(|| require("python", drivers::psycopg(&|_| {})));
     // The producer runs last, so that no later step waits behind its 20,000 events.
     let pages = page("guides/http-handlers.md") + page("guides/producers.md").as_str();
     let sequel: Vec<String> = blocks(&pages)
         .filter(|(kind, _)| matches!(*kind, "sh" | "text"))
         .map(|(kind, text)| format!("\n```{kind}\n{text}\n```\n"))
         .collect();
-    tutorial_prints_documented_output(&page("start/tutorial.md"), &sequel.concat()).await;
+    tutorial_prints_documented_output(&page("start/tutorial.md"), &sequel.concat(), psycopg.to_str().unwrap()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -251,7 +261,7 @@ async fn tutorial_works_with_a_rust_handler() {
     let (_, rest) = rest.split_once("END\n").unwrap();
     let (between, after) = rest.split_once(r#"python3 "$CLONE/examples/consumers/handler.py" 2>"#).unwrap();
     let billing = r#"billing "$DATABASE_URL" "$NATS?stream=EVENTS&consumer=billing" >"#;
-    tutorial_prints_documented_output(&format!("{before}END\n{between}{billing}{after}"), "").await;
+    tutorial_prints_documented_output(&format!("{before}END\n{between}{billing}{after}"), "", "").await;
 }
 
 #[test]

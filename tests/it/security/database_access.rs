@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::{guarded, until};
 use crate::fixtures::relay::RelayConfig;
 
 const INIT: &[&str] = &["wal", "init", "--backfill", "--order-by", "id"];
@@ -115,7 +115,7 @@ async fn rds_iam_token_is_sent_as_the_password() {
     command.env("AWS_ACCESS_KEY_ID", "STATICKEY").env("AWS_SECRET_ACCESS_KEY", "planted");
     command.stdout(Stdio::null()).stderr(Stdio::null());
     let _status = tokio::process::Command::from(command).kill_on_drop(true).spawn().unwrap();
-    let password = within(seconds(60), async {
+    let password = guarded("the client sends its password", async {
         let (mut client, _) = server.accept().await.unwrap();
         message(&mut client).await;
         // AuthenticationCleartextPassword, as RDS sends it.

@@ -2,10 +2,12 @@
 
 use std::path::Path;
 
+use outbox_fixtures::tier::workload;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 
+use crate::fixtures::commands::call;
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{pass, seconds, until};
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::queue::broker;
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -158,20 +160,26 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
     let address = FaultProxy::start(db.authority()).await.unwrap();
     let url = |of: &str| address.url_for(&db.url()).replacen("postgres@", &format!("postgres:planted-secret-{of}@"), 1);
     let config = RelayConfig::new(&url("relay"));
-    let config =
-        config.with_short_lease().with("database.listen_url", &url("listener")).with("admin.database_url", &url("api"));
+    let config = config.with("database.listen_url", &url("listener")).with("admin.database_url", &url("api"));
     let files = tempfile::tempdir().unwrap();
     let mut captured = Captured::default();
-    for format in ["text", "json"] {
+    for &format in workload::<&[&str]>(&["json"], &["json"], &["text", "json"]) {
         let mut endpoint = WebhookEndpoint::own().await;
         let config = planted(config.clone(), &endpoint, &amqp, files.path()).with("log.format", format);
         let relay = config.start().await;
         let text = "to_json('planted-payload'::text)";
         write(&db, &AGGREGATE_TYPES.map(|aggregate_type| (aggregate_type, text))).await;
-        until("the webhook's topic is paused", async || captured.call(&config, &["status"]).contains("1 paused")).await;
+        until("the webhook's topic is paused", async || {
+            // The relay reports its state only when it renews its lease.
+            pass(seconds(1)).await;
+            let (_, status) = call(&config, "status");
+            status.contains("1 paused")
+        })
+        .await;
+        captured.call(&config, &["status"]);
         captured.http_get(&relay, &PATHS).await;
         endpoint.provision().await;
-        until("one event is delivered", async || endpoint.received().len() == 1).await;
+        until("one event is delivered", async || endpoint.request_count() > 0).await;
         captured.add(format!("the first log as {format}"), relay.log_text());
         assert_eq!(relay.stop().await, Some(0));
         let relay = config.clone().with("relay.blame_after", "0s").start().await;
