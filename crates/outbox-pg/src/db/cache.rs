@@ -355,7 +355,7 @@ async fn close(connection: PgConnection) {
 }
 
 #[cfg(test)]
-mod tests {
+mod on_postgres {
     use std::pin::pin;
 
     use futures_util::FutureExt as _;

@@ -211,7 +211,7 @@ impl Sighting {
 }
 
 #[cfg(test)]
-mod tests {
+mod on_postgres {
     use outbox_testkit::proxy::{FaultProxy, Mode};
     use outbox_testkit::services::postgres::{TestDb, require_database};
 

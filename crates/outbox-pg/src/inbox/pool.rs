@@ -390,7 +390,7 @@ fn failed(error: sqlx::Error) -> StoreError {
 }
 
 #[cfg(test)]
-mod tests {
+mod on_postgres {
     use outbox_testkit::proxy::{FaultProxy, Mode};
     use outbox_testkit::services::postgres::require_database;
 

@@ -1,5 +1,6 @@
 //! Tests that an event is stored if and only if its business transaction commits.
 
+use outbox_fixtures::wait::guard;
 use outbox_pg::Outbox;
 use sqlx::{Connection, PgPool};
 
@@ -9,7 +10,7 @@ const ORDERS: &str = "CREATE TABLE orders (id bigint PRIMARY KEY)";
 
 #[tokio::test]
 async fn event_is_visible_only_after_commit() {
-    let database = Database::migrated("atomicity").await;
+    let database = Database::migrated("atomicity");
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
 
@@ -31,7 +32,7 @@ async fn event_is_visible_only_after_commit() {
 
 #[tokio::test]
 async fn rollback_to_savepoint_discards_only_inner_events() {
-    let database = Database::migrated("savepoint").await;
+    let database = Database::migrated("savepoint");
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
     let mut tx = conn.begin().await.unwrap();
@@ -46,7 +47,7 @@ async fn rollback_to_savepoint_discards_only_inner_events() {
 
 #[tokio::test]
 async fn dropped_transaction_stores_no_event() {
-    let database = Database::migrated("dropped").await;
+    let database = Database::migrated("dropped");
     let pool = PgPool::connect(database.url()).await.unwrap();
     {
         let mut tx = pool.begin().await.unwrap();
@@ -58,7 +59,7 @@ async fn dropped_transaction_stores_no_event() {
 
 #[tokio::test]
 async fn unique_violation_after_enqueue_rolls_back_event() {
-    let database = Database::migrated("unique").await;
+    let database = Database::migrated("unique");
     let mut conn = database.connect().await;
     run(&mut conn, ORDERS).await.unwrap();
     run(&mut conn, "INSERT INTO orders VALUES (1)").await.unwrap();
@@ -72,17 +73,18 @@ async fn unique_violation_after_enqueue_rolls_back_event() {
 
 #[tokio::test]
 async fn event_of_a_terminated_session_is_kept_only_if_its_transaction_had_committed() {
-    let database = Database::migrated("killed").await;
+    let database = Database::migrated("killed");
     let outbox = Outbox::default();
     let mut killer = database.connect().await;
     run(&mut killer, ORDERS).await.unwrap();
+    let guard_ms = i64::try_from(guard().as_millis()).unwrap();
     for (order, commits) in [(1_i64, false), (2, true)] {
         let mut conn = database.connect().await;
         let pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut conn).await.unwrap();
         let mut tx = conn.begin().await.unwrap();
         sqlx::query("INSERT INTO orders VALUES ($1)").bind(order).execute(&mut *tx).await.unwrap();
         outbox.enqueue(&mut tx, &event(&format!("order {order}"))).await.unwrap();
-        let kill = sqlx::query("SELECT pg_terminate_backend($1, 10000)").bind(pid);
+        let kill = sqlx::query("SELECT pg_terminate_backend($1, $2)").bind(pid).bind(guard_ms);
         if commits {
             tx.commit().await.unwrap();
             kill.execute(&mut killer).await.unwrap();

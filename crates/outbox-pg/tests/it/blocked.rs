@@ -14,7 +14,7 @@ use crate::database::{Database, event, run};
 
 /// Creates six events. The first four are blocked and have two aggregate types; the fifth is waiting for a retry.
 async fn prepared(name: &str) -> (Database, Vec<EventId>) {
-    let database = Database::migrated(name).await;
+    let database = Database::migrated(name);
     let mut conn = database.connect().await;
     let events = ["a", "b", "c", "d", "e", "f"].map(event);
     let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
@@ -116,8 +116,11 @@ async fn retry_resets_attempts_while_skip_creates_dead_letters_and_both_are_audi
 async fn each_blocked_event_is_changed_once_when_operators_retry_and_skip_concurrently() {
     let (database, _) = prepared("blocked_two").await;
     let schema = SchemaName::default();
+    let mut conn = database.connect().await;
+    let mut one = database.connect().await;
+    let mut two = database.connect().await;
+    let mut three = database.connect().await;
     for round in 0..20 {
-        let mut conn = database.connect().await;
         run(
             &mut conn,
             "DELETE FROM outbox.retries; DELETE FROM outbox.dead_letters; \
@@ -130,8 +133,6 @@ async fn each_blocked_event_is_changed_once_when_operators_retry_and_skip_concur
         .unwrap();
         let blocked: i64 =
             sqlx::query_scalar("SELECT count(*) FROM outbox.retries").fetch_one(&mut conn).await.unwrap();
-        let (mut one, mut two, mut three) =
-            (database.connect().await, database.connect().await, database.connect().await);
         let (all, anonymous) = (Selector::default(), Operator::default());
         let (retried, skipped, again) = tokio::join!(
             retry(&mut one, &schema, &all, &anonymous, 0),

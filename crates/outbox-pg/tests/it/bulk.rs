@@ -1,6 +1,7 @@
 //! Tests of `Outbox::enqueue_many`.
 
 use outbox_core::{EventId, InvalidEvent, NewEvent, Payload};
+use outbox_fixtures::tier::workload;
 use outbox_pg::{EnqueueError, Outbox};
 use sqlx::Connection;
 use uuid::Uuid;
@@ -13,10 +14,10 @@ fn numbered(count: usize) -> Vec<NewEvent> {
 
 #[tokio::test]
 async fn enqueue_many_preserves_input_order_at_any_batch_size() {
-    let database = Database::migrated("bulk").await;
+    let database = Database::migrated("bulk");
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
-    for count in [0, 1, 7_000, 10_000, 100_000] {
+    for count in [0, 1, 7_000, 10_000, workload(10_001, 100_000, 100_000)] {
         let events = numbered(count);
         let mut tx = conn.begin().await.unwrap();
         let ids = outbox.enqueue_many(&mut tx, &events).await.unwrap();
@@ -36,7 +37,7 @@ async fn enqueue_many_preserves_input_order_at_any_batch_size() {
 
 #[tokio::test]
 async fn invalid_event_is_reported_by_index_before_any_sql_is_sent() {
-    let database = Database::migrated("bulk_invalid").await;
+    let database = Database::migrated("bulk_invalid");
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
     let mut events = numbered(10_000);
@@ -54,7 +55,7 @@ async fn invalid_event_is_reported_by_index_before_any_sql_is_sent() {
 
 #[tokio::test]
 async fn enqueue_many_accepts_mixed_payload_types_and_headers() {
-    let database = Database::migrated("bulk_mixed").await;
+    let database = Database::migrated("bulk_mixed");
     let chosen = EventId::from_uuid(Uuid::from_u128(7));
     let events = [
         event("json").with_header("a", "\"x\"").with_event_id(chosen),
@@ -82,14 +83,18 @@ async fn enqueue_many_accepts_mixed_payload_types_and_headers() {
     );
 }
 
-#[tokio::test]
-async fn enqueue_many_stores_events_larger_than_chunk_limit() {
-    let database = Database::migrated("bulk_large").await;
-    let large = |n: u32| NewEvent::new("file", n.to_string(), "stored", Payload::bytes(vec![7; 9 << 20], "a/b"));
-    let events: Vec<NewEvent> = (0..3).map(large).chain(numbered(3)).collect();
-    let mut conn = database.connect().await;
-    Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
-    let bytes = "SELECT sum(octet_length(payload_bytes))::bigint FROM outbox.events";
-    assert_eq!(number(&mut conn, bytes).await, 3 * (9 << 20));
-    assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 6);
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn enqueue_many_stores_events_larger_than_chunk_limit() {
+        let database = Database::migrated("bulk_large");
+        let large = |n: u32| NewEvent::new("file", n.to_string(), "stored", Payload::bytes(vec![7; 9 << 20], "a/b"));
+        let events: Vec<NewEvent> = (0..3).map(large).chain(numbered(3)).collect();
+        let mut conn = database.connect().await;
+        Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+        let bytes = "SELECT sum(octet_length(payload_bytes))::bigint FROM outbox.events";
+        assert_eq!(number(&mut conn, bytes).await, 3 * (9 << 20));
+        assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 6);
+    }
 }

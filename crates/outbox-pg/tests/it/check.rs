@@ -79,7 +79,7 @@ async fn check_reports_each_schema_and_setting_problem() {
 
 #[tokio::test]
 async fn missing_privileges_are_reported_with_working_grants() {
-    let database = Database::migrated("check_rights").await;
+    let database = Database::migrated("check_rights");
     let mut admin = database.connect().await;
     // Roles are shared by the whole server, so the name includes the database name. The quote tests identifier
     // escaping.
@@ -110,7 +110,7 @@ async fn missing_privileges_are_reported_with_working_grants() {
 
 #[tokio::test]
 async fn check_rejects_logical_replication_subscriber() {
-    let database = Database::migrated("check_subscriber").await;
+    let database = Database::migrated("check_subscriber");
     let mut conn = database.connect().await;
     let name = database.name();
     let subscribe = format!(
@@ -130,7 +130,7 @@ async fn check_rejects_logical_replication_subscriber() {
 
 #[tokio::test]
 async fn public_security_definer_functions_are_reported_with_a_working_fix() {
-    let database = Database::migrated("check_public_functions").await;
+    let database = Database::migrated("check_public_functions");
     let mut conn = database.connect().await;
     run(&mut conn, "GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA outbox TO PUBLIC").await.unwrap();
     let found = findings(&mut conn).await;

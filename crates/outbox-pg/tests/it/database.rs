@@ -2,8 +2,9 @@
 
 use outbox_core::{NewEvent, Payload};
 use outbox_pg::{SchemaName, migrate};
-use outbox_testkit::services::postgres::{TestDb, require_database};
+use outbox_testkit::services::postgres::{TestDb, require_copy, require_database};
 use sqlx::{AssertSqlSafe, Connection, PgConnection};
+use tokio::runtime::Runtime;
 
 /// A database for one test. It is dropped afterwards if the test passes.
 pub(crate) struct Database(TestDb);
@@ -15,10 +16,8 @@ impl Database {
     }
 
     /// Creates a database with the outbox tables in the `outbox` schema.
-    pub(crate) async fn migrated(name: &str) -> Self {
-        let database = Self::empty(name);
-        migrate::up(&mut database.connect().await, &SchemaName::default()).await.unwrap();
-        database
+    pub(crate) fn migrated(name: &str) -> Self {
+        Self(require_copy(name, "outbox", |url| Runtime::new().unwrap().block_on(migrate_up(url))))
     }
 
     pub(crate) async fn connect(&self) -> PgConnection {
@@ -39,6 +38,12 @@ impl Database {
     pub(crate) fn name(&self) -> &str {
         &self.0.name
     }
+}
+
+async fn migrate_up(url: &str) {
+    let mut conn = PgConnection::connect(url).await.unwrap();
+    migrate::up(&mut conn, &SchemaName::default()).await.unwrap();
+    conn.close().await.unwrap();
 }
 
 /// Runs statements without parameters.

@@ -9,7 +9,7 @@ use crate::database::{Database, run};
 
 /// Creates a database with `count` dead letters across ten aggregates. Lower IDs have later failure times.
 async fn prepared(name: &str, count: u32) -> Database {
-    let database = Database::migrated(name).await;
+    let database = Database::migrated(name);
     run(&mut database.connect().await, &fill(count)).await.unwrap();
     database
 }
@@ -82,27 +82,31 @@ async fn only_operator_role_can_discard_dead_letters() {
     assert!(denied.to_string().contains("permission denied"), "{denied}");
 }
 
-/// A row limit is not enough: a page of 1,000 large events would exceed the statement timeout.
-#[tokio::test]
-async fn redrive_and_skip_pages_are_limited_by_bytes() {
-    let database = prepared("dead_large", 10).await;
-    let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
-    let mut conn = database.connect().await;
-    let enlarge = "ALTER TABLE outbox.dead_letters ALTER payload_bytes SET STORAGE EXTERNAL; \
-                   UPDATE outbox.dead_letters SET payload = NULL, payload_bytes = repeat('x', 4194304)::bytea; \
-                   ALTER TABLE outbox.events ALTER payload_bytes SET STORAGE EXTERNAL";
-    run(&mut conn, enlarge).await.unwrap();
-    let (mut pages, mut next) = (Vec::new(), Some(0));
-    while let Some(after) = next {
-        let done = redrive(&mut conn, &schema, &all, &anonymous, Redriven::SameId, after, u32::MAX).await.unwrap();
-        pages.push(done.affected);
-        next = done.next;
-    }
-    assert_eq!(pages, [4, 4, 2]);
+mod slow {
+    use super::*;
 
-    let block = "INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, blocked) \
-                 SELECT id, event_id, bucket, aggregate_type, aggregate_id, true FROM outbox.events";
-    run(&mut conn, block).await.unwrap();
-    let skipped = blocked::skip(&mut conn, &schema, &all, &anonymous, 0).await.unwrap();
-    assert!(skipped.affected == 4 && skipped.next.is_some(), "{skipped:?}");
+    /// A row limit is not enough: a page of 1,000 large events would exceed the statement timeout.
+    #[tokio::test]
+    async fn redrive_and_skip_pages_are_limited_by_bytes() {
+        let database = prepared("dead_large", 10).await;
+        let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
+        let mut conn = database.connect().await;
+        let enlarge = "ALTER TABLE outbox.dead_letters ALTER payload_bytes SET STORAGE EXTERNAL; \
+                       UPDATE outbox.dead_letters SET payload = NULL, payload_bytes = repeat('x', 4194304)::bytea; \
+                       ALTER TABLE outbox.events ALTER payload_bytes SET STORAGE EXTERNAL";
+        run(&mut conn, enlarge).await.unwrap();
+        let (mut pages, mut next) = (Vec::new(), Some(0));
+        while let Some(after) = next {
+            let done = redrive(&mut conn, &schema, &all, &anonymous, Redriven::SameId, after, u32::MAX).await.unwrap();
+            pages.push(done.affected);
+            next = done.next;
+        }
+        assert_eq!(pages, [4, 4, 2]);
+
+        let block = "INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, blocked) \
+                     SELECT id, event_id, bucket, aggregate_type, aggregate_id, true FROM outbox.events";
+        run(&mut conn, block).await.unwrap();
+        let skipped = blocked::skip(&mut conn, &schema, &all, &anonymous, 0).await.unwrap();
+        assert!(skipped.affected == 4 && skipped.next.is_some(), "{skipped:?}");
+    }
 }

@@ -8,7 +8,7 @@ use crate::database::{Database, event_types, number, run};
 
 #[tokio::test]
 async fn operator_discards_matching_events_with_their_retry_rows() {
-    let database = Database::migrated("discard_events").await;
+    let database = Database::migrated("discard_events");
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let events = "
         INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
@@ -33,20 +33,24 @@ async fn operator_discards_matching_events_with_their_retry_rows() {
     assert_eq!(number(&mut conn, audited).await, 1);
 }
 
-#[tokio::test]
-async fn one_discard_call_deletes_and_scans_a_bounded_number_of_rows() {
-    let database = Database::migrated("discard_pages").await;
-    let (mut conn, schema) = (database.connect().await, SchemaName::default());
-    let backlog = "
-        INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
-        SELECT 'order', '1', CASE WHEN n <= 10001 OR n >= 110000 THEN 'unwanted' ELSE 'wanted' END, '1'
-          FROM generate_series(1, 110001) AS n";
-    run(&mut conn, backlog).await.unwrap();
-    let (selector, operator) = (Selector::default().with_event_type("unwanted"), Operator::default());
-    for (after, affected, next) in [(0, 10_000, Some(10_000)), (10_000, 2, Some(110_000)), (110_000, 1, None)] {
-        let expected = Changed::new(affected, next);
-        assert_eq!(count_undelivered(&mut conn, &schema, &selector, after).await.unwrap(), expected);
-        assert_eq!(discard(&mut conn, &schema, &selector, &operator, after).await.unwrap(), expected);
+mod slow {
+    use super::*;
+
+    #[tokio::test]
+    async fn one_discard_call_deletes_and_scans_a_bounded_number_of_rows() {
+        let database = Database::migrated("discard_pages");
+        let (mut conn, schema) = (database.connect().await, SchemaName::default());
+        let backlog = "
+            INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+            SELECT 'order', '1', CASE WHEN n <= 10001 OR n >= 110000 THEN 'unwanted' ELSE 'wanted' END, '1'
+              FROM generate_series(1, 110001) AS n";
+        run(&mut conn, backlog).await.unwrap();
+        let (selector, operator) = (Selector::default().with_event_type("unwanted"), Operator::default());
+        for (after, affected, next) in [(0, 10_000, Some(10_000)), (10_000, 2, Some(110_000)), (110_000, 1, None)] {
+            let expected = Changed::new(affected, next);
+            assert_eq!(count_undelivered(&mut conn, &schema, &selector, after).await.unwrap(), expected);
+            assert_eq!(discard(&mut conn, &schema, &selector, &operator, after).await.unwrap(), expected);
+        }
+        assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 99_998);
     }
-    assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 99_998);
 }

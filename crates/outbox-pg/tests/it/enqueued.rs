@@ -14,7 +14,7 @@ fn types(events: &[Envelope]) -> Vec<&str> {
 
 #[tokio::test]
 async fn enqueued_method_returns_only_events_of_the_current_transaction_including_its_savepoints() {
-    let database = Database::migrated("enqueued").await;
+    let database = Database::migrated("enqueued");
     let (mut ours, mut other) = (database.connect().await, database.connect().await);
     let outbox = Outbox::default();
     outbox.enqueue(&mut other, &event("before")).await.unwrap();
@@ -62,7 +62,7 @@ async fn enqueued_method_returns_event_contents_from_a_custom_schema() {
 /// `enqueued` must reconstruct each row's 64-bit transaction ID from `xmin`, which stores only the lower 32 bits.
 #[tokio::test]
 async fn enqueued_method_excludes_events_of_earlier_transactions_after_many_transaction_ids_were_used() {
-    let database = Database::migrated("enqueued_later").await;
+    let database = Database::migrated("enqueued_later");
     let mut conn = database.connect().await;
     for _ in 0..100 {
         run(&mut conn, "SELECT pg_current_xact_id()").await.unwrap();

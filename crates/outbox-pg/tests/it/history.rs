@@ -13,7 +13,7 @@ use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use uuid::Uuid;
 
 use crate::database::{Database, code, event, number, run};
-use crate::lane::{ROUTE, Reader, confirmed};
+use crate::lane::{ROUTE, Reader, confirmed, wait_until};
 
 /// Events that cover JSON with unusual formatting, a binary payload, and present and absent headers.
 const EVENTS: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, \
@@ -36,7 +36,7 @@ fn history_store(database: &Database) -> PgStore {
 
 #[tokio::test]
 async fn history_row_is_exact_copy_of_event() {
-    let database = Database::migrated("history").await;
+    let database = Database::migrated("history");
     let mut conn = database.connect().await;
     run(&mut conn, EVENTS).await.unwrap();
     let retried = "INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, attempts) \
@@ -57,7 +57,7 @@ async fn history_row_is_exact_copy_of_event() {
 /// Simulates a stale owner and the new owner settling the same events, and acknowledgements with unknown event IDs.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_settles_copy_each_event_to_history_once() {
-    let database = Database::migrated("history_twice").await;
+    let database = Database::migrated("history_twice");
     let mut conn = database.connect().await;
     let fill = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
                 SELECT 'order', i, 'placed', '1' FROM generate_series(1, 2000) AS i";
@@ -80,7 +80,7 @@ async fn concurrent_settles_copy_each_event_to_history_once() {
 /// partition. Only the consumer's inbox detects the duplicate.
 #[tokio::test]
 async fn event_id_reused_a_month_later_is_republished_and_deduplicated_by_the_inbox() {
-    let database = Database::migrated("history_same_id").await;
+    let database = Database::migrated("history_same_id");
     let (mut conn, inbox) = (database.connect().await, Inbox::default());
     inbox.create(&mut conn).await.unwrap();
     let mut reader = Reader::with_store(history_store(&database)).await;
@@ -119,7 +119,7 @@ const PARTITIONS: &str = "SELECT count(*) FROM outbox.history_partitions()";
 
 #[tokio::test]
 async fn history_partitions_cover_upcoming_days_without_gaps() {
-    let database = Database::migrated("history_days").await;
+    let database = Database::migrated("history_days");
     let mut conn = database.connect().await;
     extend_all(&mut conn, false).await;
     assert_eq!(number(&mut conn, PARTITIONS).await, 4);
@@ -142,7 +142,7 @@ async fn history_partitions_cover_upcoming_days_without_gaps() {
 /// An operator searches the history while its rows are being moved from the default partition to a daily one.
 #[tokio::test(flavor = "multi_thread")]
 async fn history_search_finds_rows_while_they_move_to_another_partition() {
-    let database = Database::migrated("history_moved").await;
+    let database = Database::migrated("history_moved");
     let (mut conn, mut searcher) = (database.connect().await, database.connect().await);
     run(&mut conn, EVENTS).await.unwrap();
     let mut reader = Reader::with_store(history_store(&database)).await;
@@ -154,10 +154,9 @@ async fn history_search_finds_rows_while_they_move_to_another_partition() {
         let limit = Duration::from_secs(60);
         history::find(&mut searcher, &SchemaName::default(), &Selector::default(), 0, 10, limit).await
     });
-    let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = 'outbox.history_default'::regclass";
-    while number(&mut moving, waits).await == 0 {
-        tokio::task::yield_now().await;
-    }
+    let waits = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted AND relation = 'outbox.history_default'::regclass
+                    AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+    wait_until(&mut moving, waits).await;
     moving.commit().await.unwrap();
     assert_eq!(found.await.unwrap().unwrap().len(), events.len());
 }
@@ -165,7 +164,7 @@ async fn history_search_finds_rows_while_they_move_to_another_partition() {
 /// Simulates a partition's rows being rewritten between the search and the replay.
 #[tokio::test]
 async fn replay_enqueues_nothing_if_history_rows_were_rewritten_after_the_search() {
-    let database = Database::migrated("history_elsewhere").await;
+    let database = Database::migrated("history_elsewhere");
     let (mut conn, schema, all, anonymous) =
         (database.connect().await, SchemaName::default(), Selector::default(), Operator::default());
     let fill = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts) \
@@ -181,68 +180,9 @@ async fn replay_enqueues_nothing_if_history_rows_were_rewritten_after_the_search
     assert_eq!((moved, number(&mut conn, "SELECT count(*) FROM outbox.events").await), (Some(9), 9));
 }
 
-/// A row limit is not enough: a page of 1,000 large events would exceed the statement timeout.
-#[tokio::test]
-async fn replay_pages_are_limited_by_bytes() {
-    let database = Database::migrated("history_bytes").await;
-    let (mut conn, schema, all) = (database.connect().await, SchemaName::default(), Selector::default());
-    let fill = "ALTER TABLE outbox.history_default ALTER payload_bytes SET STORAGE EXTERNAL; \
-                INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload_bytes, created_at, \
-                  attempts) \
-                SELECT i, gen_random_uuid(), 'order', i, 'photo', repeat('x', 4194304)::bytea, now(), 0 \
-                  FROM generate_series(1, 5) AS i";
-    run(&mut conn, fill).await.unwrap();
-    let found = history::find(&mut conn, &schema, &all, 0, 10, Duration::from_secs(60)).await.unwrap();
-    let moved = history::replay(&mut conn, &schema, &all, &Operator::default(), Redriven::SameId, &found).await;
-    assert_eq!(moved.unwrap(), Some(4));
-}
-
-/// Attaching a partition must not scan a large default partition while it holds a lock that blocks writers.
-#[tokio::test]
-async fn large_default_partition_does_not_block_writers_and_is_purged_in_batches() {
-    const FILL: &str = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
-                          attempts, published_at) \
-                        SELECT i, gen_random_uuid(), 'order', i, 'placed', '1', now(), 0, now() - i % 2 * interval '9 days' \
-                          FROM generate_series(1, 100000) AS i";
-    let database = Database::migrated("history_large").await;
-    let (mut conn, mut writer) = (database.connect().await, database.connect().await);
-    // Disable autovacuum: the 100,000 rows would trigger it, and its lock would make the steps below time out.
-    run(&mut conn, "ALTER TABLE outbox.history_default SET (autovacuum_enabled = off)").await.unwrap();
-    run(&mut conn, FILL).await.unwrap();
-    // Simulate a constraint left by a relay that crashed long ago. It would reject newly published events.
-    let stale = "ALTER TABLE outbox.history_default ADD CONSTRAINT history_20200101 CHECK (attempts < 0) NOT VALID";
-    run(&mut conn, stale).await.unwrap();
-    assert!(extend(&mut conn, false).await.unwrap(), "a constraint is added");
-    run(&mut writer, "BEGIN").await.unwrap();
-    run(&mut writer, &FILL.replace("100000", "1")).await.unwrap();
-    assert!(extend(&mut conn, false).await.unwrap(), "the constraint is validated during a concurrent write");
-    assert_eq!(number(&mut conn, PARTITIONS).await, 0);
-    assert_eq!(
-        code(&extend(&mut conn, false).await.unwrap_err()),
-        "55P03",
-        "attaching the partition does not wait for the writer"
-    );
-    run(&mut writer, "COMMIT").await.unwrap();
-    extend_all(&mut conn, false).await;
-    let ahead = "SELECT count(*) FROM outbox.history_partitions() WHERE begins_at > now()";
-    assert!((2..=3).contains(&number(&mut conn, ahead).await), "today's events stay in the default partition");
-    let left =
-        "SELECT count(*) FROM pg_constraint WHERE conrelid = 'outbox.history_default'::regclass AND contype = 'c'";
-    assert_eq!(number(&mut conn, left).await, 0);
-
-    let (mut page, mut batches, mut removed) = (Some(0_i64), 0, 0);
-    while let Some(from) = page {
-        let purge = "SELECT events, next FROM outbox.purge_history(now() - interval '7 days', $1)";
-        let (events, next): (i64, Option<i64>) = sqlx::query_as(purge).bind(from).fetch_one(&mut conn).await.unwrap();
-        (removed, batches, page) = (removed + events, batches + 1, next);
-    }
-    assert!(removed == 50_001 && batches > 2, "{removed} in {batches}");
-    assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.history").await, 50_000);
-}
-
 #[tokio::test]
 async fn missing_retention_privileges_are_reported_with_working_grants() {
-    let database = Database::migrated("history_rights").await;
+    let database = Database::migrated("history_rights");
     let (schema, mut conn) = (SchemaName::default(), database.connect().await);
     assert_eq!(missing_rights(&mut conn, &schema).await.unwrap(), [""; 0]);
     let role = format!("keeper_{}", database.name());
@@ -264,4 +204,68 @@ async fn missing_retention_privileges_are_reported_with_working_grants() {
     assert_eq!(number(&mut maintainer, "SELECT count(*) FROM pg_temp.history_default").await, 1);
     run(&mut maintainer, "DROP TABLE pg_temp.history_default").await.unwrap();
     run(&mut conn, &format!("DROP OWNED BY \"{role}\"; DROP ROLE \"{role}\"")).await.unwrap();
+}
+
+mod slow {
+    use super::*;
+
+    /// A row limit is not enough: a page of 1,000 large events would exceed the statement timeout.
+    #[tokio::test]
+    async fn replay_pages_are_limited_by_bytes() {
+        let database = Database::migrated("history_bytes");
+        let (mut conn, schema, all) = (database.connect().await, SchemaName::default(), Selector::default());
+        let fill = "ALTER TABLE outbox.history_default ALTER payload_bytes SET STORAGE EXTERNAL; \
+                    INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload_bytes, created_at, \
+                      attempts) \
+                    SELECT i, gen_random_uuid(), 'order', i, 'photo', repeat('x', 4194304)::bytea, now(), 0 \
+                      FROM generate_series(1, 5) AS i";
+        run(&mut conn, fill).await.unwrap();
+        let found = history::find(&mut conn, &schema, &all, 0, 10, Duration::from_secs(60)).await.unwrap();
+        let moved = history::replay(&mut conn, &schema, &all, &Operator::default(), Redriven::SameId, &found).await;
+        assert_eq!(moved.unwrap(), Some(4));
+    }
+
+    /// Attaching a partition must not scan a large default partition while it holds a lock that blocks writers.
+    #[tokio::test]
+    async fn large_default_partition_does_not_block_writers_and_is_purged_in_batches() {
+        const FILL: &str = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
+                              attempts, published_at) \
+                            SELECT i, gen_random_uuid(), 'order', i, 'placed', '1', now(), 0, now() - i % 2 * interval '9 days' \
+                              FROM generate_series(1, 100000) AS i";
+        let database = Database::migrated("history_large");
+        let (mut conn, mut writer) = (database.connect().await, database.connect().await);
+        // Disable autovacuum: the 100,000 rows would trigger it, and its lock would make the steps below time out.
+        run(&mut conn, "ALTER TABLE outbox.history_default SET (autovacuum_enabled = off)").await.unwrap();
+        run(&mut conn, FILL).await.unwrap();
+        // Simulate a constraint left by a relay that crashed long ago. It would reject newly published events.
+        let stale = "ALTER TABLE outbox.history_default ADD CONSTRAINT history_20200101 CHECK (attempts < 0) NOT VALID";
+        run(&mut conn, stale).await.unwrap();
+        assert!(extend(&mut conn, false).await.unwrap(), "a constraint is added");
+        run(&mut writer, "BEGIN").await.unwrap();
+        run(&mut writer, &FILL.replace("100000", "1")).await.unwrap();
+        assert!(extend(&mut conn, false).await.unwrap(), "the constraint is validated during a concurrent write");
+        assert_eq!(number(&mut conn, PARTITIONS).await, 0);
+        assert_eq!(
+            code(&extend(&mut conn, false).await.unwrap_err()),
+            "55P03",
+            "attaching the partition does not wait for the writer"
+        );
+        run(&mut writer, "COMMIT").await.unwrap();
+        extend_all(&mut conn, false).await;
+        let ahead = "SELECT count(*) FROM outbox.history_partitions() WHERE begins_at > now()";
+        assert!((2..=3).contains(&number(&mut conn, ahead).await), "today's events stay in the default partition");
+        let left =
+            "SELECT count(*) FROM pg_constraint WHERE conrelid = 'outbox.history_default'::regclass AND contype = 'c'";
+        assert_eq!(number(&mut conn, left).await, 0);
+
+        let (mut page, mut batches, mut removed) = (Some(0_i64), 0, 0);
+        while let Some(from) = page {
+            let purge = "SELECT events, next FROM outbox.purge_history(now() - interval '7 days', $1)";
+            let (events, next): (i64, Option<i64>) =
+                sqlx::query_as(purge).bind(from).fetch_one(&mut conn).await.unwrap();
+            (removed, batches, page) = (removed + events, batches + 1, next);
+        }
+        assert!(removed == 50_001 && batches > 2, "{removed} in {batches}");
+        assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.history").await, 50_000);
+    }
 }

@@ -6,7 +6,7 @@ use crate::database::{Database, event, number, run};
 
 #[tokio::test]
 async fn enqueue_supports_full_64_bit_row_ids() {
-    let database = Database::migrated("ids").await;
+    let database = Database::migrated("ids");
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
     for start in [3_000_000_000_i64, (1 << 53) + 1, 9_223_372_036_854_775_000] {

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Claimed, Confirmed, Lane, Ownership, ReadBatch, ReadRequest, ReadScope, Selection, Store, Unwanted};
+use outbox_fixtures::wait::until;
 use outbox_pg::{PgConfig, PgStore, SchemaName, migrate};
 use outbox_testkit::services::postgres::{Options, Postgres};
 use outbox_testkit::services::require;
@@ -126,14 +127,32 @@ pub(crate) async fn begin(server: &Postgres) -> PgConnection {
     conn
 }
 
-/// Polls until the query returns true. Panics after 30 seconds.
+/// Polls until the query returns true.
 pub(crate) async fn wait_until(conn: &mut PgConnection, sql: &'static str) {
-    let poll = async {
-        while !sqlx::query_scalar::<_, bool>(sql).persistent(false).fetch_one(&mut *conn).await.unwrap() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), poll)
-        .await
-        .unwrap_or_else(|_| panic!("timed out waiting for: {sql}"));
+    until(sql, async || sqlx::query_scalar(sql).persistent(false).fetch_one(&mut *conn).await.unwrap()).await;
+}
+
+/// Returns how many more reads a scan may need for having taken this long. Its range doubles only after a read of under
+/// 250 ms, and halves after one of over a second.
+pub(crate) fn extra_reads(elapsed: Duration) -> usize {
+    usize::try_from(elapsed.as_millis() / 250).unwrap()
+}
+
+/// Moves the runtime's clock past the longest interval between a lane's samples of the open writers.
+pub(crate) async fn skip_to_next_sample() {
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(61)).await;
+    tokio::time::resume();
+}
+
+/// Reads until the lane tracks the open writer as long-running. Asserts that other commits are read without delay.
+pub(crate) async fn read_until_writer_is_long_running(reader: &mut Reader, conn: &mut PgConnection) {
+    for _ in 0..5 {
+        skip_to_next_sample().await;
+        let id = insert(conn, "other").await;
+        let batch = reader.read(100).await;
+        assert_eq!((ids(&batch.events), batch.late), (vec![id], 0));
+        reader.settle(&batch.events).await;
+    }
+    assert!(format!("{:?}", reader.lane).contains("long_writers: 1"), "{:?}", reader.lane);
 }

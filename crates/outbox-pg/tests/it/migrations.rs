@@ -89,7 +89,7 @@ async fn ensure_accepts_the_schema_during_and_after_the_migration_of_a_newer_rel
         INSERT INTO outbox._sqlx_migrations VALUES (99990101000000, 'later', now(), true, '', 0)";
     const WAITING: &str =
         "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
-    let database = Database::migrated("migrations_ensure").await;
+    let database = Database::migrated("migrations_ensure");
     let schema = SchemaName::default();
     let (mut older, mut newer) = (database.connect().await, database.connect().await);
     let reverted = migrate::down(&mut older, &schema, 0).await.unwrap();
@@ -113,7 +113,7 @@ async fn ensure_accepts_the_schema_during_and_after_the_migration_of_a_newer_rel
 
 #[tokio::test]
 async fn failed_migration_leaves_no_open_transaction() {
-    let database = Database::migrated("migrations_failed").await;
+    let database = Database::migrated("migrations_failed");
     let (mut conn, mut watch) = (database.connect().await, database.connect().await);
     let later = "INSERT INTO outbox._sqlx_migrations VALUES (99990101000000, 'later', now(), true, '', 0)";
     run(&mut conn, later).await.unwrap();
@@ -125,7 +125,7 @@ async fn failed_migration_leaves_no_open_transaction() {
 
 #[tokio::test]
 async fn migration_reports_a_specific_error_for_each_unexpected_state_of_the_migrations_table() {
-    let database = Database::migrated("migrations_surprises").await;
+    let database = Database::migrated("migrations_surprises");
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
     let bookkeeping = "outbox._sqlx_migrations";
@@ -188,7 +188,7 @@ async fn migrations_ignore_session_search_path_and_temp_tables() {
 
 #[tokio::test]
 async fn sql_functions_enqueue_and_redrive_events() {
-    let database = Database::migrated("migrations_functions").await;
+    let database = Database::migrated("migrations_functions");
     let mut conn = database.connect().await;
     let id: uuid::Uuid = sqlx::query_scalar(
         "SELECT outbox.enqueue(aggregate_type => 'a', aggregate_id => 'b', event_type => 'c', payload => '{\"x\": 1}', \

@@ -7,7 +7,7 @@ use crate::lane::{Reader, forward};
 
 #[tokio::test]
 async fn events_over_the_size_limit_are_read_without_their_payload_and_headers() {
-    let database = Database::migrated("oversized").await;
+    let database = Database::migrated("oversized");
     // TOAST compresses these events to far below the size limit, so the read must judge them by their uncompressed
     // size.
     let events = "SELECT outbox.enqueue('a', '1', 'e', to_json(repeat('x', 2999998)));

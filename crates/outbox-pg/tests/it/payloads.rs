@@ -7,7 +7,7 @@ use crate::database::{Database, code, number, run};
 
 #[tokio::test]
 async fn json_payload_is_stored_byte_for_byte() {
-    let database = Database::migrated("payload_json").await;
+    let database = Database::migrated("payload_json");
     let mut conn = database.connect().await;
     let deep = format!("{}{}", "[".repeat(100), "]".repeat(100));
     let texts = [
@@ -36,7 +36,7 @@ async fn json_payload_is_stored_byte_for_byte() {
 
 #[tokio::test]
 async fn binary_payload_is_stored_unchanged() {
-    let database = Database::migrated("payload_bytes").await;
+    let database = Database::migrated("payload_bytes");
     let mut conn = database.connect().await;
     for data in [vec![], vec![0], (0..=255).collect::<Vec<u8>>()] {
         let event = NewEvent::new("a", "b", "c", Payload::bytes(data.clone(), "application/x-protobuf"));
@@ -52,7 +52,7 @@ async fn binary_payload_is_stored_unchanged() {
 
 #[tokio::test]
 async fn valid_names_are_stored_and_invalid_events_are_rejected() {
-    let database = Database::migrated("payload_names").await;
+    let database = Database::migrated("payload_names");
     let mut conn = database.connect().await;
     let named = |id: &str| NewEvent::new("order", id, "placed", Payload::raw_json("1"));
     // The composed and decomposed forms of a letter identify different aggregates.
@@ -93,7 +93,7 @@ async fn valid_names_are_stored_and_invalid_events_are_rejected() {
 
 #[tokio::test]
 async fn table_constraints_reject_invalid_sql_inserts() {
-    let database = Database::migrated("payload_table").await;
+    let database = Database::migrated("payload_table");
     let mut conn = database.connect().await;
     let columns = "(aggregate_type, aggregate_id, event_type, payload, payload_bytes, created_at)";
     let good = "'a', 'b', 'c', '1', NULL, now()";
@@ -125,7 +125,7 @@ async fn table_constraints_reject_invalid_sql_inserts() {
 
 #[tokio::test]
 async fn constraint_violation_names_constraint_without_leaking_payload() {
-    let database = Database::migrated("payload_refused").await;
+    let database = Database::migrated("payload_refused");
     let mut conn = database.connect().await;
     let check = "ALTER TABLE outbox.events ADD CONSTRAINT house_rule CHECK (aggregate_type <> 'secret')";
     run(&mut conn, check).await.unwrap();

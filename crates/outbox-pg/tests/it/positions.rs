@@ -13,7 +13,7 @@ use crate::database::{Database, number, run};
 const STORED: &str = "SELECT stored_until[1]::bigint FROM outbox.positions";
 
 async fn prepared(name: &str) -> (Database, PgConnection, LocalQueue) {
-    let database = Database::migrated(name).await;
+    let database = Database::migrated(name);
     let mut conn = database.connect().await;
     ConsumerMigrations::new(Inbox::default(), SchemaName::default()).apply(&mut conn).await.unwrap();
     (database, conn, LocalQueue::new(&Inbox::default(), "billing", SchemaName::default()))

@@ -38,7 +38,7 @@ async fn expire_leases(conn: &mut PgConnection) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_one_of_concurrently_joining_relays_acquires_buckets() {
-    let database = Database::migrated("claims").await;
+    let database = Database::migrated("claims");
     let stores: Vec<_> = (0..8).map(|_| store(&database)).collect();
     let mut conn = database.connect().await;
     let mut last_token = 0;
@@ -74,7 +74,7 @@ async fn only_one_of_concurrently_joining_relays_acquires_buckets() {
 
 #[tokio::test]
 async fn takeover_waits_for_a_concurrent_lease_renewal_and_succeeds_only_if_it_rolls_back() {
-    let database = Database::migrated("renewals").await;
+    let database = Database::migrated("renewals");
     let (first, second) = (store(&database), store(&database));
     let (mut renewing, mut watch) = (database.connect().await, database.connect().await);
     let owner = first.acquire(&Selection::everything(ROUTE), LEASE).await.unwrap().owned().unwrap();
@@ -99,7 +99,7 @@ async fn takeover_waits_for_a_concurrent_lease_renewal_and_succeeds_only_if_it_r
 
 #[tokio::test]
 async fn write_back_that_waited_for_a_bucket_takeover_checks_the_new_fencing_token() {
-    let database = Database::migrated("fence").await;
+    let database = Database::migrated("fence");
     let (mut taking, mut watch) = (database.connect().await, database.connect().await);
     for aggregate in ["a", "b", "c"] {
         insert(&mut watch, aggregate).await;
@@ -139,7 +139,7 @@ async fn write_back_that_waited_for_a_bucket_takeover_checks_the_new_fencing_tok
 
 #[tokio::test]
 async fn retry_delays_and_leases_use_database_clock() {
-    let database = Database::migrated("clock").await;
+    let database = Database::migrated("clock");
     let mut conn = database.connect().await;
     insert(&mut conn, "a").await;
     let mut reader = Reader::open(database.url()).await;
@@ -175,7 +175,7 @@ async fn clock(conn: &mut PgConnection, time: &str) -> f64 {
 
 #[tokio::test]
 async fn relay_role_has_privileges_for_store_operations() {
-    let database = Database::migrated("relay_rights").await;
+    let database = Database::migrated("relay_rights");
     let mut conn = database.connect().await;
     run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await.unwrap();
     let role = format!("relay_{}", database.name());

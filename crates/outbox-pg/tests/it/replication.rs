@@ -1,10 +1,8 @@
 //! Tests that the outbox does not stop a logical subscriber, and of the migration that made that so.
 
-use std::time::Duration;
-
+use outbox_fixtures::wait::{block_until_rows, until};
 use outbox_pg::{SchemaName, check, migrate};
 use outbox_testkit::services::postgres::{Options, Postgres};
-use outbox_testkit::services::process::wait_until;
 use outbox_testkit::services::require;
 use sqlx::{Connection as _, PgConnection};
 
@@ -21,50 +19,9 @@ fn fill_history(rows: u32, payload: &str) -> String {
     )
 }
 
-async fn server_without_key(options: Options) -> (Postgres, PgConnection) {
-    let server = require("pg", Postgres::start(options));
-    let mut conn = PgConnection::connect(&server.url()).await.unwrap();
-    migrate::up(&mut conn, &SchemaName::default()).await.unwrap();
-    migrate::down(&mut conn, &SchemaName::default(), WITHOUT_KEY).await.unwrap();
-    (server, conn)
-}
-
-#[tokio::test]
-async fn subscriber_follows_an_upgrade_an_erasure_and_a_new_partition() {
-    let schema = SchemaName::default();
-    let (publisher, mut publishing) = server_without_key(Options::default().with_setting("wal_level", "logical")).await;
-    let (subscriber, mut subscribing) = server_without_key(Options::default()).await;
-    publisher.psql("CREATE PUBLICATION everything FOR ALL TABLES").unwrap();
-    let warnings = check::partition_publications(&mut publishing, &schema).await.unwrap();
-    publisher.psql(warnings[0].split('`').nth(1).unwrap()).unwrap();
-    assert_eq!(check::partition_publications(&mut publishing, &schema).await.unwrap(), [""; 0]);
-    let subscribe = "PUBLICATION everything WITH (copy_data = false)";
-    subscriber.psql(&format!("CREATE SUBSCRIPTION copy CONNECTION '{}' {subscribe}", publisher.url())).unwrap();
-    publisher.psql(&fill_history(3, "'{}'")).unwrap();
-
-    subscriber.psql("ALTER SUBSCRIPTION copy DISABLE").unwrap();
-    assert_eq!(migrate::up(&mut subscribing, &schema).await.unwrap().len(), LATER_MIGRATIONS);
-    subscriber.psql("ALTER SUBSCRIPTION copy ENABLE").unwrap();
-    assert!(migrate::up(&mut subscribing, &schema).await.unwrap().is_empty());
-    migrate::up(&mut publishing, &schema).await.unwrap();
-    publisher.psql("DELETE FROM outbox.history WHERE id = 1; SELECT outbox.extend_history(false)").unwrap();
-    assert_eq!(publisher.psql("SELECT count(*) FROM outbox.history_default").unwrap(), "0");
-    publisher.psql("DELETE FROM outbox.history WHERE id = 2").unwrap();
-
-    let has_followed = || subscriber.psql("SELECT array_agg(id) FROM outbox.history").unwrap() == "{3}";
-    assert!(wait_until(Duration::from_secs(60), has_followed), "{:?}", std::fs::read_to_string(subscriber.log()));
-    assert!(migrate::status(&mut subscribing, &schema).await.unwrap().is_current());
-    assert!(!std::fs::read_to_string(subscriber.log()).unwrap().contains("ERROR"));
-
-    // A subscriber that is promoted before the publisher has migrated has the objects, but not their records.
-    subscriber.psql("DROP SUBSCRIPTION copy").unwrap();
-    subscriber.psql(&format!("DELETE FROM outbox._sqlx_migrations WHERE version > {WITHOUT_KEY}")).unwrap();
-    assert_eq!(migrate::up(&mut subscribing, &schema).await.unwrap().len(), LATER_MIGRATIONS);
-}
-
 #[tokio::test]
 async fn every_table_has_a_primary_key() {
-    let database = Database::migrated("replication_keys").await;
+    let database = Database::migrated("replication_keys");
     let mut conn = database.connect().await;
     run(&mut conn, "SELECT outbox.extend_history(false)").await.unwrap();
     let without_key = "SELECT count(*) FROM pg_class AS c WHERE relnamespace = 'outbox'::regnamespace AND relkind = 'r'
@@ -73,37 +30,8 @@ async fn every_table_has_a_primary_key() {
 }
 
 #[tokio::test]
-async fn large_history_is_indexed_while_relays_and_producers_write() {
-    let (schema, database) = (SchemaName::default(), Database::migrated("replication_large").await);
-    let [mut conn, mut relay, mut runner] =
-        [database.connect().await, database.connect().await, database.connect().await];
-    migrate::down(&mut conn, &schema, WITHOUT_KEY).await.unwrap();
-    run(&mut conn, &fill_history(25_000, "to_json(repeat('x', 1500))")).await.unwrap();
-    // An interrupted build leaves an invalid index.
-    let failing = "CREATE UNIQUE INDEX CONCURRENTLY history_default_pkey ON outbox.history_default (attempts)";
-    run(&mut conn, failing).await.unwrap_err();
-
-    // The open transaction keeps the run from finishing.
-    run(&mut relay, &format!("BEGIN; {}", fill_history(1, "'1'"))).await.unwrap();
-    let migration = tokio::spawn(async move { migrate::up(&mut runner, &SchemaName::default()).await });
-    let waiting = "SELECT count(*) FROM pg_stat_activity
-                    WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE '%CONCURRENTLY%'";
-    let mut ticks = tokio::time::interval(Duration::from_millis(20));
-    while number(&mut conn, waiting).await == 0 {
-        assert!(!migration.is_finished(), "{:?}", migration.await);
-        ticks.tick().await;
-    }
-    let write =
-        format!("SET lock_timeout = '1s'; SELECT outbox.enqueue('order', '1', 'a', '1'); {}", fill_history(1, "'2'"));
-    run(&mut conn, &write).await.unwrap();
-    run(&mut relay, "COMMIT").await.unwrap();
-    assert_eq!(migration.await.unwrap().unwrap().len(), LATER_MIGRATIONS);
-    assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.history").await, 25_002);
-}
-
-#[tokio::test]
 async fn sequence_is_compared_with_every_table_that_holds_its_ids() {
-    let (schema, database) = (SchemaName::default(), Database::migrated("replication_sequence").await);
+    let (schema, database) = (SchemaName::default(), Database::migrated("replication_sequence"));
     let mut conn = database.connect().await;
     let dead =
         "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, created_at, attempts,
@@ -117,4 +45,79 @@ async fn sequence_is_compared_with_every_table_that_holds_its_ids() {
     }
     assert_eq!(check::facts(&mut conn, &schema).await.unwrap().data_problems, [""; 0]);
     assert!(number(&mut conn, "SELECT nextval('outbox.events_id_seq')").await > 50);
+}
+
+mod slow {
+    use super::*;
+
+    async fn server_without_key(options: Options) -> (Postgres, PgConnection) {
+        let server = require("pg", Postgres::start(options));
+        let mut conn = PgConnection::connect(&server.url()).await.unwrap();
+        migrate::up(&mut conn, &SchemaName::default()).await.unwrap();
+        migrate::down(&mut conn, &SchemaName::default(), WITHOUT_KEY).await.unwrap();
+        (server, conn)
+    }
+
+    #[tokio::test]
+    async fn subscriber_follows_an_upgrade_an_erasure_and_a_new_partition() {
+        let schema = SchemaName::default();
+        let (publisher, mut publishing) =
+            server_without_key(Options::default().with_setting("wal_level", "logical")).await;
+        let (subscriber, mut subscribing) = server_without_key(Options::default()).await;
+        publisher.psql("CREATE PUBLICATION everything FOR ALL TABLES").unwrap();
+        let warnings = check::partition_publications(&mut publishing, &schema).await.unwrap();
+        publisher.psql(warnings[0].split('`').nth(1).unwrap()).unwrap();
+        assert_eq!(check::partition_publications(&mut publishing, &schema).await.unwrap(), [""; 0]);
+        let subscribe = "PUBLICATION everything WITH (copy_data = false)";
+        subscriber.psql(&format!("CREATE SUBSCRIPTION copy CONNECTION '{}' {subscribe}", publisher.url())).unwrap();
+        publisher.psql(&fill_history(3, "'{}'")).unwrap();
+
+        subscriber.psql("ALTER SUBSCRIPTION copy DISABLE").unwrap();
+        assert_eq!(migrate::up(&mut subscribing, &schema).await.unwrap().len(), LATER_MIGRATIONS);
+        subscriber.psql("ALTER SUBSCRIPTION copy ENABLE").unwrap();
+        assert!(migrate::up(&mut subscribing, &schema).await.unwrap().is_empty());
+        migrate::up(&mut publishing, &schema).await.unwrap();
+        publisher.psql("DELETE FROM outbox.history WHERE id = 1; SELECT outbox.extend_history(false)").unwrap();
+        assert_eq!(publisher.psql("SELECT count(*) FROM outbox.history_default").unwrap(), "0");
+        publisher.psql("DELETE FROM outbox.history WHERE id = 2").unwrap();
+
+        block_until_rows(&subscriber.url(), "SELECT array_agg(id) FROM outbox.history", "{3}");
+        assert!(migrate::status(&mut subscribing, &schema).await.unwrap().is_current());
+        assert!(!std::fs::read_to_string(subscriber.log()).unwrap().contains("ERROR"));
+
+        // A subscriber that is promoted before the publisher has migrated has the objects, but not their records.
+        subscriber.psql("DROP SUBSCRIPTION copy").unwrap();
+        subscriber.psql(&format!("DELETE FROM outbox._sqlx_migrations WHERE version > {WITHOUT_KEY}")).unwrap();
+        assert_eq!(migrate::up(&mut subscribing, &schema).await.unwrap().len(), LATER_MIGRATIONS);
+    }
+
+    #[tokio::test]
+    async fn large_history_is_indexed_while_relays_and_producers_write() {
+        let (schema, database) = (SchemaName::default(), Database::migrated("replication_large"));
+        let [mut conn, mut relay, mut runner] =
+            [database.connect().await, database.connect().await, database.connect().await];
+        migrate::down(&mut conn, &schema, WITHOUT_KEY).await.unwrap();
+        // The lock of an autovacuum could make the migration time out.
+        run(&mut conn, "ALTER TABLE outbox.history_default SET (autovacuum_enabled = off)").await.unwrap();
+        run(&mut conn, &fill_history(25_000, "to_json(repeat('x', 1500))")).await.unwrap();
+        // An interrupted build leaves an invalid index.
+        let failing = "CREATE UNIQUE INDEX CONCURRENTLY history_default_pkey ON outbox.history_default (attempts)";
+        run(&mut conn, failing).await.unwrap_err();
+
+        // The open transaction keeps the run from finishing.
+        run(&mut relay, &format!("BEGIN; {}", fill_history(1, "'1'"))).await.unwrap();
+        let migration = tokio::spawn(async move { migrate::up(&mut runner, &SchemaName::default()).await });
+        let waiting = "SELECT count(*) FROM pg_stat_activity
+                        WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE '%CONCURRENTLY%'";
+        until("the index build waits", async || migration.is_finished() || number(&mut conn, waiting).await > 0).await;
+        assert!(!migration.is_finished(), "{:?}", migration.await);
+        let write = format!(
+            "SET lock_timeout = '1s'; SELECT outbox.enqueue('order', '1', 'a', '1'); {}",
+            fill_history(1, "'2'")
+        );
+        run(&mut conn, &write).await.unwrap();
+        run(&mut relay, "COMMIT").await.unwrap();
+        assert_eq!(migration.await.unwrap().unwrap().len(), LATER_MIGRATIONS);
+        assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.history").await, 25_002);
+    }
 }

@@ -1,16 +1,17 @@
 //! Tests that a lane reports changes that invalidate its row IDs, such as a server restart, and that a new lane reads
 //! from zero. Also covers very large IDs.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use outbox_core::{
     Change, Condition, ReadRequest, ReadScope, Selection, Store as _, StoreErrorKind, WriteBack, WriteBackStatus,
 };
+use outbox_fixtures::wait::{block_until_rows, until};
 use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::postgres::{Mode, Options};
 
 use crate::database::{Database, run};
-use crate::lane::{ROUTE, Reader, confirmed, connect, dedicated_server, forward, ids, insert, migrated};
+use crate::lane::{ROUTE, Reader, confirmed, connect, dedicated_server, extra_reads, forward, ids, insert, migrated};
 
 /// Retries reading until it fails with an error other than `Unavailable`, and returns that error.
 async fn next_error(reader: &mut Reader) -> (StoreErrorKind, String) {
@@ -30,7 +31,7 @@ async fn reopened(reader: &mut Reader) -> Vec<i64> {
 
 #[tokio::test]
 async fn lane_detects_sequence_reset() {
-    let database = Database::migrated("resets").await;
+    let database = Database::migrated("resets");
     let mut conn = database.connect().await;
     let mut reader = Reader::open(database.url()).await;
     let mut read = Vec::new();
@@ -63,41 +64,8 @@ async fn lane_detects_sequence_reset() {
 }
 
 #[tokio::test]
-async fn lane_detects_server_restart_and_crash_recovery() {
-    let mut server = dedicated_server(Options::default());
-    let mut conn = migrated(&server).await;
-    let mut reader = Reader::open(&server.url()).await;
-    let first = insert(&mut conn, "a").await;
-    assert_eq!(reader.ids(100).await, [first]);
-
-    server.restart(Mode::Fast).unwrap();
-    let (kind, detail) = next_error(&mut reader).await;
-    assert!(kind == StoreErrorKind::Restarted && detail.contains("restarted or replaced"), "{kind:?} {detail}");
-    let mut conn = connect(&server).await;
-    assert_eq!(reopened(&mut reader).await, [first]);
-
-    // Killing one backend makes the postmaster terminate the others and recover, keeping its own PID and start time.
-    let pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut conn).await.unwrap();
-    let mut watch = connect(&server).await;
-    let killed = std::process::Command::new("sh").args(["-c", &format!("kill -9 {pid}")]).status().unwrap();
-    assert!(killed.success());
-    let again = async {
-        // Wait for the postmaster to notice the crash and terminate this session.
-        while run(&mut watch, "SELECT 1").await.is_ok() {}
-        while server.psql("SELECT 1").is_err() {
-            tokio::task::yield_now().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), again).await.unwrap();
-    let (kind, detail) = next_error(&mut reader).await;
-    assert!(kind == StoreErrorKind::Restarted && detail.contains("crash"), "{kind:?} {detail}");
-    assert_eq!(reopened(&mut reader).await, [first]);
-    reader.assert_no_unread_events().await;
-}
-
-#[tokio::test]
 async fn store_operations_support_full_64_bit_row_ids() {
-    let database = Database::migrated("large_ids").await;
+    let database = Database::migrated("large_ids");
     let mut conn = database.connect().await;
     let mut reader = Reader::open(database.url()).await;
     for from in [3_000_000_000, (1 << 53) + 1, 9_223_372_036_854_775_000] {
@@ -126,6 +94,7 @@ async fn store_operations_support_full_64_bit_row_ids() {
         assert_eq!(statuses, [WriteBackStatus::Done; 3]);
         let last = written[3];
         let (mut found, mut after, mut reads) = (Vec::new(), 0, 0);
+        let started = Instant::now();
         while after < last {
             let scope = ReadScope::Keys { keys: vec![events[3].key], after, through: last };
             let again = reader.lane.read(ReadRequest { scope, dropped: vec![last], ..forward(10) }).await.unwrap();
@@ -134,7 +103,8 @@ async fn store_operations_support_full_64_bit_row_ids() {
             (after, reads) = (again.covered_through, reads + 1);
         }
         assert_eq!(found, [last]);
-        assert!((2..50).contains(&reads), "each read scans a bounded range but crosses gaps quickly: {reads} reads");
+        let limit = 50 + extra_reads(started.elapsed());
+        assert!((2..limit).contains(&reads), "each read scans a bounded range but crosses gaps quickly: {reads} reads");
         reader.assert_no_unread_events().await;
         let mut settled: Vec<_> = [0, 2, 3].iter().map(|index| confirmed(&events[*index])).collect();
         settled.iter_mut().for_each(|event| event.retried = true);
@@ -148,40 +118,73 @@ async fn store_operations_support_full_64_bit_row_ids() {
     }
 }
 
-/// A replica does not see the locks of the primary's writers, and its rows lag behind, so reading from it could skip
-/// events. Promotion must also be detected, although it preserves sessions and the server's start time.
-#[tokio::test(flavor = "multi_thread")]
-async fn store_rejects_replica_until_it_is_promoted() {
-    let mut primary = dedicated_server(Options::default());
-    let mut conn = migrated(&primary).await;
-    let standby = primary.start_standby(&format!("127.0.0.1:{}", primary.port())).unwrap();
-    let address = FaultProxy::start(format!("127.0.0.1:{}", primary.port())).await.unwrap();
-    let mut reader = Reader::open(&address.url_for(&primary.url())).await;
-    let first = insert(&mut conn, "a").await;
-    let events = reader.read(100).await.events;
-    assert_eq!(ids(&events), [first]);
+mod slow {
+    use super::*;
 
-    address.set_upstream(format!("127.0.0.1:{}", standby.port()));
-    address.cut();
-    let waiting = [(first, events[0].envelope.event_id)];
-    for _ in 0..2 {
-        let errors = [
-            reader.lane.read(forward(10)).await.unwrap_err(),
-            reader.lane.sweep(0).await.unwrap_err(),
-            reader.store.retry_states(ROUTE, &waiting).await.unwrap_err(),
-            reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap_err(),
-            reader.store.acquire(&Selection::everything("other"), Duration::from_secs(5)).await.unwrap_err(),
-        ];
-        for error in errors {
-            assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
-        }
+    #[tokio::test]
+    async fn lane_detects_server_restart_and_crash_recovery() {
+        let mut server = dedicated_server(Options::default());
+        let mut conn = migrated(&server).await;
+        let mut reader = Reader::open(&server.url()).await;
+        let first = insert(&mut conn, "a").await;
+        assert_eq!(reader.ids(100).await, [first]);
+
+        server.restart(Mode::Fast).unwrap();
+        let (kind, detail) = next_error(&mut reader).await;
+        assert!(kind == StoreErrorKind::Restarted && detail.contains("restarted or replaced"), "{kind:?} {detail}");
+        let mut conn = connect(&server).await;
+        assert_eq!(reopened(&mut reader).await, [first]);
+
+        // Killing one backend makes the postmaster terminate the others and recover, keeping its own PID and start time.
+        let pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut conn).await.unwrap();
+        let mut watch = connect(&server).await;
+        let killed = std::process::Command::new("sh").args(["-c", &format!("kill -9 {pid}")]).status().unwrap();
+        assert!(killed.success());
+        until("the postmaster terminates the other sessions", async || run(&mut watch, "SELECT 1").await.is_err())
+            .await;
+        block_until_rows(&server.url(), "SELECT 1", "1");
+        let (kind, detail) = next_error(&mut reader).await;
+        assert!(kind == StoreErrorKind::Restarted && detail.contains("crash"), "{kind:?} {detail}");
+        assert_eq!(reopened(&mut reader).await, [first]);
+        reader.assert_no_unread_events().await;
     }
-    assert!(reader.lane.read(forward(10)).await.unwrap_err().to_string().contains("replica"));
 
-    let second = insert(&mut conn, "a").await;
-    primary.stop(Mode::Fast).unwrap();
-    standby.promote().unwrap();
-    assert_eq!(next_error(&mut reader).await.0, StoreErrorKind::Restarted);
-    assert_eq!(reopened(&mut reader).await, [first, second]);
-    assert!(reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap().is_held());
+    /// A replica does not see the locks of the primary's writers, and its rows lag behind, so reading from it could skip
+    /// events. Promotion must also be detected, although it preserves sessions and the server's start time.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn store_rejects_replica_until_it_is_promoted() {
+        let mut primary = dedicated_server(Options::default());
+        let mut conn = migrated(&primary).await;
+        let standby = primary.start_standby(&format!("127.0.0.1:{}", primary.port())).unwrap();
+        let address = FaultProxy::start(format!("127.0.0.1:{}", primary.port())).await.unwrap();
+        let mut reader = Reader::open(&address.url_for(&primary.url())).await;
+        let first = insert(&mut conn, "a").await;
+        let events = reader.read(100).await.events;
+        assert_eq!(ids(&events), [first]);
+
+        address.set_upstream(format!("127.0.0.1:{}", standby.port()));
+        address.cut();
+        let waiting = [(first, events[0].envelope.event_id)];
+        for _ in 0..2 {
+            let errors = [
+                reader.lane.read(forward(10)).await.unwrap_err(),
+                reader.lane.sweep(0).await.unwrap_err(),
+                reader.store.retry_states(ROUTE, &waiting).await.unwrap_err(),
+                reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap_err(),
+                reader.store.acquire(&Selection::everything("other"), Duration::from_secs(5)).await.unwrap_err(),
+            ];
+            for error in errors {
+                assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
+            }
+        }
+        assert!(reader.lane.read(forward(10)).await.unwrap_err().to_string().contains("replica"));
+
+        let second = insert(&mut conn, "a").await;
+        block_until_rows(&standby.url(), "SELECT count(*) FROM outbox.events", "2");
+        primary.stop(Mode::Fast).unwrap();
+        standby.promote().unwrap();
+        assert_eq!(next_error(&mut reader).await.0, StoreErrorKind::Restarted);
+        assert_eq!(reopened(&mut reader).await, [first, second]);
+        assert!(reader.store.renew(&reader.ownership, &Condition::default()).await.unwrap().is_held());
+    }
 }

@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use outbox_fixtures::wait::until;
 use outbox_pg::{Outbox, Partition, PgConfig, PgStore, Retention};
 use outbox_testkit::proxy::FaultProxy;
 use sqlx::{AssertSqlSafe, PgConnection};
@@ -38,7 +39,7 @@ async fn contents(conn: &mut PgConnection, table: &str) -> String {
 /// period is configured for them.
 #[tokio::test(flavor = "multi_thread")]
 async fn retention_deletes_only_history_and_dead_letters() {
-    let database = Database::migrated("retention_final").await;
+    let database = Database::migrated("retention_final");
     let mut conn = database.connect().await;
     run(&mut conn, OLD).await.unwrap();
     let unfinished = ["events", "retries", "scheduled"];
@@ -65,7 +66,7 @@ async fn retention_deletes_only_history_and_dead_letters() {
 /// Retention must not assume that the lock's holder will do the work: it may be the backend of a crashed relay.
 #[tokio::test]
 async fn retention_task_retries_while_another_session_holds_the_maintenance_lock() {
-    let database = Database::migrated("retention_busy").await;
+    let database = Database::migrated("retention_busy");
     let mut conn = database.connect().await;
     run(&mut conn, OLD).await.unwrap();
     run(&mut conn, "BEGIN; SELECT pg_advisory_xact_lock(hashtextextended('outbox history outbox', 0))").await.unwrap();
@@ -74,13 +75,7 @@ async fn retention_task_retries_while_another_session_holds_the_maintenance_lock
     let running = tokio::spawn(retention.with_history(Duration::from_secs(1), Partition::Day).run());
 
     // Each attempt uses a new connection, so a second connection through the proxy shows that retention has retried.
-    let second_attempt = async {
-        let mut ticks = tokio::time::interval(Duration::from_millis(20));
-        while proxy.accepted() < 2 {
-            ticks.tick().await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(30), second_attempt).await.expect("no second attempt");
+    until("a second attempt", async || proxy.accepted() >= 2).await;
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.history").await, 1000);
     run(&mut conn, "ROLLBACK").await.unwrap();
     wait_until(&mut conn, "SELECT NOT EXISTS (SELECT FROM outbox.history)").await;
@@ -109,7 +104,7 @@ async fn missing_partition_does_not_block_settling_and_is_created_later() {
           EXECUTE format('ALTER TABLE outbox.history ATTACH PARTITION outbox.history_last FOR VALUES FROM (%L) TO (%L)',
                          '2020-01-01Z'::timestamptz, clock_timestamp());
         END $$";
-    let database = Database::migrated("retention_missing").await;
+    let database = Database::migrated("retention_missing");
     let mut conn = database.connect().await;
     run(&mut conn, LAST).await.unwrap();
     let history_store = PgStore::new(&PgConfig::new(database.url()), "keeping").unwrap().with_history();

@@ -17,7 +17,7 @@ async fn session(database: &Database, role: &str) -> PgConnection {
 }
 
 async fn prepared(name: &str) -> Database {
-    let database = Database::migrated(name).await;
+    let database = Database::migrated(name);
     let mut conn = database.connect().await;
     for _ in 0..2 {
         run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await.unwrap();

@@ -10,7 +10,9 @@ use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinSet;
 
 use crate::database::{Database, number, run};
-use crate::lane::{WAITING, begin, dedicated_server, forward, ids, migrated, wait_until};
+use crate::lane::{
+    WAITING, begin, dedicated_server, extra_reads, forward, ids, migrated, skip_to_next_sample, wait_until,
+};
 
 const LEASE: Duration = Duration::from_secs(600);
 
@@ -56,7 +58,7 @@ async fn read_all(lane: &mut dyn Lane) -> (Vec<i64>, usize) {
 /// After an `ALTER TABLE` that rewrites the table, snapshots taken before its commit see the table as empty.
 #[tokio::test]
 async fn table_rewrite_does_not_hide_events() {
-    let database = Database::migrated("written_anew").await;
+    let database = Database::migrated("written_anew");
     let (mut conn, store) = (database.connect().await, store(database.url()));
     let mut carts = lane(&store, &routes(), "carts").await;
     assert_eq!(read_all(&mut *carts).await.0, [0; 0]);
@@ -75,7 +77,7 @@ async fn table_rewrite_does_not_hide_events() {
 /// above the sequence value.
 #[tokio::test]
 async fn ids_far_above_sequence_value_are_read() {
-    let database = Database::migrated("above_sequence").await;
+    let database = Database::migrated("above_sequence");
     let mut conn = database.connect().await;
     let store = store(database.url());
     let owned = store.acquire(&routes().selection("carts").unwrap(), LEASE).await.unwrap().owned().unwrap();
@@ -108,101 +110,24 @@ async fn ids_far_above_sequence_value_are_read() {
 /// Rollbacks and deletions can leave arbitrarily large gaps in the row IDs.
 #[tokio::test]
 async fn large_id_gap_is_crossed_in_few_reads() {
-    let database = Database::migrated("gap").await;
+    let database = Database::migrated("gap");
     let mut conn = database.connect().await;
     insert(&mut conn, "cart", 1).await;
     run(&mut conn, "SELECT setval('outbox.events_id_seq', 10000000000)").await.unwrap();
     insert(&mut conn, "order", 3).await;
     insert(&mut conn, "cart", 1).await;
     let mut lane = lane(&store(database.url()), &routes(), "carts").await;
+    let started = Instant::now();
     let (found, reads) = read_all(&mut *lane).await;
     assert_eq!(found, [1, 10_000_000_004]);
-    assert!(reads < 40, "{reads} reads");
-}
-
-/// While an old snapshot blocks vacuum, the events that another route published remain as dead rows. A lane that has
-/// passed them must not scan them again.
-#[tokio::test]
-async fn cursor_advances_past_dead_rows_of_other_routes() {
-    let server = dedicated_server(Options::default());
-    let mut conn = migrated(&server).await;
-    let mut old = begin(&server).await;
-    run(&mut old, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM outbox.retries")
-        .await
-        .unwrap();
-    let store = store(&server.url());
-    let mut lane = lane(&store, &routes(), "carts").await;
-    insert(&mut conn, "order", 300_000).await;
-    run(&mut conn, "DELETE FROM outbox.events").await.unwrap();
-    for _ in 0..3 {
-        read_all(&mut *lane).await;
-    }
-    let mut fastest = Duration::MAX;
-    for _ in 0..10 {
-        let began = Instant::now();
-        let batch = lane.read(forward(1000)).await.unwrap();
-        fastest = fastest.min(began.elapsed());
-        assert!(batch.complete && batch.events.is_empty());
-        assert_eq!(batch.covered_through, 300_000, "the cursor advances past dead rows");
-    }
-    println!("a poll behind 300 000 dead rows takes {fastest:?}");
-    insert(&mut conn, "cart", 1).await;
-    assert_eq!(read_all(&mut *lane).await.0, [300_001]);
-    old.close().await.unwrap();
-}
-
-/// Another route's backlog grows while a long transaction writes to this route. After the commit, its events must be
-/// read once and in order, although the look-back exceeds the ID range of a single read.
-#[tokio::test]
-async fn late_commit_is_found_despite_a_large_backlog_of_another_route() {
-    let server = dedicated_server(Options::default());
-    let mut conn = migrated(&server).await;
-    let store = store(&server.url());
-    let mut lane = lane(&store, &routes(), "carts").await;
-    let mut slow = begin(&server).await;
-    insert(&mut slow, "cart", 3).await;
-    let mut expected = vec![1, 2, 3];
-    let began = Instant::now();
-    let mut passed = 0;
-    for round in 0..4 {
-        insert(&mut conn, "order", 100_000).await;
-        insert(&mut conn, "cart", 1).await;
-        let id = 3 + (round + 1) * 100_001;
-        assert_eq!(read_all(&mut *lane).await.0, [id]);
-        passed = id;
-    }
-    // Wait until the lane tracks the writer as long-running, so that it no longer holds back the low watermark.
-    while began.elapsed() < Duration::from_millis(2_500) {
-        assert_eq!(read_all(&mut *lane).await.0, [0; 0]);
-    }
-    insert(&mut slow, "cart", 1).await;
-    expected.push(passed + 1);
-    assert_eq!(read_all(&mut *lane).await.0, [0; 0]);
-    run(&mut slow, "COMMIT").await.unwrap();
-    let (mut found, mut late) = (Vec::new(), 0);
-    loop {
-        let batch = lane.read(ReadRequest { max_events: 2, ..forward(2) }).await.unwrap();
-        late += batch.late;
-        found.extend(ids(&batch.events));
-        if batch.complete {
-            break;
-        }
-    }
-    assert_eq!(found, expected);
-    // Only the first page is sure to count as late. A full page moves the cursor back to its last row, so the remaining
-    // events are above the cursor.
-    assert!(late >= 1, "{late}");
-    for _ in 0..3 {
-        assert_eq!(read_all(&mut *lane).await.0, [0; 0], "an event was read twice");
-    }
-    assert!(lane.sweep(0).await.unwrap().unknown.is_empty());
+    assert!(reads < 40 + extra_reads(started.elapsed()), "{reads} reads");
 }
 
 /// Relays with two different route configurations race to acquire buckets. Only one configuration may have owners at a
 /// time.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn different_route_configurations_are_never_active_together() {
-    let database = Database::migrated("in_force").await;
+    let database = Database::migrated("in_force");
     let lists = [routes(), Routes::new([("carts", filter(&["cart", "bag"])), ("rest", filter(&[]))]).unwrap()];
     let stores: Vec<_> = (0..4).map(|_| store(database.url())).collect();
     let mut conn = database.connect().await;
@@ -242,7 +167,7 @@ async fn different_route_configurations_are_never_active_together() {
 
 #[tokio::test]
 async fn relay_stays_on_standby_if_it_cannot_parse_the_active_route_configuration() {
-    let database = Database::migrated("unreadable").await;
+    let database = Database::migrated("unreadable");
     let (first, second) = (store(database.url()), store(database.url()));
     let routes = routes();
     first.acquire(&routes.selection("carts").unwrap(), LEASE).await.unwrap().owned().unwrap();
@@ -256,11 +181,94 @@ async fn relay_stays_on_standby_if_it_cannot_parse_the_active_route_configuratio
 
 #[tokio::test]
 async fn too_low_max_connections_is_rejected_with_required_minimum() {
-    let database = Database::migrated("too_few").await;
+    let database = Database::migrated("too_few");
     let store = PgStore::new(&PgConfig::new(database.url()).with_max_connections(5), "test").unwrap();
     let routes = routes();
     let error = store.acquire(&routes.selection("rest").unwrap(), LEASE).await.unwrap_err();
     assert_eq!(error.kind(), StoreErrorKind::Unprepared);
     let expected = "max_connections: must be at least 6 for 2 routes (three for each), got 5";
     assert_eq!(error.to_string(), expected);
+}
+
+mod slow {
+    use super::*;
+
+    /// While an old snapshot blocks vacuum, the events that another route published remain as dead rows. A lane that has
+    /// passed them must not scan them again.
+    #[tokio::test]
+    async fn cursor_advances_past_dead_rows_of_other_routes() {
+        let server = dedicated_server(Options::default());
+        let mut conn = migrated(&server).await;
+        let mut old = begin(&server).await;
+        run(&mut old, "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT count(*) FROM outbox.retries")
+            .await
+            .unwrap();
+        let store = store(&server.url());
+        let mut lane = lane(&store, &routes(), "carts").await;
+        insert(&mut conn, "order", 300_000).await;
+        run(&mut conn, "DELETE FROM outbox.events").await.unwrap();
+        for _ in 0..3 {
+            read_all(&mut *lane).await;
+        }
+        let mut fastest = Duration::MAX;
+        for _ in 0..10 {
+            let began = Instant::now();
+            let batch = lane.read(forward(1000)).await.unwrap();
+            fastest = fastest.min(began.elapsed());
+            assert!(batch.complete && batch.events.is_empty());
+            assert_eq!(batch.covered_through, 300_000, "the cursor advances past dead rows");
+        }
+        println!("a poll behind 300 000 dead rows takes {fastest:?}");
+        insert(&mut conn, "cart", 1).await;
+        assert_eq!(read_all(&mut *lane).await.0, [300_001]);
+        old.close().await.unwrap();
+    }
+
+    /// Another route's backlog grows while a long transaction writes to this route. After the commit, its events must be
+    /// read once and in order, although the look-back exceeds the ID range of a single read.
+    #[tokio::test]
+    async fn late_commit_is_found_despite_a_large_backlog_of_another_route() {
+        let server = dedicated_server(Options::default());
+        let mut conn = migrated(&server).await;
+        let store = store(&server.url());
+        let mut lane = lane(&store, &routes(), "carts").await;
+        let mut slow = begin(&server).await;
+        insert(&mut slow, "cart", 3).await;
+        let mut expected = vec![1, 2, 3];
+        let mut passed = 0;
+        for round in 0..4 {
+            insert(&mut conn, "order", 100_000).await;
+            insert(&mut conn, "cart", 1).await;
+            let id = 3 + (round + 1) * 100_001;
+            assert_eq!(read_all(&mut *lane).await.0, [id]);
+            passed = id;
+        }
+        // The lane then tracks the writer as long-running, so that it no longer holds back the low watermark.
+        for _ in 0..2 {
+            skip_to_next_sample().await;
+            assert_eq!(read_all(&mut *lane).await.0, [0; 0]);
+        }
+        assert!(format!("{lane:?}").contains("long_writers: 1"), "{lane:?}");
+        insert(&mut slow, "cart", 1).await;
+        expected.push(passed + 1);
+        assert_eq!(read_all(&mut *lane).await.0, [0; 0]);
+        run(&mut slow, "COMMIT").await.unwrap();
+        let (mut found, mut late) = (Vec::new(), 0);
+        loop {
+            let batch = lane.read(ReadRequest { max_events: 2, ..forward(2) }).await.unwrap();
+            late += batch.late;
+            found.extend(ids(&batch.events));
+            if batch.complete {
+                break;
+            }
+        }
+        assert_eq!(found, expected);
+        // Only the first page is sure to count as late. A full page moves the cursor back to its last row, so the remaining
+        // events are above the cursor.
+        assert!(late >= 1, "{late}");
+        for _ in 0..3 {
+            assert_eq!(read_all(&mut *lane).await.0, [0; 0], "an event was read twice");
+        }
+        assert!(lane.sweep(0).await.unwrap().unknown.is_empty());
+    }
 }

@@ -8,11 +8,11 @@ use sqlx::{Connection as _, Executor as _, PgConnection};
 
 use crate::database::Database;
 
-const LEASE: Duration = Duration::from_secs(15);
+const LEASE: Duration = Duration::from_secs(600);
 
 #[tokio::test]
 async fn route_cannot_be_acquired_under_a_new_name_until_it_is_released_under_the_old_one() {
-    let database = Database::migrated("refusals_routes").await;
+    let database = Database::migrated("refusals_routes");
     let store = PgStore::new(&PgConfig::new(database.url()), "one").unwrap();
     let other = PgStore::new(&PgConfig::new(database.url()), "two").unwrap();
     let owned =
@@ -26,7 +26,7 @@ async fn route_cannot_be_acquired_under_a_new_name_until_it_is_released_under_th
 
 #[tokio::test]
 async fn opening_a_lane_fails_if_the_id_sequence_caches_values_or_row_level_security_applies() {
-    let database = Database::migrated("refusals_reader").await;
+    let database = Database::migrated("refusals_reader");
     let mut admin = PgConnection::connect(database.url()).await.unwrap();
     let store = PgStore::new(&PgConfig::new(database.url()), "one").unwrap();
     let owned =
@@ -57,7 +57,7 @@ async fn opening_a_lane_fails_if_the_id_sequence_caches_values_or_row_level_secu
 /// Without the `config_in_force` row, two relays could claim the same events under different route names.
 #[tokio::test]
 async fn acquire_fails_when_config_in_force_row_is_missing() {
-    let database = Database::migrated("refusals_row").await;
+    let database = Database::migrated("refusals_row");
     let mut admin = PgConnection::connect(database.url()).await.unwrap();
     let store = PgStore::new(&PgConfig::new(database.url()), "one").unwrap();
     admin.execute("DELETE FROM outbox.config_in_force").await.unwrap();
@@ -71,7 +71,7 @@ async fn acquire_fails_when_config_in_force_row_is_missing() {
 /// The `DETAIL` field of a constraint violation includes the row's values: "Failing row contains (…)".
 #[tokio::test]
 async fn constraint_violation_error_omits_the_values_of_the_rejected_row() {
-    let database = Database::migrated("refusals_detail").await;
+    let database = Database::migrated("refusals_detail");
     let mut admin = PgConnection::connect(database.url()).await.unwrap();
     admin.execute("ALTER TABLE outbox.relays ADD CONSTRAINT house_rule CHECK (version = '')").await.unwrap();
     let store = PgStore::new(&PgConfig::new(database.url()), "hunter2").unwrap();

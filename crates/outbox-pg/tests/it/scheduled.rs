@@ -1,9 +1,10 @@
 //! Tests of promoting scheduled events into the outbox: ordering, stalled relays, rejected events, and the cost of
 //! events that are not yet due.
 
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
-use outbox_core::{Store as _, StoreErrorKind};
+use outbox_core::{Promotion, Store as _, StoreErrorKind};
+use outbox_fixtures::tier::is_full;
 use outbox_pg::operator::Selector;
 use outbox_pg::{Cancellation, Outbox, PgConfig, PgStore, SchemaName, scheduled};
 use outbox_testkit::proxy::FaultProxy;
@@ -15,6 +16,9 @@ use crate::lane::ROUTE;
 const PROMOTE: &str = include_str!("../../src/store/sql/promote.sql");
 const DUE: &str = include_str!("../../src/store/sql/promote_due.sql");
 
+/// How long a promotion call keeps starting batches.
+const TIME_BUDGET: Duration = Duration::from_secs(5);
+
 /// Counts the events that were promoted after a later event of the same aggregate.
 const OUT_OF_ORDER: &str = "SELECT count(*) FROM (SELECT created_at, lag(created_at) OVER (PARTITION BY aggregate_id ORDER BY id) \
                             AS before FROM outbox.events) AS e WHERE created_at < before";
@@ -24,7 +28,20 @@ fn store(database: &Database) -> PgStore {
 }
 
 async fn promote(store: &PgStore) -> u64 {
-    store.promote(ROUTE).await.unwrap().events
+    finish_promotion(store, Instant::now()).await.events
+}
+
+/// Promotes all due events. That takes a single call, unless the time budget has run out since `started`.
+async fn finish_promotion(store: &PgStore, started: Instant) -> Promotion {
+    let mut total = store.promote(ROUTE).await.unwrap();
+    while total.more {
+        assert!(started.elapsed() >= TIME_BUDGET, "the promotion stopped early: {total:?}");
+        let next = store.promote(ROUTE).await.unwrap();
+        total.events += next.events;
+        total.more = next.more;
+        total.refusal = next.refusal.or(total.refusal);
+    }
+    total
 }
 
 /// Schedules `count` events across ten aggregates, due one second apart starting at `from`, inserted in random order.
@@ -47,7 +64,7 @@ fn without_commit(message: &str) -> String {
 /// Simulates a slow promotion by running the relay's statements without their `COMMIT`.
 #[tokio::test]
 async fn slow_promotion_does_not_block_other_relays_or_break_order() {
-    let database = Database::migrated("scheduled_slow").await;
+    let database = Database::migrated("scheduled_slow");
     let (mut conn, mut slow) = (database.connect().await, database.connect().await);
     schedule(&mut conn, 2500, "now() - interval '1 day'").await;
     let store = store(&database);
@@ -64,7 +81,7 @@ async fn slow_promotion_does_not_block_other_relays_or_break_order() {
 
 #[tokio::test]
 async fn uncommitted_cancellation_delays_the_promotion_of_only_the_cancelled_event() {
-    let database = Database::migrated("scheduled_cancel").await;
+    let database = Database::migrated("scheduled_cancel");
     let (mut conn, mut producer) = (database.connect().await, database.connect().await);
     let (outbox, store) = (Outbox::default(), store(&database));
     let mut ids = Vec::new();
@@ -87,7 +104,7 @@ async fn uncommitted_cancellation_delays_the_promotion_of_only_the_cancelled_eve
 
 #[tokio::test]
 async fn event_scheduled_at_maximum_timestamp_is_listed() {
-    let database = Database::migrated("scheduled_last").await;
+    let database = Database::migrated("scheduled_last");
     let mut conn = database.connect().await;
     let last = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
                 VALUES ('order', '1', 'never', '1', '294276-12-31T23:59:59Z')";
@@ -99,7 +116,7 @@ async fn event_scheduled_at_maximum_timestamp_is_listed() {
 /// Validation fails before any SQL is sent, so the transaction remains usable.
 #[tokio::test]
 async fn out_of_range_due_time_does_not_abort_transaction() {
-    let database = Database::migrated("scheduled_far").await;
+    let database = Database::migrated("scheduled_far");
     let mut conn = database.connect().await;
     let (outbox, day) = (Outbox::default(), Duration::from_secs(86_400));
     let mut transaction = conn.begin().await.unwrap();
@@ -118,7 +135,7 @@ async fn out_of_range_due_time_does_not_abort_transaction() {
 
 #[tokio::test]
 async fn rejected_scheduled_event_does_not_block_others() {
-    let database = Database::migrated("scheduled_refused").await;
+    let database = Database::migrated("scheduled_refused");
     let mut conn = database.connect().await;
     let own_rule = "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type NOT LIKE 'bad%')";
     run(&mut conn, own_rule).await.unwrap();
@@ -127,7 +144,7 @@ async fn rejected_scheduled_event_does_not_block_others() {
     }
     let store = store(&database);
     for _ in 0..2 {
-        let refused = store.promote(ROUTE).await.unwrap().refusal.unwrap().to_string();
+        let refused = finish_promotion(&store, Instant::now()).await.refusal.unwrap().to_string();
         assert!(refused.contains("own_rule") && !refused.contains("bad"), "{refused}");
         assert_eq!(event_types(&mut conn).await, ["first", "second", "third"]);
     }
@@ -138,9 +155,9 @@ async fn rejected_scheduled_event_does_not_block_others() {
 /// A user-defined trigger can raise any SQLSTATE and can be slow. After a timeout, promotion continues with smaller
 /// batches.
 #[tokio::test]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn promotion_progresses_despite_slow_or_failing_trigger() {
-    let database = Database::migrated("scheduled_trigger").await;
+    let database = Database::migrated("scheduled_trigger");
     let mut conn = database.connect().await;
     // With this trigger, a batch of 1,000 events exceeds the statement timeout.
     let own = "CREATE FUNCTION own_check() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
@@ -153,8 +170,8 @@ async fn promotion_progresses_despite_slow_or_failing_trigger() {
         Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event(name)).await.unwrap();
     }
     let store = store(&database);
-    let promotion = store.promote(ROUTE).await.unwrap();
-    assert_eq!((promotion.events, promotion.more), (2, false));
+    let promotion = finish_promotion(&store, Instant::now()).await;
+    assert_eq!(promotion.events, 2);
     assert!(promotion.refusal.unwrap().to_string().contains("not this one"));
 
     run(&mut conn, "DELETE FROM outbox.scheduled").await.unwrap();
@@ -167,9 +184,9 @@ async fn promotion_progresses_despite_slow_or_failing_trigger() {
 /// A table lock makes promotion time out, as a slow trigger does. The waiting events must not be skipped, or later
 /// events of their aggregates would overtake them.
 #[tokio::test]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn table_lock_does_not_reorder_promoted_events() {
-    let database = Database::migrated("scheduled_locked_outbox").await;
+    let database = Database::migrated("scheduled_locked_outbox");
     let mut conn = database.connect().await;
     schedule(&mut conn, 20, "now() - interval '1 hour'").await;
     let store = store(&database);
@@ -189,15 +206,15 @@ async fn table_lock_does_not_reorder_promoted_events() {
 /// A rejected event must not make the store promote the remaining events one at a time.
 #[tokio::test]
 async fn scheduled_events_after_a_rejected_one_are_still_promoted_in_large_batches() {
-    let database = Database::migrated("scheduled_midnight").await;
+    let database = Database::migrated("scheduled_midnight");
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
     let at_midnight = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
                        SELECT 'scan', i, CASE WHEN i IN (1, 3000) THEN 'bad' ELSE 'good' END, '{}', date_trunc('day', now()) \
                          FROM generate_series(1, 8000) AS i";
     run(&mut conn, at_midnight).await.unwrap();
-    let promotion = store(&database).promote(ROUTE).await.unwrap();
-    assert_eq!((promotion.events, promotion.more, promotion.refusal.is_some()), (7998, false, true));
+    let promotion = finish_promotion(&store(&database), Instant::now()).await;
+    assert_eq!((promotion.events, promotion.refusal.is_some()), (7998, true));
     let moves = number(&mut conn, "SELECT count(DISTINCT xmin::text) FROM outbox.events").await;
     assert!(moves < 50, "{moves} transactions");
     let order = "SELECT count(*) FROM (SELECT aggregate_id::int - lag(aggregate_id::int) OVER (ORDER BY id) AS step \
@@ -208,7 +225,7 @@ async fn scheduled_events_after_a_rejected_one_are_still_promoted_in_large_batch
 /// One call tries at most 100 rejected events, and the next call resumes after them.
 #[tokio::test]
 async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
-    let database = Database::migrated("scheduled_refusals").await;
+    let database = Database::migrated("scheduled_refusals");
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
     let bad = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
@@ -216,24 +233,26 @@ async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
     run(&mut conn, bad).await.unwrap();
     Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("good")).await.unwrap();
     let store = store(&database);
-    // The first round needs two calls to get past the 120 rejected events. The second resumes after them and needs one.
-    for calls in [vec![(0, true), (1, false)], vec![(1, false)]] {
-        for (moved, more) in calls {
-            let promotion = store.promote(ROUTE).await.unwrap();
-            assert_eq!((promotion.events, promotion.more), (moved, more));
-            assert!(promotion.refusal.is_some());
-        }
-        assert_eq!(event_types(&mut conn).await, ["good"]);
-        run(&mut conn, "DELETE FROM outbox.events").await.unwrap();
-        Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("good")).await.unwrap();
-    }
+
+    let started = Instant::now();
+    let first = store.promote(ROUTE).await.unwrap();
+    assert_eq!((first.events, first.more, first.refusal.is_some()), (0, true, true));
+    let second = finish_promotion(&store, started).await;
+    assert_eq!((second.events, second.refusal.is_some()), (1, true));
+    assert_eq!(event_types(&mut conn).await, ["good"]);
+
+    // A later event needs only one call, which resumes after the rejected events.
+    Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("later")).await.unwrap();
+    let third = finish_promotion(&store, Instant::now()).await;
+    assert_eq!((third.events, third.refusal.is_some()), (1, true));
+    assert_eq!(event_types(&mut conn).await, ["good", "later"]);
 }
 
 /// If a failed promotion just dropped its connection, the next one could start on a new connection before the server
 /// had released the advisory lock.
 #[tokio::test]
 async fn failed_promotion_is_rolled_back_without_opening_a_new_connection() {
-    let database = Database::migrated("scheduled_rollback").await;
+    let database = Database::migrated("scheduled_rollback");
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
     for name in ["bad", "bad", "good"] {
@@ -245,47 +264,51 @@ async fn failed_promotion_is_rolled_back_without_opening_a_new_connection() {
     assert_eq!(proxy.accepted(), 1);
 }
 
-#[tokio::test]
-async fn promotion_batches_are_limited_by_bytes() {
-    let database = Database::migrated("scheduled_large").await;
-    let mut conn = database.connect().await;
-    // Disable compression, because the limit applies to the stored size.
-    run(&mut conn, "ALTER TABLE outbox.scheduled ALTER payload_bytes SET STORAGE EXTERNAL").await.unwrap();
-    let large = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload_bytes, due_at) \
-                 SELECT 'scan', i, 'made', decode(repeat('00', 9000000), 'hex'), now() FROM generate_series(1, 3) AS i";
-    run(&mut conn, large).await.unwrap();
-    assert_eq!(promote(&store(&database)).await, 3);
-    assert_eq!(number(&mut conn, "SELECT count(DISTINCT xmin::text) FROM outbox.events").await, 2, "transactions");
-}
+mod slow {
+    use super::*;
 
-/// The check for due events must use the index regardless of the table statistics.
-#[tokio::test]
-async fn query_for_due_events_does_not_scan_future_events() {
-    let database = Database::migrated("scheduled_plan").await;
-    let mut conn = database.connect().await;
-    run(&mut conn, "ALTER TABLE outbox.scheduled SET (autovacuum_enabled = off)").await.unwrap();
-    run(&mut conn, "ANALYZE outbox.scheduled").await.unwrap();
-    let later = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 1_000_000 } else { 20_000 };
-    schedule(&mut conn, later, "now() + interval '1 day'").await;
-    assert_cheap(&mut conn, "after statistics of an empty table").await;
-    run(&mut conn, "TRUNCATE outbox.scheduled").await.unwrap();
-    schedule(&mut conn, 20_000, "now() - interval '9 days'").await;
-    run(&mut conn, "ANALYZE outbox.scheduled; TRUNCATE outbox.scheduled").await.unwrap();
-    schedule(&mut conn, later, "now() + interval '1 day'").await;
-    assert_cheap(&mut conn, "after statistics of a table in which all was due").await;
-}
+    #[tokio::test]
+    async fn promotion_batches_are_limited_by_bytes() {
+        let database = Database::migrated("scheduled_large");
+        let mut conn = database.connect().await;
+        // Disable compression, because the limit applies to the stored size.
+        run(&mut conn, "ALTER TABLE outbox.scheduled ALTER payload_bytes SET STORAGE EXTERNAL").await.unwrap();
+        let large = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload_bytes, due_at) \
+                     SELECT 'scan', i, 'made', decode(repeat('00', 9000000), 'hex'), now() FROM generate_series(1, 3) AS i";
+        run(&mut conn, large).await.unwrap();
+        assert_eq!(promote(&store(&database)).await, 3);
+        assert_eq!(number(&mut conn, "SELECT count(DISTINCT xmin::text) FROM outbox.events").await, 2, "transactions");
+    }
 
-async fn assert_cheap(conn: &mut PgConnection, state: &str) {
-    let query = DUE.replace("{schema}", "outbox");
-    run(conn, &crate::plans::begin_generic()).await.unwrap();
-    let explain = AssertSqlSafe(format!("EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, SUMMARY OFF) {query}"));
-    let plan: Vec<String> = sqlx::query_scalar(explain).persistent(false).fetch_all(&mut *conn).await.unwrap();
-    run(conn, "ROLLBACK").await.unwrap();
-    let plan = plan.join("\n");
-    assert!(plan.contains("scheduled_due_at"), "{state}\n{plan}");
-    // The first `Buffers` line is the total for the whole plan.
-    let buffers = plan.lines().find_map(|line| line.trim().strip_prefix("Buffers: shared ")).unwrap();
-    let pages: u32 =
-        buffers.split(' ').filter_map(|part| part.split_once('=')).map(|(_, n)| n.parse::<u32>().unwrap()).sum();
-    assert!(pages < 10, "{state}: {pages} pages\n{plan}");
+    /// The check for due events must use the index regardless of the table statistics.
+    #[tokio::test]
+    async fn query_for_due_events_does_not_scan_future_events() {
+        let database = Database::migrated("scheduled_plan");
+        let mut conn = database.connect().await;
+        run(&mut conn, "ALTER TABLE outbox.scheduled SET (autovacuum_enabled = off)").await.unwrap();
+        run(&mut conn, "ANALYZE outbox.scheduled").await.unwrap();
+        let later = if is_full() { 1_000_000 } else { 20_000 };
+        schedule(&mut conn, later, "now() + interval '1 day'").await;
+        assert_cheap(&mut conn, "after statistics of an empty table").await;
+        run(&mut conn, "TRUNCATE outbox.scheduled").await.unwrap();
+        schedule(&mut conn, 20_000, "now() - interval '9 days'").await;
+        run(&mut conn, "ANALYZE outbox.scheduled; TRUNCATE outbox.scheduled").await.unwrap();
+        schedule(&mut conn, later, "now() + interval '1 day'").await;
+        assert_cheap(&mut conn, "after statistics of a table in which all was due").await;
+    }
+
+    async fn assert_cheap(conn: &mut PgConnection, state: &str) {
+        let query = DUE.replace("{schema}", "outbox");
+        run(conn, &crate::slow::plans::begin_generic()).await.unwrap();
+        let explain = AssertSqlSafe(format!("EXPLAIN (ANALYZE, BUFFERS, TIMING OFF, SUMMARY OFF) {query}"));
+        let plan: Vec<String> = sqlx::query_scalar(explain).persistent(false).fetch_all(&mut *conn).await.unwrap();
+        run(conn, "ROLLBACK").await.unwrap();
+        let plan = plan.join("\n");
+        assert!(plan.contains("scheduled_due_at"), "{state}\n{plan}");
+        // The first `Buffers` line is the total for the whole plan.
+        let buffers = plan.lines().find_map(|line| line.trim().strip_prefix("Buffers: shared ")).unwrap();
+        let pages: u32 =
+            buffers.split(' ').filter_map(|part| part.split_once('=')).map(|(_, n)| n.parse::<u32>().unwrap()).sum();
+        assert!(pages < 10, "{state}: {pages} pages\n{plan}");
+    }
 }

@@ -25,7 +25,7 @@ async fn all(conn: &mut PgConnection, mut search: Search) -> (Vec<Record>, usize
 
 #[tokio::test]
 async fn every_event_is_returned_once_at_any_page_size() {
-    let database = Database::migrated("search_pages").await;
+    let database = Database::migrated("search_pages");
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
     let setup = r#"
         SET search_path = outbox;
@@ -64,7 +64,7 @@ async fn every_event_is_returned_once_at_any_page_size() {
 
 #[tokio::test]
 async fn search_that_runs_out_of_time_resumes_without_gaps() {
-    let database = Database::migrated("search_budget").await;
+    let database = Database::migrated("search_budget");
     let mut conn = database.connect().await;
     let setup = "
         INSERT INTO outbox.events (id, aggregate_type, aggregate_id, event_type, payload) OVERRIDING SYSTEM VALUE

@@ -9,7 +9,7 @@ use crate::lane::{Reader, forward, ids};
 
 #[tokio::test]
 async fn skipping_reads_are_short_and_report_the_last_event_of_each_key() {
-    let database = Database::migrated("skipping").await;
+    let database = Database::migrated("skipping");
     let mut conn = database.connect().await;
     // `busy` has events up to the end. Those of `early` end far from the end of a read's range.
     let fill = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
@@ -39,7 +39,7 @@ async fn skipping_reads_are_short_and_report_the_last_event_of_each_key() {
 
 #[tokio::test]
 async fn gap_behind_a_skipped_aggregate_is_crossed_with_the_normal_range() {
-    let database = Database::migrated("skipping_gap").await;
+    let database = Database::migrated("skipping_gap");
     let mut conn = database.connect().await;
     let insert = |aggregate: &str| {
         format!(

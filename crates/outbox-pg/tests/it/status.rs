@@ -12,7 +12,7 @@ const fn exactly(rows: u64) -> Count {
 
 #[tokio::test]
 async fn status_reports_backlog_retries_and_owners() {
-    let database = Database::migrated("status").await;
+    let database = Database::migrated("status");
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
     let empty = status(&mut conn, &schema).await.unwrap();
@@ -68,7 +68,7 @@ async fn status_reports_backlog_retries_and_owners() {
 
 #[tokio::test]
 async fn large_backlog_count_is_estimated() {
-    let database = Database::migrated("status_backlog").await;
+    let database = Database::migrated("status_backlog");
     let mut conn = database.connect().await;
     let fill = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
                 SELECT 'a', 'b', 'c', '1' FROM generate_series(1, 30000)";

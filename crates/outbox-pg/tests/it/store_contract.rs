@@ -5,9 +5,11 @@ use std::time::SystemTime;
 
 use async_trait::async_trait;
 use outbox_core::{EventId, NewEvent, Payload, Store};
+use outbox_fixtures::wait::guard;
 use outbox_pg::{Outbox, PgConfig, PgStore};
 use outbox_testkit::store_suite::{OpenTransaction, StoreHarness, StoredDeadLetter, StoredEvent, StoredRetry};
-use sqlx::{AssertSqlSafe, Connection, PgConnection};
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{AssertSqlSafe, PgPool, PgTransaction};
 use uuid::Uuid;
 
 use crate::database::{Database, run};
@@ -17,28 +19,29 @@ mod contract {
 }
 
 async fn setup() -> Option<Postgres> {
-    Some(Postgres(Database::migrated("contract").await))
+    let database = Database::migrated("contract");
+    let options = PgPoolOptions::new().max_connections(32).acquire_timeout(guard()).test_before_acquire(false);
+    Some(Postgres { pool: options.connect(database.url()).await.unwrap(), database })
 }
 
-struct Postgres(Database);
+struct Postgres {
+    /// Connecting would cost far more than the statements of the checks.
+    pool: PgPool,
+    database: Database,
+}
 
-struct Transaction(PgConnection);
+struct Transaction(PgTransaction<'static>);
 
 impl Postgres {
     async fn run(&self, sql: String) {
-        let mut conn = self.0.connect().await;
-        run(&mut conn, &sql).await.unwrap();
-        conn.close().await.unwrap();
+        sqlx::raw_sql(AssertSqlSafe(sql)).execute(&self.pool).await.unwrap();
     }
 
     async fn rows<T>(&self, sql: &'static str) -> Vec<T>
     where
         T: for<'r> sqlx::FromRow<'r, sqlx::postgres::PgRow> + Send + Unpin,
     {
-        let mut conn = self.0.connect().await;
-        let rows = sqlx::query_as(sql).fetch_all(&mut conn).await.unwrap();
-        conn.close().await.unwrap();
-        rows
+        sqlx::query_as(sql).fetch_all(&self.pool).await.unwrap()
     }
 }
 
@@ -59,35 +62,30 @@ impl OpenTransaction for Transaction {
         Outbox::default().enqueue(&mut self.0, &event).await.unwrap()
     }
 
-    async fn commit(mut self: Box<Self>) {
-        run(&mut self.0, "COMMIT").await.unwrap();
-        self.0.close().await.unwrap();
+    async fn commit(self: Box<Self>) {
+        self.0.commit().await.unwrap();
     }
 
-    async fn rollback(mut self: Box<Self>) {
-        run(&mut self.0, "ROLLBACK").await.unwrap();
-        self.0.close().await.unwrap();
+    async fn rollback(self: Box<Self>) {
+        self.0.rollback().await.unwrap();
     }
 }
 
 #[async_trait]
 impl StoreHarness for Postgres {
     async fn relay(&self) -> Arc<dyn Store> {
-        Arc::new(PgStore::new(&PgConfig::new(self.0.url()), "suite").unwrap())
+        Arc::new(PgStore::new(&PgConfig::new(self.database.url()), "suite").unwrap())
     }
 
     async fn insert(&self, events: Vec<NewEvent>) -> Vec<EventId> {
-        let mut conn = self.0.connect().await;
-        let mut transaction = conn.begin().await.unwrap();
+        let mut transaction = self.pool.begin().await.unwrap();
         let ids = Outbox::default().enqueue_many(&mut transaction, &events).await.unwrap();
         transaction.commit().await.unwrap();
-        conn.close().await.unwrap();
         ids
     }
 
     async fn schedule(&self, events: Vec<(NewEvent, SystemTime)>) -> Vec<EventId> {
-        let mut conn = self.0.connect().await;
-        let mut transaction = conn.begin().await.unwrap();
+        let mut transaction = self.pool.begin().await.unwrap();
         let mut ids = Vec::new();
         for (event, due) in events {
             let id = Outbox::default().enqueue_at(&mut transaction, due, &event).await.unwrap();
@@ -99,20 +97,17 @@ impl StoreHarness for Postgres {
             ids.push(id);
         }
         transaction.commit().await.unwrap();
-        conn.close().await.unwrap();
         ids
     }
 
     async fn begin(&self) -> Box<dyn OpenTransaction> {
-        let mut conn = self.0.connect().await;
-        run(&mut conn, "BEGIN").await.unwrap();
-        Box::new(Transaction(conn))
+        Box::new(Transaction(self.pool.begin().await.unwrap()))
     }
 
     async fn lock(&self, id: i64) -> Box<dyn OpenTransaction> {
-        let mut conn = self.0.connect().await;
+        let mut conn = self.pool.begin().await.unwrap();
         let lock = |table| format!("SELECT FROM outbox.{table} WHERE id = {id} FOR UPDATE");
-        run(&mut conn, &format!("BEGIN; {}; {}", lock("retries"), lock("events"))).await.unwrap();
+        run(&mut conn, &format!("{}; {}", lock("retries"), lock("events"))).await.unwrap();
         Box::new(Transaction(conn))
     }
 
@@ -174,8 +169,7 @@ impl StoreHarness for Postgres {
 
     async fn insert_with_id(&self, id: i64, event: NewEvent) -> Option<EventId> {
         // Enqueue normally and change the row ID in the same transaction, so that the original ID is never visible.
-        let mut conn = self.0.connect().await;
-        let mut conn = conn.begin().await.unwrap();
+        let mut conn = self.pool.begin().await.unwrap();
         let event_id = Outbox::default().enqueue(&mut conn, &event).await.unwrap();
         let insert = format!(
             "WITH moved AS (DELETE FROM outbox.events WHERE event_id = '{event_id}' RETURNING *) \

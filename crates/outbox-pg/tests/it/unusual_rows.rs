@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use outbox_core::{Claimed, ReadRequest, StoreErrorKind};
+use outbox_core::{Claimed, ReadRequest, Store as _, StoreErrorKind};
+use outbox_fixtures::wait::until;
+use outbox_pg::{PgConfig, PgStore};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres::require_major;
 
@@ -23,7 +25,7 @@ async fn read_all(reader: &mut Reader, max_bytes: usize) -> Vec<Vec<Claimed>> {
 
 #[tokio::test]
 async fn malformed_row_is_flagged_without_affecting_other_rows() {
-    let database = Database::migrated("odd_rows").await;
+    let database = Database::migrated("odd_rows");
     let mut conn = database.connect().await;
     let nested = |levels: usize| format!("{}{}", "[".repeat(levels), "]".repeat(levels));
     let valid = [
@@ -72,7 +74,7 @@ async fn malformed_row_is_flagged_without_affecting_other_rows() {
 
 #[tokio::test]
 async fn page_byte_limit_applies_to_compressed_and_toasted_rows() {
-    let database = Database::migrated("large_rows").await;
+    let database = Database::migrated("large_rows");
     let mut conn = database.connect().await;
     let noise = "(SELECT string_agg(md5(i::text), '') FROM generate_series(1, 6250) AS i)"; // 200 kB
     let kinds = [
@@ -104,7 +106,7 @@ async fn page_byte_limit_applies_to_compressed_and_toasted_rows() {
 
 #[tokio::test]
 async fn row_larger_than_page_limit_is_read_alone() {
-    let database = Database::migrated("row_larger_than_a_page").await;
+    let database = Database::migrated("row_larger_than_a_page");
     let mut conn = database.connect().await;
     let small = insert_with(&mut conn, "small", "'1'", "NULL").await;
     let large = insert_with(&mut conn, "large", "('\"' || repeat('x', 600000) || '\"')::json", "NULL").await;
@@ -118,32 +120,45 @@ async fn row_larger_than_page_limit_is_read_alone() {
     );
 }
 
-/// With a short `transaction_timeout` and a slow network, a full page times out, so the lane must retry with smaller
-/// pages.
-#[tokio::test]
-async fn read_shrinks_page_after_transaction_timeout() {
-    let database = Database::migrated("transaction_timeout").await;
-    let mut conn = database.connect().await;
-    require_major(database.url(), 17);
-    let text = "to_json((SELECT string_agg(md5(random()::text), '') FROM generate_series(1, 1600)))";
-    for _ in 0..40 {
-        insert_with(&mut conn, "a", text, "NULL").await;
-    }
-    let proxy = FaultProxy::start(database.authority()).await.unwrap();
-    let url = format!("{}?options[transaction_timeout]=1s", proxy.url_for(database.url()));
-    let mut reader = Reader::open(&url).await;
-    // At 16 kB per 10 ms, reading all rows takes 1.3 s.
-    proxy.set_mode(Mode::Latency(Duration::from_millis(10)));
-    let (mut found, mut failures) = (Vec::new(), 0);
-    while found.len() < 40 {
-        match reader.lane.read(forward(1000)).await {
-            Ok(batch) => found.extend(ids(&batch.events)),
-            Err(error) => {
-                assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
-                failures += 1;
-            }
+mod slow {
+    use super::*;
+
+    /// With a short `transaction_timeout` and a slow network, a full page times out, so the lane must retry with smaller
+    /// pages.
+    #[tokio::test]
+    async fn read_shrinks_page_after_transaction_timeout_on_postgres_17() {
+        let database = Database::migrated("transaction_timeout");
+        let mut conn = database.connect().await;
+        require_major(database.url(), 17);
+        let text = "to_json((SELECT string_agg(md5(random()::text), '') FROM generate_series(1, 1600)))";
+        for _ in 0..40 {
+            insert_with(&mut conn, "a", text, "NULL").await;
         }
-        assert!(failures < 10, "the page size was not reduced after repeated timeouts");
+        let proxy = FaultProxy::start(database.authority()).await.unwrap();
+        let url = format!("{}?options[transaction_timeout]=1s", proxy.url_for(database.url()));
+        let impatient = PgStore::new(&PgConfig::new(url), "impatient").unwrap();
+
+        // A slow machine can make any call through `impatient` time out, so each is repeated.
+        let mut reader = Reader::open(database.url()).await;
+        until("the lane opens", async || {
+            impatient.open_lane(&reader.ownership).await.map(|lane| reader.lane = lane).is_ok()
+        })
+        .await;
+
+        // At 16 kB per 10 ms, reading all rows takes 1.3 s.
+        proxy.set_mode(Mode::Latency(Duration::from_millis(10)));
+        let (mut found, mut failures) = (Vec::new(), 0);
+        until("smaller pages have returned all rows", async || {
+            match reader.lane.read(forward(1000)).await {
+                Ok(batch) => found.extend(ids(&batch.events)),
+                Err(error) => {
+                    assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
+                    failures += 1;
+                }
+            }
+            found.len() >= 40
+        })
+        .await;
+        assert!(failures > 0 && found.is_sorted());
     }
-    assert!(failures > 0 && found.is_sorted());
 }

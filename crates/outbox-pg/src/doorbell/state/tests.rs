@@ -7,6 +7,8 @@
 
 use std::collections::HashSet;
 
+use outbox_fixtures::tier::{is_full, workload};
+
 use super::{Holder, Input, LockResult, State};
 
 /// The next step of a producer.
@@ -374,10 +376,11 @@ fn search(setup: Setup, defect: Defect) -> Result<usize, Box<World>> {
 
 #[test]
 fn no_interleaving_loses_a_wakeup() {
-    let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
     // Two producers and two relays expose every `Defect`; see `interleaving_search_detects_each_injected_defect`.
-    let larger: &[(usize, usize)] = if is_full { &[(3, 2), (2, 3)] } else { &[] };
-    for &(producers, relays) in [(1, 1), (2, 1), (3, 1), (2, 2)].iter().chain(larger) {
+    let usual = [(1, 1), (2, 1), (3, 1), (2, 2)];
+    let sizes = workload([(1, 1), (2, 1), (1, 2)].as_slice(), usual.as_slice(), usual.as_slice());
+    let larger: &[(usize, usize)] = if is_full() { &[(3, 2), (2, 3)] } else { &[] };
+    for &(producers, relays) in sizes.iter().chain(larger) {
         let variants = if larger.contains(&(producers, relays)) { 1 } else { 3 };
         for (fallbacks, gains_bucket) in [(0, false), (1, false), (0, true)].into_iter().take(variants) {
             let setup = Setup { producers, relays, fallbacks, gains_bucket };

@@ -3,17 +3,16 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
+use outbox_fixtures::wait::{guard, guarded, until};
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::{Capture, CaptureAdmin, CaptureConfig, CaptureHealth, Start, TableMapping};
 use outbox_pg::{PgConfig, SchemaName, migrate};
 use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::postgres::{Options, Postgres};
 use outbox_testkit::services::require;
+use sqlx::postgres::PgPoolOptions;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgPool, Row as _};
 use tokio::task::JoinHandle;
-use tokio::time::{MissedTickBehavior, interval, timeout};
-
-const DEADLINE: Duration = Duration::from_secs(120);
 
 /// An `idle_checkpoint` interval so long that capture stores its position only when it copies events.
 pub(crate) const NEVER: Duration = Duration::from_hours(1);
@@ -27,17 +26,6 @@ pub(crate) fn logical() -> Options {
 
 pub(crate) fn insert(event_type: &str) -> String {
     format!("INSERT INTO outboxevent (type) VALUES ('{event_type}');")
-}
-
-pub(crate) async fn eventually(what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    let mut ticks = interval(Duration::from_millis(50));
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let poll = async {
-        while !condition().await {
-            ticks.tick().await;
-        }
-    };
-    assert!(timeout(DEADLINE, poll).await.is_ok(), "timed out waiting for: {what}");
 }
 
 pub(crate) struct Fixture {
@@ -55,7 +43,7 @@ impl Fixture {
         Self {
             database: PgConfig::new(server.url()),
             config,
-            pool: PgPool::connect_lazy(&server.url()).unwrap(),
+            pool: PgPoolOptions::new().acquire_timeout(guard()).connect_lazy(&server.url()).unwrap(),
             server,
         }
     }
@@ -120,7 +108,7 @@ impl Fixture {
 
     /// Waits until `SELECT FROM {rows}` finds a row.
     pub(crate) async fn until(&self, rows: &str) {
-        eventually(rows, async || self.sql(&format!("SELECT EXISTS (SELECT FROM {rows})")).await == "t").await;
+        until(rows, async || self.sql(&format!("SELECT EXISTS (SELECT FROM {rows})")).await == "t").await;
     }
 
     pub(crate) async fn until_slot_is_free(&self) {
@@ -134,7 +122,7 @@ impl Fixture {
     }
 
     pub(crate) async fn caught_up(&self) {
-        timeout(DEADLINE, self.admin().wait()).await.unwrap().unwrap();
+        guarded("capture has caught up", self.admin().wait()).await.unwrap();
     }
 
     pub(crate) async fn event_types(&self) -> String {
@@ -161,7 +149,7 @@ impl Running {
     }
 
     pub(crate) async fn halts_with(&self, text: &str) {
-        eventually(text, async || self.health.halted().is_some_and(|error| error.to_string().contains(text))).await;
+        until(text, async || self.health.halted().is_some_and(|error| error.to_string().contains(text))).await;
     }
 }
 

@@ -5,6 +5,8 @@
 use std::collections::hash_map::RandomState;
 use std::hash::BuildHasher;
 
+use outbox_fixtures::tier::is_full;
+
 use super::server::{Server, Step, Transaction};
 use super::*;
 
@@ -207,25 +209,31 @@ fn writes(aggregates: &[u64], row_first: bool, commits: bool) -> Vec<Step> {
 }
 
 /// Returns the number of visited states and the first violation.
-fn search(order: [Observation; 3], limit: usize, faults: usize, transactions: &[Vec<Step>]) -> (usize, Option<State>) {
+fn search(
+    order: [Observation; 3],
+    limit: usize,
+    reads: usize,
+    faults: usize,
+    transactions: &[Vec<Step>],
+) -> (usize, Option<State>) {
     let mut search =
         Search { order, variant: Variant::Correct, limit, seen: HashSet::new(), hasher: RandomState::new() };
-    let violation = search.find_violation(State::new(transactions, 2, faults, Instant::now()));
+    let violation = search.find_violation(State::new(transactions, reads, faults, Instant::now()));
     (search.seen.len(), violation)
 }
 
 #[test]
 fn all_interleavings_deliver_each_event_once_and_in_order() {
-    let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
+    let reads = workload(1, 2, 2);
     let (mut states, started) = (0, Instant::now());
     let mut check = |limit, transactions: &[Vec<Step>]| {
-        let (seen, violation) = search(CORRECT_ORDER, limit, usize::from(is_full), transactions);
+        let (seen, violation) = search(CORRECT_ORDER, limit, reads, usize::from(is_full()), transactions);
         states += seen;
         assert_eq!(violation, None, "{transactions:?}, {limit} rows per page");
     };
     for second in [0, 1] {
         check(1, &[writes(&[0], true, true), writes(&[second], false, true)]);
-        if is_full {
+        if is_full() {
             check(9, &[writes(&[0], false, true), writes(&[second], false, true)]);
             check(9, &[writes(&[0], true, true), writes(&[second], true, true)]);
             check(1, &[writes(&[0], false, false), writes(&[second], true, true)]);
@@ -246,7 +254,7 @@ fn reading_sequence_lock_holders_and_rows_in_any_other_order_is_unsafe() {
         [Rows, Sequence, Holders],
         [Rows, Holders, Sequence],
     ] {
-        assert!(search(order, 9, 0, &transactions).1.is_some(), "{order:?}");
+        assert!(search(order, 9, 2, 0, &transactions).1.is_some(), "{order:?}");
     }
 }
 

@@ -4,6 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
+use outbox_fixtures::tier::workload;
+
 use super::*;
 use server::{Random, Server, Transaction};
 
@@ -435,7 +437,7 @@ fn count(variant: Variant, schedules: u64) -> (Violations, Option<u64>) {
 
 #[test]
 fn random_schedules_deliver_each_event_once_and_in_order() {
-    let schedules = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 60_000 } else { 5_000 };
+    let schedules = workload(250, 5_000, 60_000);
     assert_eq!(count(Variant::Correct, schedules), (Violations::default(), None));
 }
 

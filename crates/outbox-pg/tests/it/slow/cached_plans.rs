@@ -1,12 +1,12 @@
 //! Tests of reads at low event rates, which use prepared statements whose plans the server session caches.
 
-use std::time::{Duration, Instant};
-
 use outbox_core::StoreErrorKind;
 use outbox_testkit::services::postgres::Options;
 
 use crate::database::run;
-use crate::lane::{Reader, begin, dedicated_server, forward, ids, insert, insert_with, migrated};
+use crate::lane::{
+    Reader, begin, dedicated_server, forward, ids, insert, insert_with, migrated, read_until_writer_is_long_running,
+};
 
 const MANY: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
                     SELECT 'order', n, 'changed', '1' FROM generate_series(1, 250) AS n";
@@ -95,12 +95,8 @@ async fn prepared_read_finds_an_event_committed_late_by_a_long_running_transacti
         assert_eq!(reader.ids(100).await, [id]);
         assert!(reader.read(100).await.events.is_empty());
     }
-    // After two seconds the reader tracks the writer separately, so it no longer holds back the low watermark.
-    let begun = Instant::now();
-    while begun.elapsed() < Duration::from_millis(2100) {
-        let id = insert(&mut conn, "a").await;
-        assert_eq!(reader.ids(100).await, [id]);
-    }
+    // The reader then tracks the writer separately, so it no longer holds back the low watermark.
+    read_until_writer_is_long_running(&mut reader, &mut conn).await;
     run(&mut slow, "COMMIT").await.unwrap();
     let id = insert(&mut conn, "a").await;
     assert_eq!(reader.ids(100).await, [late, id]);

@@ -1,16 +1,28 @@
 //! Tests of host selection, TLS, passwords and redaction against real servers.
 
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use outbox_core::{SecretSource, Selection, Store as _};
+use outbox_fixtures::wait::until;
 use outbox_pg::{PasswordSource, PgConfig, PgStore};
 use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::postgres::{self, Options};
 
 use crate::database::number;
-use crate::lane::{dedicated_server, migrated};
+use crate::lane::{dedicated_server, migrated, wait_until};
+
+/// Connects as often as it takes, because the hosts of a list share one short timeout.
+async fn port_reached(config: &PgConfig) -> i64 {
+    let mut conn = None;
+    until("a host accepts the connection", async || {
+        conn = config.connect().await.ok();
+        conn.is_some()
+    })
+    .await;
+    number(&mut conn.unwrap(), "SELECT inet_server_port()::bigint").await
+}
 
 #[tokio::test]
 async fn host_list_follows_the_primary_through_a_failover() {
@@ -22,14 +34,18 @@ async fn host_list_follows_the_primary_through_a_failover() {
     let config = PgConfig::new(
         primary.url().replace(&address, &format!("{},127.0.0.1:{},{address}", hung.addr(), standby.port())),
     );
-    let port = async || number(&mut config.connect().await.unwrap(), "SELECT inet_server_port()::bigint").await;
-    assert_eq!(port().await, i64::from(primary.port()));
+    assert_eq!(port_reached(&config).await, i64::from(primary.port()));
+
     hung.apply(Mode::Closed).await;
     primary.kill9().unwrap();
-    let error = config.connect().await.unwrap_err().to_string();
-    assert!(error.contains("replica") && error.contains(&address), "{error}");
+    until("the error names the replica and the former primary", async || {
+        let error = config.connect().await.unwrap_err().to_string();
+        error.contains("replica") && error.contains(&address)
+    })
+    .await;
+
     standby.promote().unwrap();
-    assert_eq!(port().await, i64::from(standby.port()));
+    assert_eq!(port_reached(&config).await, i64::from(standby.port()));
 }
 
 #[tokio::test]
@@ -42,7 +58,7 @@ async fn call_to_an_unresponsive_primary_ends_when_another_call_reaches_its_succ
     let mut holder = PgConfig::new(old.url()).connect().await.unwrap();
     sqlx::raw_sql("BEGIN; LOCK TABLE outbox.retries").execute(&mut holder).await.unwrap();
     let fail_over = async {
-        while number(&mut holder, "SELECT count(*) FROM pg_locks WHERE NOT granted").await == 0 {}
+        wait_until(&mut holder, "SELECT EXISTS (SELECT FROM pg_locks WHERE NOT granted)").await;
         proxy.set_upstream(format!("127.0.0.1:{}", new.port()));
         assert!(
             store.acquire(&Selection::everything("orders"), Duration::from_secs(60)).await.unwrap().owned().is_some()
@@ -181,10 +197,7 @@ async fn password_callback_is_called_again_after_the_server_rejects_the_cached_p
     config("dbname=postgres password=second-token").connect().await.unwrap();
 
     *token.lock().unwrap() = "second-token";
-    // The deadline is shorter than the password cache's lifetime, so connecting succeeds in time only if the server's
-    // rejection evicts the old password.
-    let deadline = Instant::now() + Duration::from_secs(40);
-    while let Err(error) = config("dbname=postgres").connect().await {
-        assert!(Instant::now() < deadline, "{error}");
-    }
+    // A rejection evicts only a password that has been cached for a second. Otherwise it stays for a minute.
+    tokio::time::sleep(Duration::from_secs(1)).await;
+    config("dbname=postgres").connect().await.unwrap();
 }

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use outbox_fixtures::wait::until;
 use outbox_testkit::services::process::Identity;
 
-use crate::wal::fixture::{Fixture, NEVER, TABLE, eventually, insert, logical};
+use crate::wal::fixture::{Fixture, NEVER, TABLE, insert, logical};
 
 fn standby_of(primary: &Fixture) -> Fixture {
     Fixture::on(primary.server.start_standby(&format!("127.0.0.1:{}", primary.server.port())).unwrap())
@@ -23,7 +24,7 @@ async fn failover_without_synchronized_slot_halts_capture() {
 
 #[tokio::test]
 #[ignore = "takes a base backup and needs PostgreSQL 18"]
-async fn failover_before_a_committed_row_is_captured_loses_no_events() {
+async fn failover_before_a_committed_row_is_captured_loses_no_events_on_postgres_18() {
     let options = logical().with_major(18).with_setting("hot_standby_feedback", "on");
     let mut primary = Fixture::with(options, TABLE).await;
     primary.sql("SELECT pg_create_physical_replication_slot('standby', true)").await;
@@ -37,7 +38,7 @@ async fn failover_before_a_committed_row_is_captured_loses_no_events() {
     // of the slot until the primary's slot has caught up.
     standby.set("sync_replication_slots", "on").await;
     let capture = primary.capture();
-    eventually("a synchronized slot", async || {
+    until("a synchronized slot", async || {
         primary.sql("SELECT pg_log_standby_snapshot()").await;
         standby.sql("SELECT synced AND NOT temporary FROM pg_replication_slots").await == "t"
     })

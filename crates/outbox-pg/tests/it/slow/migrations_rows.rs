@@ -45,7 +45,7 @@ const ALL: &str = "
 
 #[tokio::test]
 async fn upgrade_from_every_version_preserves_rows() {
-    let database = Database::migrated("migrations_rows").await;
+    let database = Database::migrated("migrations_rows");
     let (schema, mut conn) = (SchemaName::default(), database.connect().await);
     let versions = migrate::status(&mut conn, &schema).await.unwrap().applied;
     for (at, &version) in versions.iter().enumerate() {

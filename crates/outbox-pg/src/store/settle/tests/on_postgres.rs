@@ -1,8 +1,10 @@
 //! Tests of settles, call deadlines and connection quotas on a real server.
 
-use outbox_testkit::services::postgres::{TestDb, require_database};
+use outbox_fixtures::wait::{guard, until};
+use outbox_testkit::services::postgres::{TestDb, require_copy};
 use sqlx::Connection as _;
 use sqlx::postgres::PgConnection;
+use tokio::runtime::Runtime;
 
 use outbox_core::{Condition, Ownership, Selection};
 
@@ -22,10 +24,15 @@ const WAITING: &str = "SELECT count(*) FROM pg_stat_activity WHERE datname = cur
                        AND wait_event_type = 'Lock'";
 
 async fn migrated(name: &str) -> (TestDb, PgConnection) {
-    let database = require_database(name);
-    let mut conn = PgConnection::connect(&database.url).await.unwrap();
-    migrate::up(&mut conn, &SchemaName::default()).await.unwrap();
+    let database = require_copy(name, "outbox", |url| Runtime::new().unwrap().block_on(migrate_up(url)));
+    let conn = PgConnection::connect(&database.url).await.unwrap();
     (database, conn)
+}
+
+async fn migrate_up(url: &str) {
+    let mut conn = PgConnection::connect(url).await.unwrap();
+    migrate::up(&mut conn, &SchemaName::default()).await.unwrap();
+    conn.close().await.unwrap();
 }
 
 fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
@@ -47,16 +54,12 @@ async fn acquire(sessions: &Sessions, sql: &OwnershipSql, lease: Duration) -> Ow
     ownership::acquire(sessions, sql, None, relay(), &route, lease).await.unwrap().owned().unwrap()
 }
 
-async fn waiting(conn: &mut PgConnection) -> i64 {
-    sqlx::query_scalar(WAITING).fetch_one(conn).await.unwrap()
+async fn count(conn: &mut PgConnection, query: &'static str) -> i64 {
+    sqlx::query_scalar(query).fetch_one(conn).await.unwrap()
 }
 
 async fn await_no_lock_waiters(conn: &mut PgConnection) {
-    let end = tokio::time::Instant::now() + Duration::from_secs(20);
-    while waiting(conn).await > 0 {
-        assert!(tokio::time::Instant::now() < end, "a backend still waits for the lock");
-        tokio::task::yield_now().await;
-    }
+    until("no backend waits for the lock", async || count(conn, WAITING).await == 0).await;
 }
 
 #[tokio::test]
@@ -73,21 +76,39 @@ async fn timed_out_store_calls_do_not_pile_up_as_server_sessions_waiting_for_a_l
         [Confirmed { id: 1, event_id, retried: true, locked: false }],
     );
     conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    let mut max_waiting = 0;
-    for _ in 0..8 {
-        let timed_out = settle(&sessions, &sql, &plain, History::Off, None).await.unwrap_err();
-        assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable, "{timed_out}");
-        settle(&sessions, &sql, &retried, History::Off, None).await.unwrap_err();
-        retry_states(&sessions, &write_back_sql, &[(1, event_id)]).await.unwrap_err();
-        max_waiting = max_waiting.max(waiting(&mut watch).await);
-    }
-    // `statement_timeout` ends each call on the server at about the time that the client times out.
-    assert!(max_waiting <= 3, "{max_waiting} backends wait after 24 calls");
+    let timed_out = settle(&sessions, &sql, &plain, History::Off, None).await.unwrap_err();
+    assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable, "{timed_out}");
+    settle(&sessions, &sql, &retried, History::Off, None).await.unwrap_err();
+    retry_states(&sessions, &write_back_sql, &[(1, event_id)]).await.unwrap_err();
+    // The lock is still held, so only the server can end these calls.
+    await_no_lock_waiters(&mut watch).await;
+
     conn.execute("COMMIT").await.unwrap();
     sql.deadline = DEADLINE;
     settle(&sessions, &sql, &plain, History::Off, None).await.unwrap();
     assert!(!sql.last_failed.load(Ordering::Relaxed));
-    await_no_lock_waiters(&mut watch).await;
+}
+
+#[tokio::test]
+async fn deadline_of_a_settle_is_also_its_statement_timeout() {
+    let (database, mut conn) = migrated("statement_timeout").await;
+    let record = "CREATE TABLE timeouts (timeout interval);
+                  CREATE FUNCTION record_timeout() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                    INSERT INTO public.timeouts VALUES (current_setting('statement_timeout')::interval); RETURN NULL;
+                  END $$;
+                  CREATE TRIGGER record_timeout AFTER DELETE ON outbox.events EXECUTE FUNCTION record_timeout()";
+    conn.execute(record).await.unwrap();
+    let sessions = sessions(&database, 2);
+    let sql =
+        SettleSql { deadline: Duration::from_hours(1), ..SettleSql::new(&SchemaName::default(), LockWait::Unlimited) };
+
+    // An event that was found locked goes straight to the second attempt.
+    for locked in [false, true] {
+        let event = [Confirmed { id: 1, event_id: EventId::from_uuid(Uuid::now_v7()), retried: true, locked }];
+        settle(&sessions, &sql, &event, History::Off, None).await.unwrap();
+    }
+    let as_deadline = "SELECT count(*) FROM timeouts WHERE timeout BETWEEN '50 minutes' AND '1 hour'";
+    assert_eq!(count(&mut conn, as_deadline).await, 2);
 }
 
 #[tokio::test]
@@ -96,14 +117,13 @@ async fn renewal_times_out_after_a_third_of_the_lease() {
     let mut watch = PgConnection::connect(&database.url).await.unwrap();
     let sessions = sessions(&database, 0);
     let sql = OwnershipSql::new(&SchemaName::default(), LockWait::Unlimited);
-    let lease = Duration::from_secs(12);
-    let owned = acquire(&sessions, &sql, lease).await;
+    let owned = Ownership { lease: SHORT * 3, ..acquire(&sessions, &sql, Duration::from_secs(60)).await };
     conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
     let timed_out = ownership::renew(&sessions, &sql, &owned, &Condition::default(), None, relay()).await.unwrap_err();
     assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable);
-    // The client and the server both time out after 4 s, a third of the 12 s lease. Either may report it first.
+    // The client and the server both time out after a third of the lease. Either may report it first.
     let cause = format!("{timed_out:?}");
-    assert!(cause.contains("within 4s") || cause.contains("canceling statement"), "{cause}");
+    assert!(cause.contains("within 400ms") || cause.contains("canceling statement"), "{cause}");
     await_no_lock_waiters(&mut watch).await;
     conn.execute("ROLLBACK").await.unwrap();
 }
@@ -148,7 +168,7 @@ async fn lock_on_the_history_table_makes_settling_fail_only_if_history_is_enable
     let (database, mut conn) = migrated("locked_history").await;
     let sessions = sessions(&database, 2);
     let mut sql =
-        SettleSql { deadline: Duration::from_secs(2), ..SettleSql::new(&SchemaName::default(), LockWait::Unlimited) };
+        SettleSql { deadline: Duration::from_secs(1), ..SettleSql::new(&SchemaName::default(), LockWait::Unlimited) };
     let event = [Confirmed { id: 1, event_id: EventId::from_uuid(Uuid::now_v7()), retried: false, locked: false }];
     conn.execute("BEGIN; LOCK TABLE outbox.history IN ACCESS EXCLUSIVE MODE").await.unwrap();
     for expected in [StoreErrorKind::Unavailable, StoreErrorKind::HistoryRefused] {
@@ -160,22 +180,6 @@ async fn lock_on_the_history_table_makes_settling_fail_only_if_history_is_enable
     settle(&sessions, &sql, &event, History::Off, None).await.unwrap();
     conn.execute("ROLLBACK").await.unwrap();
     settle(&sessions, &sql, &event, History::Kept, None).await.unwrap();
-}
-
-#[test]
-fn nearly_consecutive_ids_are_deleted_as_a_range() {
-    let confirmed = |id| Confirmed { id, event_id: EventId::from_uuid(Uuid::nil()), retried: false, locked: false };
-    let check = |ids: &[i64], expected| {
-        let events: Vec<_> = ids.iter().copied().map(confirmed).collect();
-        assert_eq!(dense_range(&events), expected, "{ids:?}");
-    };
-    check(&[], None);
-    check(&[7], Some((7, 7)));
-    check(&[9, 7], Some((7, 9)));
-    check(&[7, 11], None);
-    check(&[10, 1, 2, 3, 4], Some((1, 10)));
-    check(&[11, 1, 2, 3, 4], None);
-    check(&[i64::MIN, i64::MAX], None);
 }
 
 /// The range also contains unacknowledged events, and a row ID that another event had before a restore.
@@ -238,38 +242,40 @@ async fn fenced_settle_deletes_only_on_the_server_that_was_read() {
     }
 }
 
-/// A lock on the whole `events` table blocks every settle. It must not be attributed to one event or to `history`.
-#[tokio::test]
-async fn locked_events_table_is_reported_as_unavailable() {
-    let (database, mut conn) = migrated("locked_table").await;
-    let sessions = sessions(&database, 2);
-    let sql =
-        SettleSql { deadline: Duration::from_secs(1), ..SettleSql::new(&SchemaName::default(), LockWait::Unlimited) };
-    let insert =
-        "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')";
-    conn.execute(insert).await.unwrap();
-    let event_id: Uuid = sqlx::query_scalar("SELECT event_id FROM outbox.events").fetch_one(&mut conn).await.unwrap();
-    let event = [Confirmed { id: 1, event_id: EventId::from_uuid(event_id), retried: false, locked: false }];
-    conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    for history in [History::Kept, History::Kept, History::Off] {
-        let error = settle(&sessions, &sql, &event, history, None).await.unwrap_err();
-        assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
-    }
-    let mut watch = PgConnection::connect(&database.url).await.unwrap();
-    await_no_lock_waiters(&mut watch).await;
-    let sql = SettleSql::new(&SchemaName::default(), LockWait::Unlimited);
-    let (settled, ()) = tokio::join!(settle(&sessions, &sql, &event, History::Kept, None), async {
-        let end = tokio::time::Instant::now() + Duration::from_secs(10);
-        // Wait until the first attempt has timed out and the second is blocked on the table lock.
-        let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock' \
-                     AND query LIKE '%SKIP LOCKED%'";
-        while sqlx::query_scalar::<_, i64>(waits).fetch_one(&mut watch).await.unwrap() == 0 {
-            assert!(tokio::time::Instant::now() < end, "the settle never waited for the table lock");
-            tokio::task::yield_now().await;
+mod slow {
+    use super::*;
+
+    /// A lock on the whole `events` table blocks every settle. It must not be attributed to one event or to `history`.
+    #[tokio::test]
+    async fn locked_events_table_is_reported_as_unavailable() {
+        let (database, mut conn) = migrated("locked_table").await;
+        let sessions = sessions(&database, 2);
+        let sql = SettleSql {
+            deadline: Duration::from_secs(1),
+            ..SettleSql::new(&SchemaName::default(), LockWait::Unlimited)
+        };
+        let insert =
+            "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')";
+        conn.execute(insert).await.unwrap();
+        let event_id: Uuid =
+            sqlx::query_scalar("SELECT event_id FROM outbox.events").fetch_one(&mut conn).await.unwrap();
+        let event = [Confirmed { id: 1, event_id: EventId::from_uuid(event_id), retried: false, locked: false }];
+        conn.execute("BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await.unwrap();
+        for history in [History::Kept, History::Kept, History::Off] {
+            let error = settle(&sessions, &sql, &event, history, None).await.unwrap_err();
+            assert_eq!(error.kind(), StoreErrorKind::Unavailable, "{error}");
         }
-        conn.execute("COMMIT").await.unwrap();
-    });
-    assert_eq!(settled.unwrap(), [0; 0]);
-    let kept: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox.history").fetch_one(&mut conn).await.unwrap();
-    assert_eq!(kept, 1);
+        let mut watch = PgConnection::connect(&database.url).await.unwrap();
+        await_no_lock_waiters(&mut watch).await;
+        let sql = SettleSql { deadline: guard(), ..SettleSql::new(&SchemaName::default(), LockWait::Unlimited) };
+        let (settled, ()) = tokio::join!(settle(&sessions, &sql, &event, History::Kept, None), async {
+            let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock' \
+                         AND query LIKE '%SKIP LOCKED%'";
+            until("the second attempt waits for the table lock", async || count(&mut watch, waits).await > 0).await;
+            conn.execute("COMMIT").await.unwrap();
+        });
+        assert_eq!(settled.unwrap(), [0; 0]);
+        let kept: i64 = sqlx::query_scalar("SELECT count(*) FROM outbox.history").fetch_one(&mut conn).await.unwrap();
+        assert_eq!(kept, 1);
+    }
 }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::EventId;
+use outbox_fixtures::wait::until;
 use outbox_pg::PgConfig;
 use outbox_pg::wal::CaptureState;
 use outbox_testkit::history::History;
@@ -10,7 +11,7 @@ use outbox_testkit::proxy::Mode;
 use outbox_testkit::services::postgres::Mode as Shutdown;
 use sqlx::{AssertSqlSafe, Executor as _};
 
-use crate::wal::fixture::{Fixture, NEVER, Running, eventually, insert};
+use crate::wal::fixture::{Fixture, NEVER, Running, insert};
 
 #[tokio::test]
 async fn batch_whose_commit_completes_after_a_reconnect_is_not_captured_twice() {
@@ -48,7 +49,7 @@ async fn relay_that_lost_the_replication_slot_cannot_insert_captured_events() {
     pg.sql("SELECT pg_terminate_backend(active_pid) FROM pg_replication_slots").await;
     pg.until_slot_is_free().await;
     drop(lock);
-    eventually("a reconnect", async || proxy.accepted() > accepted).await;
+    until("a reconnect", async || proxy.accepted() > accepted).await;
     assert_eq!(pg.event_types().await, "");
     proxy.set_mode(Mode::Pass);
     pg.expect("a").await;
@@ -61,7 +62,7 @@ async fn capture_does_not_report_data_loss_when_its_replication_connection_reach
     pg.sql("SELECT pg_drop_replication_slot('app')").await;
     let (proxy, url) = other.proxy().await;
     let capture = Running::start(&pg.database, &pg.config.clone().with_url(url));
-    eventually("a third attempt", async || proxy.accepted() > 4).await;
+    until("a third attempt", async || proxy.accepted() > 4).await;
     assert_eq!((pg.admin().status().await.unwrap().state, capture.health.halted()), (CaptureState::On, None));
     assert_eq!(pg.event_types().await, "");
 }
@@ -96,7 +97,7 @@ async fn idle_capture_releases_wal_and_does_not_block_shutdown() {
 
     let capture = pg.capture();
     let released = format!("SELECT restart_lsn >= '{end}' FROM pg_replication_slots");
-    eventually("released WAL", async || {
+    until("released WAL", async || {
         pg.sql("CHECKPOINT").await;
         pg.sql(&released).await == "t"
     })
@@ -167,7 +168,7 @@ async fn chaos(rounds: usize) {
         pg.until(&format!("outbox.events WHERE event_type = '{first}'")).await;
         let query = "SELECT application_name FROM pg_stat_activity JOIN pg_replication_slots ON active_pid = pid";
         let mut holder = 0;
-        eventually("a holder", async || pg.sql(query).await.parse().map(|index| holder = index).is_ok()).await;
+        until("a holder", async || pg.sql(query).await.parse().map(|index| holder = index).is_ok()).await;
         let proxy = &proxies[holder].0;
         match round % 4 {
             0 => relays[holder] = start(holder),

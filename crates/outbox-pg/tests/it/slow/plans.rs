@@ -9,34 +9,36 @@ use sqlx::{AssertSqlSafe, PgConnection};
 use crate::database::{Database, run};
 use crate::lane::{ROUTE, Reader, confirmed, dedicated_server, ids, insert, migrated};
 
-pub(crate) const BEGIN: &str = include_str!("../../src/reader/sql/read_begin.sql");
-const BEGIN_WRITE: &str = include_str!("../../src/db/sql/begin_write.sql");
+pub(crate) const BEGIN: &str = include_str!("../../../src/reader/sql/read_begin.sql");
+const BEGIN_WRITE: &str = include_str!("../../../src/db/sql/begin_write.sql");
 const FORWARD: (&str, &str) =
-    (include_str!("../../src/reader/sql/read_forward.sql"), "bigint, bigint[], bigint, bigint, bigint");
+    (include_str!("../../../src/reader/sql/read_forward.sql"), "bigint, bigint[], bigint, bigint, bigint");
 const FORWARD_SIZED: (&str, &str) =
-    (include_str!("../../src/reader/sql/read_forward_sized.sql"), "bigint, bigint[], bigint, bigint, bigint");
-const KEYS: (&str, &str) =
-    (include_str!("../../src/reader/sql/read_keys.sql"), "bigint, bigint[], bigint, bigint, bigint, bigint[], bigint");
-const SWEEP: (&str, &str) = (include_str!("../../src/reader/sql/sweep.sql"), "bigint, bigint, bigint");
-const SPAN: (&str, &str) = (include_str!("../../src/reader/sql/read_span.sql"), "bigint, bigint, bigint");
-const SETTLE: (&str, &str) = (include_str!("../../src/store/sql/settle.sql"), "bigint[], uuid[]");
-const SETTLE_RANGE: (&str, &str) = (include_str!("../../src/store/sql/settle_range.sql"), "bytea, bigint, bigint");
+    (include_str!("../../../src/reader/sql/read_forward_sized.sql"), "bigint, bigint[], bigint, bigint, bigint");
+const KEYS: (&str, &str) = (
+    include_str!("../../../src/reader/sql/read_keys.sql"),
+    "bigint, bigint[], bigint, bigint, bigint, bigint[], bigint",
+);
+const SWEEP: (&str, &str) = (include_str!("../../../src/reader/sql/sweep.sql"), "bigint, bigint, bigint");
+const SPAN: (&str, &str) = (include_str!("../../../src/reader/sql/read_span.sql"), "bigint, bigint, bigint");
+const SETTLE: (&str, &str) = (include_str!("../../../src/store/sql/settle.sql"), "bigint[], uuid[]");
+const SETTLE_RANGE: (&str, &str) = (include_str!("../../../src/store/sql/settle_range.sql"), "bytea, bigint, bigint");
 const SETTLE_HISTORY_RANGE: (&str, &str) =
-    (include_str!("../../src/store/sql/settle_history_range.sql"), "bytea, bigint, bigint");
+    (include_str!("../../../src/store/sql/settle_history_range.sql"), "bytea, bigint, bigint");
 const SETTLE_RETRIED: (&str, &str) =
-    (include_str!("../../src/store/sql/settle_retried.sql"), "bigint[], uuid[], bigint[], uuid[]");
+    (include_str!("../../../src/store/sql/settle_retried.sql"), "bigint[], uuid[], bigint[], uuid[]");
 const SETTLE_HISTORY: (&str, &str) =
-    (include_str!("../../src/store/sql/settle_history.sql"), "bigint[], uuid[], bigint[], uuid[]");
-const LOCKED: (&str, &str) = (include_str!("../../src/store/sql/locked.sql"), "bigint[], uuid[], bigint[], uuid[]");
+    (include_str!("../../../src/store/sql/settle_history.sql"), "bigint[], uuid[], bigint[], uuid[]");
+const LOCKED: (&str, &str) = (include_str!("../../../src/store/sql/locked.sql"), "bigint[], uuid[], bigint[], uuid[]");
 const RETRY: (&str, &str) = (
-    include_str!("../../src/store/sql/retry.sql"),
+    include_str!("../../../src/store/sql/retry.sql"),
     "bigint[], uuid[], integer[], integer[], float8[], text[], text[], boolean[]",
 );
-const ACQUIT: (&str, &str) = (include_str!("../../src/store/sql/acquit.sql"), "bigint[], uuid[]");
-const RETRY_GONE: (&str, &str) = (include_str!("../../src/store/sql/retry_gone.sql"), "bigint[], uuid[]");
+const ACQUIT: (&str, &str) = (include_str!("../../../src/store/sql/acquit.sql"), "bigint[], uuid[]");
+const RETRY_GONE: (&str, &str) = (include_str!("../../../src/store/sql/retry_gone.sql"), "bigint[], uuid[]");
 const BURY: (&str, &str) =
-    (include_str!("../../src/store/sql/bury.sql"), "bigint[], uuid[], integer[], text[], text[]");
-const RETRY_STATES: (&str, &str) = (include_str!("../../src/store/sql/retry_states.sql"), "bigint[], uuid[]");
+    (include_str!("../../../src/store/sql/bury.sql"), "bigint[], uuid[], integer[], text[], text[]");
+const RETRY_STATES: (&str, &str) = (include_str!("../../../src/store/sql/retry_states.sql"), "bigint[], uuid[]");
 
 /// Returns the `EXPLAIN ANALYZE` output for these parameter values. Unless `begin` says otherwise, it forces a custom
 /// plan, because the store's unnamed statements are also planned for their actual values.
@@ -55,7 +57,7 @@ pub(crate) async fn plan(conn: &mut PgConnection, begin: &str, (sql, kinds): (&s
 
 /// Begins a transaction with the settings of a small prepared call.
 pub(crate) fn begin_generic() -> String {
-    let settings = include_str!("../../src/db/sql/call_settings.sql");
+    let settings = include_str!("../../../src/db/sql/call_settings.sql");
     let settings = settings.replace("$1", "0").replace("$2", "0").replace("$3", "'force_generic_plan'");
     format!("BEGIN; {}", settings.replace("$4", "NULL"))
 }
@@ -157,7 +159,7 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
 
 #[tokio::test]
 async fn statements_use_index_regardless_of_statistics() {
-    let database = Database::migrated("plans").await;
+    let database = Database::migrated("plans");
     let mut conn = database.connect().await;
     // Disable autovacuum so that only the test changes the statistics.
     for table in ["events", "retries"] {
@@ -181,7 +183,7 @@ async fn statements_use_index_regardless_of_statistics() {
 
 #[tokio::test]
 async fn read_respects_its_row_limit_when_planner_methods_are_disabled() {
-    let database = Database::migrated("limits").await;
+    let database = Database::migrated("limits");
     let mut conn = database.connect().await;
     fill(&mut conn, 2000).await;
     let role = format!("hobbled_{}", database.name());

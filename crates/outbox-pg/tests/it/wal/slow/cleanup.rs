@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use outbox_fixtures::tier::workload;
+use outbox_fixtures::wait::until;
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::{RowFilter, Start, TableMapping};
 use outbox_pg::{SchemaName, migrate};
@@ -9,7 +11,7 @@ use sqlx::Executor as _;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::wal::fixture::{Fixture, Running, TABLE, eventually, insert, logical};
+use crate::wal::fixture::{Fixture, Running, TABLE, insert, logical};
 
 const KEY: &str = "ALTER TABLE outboxevent ADD PRIMARY KEY (id)";
 const HOUR: Duration = Duration::from_hours(1);
@@ -31,7 +33,7 @@ async fn rows(pg: &Fixture) -> String {
 }
 
 async fn until_rows_are(pg: &Fixture, expected: &str) {
-    eventually(&format!("source rows {expected:?}"), async || rows(pg).await == expected).await;
+    until(&format!("source rows {expected:?}"), async || rows(pg).await == expected).await;
 }
 
 async fn count(pg: &Fixture, rows: &str) -> u64 {
@@ -41,7 +43,7 @@ async fn count(pg: &Fixture, rows: &str) -> u64 {
 /// Waits until the task, `check` and `status` all report a clean-up failure that contains `text`, and asserts that
 /// capture is not halted.
 async fn reports(pg: &Fixture, capture: &Running, text: &str) {
-    eventually(text, async || {
+    until(text, async || {
         let findings = pg.admin().check().await.unwrap();
         let status = pg.admin().status().await.unwrap();
         capture.health.cleanup_problem().is_some_and(|error| error.to_string().contains(text))
@@ -53,14 +55,16 @@ async fn reports(pg: &Fixture, capture: &Running, text: &str) {
 }
 
 async fn recovers(pg: &Fixture, capture: &Running) {
-    eventually("clean-up to recover", async || capture.health.cleanup_problem().is_none()).await;
-    assert_eq!(pg.admin().status().await.unwrap().cleanup_problem, None);
+    until("clean-up recovers", async || {
+        capture.health.cleanup_problem().is_none() && pg.admin().status().await.unwrap().cleanup_problem.is_none()
+    })
+    .await;
 }
 
 /// Inserts rows until one is deleted, because capture skips recording for a moment after a failure.
 async fn deletes_new_rows(pg: &Fixture, capture: &Running) {
     let before = capture.health.deleted_rows();
-    eventually("a deleted row", async || {
+    until("a deleted row", async || {
         pg.sql(&insert("new")).await;
         capture.health.deleted_rows() > before
     })
@@ -83,7 +87,7 @@ async fn rows_are_deleted_after_the_retention_and_not_before() {
                 * CASE id WHEN (SELECT min(id) FROM outbox.capture_copied) THEN 61 ELSE 45 END",
     )
     .await;
-    eventually("a deleted row", async || capture.health.deleted_rows() == 1).await;
+    until("a deleted row", async || capture.health.deleted_rows() == 1).await;
     assert_eq!(rows(&pg).await, "b");
     assert_eq!(count(&pg, "outbox.capture_copied").await, 1);
     assert_eq!(pg.event_types().await, "a b");
@@ -105,7 +109,7 @@ async fn rows_from_before_init_filtered_rows_and_defects_are_kept() {
     )
     .await;
     pg.expect("first malformed rejected last").await;
-    eventually("no records", async || count(&pg, "outbox.capture_copied").await == 0).await;
+    until("no records", async || count(&pg, "outbox.capture_copied").await == 0).await;
     assert_eq!(rows(&pg).await, "before filtered malformed rejected");
 }
 
@@ -120,7 +124,7 @@ async fn backfilled_rows_are_deleted_in_small_batches() {
     assert_eq!(pg.sql("SELECT sum(key_count), max(key_count) FROM outbox.capture_copied").await, "2500|1000");
 
     let capture = pg.capture();
-    eventually("2,500 deleted rows", async || capture.health.deleted_rows() == 2500).await;
+    until("2,500 deleted rows", async || capture.health.deleted_rows() == 2500).await;
     assert_eq!(rows(&pg).await, "a");
 }
 
@@ -140,7 +144,7 @@ async fn partitioned_table_is_cleaned_up_by_its_composite_key() {
     let capture = pg.capture();
     // The new rows share their IDs with rows that were never copied.
     pg.sql("INSERT INTO outboxevent (id, type) SELECT id, 'after' FROM outboxevent").await;
-    eventually("50 deleted rows", async || capture.health.deleted_rows() >= 50).await;
+    until("50 deleted rows", async || capture.health.deleted_rows() >= 50).await;
     assert_eq!(pg.sql("SELECT type, count(*) FROM outboxevent GROUP BY type").await, "before|50");
 }
 
@@ -254,7 +258,7 @@ async fn records_do_not_apply_after_the_retention_is_removed_or_the_key_changes(
     let _capture = pg.capture();
     pg.sql(&insert("c")).await;
     pg.expect("a b c").await;
-    eventually("no records", async || count(&pg, "outbox.capture_copied").await == 0).await;
+    until("no records", async || count(&pg, "outbox.capture_copied").await == 0).await;
     assert_eq!(rows(&pg).await, "a b");
 }
 
@@ -278,7 +282,7 @@ async fn records_do_not_apply_to_a_new_table_with_the_same_name_and_keys() {
     pg.config.tables = vec![retained(Duration::ZERO)];
     let capture = pg.capture();
     pg.sql(&insert("b")).await;
-    eventually("a deleted row", async || capture.health.deleted_rows() > 0).await;
+    until("a deleted row", async || capture.health.deleted_rows() > 0).await;
     pg.expect("a b").await;
     until_rows_are(&pg, "uncopied").await;
 }
@@ -357,7 +361,7 @@ impl Writers<'_> {
                 captures[random.usize(..2)] = pg.capture();
             }
         }
-        eventually("deleted rows", async || count(pg, "deleted").await > before).await;
+        until("deleted rows", async || count(pg, "deleted").await > before).await;
         drop(captures);
     }
 
@@ -368,7 +372,7 @@ impl Writers<'_> {
         let mut config = pg.config.clone();
         config.tables = vec![retained(HOUR)];
         let recording = Running::start(&pg.database, &config);
-        eventually("recorded rows", async || recording.health.events() > 0).await;
+        until("recorded rows", async || recording.health.events() > 0).await;
         drop(recording);
         pg.until_slot_is_free().await;
         let deleted = count(pg, "deleted").await;
@@ -395,7 +399,7 @@ async fn no_uncopied_row_is_deleted_despite_late_commits_restarts_and_a_lost_slo
     let seed = std::env::var("OUTBOX_SEED").map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    let rounds = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 60 } else { 4 };
+    let rounds = workload(4, 4, 60);
     pg.init().await;
 
     let writers = Writers { pg: &pg, commits: watch::Sender::new(Some(0)) };
@@ -410,7 +414,7 @@ async fn no_uncopied_row_is_deleted_despite_late_commits_restarts_and_a_lost_slo
 
     let _capture = pg.capture();
     pg.caught_up().await;
-    eventually("no records", async || count(&pg, "outbox.capture_copied").await == 0).await;
+    until("no records", async || count(&pg, "outbox.capture_copied").await == 0).await;
     let (copied, remaining) = ("SELECT event_id FROM outbox.events", "SELECT id FROM outboxevent");
     let lost = format!("(TABLE written EXCEPT {copied})");
     assert_eq!(count(&pg, &format!("(SELECT id FROM deleted EXCEPT {copied}) AS uncopied")).await, 0);

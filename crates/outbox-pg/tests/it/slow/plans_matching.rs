@@ -4,24 +4,24 @@
 use sqlx::PgConnection;
 
 use crate::database::{Database, run};
-use crate::plans::{BEGIN, READS, assert_by_index, plan};
+use crate::slow::plans::{BEGIN, READS, assert_by_index, plan};
 
 const FORWARD: (&str, &str) = (
-    include_str!("../../src/reader/sql/read_forward_matching.sql"),
+    include_str!("../../../src/reader/sql/read_forward_matching.sql"),
     "bigint, bigint[], bigint, bigint, bigint, text[], text[], text[], text[], text[], text[], bigint, bigint, bigint[]",
 );
 const FORWARD_SIZED: (&str, &str) = (
-    include_str!("../../src/reader/sql/read_forward_sized_matching.sql"),
+    include_str!("../../../src/reader/sql/read_forward_sized_matching.sql"),
     "bigint, bigint[], bigint, bigint, bigint, text[], text[], text[], text[], text[], text[], bigint, bigint, bigint[]",
 );
 const KEYS: (&str, &str) = (
-    include_str!("../../src/reader/sql/read_keys_matching.sql"),
+    include_str!("../../../src/reader/sql/read_keys_matching.sql"),
     "bigint, bigint[], bigint, bigint, bigint, bigint[], bigint, text[], text[], text[], text[], text[], text[], bigint",
 );
 const PASSED_OVER: (&str, &str) =
-    (include_str!("../../src/reader/sql/read_passed_over.sql"), "bigint, bigint, bigint[]");
+    (include_str!("../../../src/reader/sql/read_passed_over.sql"), "bigint, bigint, bigint[]");
 const SWEEP: (&str, &str) = (
-    include_str!("../../src/reader/sql/sweep_matching.sql"),
+    include_str!("../../../src/reader/sql/sweep_matching.sql"),
     "bigint, bigint, bigint, text[], text[], text[], text[], text[], text[], bigint",
 );
 
@@ -100,7 +100,7 @@ async fn assert_plans(conn: &mut PgConnection, state: &str) {
 
 #[tokio::test]
 async fn filtered_statements_use_index_regardless_of_statistics() {
-    let database = Database::migrated("plans_matching").await;
+    let database = Database::migrated("plans_matching");
     let mut conn = database.connect().await;
     // Disable autovacuum so that only the test changes the statistics.
     for table in ["events", "retries"] {

@@ -1,10 +1,11 @@
 //! Tests of how captured rows and logical messages are mapped to events, and of their order.
 
+use outbox_fixtures::wait::until;
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::{Epoch, Field, FieldSource, RowFilter, Start, TableMapping};
 use sqlx::Executor as _;
 
-use crate::wal::fixture::{Fixture, TABLE, eventually, insert, logical};
+use crate::wal::fixture::{Fixture, TABLE, insert, logical};
 
 #[tokio::test]
 async fn committed_inserts_are_copied_in_commit_order() {
@@ -79,7 +80,7 @@ async fn captured_values_do_not_depend_on_the_timezone_datestyle_or_bytea_output
 }
 
 #[tokio::test]
-async fn blank_payloads_and_boolean_headers_are_converted_as_in_debezium() {
+async fn blank_payloads_and_boolean_headers_are_converted_as_by_the_event_router() {
     let ddl = "CREATE TABLE t (id serial, aggregatetype text DEFAULT 'o', aggregateid text DEFAULT '1', type text,
                                payload text, urgent boolean)";
     let mut pg = Fixture::with(logical(), ddl).await;
@@ -154,7 +155,7 @@ async fn invalid_rows_are_copied_in_order_as_defective_events() {
         pg.sql(defects).await,
         "invalid|2|aggregate_id\n1|3|created_at\ninvalid|5|aggregate_id\n1|[|stack depth"
     );
-    eventually("the counters", async || (capture.health.events(), capture.health.defects()) == (7, 4)).await;
+    until("the counters", async || (capture.health.events(), capture.health.defects()) == (7, 4)).await;
 }
 
 #[tokio::test]

@@ -26,7 +26,7 @@ async fn setup_script_runs_without_a_superuser() {
 }
 
 #[tokio::test]
-async fn transaction_timeout_does_not_end_a_backfill() {
+async fn transaction_timeout_does_not_end_a_backfill_on_postgres_17() {
     let mut pg = Fixture::with(logical(), &format!("{TABLE}; {}", insert("old"))).await;
     require_major(&pg.server.url(), 17);
     pg.config.batch_size = 1;

@@ -4,6 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use outbox_fixtures::tier::is_full;
+use outbox_fixtures::wait::{guarded, until};
 use outbox_pg::migrate::{self, MigrateError};
 use outbox_pg::{Outbox, SchemaName};
 use outbox_testkit::proxy::{FaultProxy, Mode};
@@ -55,11 +57,9 @@ async fn start_parked_run(conn: &mut PgConnection, url: &str) -> (i64, JoinHandl
     let mut runner = PgConnection::connect(url).await.unwrap();
     let process = number(&mut runner, "SELECT pg_backend_pid()::bigint").await;
     let runs = tokio::spawn(async move { migrate::up(&mut runner, &SchemaName::default()).await });
-    let mut ticks = interval(Duration::from_millis(20));
-    while number(conn, &format!("{PARKED} AND pid = {process}")).await == 0 {
-        assert!(!runs.is_finished(), "the run ended before it was parked: {:?}", runs.await);
-        ticks.tick().await;
-    }
+    let parked = format!("{PARKED} AND pid = {process}");
+    until("the run is parked", async || runs.is_finished() || number(conn, &parked).await > 0).await;
+    assert!(!runs.is_finished(), "the run ended before it was parked: {:?}", runs.await);
     (process, runs)
 }
 
@@ -130,11 +130,24 @@ const BACKLOG: &str = "
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
     SELECT 'order', i, 'filled', '{}' FROM generate_series(1, 500) AS i";
 
+/// Repeats a run while it gives way to writers, as an operator would. A slow writer can outlast its lock timeout.
+async fn despite_writers(mut attempt: impl AsyncFnMut() -> Result<Vec<i64>, MigrateError>) -> Vec<i64> {
+    guarded("the migration gets its locks", async {
+        loop {
+            match attempt().await {
+                Err(MigrateError::InUse { .. }) => {}
+                result => return result.unwrap(),
+            }
+        }
+    })
+    .await
+}
+
 /// Migrates down to `version` and up again while services write.
 async fn round(database: &Database, conn: &mut PgConnection, version: i64, later: &[i64]) {
     let schema = SchemaName::default();
     let services = Services::start(database).await;
-    let undone = migrate::down(conn, &schema, version).await.unwrap();
+    let undone = despite_writers(async || migrate::down(conn, &schema, version).await).await;
     assert!(undone.iter().rev().eq(later));
 
     let (mut open, process) = idle_writer(database).await;
@@ -149,7 +162,7 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
             assert!(expected.iter().all(|part| holders.contains(part)), "{holders}");
             assert_eq!(migrate::status(conn, &schema).await.unwrap().pending, later);
             run(&mut open, "COMMIT").await.unwrap();
-            assert_eq!(migrate::up(conn, &schema).await.unwrap(), later);
+            assert_eq!(despite_writers(async || migrate::up(conn, &schema).await).await, later);
         }
         Err(error) => panic!("from {version}: {error:?}"),
     }
@@ -158,17 +171,16 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn migrations_from_earlier_versions_do_not_block_writers_for_long() {
-    let database = Database::migrated("migrations_live").await;
+    let database = Database::migrated("migrations_live");
     let mut conn = database.connect().await;
     run(&mut conn, BACKLOG).await.unwrap();
     run(&mut conn, RECORD_STEPS).await.unwrap();
     let file = number(&mut conn, "SELECT pg_relation_filenode('outbox.events')::bigint").await;
     let versions = migrate::status(&mut conn, &SchemaName::default()).await.unwrap().applied;
     // Without `--full`, start only from the previous version and from the first, which runs every later migration.
-    let is_full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
     let previous = versions.len() - 2;
     let mut expected_steps = 0;
-    for at in (0..=previous).rev().filter(|at| is_full || [0, previous].contains(at)) {
+    for at in (0..=previous).rev().filter(|at| is_full() || [0, previous].contains(at)) {
         let later = &versions[at + 1..];
         round(&database, &mut conn, versions[at], later).await;
         expected_steps += 2 * later.len();
@@ -188,7 +200,7 @@ async fn migrations_from_earlier_versions_do_not_block_writers_for_long() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn interrupted_migration_rolls_back_and_can_be_rerun() {
-    let database = Database::migrated("migrations_ended").await;
+    let database = Database::migrated("migrations_ended");
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
     let versions = migrate::status(&mut conn, &schema).await.unwrap().applied;
@@ -218,18 +230,17 @@ async fn interrupted_migration_rolls_back_and_can_be_rerun() {
 /// If the runner's host crashes or freezes, its connection stays open and its locks block writers.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unresponsive_migration_runner_blocks_writers_only_until_timeout() {
-    let database = Database::migrated("migrations_vanished").await;
+    let database = Database::migrated("migrations_vanished");
     let mut conn = database.connect().await;
     let versions = migrate::status(&mut conn, &SchemaName::default()).await.unwrap().applied;
     migrate::down(&mut conn, &SchemaName::default(), versions[0]).await.unwrap();
     let network = FaultProxy::start(database.authority()).await.unwrap();
     let mut open = park_after(&database, *versions.last().unwrap()).await;
     let (_, runs) = start_parked_run(&mut conn, &network.url_for(database.url())).await;
-    network.set_mode(Mode::Blackhole);
+    network.apply(Mode::Blackhole).await;
     run(&mut open, "COMMIT").await.unwrap();
     // The proxy never closes the connection, so only the server's idle timeout can release the locks.
-    run(&mut conn, "SET lock_timeout = '60s'").await.unwrap();
-    Outbox::default().enqueue(&mut conn, &event("written")).await.unwrap();
+    guarded("the locks are released", Outbox::default().enqueue(&mut conn, &event("written"))).await.unwrap();
     assert!(!runs.is_finished(), "the runner was not cut off");
     runs.abort();
     assert_eq!(migrate::up(&mut conn, &SchemaName::default()).await.unwrap(), versions[1..]);

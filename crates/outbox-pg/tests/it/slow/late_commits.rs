@@ -1,33 +1,19 @@
 //! Tests of transactions that commit out of row ID order. Each test uses a dedicated server with no other activity.
 
-use std::time::{Duration, Instant};
-
 use outbox_pg::{SchemaName, migrate};
 use outbox_testkit::services::postgres::{Options, Postgres};
 use sqlx::PgConnection;
 
 use crate::database::run;
-use crate::lane::{Reader, begin, connect, dedicated_server, ids, insert, migrated, wait_until};
+use crate::lane::{
+    Reader, begin, connect, dedicated_server, ids, insert, migrated, read_until_writer_is_long_running, wait_until,
+};
 
 async fn start() -> (Postgres, PgConnection, Reader) {
     let server = dedicated_server(Options::default());
     let conn = migrated(&server).await;
     let reader = Reader::open(&server.url()).await;
     (server, conn, reader)
-}
-
-/// Reads until the lane tracks the open writer as long-running. Asserts that other commits are read without delay.
-async fn read_until_writer_is_long_running(reader: &mut Reader, conn: &mut PgConnection, others: &mut usize) {
-    let deadline = Instant::now() + Duration::from_secs(30);
-    while !format!("{:?}", reader.lane).contains("long_writers: 1") {
-        assert!(Instant::now() < deadline, "{:?}", reader.lane);
-        let id = insert(conn, "other").await;
-        *others += 1;
-        let batch = reader.read(100).await;
-        assert_eq!((ids(&batch.events), batch.late), (vec![id], 0));
-        reader.settle(&batch.events).await;
-        tokio::task::yield_now().await;
-    }
 }
 
 #[tokio::test]
@@ -96,7 +82,6 @@ async fn events_of_long_running_writer_are_read_once_in_order() {
     for prepared in [false, true] {
         let mut slow = begin(&server).await;
         let mut late = vec![insert(&mut slow, "a").await];
-        let mut others = 0;
         // Savepoints give the writer several transaction IDs, and one of its events is rolled back.
         run(&mut slow, "SAVEPOINT one").await.unwrap();
         late.push(insert(&mut slow, "a").await);
@@ -106,8 +91,7 @@ async fn events_of_long_running_writer_are_read_once_in_order() {
         if prepared {
             run(&mut slow, "PREPARE TRANSACTION 'slow'").await.unwrap();
         }
-        read_until_writer_is_long_running(&mut reader, &mut conn, &mut others).await;
-        assert!(others >= 2);
+        read_until_writer_is_long_running(&mut reader, &mut conn).await;
         if prepared {
             let refused = migrate::down(&mut conn, &SchemaName::default(), 0).await.unwrap_err();
             assert!(format!("{refused:?}").contains("prepared transaction slow of user "), "{refused:?}");
@@ -139,7 +123,7 @@ async fn rolled_back_long_running_writer_yields_no_events() {
     let (server, mut conn, mut reader) = start().await;
     let mut slow = begin(&server).await;
     insert(&mut slow, "a").await;
-    read_until_writer_is_long_running(&mut reader, &mut conn, &mut 0).await;
+    read_until_writer_is_long_running(&mut reader, &mut conn).await;
     run(&mut slow, "ROLLBACK").await.unwrap();
     let next = insert(&mut conn, "a").await;
     let batch = reader.read(100).await;

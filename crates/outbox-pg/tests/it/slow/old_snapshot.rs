@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use outbox_fixtures::tier::is_full;
 use outbox_testkit::services::postgres::{Options, Postgres};
 use sqlx::PgConnection;
 use tokio::time::interval;
@@ -105,10 +106,9 @@ async fn measure(reader: &mut Reader, server: &Postgres, state: &str, length: Du
 
 /// Prints read latency. `docs/performance.md` has the command.
 #[tokio::test]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn measure_read_latency_under_old_snapshot() {
-    let full = std::env::var_os("OUTBOX_TEST_FULL").is_some();
-    let length = if full { Duration::from_secs(60) } else { Duration::from_millis(300) };
+    let length = if is_full() { Duration::from_secs(60) } else { Duration::from_millis(300) };
     let server = dedicated_server(Options::default().with_setting("autovacuum_naptime", "10s"));
     migrated(&server).await;
     let mut reader = Reader::open(&server.url()).await;

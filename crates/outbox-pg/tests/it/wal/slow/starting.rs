@@ -28,7 +28,7 @@ async fn interrupted_backfill_under_writes_copies_each_row_once() {
     let (admin, operator) = (pg.admin(), Operator::default());
     let wrong = Start::Backfill { order_by: "a\"b".to_owned(), since: Some("it's".to_owned()) };
     assert!(admin.init(&wrong, &operator, drop).await.unwrap_err().to_string().contains("does not exist"));
-    assert_eq!(pg.sql("SELECT count(*) FROM pg_replication_slots").await, "0");
+    pg.until("pg_replication_slots HAVING count(*) = 0").await;
 
     let start = Start::Backfill { order_by: "type".to_owned(), since: Some("2".to_owned()) };
     let _capture = pg.capture();

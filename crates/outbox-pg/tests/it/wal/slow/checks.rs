@@ -120,7 +120,7 @@ async fn init_refuses_column_types_that_cannot_be_converted() {
 }
 
 #[tokio::test]
-async fn columns_that_debezium_serializes_differently_are_reported() {
+async fn columns_that_the_former_connector_serializes_differently_are_reported() {
     use DebeziumOutput::{Headers, JsonKey, JsonKeyWithSchema};
 
     let ddl = "CREATE TABLE source (plain varchar(255) NOT NULL, nullable text, preset text NOT NULL DEFAULT 'a', \

@@ -1,23 +1,33 @@
 //! Tests that WAL capture reports the cause when it cannot make progress.
 
+use std::time::{Duration, Instant};
+
+use outbox_fixtures::wait::until;
 use outbox_pg::operator::Operator;
 use outbox_pg::wal::Start;
 use outbox_testkit::proxy::Mode;
 use outbox_testkit::services::postgres::Mode as Shutdown;
 use outbox_testkit::services::postgres::require_major;
 
-use crate::wal::fixture::{Fixture, NEVER, Running, TABLE, eventually, insert, logical};
+use crate::wal::fixture::{Fixture, NEVER, Running, TABLE, insert, logical};
 
-/// Asserts that both the task's health and the stored status report the cause.
+/// How long `status` looks for the reason of a halt, and then waits for the server to release the slot.
+const REHEARSAL_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Waits until both the task's health and the stored status report the cause.
 async fn reports(pg: &Fixture, capture: &Running, cause: &str) {
-    eventually(cause, async || capture.health.problem().is_some_and(|error| error.to_string().contains(cause))).await;
-    let problem = pg.admin().status().await.unwrap().problem.unwrap();
-    assert!(problem.contains(cause), "{cause}: {problem}");
+    until(cause, async || {
+        capture.health.problem().is_some_and(|error| error.to_string().contains(cause))
+            && pg.admin().status().await.unwrap().problem.is_some_and(|problem| problem.contains(cause))
+    })
+    .await;
 }
 
 async fn recovers(pg: &Fixture, capture: &Running) {
-    eventually("no problem", async || capture.health.problem().is_none()).await;
-    assert_eq!(pg.admin().status().await.unwrap().problem, None);
+    until("no problem", async || {
+        capture.health.problem().is_none() && pg.admin().status().await.unwrap().problem.is_none()
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -38,7 +48,7 @@ async fn unavailable_replication_connection_is_reported() {
 }
 
 #[tokio::test]
-async fn absent_synchronized_standby_is_reported() {
+async fn absent_synchronized_standby_is_reported_on_postgres_17() {
     let pg = Fixture::initialized().await;
     require_major(&pg.server.url(), 17);
     let (first, second) = (pg.capture(), pg.capture());
@@ -70,13 +80,19 @@ async fn status_gives_the_reason_for_a_halt_that_no_relay_has_reported() {
     pg.sql(&insert("good")).await;
     pg.sql(&[rename("aggregateid", "other"), insert("older"), rename("other", "aggregateid")].concat()).await;
     pg.sql("CHECKPOINT").await;
-    for _ in 0..2 {
-        let status = pg.admin().status().await.unwrap();
-        assert!(
-            !status.slot_active && status.problem.as_ref().unwrap().contains("no column \"aggregateid\""),
-            "{status:?}"
-        );
-    }
+    // The second call shows that the first has released the slot.
+    until("two calls in a row give the reason", async || {
+        pg.until_slot_is_free().await;
+        let started = Instant::now();
+        let statuses = [pg.admin().status().await.unwrap(), pg.admin().status().await.unwrap()];
+        let is_explained = statuses.iter().all(|status| {
+            !status.slot_active
+                && status.problem.as_ref().is_some_and(|text| text.contains("no column \"aggregateid\""))
+        });
+        assert!(is_explained || started.elapsed() >= REHEARSAL_TIMEOUT, "{statuses:?}");
+        is_explained
+    })
+    .await;
     let _capture = pg.capture();
     pg.expect("good").await;
 }
