@@ -200,11 +200,26 @@ impl AsyncWrite for Connection {
 #[cfg(test)]
 mod tests {
     use axum::extract::ConnectInfo;
+    use outbox_fixtures::wait::guarded;
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
     use super::*;
 
-    const TIMEOUT: Duration = Duration::from_secs(20);
+    const LIMITS: Limits = Limits { connections: 9, request_timeout: REQUEST_TIMEOUT, lifetime: LIFETIME };
+
+    /// Keeps the paused clock from jumping ahead while the test waits for a socket, until the result is dropped. Tokio does
+    /// not advance the clock by itself while a blocking task runs.
+    fn hold_clock() -> std::sync::mpsc::Sender<()> {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        tokio::task::spawn_blocking(move || receiver.recv());
+        sender
+    }
+
+    /// Advances the paused clock and waits until the timers that became due have fired.
+    async fn advance(time: Duration) {
+        let timer = tokio::time::sleep(time); // tidy: the clock is paused
+        tokio::join!(timer, tokio::time::advance(time));
+    }
 
     async fn serve(limits: Limits) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -212,8 +227,8 @@ mod tests {
         let app = axum::Router::new().route("/", axum::routing::get(async || "well"));
         // This handler responds well after the request timeout.
         let slow = async move |ConnectInfo(deadline): ConnectInfo<Deadline>| {
-            deadline.extend(Instant::now() + TIMEOUT);
-            tokio::time::sleep(limits.request_timeout * 2).await; // tidy: simulates a slow handler
+            deadline.extend(Instant::now() + limits.lifetime);
+            advance(limits.request_timeout * 2).await;
             "well"
         };
         let app = app.route("/slow", axum::routing::get(slow)).into_make_service_with_connect_info::<Deadline>();
@@ -236,7 +251,7 @@ mod tests {
     /// Waits until the server closes or resets the connection.
     async fn wait_until_closed(stream: &mut TcpStream) {
         let closed = async { while stream.read_buf(&mut Vec::new()).await.is_ok_and(|bytes| bytes > 0) {} };
-        tokio::time::timeout(TIMEOUT, closed).await.expect("the server closes the connection");
+        guarded("the server closes the connection", closed).await;
     }
 
     #[tokio::test]
@@ -258,26 +273,32 @@ mod tests {
         }
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn handler_that_extends_its_deadline_may_respond_after_the_request_timeout() {
-        let limits = Limits { connections: 9, request_timeout: Duration::from_millis(300), lifetime: TIMEOUT };
-        let mut stream = TcpStream::connect(serve(limits).await).await.unwrap();
+        let _held = hold_clock();
+        let mut stream = TcpStream::connect(serve(LIMITS).await).await.unwrap();
         assert!(request_path("/slow", &mut stream).await);
     }
 
-    #[tokio::test]
+    #[tokio::test(start_paused = true)]
     async fn idle_connection_times_out_and_used_connection_closes_at_its_maximum_lifetime() {
-        let (soon, later) = (Duration::from_millis(300), Duration::from_millis(1500));
-        let address = serve(Limits { connections: 9, request_timeout: soon, lifetime: later }).await;
-        let mut active = TcpStream::connect(address).await.unwrap();
-        let begun = Instant::now();
-        assert!(request(&mut active).await);
+        const SECOND: Duration = Duration::from_secs(1);
+        let _held = hold_clock();
+        let address = serve(LIMITS).await;
         let mut idle = TcpStream::connect(address).await.unwrap();
-        wait_until_closed(&mut idle).await;
         let mut partial = TcpStream::connect(address).await.unwrap();
         partial.write_all(b"GET / HTTP/1.1\r\nHost: h\r\nX-Slow: ").await.unwrap();
+        // Connections are accepted in order, so this response shows that the timeouts of the other two have started.
+        let mut active = TcpStream::connect(address).await.unwrap();
+        assert!(request(&mut active).await);
+
+        advance(REQUEST_TIMEOUT).await;
+        wait_until_closed(&mut idle).await;
         wait_until_closed(&mut partial).await;
+
+        advance(LIFETIME - REQUEST_TIMEOUT - SECOND).await;
+        assert!(request(&mut active).await);
+        advance(SECOND).await;
         wait_until_closed(&mut active).await;
-        assert!(begun.elapsed() >= later, "{:?}", begun.elapsed());
     }
 }

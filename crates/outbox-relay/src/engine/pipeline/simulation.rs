@@ -22,6 +22,7 @@ use outbox_core::{
     Acquisition, Capabilities, Envelope, ErrorKind, NewEvent, Outcome, Payload, PublishError, PublishReport, Publisher,
     Selection, Store, StoreErrorKind,
 };
+use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, MemoryTransaction, Scripted};
 
 use super::*;
@@ -516,16 +517,16 @@ async fn run(seed: u64) -> (Vec<i64>, Duration) {
 #[tokio::test(start_paused = true)]
 async fn fault_schedules_keep_order_lose_no_events_and_leak_no_permits() {
     let only = std::env::var("OUTBOX_SEED").map(|seed| seed.parse().expect("OUTBOX_SEED is a number"));
-    for seed in only.map_or(1..=200, |seed| seed..=seed) {
+    for seed in only.map_or(1..=workload(20, 200, 200), |seed| seed..=seed) {
         run(seed).await;
     }
 }
 
 mod slow {
     #[tokio::test(start_paused = true)]
+    #[ignore = "runs with --full"]
     async fn fault_schedules_hold_invariants_for_more_seeds() {
-        let last = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 10_000 } else { 700 };
-        for seed in 201..=last {
+        for seed in 201..=10_000 {
             super::run(seed).await;
         }
     }
@@ -533,7 +534,7 @@ mod slow {
 
 #[tokio::test(start_paused = true)]
 async fn same_seed_replays_identically() {
-    for seed in 1..=50 {
+    for seed in 1..=workload(5, 50, 50) {
         assert_eq!(run(seed).await, run(seed).await, "seed {seed}");
     }
     assert_ne!(run(1).await, run(2).await);

@@ -1,7 +1,7 @@
 //! Runs two replicas of a consumer through seeded faults of the broker, the database and the network, under paused time.
 
 #[cfg(test)]
-mod conformance;
+mod on_postgres;
 #[cfg(test)]
 mod parts;
 
@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, NewEvent, Payload, Position};
+use outbox_fixtures::tier::workload;
 use outbox_pg::inbox::JumpKind;
 use outbox_testkit::memory::MemoryLog;
 use tokio::task::JoinSet;
@@ -274,7 +275,7 @@ fn run_seeds(seeds: impl Iterator<Item = u64>) {
 
 #[test]
 fn every_message_is_handled_once_in_order_or_lies_in_a_record() {
-    run_seeds(0..300);
+    run_seeds(0..workload(20, 300, 300));
 }
 
 #[test]
@@ -284,31 +285,31 @@ fn batch_from_a_recreated_log_does_not_move_the_old_position() {
 
 mod slow {
     #[test]
-    #[ignore = "takes minutes; runs with --full"]
+    #[ignore = "runs with --full"]
     fn seeds_below_20_000() {
         super::run_seeds(0..20_000);
     }
 
     #[test]
-    #[ignore = "takes minutes; runs with --full"]
+    #[ignore = "runs with --full"]
     fn seeds_below_40_000() {
         super::run_seeds(20_000..40_000);
     }
 
     #[test]
-    #[ignore = "takes minutes; runs with --full"]
+    #[ignore = "runs with --full"]
     fn seeds_below_60_000() {
         super::run_seeds(40_000..60_000);
     }
 
     #[test]
-    #[ignore = "takes minutes; runs with --full"]
+    #[ignore = "runs with --full"]
     fn seeds_below_80_000() {
         super::run_seeds(60_000..80_000);
     }
 
     #[test]
-    #[ignore = "takes minutes; runs with --full"]
+    #[ignore = "runs with --full"]
     fn seeds_below_100_000() {
         super::run_seeds(80_000..100_000);
     }

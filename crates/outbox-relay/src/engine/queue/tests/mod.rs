@@ -3,6 +3,7 @@
 mod model;
 
 use outbox_core::RetryState;
+use outbox_fixtures::tier::workload;
 use proptest::prelude::*;
 
 use self::model::{Answer, Model, Step, TOPICS};
@@ -43,7 +44,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: workload(25, 100, 100), ..ProptestConfig::default() })]
 
     #[test]
     fn ordered_queue_preserves_order_and_loses_nothing(steps in steps(), several: bool, budget in 1_usize..40, batch in 1_usize..200) {

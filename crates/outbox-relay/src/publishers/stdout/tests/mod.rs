@@ -53,7 +53,7 @@ fn kinds(report: PublishReport, events: usize) -> Vec<&'static str> {
     report.into_outcomes(events).into_iter().map(name).collect()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn events_are_encoded_as_json_lines() {
     let check = async |payload: Payload, tail: &str| {
         let out = Scripted::default();
@@ -85,7 +85,7 @@ async fn events_are_encoded_as_json_lines() {
     .await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failed_write_confirms_only_the_events_whose_lines_were_fully_written() {
     let check = async |script: &[Result<usize, io::ErrorKind>], expected: [&str; 3], whole_lines: usize| {
         let out = Scripted::new(script);
@@ -109,7 +109,7 @@ async fn failed_write_confirms_only_the_events_whose_lines_were_fully_written() 
     check(&[ALL, Ok(5), Ok(0)], ["ok", "unconfirmed", "unavailable"], 1).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn failed_flush_confirms_no_event() {
     let out = Scripted::default();
     *out.flush.lock().unwrap() = Some(io::ErrorKind::StorageFull);
@@ -118,7 +118,7 @@ async fn failed_flush_confirms_no_event() {
     assert_eq!(kinds(report, 2), ["unconfirmed", "unavailable"]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn invalid_json_payload_does_not_affect_other_aggregates() {
     let out = Scripted::default();
     let publisher = StdoutPublisher::from_writer(out.clone());
@@ -128,7 +128,7 @@ async fn invalid_json_payload_does_not_affect_other_aggregates() {
     assert_eq!(out.text().lines().count(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn events_after_a_rejected_event_of_the_same_aggregate_are_not_written() {
     let out = Scripted::default();
     let publisher = StdoutPublisher::from_writer(out.clone());
@@ -141,7 +141,7 @@ async fn events_after_a_rejected_event_of_the_same_aggregate_are_not_written() {
 
 mod conformance;
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn closed_publisher_writes_nothing() {
     let out = Scripted::default();
     let publisher = StdoutPublisher::from_writer(out.clone());
@@ -201,7 +201,7 @@ async fn write_to_a_blocked_stdout_times_out_without_blocking_the_runtime() {
     assert_eq!(out.text().lines().count(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn partial_write_of_several_events_confirms_only_complete_lines() {
     let mut line = Vec::new();
     encode(&json("1"), &mut line).unwrap();

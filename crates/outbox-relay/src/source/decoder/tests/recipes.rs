@@ -8,7 +8,7 @@ use serde::Deserialize;
 use super::super::Decoder;
 use super::{decode, raw};
 
-const PAGE: &str = include_str!("../../../../../../docs/guides/other-producers.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/other-producers.md");
 const ID: &str = "0190a6e4-0000-7000-8000-000000000001";
 const ORDER: &str = r#"{"orderId": 7}"#;
 
@@ -37,7 +37,8 @@ fn message(topic: &str, key: &[u8], headers: &[(&str, &str)], body: impl Into<Ve
 
 /// Decodes a message with the first TOML block below `heading`.
 fn follow(heading: &str, message: Undecodable) -> Received {
-    let (_, section) = PAGE.split_once(&format!("# {heading}\n")).unwrap();
+    let page = std::fs::read_to_string(PAGE).unwrap();
+    let (_, section) = page.split_once(&format!("# {heading}\n")).unwrap();
     let block = section.split_once("```toml\n").unwrap().1.split_once("```").unwrap().0;
     let start = if block.starts_with("[[consumer.source]]") { "" } else { "[[consumer.source]]\n" };
     let source = toml::from_str::<Recipe>(&format!("{start}{block}")).unwrap().consumer.source.remove(0);
