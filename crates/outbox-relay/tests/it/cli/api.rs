@@ -1,10 +1,10 @@
 //! The HTTP API of a running relay, compared with the equivalent CLI commands.
 
-use outbox_testkit::services::postgres::require_database;
 use serde_json::{Value, json};
 
 use crate::cli::api_client::Client;
 use crate::cli::binary::relay;
+use crate::cli::database::migrated;
 use crate::cli::running::Running;
 
 /// Six dead letters of two kinds, three blocked events and one event awaiting a retry.
@@ -35,91 +35,8 @@ fn without_durations(mut value: Value) -> Value {
 }
 
 #[test]
-fn api_matches_cli_output_and_applies_changes() {
-    let db = require_database("cli_api");
-    let directory = tempfile::tempdir().unwrap();
-    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
-    let run = |args: &[&str]| relay(directory.path(), &[args, &["--output", "json"]].concat(), &env, "");
-    assert_eq!(run(&["migrate", "up"]).code, Some(0));
-    db.psql(FILL).unwrap();
-    let running = Running::start(directory.path(), &env);
-    let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
-    let api = Client::new(&address, "Host: localhost\r\n");
-
-    assert!(api.description["components"]["schemas"]["DeadLetters"].is_object());
-    assert_eq!(api.description["paths"]["/dead-letters"]["get"]["operationId"], "listDeadLetters");
-
-    let second = "00000000-0000-4000-8000-000000000002";
-    for (path, args) in [
-        ("/retries?kind=failed", &["retries", "list", "--kind", "failed"][..]),
-        ("/blocked", &["blocked", "list"]),
-        ("/blocked?aggregate_id=2&all=false", &["blocked", "list", "--aggregate-id", "2"]),
-        ("/dead-letters?limit=2&after=3", &["dead-letters", "list", "--limit", "2", "--after", "3"]),
-        ("/dead-letters?since=150m&kind=failed", &["dead-letters", "list", "--since", "150m", "--kind", "failed"]),
-        (&format!("/dead-letters?event_ids={second}"), &["dead-letters", "list", "--event-id", second]),
-        (&format!("/dead-letters/{second}"), &["dead-letters", "show", second]),
-    ] {
-        let response = without_durations(api.get(path));
-        assert!(!response["items"].as_array().unwrap().is_empty(), "{path}");
-        assert_eq!(response, without_durations(run(args).json()), "{path}");
-    }
-    let status = api.get("/status");
-    assert_eq!((&status["blocked"]["rows"], &status["dead_letters"]["rows"]), (&json!(3), &json!(6)));
-    let printed = run(&["status"]).json();
-    assert_eq!(status.as_object().unwrap().len(), printed.as_object().unwrap().len(), "{printed}");
-
-    assert_eq!(api.post("/blocked/skip", r#"{"all": true, "dry_run": true}"#), json!({ "affected": 3 }));
-    assert_eq!(api.post("/blocked/skip", r#"{"aggregate_id": "2", "reason": "by hand"}"#), json!({ "affected": 1 }));
-    assert_eq!(api.post("/blocked/retry", r#"{"all": true}"#), json!({ "affected": 2 }));
-    assert_eq!(api.post("/dead-letters/redrive", r#"{"kind": "rejected"}"#), json!({ "affected": 2 }));
-    let audit = db.psql("SELECT os_user, action, affected, reason FROM outbox.audit ORDER BY id").unwrap();
-    assert_eq!(audit, "|blocked skip|1|by hand\n|blocked retry|2|\n|dead-letters redrive|2|");
-
-    // An invalid dead letter is skipped, and every request still makes progress.
-    db.psql("UPDATE outbox.dead_letters SET aggregate_type = '' WHERE id = 3").unwrap();
-    let mut body = json!({ "kind": "failed", "event_type": "placed", "since": "1d", "new_id": true });
-    let (mut sent, mut unfit) = (0, Vec::new());
-    loop {
-        let response = api.post("/dead-letters/redrive", &body.to_string());
-        sent += response["affected"].as_u64().unwrap();
-        unfit.extend(response["unfit"].as_array().cloned().unwrap_or_default());
-        let Some(next) = response.get("next") else { break };
-        (body["after"], body["until"]) = (next.clone(), response["until"].clone());
-    }
-    assert_eq!((sent, unfit.len()), (4, 1), "{unfit:?}");
-    assert!(unfit[0].as_str().unwrap().starts_with("00000000-0000-4000-8000-000000000003: "), "{unfit:?}");
-
-    // Add more dead letters than one transaction handles, and make one too large for the relay to load.
-    let many = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
-                  attempts, reason_kind, reason) SELECT i, gen_random_uuid(), 'order', '7', 'placed', '1', now(), 1, 'failed', \
-                  'refused' FROM generate_series(101, 1100) AS i";
-    db.psql(many).unwrap();
-    let third = "/dead-letters/00000000-0000-4000-8000-000000000003";
-    db.psql("UPDATE outbox.dead_letters SET payload = to_json(repeat('x', 9000000)) WHERE id = 3").unwrap();
-    let refused = api.expect(422, "GET", third, "");
-    assert!(refused["error"].as_str().unwrap().contains("use `outbox-relay dead-letters show"), "{refused}");
-    assert_eq!(refused["code"], "too_large");
-    for (state, code) in [("42501", "denied"), ("55P03", "busy"), ("XX000", "unavailable")] {
-        let raise = format!(
-            "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE SQLSTATE '{state}'; END$$; \
-             CREATE TRIGGER fail BEFORE DELETE ON outbox.dead_letters EXECUTE FUNCTION fail()"
-        );
-        db.psql(&raise).unwrap();
-        assert_eq!(api.expect(503, "POST", "/dead-letters/discard", r#"{"all": true, "reason": "x"}"#)["code"], code);
-        db.psql("DROP FUNCTION fail CASCADE").unwrap();
-    }
-    let mut discard = json!({ "all": true, "reason": "test data" });
-    let first = api.post("/dead-letters/discard", &discard.to_string());
-    assert_eq!(first["affected"], 1000);
-    (discard["after"], discard["until"]) = (first["next"].clone(), first["until"].clone());
-    assert_eq!(api.post("/dead-letters/discard", &discard.to_string()), json!({ "affected": 1 }));
-    assert_eq!(api.expect(404, "GET", third, "")["code"], "not_found");
-    assert_eq!(api.expect(400, "GET", "/blocked?since=soon", "")["code"], "invalid");
-}
-
-#[test]
 fn configured_token_is_required_and_never_displayed() {
-    let db = require_database("cli_api_token");
+    let db = migrated("cli_api_token");
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("token");
     std::fs::write(&file, "geheim-0123456789\n").unwrap();
@@ -130,7 +47,6 @@ fn configured_token_is_required_and_never_displayed() {
         ("OUTBOX__LOG__LEVEL", "trace"),
     ];
     let run = |args: &[&str]| relay(directory.path(), args, &env, "");
-    assert_eq!(run(&["migrate", "up"]).code, Some(0));
     let shown = run(&["check", "--show"]).stdout;
     assert!(shown.contains("admin.token = ***") && !shown.contains("geheim"), "{shown}");
     let running = Running::start(directory.path(), &env);
@@ -177,5 +93,97 @@ fn database_outage_returns_503_without_the_password() {
         assert_eq!(response["code"], "unavailable");
         let refused = response["error"].as_str().unwrap();
         assert!(refused.starts_with("cannot connect to the database: ") && !refused.contains("geheim"), "{refused}");
+    }
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn api_matches_cli_output_and_applies_changes() {
+        let db = migrated("cli_api");
+        let directory = tempfile::tempdir().unwrap();
+        let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
+        let run = |args: &[&str]| relay(directory.path(), &[args, &["--output", "json"]].concat(), &env, "");
+        db.psql(FILL).unwrap();
+        let running = Running::start(directory.path(), &env);
+        let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
+        let api = Client::new(&address, "Host: localhost\r\n");
+
+        assert!(api.description["components"]["schemas"]["DeadLetters"].is_object());
+        assert_eq!(api.description["paths"]["/dead-letters"]["get"]["operationId"], "listDeadLetters");
+
+        let second = "00000000-0000-4000-8000-000000000002";
+        for (path, args) in [
+            ("/retries?kind=failed", &["retries", "list", "--kind", "failed"][..]),
+            ("/blocked", &["blocked", "list"]),
+            ("/blocked?aggregate_id=2&all=false", &["blocked", "list", "--aggregate-id", "2"]),
+            ("/dead-letters?limit=2&after=3", &["dead-letters", "list", "--limit", "2", "--after", "3"]),
+            ("/dead-letters?since=150m&kind=failed", &["dead-letters", "list", "--since", "150m", "--kind", "failed"]),
+            (&format!("/dead-letters?event_ids={second}"), &["dead-letters", "list", "--event-id", second]),
+            (&format!("/dead-letters/{second}"), &["dead-letters", "show", second]),
+        ] {
+            let response = without_durations(api.get(path));
+            assert!(!response["items"].as_array().unwrap().is_empty(), "{path}");
+            assert_eq!(response, without_durations(run(args).json()), "{path}");
+        }
+        let status = api.get("/status");
+        assert_eq!((&status["blocked"]["rows"], &status["dead_letters"]["rows"]), (&json!(3), &json!(6)));
+        let printed = run(&["status"]).json();
+        assert_eq!(status.as_object().unwrap().len(), printed.as_object().unwrap().len(), "{printed}");
+
+        assert_eq!(api.post("/blocked/skip", r#"{"all": true, "dry_run": true}"#), json!({ "affected": 3 }));
+        assert_eq!(
+            api.post("/blocked/skip", r#"{"aggregate_id": "2", "reason": "by hand"}"#),
+            json!({ "affected": 1 })
+        );
+        assert_eq!(api.post("/blocked/retry", r#"{"all": true}"#), json!({ "affected": 2 }));
+        assert_eq!(api.post("/dead-letters/redrive", r#"{"kind": "rejected"}"#), json!({ "affected": 2 }));
+        let audit = db.psql("SELECT os_user, action, affected, reason FROM outbox.audit ORDER BY id").unwrap();
+        assert_eq!(audit, "|blocked skip|1|by hand\n|blocked retry|2|\n|dead-letters redrive|2|");
+
+        // An invalid dead letter is skipped, and every request still makes progress.
+        db.psql("UPDATE outbox.dead_letters SET aggregate_type = '' WHERE id = 3").unwrap();
+        let mut body = json!({ "kind": "failed", "event_type": "placed", "since": "1d", "new_id": true });
+        let (mut sent, mut unfit) = (0, Vec::new());
+        loop {
+            let response = api.post("/dead-letters/redrive", &body.to_string());
+            sent += response["affected"].as_u64().unwrap();
+            unfit.extend(response["unfit"].as_array().cloned().unwrap_or_default());
+            let Some(next) = response.get("next") else { break };
+            (body["after"], body["until"]) = (next.clone(), response["until"].clone());
+        }
+        assert_eq!((sent, unfit.len()), (4, 1), "{unfit:?}");
+        assert!(unfit[0].as_str().unwrap().starts_with("00000000-0000-4000-8000-000000000003: "), "{unfit:?}");
+
+        // Add more dead letters than one transaction handles, and make one too large for the relay to load.
+        let many = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
+                      attempts, reason_kind, reason) SELECT i, gen_random_uuid(), 'order', '7', 'placed', '1', now(), 1, 'failed', \
+                      'refused' FROM generate_series(101, 1100) AS i";
+        db.psql(many).unwrap();
+        let third = "/dead-letters/00000000-0000-4000-8000-000000000003";
+        db.psql("UPDATE outbox.dead_letters SET payload = to_json(repeat('x', 9000000)) WHERE id = 3").unwrap();
+        let refused = api.expect(422, "GET", third, "");
+        assert!(refused["error"].as_str().unwrap().contains("use `outbox-relay dead-letters show"), "{refused}");
+        assert_eq!(refused["code"], "too_large");
+        for (state, code) in [("42501", "denied"), ("55P03", "busy"), ("XX000", "unavailable")] {
+            let raise = format!(
+                "CREATE FUNCTION fail() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN RAISE SQLSTATE '{state}'; END$$; \
+                 CREATE TRIGGER fail BEFORE DELETE ON outbox.dead_letters EXECUTE FUNCTION fail()"
+            );
+            db.psql(&raise).unwrap();
+            assert_eq!(
+                api.expect(503, "POST", "/dead-letters/discard", r#"{"all": true, "reason": "x"}"#)["code"],
+                code
+            );
+            db.psql("DROP FUNCTION fail CASCADE").unwrap();
+        }
+        let mut discard = json!({ "all": true, "reason": "test data" });
+        let first = api.post("/dead-letters/discard", &discard.to_string());
+        assert_eq!(first["affected"], 1000);
+        (discard["after"], discard["until"]) = (first["next"].clone(), first["until"].clone());
+        assert_eq!(api.post("/dead-letters/discard", &discard.to_string()), json!({ "affected": 1 }));
+        assert_eq!(api.expect(404, "GET", third, "")["code"], "not_found");
+        assert_eq!(api.expect(400, "GET", "/blocked?since=soon", "")["code"], "invalid");
     }
 }

@@ -4,12 +4,14 @@ use std::collections::HashMap;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::rc::Rc;
+use std::time::{Duration, Instant};
 
 use boon::{Compiler, SchemaIndex, Schemas};
-use outbox_testkit::services::process::wait_until;
+use outbox_fixtures::wait::{block_until, guard};
 use serde_json::Value;
 
-use crate::cli::running::TIMEOUT;
+/// The relay closes a connection that it has not served within this time.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Debug)]
 pub(crate) struct Response {
@@ -55,12 +57,11 @@ impl Client {
     pub(crate) fn expect(&self, status: u16, method: &str, path: &str, body: &str) -> Value {
         let headers = if method == "POST" { "Content-Type: application/json\r\n" } else { "" };
         let mut response = None;
-        let found = wait_until(TIMEOUT, || {
+        block_until(&format!("{method} {path} passes the rate limit"), || {
             let found = self.request(method, path, headers, body.as_bytes());
             response = Some(found).filter(|found| found.status != 429);
             response.is_some()
         });
-        assert!(found, "{method} {path}: still rate-limited at the deadline");
         let response = response.unwrap();
         assert_eq!(response.status, status, "{method} {path} {body}: {response:?}");
         self.validate(method, path, &response);
@@ -68,18 +69,11 @@ impl Client {
     }
 
     pub(crate) fn request(&self, method: &str, path: &str, headers: &str, body: &[u8]) -> Response {
-        let mut stream = TcpStream::connect(&self.address).unwrap();
-        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let (own, length) = (&self.headers, body.len());
         let head = format!("{method} /api/v1{path} HTTP/1.1\r\nConnection: close\r\nContent-Length: {length}\r\n");
-        stream.write_all(format!("{head}{own}{headers}\r\n").as_bytes()).unwrap();
-        // The server may reject the request before reading the whole body.
-        let _ = stream.write_all(body);
-        let mut response = Vec::new();
-        let read = stream.read_to_end(&mut response);
-        let response = String::from_utf8(response).unwrap();
+        let response = exchange(&self.address, &format!("{head}{own}{headers}\r\n"), body);
         let whole = response.split_once("\r\n\r\n");
-        let (head, body) = whole.unwrap_or_else(|| panic!("{method} {path}: no response: {read:?} {response:?}"));
+        let (head, body) = whole.unwrap_or_else(|| panic!("{method} {path}: no response: {response:?}"));
         let status = head.split(' ').nth(1).unwrap().parse().unwrap();
         Response { status, head: head.to_lowercase(), body: serde_json::from_str(body).unwrap_or_default() }
     }
@@ -101,6 +95,24 @@ impl Client {
             panic!("{method} {path}: {error:#}: {response:?}");
         }
     }
+}
+
+/// Sends a request on a new connection and returns the whole response. If the machine stalls for so long that the relay
+/// closes the connection without serving it, the request is sent again.
+pub(crate) fn exchange(address: &str, head: &str, body: &[u8]) -> String {
+    let mut response = Vec::new();
+    block_until("the relay serves a request", || {
+        let started = Instant::now();
+        let mut stream = TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(guard())).unwrap();
+
+        // The server may reject the request and reset the connection before reading the whole body.
+        let _ = stream.write_all(head.as_bytes());
+        let _ = stream.write_all(body);
+        let _ = stream.read_to_end(&mut response);
+        !response.is_empty() || started.elapsed() < REQUEST_TIMEOUT
+    });
+    String::from_utf8(response).unwrap()
 }
 
 /// Compiles the document's schemas and indexes them by `$ref`.

@@ -4,6 +4,7 @@ use outbox_testkit::services::postgres::require_database;
 
 use crate::cli::api_client::Client;
 use crate::cli::binary::{command, relay};
+use crate::cli::database::migrated;
 use crate::cli::running::Running;
 
 /// The migrations table of an application that also uses sqlx.
@@ -129,11 +130,10 @@ fn migrate_enqueue_status_and_check_work_on_a_new_database() {
 
 #[test]
 fn blocked_events_are_listed_retried_and_skipped() {
-    let db = require_database("cli_blocked");
+    let db = migrated("cli_blocked");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("USER", "ewa")];
     let run = |args: &[&str]| relay(directory.path(), args, &env, "");
-    assert_eq!(run(&["migrate", "up"]).code, Some(0));
     let fill = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
                 SELECT 'order', i, 'placed', '1' FROM generate_series(1, 4) AS i; \
                 INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, attempts, blocked, \
@@ -174,166 +174,175 @@ fn blocked_events_are_listed_retried_and_skipped() {
     assert_eq!(db.psql("SELECT id, reason_kind, attempts FROM outbox.dead_letters").unwrap(), "2|failed|10");
 }
 
-#[test]
-fn dead_letters_are_listed_shown_redriven_and_discarded() {
-    let db = require_database("cli_dead_letters");
-    let directory = tempfile::tempdir().unwrap();
-    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("USER", "ewa")];
-    let run = |args: &[&str]| relay(directory.path(), args, &env, "");
-    assert_eq!(run(&["migrate", "up"]).code, Some(0));
-    // Dead letters of two kinds. Higher IDs are older.
-    let fill = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, \
-                  created_at, attempts, reason_kind, reason, died_at) \
-                SELECT i, ('00000000-0000-4000-8000-00000000000' || i)::uuid, 'order', '7', 'placed', '{\"n\": 1.10}', \
-                  '{\"tenant\":\"a\"}', '2026-01-02 03:04:05Z', 10, CASE WHEN i > 4 THEN 'rejected' ELSE 'failed' END, \
-                  E'no\\nroute', now() - i * interval '1 hour' FROM generate_series(1, 6) AS i";
-    db.psql(fill).unwrap();
-    let ids = |args: &[&str]| -> Vec<i64> {
-        let listed = run(&[&["dead-letters", "list", "--output", "json"], args].concat());
-        let listed = listed.json();
-        listed["items"].as_array().unwrap().iter().map(|item| item["id"].as_i64().unwrap()).collect()
-    };
-    assert_eq!(ids(&[]), [1, 2, 3, 4, 5, 6]);
-    assert_eq!(ids(&["--since", "150m", "--kind", "failed"]), [1, 2]);
-    assert_eq!(ids(&["--before", "270m", "--event-type", "placed", "--aggregate-id", "7"]), [5, 6]);
-    assert_eq!(ids(&["--before", "2020-01-01T00:00:00Z"]), [0; 0]);
-    assert_eq!(ids(&["--limit", "2", "--after", "3"]), [4, 5]);
-    let text = run(&["dead-letters", "list", "--limit", "2"]).stdout;
-    assert!(text.lines().count() == 3 && text.contains("no\\nroute") && text.ends_with("--after 2\n"), "{text}");
-    let wrong = run(&["dead-letters", "list", "--since", "yesteryear"]);
-    assert!(wrong.code == Some(2) && wrong.stderr.contains("--since: `yesteryear` is neither"), "{wrong:?}");
+mod slow {
+    use super::*;
 
-    let second = "00000000-0000-4000-8000-000000000002";
-    let shown = run(&["dead-letters", "show", second, "--output", "json"]).json();
-    let item = &shown["items"][0];
-    assert_eq!((&item["payload"], &item["headers"]), (&"{\"n\": 1.10}".into(), &"{\"tenant\":\"a\"}".into()));
-    assert_eq!(item["created_at"], "2026-01-02T03:04:05.000000Z");
-    let text = run(&["dead-letters", "show", second]).stdout;
-    assert!(text.contains("payload         {\"n\": 1.10}\n") && text.contains("no\\nroute"), "{text}");
-    assert!(text.contains("headers         {\"tenant\":\"a\"}\n"), "{text}");
-    let empty = run(&["dead-letters", "list", "--since", "2h", "--before", "3h"]);
-    let expected = "error: --since: must be earlier than `before`\n";
-    assert_eq!((empty.code, empty.stderr.as_str()), (Some(2), expected));
-    let missing = run(&["dead-letters", "show", "00000000-0000-4000-8000-00000000000a"]);
-    assert!(missing.code == Some(1) && missing.stderr.contains("no dead letter has the event id"), "{missing:?}");
+    #[test]
+    fn dead_letters_are_listed_shown_redriven_and_discarded() {
+        let db = migrated("cli_dead_letters");
+        let directory = tempfile::tempdir().unwrap();
+        let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("USER", "ewa")];
+        let run = |args: &[&str]| relay(directory.path(), args, &env, "");
+        // Dead letters of two kinds. Higher IDs are older.
+        let fill = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, \
+                      created_at, attempts, reason_kind, reason, died_at) \
+                    SELECT i, ('00000000-0000-4000-8000-00000000000' || i)::uuid, 'order', '7', 'placed', '{\"n\": 1.10}', \
+                      '{\"tenant\":\"a\"}', '2026-01-02 03:04:05Z', 10, CASE WHEN i > 4 THEN 'rejected' ELSE 'failed' END, \
+                      E'no\\nroute', now() - i * interval '1 hour' FROM generate_series(1, 6) AS i";
+        db.psql(fill).unwrap();
+        let ids = |args: &[&str]| -> Vec<i64> {
+            let listed = run(&[&["dead-letters", "list", "--output", "json"], args].concat());
+            let listed = listed.json();
+            listed["items"].as_array().unwrap().iter().map(|item| item["id"].as_i64().unwrap()).collect()
+        };
+        assert_eq!(ids(&[]), [1, 2, 3, 4, 5, 6]);
+        assert_eq!(ids(&["--since", "150m", "--kind", "failed"]), [1, 2]);
+        assert_eq!(ids(&["--before", "270m", "--event-type", "placed", "--aggregate-id", "7"]), [5, 6]);
+        assert_eq!(ids(&["--before", "2020-01-01T00:00:00Z"]), [0; 0]);
+        assert_eq!(ids(&["--limit", "2", "--after", "3"]), [4, 5]);
+        let text = run(&["dead-letters", "list", "--limit", "2"]).stdout;
+        assert!(text.lines().count() == 3 && text.contains("no\\nroute") && text.ends_with("--after 2\n"), "{text}");
+        let wrong = run(&["dead-letters", "list", "--since", "yesteryear"]);
+        assert!(wrong.code == Some(2) && wrong.stderr.contains("--since: `yesteryear` is neither"), "{wrong:?}");
 
-    for args in [&["redrive"][..], &["redrive", "--all", "--kind", "failed"], &["discard", "--all"]] {
-        assert_eq!(run(&[&["dead-letters"], args].concat()).code, Some(2), "{args:?}");
-    }
-    assert_eq!(run(&["dead-letters", "redrive", "--all", "--dry-run"]).stdout, "6 would be sent again\n");
-    #[cfg(target_os = "linux")]
-    for (dry_run, done) in [("--dry-run", false), ("--rate=9", true)] {
-        let args = ["dead-letters", "redrive", "--aggregate-id", "nobody's", dry_run];
-        let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
-        let unread = command(directory.path(), &args, &env).stdout(full).output().unwrap();
-        let message = String::from_utf8(unread.stderr).unwrap();
-        assert_eq!((unread.status.code(), message.contains("the change is committed")), (Some(1), done), "{message}");
-    }
-    let redriven = ["dead-letters", "redrive", "--kind", "failed", "--rate", "2", "--reason", "mended"];
-    assert_eq!(run(&redriven).stdout, "4 will be sent again\n");
-    assert_eq!(run(&redriven).stdout, "0 will be sent again\n");
-    let events = "SELECT id, right(event_id::text, 1), payload, headers, created_at FROM outbox.events ORDER BY id";
-    let row = |n| format!("{n}|{n}|{{\"n\": 1.10}}|{{\"tenant\":\"a\"}}|2026-01-02 03:04:05+00");
-    assert_eq!(db.psql(events).unwrap(), [1, 2, 3, 4].map(row).join("\n"));
-    let sixth = "00000000-0000-4000-8000-000000000006";
-    assert_eq!(run(&["dead-letters", "redrive", "--event-id", sixth, "--new-id"]).code, Some(0));
-    let same = format!("SELECT count(*) FROM outbox.events WHERE event_id = '{sixth}'");
-    assert_eq!(
-        (db.psql(&same).unwrap(), db.psql("SELECT count(*) FROM outbox.events").unwrap()),
-        ("0".into(), "5".into())
-    );
-    // Invalid dead letters do not prevent the others from being redriven.
-    db.psql(&fill.replace("generate_series(1, 6)", "generate_series(7, 9)")).unwrap();
-    db.psql("UPDATE outbox.dead_letters SET aggregate_type = '' WHERE id = 8").unwrap();
-    let rejecting_trigger = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-                          IF new.event_id::text LIKE '%7' THEN RAISE EXCEPTION 'not this one'; END IF; RETURN new; END $$;
-                        CREATE TRIGGER refuse BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION refuse()";
-    db.psql(rejecting_trigger).unwrap();
-    let partial = run(&["dead-letters", "redrive", "--kind", "rejected", "--since", "30d"]);
-    assert_eq!(partial.code, Some(1), "{partial:?}");
-    let expected = "error: 2 will be sent again; 2 skipped as invalid: 00000000-0000-4000-8000-000000000007: not this one; \
-                00000000-0000-4000-8000-000000000008: ";
-    assert!(partial.stderr.contains(expected) && partial.stderr.contains("fix the rows"), "{partial:?}");
-    db.psql("DROP TRIGGER refuse ON outbox.events").unwrap();
-    assert_eq!(run(&["dead-letters", "redrive", "--event-id", &sixth.replace('6', "7")]).code, Some(0));
-    db.psql("UPDATE outbox.dead_letters SET died_at = 'infinity' WHERE id = 8").unwrap();
-    assert_eq!(ids(&[]), [8]);
-    // A dead letter dated `infinity` is never before the command's start time, so it is kept.
-    assert_eq!(run(&["dead-letters", "discard", "--all", "--reason", "test data"]).stdout, "0 deleted\n");
-    db.psql("UPDATE outbox.dead_letters SET died_at = now() WHERE id = 8").unwrap();
-    let discarded = run(&["dead-letters", "discard", "--all", "--reason", "test data", "--output", "json"]);
-    assert_eq!(discarded.json(), serde_json::json!({ "affected": 1 }));
-    let audit = db.psql("SELECT os_user = 'ewa', action, filter, affected, reason FROM outbox.audit ORDER BY id");
-    let audit = audit.unwrap();
-    // Each audit entry records the command's start time as its `before` filter, which excludes later dead letters.
-    let filters = ["\"kind\":\"failed\"", &format!("\"event_ids\":[\"{sixth}\"]")];
-    for (line, filter) in audit.lines().zip([filters[0], filters[0], filters[1]]) {
-        assert!(line.starts_with(&format!("t|dead-letters redrive|{{{filter},\"before\":\"20")), "{audit}");
-    }
-    let last = audit.lines().last().unwrap();
-    assert!(last.starts_with("t|dead-letters discard|{\"before\":\"20") && last.ends_with("|1|test data"), "{audit}");
-    db.psql("DROP SCHEMA outbox CASCADE").unwrap();
-    let gone = run(&["dead-letters", "list"]);
-    assert!(gone.stderr.contains("run `outbox-relay migrate up`"), "{gone:?}");
-}
+        let second = "00000000-0000-4000-8000-000000000002";
+        let shown = run(&["dead-letters", "show", second, "--output", "json"]).json();
+        let item = &shown["items"][0];
+        assert_eq!((&item["payload"], &item["headers"]), (&"{\"n\": 1.10}".into(), &"{\"tenant\":\"a\"}".into()));
+        assert_eq!(item["created_at"], "2026-01-02T03:04:05.000000Z");
+        let text = run(&["dead-letters", "show", second]).stdout;
+        assert!(text.contains("payload         {\"n\": 1.10}\n") && text.contains("no\\nroute"), "{text}");
+        assert!(text.contains("headers         {\"tenant\":\"a\"}\n"), "{text}");
+        let empty = run(&["dead-letters", "list", "--since", "2h", "--before", "3h"]);
+        let expected = "error: --since: must be earlier than `before`\n";
+        assert_eq!((empty.code, empty.stderr.as_str()), (Some(2), expected));
+        let missing = run(&["dead-letters", "show", "00000000-0000-4000-8000-00000000000a"]);
+        assert!(missing.code == Some(1) && missing.stderr.contains("no dead letter has the event id"), "{missing:?}");
 
-/// A trigger dead-letters each redriven event again before the next page is read.
-#[test]
-fn redrive_finishes_even_if_the_redriven_events_are_dead_lettered_again() {
-    let db = require_database("cli_bounce");
-    let directory = tempfile::tempdir().unwrap();
-    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
-    let letters = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
-                     attempts, reason_kind, reason) \
-                   SELECT nextval('outbox.events_id_seq'), gen_random_uuid(), 'order', i, 'placed', '1', now(), 1, 'rejected', 'no' \
-                     FROM generate_series(1, 2500) AS i; \
-                   CREATE FUNCTION bounce() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
-                     INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, \
-                       created_at, attempts, reason_kind, reason, died_at) \
-                     VALUES (new.id, new.event_id, new.aggregate_type, new.aggregate_id, new.event_type, new.payload, \
-                       new.created_at, 1, 'rejected', 'no', clock_timestamp()); \
-                     DELETE FROM outbox.events WHERE id = new.id; RETURN NULL; END $$; \
-                   CREATE TRIGGER bounce AFTER INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION bounce()";
-    db.psql(letters).unwrap();
-    let redrive = ["dead-letters", "redrive", "--all", "--rate", "1000000"];
-    let done = relay(directory.path(), &redrive, &env, "");
-    assert_eq!(done.stdout, "2500 will be sent again\n", "{done:?}");
-    assert!(done.stderr.contains("if interrupted, resume with --before 20"), "{done:?}");
-
-    let running = Running::start(directory.path(), &env);
-    let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
-    let api = Client::new(&address, "Host: localhost\r\n");
-    let (mut body, mut sent) = (serde_json::json!({ "all": true }), Vec::new());
-    loop {
-        let response = api.post("/dead-letters/redrive", &body.to_string());
-        sent.push(response["affected"].as_u64().unwrap());
-        let Some(next) = response.get("next") else { break };
-        body = serde_json::json!({ "all": true, "after": next, "until": response["until"] });
+        for args in [&["redrive"][..], &["redrive", "--all", "--kind", "failed"], &["discard", "--all"]] {
+            assert_eq!(run(&[&["dead-letters"], args].concat()).code, Some(2), "{args:?}");
+        }
+        assert_eq!(run(&["dead-letters", "redrive", "--all", "--dry-run"]).stdout, "6 would be sent again\n");
+        #[cfg(target_os = "linux")]
+        for (dry_run, done) in [("--dry-run", false), ("--rate=9", true)] {
+            let args = ["dead-letters", "redrive", "--aggregate-id", "nobody's", dry_run];
+            let full = std::fs::File::options().write(true).open("/dev/full").unwrap();
+            let unread = command(directory.path(), &args, &env).stdout(full).output().unwrap();
+            let message = String::from_utf8(unread.stderr).unwrap();
+            assert_eq!(
+                (unread.status.code(), message.contains("the change is committed")),
+                (Some(1), done),
+                "{message}"
+            );
+        }
+        let redriven = ["dead-letters", "redrive", "--kind", "failed", "--rate", "2", "--reason", "mended"];
+        assert_eq!(run(&redriven).stdout, "4 will be sent again\n");
+        assert_eq!(run(&redriven).stdout, "0 will be sent again\n");
+        let events = "SELECT id, right(event_id::text, 1), payload, headers, created_at FROM outbox.events ORDER BY id";
+        let row = |n| format!("{n}|{n}|{{\"n\": 1.10}}|{{\"tenant\":\"a\"}}|2026-01-02 03:04:05+00");
+        assert_eq!(db.psql(events).unwrap(), [1, 2, 3, 4].map(row).join("\n"));
+        let sixth = "00000000-0000-4000-8000-000000000006";
+        assert_eq!(run(&["dead-letters", "redrive", "--event-id", sixth, "--new-id"]).code, Some(0));
+        let same = format!("SELECT count(*) FROM outbox.events WHERE event_id = '{sixth}'");
+        assert_eq!(
+            (db.psql(&same).unwrap(), db.psql("SELECT count(*) FROM outbox.events").unwrap()),
+            ("0".into(), "5".into())
+        );
+        // Invalid dead letters do not prevent the others from being redriven.
+        db.psql(&fill.replace("generate_series(1, 6)", "generate_series(7, 9)")).unwrap();
+        db.psql("UPDATE outbox.dead_letters SET aggregate_type = '' WHERE id = 8").unwrap();
+        let rejecting_trigger = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                              IF new.event_id::text LIKE '%7' THEN RAISE EXCEPTION 'not this one'; END IF; RETURN new; END $$;
+                            CREATE TRIGGER refuse BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION refuse()";
+        db.psql(rejecting_trigger).unwrap();
+        let partial = run(&["dead-letters", "redrive", "--kind", "rejected", "--since", "30d"]);
+        assert_eq!(partial.code, Some(1), "{partial:?}");
+        let expected = "error: 2 will be sent again; 2 skipped as invalid: 00000000-0000-4000-8000-000000000007: not this one; \
+                    00000000-0000-4000-8000-000000000008: ";
+        assert!(partial.stderr.contains(expected) && partial.stderr.contains("fix the rows"), "{partial:?}");
+        db.psql("DROP TRIGGER refuse ON outbox.events").unwrap();
+        assert_eq!(run(&["dead-letters", "redrive", "--event-id", &sixth.replace('6', "7")]).code, Some(0));
+        db.psql("UPDATE outbox.dead_letters SET died_at = 'infinity' WHERE id = 8").unwrap();
+        assert_eq!(ids(&[]), [8]);
+        // A dead letter dated `infinity` is never before the command's start time, so it is kept.
+        assert_eq!(run(&["dead-letters", "discard", "--all", "--reason", "test data"]).stdout, "0 deleted\n");
+        db.psql("UPDATE outbox.dead_letters SET died_at = now() WHERE id = 8").unwrap();
+        let discarded = run(&["dead-letters", "discard", "--all", "--reason", "test data", "--output", "json"]);
+        assert_eq!(discarded.json(), serde_json::json!({ "affected": 1 }));
+        let audit = db.psql("SELECT os_user = 'ewa', action, filter, affected, reason FROM outbox.audit ORDER BY id");
+        let audit = audit.unwrap();
+        // Each audit entry records the command's start time as its `before` filter, which excludes later dead letters.
+        let filters = ["\"kind\":\"failed\"", &format!("\"event_ids\":[\"{sixth}\"]")];
+        for (line, filter) in audit.lines().zip([filters[0], filters[0], filters[1]]) {
+            assert!(line.starts_with(&format!("t|dead-letters redrive|{{{filter},\"before\":\"20")), "{audit}");
+        }
+        let last = audit.lines().last().unwrap();
+        assert!(
+            last.starts_with("t|dead-letters discard|{\"before\":\"20") && last.ends_with("|1|test data"),
+            "{audit}"
+        );
+        db.psql("DROP SCHEMA outbox CASCADE").unwrap();
+        let gone = run(&["dead-letters", "list"]);
+        assert!(gone.stderr.contains("run `outbox-relay migrate up`"), "{gone:?}");
     }
-    assert_eq!(sent, [1000, 1000, 500]);
-    let twice = api.expect(400, "POST", "/dead-letters/redrive", r#"{"all": true, "dry_run": true, "dry_run": false}"#);
-    assert!(twice["error"].as_str().unwrap().contains("duplicate field `dry_run`"), "{twice}");
-}
 
-#[test]
-fn purging_dead_letters_requires_both_a_cutoff_time_and_a_reason() {
-    let db = require_database("cli_purge");
-    let directory = tempfile::tempdir().unwrap();
-    let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
-    let run = |args: &[&str]| relay(directory.path(), &[&["purge"], args].concat(), &env, "");
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
-    let fill = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
-                  attempts, reason_kind, reason, died_at) \
-                SELECT i, gen_random_uuid(), 'order', '7', 'placed', '1', now(), 10, 'failed', 'x', now() - i * interval '1 day' \
-                  FROM generate_series(1, 5) AS i";
-    db.psql(fill).unwrap();
-    let old = ["--dead-letters", "--before", "60h"];
-    for wrong in [&[][..], &["--dead-letters"], &old] {
-        assert_eq!(run(wrong).code, Some(2), "{wrong:?}");
+    /// A trigger dead-letters each redriven event again before the next page is read.
+    #[test]
+    fn redrive_finishes_even_if_the_redriven_events_are_dead_lettered_again() {
+        let db = migrated("cli_bounce");
+        let directory = tempfile::tempdir().unwrap();
+        let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
+        let letters = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
+                         attempts, reason_kind, reason) \
+                       SELECT nextval('outbox.events_id_seq'), gen_random_uuid(), 'order', i, 'placed', '1', now(), 1, 'rejected', 'no' \
+                         FROM generate_series(1, 2500) AS i; \
+                       CREATE FUNCTION bounce() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+                         INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, \
+                           created_at, attempts, reason_kind, reason, died_at) \
+                         VALUES (new.id, new.event_id, new.aggregate_type, new.aggregate_id, new.event_type, new.payload, \
+                           new.created_at, 1, 'rejected', 'no', clock_timestamp()); \
+                         DELETE FROM outbox.events WHERE id = new.id; RETURN NULL; END $$; \
+                       CREATE TRIGGER bounce AFTER INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION bounce()";
+        db.psql(letters).unwrap();
+        let redrive = ["dead-letters", "redrive", "--all", "--rate", "1000000"];
+        let done = relay(directory.path(), &redrive, &env, "");
+        assert_eq!(done.stdout, "2500 will be sent again\n", "{done:?}");
+        assert!(done.stderr.contains("if interrupted, resume with --before 20"), "{done:?}");
+
+        let running = Running::start(directory.path(), &env);
+        let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
+        let api = Client::new(&address, "Host: localhost\r\n");
+        let (mut body, mut sent) = (serde_json::json!({ "all": true }), Vec::new());
+        loop {
+            let response = api.post("/dead-letters/redrive", &body.to_string());
+            sent.push(response["affected"].as_u64().unwrap());
+            let Some(next) = response.get("next") else { break };
+            body = serde_json::json!({ "all": true, "after": next, "until": response["until"] });
+        }
+        assert_eq!(sent, [1000, 1000, 500]);
+        let twice =
+            api.expect(400, "POST", "/dead-letters/redrive", r#"{"all": true, "dry_run": true, "dry_run": false}"#);
+        assert!(twice["error"].as_str().unwrap().contains("duplicate field `dry_run`"), "{twice}");
     }
-    assert_eq!(run(&[&old[..], &["--dry-run"]].concat()).stdout, "3 would be deleted\n");
-    assert_eq!(run(&[&old[..], &["--reason", "old"]].concat()).stdout, "3 deleted\n");
-    assert_eq!(run(&["--before", "1h"]).stdout, "0 published events removed\n");
-    assert_eq!(db.psql("SELECT action, affected, reason FROM outbox.audit").unwrap(), "dead-letters discard|3|old");
+
+    #[test]
+    fn purging_dead_letters_requires_both_a_cutoff_time_and_a_reason() {
+        let db = migrated("cli_purge");
+        let directory = tempfile::tempdir().unwrap();
+        let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
+        let run = |args: &[&str]| relay(directory.path(), &[&["purge"], args].concat(), &env, "");
+        let fill = "INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
+                      attempts, reason_kind, reason, died_at) \
+                    SELECT i, gen_random_uuid(), 'order', '7', 'placed', '1', now(), 10, 'failed', 'x', now() - i * interval '1 day' \
+                      FROM generate_series(1, 5) AS i";
+        db.psql(fill).unwrap();
+        let old = ["--dead-letters", "--before", "60h"];
+        for wrong in [&[][..], &["--dead-letters"], &old] {
+            assert_eq!(run(wrong).code, Some(2), "{wrong:?}");
+        }
+        assert_eq!(run(&[&old[..], &["--dry-run"]].concat()).stdout, "3 would be deleted\n");
+        assert_eq!(run(&[&old[..], &["--reason", "old"]].concat()).stdout, "3 deleted\n");
+        assert_eq!(run(&["--before", "1h"]).stdout, "0 published events removed\n");
+        assert_eq!(db.psql("SELECT action, affected, reason FROM outbox.audit").unwrap(), "dead-letters discard|3|old");
+    }
 }

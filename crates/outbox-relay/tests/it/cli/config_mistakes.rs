@@ -1,17 +1,23 @@
 //! Errors and warnings for common mistakes in a configuration.
 
+use outbox_fixtures::tier::workload;
+
 use crate::cli::binary::{Finished, relay};
 
 fn check(config: &str) -> Finished {
+    run(&["check"], config)
+}
+
+fn run(args: &[&str], config: &str) -> Finished {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("outbox.toml"), config).unwrap();
-    relay(directory.path(), &["check"], &[("OUTBOX__DATABASE__URL", "postgres://localhost/unused")], "")
+    relay(directory.path(), args, &[("OUTBOX__DATABASE__URL", "postgres://localhost/unused")], "")
 }
 
 #[test]
 fn number_of_reported_problems_is_capped() {
     for (table, value) in [("", "1"), ("[relay]", "1"), ("[[route]]", "{}")] {
-        let keys: String = (0..60_000).map(|key| format!("k{key}={value}\n")).collect();
+        let keys: String = (0..workload(1_000, 60_000, 60_000)).map(|key| format!("k{key}={value}\n")).collect();
         let refused = check(&format!("{table}\n{keys}"));
         assert_eq!((refused.code, refused.stderr.lines().count()), (Some(2), 52));
     }
@@ -72,4 +78,29 @@ fn check_names_the_destination_of_a_fan_out() {
     ] {
         assert!(checked.stdout.contains(expected), "{checked:?}");
     }
+}
+
+#[test]
+fn invalid_capture_settings_are_named_in_the_error() {
+    const CAPTURE: &str = "[capture]\nslot = 'app'\n[[capture.table]]\nname = 'public.outboxevent'\n";
+    for (settings, expected) in [
+        ("", "needs [capture]"),
+        ("[capture]\nmessage_prefix = 'a'", "capture.slot"),
+        ("[capture]\nslot = 'a'", "is required unless message_prefix"),
+        (&CAPTURE.replace("'app'", "'App'"), "lowercase"),
+        (&CAPTURE.replace("public.", ""), "schema.table"),
+        (&CAPTURE.replace("[[capture.table]]", "[capture.table]"), "write `[[capture.table]]`"),
+        (&format!("{CAPTURE}paylod = 'a'"), "unknown field `paylod`"),
+        (&format!("{CAPTURE}created_at = 1"), "created_at: invalid type"),
+        (&format!("{CAPTURE}[wal]\nurl = 'postgres://u:s3cret@localhost/a?sslmod=x'"), "wal.url"),
+    ] {
+        let Finished { code, stderr, .. } = run(&["wal", "sql"], &format!("[[route]]\n[route.stdout]\n{settings}"));
+        assert_eq!(code, Some(2), "{settings}: {stderr}");
+        assert!(stderr.contains(expected) && !stderr.contains("s3cret"), "{settings}: {stderr}");
+    }
+
+    let args = ["wal", "sql", "--set", r#"capture.table=[{"name":"a.b\"c"}]"#];
+    let done = run(&args, &format!("[[route]]\n[route.stdout]\n{CAPTURE}"));
+    assert_eq!(done.code, Some(0), "{done:?}");
+    assert!(done.stdout.contains(r#"CREATE PUBLICATION "app" FOR TABLE "a"."b""c""#), "{done:?}");
 }

@@ -14,8 +14,8 @@ const [mounted, markup, stuckId] = process.argv.slice(2);
 /** The address that the browser uses. A nested router is reached through a proxy that adds another prefix. */
 let base = mounted;
 
-/** Longer than the slowest live refresh. */
-const TIMEOUT_MS = 90_000;
+/** Only guards against hangs, like the limit of every wait in the Rust tests. */
+const TIMEOUT_MS = 300_000;
 
 /** Keeps a fast machine below the relay's limit of 10 requests per second. */
 const ACTION_INTERVAL_MS = 100;

@@ -9,7 +9,7 @@ use outbox_testkit::services::process::{free_port, run};
 use outbox_testkit::services::{install, require};
 
 use crate::cli::binary::relay;
-use crate::cli::running::Running;
+use crate::cli::running::{Running, block_until_command};
 
 pub(crate) fn deploy(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy").join(path)
@@ -89,21 +89,6 @@ fn compose_file_is_valid_and_publishes_ports_only_on_loopback() {
 }
 
 #[test]
-fn compose_database_url_connects_to_a_remote_host_without_tls() {
-    let server = require("pg", Postgres::start(Options::default()));
-    let directory = tempfile::tempdir().unwrap();
-    let generated = fs::read_to_string(generate_secrets(directory.path()).join("database_url")).unwrap();
-    // `127.1` resolves to 127.0.0.1, but the relay treats it as a remote host name, as it does Compose's `postgres`.
-    let url = generated.replace("@postgres/app", &format!("@127.1:{}/postgres", server.port()));
-    assert_ne!(url, generated);
-    let migrate = |url: &str| relay(directory.path(), &["migrate", "up"], &[("OUTBOX__DATABASE__URL", url)], "");
-    let refused = migrate(url.split('?').next().unwrap());
-    assert!(refused.code == Some(1) && refused.stderr.contains("TLS"), "the host must count as remote: {refused:?}");
-    let done = migrate(&url);
-    assert_eq!(done.code, Some(0), "{done:?}");
-}
-
-#[test]
 fn chart_version_matches_the_crate_version() {
     let version = env!("CARGO_PKG_VERSION");
     assert!(text("helm/Chart.yaml").contains(&format!("\nversion: {version}\nappVersion: {version}\n")));
@@ -122,6 +107,28 @@ fn docker_health_check_passes_only_with_a_running_relay() {
     let env = [("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
     let running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
-    assert!(is_healthy(address.rsplit_once(':').unwrap().1));
+    block_until_command("the health check passes", || is_healthy(address.rsplit_once(':').unwrap().1));
     assert!(!is_healthy(&free_port().unwrap().to_string()));
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn generated_database_url_connects_to_a_remote_host_without_tls() {
+        let server = require("pg", Postgres::start(Options::default()));
+        let directory = tempfile::tempdir().unwrap();
+        let generated = fs::read_to_string(generate_secrets(directory.path()).join("database_url")).unwrap();
+        // `127.1` resolves to 127.0.0.1, but the relay treats it as a remote host name, as it does Compose's `postgres`.
+        let url = generated.replace("@postgres/app", &format!("@127.1:{}/postgres", server.port()));
+        assert_ne!(url, generated);
+        let migrate = |url: &str| relay(directory.path(), &["migrate", "up"], &[("OUTBOX__DATABASE__URL", url)], "");
+        let refused = migrate(url.split('?').next().unwrap());
+        assert!(
+            refused.code == Some(1) && refused.stderr.contains("TLS"),
+            "the host must count as remote: {refused:?}"
+        );
+        let done = migrate(&url);
+        assert_eq!(done.code, Some(0), "{done:?}");
+    }
 }

@@ -1,8 +1,8 @@
 //! `init` creates a working configuration and never overwrites a file.
 
 use std::fs;
-use std::time::Duration;
 
+use outbox_fixtures::wait::guard;
 use outbox_testkit::services::postgres::require_database;
 
 use crate::cli::binary::relay;
@@ -111,7 +111,7 @@ fn generated_configuration_delivers_an_event() {
     assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     db.psql("SELECT outbox.enqueue('order', '1', 'order.placed', payload => '{}')").unwrap();
     let running = Running::start(directory.path(), &env);
-    assert!(running.stdout.recv_timeout(Duration::from_secs(60)).unwrap().contains("order.placed"));
+    assert!(running.stdout.recv_timeout(guard()).unwrap().contains("order.placed"));
 }
 
 #[cfg(feature = "nats")]
@@ -120,12 +120,19 @@ fn check_warns_when_no_nats_stream_matches_the_topic() {
     use outbox_testkit::services::nats::{Nats, Version};
     use outbox_testkit::services::require;
 
-    let db = require_database("cli_init_nats");
+    use crate::cli::database::migrated;
+
+    let db = migrated("cli_init_nats");
     let nats = require("nats", Nats::start(Version::New));
     let (directory, url) = (tempfile::tempdir().unwrap(), nats.url());
-    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__NATS__URL", url.as_str())];
+    let env = [
+        ("OUTBOX__DATABASE__URL", db.url.as_str()),
+        ("OUTBOX__ROUTE__0__NATS__URL", url.as_str()),
+        ("OUTBOX__ROUTE__0__NATS__CONNECT_TIMEOUT", "1m"),
+        ("OUTBOX__ROUTE__0__NATS__CONFIRM_TIMEOUT", "1m"),
+        ("OUTBOX__RELAY__PUBLISH_TIMEOUT", "10m"),
+    ];
     assert_eq!(relay(directory.path(), &["init", "--broker", "nats"], &[], "").code, Some(0));
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     let done = relay(directory.path(), &["check", "--connect"], &env, "");
     let warning = "broker: warning: route `events`: no stream captures the subject `events.>`";
     assert!(done.code == Some(0) && done.stdout.contains(warning), "{done:?}");

@@ -24,7 +24,7 @@ fn stdout_of(command: &mut Command) -> String {
 }
 
 #[test]
-fn chart_renders_the_plain_manifests_and_passes_schema_validation() {
+fn helm_chart_renders_the_plain_manifests_and_passes_schema_validation() {
     let progress = |line: &str| println!("{line}");
     let [helm, kubectl] = require("helm", install::kubernetes_tools(&progress));
     let schemas = require("kubernetes-validate", install::kubernetes_schemas(&progress));

@@ -4,13 +4,12 @@ use std::io::{BufRead as _, BufReader};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use outbox_testkit::services::process::wait_until;
+use outbox_fixtures::wait::{block_until, guard, until};
+use tokio::runtime::Builder;
 
 use crate::cli::binary::command;
-
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running relay process whose output is streamed line by line. The process is killed on drop.
 pub(crate) struct Running {
@@ -20,13 +19,19 @@ pub(crate) struct Running {
 }
 
 impl Running {
+    /// Starts a relay that cannot lose its lease to a slow machine. It still renews the lease every 5 s.
     pub(crate) fn start(directory: &Path, env: &[(&str, &str)]) -> Self {
-        let args = ["run", "--set", "admin.listen=127.0.0.1:0", "--set", "log.format=json", "--set", "relay.lease=3s"];
+        Self::start_with_lease(directory, env, "1h")
+    }
+
+    pub(crate) fn start_with_lease(directory: &Path, env: &[(&str, &str)], lease: &str) -> Self {
+        let lease = format!("relay.lease={lease}");
+        let args = ["run", "--set", "admin.listen=127.0.0.1:0", "--set", "log.format=json", "--set", &lease];
         Self::spawn(command(directory, &args, env))
     }
 
     pub(crate) fn start_released(directory: &Path, env: &[(&str, &str)]) -> Self {
-        Self::spawn(released(directory, "run --set admin.listen=off --set relay.lease=3s", env))
+        Self::spawn(released(directory, "run --set admin.listen=off", env))
     }
 
     pub(crate) fn spawn(mut command: Command) -> Self {
@@ -38,7 +43,7 @@ impl Running {
 
     /// Waits for the next JSON log line that has this field.
     pub(crate) fn log_with(&self, field: &str) -> serde_json::Value {
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + guard();
         loop {
             let line = self.stderr.recv_timeout(deadline - Instant::now()).unwrap();
             let line: serde_json::Value = serde_json::from_str(&line).unwrap();
@@ -54,7 +59,7 @@ impl Running {
     }
 
     pub(crate) fn exit_code(&mut self) -> Option<i32> {
-        assert!(wait_until(TIMEOUT, || self.child.try_wait().unwrap().is_some()), "the relay did not exit");
+        block_until("the relay exits", || self.child.try_wait().unwrap().is_some());
         self.child.wait().unwrap().code()
     }
 }
@@ -64,6 +69,13 @@ impl Drop for Running {
         let _ = self.child.kill(); // it may already have exited
         let _ = self.child.wait();
     }
+}
+
+/// Like `block_until`, but pauses longer between attempts, for a condition that starts a process.
+#[track_caller]
+pub(crate) fn block_until_command(what: &str, mut condition: impl FnMut() -> bool) {
+    let runtime = Builder::new_current_thread().enable_time().build().unwrap();
+    runtime.block_on(until(what, async || condition()));
 }
 
 /// The binary of an earlier release, which `cargo xtask compat` builds.

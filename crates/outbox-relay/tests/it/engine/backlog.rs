@@ -5,6 +5,7 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{Capabilities, ErrorKind, Payload, PublishError};
+use outbox_fixtures::tier::workload;
 use outbox_relay::Ordering;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
@@ -14,7 +15,7 @@ use crate::engine::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse
 // A stuck aggregate must not starve the others, and its cost must not grow with its backlog.
 #[tokio::test(start_paused = true)]
 async fn stuck_aggregate_with_a_deep_backlog_does_not_starve_others() {
-    const DEEP: usize = 5_000;
+    let deep: usize = workload(1_000, 5_000, 5_000);
     let store = MemoryStore::new();
     let recovered = Arc::new(AtomicBool::new(false));
     let is_recovered = Arc::clone(&recovered);
@@ -22,7 +23,7 @@ async fn stuck_aggregate_with_a_deep_backlog_does_not_starve_others() {
         let broken = event.aggregate_id == "a" && !is_recovered.load(Relaxed);
         if broken { Scripted::fail(ErrorKind::Failed) } else { Scripted::Confirm }
     }));
-    insert(&store, ["a"].repeat(DEEP));
+    insert(&store, ["a"].repeat(deep));
     insert(&store, (0..2_000).map(|n| n % 200));
     let mut config = config();
     (config.max_attempts, config.retry_initial, config.retry_max) = (1_000, 5 * SECOND, 10 * SECOND);
@@ -38,12 +39,12 @@ async fn stuck_aggregate_with_a_deep_backlog_does_not_starve_others() {
     assert!(inserted.elapsed() < 2 * poll, "z waited {:?}", inserted.elapsed());
     let (gauges, spilled) = (running.health.gauges(), &running.health.counters().spilled);
     assert!(gauges.waiting.load(Relaxed) <= 64 && gauges.spilled_aggregates.load(Relaxed) == 1);
-    assert!(spilled.load(Relaxed) < 5_500, "a stuck aggregate must not be reread repeatedly: {spilled:?}");
+    assert!(spilled.load(Relaxed) < deep as u64 + 500, "a stuck aggregate must not be reread repeatedly: {spilled:?}");
 
     let (reads, healed) = (store.calls(Call::Read), Instant::now());
     recovered.store(true, Relaxed);
     settled(&store).await;
-    assert_once_in_order(&store, &publisher, DEEP + 2_001);
+    assert_once_in_order(&store, &publisher, deep + 2_001);
     let reads = store.calls(Call::Read) - reads;
     let polls = u64::try_from(healed.elapsed().as_millis() / 40).unwrap();
     assert!(reads <= polls + 250, "expected 48 events per read: {reads} reads, {polls} of them polls");
@@ -145,10 +146,11 @@ async fn long_paused_topic_is_rescanned_at_most_once_per_minute() {
 #[tokio::test(start_paused = true)]
 async fn backlog_spread_over_fifty_aggregates_is_delivered_without_spilling() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_latency(MILLI)));
-    insert(&store, (0..20_000).map(|n| n % 50));
+    let events: usize = workload(4_000, 20_000, 20_000);
+    insert(&store, (0..events).map(|n| n % 50));
     let running = run(config(), &store, &publisher);
     settled(&store).await;
-    assert_once_in_order(&store, &publisher, 20_000);
+    assert_once_in_order(&store, &publisher, events);
     assert_eq!(running.health.counters().spilled.load(Relaxed), 0);
     running.stop().await;
 }
@@ -156,13 +158,14 @@ async fn backlog_spread_over_fifty_aggregates_is_delivered_without_spilling() {
 #[tokio::test(start_paused = true)]
 async fn queued_backlog_of_slow_aggregates_does_not_starve_a_newer_aggregate() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_latency(SECOND)));
-    insert(&store, (0..9_000).map(|n| n % 25));
+    let events = workload(2_000, 9_000, 9_000);
+    insert(&store, (0..events).map(|n| n % 25));
     let last = store.insert(&event("last"));
     let running = run(config(), &store, &publisher);
     elapse(2 * SECOND).await;
     assert!(publisher.delivered_ids().contains(&last.id));
     settled(&store).await;
-    assert_once_in_order(&store, &publisher, 9_001);
+    assert_once_in_order(&store, &publisher, events + 1);
     running.stop().await;
 }
 
@@ -186,11 +189,13 @@ async fn stuck_aggregate_does_not_make_the_others_spill() {
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI).with_script(|event, _| {
         if event.aggregate_id == "0" { Scripted::fail(ErrorKind::Failed) } else { Scripted::Confirm }
     }));
-    insert(&store, (0..20_000).map(|n| n % 50));
+    let events: usize = workload(4_000, 20_000, 20_000);
+    insert(&store, (0..events).map(|n| n % 50));
     let running = run(config(), &store, &publisher);
-    publisher.wait_for(19_600).await;
+    let stuck = events / 50;
+    publisher.wait_for(events - stuck).await;
     let spilled = running.health.counters().spilled.load(Relaxed);
-    assert!(spilled <= 400, "{spilled} events were spilled, but the stuck aggregate has only 400");
+    assert!(spilled <= stuck as u64, "{spilled} events were spilled, but the stuck aggregate has only {stuck}");
     running.stop().await;
 }
 
@@ -229,7 +234,7 @@ async fn slow_backlog_of_100_aggregates_does_not_delay_another() {
     let store = MemoryStore::new();
     let webhook = MemoryPublisher::new().with_capabilities(Capabilities::CAUTIOUS.with_max_requests(16));
     let publisher = Arc::new(webhook.with_latency(50 * MILLI));
-    insert(&store, (0..40_000).map(|n| n % 100));
+    insert(&store, (0..workload(12_000, 40_000, 40_000)).map(|n| n % 100));
     insert(&store, ["other"]);
     let running = run(config(), &store, &publisher);
     elapse(SECOND).await;

@@ -4,12 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{Capabilities, ErrorKind};
+use outbox_fixtures::tier::is_full;
 use outbox_relay::{OnDead, Ordering, RouteConfig};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
 use crate::engine::fixture::{
-    MILLI, ROUTE, SECOND, assert_no_retries_or_dead_letters, config, elapse, event, insert, is_full, run, settled,
+    MILLI, ROUTE, SECOND, assert_no_retries_or_dead_letters, config, elapse, event, insert, run, settled,
 };
 
 fn blocking() -> RouteConfig {

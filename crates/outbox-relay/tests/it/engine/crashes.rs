@@ -4,9 +4,10 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use outbox_core::{Capabilities, ErrorKind};
+use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 
-use crate::engine::fixture::{MILLI, config, elapse, insert, is_full, run, settled};
+use crate::engine::fixture::{MILLI, config, elapse, insert, run, settled};
 
 /// A deterministic pseudo-random number below `sides`.
 fn seeded_random(seeds: impl Hash, sides: u64) -> u64 {
@@ -32,7 +33,7 @@ fn publisher(seed: u64) -> MemoryPublisher {
 #[tokio::test(start_paused = true)]
 async fn random_kills_lose_no_event_and_preserve_order() {
     const KILLS: u64 = 4;
-    let seeds = if is_full() { 60 } else { 15 };
+    let seeds = workload(4, 15, 60);
     for seed in 0..seeds {
         let store = MemoryStore::new();
         let publisher = Arc::new(publisher(seed));
@@ -66,7 +67,7 @@ async fn random_kills_lose_no_event_and_preserve_order() {
 
 #[tokio::test(start_paused = true)]
 async fn random_graceful_stops_cause_no_duplicates() {
-    for seed in 100..130 {
+    for seed in 100..workload(108, 130, 130) {
         let store = MemoryStore::new();
         let mut config = config();
         (config.window, config.batch_size) = (20, 16);

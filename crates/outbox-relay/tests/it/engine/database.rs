@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{ErrorKind, StoreErrorKind};
+use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
@@ -198,7 +199,7 @@ async fn full_sweep_runs_during_a_long_backlog() {
     for _ in 0..4_000 {
         store.script(Call::Read, Fault::Delay(MILLI));
     }
-    insert(&store, 0..40_000);
+    insert(&store, 0..workload(10_000, 40_000, 40_000));
     let running = run(config, &store, &publisher);
     store.wait_until(|view| view.calls(Call::Sweep) > 0).await;
     assert!(store.view(|view| view.pending()) > 1_000, "the sweep waited for the end of the backlog");

@@ -13,11 +13,6 @@ pub(crate) const ROUTE: &str = "orders";
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 pub(crate) const MILLI: Duration = Duration::from_millis(1);
 
-/// Whether to run the long form of a test (`cargo xtask test --full`).
-pub(crate) fn is_full() -> bool {
-    std::env::var_os("OUTBOX_TEST_FULL").is_some()
-}
-
 /// The default configuration, with full sweeps so rare that they cannot mask missed events.
 pub(crate) fn config() -> RouteConfig {
     let mut config = RouteConfig::new(ROUTE);

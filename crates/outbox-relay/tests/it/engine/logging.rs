@@ -5,6 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use outbox_core::{ErrorKind, PublishError, StoreErrorKind};
+use outbox_fixtures::tier::is_full;
 use outbox_relay::Relay;
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 use tokio_util::sync::CancellationToken;
@@ -13,7 +14,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::DefaultGuard;
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::engine::fixture::{SECOND, config, elapse, insert, is_full, run};
+use crate::engine::fixture::{SECOND, config, elapse, insert, run};
 
 /// A subscriber that collects this thread's log messages.
 #[derive(Debug, Default, Clone)]

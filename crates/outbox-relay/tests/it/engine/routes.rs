@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{ErrorKind, NewEvent, Payload, PublishError, Publisher, StoreErrorKind};
+use outbox_fixtures::tier::is_full;
 use outbox_relay::{Filter, Relay, RelayHealth, RouteConfig, RunError};
 use outbox_testkit::memory::{Call, Delivered, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::fixture::{MILLI, SECOND, elapse, is_full};
+use crate::engine::fixture::{MILLI, SECOND, elapse};
 
 fn of(aggregate_type: &str, aggregate_id: impl ToString, event_type: &str) -> NewEvent {
     NewEvent::new(aggregate_type, aggregate_id.to_string(), event_type, Payload::raw_json("{}"))

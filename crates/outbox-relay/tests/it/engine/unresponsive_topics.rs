@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher};
+use outbox_fixtures::tier::is_full;
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
 use crate::engine::fixture::{
-    MILLI, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert, is_full, run,
-    settled,
+    MILLI, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert, run, settled,
 };
 
 /// One of several queues sends no acknowledgements, while the broker otherwise responds.

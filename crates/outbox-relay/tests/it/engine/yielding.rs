@@ -9,11 +9,12 @@ use async_trait::async_trait;
 use outbox_core::{
     Capabilities, Envelope, ErrorKind, Filter, NewEvent, Payload, PublishError, PublishReport, Publisher,
 };
+use outbox_fixtures::tier::is_full;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
 use crate::engine::fixture::{
-    MILLI, Running, SECOND, assert_no_retries_or_dead_letters, config, elapse, event, is_full, run, settled,
+    MILLI, Running, SECOND, assert_no_retries_or_dead_letters, config, elapse, event, run, settled,
 };
 
 /// The time within which a broken relay's events are delivered by another.

@@ -1,11 +1,11 @@
 //! Compatibility with the cut-over trigger that an earlier release's `adopt --sql` installs.
 
-use outbox_testkit::services::process::wait_until;
+use outbox_fixtures::wait::{block_until_rows, guard};
 use outbox_testkit::services::{postgres, require};
 use serde_json::Value;
 
-use super::super::binary::relay;
-use super::super::running::{Running, TIMEOUT, released};
+use crate::cli::binary::relay;
+use crate::cli::running::{Running, released};
 
 const TABLE: &str = "
   CREATE TABLE legacy (id text PRIMARY KEY, aggregatetype text DEFAULT 'order', aggregateid text DEFAULT '7',
@@ -47,9 +47,9 @@ fn released_cut_over_keeps_forwarding_rows_with_the_same_event_ids() {
     new("migrate up");
     new("check --connect");
     let running = Running::start(directory.path(), &env);
-    let receive = || running.stdout.recv_timeout(TIMEOUT).unwrap().parse::<Value>().unwrap();
+    let receive = || running.stdout.recv_timeout(guard()).unwrap().parse::<Value>().unwrap();
     assert_eq!(identities(&[receive(), receive()]), expected, "rows from before the upgrade");
-    assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.events").unwrap() == "0"));
+    block_until_rows(&db.url, "SELECT count(*) FROM outbox.events", "0");
     db.psql(&format!("DELETE FROM legacy; {insert}")).unwrap();
     assert_eq!(identities(&[receive(), receive()]), expected, "the same rows after the upgrade");
     assert_eq!(db.psql("SELECT count(processed_at) FROM legacy").unwrap(), "2");

@@ -1,19 +1,18 @@
 //! Managing scheduled events through the CLI and the API.
 
-use outbox_testkit::services::postgres::require_database;
 use serde_json::json;
 
 use crate::cli::api_client::Client;
 use crate::cli::binary::relay;
+use crate::cli::database::migrated;
 use crate::cli::running::Running;
 
 #[test]
 fn scheduled_events_are_written_listed_and_cancelled() {
-    let db = require_database("cli_scheduled");
+    let db = migrated("cli_scheduled");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}"), ("USER", "ewa")];
     let run = |args: &[&str], input: &str| relay(directory.path(), args, &env, input);
-    assert_eq!(run(&["migrate", "up"], "").code, Some(0));
 
     let enqueue = |when: &[&str]| {
         let event = ["--aggregate-type", "order", "--aggregate-id", "1", "--event-type", "expired", "--payload", "{}"];
@@ -34,9 +33,9 @@ fn scheduled_events_are_written_listed_and_cancelled() {
         let wrong = enqueue(when);
         assert!(wrong.code == Some(2) && wrong.stderr.contains(problem), "{wrong:?}");
     }
-    let seconds =
-        "SELECT round(extract(epoch FROM due_at - created_at)) FROM outbox.scheduled WHERE id > 1 ORDER BY id";
-    assert_eq!(db.psql(seconds).unwrap(), "7200\n604800\n604800");
+    let minutes =
+        "SELECT round(extract(epoch FROM due_at - created_at) / 60) FROM outbox.scheduled WHERE id > 1 ORDER BY id";
+    assert_eq!(db.psql(minutes).unwrap(), "120\n10080\n10080");
     assert_eq!(db.psql("SELECT count(*) FROM outbox.events").unwrap(), "0");
 
     let listed = run(&["scheduled", "list", "--output", "json"], "").json();

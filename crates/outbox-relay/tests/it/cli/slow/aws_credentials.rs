@@ -39,14 +39,14 @@ const ASSUMED_ROLE: &str = "<AssumeRoleResponse><AssumeRoleResult><Credentials>\
 const SSO_CACHE: &str = ".aws/sso/cache/e60b6dc4736695d6447692fb7151e3de39229d9f.json";
 
 #[test]
-fn sqs_requests_are_signed_with_credentials_from_credential_process() {
+fn requests_are_signed_with_credentials_from_credential_process() {
     let files = [(".aws/config", "[default]\ncredential_process = cat process.json\n"), ("process.json", PROCESS)];
     let requests = check_connection("cli_aws_process", &files);
     assert!(requests.contains("Credential=PROCESSKEY/"), "{requests}");
 }
 
 #[test]
-fn sqs_requests_are_signed_with_credentials_from_an_sso_session() {
+fn requests_are_signed_with_credentials_from_an_sso_session() {
     let token = r#"{"accessToken":"cached-sso-token","expiresAt":"2100-01-01T00:00:00Z"}"#;
     let files = [(".aws/config", SSO_PROFILE), (SSO_CACHE, token)];
     let requests = check_connection("cli_aws_sso", &files);
@@ -86,6 +86,9 @@ fn check_connection(name: &str, files: &[(&str, &str)]) -> String {
         ("OUTBOX__DATABASE__URL", db.url.as_str()),
         ("OUTBOX__ROUTE__0__SQS__QUEUE_URL", queue.as_str()),
         ("OUTBOX__ROUTE__0__SQS__REGION", "eu-west-1"),
+        ("OUTBOX__ROUTE__0__SQS__CONNECT_TIMEOUT", "1m"),
+        ("OUTBOX__ROUTE__0__SQS__REQUEST_TIMEOUT", "1m"),
+        ("OUTBOX__RELAY__PUBLISH_TIMEOUT", "10m"),
     ];
     let overrides = [
         "AWS_EC2_METADATA_SERVICE_ENDPOINT",

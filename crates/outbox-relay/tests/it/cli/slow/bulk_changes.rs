@@ -1,8 +1,7 @@
 //! Bulk operator commands affect only the events that existed when they started, and each only once.
 
-use outbox_testkit::services::postgres::require_database;
-
 use crate::cli::binary::relay;
+use crate::cli::database::migrated;
 
 /// Inserts one row more than a bulk command handles per transaction, and adds triggers that insert another row after
 /// each of its batches.
@@ -34,10 +33,9 @@ const GROWING: &str = "
 
 #[test]
 fn bulk_commands_skip_events_added_while_they_run() {
-    let db = require_database("cli_meanwhile");
+    let db = migrated("cli_meanwhile");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     db.psql(GROWING).unwrap();
     let check = |args: &[&str], expected: &str, table: &str| {
         let done = relay(directory.path(), &[args, &["--all", "--reason", "test data"]].concat(), &env, "");

@@ -2,13 +2,13 @@
 
 use std::process::Command;
 
+use outbox_fixtures::wait::{block_until_rows, guard};
 use outbox_testkit::services::postgres::{Options, Postgres};
-use outbox_testkit::services::process::wait_until;
 use outbox_testkit::services::require;
 use tempfile::TempDir;
 
 use crate::cli::binary::{Finished, relay};
-use crate::cli::running::{Running, TIMEOUT};
+use crate::cli::running::Running;
 
 const RELEASED: &str = "20261223000001";
 
@@ -52,9 +52,9 @@ impl Setup {
         self.sql(
             "SELECT outbox.enqueue_jsonb('order', '1', 'x', jsonb_build_object('a', 1), jsonb_build_object('v', 2))",
         );
-        let event: serde_json::Value = serde_json::from_str(&running.stdout.recv_timeout(TIMEOUT).unwrap()).unwrap();
+        let event: serde_json::Value = serde_json::from_str(&running.stdout.recv_timeout(guard()).unwrap()).unwrap();
         assert!(event["payload"]["a"] == 1 && event["headers"]["v"] == "2", "{event}");
-        assert!(wait_until(TIMEOUT, || self.sql("SELECT count(*) >= 4 FROM outbox.history_partitions()") == "t"));
+        block_until_rows(&self.url, "SELECT count(*) >= 4 FROM outbox.history_partitions()", "t");
         running.signal("-TERM");
         assert_eq!(running.exit_code(), Some(0));
     }

@@ -1,12 +1,11 @@
 //! Paginated replay and purge of event history.
 
-use outbox_testkit::services::postgres::require_database;
-use outbox_testkit::services::process::wait_until;
 use serde_json::{Value, json};
 
 use crate::cli::api_client::Client;
 use crate::cli::binary::relay;
-use crate::cli::running::{Running, TIMEOUT};
+use crate::cli::database::migrated;
+use crate::cli::running::{Running, block_until_command};
 
 /// Inserts 5,000 history rows, half of them 40 days old.
 const HISTORY_ROWS: &str = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, \
@@ -31,10 +30,9 @@ fn paginate(api: &Client, path: &str, mut body: Value) -> (u32, u64) {
 
 #[test]
 fn history_is_replayed_and_purged_over_the_api() {
-    let db = require_database("cli_history");
+    let db = migrated("cli_history");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     db.psql(HISTORY_ROWS).unwrap();
     // With history enabled, replayed events return to the table while the replay is running.
     let keeping = [&env[..], &[("OUTBOX__HISTORY__KEEP", "36500d")]].concat();
@@ -61,10 +59,9 @@ fn history_is_replayed_and_purged_over_the_api() {
 /// A trigger updates every history row and deletes one during the replay. Another row is not a valid event.
 #[test]
 fn replay_tolerates_concurrent_updates_to_history_and_reports_rows_that_are_not_valid_events() {
-    let db = require_database("cli_replay");
+    let db = migrated("cli_replay");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     let moving = "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts) \
                   SELECT i, gen_random_uuid(), CASE WHEN i <> 1700 THEN 'order' ELSE '' END, '1', 'placed', i::text::json, now(), 0 \
                     FROM generate_series(1, 2500) AS i; \
@@ -96,7 +93,7 @@ fn replay_tolerates_concurrent_updates_to_history_and_reports_rows_that_are_not_
 
 #[test]
 fn publication_that_a_new_partition_would_break_is_reported() {
-    let db = require_database("history_published");
+    let db = migrated("history_published");
     let directory = tempfile::tempdir().unwrap();
     let env = [
         ("OUTBOX__DATABASE__URL", db.url.as_str()),
@@ -104,12 +101,11 @@ fn publication_that_a_new_partition_would_break_is_reported() {
         ("OUTBOX__HISTORY__KEEP", "1d"),
     ];
     let call = |arguments: &[&str]| relay(directory.path(), arguments, &env, "").stdout;
-    call(&["migrate", "up"]);
     db.psql("CREATE PUBLICATION blue FOR TABLE outbox.history").unwrap();
     let fix = "ALTER PUBLICATION blue SET (publish_via_partition_root = true)";
     assert!(call(&["check", "--connect"]).contains(fix));
     let _running = Running::start(directory.path(), &env);
-    assert!(wait_until(TIMEOUT, || call(&["status"]).contains("replication_at_risk")));
+    block_until_command("status reports the risk", || call(&["status"]).contains("replication_at_risk"));
     db.psql(fix).unwrap();
     assert!(!call(&["status"]).contains("replication_at_risk") && !call(&["check", "--connect"]).contains(fix));
 }

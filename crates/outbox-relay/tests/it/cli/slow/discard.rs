@@ -1,10 +1,10 @@
 //! `events discard`, as a command and over the API.
 
-use outbox_testkit::services::postgres::require_database;
 use serde_json::json;
 
 use crate::cli::api_client::Client;
 use crate::cli::binary::relay;
+use crate::cli::database::migrated;
 use crate::cli::running::Running;
 
 const EVENTS: &str = "
@@ -14,7 +14,7 @@ const EVENTS: &str = "
 
 #[test]
 fn pending_and_unrouted_events_are_discarded_by_filter_and_audited() {
-    let db = require_database("cli_discard");
+    let db = migrated("cli_discard");
     let directory = tempfile::tempdir().unwrap();
     let env = [
         ("OUTBOX__DATABASE__URL", db.url.as_str()),
@@ -22,7 +22,6 @@ fn pending_and_unrouted_events_are_discarded_by_filter_and_audited() {
         ("OUTBOX__ROUTE__0__MATCH__AGGREGATE_TYPE", "order"),
         ("USER", "ewa"),
     ];
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     db.psql(EVENTS).unwrap();
 
     let discard = |args: &[&str]| relay(directory.path(), &[&["events", "discard"], args].concat(), &env, "");

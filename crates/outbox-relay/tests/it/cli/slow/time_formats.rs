@@ -1,14 +1,13 @@
 //! Time and duration formats in commands and the API.
 
-use outbox_testkit::services::postgres::require_database;
-
 use crate::cli::api_client::Client;
 use crate::cli::binary::relay;
+use crate::cli::database::migrated;
 use crate::cli::running::Running;
 
 #[test]
 fn dates_postgresql_timestamps_and_compound_durations_are_accepted() {
-    let db = require_database("cli_times");
+    let db = migrated("cli_times");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}"), ("TZ", "Asia/Tokyo")];
     let run = |args: &[&str]| {
@@ -16,7 +15,6 @@ fn dates_postgresql_timestamps_and_compound_durations_are_accepted() {
         assert_eq!(done.code, Some(0), "{done:?}");
         done
     };
-    run(&["migrate", "up"]);
     let event = ["enqueue", "--aggregate-type", "a", "--aggregate-id", "1", "--event-type", "b", "--payload", "{}"];
     run(&[&event[..], &["--in", "1h30m"]].concat());
     run(&[&event[..], &["--at", "2126-12-01"]].concat());

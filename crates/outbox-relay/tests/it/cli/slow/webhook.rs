@@ -4,22 +4,25 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::mpsc::{Receiver, channel};
 
+use outbox_fixtures::wait::guard;
 use outbox_testkit::services::postgres::require_database;
-use outbox_testkit::services::process::wait_until;
 
 use crate::cli::binary::relay;
-use crate::cli::running::{Running, TIMEOUT};
+use crate::cli::database::migrated;
+use crate::cli::running::{Running, block_until_command};
+
+/// Timeouts that a slow machine does not reach.
+const PATIENT: &str = "connect_timeout = '1m'\nrequest_timeout = '1m'";
 
 #[test]
 fn configured_headers_and_w3c_baggage_and_tracestate_reach_the_endpoint_unchanged() {
-    let db = require_database("cli_webhook");
+    let db = migrated("cli_webhook");
     let (directory, endpoint) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
     let address = endpoint.local_addr().unwrap();
     let config =
         format!("[[route]]\n[route.webhook]\nurl = 'http://{address}'\nsigning = 'none'\nheaders.x-api-key = 's3cret'");
     std::fs::write(directory.path().join("outbox.toml"), config).unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     assert!(relay(directory.path(), &["check", "--show"], &env, "").stdout.contains("webhook.headers = ***"));
     db.psql(r#"SELECT outbox.enqueue('a', '1', 'e', '{}', '{"baggage":"user=J%20D","tracestate":"a=1, b=2"}')"#)
         .unwrap();
@@ -62,26 +65,28 @@ fn serve(status: &'static str) -> (SocketAddr, Receiver<String>) {
 fn changed_secret_file_is_used_without_a_failed_request() {
     const OLD: &str = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw";
     const NEW: &str = "whsec_C2FVsBQIhrscChlQIMV9b5sSYspob7oD";
-    let db = require_database("cli_webhook_rotation");
+    let db = migrated("cli_webhook_rotation");
     let (directory, (address, heads)) = (tempfile::tempdir().unwrap(), serve("200 OK"));
     let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
     write("secret", OLD);
-    write("outbox.toml", &format!("[[route]]\n[route.webhook]\nurl = 'http://{address}'\nsecret_file = 'secret'"));
+    write(
+        "outbox.toml",
+        &format!("[[route]]\n[route.webhook]\nurl = 'http://{address}'\nsecret_file = 'secret'\n{PATIENT}"),
+    );
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     let _running = Running::start(directory.path(), &env);
 
     let mut sent = 0;
     let mut signatures_of_next_event = || {
         sent += 1;
         db.psql(&format!("SELECT outbox.enqueue('a', '1', 'e{sent}', '{{}}')")).unwrap();
-        let head = heads.recv_timeout(TIMEOUT).unwrap();
+        let head = heads.recv_timeout(guard()).unwrap();
         assert!(head.contains(&format!("event-type: e{sent}\r\n")), "duplicated or reordered: {head}");
         head.matches("v1,").count()
     };
     assert_eq!(signatures_of_next_event(), 1);
     write("secret", &format!("{NEW} {OLD}"));
-    assert!(wait_until(TIMEOUT, || signatures_of_next_event() == 2), "the new secret was not used");
+    block_until_command("the new secret is used", || signatures_of_next_event() == 2);
     assert_eq!(signatures_of_next_event(), 2);
 }
 
@@ -98,8 +103,11 @@ fn check_explains_proxy_and_token_endpoint_failures() {
         ),
     ] {
         let route = format!("[[route]]\n[route.webhook]\nurl = 'http://{address}'\nsigning = 'none'");
-        std::fs::write(directory.path().join("outbox.toml"), format!("{route}\nplain_http = 'anywhere'\n{keys}"))
-            .unwrap();
+        std::fs::write(
+            directory.path().join("outbox.toml"),
+            format!("{route}\nplain_http = 'anywhere'\n{PATIENT}\n{keys}"),
+        )
+        .unwrap();
         let check = relay(directory.path(), &["check", "--connect", "--show"], &env, "");
         assert_eq!(check.code, Some(1), "{check:?}");
         assert!(check.stdout.contains(&cause), "{check:?}");

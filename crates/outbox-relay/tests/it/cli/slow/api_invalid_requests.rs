@@ -1,10 +1,10 @@
 //! Malformed requests derived from the OpenAPI document. Each must get a useful error and leave the relay running.
 
-use outbox_testkit::services::postgres::require_database;
+use outbox_fixtures::tier::is_full;
 use serde_json::{Value, json};
 
 use crate::cli::api_client::{Client, Response};
-use crate::cli::binary::relay;
+use crate::cli::database::migrated;
 use crate::cli::running::Running;
 
 const JSON: &str = "Content-Type: application/json\r\n";
@@ -47,10 +47,9 @@ fn assert_descriptive(api: &Client, method: &str, path: &str, response: &Respons
 
 #[test]
 fn malformed_requests_get_descriptive_client_errors() {
-    let db = require_database("cli_api_hostile");
+    let db = migrated("cli_api_hostile");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     let running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let api = Client::new(&address, "Host: localhost\r\n");
@@ -61,7 +60,7 @@ fn malformed_requests_get_descriptive_client_errors() {
     };
     // Use a fixed sample of the values, or all of them in a full run.
     let mut random = fastrand::Rng::with_seed(7);
-    let some = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { values().len() } else { 4 };
+    let some = if is_full() { values().len() } else { 4 };
     let (mut requests, parameters) = (0, &api.description["paths"]["/retries"]["get"]["parameters"]);
     for (path, operations) in api.description["paths"].as_object().unwrap() {
         for method in ["PUT", "DELETE", "PATCH", "OPTIONS", "TRACE", "NONSENSE"] {

@@ -4,13 +4,14 @@ mod adopt;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use outbox_fixtures::wait::{block_until_rows, guard};
 use outbox_testkit::services::postgres::require_database;
-use outbox_testkit::services::process::wait_until;
 use serde_json::Value;
 
 use crate::cli::api_client::Client;
 use crate::cli::binary::relay;
-use crate::cli::running::{Running, TIMEOUT, released};
+use crate::cli::database::migrated;
+use crate::cli::running::{Running, released};
 
 #[test]
 fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
@@ -21,7 +22,8 @@ fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
         Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n").description;
     // Look up metric names in the documentation. Another test checks that its table matches the metrics that the relay
     // serves. The metrics of a source are in a list below the table.
-    let metrics = include_str!("../../../../../../docs/reference/metrics.md");
+    let metrics =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md")).unwrap();
     let mut help_pages = BTreeMap::new();
     let mut exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
         ["command", ref rest @ ..] => {
@@ -38,7 +40,7 @@ fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
         _ => entry.starts_with('#'),
     };
     let missing: Vec<_> =
-        include_str!("../../../released/interface.txt").lines().filter(|entry| !exists(entry)).collect();
+        include_str!("../../../../released/interface.txt").lines().filter(|entry| !exists(entry)).collect();
     assert_eq!(missing, [""; 0]);
     assert!(!["command run : --gone", "key relay.gone", "route get /gone", "metric gone"].into_iter().any(exists));
 }
@@ -52,7 +54,7 @@ fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() 
         let finished = relay(directory.path(), &command.split(' ').collect::<Vec<_>>(), &env, "");
         assert_eq!(finished.code, Some(0), "{command}: {finished:?}");
     };
-    db.psql(include_str!("../../../released/database.sql")).unwrap();
+    db.psql(include_str!("../../../../released/database.sql")).unwrap();
     let rows = || db.psql("SELECT * FROM outbox.all_events ORDER BY state").unwrap();
     let before = rows();
     run("migrate up");
@@ -64,7 +66,7 @@ fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() 
         run(&format!("{command} --aggregate-type order"));
     }
     let running = Running::start(directory.path(), &env);
-    let delivered: Vec<String> = (0..6).map(|_| running.stdout.recv_timeout(TIMEOUT).unwrap()).collect();
+    let delivered: Vec<String> = (0..6).map(|_| running.stdout.recv_timeout(guard()).unwrap()).collect();
     assert!(delivered.iter().all(|line| line.contains(r#"{"total": 1.10}"#) && line.contains('ü')), "{delivered:?}");
     let position =
         |state| delivered.iter().position(|line| line.contains(&format!(r#""event_type":"{state}""#))).unwrap();
@@ -75,20 +77,19 @@ fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() 
 #[test]
 #[ignore = "needs the released binary; run `cargo xtask compat`"]
 fn released_relay_shares_a_route_with_the_current_version_on_the_new_schema() {
-    let db = require_database("released_relay");
+    let db = migrated("released_relay");
     let directory = tempfile::tempdir().unwrap();
     let env = [
         ("OUTBOX__DATABASE__URL", db.url.as_str()),
         ("OUTBOX__ROUTE__0__STDOUT", "{}"),
         ("OUTBOX__HISTORY__KEEP", "1d"),
     ];
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     let old = Running::start_released(directory.path(), &env);
     let new = Running::start(directory.path(), &env);
-    assert!(wait_until(2 * TIMEOUT, || db.psql("SELECT count(DISTINCT owner) FROM outbox.buckets").unwrap() == "2"));
+    block_until_rows(&db.url, "SELECT count(DISTINCT owner) FROM outbox.buckets", "2");
     db.psql("SELECT outbox.enqueue('order', (i % 200)::text, 'x', to_json(i)) FROM generate_series(1, 2000) AS i")
         .unwrap();
-    assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.history").unwrap() == "2000"));
+    block_until_rows(&db.url, "SELECT count(*) FROM outbox.history", "2000");
     let mut delivered = BTreeSet::new();
     for mut running in [old, new] {
         running.signal("-TERM");
@@ -120,9 +121,9 @@ fn released_relay_records_its_history_through_the_migration_and_that_history_rep
     assert!(released(directory.path(), "migrate up", &env).output().unwrap().status.success());
     let old = Running::start_released(directory.path(), &env);
     let expect = |numbers: &[u64], kept: &str| {
-        let next = || old.stdout.recv_timeout(TIMEOUT).unwrap().parse::<Value>().unwrap()["payload"].as_u64().unwrap();
+        let next = || old.stdout.recv_timeout(guard()).unwrap().parse::<Value>().unwrap()["payload"].as_u64().unwrap();
         assert_eq!(numbers.iter().map(|_| next()).collect::<Vec<_>>(), numbers);
-        assert!(wait_until(TIMEOUT, || db.psql("SELECT count(*) FROM outbox.history").unwrap() == kept));
+        block_until_rows(&db.url, "SELECT count(*) FROM outbox.history", kept);
     };
     let enqueue =
         |number: u8| db.psql(&format!("SELECT outbox.enqueue('order', '1', 'n{number}', '{number}')")).unwrap();

@@ -1,15 +1,13 @@
 //! Capture through the binary: configuration, `wal` commands, probes and dead letters.
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
-
+use outbox_fixtures::wait::{block_until_rows, guard};
 use outbox_testkit::services::postgres::{Options, Postgres};
-use outbox_testkit::services::process::wait_until;
 use outbox_testkit::services::require;
 use tempfile::TempDir;
 
+use crate::cli::api_client::exchange;
 use crate::cli::binary::{Finished, relay};
-use crate::cli::running::{Running, TIMEOUT, released};
+use crate::cli::running::{Running, block_until_command, released};
 
 const CAPTURE: &str =
     "[capture]\nslot = 'app'\nidle_checkpoint = '200ms'\n[[capture.table]]\nname = 'public.outboxevent'\n";
@@ -53,27 +51,23 @@ fn start(directory: &TempDir) -> (Running, String) {
 
 /// Waits for an event of this type, skipping duplicates of earlier events.
 fn published(running: &Running, event_type: &str) -> serde_json::Value {
-    let events = std::iter::repeat_with(|| running.stdout.recv_timeout(TIMEOUT).unwrap());
+    let events = std::iter::repeat_with(|| running.stdout.recv_timeout(guard()).unwrap());
     let mut events = events.map(|line| serde_json::from_str::<serde_json::Value>(&line).unwrap());
     events.find(|event| event["event_type"] == event_type).unwrap()
 }
 
+#[track_caller]
 fn responds(address: &str, path: &str, parts: &[&str]) {
-    let mut response = String::new();
-    let found = wait_until(2 * TIMEOUT, || {
-        let mut stream = TcpStream::connect(address).unwrap();
-        write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").unwrap();
-        response.clear();
-        stream.read_to_string(&mut response).is_ok() && parts.iter().all(|part| response.contains(part))
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    block_until_command(&format!("{path} shows {parts:?}"), || {
+        let response = exchange(address, &request, b"");
+        parts.iter().all(|part| response.contains(part))
     });
-    assert!(found, "{parts:?}: {response}");
 }
 
+#[track_caller]
 fn until(server: &Postgres, rows: &str) {
-    assert!(
-        wait_until(TIMEOUT, || server.psql(&format!("SELECT EXISTS (SELECT FROM {rows})")).unwrap() == "t"),
-        "{rows}"
-    );
+    block_until_rows(&server.url(), &format!("SELECT EXISTS (SELECT FROM {rows})"), "t");
 }
 
 #[test]
@@ -129,8 +123,10 @@ fn readiness_status_check_and_console_show_why_capture_cannot_connect() {
     responds(&address, "/readyz", &["HTTP/1.1 503", cause]);
     responds(&address, "/metrics", &["outbox_capture_halted{route=\"*\"} 1"]);
     for (command, code) in [("status", 0), ("wal status", 0), ("check --connect", 1)] {
-        let stdout = call(&directory, command, code).stdout;
-        assert!(stdout.contains(cause), "{command}: {stdout}");
+        block_until_command(&format!("`{command}` shows the cause"), || {
+            let done = relay(directory.path(), &command.split(' ').collect::<Vec<_>>(), &[], "");
+            done.code == Some(code) && done.stdout.contains(cause)
+        });
     }
     responds(&address, "/ui/", &["href=\"#capture\"", cause]);
 }
@@ -147,6 +143,7 @@ fn slot_advances_past_blocked_events_and_is_still_monitored_after_capture_is_unc
     until(&server, &format!("pg_replication_slots WHERE confirmed_flush_lsn >= '{end}'"));
     assert_eq!(server.psql("SELECT count(*) FROM outbox.events WHERE aggregate_id = '7'").unwrap(), "2");
     drop(running);
+    server.psql("UPDATE outbox.relays SET lease_end = now()").unwrap();
     until(&server, "pg_replication_slots WHERE NOT active");
 
     configure(&directory, &server.url(), "");
@@ -180,29 +177,6 @@ fn replication_slot_advances_during_a_broker_outage() {
     assert_eq!(server.psql("SELECT count(*) FROM outbox.events").unwrap(), "2500");
 }
 
-#[test]
-fn invalid_capture_settings_are_named_in_the_error() {
-    let directory = tempfile::tempdir().unwrap();
-    for (settings, expected) in [
-        ("", "needs [capture]"),
-        ("[capture]\nmessage_prefix = 'a'", "capture.slot"),
-        ("[capture]\nslot = 'a'", "is required unless message_prefix"),
-        (&CAPTURE.replace("'app'", "'App'"), "lowercase"),
-        (&CAPTURE.replace("public.", ""), "schema.table"),
-        (&CAPTURE.replace("[[capture.table]]", "[capture.table]"), "write `[[capture.table]]`"),
-        (&format!("{CAPTURE}paylod = 'a'"), "unknown field `paylod`"),
-        (&format!("{CAPTURE}created_at = 1"), "created_at: invalid type"),
-        (&format!("{CAPTURE}[wal]\nurl = 'postgres://u:s3cret@localhost/a?sslmod=x'"), "wal.url"),
-    ] {
-        configure(&directory, "postgres://localhost/unused", settings);
-        let stderr = call(&directory, "wal sql", 2).stderr;
-        assert!(stderr.contains(expected) && !stderr.contains("s3cret"), "{settings}: {stderr}");
-    }
-    configure(&directory, "postgres://localhost/unused", CAPTURE);
-    let sql = call(&directory, r#"wal sql --set capture.table=[{"name":"a.b\"c"}]"#, 0).stdout;
-    assert!(sql.contains(r#"CREATE PUBLICATION "app" FOR TABLE "a"."b""c""#), "{sql}");
-}
-
 mod released {
     use super::*;
 
@@ -228,7 +202,7 @@ mod released {
         let (new, address) = start(&directory);
         insert(&server, "(7, 'after')");
         for expected in ["between", "after"] {
-            let line = new.stdout.recv_timeout(TIMEOUT).unwrap();
+            let line = new.stdout.recv_timeout(guard()).unwrap();
             assert!(line.contains(&format!(r#""event_type":"{expected}""#)), "{line}");
         }
         responds(&address, "/readyz", &["HTTP/1.1 200"]);
@@ -238,7 +212,7 @@ mod released {
 
 #[cfg(feature = "kafka")]
 #[test]
-fn check_warns_about_differences_from_debezium_only_if_a_route_reproduces_it() {
+fn check_warns_about_differences_from_the_connector_only_if_a_route_reproduces_it() {
     let (server, directory) = prepared("");
     server.psql("ALTER TABLE outboxevent ADD sent timestamptz, ALTER aggregateid TYPE uuid USING NULL").unwrap();
     // The broker never responds, which fails its own check but not that of capture.

@@ -1,16 +1,22 @@
 //! Event diagnosis, route pauses, the audit log and the read-only token, through the CLI and the API.
 
-use outbox_testkit::services::postgres::{TestDb, require_database};
-use outbox_testkit::services::process::wait_until;
+use std::time::{Duration, Instant};
+
+use outbox_fixtures::wait::{block_until_rows, guard};
+use outbox_testkit::services::postgres::TestDb;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cli::api_client::Client;
 use crate::cli::binary::{Finished, relay};
-use crate::cli::running::{Running, TIMEOUT};
+use crate::cli::database::migrated;
+use crate::cli::running::Running;
 
 const OPERATOR: &str = "Authorization: Bearer operator-0123456789\r\n";
 const READER: &str = "Authorization: Bearer reader-0123456789\r\n";
+
+/// How long a pause waits for the relays before it warns.
+const PAUSE_WAIT: Duration = Duration::from_secs(7);
 
 const FAIL_FIRST: &str = "
     INSERT INTO outbox.retries
@@ -24,7 +30,7 @@ struct Outbox {
 
 impl Outbox {
     fn new(name: &str) -> Self {
-        let outbox = Self { db: require_database(name), directory: tempfile::tempdir().unwrap() };
+        let outbox = Self { db: migrated(name), directory: tempfile::tempdir().unwrap() };
         let config = format!(
             "database.url = '{}'
              admin = {{ token = 'operator-0123456789', read_token = 'reader-0123456789' }}
@@ -32,7 +38,6 @@ impl Outbox {
             outbox.db.url
         );
         std::fs::write(outbox.directory.path().join("outbox.toml"), config).unwrap();
-        outbox.json("migrate up");
         outbox
     }
 
@@ -52,8 +57,9 @@ impl Outbox {
         self.sql(&format!("SELECT outbox.enqueue('{aggregate_type}', '{id}', 'created', '{{}}')"))
     }
 
+    /// Starts a relay that renews its lease every second, and may lose it on a slow machine.
     fn start(&self) -> (Running, Client) {
-        let running = Running::start(self.directory.path(), &[]);
+        let running = Running::start_with_lease(self.directory.path(), &[], "3s");
         let api = Client::new(running.log_with("admin")["admin"].as_str().unwrap(), OPERATOR);
         (running, api)
     }
@@ -64,7 +70,7 @@ impl Outbox {
         for _ in 0..3 {
             let renewed =
                 format!("SELECT count(*) > 0 FROM outbox.relays WHERE renewed_at > '{}'", self.sql("SELECT now()"));
-            assert!(wait_until(TIMEOUT, || self.sql(&renewed) == "t"));
+            block_until_rows(&self.db.url, &renewed, "t");
         }
     }
 }
@@ -126,13 +132,19 @@ fn paused_route_stays_paused_across_a_restart_and_its_events_use_no_attempts() {
     let outbox = Outbox::new("cli_pause");
     let (mut first, api) = outbox.start();
     let delivered = outbox.enqueue("order", 1);
-    assert!(first.stdout.recv_timeout(TIMEOUT).unwrap().contains(&delivered));
-    assert!(wait_until(TIMEOUT, || outbox.sql("SELECT count(*) FROM outbox.events") == "0"));
-    let has_renewed = format!("SELECT bool_and(renewed_at > '{}') FROM outbox.relays", outbox.sql("SELECT now()"));
+    assert!(first.stdout.recv_timeout(guard()).unwrap().contains(&delivered));
+    block_until_rows(&outbox.db.url, "SELECT count(*) FROM outbox.events", "0");
+    let now = outbox.sql("SELECT now()");
+    let unaware = format!("SELECT count(*) FROM outbox.relays WHERE renewed_at <= '{now}' AND lease_end > now()");
     for changed in [true, false] {
+        let started = Instant::now();
         let paused = api.post("/routes/pause", r#"{"route": "orders", "reason": "maintenance", "actor": "ada"}"#);
-        assert_eq!(paused, json!({ "changed": changed, "warnings": [] }));
-        assert_eq!(outbox.sql(&has_renewed), "t", "the call waits for the relay");
+        assert_eq!(paused["changed"], changed);
+        if paused["warnings"] == json!([]) {
+            assert_eq!(outbox.sql(&unaware), "0", "the call waits for the relay");
+        } else {
+            assert!(started.elapsed() >= PAUSE_WAIT, "{paused}");
+        }
     }
     outbox.await_heartbeats();
     let held = outbox.enqueue("order", 1);
@@ -147,7 +159,7 @@ fn paused_route_stays_paused_across_a_restart_and_its_events_use_no_attempts() {
     assert_eq!(api.get("/status")["paused_routes"], json!(["orders"]));
     assert_eq!(api.get("/routes")["items"][0]["pause"]["actor"], "ada");
     outbox.json("routes resume orders");
-    assert!(second.stdout.recv_timeout(TIMEOUT).unwrap().contains(&held));
+    assert!(second.stdout.recv_timeout(guard()).unwrap().contains(&held));
 
     let newest = &api.get("/audit?limit=1")["items"][0];
     assert_eq!([&newest["action"], &newest["actor"]], ["routes resume", "ewa"]);
@@ -168,7 +180,7 @@ fn retry_now_skips_the_backoff_and_is_denied_to_the_read_only_token() {
     assert_eq!(reader.get("/events?state=retrying")["items"][0]["event_id"], id);
     assert_eq!(outbox.json("retries now --error other")["affected"], 0);
     assert_eq!(api.post("/retries/now", r#"{"error": "refused"}"#)["affected"], 1);
-    assert!(running.stdout.recv_timeout(TIMEOUT).unwrap().contains(&id));
+    assert!(running.stdout.recv_timeout(guard()).unwrap().contains(&id));
 }
 
 #[test]

@@ -1,11 +1,13 @@
 //! `run --until-idle`, and the effects of operators' changes that a single run shows.
 
-use outbox_testkit::services::postgres::{Options, Postgres, TestDb, require_database};
+use outbox_fixtures::wait::guard;
+use outbox_testkit::services::postgres::{Options, Postgres, TestDb};
 use outbox_testkit::services::require;
 use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::cli::binary::{Finished, relay};
+use crate::cli::database::migrated;
 
 const ONE_ROUTE: &str =
     "[history]\nkeep = '1d'\n[[route]]\nname = 'orders'\nmatch.aggregate_type = ['order']\n[route.stdout]";
@@ -19,12 +21,11 @@ impl Outbox {
     fn at(url: &str, config: &str) -> Self {
         let outbox = Self { url: url.to_owned(), directory: tempfile::tempdir().unwrap() };
         outbox.configure(config);
-        outbox.call("migrate up", 0);
         outbox
     }
 
     fn shared(name: &str) -> (Self, TestDb) {
-        let db = require_database(name);
+        let db = migrated(name);
         (Self::at(&db.url, ONE_ROUTE), db)
     }
 
@@ -38,6 +39,24 @@ impl Outbox {
         let done = relay(self.directory.path(), &arguments, &[("OUTBOX__DATABASE__URL", &self.url)], "");
         assert_eq!(done.code, Some(code), "{arguments:?}: {done:?}");
         done
+    }
+
+    /// Repeats a run with a growing timeout until it ends as expected, because a short one may expire while the relay is
+    /// still starting. Returns the last timeout in seconds and that run.
+    #[track_caller]
+    fn time_out(&self, options: &[&str], is_expected: impl Fn(&Finished) -> bool) -> (u64, Finished) {
+        let mut seconds = 1;
+        loop {
+            let timeout = format!("{seconds}s");
+            let arguments = [&["run", "--until-idle", "--timeout", timeout.as_str()], options].concat();
+            let done = relay(self.directory.path(), &arguments, &[("OUTBOX__DATABASE__URL", &self.url)], "");
+            if is_expected(&done) {
+                return (seconds, done);
+            }
+
+            seconds *= 2;
+            assert!(2 * seconds < guard().as_secs(), "{done:?}");
+        }
     }
 
     fn enqueue(&self, aggregate_type: &str, event_types: &str) {
@@ -55,6 +74,10 @@ impl Outbox {
         let event_type = |line: &str| line.parse::<Value>().unwrap()["event_type"].as_str().unwrap().to_owned();
         done.stdout.lines().map(event_type).collect::<Vec<_>>().join(" ")
     }
+}
+
+fn is_not_idle_because(done: &Finished, reason: &str) -> bool {
+    done.code == Some(3) && done.stderr.lines().last().unwrap().contains(reason)
 }
 
 #[test]
@@ -83,20 +106,20 @@ fn exit_code_says_whether_due_events_are_left() {
 fn timeout_ends_a_run_that_cannot_reach_the_database() {
     let (mut outbox, _db) = Outbox::shared("until_idle_timeout");
     outbox.url = outbox.url.replace("until_idle_timeout", "absent");
-    let done = outbox.call("run --until-idle --timeout 5s --output json", 3);
+    let (seconds, done) = outbox.time_out(&["--output", "json"], |done| is_not_idle_because(done, "does not exist"));
     let error: Value = done.stderr.lines().last().unwrap().parse().unwrap();
     let message = error["message"].as_str().unwrap();
     assert_eq!(error["error"], "not_idle");
-    assert!(message.starts_with("not idle after 5s") && message.contains("does not exist"), "{message}");
+    assert!(message.starts_with(&format!("not idle after {seconds}s")), "{message}");
 }
 
 #[test]
 fn timeout_names_a_refused_connection() {
-    let (mut outbox, _db) = Outbox::shared("until_idle_refused");
-    let closed = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    outbox.url = format!("postgres://relay@{closed}/app");
-    let done = outbox.call("run --until-idle --timeout 1s", 3);
-    assert!(done.stderr.lines().last().unwrap().contains("refused"), "{done:?}");
+    // A socket that is bound but does not listen refuses connections, and keeps other tests from taking its port.
+    let closed = tokio::net::TcpSocket::new_v4().unwrap();
+    closed.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let outbox = Outbox::at(&format!("postgres://relay@{}/app", closed.local_addr().unwrap()), ONE_ROUTE);
+    outbox.time_out(&[], |done| is_not_idle_because(done, "refused"));
 }
 
 #[test]
@@ -107,10 +130,9 @@ fn timeout_while_another_relay_holds_the_lease_fails_only_if_events_are_left() {
                 SELECT gen_random_uuid(), 'orders', 'other', now() + '1 hour', fingerprint, '0.1.4' FROM outbox.config_in_force;
                 UPDATE outbox.buckets SET owner = (SELECT id FROM outbox.relays)";
     db.psql(held).unwrap();
-    outbox.call("run --until-idle --timeout 5s", 0);
+    outbox.time_out(&[], |done| done.code == Some(0));
     outbox.enqueue("order", "placed");
-    let done = outbox.call("run --until-idle --timeout 5s", 3);
-    assert!(done.stderr.lines().last().unwrap().contains("another relay owns a share"), "{done:?}");
+    outbox.time_out(&[], |done| is_not_idle_because(done, "another relay owns a share"));
 }
 
 #[test]
@@ -118,6 +140,7 @@ fn captured_rows_are_published_in_the_same_run() {
     let server = require("pg", Postgres::start(Options::default().with_setting("wal_level", "logical")));
     let capture = "[capture]\nslot = 'app'\nidle_checkpoint = '200ms'\n[[capture.table]]\nname = 'public.t'";
     let outbox = Outbox::at(&server.url(), &format!("{ONE_ROUTE}\n{capture}"));
+    outbox.call("migrate up", 0);
     server.psql("CREATE TABLE t (id int, aggregatetype text, aggregateid int, type text, payload json)").unwrap();
     server.psql(&outbox.call("wal sql", 0).stdout).unwrap();
     outbox.enqueue("order", "direct");

@@ -1,22 +1,21 @@
 //! Blank and long audit reasons, in commands and over the API.
 
-use outbox_testkit::services::{postgres, require};
 use serde_json::json;
 
-use super::api_client::Client;
-use super::binary::relay;
-use super::running::Running;
+use crate::cli::api_client::Client;
+use crate::cli::binary::relay;
+use crate::cli::database::migrated;
+use crate::cli::running::Running;
 
 #[test]
 fn blank_and_long_reasons_are_accepted_with_a_warning() {
-    let db = require("pg", postgres::test_database("cli_reasons"));
+    let db = migrated("cli_reasons");
     let directory = tempfile::tempdir().unwrap();
     let env = [
         ("OUTBOX__DATABASE__URL", db.url.as_str()),
         ("OUTBOX__ROUTE__0__NAME", "orders"),
         ("OUTBOX__ROUTE__0__STDOUT", "{}"),
     ];
-    assert_eq!(relay(directory.path(), &["migrate", "up"], &env, "").code, Some(0));
     let stderr = |command: &str, reason: &str| {
         let args: Vec<&str> = command.split(' ').chain(["--reason", reason]).collect();
         let finished = relay(directory.path(), &args, &env, "");

@@ -2,14 +2,15 @@
 
 use std::net::TcpListener;
 
-use outbox_testkit::services::postgres::{TestDb, require_database};
-use outbox_testkit::services::process::wait_until;
+use outbox_fixtures::wait::{block_until_rows, guard};
+use outbox_testkit::services::postgres::TestDb;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::cli::api_client::Client;
 use crate::cli::binary::{Finished, command, relay};
-use crate::cli::running::{Running, TIMEOUT};
+use crate::cli::database::migrated;
+use crate::cli::running::{Running, block_until_command};
 
 const ROUTES: &str = "
     history.keep = '1d'
@@ -34,9 +35,7 @@ impl Outbox {
         let endpoint = TcpListener::bind("127.0.0.1:0").unwrap();
         let config = ROUTES.replace("ENDPOINT", &endpoint.local_addr().unwrap().to_string());
         std::fs::write(with_routes.path().join("outbox.toml"), config).unwrap();
-        let outbox = Self { db: require_database(name), with_routes, empty, endpoint };
-        outbox.json(&["migrate", "up"]);
-        outbox
+        Self { db: migrated(name), with_routes, empty, endpoint }
     }
 
     fn env(&self) -> [(&str, &str); 1] {
@@ -63,7 +62,7 @@ impl Outbox {
     fn start(&self) -> Running {
         let running = Running::start(self.with_routes.path(), &self.env());
         let reported = "SELECT count(*) FROM outbox.relays WHERE condition->'report' IS NOT NULL";
-        assert!(wait_until(TIMEOUT, || self.sql(reported) == "2"));
+        block_until_rows(&self.db.url, reported, "2");
         running
     }
 
@@ -109,7 +108,7 @@ fn standalone_console_shows_the_status_of_a_relay_and_publishes_no_events_itself
     assert_eq!(api.get("/routes")["items"][0]["problem"]["cause"], "no_relay");
     assert_eq!(outbox.sql("SELECT (SELECT count(*) FROM outbox.relays), count(*) FROM outbox.events"), "0|5");
     let relay = outbox.start();
-    assert!((0..5).all(|_| relay.stdout.recv_timeout(TIMEOUT).is_ok()));
+    assert!((0..5).all(|_| relay.stdout.recv_timeout(guard()).is_ok()));
     console.signal("-TERM");
     assert_eq!(console.exit_code(), Some(0));
     assert_eq!(console.stdout.iter().count(), 0);
@@ -151,8 +150,10 @@ fn delivered_event_with_a_locked_row_is_reported_as_locked() {
     let mut locker = runtime.block_on(outbox_relay::postgres::PgConfig::new(&outbox.db.url).connect()).unwrap();
     runtime.block_on(sqlx::raw_sql("BEGIN; SELECT FROM outbox.events FOR UPDATE").execute(&mut locker)).unwrap();
     let relay = outbox.start();
-    assert!(relay.stdout.recv_timeout(TIMEOUT).unwrap().contains(&id));
-    assert!(wait_until(TIMEOUT, || outbox.json(&["events", "show", &id])["event"]["waiting"]["cause"] == "rows_locked"));
+    assert!(relay.stdout.recv_timeout(guard()).unwrap().contains(&id));
+    block_until_command("the lock is reported", || {
+        outbox.json(&["events", "show", &id])["event"]["waiting"]["cause"] == "rows_locked"
+    });
 }
 
 #[test]

@@ -3,10 +3,9 @@
 use std::sync::{Arc, Mutex};
 
 use axum::http::{HeaderMap, StatusCode};
-use outbox_testkit::services::postgres::require_database;
 use outbox_testkit::services::{browser, require};
 
-use crate::cli::binary::relay;
+use crate::cli::database::migrated;
 use crate::cli::running::Running;
 
 /// HTML for every user-controlled field. `console.cjs` checks that it is escaped: no `<mark>` element may appear.
@@ -17,7 +16,7 @@ const STUCK: &str = "00000000-0000-4000-8000-000000000002";
 
 #[test]
 fn operator_can_recover_a_stuck_event_and_read_only_user_cannot_make_changes() {
-    let db = require_database("cli_console");
+    let db = migrated("cli_console");
     let mut node = require("browser", browser::playwright(&|line| eprintln!("{line}")));
 
     // The endpoint rejects the failing event until the event behind it has been delivered.
@@ -41,12 +40,10 @@ fn operator_can_recover_a_stuck_event_and_read_only_user_cannot_make_changes() {
         "admin = {{ token = 'operator-0123456789', read_token = 'reader-0123456789' }}
          relay = {{ name = '{MARKUP}', max_attempts = 1, blame_after = '0s', on_dead = 'block' }}
          history.keep = '1d'
-         route = [{{ name = 'orders', webhook = {{ url = 'http://{endpoint}/', signing = 'none' }} }}]"
+         route = [{{ name = 'orders', webhook = {{ url = 'http://{endpoint}/', signing = 'none', connect_timeout = '1m' }} }}]"
     );
     std::fs::write(directory.path().join("outbox.toml"), config).unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
-    let migrated = relay(directory.path(), &["migrate", "up"], &env, "");
-    assert_eq!(migrated.code, Some(0), "{migrated:?}");
     db.psql(&format!(
         "SELECT outbox.enqueue('order', '17', 'order.placed', '{{}}', event_id => '{FAILING}');
          SELECT outbox.enqueue('order', '17', 'order.paid', '{{}}', event_id => '{STUCK}');

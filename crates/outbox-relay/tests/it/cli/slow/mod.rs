@@ -1,0 +1,21 @@
+//! Tests that start the binary many times, wait for a relay or need their own server. They run with `--ci`.
+
+mod api_invalid_requests;
+#[cfg(all(unix, feature = "sqs"))]
+mod aws_credentials;
+mod bulk_changes;
+mod discard;
+mod events;
+mod history;
+#[cfg(feature = "webhook")]
+mod inspection;
+mod lifecycle;
+mod reasons;
+mod released;
+mod roles;
+mod scheduled;
+mod time_formats;
+mod until_idle;
+mod wal;
+#[cfg(feature = "webhook")]
+mod webhook;
