@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use outbox_fixtures::subscription::Subscription;
+use outbox_fixtures::tier::workload;
 use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::postgres::{Mode, Pooler};
 use outbox_testkit::services::require;
@@ -11,7 +12,7 @@ use tokio::process::Command;
 use tokio::time::Instant;
 
 use crate::fixtures::database::{Database, authority, run};
-use crate::fixtures::deadline::{is_full, pass, seconds, until};
+use crate::fixtures::deadline::{pass, seconds, until};
 use crate::fixtures::relay::RelayConfig;
 
 const SEED: u64 = 40;
@@ -82,17 +83,18 @@ async fn ledger_is_exact(broker: &str, access: Access, mode: &str) {
         while !is_done.load(SeqCst) {
             run(&mut conn, &format!("BEGIN; {CHANGE}; {}", if rng.u8(..10) == 0 { "ROLLBACK" } else { "COMMIT" }))
                 .await;
-            pass(Duration::from_millis(30)).await;
+            pass(Duration::from_millis(workload(90, 90, 30))).await;
         }
     };
     let faults = async {
-        let (end, mut rng) =
-            (Instant::now() + seconds(if is_full() { 90 } else { 10 }), fastrand::Rng::with_seed(SEED));
+        until("events are handled", async || sink.number("SELECT count(*) FROM ledger").await > 0).await;
+
+        let end = Instant::now() + seconds(workload(0, 0, 90));
+        let mut rng = fastrand::Rng::with_seed(SEED);
         for step in (0..).take_while(|step| *step < 6 || Instant::now() < end) {
-            pass(Duration::from_millis(rng.u64(500..2_000))).await;
+            pass(Duration::from_millis(rng.u64(workload(300..1_000, 300..1_000, 500..2_000)))).await;
             if let Some(standby) = standby.take_if(|_| step == 5) {
                 let handled = "SELECT count(*) FROM ledger";
-                until("the primary has a ledger", async || sink.number(handled).await > 0).await;
                 sink.server().stop(Mode::Immediate).unwrap();
                 standby.promote().unwrap();
                 drop(sink.replace_server(standby));
@@ -129,32 +131,38 @@ async fn ledger_is_exact_on_rabbitmq() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn ledger_is_exact_on_nats() {
     Box::pin(ledger_is_exact("nats", Access::Direct, "single")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn ledger_is_exact_on_redis() {
     Box::pin(ledger_is_exact("redis", Access::Direct, "single")).await;
 }
 
 /// Kafka clients use the proxy only to bootstrap, so here only the processes fail.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn ledger_is_exact_on_kafka() {
     Box::pin(ledger_is_exact("kafka", Access::Direct, "single")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn ledger_is_exact_on_nats_behind_a_pooler() {
     Box::pin(ledger_is_exact("nats", Access::Pooler, "single")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn ledger_is_exact_on_nats_through_a_database_failover() {
     Box::pin(ledger_is_exact("nats", Access::Failover, "single")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn ledger_is_exact_on_nats_with_groups() {
     Box::pin(ledger_is_exact("nats", Access::Direct, "groups")).await;
 }

@@ -51,7 +51,7 @@ mod memory_log {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn missing_destination_is_an_error_that_names_it() {
+async fn missing_destination_is_named_on_rabbitmq_nats_kafka_redis_and_sqs() {
     for broker in ["rabbitmq", "nats", "kafka", "redis", "sqs"] {
         let existing = Subscription::provision(broker).await;
         existing.subscriber().check_subscription().await.unwrap();

@@ -15,6 +15,7 @@ use super::chaos::MISPLACED;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::relay::RelayConfig;
+use crate::operations::polling::{until_command, until_rows};
 
 const ACCOUNTS: i64 = 5;
 
@@ -102,16 +103,19 @@ async fn every_event_is_handled_in_order(broker: &str, has_groups: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn on_rabbitmq() {
     Box::pin(every_event_is_handled_in_order("rabbitmq", false)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn on_nats() {
     Box::pin(every_event_is_handled_in_order("nats", false)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn on_kafka() {
     Box::pin(every_event_is_handled_in_order("kafka", false)).await;
 }
@@ -139,7 +143,7 @@ async fn operator_ends_the_wait_after_a_rollback() {
         let output = config.call(arguments);
         String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    until("status names the wait", async || call(&["status"]).contains("handler_missing")).await;
+    until_command("status names the wait", async || call(&["status"]).contains("handler_missing")).await;
     let status = call(&["status"]);
     assert!(status.contains("handlers expire") && !status.contains("topic_paused"), "{status}");
     assert!(call(&["handlers", "list"]).contains("account new: "));
@@ -147,6 +151,6 @@ async fn operator_ends_the_wait_after_a_rollback() {
     assert!(call(&["handlers", "list", "--set", "database.schema=outbox"]).contains("add --outbox NAME"));
 
     assert!(call(&["handlers", "expire", "account", "new"]).contains("has expired"));
-    until("the aggregate continues", async || db.psql("SELECT version FROM ledger") == "2").await;
+    until_rows(&db.url(), "SELECT version FROM ledger", "2").await;
     assert_eq!(db.psql("SELECT event_type FROM consumer_ledger.dead_letters"), "new");
 }

@@ -5,8 +5,9 @@ use std::time::{Duration, SystemTime};
 
 use outbox_core::{Envelope, NewEvent, Payload};
 use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_fixtures::tier::workload;
 use outbox_testkit::proxy::FaultProxy;
-use outbox_testkit::services::postgres::Mode;
+use outbox_testkit::services::postgres::{Mode, Session};
 use outbox_testkit::subscriber_suite::Subscription as _;
 use tokio::process::{Child, Command};
 use tokio::task::block_in_place;
@@ -14,6 +15,7 @@ use tokio::task::block_in_place;
 use super::chaos::MISPLACED;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, until};
+use crate::operations::polling::until_rows;
 
 const ACCOUNTS: i64 = 7;
 const HANDLED: &str = "SELECT count(*) FROM ledger";
@@ -28,9 +30,16 @@ const STATE: &str = "
 struct Producer {
     broker: Connected,
     sent: AtomicI64,
+    /// Continuous traffic pauses at this count, so that a slow machine does not build up a backlog.
+    allowed: AtomicI64,
 }
 
 impl Producer {
+    /// Allows enough traffic for the next stage of the scenario.
+    fn allow_more(&self) {
+        self.allowed.store(self.sent.load(SeqCst) + workload(200, 200, 100_000), SeqCst);
+    }
+
     /// Gives each account its next version.
     async fn send_round(&self) {
         let version = self.sent.fetch_add(ACCOUNTS, SeqCst) / ACCOUNTS + 1;
@@ -44,9 +53,10 @@ impl Producer {
 
     async fn expect_exact_ledger(&self, db: &Database) {
         let sent = self.sent.load(SeqCst);
+        let mut session = Session::new(&db.url());
         let mut last = String::new();
         until("every event is handled", async || {
-            let state = db.psql(STATE);
+            let state = block_in_place(|| session.query(STATE)).unwrap();
             if state != last {
                 println!("{sent} sent, {state}");
             }
@@ -65,14 +75,10 @@ fn start_consumers(database_url: &str, Subscription { broker, url, name }: &Subs
     [command.spawn().unwrap(), command.spawn().unwrap()]
 }
 
-async fn handle_more(db: &Database, events: i64) {
-    let target = db.number(HANDLED).await + events;
-    until("events are handled", async || db.number(HANDLED).await >= target).await;
-}
-
 async fn ledger_is_exact(broker: &str, mode: &str) {
     let subscription = Subscription::provision(broker).await;
-    let producer = Producer { broker: Connected(subscription.clone(), subscription.publisher()), sent: 0.into() };
+    let broker = Connected(subscription.clone(), subscription.publisher());
+    let producer = Producer { broker, sent: 0.into(), allowed: 0.into() };
     let mut db = Database::own().await;
     db.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
     let primary = db.authority();
@@ -85,25 +91,31 @@ async fn ledger_is_exact(broker: &str, mode: &str) {
     let is_done = AtomicBool::new(false);
     let produce = async {
         while !is_done.load(SeqCst) {
-            producer.send_round().await;
+            if producer.sent.load(SeqCst) < producer.allowed.load(SeqCst) {
+                producer.send_round().await;
+            }
             pass(Duration::from_millis(50)).await;
         }
     };
     let fail_over = async {
-        handle_more(&db, 50).await;
-        let has_ledger = async || block_in_place(|| standby.psql(HANDLED)).is_ok_and(|count| count != "0");
-        until("the standby has events", has_ledger).await;
+        producer.allow_more();
+        until("events are handled", async || db.number(HANDLED).await >= 50).await;
+        until_rows(&standby.url(), "SELECT count(*) > 0 FROM ledger", "t").await;
         replication.hold_replies();
         let replicated = db.number(RECEIVED).await;
+        producer.allow_more();
         until("the standby is behind", async || db.number(HANDLED).await > replicated + 50).await;
         let lost =
             db.number(RECEIVED).await - block_in_place(|| standby.psql(RECEIVED)).unwrap().parse::<i64>().unwrap();
         assert!(lost > 0);
+        producer.allow_more();
         block_in_place(|| db.server().stop(Mode::Immediate)).unwrap();
         replication.cut();
         block_in_place(|| standby.promote()).unwrap();
         drop(db.replace_server(standby));
-        handle_more(&db, lost + 50).await;
+        producer.allow_more();
+        let target = producer.sent.load(SeqCst) + 50;
+        until("the lost events and new ones are handled", async || db.number(HANDLED).await >= target).await;
         is_done.store(true, SeqCst);
     };
     tokio::join!(produce, fail_over);
@@ -134,6 +146,7 @@ async fn ledger_is_exact(broker: &str, mode: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn ledger_is_exact_on_kafka() {
     Box::pin(ledger_is_exact("kafka", "single")).await;
 }
@@ -144,6 +157,7 @@ async fn ledger_is_exact_on_nats() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn ledger_is_exact_on_redis() {
     Box::pin(ledger_is_exact("redis", "single")).await;
 }
@@ -154,6 +168,7 @@ async fn ledger_is_exact_on_redis_with_groups() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn ledger_is_exact_on_nats_with_a_batch_handler() {
     Box::pin(ledger_is_exact("nats", "batch")).await;
 }

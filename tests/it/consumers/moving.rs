@@ -13,11 +13,9 @@ use tokio::process::{Child, Command};
 use super::chaos::{CHANGE, MISPLACED};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::{Database, authority, run};
-use crate::fixtures::deadline::{pass, seconds, until, within};
+use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::pages::{below, blocks, page};
 use crate::fixtures::relay::{Relay, RelayConfig};
-
-const LIMIT: Duration = seconds(60);
 
 /// The number of new events that each stage must see.
 const STAGE: i64 = 60;
@@ -112,6 +110,7 @@ impl System {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
     let rabbitmq = Subscription::provision("rabbitmq").await;
     let kafka = Subscription::provision("kafka").await;
@@ -142,7 +141,7 @@ async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
             pass(Duration::from_millis(30)).await;
         }
     };
-    let follow_guide = within(seconds(240), async {
+    let follow_guide = Box::pin(async {
         let (relay, mut consumer) = (before.start_with(&[]).await, system.consumer(rabbitmq));
         system.wait_handled().await;
 

@@ -9,7 +9,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{guarded, until};
+use crate::operations::polling::until_rows;
 
 #[derive(serde::Deserialize, outbox_core::Event)]
 #[event(aggregate_type = "account", event_type = "changed")]
@@ -32,6 +33,10 @@ impl Running {
         let (health, stop) = (consumer.health(), CancellationToken::new());
         let task = AbortOnDropHandle::new(tokio::spawn(consumer.run(stop.clone().cancelled_owned())));
         Self { health, stop, task }
+    }
+
+    fn is_refused(&self) -> bool {
+        self.health.problem().is_some_and(|problem| problem.contains("consumer `first` receives"))
     }
 
     async fn stop(self) {
@@ -57,7 +62,25 @@ async fn publish(subscription: &Subscription, numbers: std::ops::RangeInclusive<
 
 async fn until_seen(db: &Database, consumer: &str, expected: &str) {
     let seen = format!("SELECT string_agg(number::text, ' ' ORDER BY place) FROM seen WHERE consumer = '{consumer}'");
-    until(expected, async || db.psql(&seen) == expected).await;
+    until_rows(&db.url(), &seen, expected).await;
+}
+
+/// Starts `second` after `first` has stopped. A replica that stalls while it stops leaves its claim behind, so a refusal
+/// repeats both steps.
+async fn replace_first(subscription: &Subscription, db: &Database) -> Running {
+    loop {
+        let second = Running::start("second", db, subscription.subscriber());
+        until("the claim is decided", async || second.health.is_ready() || second.is_refused()).await;
+        if !second.is_refused() {
+            return second;
+        }
+        second.stop().await;
+
+        db.psql("DELETE FROM inbox.replicas");
+        let first = Running::start("first", db, subscription.subscriber());
+        until("the first consumer receives", async || first.health.is_ready()).await;
+        first.stop().await;
+    }
 }
 
 async fn second_name_receives_only_if_it_starts_after_the_first_has_stopped(broker: &str) {
@@ -65,13 +88,12 @@ async fn second_name_receives_only_if_it_starts_after_the_first_has_stopped(brok
     let first = Running::start("first", &db, subscription.subscriber());
     until("the first consumer receives", async || first.health.is_ready()).await;
     let second = Running::start("second", &db, subscription.subscriber());
-    let is_refused = || second.health.problem().is_some_and(|problem| problem.contains("consumer `first` receives"));
-    until("the second consumer says why it waits", async || is_refused()).await;
+    until("the second consumer says why it waits", async || second.is_refused()).await;
     publish(&subscription, 1..=6).await;
     until_seen(&db, "first", "1 2 3 4 5 6").await;
     first.stop().await;
     second.stop().await;
-    let _replacement = Running::start("second", &db, subscription.subscriber());
+    let _replacement = guarded("a replacement is accepted", replace_first(&subscription, &db)).await;
     publish(&subscription, 7..=8).await;
     until_seen(&db, "second", "7 8").await;
 }
@@ -117,8 +139,9 @@ async fn refused_name_does_not_take_over_while_the_owner_restarts() {
 }
 
 macro_rules! on_brokers {
-    ($scenario:ident: $($test:ident = $broker:literal),*) => {$(
+    ($scenario:ident: $($(#[$tier:meta])* $test:ident = $broker:literal),*) => {$(
         #[tokio::test(flavor = "multi_thread")]
+        $(#[$tier])*
         async fn $test() {
             Box::pin($scenario($broker)).await;
         }
@@ -128,13 +151,17 @@ macro_rules! on_brokers {
 on_brokers!(second_name_receives_only_if_it_starts_after_the_first_has_stopped:
     shared_subscription_is_refused_on_rabbitmq = "rabbitmq",
     shared_subscription_is_refused_on_nats = "nats",
+    #[ignore = "runs with --full"]
     shared_subscription_is_refused_on_kafka = "kafka",
     shared_subscription_is_refused_on_redis = "redis",
+    #[ignore = "runs with --full"]
     shared_subscription_is_refused_on_sqs = "sqs"
 );
 
 on_brokers!(new_name_and_subscription_receive_the_past_and_the_future:
     projection_is_rebuilt_on_nats = "nats",
+    #[ignore = "runs with --full"]
     projection_is_rebuilt_on_kafka = "kafka",
+    #[ignore = "runs with --full"]
     projection_is_rebuilt_on_redis = "redis"
 );

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use outbox_fixtures::tier::workload;
 use outbox_testkit::services::{install, postgres, require};
 use serde_json::{Value, json};
 use tokio::task::block_in_place;
@@ -87,31 +88,51 @@ fn global_value(samples: &Samples, name: &str) -> Option<f64> {
 /// block or omit the gauge.
 async fn assert_scrape_is_cached(db: &Database, relay: &Relay) {
     let mut conn = db.connect().await;
-    run(&mut conn, "BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await;
-    assert_eq!(global_value(&parse(&relay.scrape().await), "outbox_events_pending"), Some(0.0));
-    run(&mut conn, "ROLLBACK").await;
+    // The lock also fails a sample that is due meanwhile, which omits the gauge until the next one.
+    until("a scrape has the gauge while the table is locked", async || {
+        run(&mut conn, "BEGIN; LOCK TABLE outbox.events IN ACCESS EXCLUSIVE MODE").await;
+        let pending = global_value(&parse(&relay.scrape().await), "outbox_events_pending");
+        run(&mut conn, "ROLLBACK").await;
+        pending == Some(0.0)
+    })
+    .await;
 }
 
-/// Inserts 3,000 events. Every tenth exceeds the webhook's size limit and has a unique event type.
+/// Inserts `$1` events. Every tenth exceeds the webhook's size limit and has a unique event type.
 const EVENTS: &str = "
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
     SELECT 'order', 'id-planted-' || n,
            CASE WHEN n % 10 = 0 THEN 'large \"one\" \\' || n ELSE 'order.placed' END,
            to_json(CASE WHEN n % 10 = 0 THEN repeat('payload-planted', 6000) ELSE 'payload-planted' END),
            '{\"secret\": \"header-planted\"}'
-      FROM generate_series(1, 3000) AS n";
+      FROM generate_series(1, $1) AS n";
+
+/// The outbox-wide gauges once the outbox is empty.
+const DRAINED: [(&str, f64); 7] = [
+    ("outbox_events_pending", 0.0),
+    ("outbox_events_pending_estimated", 0.0),
+    ("outbox_oldest_pending_age_seconds", 0.0),
+    ("outbox_retries_waiting", 0.0),
+    ("outbox_blocked_aggregates", 0.0),
+    ("outbox_unrouted_oldest_age_seconds", 0.0),
+    ("outbox_listener_up", 1.0),
+];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn metrics_report_relay_activity_and_are_still_served_while_the_database_is_down() {
+async fn metrics_report_relay_activity_pass_promtool_and_are_still_served_while_the_database_is_down() {
+    // More than 100 are rejected, so that their event types exceed the limit on series.
+    let events: i32 = workload(1_100, 1_100, 3_000);
+    let rejected = f64::from(events / 10);
+    let published = f64::from(events) - rejected;
     let mut db = Database::own().await;
     let config = RelayConfig::new(&db.url());
     let mut endpoint = WebhookEndpoint::own().await;
     endpoint.provision().await;
     let config = endpoint.configure(config).with("route.0.webhook.max_message_bytes", "64KiB");
     let config = config.with("route.0.webhook.authorization", "config-planted").with("route.0.name", "to \"all\"");
-    let relay = config.start().await;
+    let relay = config.with("route.0.webhook.request_timeout", "10m").start().await;
     relay.wait_owner().await;
-    run(&mut db.connect().await, EVENTS).await;
+    sqlx::query(EVENTS).bind(events).execute(&mut db.connect().await).await.unwrap();
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
 
     let route = ("route", "to \"all\"");
@@ -120,31 +141,21 @@ async fn metrics_report_relay_activity_and_are_still_served_while_the_database_i
     until("the gauges reflect the drained outbox", async || {
         last = relay.scrape().await;
         let samples = parse(&last);
-        global_value(&samples, "outbox_dead_letters") == Some(300.0)
-            && global_value(&samples, "outbox_events_pending") == Some(0.0)
+        global_value(&samples, "outbox_dead_letters") == Some(rejected)
+            && DRAINED.iter().all(|(gauge, expected)| global_value(&samples, gauge) == Some(*expected))
+            && global_value(&samples, "outbox_oldest_xmin_age_transactions").is_some()
+            && global_value(&samples, "outbox_events_dead_rows").is_some()
             && global_value(&samples, "outbox_oldest_writer_age_seconds").is_some_and(|age| age < 5.0)
     })
     .await;
     let samples = parse(&last);
-    assert_eq!(of_route(&samples, "outbox_events_published_total"), Some(2700.0));
-    assert_eq!(of_route(&samples, "outbox_delivery_latency_seconds_count"), Some(2700.0));
+    assert_eq!(of_route(&samples, "outbox_events_published_total"), Some(published));
+    assert_eq!(of_route(&samples, "outbox_delivery_latency_seconds_count"), Some(published));
     let dead = |kind| value(&samples, "outbox_dead_letters_total", &[route, ("kind", kind)]);
-    assert_eq!((dead("rejected"), dead("failed")), (Some(300.0), Some(0.0)));
+    assert_eq!((dead("rejected"), dead("failed")), (Some(rejected), Some(0.0)));
     let failed = samples.iter().filter(|((name, _), _)| name == "outbox_events_failed_total");
     let (types, failures) = failed.fold((0, 0.0), |(types, sum), (_, value)| (types + 1, sum + value));
-    assert_eq!((types, failures), (101, 300.0), "100 event types and one overflow series");
-    for (gauge, expected) in [
-        ("outbox_events_pending_estimated", 0.0),
-        ("outbox_oldest_pending_age_seconds", 0.0),
-        ("outbox_retries_waiting", 0.0),
-        ("outbox_blocked_aggregates", 0.0),
-        ("outbox_unrouted_oldest_age_seconds", 0.0),
-        ("outbox_listener_up", 1.0),
-    ] {
-        assert_eq!(global_value(&samples, gauge), Some(expected), "{gauge}");
-    }
-    assert!(global_value(&samples, "outbox_oldest_xmin_age_transactions").is_some());
-    assert!(global_value(&samples, "outbox_events_dead_rows").is_some());
+    assert_eq!((types, failures), (101, rejected), "100 event types and one overflow series");
     assert_eq!(of_route(&samples, "outbox_buckets_owned"), Some(64.0));
     assert_eq!(of_route(&samples, "outbox_breaker_state"), Some(0.0));
     assert!(samples.len() < 300, "{}", samples.len());
@@ -163,7 +174,7 @@ async fn metrics_report_relay_activity_and_are_still_served_while_the_database_i
             && global_value(&samples, "outbox_listener_up") == Some(0.0)
     })
     .await;
-    assert_eq!(of_route(&parse(&last), "outbox_events_published_total"), Some(2700.0));
+    assert_eq!(of_route(&parse(&last), "outbox_events_published_total"), Some(published));
 }
 
 /// One unrouted event is an hour old, and the transaction that inserts another stays open.
@@ -219,7 +230,7 @@ async fn alert_rules_pass_promtool_tests() {
 
 /// The test substitutes Grafana's variables, as Grafana does before a query reaches Prometheus.
 #[tokio::test(flavor = "multi_thread")]
-async fn dashboard_queries_are_valid_promql() {
+async fn dashboard_queries_pass_promtool() {
     let mut tool = promtool();
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/grafana/outbox.json");
     let dashboard: Value = serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap();

@@ -1,7 +1,8 @@
 //! Monitoring, graceful shutdown and the compatibility of commands.
 
 mod metrics;
-mod problems;
+pub(crate) mod polling;
+mod problems_with_promtool;
 mod released;
 mod shutdown;
 mod status;

@@ -39,6 +39,9 @@ impl Scenario {
         // These tests count the events in one relay's window, so they ignore `--relays`: they start a single relay and
         // keep the default lease.
         let config = config.with("relay.lease", "15s");
+        // A timeout would cause duplicates, which these tests count.
+        let config = config.with("route.0.rabbitmq.confirm_timeout", "1h").with("route.0.publish_timeout", "5h");
+        let config = config.with("route.0.rabbitmq.heartbeat", "1h");
         let consumer = queue.consume().await;
         load::prepare(&db).await;
         Self { db, to_database, to_broker, config, consumer, _queue: queue }
@@ -59,7 +62,6 @@ impl Scenario {
         // Use one channel, because the relay could not open a second one while the proxy holds back the broker's
         // replies.
         let config = self.config.clone().with("route.0.rabbitmq.channels", "1");
-        let config = config.with("route.0.rabbitmq.confirm_timeout", "1h").with("route.0.publish_timeout", "4h");
         let relay = self.relay(&config).await;
         self.to_broker.hold_replies();
         load::fill(&self.db, EVENTS, EVENTS).await;
@@ -171,13 +173,7 @@ async fn shutdown_interrupts_hanging_connect() {
         scenario.to_database.set_mode(database);
         scenario.to_broker.set_mode(to_broker);
         let hanging = if database == Mode::Blackhole { &scenario.to_database } else { &scenario.to_broker };
-        let relay = scenario
-            .config
-            .clone()
-            .with("route.0.rabbitmq.connect_timeout", "1h")
-            .with("route.0.publish_timeout", "4h")
-            .start_with(&[])
-            .await;
+        let relay = scenario.config.clone().with("route.0.rabbitmq.connect_timeout", "1h").start_with(&[]).await;
         hanging.wait_accepted(1).await;
         let (code, _) = scenario.stop(relay, &format!("database {database:?}, broker {to_broker:?}")).await;
         assert_eq!(code, Some(0));

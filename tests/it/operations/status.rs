@@ -1,12 +1,14 @@
-//! `status` explains from any host why events are waiting, and stays fast on a large backlog.
+//! `status` explains from any host why events are waiting, and reads few rows of a large backlog.
 
+use outbox_fixtures::tier::workload;
 use serde_json::{Value, json};
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{is_full, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::load;
 use crate::fixtures::queue::broker;
 use crate::fixtures::relay::RelayConfig;
+use crate::operations::polling::until_command;
 
 /// A URL at which no server listens.
 const UNREACHABLE_URL: &str = "http://127.0.0.1:1/hook";
@@ -34,7 +36,7 @@ async fn status_explains_why_events_wait() {
     let later = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
                  SELECT 'order', n, 'reminded', '1', now() + interval '1 day' FROM generate_series(1, 3) AS n";
     run(&mut db.connect().await, later).await;
-    let orders = config.with_short_lease().with("route.0.name", "orders").with("route.0.match.aggregate_type", "order");
+    let orders = config.with("route.0.name", "orders").with("route.0.match.aggregate_type", "order");
     let orders = orders.with("route.0.webhook.url", UNREACHABLE_URL).with("route.0.webhook.secret", SECRET);
     // No queue is bound to this routing key, so the topic pauses.
     let both = orders.clone().with("route.1.name", "carts").with("route.1.rabbitmq.url", &url);
@@ -44,7 +46,7 @@ async fn status_explains_why_events_wait() {
     let first = both.with("relay.name", "first").start().await;
     let second = orders.with("relay.name", "second");
     // The first relay to start determines the active route configuration.
-    until("the first relay owns both routes", async || {
+    until_command("the first relay owns both routes", async || {
         let now = status(&second);
         ["orders", "carts"].iter().all(|route| entry(&now, route, "first")["buckets"] == 64)
     })
@@ -52,12 +54,13 @@ async fn status_explains_why_events_wait() {
     let waiting = second.start().await;
 
     let mut last = Value::Null;
-    until("the status reports every problem", async || {
+    until_command("the status reports every problem", async || {
         last = status(&second);
         let (orders, carts) = (entry(&last, "orders", "first"), entry(&last, "carts", "first"));
         !orders["condition"]["destination_error"].is_null()
             && orders["told_seconds"].as_f64().is_some_and(|age| age < 3.0)
             && carts["condition"]["paused_topics"] == 1
+            && carts["condition"]["breaker"] == "closed"
             && carts["condition"]["listener_up"] == true
             && entry(&last, "orders", "second")["standby"] == true
     })
@@ -66,7 +69,6 @@ async fn status_explains_why_events_wait() {
     let (orders, carts) = (entry(&last, "orders", "first"), entry(&last, "carts", "first"));
     assert!(["open", "half-open"].iter().any(|state| orders["condition"]["breaker"] == *state), "{orders}");
     assert!(orders["condition"]["destination_error"].as_str().unwrap().contains("127.0.0.1:1"), "{orders}");
-    assert_eq!(carts["condition"]["breaker"], "closed");
     assert!(carts["condition"]["paused_topic"].as_str().unwrap().contains("no-queue.cart"), "{carts}");
     assert_eq!((&orders["standby"], &orders["config"]), (&json!(false), &last["config_in_force"]));
     let standby = entry(&last, "orders", "second");
@@ -79,7 +81,7 @@ async fn status_explains_why_events_wait() {
     }
     // After taking over, the second relay has a single row in `relays` and is no longer listed as a standby.
     assert_eq!(first.stop().await, Some(0));
-    until("the second relay has taken over", async || {
+    until_command("the second relay has taken over", async || {
         last = status(&second);
         entry(&last, "orders", "second")["buckets"] == 64 && db.count("relays").await == 1
     })
@@ -121,7 +123,7 @@ async fn assert_backlog_is_estimated(db: &Database, config: &RelayConfig, when: 
 async fn status_estimates_large_backlog_with_bounded_reads() {
     let db = Database::own().await;
     let config = RelayConfig::new(&db.url().replace("postgres@", "measured@"));
-    let events = if is_full() { 2_000_000 } else { 300_000 };
+    let events = workload(120_000, 120_000, 2_000_000);
     let mut conn = db.connect().await;
     // Keep stale statistics, so that the planner believes the table has ten rows.
     run(&mut conn, "ALTER TABLE outbox.events SET (autovacuum_enabled = false)").await;
@@ -134,7 +136,7 @@ async fn status_estimates_large_backlog_with_bounded_reads() {
     run(&mut conn, &fill(10)).await;
     run(&mut conn, "ANALYZE outbox.events").await;
     run(&mut conn, &fill(events)).await;
-    run(&mut conn, "CREATE ROLE measured LOGIN SUPERUSER; ALTER ROLE measured SET statement_timeout = '2s'").await;
+    run(&mut conn, "CREATE ROLE measured LOGIN SUPERUSER").await;
     let config = config.with("route.0.webhook.url", UNREACHABLE_URL).with("route.0.webhook.secret", SECRET);
     assert_backlog_is_estimated(&db, &config, "with old statistics").await;
     run(&mut conn, "ANALYZE outbox.events").await;

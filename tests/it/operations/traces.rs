@@ -13,6 +13,7 @@ use opentelemetry_proto::tonic::common::v1::any_value::Value;
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
 use opentelemetry_proto::tonic::trace::v1::{ResourceSpans, Span};
+use outbox_fixtures::tier::workload;
 use outbox_fixtures::tls::acceptor;
 use outbox_fixtures::webhook::{Options, Reply, serve};
 use outbox_testkit::certificates::{Authority, Validity};
@@ -111,6 +112,7 @@ async fn each_publish_attempt_of_sampled_event_exports_a_span() {
     endpoint.provision().await;
     endpoint.refuse(1);
     let config = with_collector(endpoint.configure(config), collector.address).with("relay.name", "shop");
+    let config = config.with("route.0.webhook.request_timeout", "10m");
     let begun = nanoseconds_now();
     let relay = config.start().await;
     insert(&db, 0..1, &sampled());
@@ -118,6 +120,7 @@ async fn each_publish_attempt_of_sampled_event_exports_a_span() {
     insert(&db, 1..2, &format!("00-{TRACE}-{PARENT}-00"));
     insert(&db, 2..3, "nonsense");
     until("all events arrive", || async { endpoint.received().len() == 3 }).await;
+    until("the spans arrive", async || collector.spans().len() >= 2).await;
     assert_eq!(relay.stop().await, Some(0));
     let ended = nanoseconds_now();
 
@@ -159,16 +162,17 @@ async fn each_publish_attempt_of_sampled_event_exports_a_span() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unresponsive_collector_blocks_neither_delivery_nor_shutdown() {
-    const EVENTS: usize = 20_000;
+    // Both counts exceed the exporter's queue of 8,192 spans.
+    let events: usize = workload(10_000, 10_000, 20_000);
     let db = Database::shared("traces_into_nothing");
     let config = RelayConfig::new(&db.url());
     // The kernel accepts connections on this socket, but the test never reads from them.
     let silent = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let config = with_collector(config, silent.local_addr().unwrap()).with("route.0.stdout", "{}");
     let mut relay = config.start().await;
-    insert(&db, 0..EVENTS, &sampled());
+    insert(&db, 0..events, &sampled());
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
-    assert_eq!(relay.output().lines().count(), EVENTS);
+    assert_eq!(relay.output().lines().count(), events);
     assert!(relay.logged("trace export") + relay.logged("trace collector") <= 1);
     relay.signal("TERM");
     assert_eq!(relay.exit_code().await, Some(0));
@@ -220,4 +224,19 @@ async fn otel_variables_configure_the_export() {
     let resource = texts(&received[0].resource.as_ref().unwrap().attributes);
     let found = ["service.name", "service.instance.id", "team"].map(|key| resource[key]);
     assert_eq!(found, ["orders", "pod-1", "shop"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shutdown_exports_pending_spans() {
+    let db = Database::shared("traces_flush");
+    let collector = Collector::at((Ipv4Addr::LOCALHOST, 0).into(), None).await;
+    let config = with_collector(RelayConfig::new(&db.url()), collector.address).with("route.0.stdout", "{}");
+    let mut relay = config.start_with(&[]).await;
+    insert(&db, 0..1, &sampled());
+    until("the event is printed", async || !relay.output().is_empty()).await;
+
+    relay.signal("TERM");
+    assert_eq!(relay.exit_code().await, Some(0));
+    // The final export has 2 s, which a stall can use up.
+    assert!(collector.spans().len() == 1 || relay.logged("final trace export timed out") == 1);
 }

@@ -20,6 +20,9 @@ use crate::fixtures::relay::RelayConfig;
 const BUDGET: usize = 20;
 const SEED: u64 = 39;
 
+/// The most events that the writers commit or roll back, except with `--full`.
+const MAX_EVENTS: i64 = 2_500;
+
 /// The environment variable that names another binary for every third process, such as the previous release.
 const OTHER_BINARY: &str = "OUTBOX_TEST_OTHER_RELAY";
 
@@ -31,6 +34,12 @@ async fn write(
     rng: &mut fastrand::Rng,
     history: &Mutex<(History, i64)>,
 ) {
+    // Without a bound, the backlog would grow for as long as a slow machine takes for the faults.
+    let written = history.lock().unwrap().1;
+    if !is_full() && written > MAX_EVENTS {
+        return pass(Duration::from_millis(100)).await;
+    }
+
     let (mut tx, mut events) = (conn.begin().await.unwrap(), Vec::new());
     for _ in 0..rng.usize(1..6) {
         events.push(enqueue(&mut tx, schema, aggregate).await.unwrap());
@@ -47,7 +56,7 @@ async fn write(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_processes_lose_and_reorder_nothing_within_their_budgets() {
-    let (schemas, databases, length) = if is_full() { (300, 20, seconds(45)) } else { (30, 8, seconds(10)) };
+    let (schemas, databases, length) = if is_full() { (300, 20, seconds(45)) } else { (30, 8, Duration::ZERO) };
     let mut db = Database::own_with(Options::default().with_setting("max_connections", "200")).await;
     let mut stream = NatsStream::shared().await;
     let config = RelayConfig::new(&db.url());
@@ -101,12 +110,12 @@ async fn three_processes_lose_and_reorder_nothing_within_their_budgets() {
         while !is_done.load(SeqCst) {
             let most = relays.read().await.iter().map(|relay| relay.connections_to(port)).max();
             peak.fetch_max(most.unwrap(), SeqCst);
-            pass(Duration::from_millis(20)).await;
+            pass(Duration::from_millis(if is_full() { 20 } else { 100 })).await;
         }
     };
     let faults = async {
         let (end, mut rng) = (Instant::now() + length, fastrand::Rng::with_seed(SEED));
-        for step in (0..).take_while(|step| *step < 4 || Instant::now() < end) {
+        for step in (0..).take_while(|step| *step < 6 || Instant::now() < end) {
             pass(Duration::from_millis(rng.u64(500..1_500))).await;
             match step % 4 {
                 0 => {

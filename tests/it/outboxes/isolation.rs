@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::Request;
@@ -14,8 +15,9 @@ use uuid::Uuid;
 
 use super::create_outbox;
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, until};
+use crate::fixtures::deadline::{is_full, pass, until};
 use crate::fixtures::relay::RelayConfig;
+use crate::operations::polling::until_command;
 
 struct Tenants {
     conn: PgConnection,
@@ -101,12 +103,15 @@ async fn failures_stay_isolated(is_many: bool) {
         let arguments = ["routes", change, route, "--reason", "maintenance", "--all-outboxes"];
         let output = config.call(&arguments[..arguments.len() - usize::from(!is_many)]);
         assert!(output.status.success(), "{output:?}");
+        String::from_utf8([output.stdout, output.stderr].concat()).unwrap()
     };
-    assert_eq!(relay.probe("/readyz").await.0, 503);
+    until("the dead route is not ready", async || relay.probe("/readyz").await.0 == 503).await;
+    // The command warns if the relay has not seen the pause within a few seconds.
+    until_command("the pause takes effect", async || !change_route("pause", "hooks").contains("warning")).await;
     change_route("pause", "dead");
-    change_route("pause", "hooks");
-    let held = tenants.enqueue_for_all("order").await;
     until("paused routes are ready", async || relay.probe("/readyz").await.0 == 200).await;
+    let held = tenants.enqueue_for_all("order").await;
+    pass(Duration::from_millis(500)).await;
     assert!(held.is_disjoint(&tenants.seen.lock().unwrap()));
     change_route("resume", "hooks");
     tenants.wait_seen(&held, "the route resumes").await;

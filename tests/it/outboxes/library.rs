@@ -14,10 +14,11 @@ use tokio_util::task::AbortOnDropHandle;
 use super::{create_outbox, enqueue};
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::until;
-use crate::fixtures::relay::WAIT_TIMEOUT;
 
 const DOORBELL_LOCKS: &str = "SELECT count(*) FROM pg_locks WHERE classid = 1869968482 AND mode = 'ExclusiveLock'
                                AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+
+const HOUR: Duration = Duration::from_secs(3_600);
 
 struct Running {
     health: PgOutboxesHealth,
@@ -63,7 +64,7 @@ async fn commit_wakes_a_sleeping_outbox_whose_name_cannot_be_forged() {
     let (db, builder) = tenants("outboxes_wake", 3).await;
     // Polling would take an hour, so only a notification can deliver the events.
     let builder = builder.with_sleep_after(Duration::ZERO);
-    let relay = Running::start(builder.with_poll_interval(Duration::from_secs(3_600)), RouteConfig::new("all"));
+    let relay = Running::start(builder.with_poll_interval(HOUR), RouteConfig::new("all"));
     let mut conn = db.connect().await;
     for schema in ["t1", "t2", "t1"] {
         until("all outboxes sleep", async || {
@@ -82,7 +83,8 @@ async fn commit_wakes_a_sleeping_outbox_whose_name_cannot_be_forged() {
 #[tokio::test(flavor = "multi_thread")]
 async fn outboxes_with_recent_work_keep_their_leases_and_get_scheduled_events() {
     let (db, builder) = tenants("outboxes_awake", 12).await;
-    let relay = Running::start(builder.with_max_connections(8), RouteConfig::new("all"));
+    let builder = builder.with_max_connections(8).with_sleep_after(HOUR);
+    let relay = Running::start(builder, RouteConfig::new("all").with_lease(HOUR));
     let mut conn = db.connect().await;
     for tenant in (0..12).cycle().take(36) {
         relay.wait_delivered(enqueue(&mut conn, &format!("t{tenant}"), "1").await.unwrap()).await;
@@ -102,7 +104,7 @@ async fn outboxes_with_recent_work_keep_their_leases_and_get_scheduled_events() 
 #[tokio::test(flavor = "multi_thread")]
 async fn sleeping_outbox_still_gets_scheduled_events_retries_and_retention() {
     let (db, builder) = tenants("outboxes_timers", 2).await;
-    let builder = builder.with_history(Duration::from_secs(3_600), Partition::Day).with_sleep_after(Duration::ZERO);
+    let builder = builder.with_history(HOUR, Partition::Day).with_sleep_after(Duration::ZERO);
     let relay = Running::start(builder, RouteConfig::new("all").with_on_dead(OnDead::Block));
     relay.publisher.set_script(|_, _| Scripted::fail(ErrorKind::Rejected));
     let mut conn = db.connect().await;
@@ -152,7 +154,7 @@ async fn failing_outboxes_are_named_and_do_not_starve_the_others() {
     relay.wait_state("t6", OutboxState::Failing, "lock").await;
     relay.wait_state("t0", OutboxState::Failing, "no such topic").await;
     relay.wait_delivered(enqueue(&mut conn, "t7", "1").await.unwrap()).await;
-    assert!(relay.health.is_ready() && relay.health.is_live(), "{:?}", relay.health.problem());
+    until("the relay is ready", async || relay.health.is_ready() && relay.health.is_live()).await;
     assert!(relay.health.metrics().contains(r#"outbox_named_failing{route="*",outbox="tempty"} 1"#));
 
     relay.publisher.set_script(|_, _| Scripted::Confirm);
@@ -190,7 +192,7 @@ async fn failed_discovery_keeps_the_previous_outboxes() {
 #[tokio::test(flavor = "multi_thread")]
 async fn locked_tenants_leave_connections_for_the_others() {
     let (db, builder) = tenants("outboxes_locked", 4).await;
-    let relay = Running::start(builder.with_max_connections(8), RouteConfig::new("all"));
+    let relay = Running::start(builder.with_max_connections(8).with_sleep_after(HOUR), RouteConfig::new("all"));
     let (mut conn, mut locker) = (db.connect().await, db.connect().await);
     for tenant in ["t0", "t1", "t2", "t3"] {
         relay.wait_delivered(enqueue(&mut conn, tenant, "1").await.unwrap()).await;
@@ -202,12 +204,10 @@ async fn locked_tenants_leave_connections_for_the_others() {
         // A notification makes the tenant's relay read.
         run(&mut conn, &format!("SELECT pg_notify('outbox_' || '{tenant}.events'::regclass::oid, '')")).await;
     }
-    // A wait without a lock timeout would end only with the statement, after 15 s or more.
     for _ in 0..10 {
-        let event = enqueue(&mut conn, "t3", "1").await.unwrap();
-        let is_delivered = async || relay.publisher.view(|view| view.times(event) > 0);
-        until("the other tenant delivers", is_delivered).await;
+        relay.wait_delivered(enqueue(&mut conn, "t3", "1").await.unwrap()).await;
     }
+    // A wait without a lock timeout would hold its connection until the statement times out, which is another error.
     relay.wait_state("t0", OutboxState::Failing, "lock").await;
     until("at most one connection waits", async || db.number(waiting).await <= 1).await;
     run(&mut locker, "COMMIT").await;

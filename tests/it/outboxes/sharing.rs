@@ -64,6 +64,7 @@ async fn added_processes_take_their_share_without_duplicates() {
     endpoint.provision().await;
     let query = format!("SELECT * FROM (VALUES {}) AS shards (name, schema, url)", rows.join(", "));
     let config = endpoint.configure(RelayConfig::new(&dbs[0].url())).with("outboxes.query", &query);
+    let config = config.with("route.0.webhook.request_timeout", "10m");
     let start = async |name: &str| config.clone().with("relay.name", name).start_with(&[]).await;
     let (history, is_done) = (Mutex::new(History::default()), AtomicBool::new(false));
 

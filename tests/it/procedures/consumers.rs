@@ -8,9 +8,9 @@ use outbox_fixtures::subscription::Subscription;
 use super::service::{Service, place, recipe, run, until_history};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::until;
 use crate::fixtures::destination::Destination as _;
 use crate::fixtures::relay::RelayConfig;
+use crate::operations::polling::until_rows;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recipes_work_for_a_configured_consumer_on_rabbitmq() {
@@ -41,6 +41,8 @@ async fn recipes_work_for_a_configured_consumer_on_rabbitmq() {
     service.until_handled(1).await;
 }
 
+const BILLED: &str = "SELECT string_agg(number::text, ' ' ORDER BY number) FROM invoices";
+
 #[derive(serde::Deserialize, outbox_core::Event)]
 #[event(aggregate_type = "order", event_type = "order.placed")]
 struct Placed(#[event(aggregate_id)] i32);
@@ -65,10 +67,8 @@ async fn recipes_work_for_a_rust_consumer_of_another_service_on_rabbitmq() {
         let builder = Consumer::builder(name, PgConfig::new(db.url()), subscription.subscriber());
         builder.handle(bill).with_history(Duration::from_hours(24)).build().unwrap()
     };
-    let until_billed = async |expected| {
-        let billed = || db.psql("SELECT string_agg(number::text, ' ' ORDER BY number) FROM invoices");
-        until(expected, async || billed() == expected).await;
-    };
+    let url = db.url();
+    let until_billed = |expected: &'static str| until_rows(&url, BILLED, expected);
 
     shop.psql("SELECT outbox.enqueue('order', '1', 'order.viewed', '1')");
     place(&shop, 1);

@@ -45,5 +45,5 @@ async fn leaves_no_copy_beside_running_relays_on_rabbitmq() {
 
     service.until_handled(1).await;
     expect(call(config, "routes resume partner"), 0, &[]);
-    until("the queue drains", async || db.psql("TABLE outbox_queue_partner.events").is_empty()).await;
+    until("the queue drains", async || db.number("SELECT count(*) FROM outbox_queue_partner.events").await == 0).await;
 }

@@ -7,6 +7,7 @@ use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
 use crate::fixtures::relay::RelayConfig;
+use crate::operations::polling::until_command;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nearly_full_nats_stream_is_a_warning_and_can_be_enlarged() {
@@ -22,7 +23,7 @@ async fn nearly_full_nats_stream_is_a_warning_and_can_be_enlarged() {
         || db.psql("SELECT outbox.enqueue('a', '1', 'b', to_json(repeat('x', 100000))) FROM generate_series(1, 9)");
     fill();
     let relay = config.start_with(&[]).await;
-    until("status warns", async || call(&config, "status").1.contains("nearly_full")).await;
+    until_command("status warns", async || call(&config, "status").1.contains("nearly_full")).await;
     expect(call(&config, "check --connect"), 0, &["86% of max_bytes"]);
     assert_eq!(relay.probe("/readyz").await.0, 200);
 

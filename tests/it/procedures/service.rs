@@ -87,7 +87,8 @@ pub(super) fn place(db: &Database, order: usize) -> String {
 
 pub(super) async fn until_history(db: &Database, schema: &str, events: usize) {
     let count = format!("SELECT count(*) FROM {schema}.history");
-    until(&format!("{count} gives {events}"), async || db.psql(&count) == events.to_string()).await;
+    let expected = i64::try_from(events).unwrap();
+    until(&format!("{count} gives {events}"), async || db.number(&count).await == expected).await;
 }
 
 /// Returns the block of a procedure.

@@ -9,14 +9,14 @@ use serde_json::Value;
 
 use super::service::{Service, place, recipe, run, until_history};
 use crate::fixtures::commands::{call, expect};
-use crate::fixtures::deadline::until;
+use crate::operations::polling::until_command;
 
 const VERIFY: &str = "inbox verify --outbox billing --since 2h --grace 0s";
 
 /// Expects exactly these of all `events` to be missing, and the printed command to bring them to `billing` alone.
 async fn repair(service: &Service, lost: &[String], events: usize) {
     let config = &service.config;
-    until("events are missing", async || call(config, VERIFY).1.contains("missing events: ")).await;
+    until_command("events are missing", async || call(config, VERIFY).1.contains("missing events: ")).await;
     let output = config.call(&VERIFY.split(' ').chain(["--output", "json"]).collect::<Vec<_>>());
     assert_eq!(output.status.code(), Some(1));
     let report = &serde_json::from_slice::<Value>(&output.stdout).unwrap()["items"][0];
@@ -24,7 +24,7 @@ async fn repair(service: &Service, lost: &[String], events: usize) {
     assert_eq!(listed.collect::<BTreeSet<_>>(), lost.iter().map(String::as_str).collect());
 
     expect(run(config, report["command"].as_str().unwrap()), 0, &[&format!("{} will be sent", lost.len())]);
-    until("nothing is missing", async || call(config, VERIFY).0 == 0).await;
+    until_command("nothing is missing", async || call(config, VERIFY).0 == 0).await;
     service.until_handled(events).await;
     // This follows the copies through the other consumer's queue.
     place(&service.db, 0);
@@ -42,7 +42,7 @@ async fn names_the_events_of_a_removed_rabbitmq_binding_and_of_a_restore() {
     place(db, 0);
     service.until_handled(1).await;
     let is_receiving = async || call(&service.config, "status --outbox billing").1.contains(": receiving");
-    until("the consumer has reported its source", is_receiving).await;
+    until_command("the consumer has reported its source", is_receiving).await;
     for order in 1..10 {
         place(db, order);
         expect(run(&service.config, &recipe("## Finding missing events", "sh")), 0, &["0 missing"]);
@@ -102,14 +102,14 @@ async fn never_passes_for_what_it_cannot_compare_on_rabbitmq() {
     let hooked = hooked.with("route.1.url", "http://127.0.0.1:1#signing=none");
     expect(call(&hooked, VERIFY), 0, &["2 arrived", "1 skipped"]);
     let mapped = config.clone().with("consumer.0.source.0.mapping", r#"{"always": true, "unordered": true}"#);
-    until("it names the mapping", async || call(&mapped, VERIFY).1.contains("a mapping with `always`")).await;
+    until_command("it names the mapping", async || call(&mapped, VERIFY).1.contains("a mapping with `always`")).await;
 
     assert_eq!(relay.stop().await, Some(0));
     expect(call(config, &format!("replay --event-id {second}")), 0, &[]);
     expect(call(config, VERIFY), 1, &["1 replayed events have not arrived"]);
     let rejecting = service.producer.clone().with("route.0.headers", r#"{"to": "{header:absent}"}"#);
     let relay = rejecting.start_with(&[]).await;
-    until("it is a dead letter", async || call(config, "dead-letters list").1.contains(&second)).await;
+    until_command("it is a dead letter", async || call(config, "dead-letters list").1.contains(&second)).await;
     assert_eq!(relay.stop().await, Some(0));
     expect(call(config, VERIFY), 1, &["1 replayed events have not arrived"]);
     db.psql(&format!("DELETE FROM outbox.history WHERE event_id = '{first}'"));
@@ -132,7 +132,7 @@ async fn offers_no_replay_of_events_handled_under_an_earlier_name_on_rabbitmq() 
     let _relay = renamed.start_with(&[]).await;
     let verify = || call(&renamed, &VERIFY.replace("billing", "invoices"));
     let cause = "the stopped consumer in schema consumer_billing";
-    until("it names the earlier consumer", async || verify().1.contains(cause)).await;
+    until_command("it names the earlier consumer", async || verify().1.contains(cause)).await;
     assert!(!verify().1.contains("outbox-relay replay"));
     expect(verify(), 1, &["0 missing", "1 unknown"]);
 }

@@ -4,13 +4,14 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use outbox_core::EventId;
+use outbox_fixtures::tier::workload;
 use serde_json::Value;
 use tokio::process::Command;
 
-use super::{LIMIT, QUEUED, endpoint, fan_out, receives_more};
+use super::{QUEUED, endpoint, fan_out, receives_more};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::Destination as _;
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
@@ -25,10 +26,11 @@ const PAUSES: &str = "SELECT count(*) FROM outbox_queue_partner.config_in_force 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
     // Both sizes are several times the relay's window.
-    let past_events: i64 = if is_full() { 100_000 } else { 10_000 };
+    let past_events: i64 = workload(3_000, 3_000, 100_000);
+    let window = workload("500", "500", "2000");
     let db = Database::shared("queues_backfill");
     let mut direct = endpoint().await;
-    let before = fan_out(&db.url(), &[("direct", &direct)]).with("history.keep", "7d");
+    let before = fan_out(&db.url(), &[("direct", &direct)]).with("history.keep", "7d").with("relay.window", window);
     let partner = [("name", "partner"), ("queue", "true"), ("stdout", "{}")];
     let add = |config: RelayConfig, (key, value)| config.with(&format!("route.0.destination.1.{key}"), value);
     let after = partner.into_iter().fold(before.clone(), add);
@@ -42,7 +44,7 @@ async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
              INSERT INTO aggregates SELECT aggregate, max(version) FROM ledger GROUP BY 1",
     );
     let old = before.start_with(&[]).await;
-    let writer = load::trickle(&db.url(), Duration::from_millis(20), 100);
+    let writer = load::trickle(&db.url(), Duration::from_millis(workload(60, 60, 20)), 100);
     receives_more(&direct, 20).await;
 
     expect(call(&after, "migrate up"), 0, &[]);
@@ -51,8 +53,8 @@ async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
         command.stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         command
     };
-    // The copy would take 50 s, so the kill interrupts it.
-    let mut interrupted = backfill().arg(format!("--rate={}", past_events / 50)).spawn().unwrap();
+    // The copy would take ten minutes, so the kill interrupts it.
+    let mut interrupted = backfill().arg(format!("--rate={}", past_events / 600)).spawn().unwrap();
     until("the queue is paused", async || db.number(PAUSES).await == 1).await;
     let new = after.start_with(&[]).await;
     receives_more(&direct, 20).await;

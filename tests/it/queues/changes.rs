@@ -3,16 +3,17 @@
 use outbox_core::{Selection, Store as _};
 use outbox_pg::{PgConfig, PgStore};
 
-use super::{LIMIT, QUEUED, TRICKLE, assert_complete, endpoint, fan_out, receives_more, reports};
+use super::{QUEUED, TRICKLE, assert_complete, endpoint, fan_out, receives_more, reports};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::destination::Restartable as _;
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
+use crate::operations::polling::until_command;
 
 /// Outlasts a stall. If the old relay's lease expired, the new one would take over instead of standing by.
-const LEASE: &str = "6s";
+const LEASE: &str = "15s";
 
 /// Starts a relay, and stops the old one once the new one is ready.
 async fn roll_out(old: Relay, config: &RelayConfig) -> Relay {
@@ -58,7 +59,7 @@ async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     receives_more(&direct, 10).await;
     assert!(db.number(QUEUED).await > queued, "the destination stays queued");
     relay.wait_owner().await;
-    until("status says why", async || call(&off, "status").1.contains("queue_stuck")).await;
+    until_command("status says why", async || call(&off, "status").1.contains("queue_stuck")).await;
 
     expect(call(&off, "routes resume partner"), 0, &["resumed"]);
     let active = "SELECT jsonb_array_length(queues::jsonb -> 'active')::bigint FROM outbox.config_in_force";
@@ -67,7 +68,7 @@ async fn turning_the_queue_on_and_off_in_rolling_deploys_keeps_the_order() {
     writer.stop().await;
     assert_complete(&db, &mut direct).await;
     assert_complete(&db, &mut partner).await;
-    until("no problem is left", async || call(&off, "status --exit-code").0 == 0).await;
+    until_command("no problem is left", async || call(&off, "status --exit-code").0 == 0).await;
     assert_eq!(relay.stop().await, Some(0));
 }
 
@@ -90,7 +91,7 @@ async fn renaming_a_queued_destination_halts_the_rollout() {
                 && body["reason"].to_string().contains("renames the queued destination `partner`")
         })
         .await;
-        until("status says why", async || call(&queued, "status").1.contains("renames the queued")).await;
+        until_command("status says why", async || call(&queued, "status").1.contains("renames the queued")).await;
     }
 }
 
@@ -126,9 +127,9 @@ async fn events_of_a_former_destination_hold_only_a_route_that_could_overtake_th
     let relay = removed.start_with(&[]).await;
     until("the other destination continues", async || direct.received().len() == 20).await;
     reports(&relay, "queue_stranded").await;
-    until("status says so", async || call(&removed, "status").1.contains("queue_stranded")).await;
+    until_command("status says so", async || call(&removed, "status").1.contains("queue_stranded")).await;
     db.psql("DROP SCHEMA outbox_queue_partner CASCADE");
-    until("no problem is left", async || call(&removed, "status --exit-code").0 == 0).await;
+    until_command("no problem is left", async || call(&removed, "status --exit-code").0 == 0).await;
     assert_eq!(relay.stop().await, Some(0));
     assert!(unaware.acquire(&Selection::everything("orders"), seconds(3)).await.unwrap().owned().is_some());
 }

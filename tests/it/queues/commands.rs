@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 
-use super::{LIMIT, QUEUED, endpoint, fan_out};
+use super::{QUEUED, endpoint, fan_out};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;

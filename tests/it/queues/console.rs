@@ -8,6 +8,7 @@ use axum::body::{Body, to_bytes};
 use axum::http::Request;
 use outbox_consumer::{Consumer, Context, HandlerResult};
 use outbox_core::{ErrorKind, PublishError};
+use outbox_fixtures::wait::guard;
 use outbox_pg::{Partition, PgConfig};
 use outbox_relay::http::{AdminRouter, Auth, User};
 use outbox_relay::{Destination, PgRelay, Service, url};
@@ -16,7 +17,6 @@ use serde_json::Value;
 use tokio::time::Instant;
 use tower_service::Service as _;
 
-use super::LIMIT;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, seconds};
 
@@ -33,7 +33,7 @@ async fn bill(_: Placed, _: &mut Context) -> HandlerResult {
 
 /// Waits until the response is as expected, and returns it.
 async fn responds(router: &Router, path: &str, is_expected: impl Fn(&str) -> bool) -> String {
-    let deadline = Instant::now() + LIMIT;
+    let deadline = Instant::now() + guard();
     loop {
         let request = Request::get(path).header("host", "localhost").extension(User::reader("test"));
         let response = router.clone().call(request.body(Body::empty()).unwrap()).await.unwrap();

@@ -10,7 +10,7 @@ use outbox_testkit::memory::MemoryPublisher;
 use outbox_testkit::services::postgres::Mode;
 use tokio::task::block_in_place;
 
-use super::{LIMIT, QUEUED};
+use super::QUEUED;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::load;

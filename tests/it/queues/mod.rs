@@ -11,12 +11,10 @@ mod released;
 use std::time::Duration;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
-
-const LIMIT: Duration = seconds(120);
 
 /// The gap between a writer's events. On a busy machine, an unoptimized relay would never catch up with a short one.
 const TRICKLE: Duration = Duration::from_millis(200);

@@ -1,18 +1,18 @@
 //! One of three destinations fails, and the others continue.
 
-use super::{LIMIT, QUEUED, TRICKLE, assert_complete, endpoint, fan_out, receives_more};
+use super::{QUEUED, TRICKLE, assert_complete, endpoint, fan_out, receives_more};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::destination::Restartable as _;
 use crate::fixtures::load;
+use crate::operations::polling::until_command;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through_a_kill() {
     let db = Database::shared("queues_outage");
     let (mut direct, mut other, mut partner) = (endpoint().await, endpoint().await, endpoint().await);
-    let config =
-        fan_out(&db.url(), &[("direct", &direct), ("other+", &other), ("partner+", &partner)]).with_short_lease();
+    let config = fan_out(&db.url(), &[("direct", &direct), ("other+", &other), ("partner+", &partner)]);
     load::prepare(&db).await;
     expect(call(&config, "migrate up"), 0, &["schema outbox_queue_partner: "]);
     let relay = config.start_with(&[]).await;
@@ -33,7 +33,7 @@ async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through
     })
     .await;
     let is_named = async || call(&config, "status --exit-code").1.contains("broker_unavailable (route partner");
-    until("status names the destination", is_named).await;
+    until_command("status names the destination", is_named).await;
     assert!(relay.scrape().await.contains("outbox_breaker_state{outbox=\"partner\",route=\"partner\"}"));
     assert_eq!(relay.probe("/api/v1/status").await.1["schema"], "outbox");
     assert_eq!(relay.probe("/api/v1/status?outbox=partner").await.1["schema"], "outbox_queue_partner");

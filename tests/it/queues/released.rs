@@ -1,6 +1,6 @@
 //! Compatibility with the queue that an earlier release creates and fills.
 
-use super::{LIMIT, QUEUED, assert_complete, endpoint, fan_out};
+use super::{QUEUED, assert_complete, endpoint, fan_out};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;

@@ -4,13 +4,14 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use outbox_fixtures::subscription::Subscription;
+use outbox_fixtures::tier::workload;
 use outbox_testkit::proxy::FaultProxy;
 use tokio::time::Instant;
 
 use super::{Handler, Language, TABLES, source};
 use crate::consumers::chaos::{MISPLACED, publishing_to};
 use crate::fixtures::database::{Database, authority, run};
-use crate::fixtures::deadline::{is_full, pass, seconds, until};
+use crate::fixtures::deadline::{pass, seconds, until};
 use crate::fixtures::relay::RelayConfig;
 
 const SEED: u64 = 73;
@@ -56,11 +57,11 @@ async fn ledger_is_exact(broker: &str) {
         let mut conn = producer.connect().await;
         while !is_done.load(SeqCst) {
             run(&mut conn, CHANGE).await;
-            pass(Duration::from_millis(60)).await;
+            pass(Duration::from_millis(workload(150, 150, 60))).await;
         }
     };
     let faults = async {
-        let (end, mut rng) = (Instant::now() + seconds(if is_full() { 90 } else { 0 }), fastrand::Rng::with_seed(SEED));
+        let (end, mut rng) = (Instant::now() + seconds(workload(0, 0, 90)), fastrand::Rng::with_seed(SEED));
         for (step, fault) in FAULTS.into_iter().cycle().enumerate() {
             if step >= FAULTS.len() && Instant::now() >= end {
                 break;
@@ -103,11 +104,13 @@ async fn ledger_is_exact(broker: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn python_ledger_is_exact_on_rabbitmq() {
     Box::pin(ledger_is_exact("rabbitmq")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn python_ledger_is_exact_on_nats() {
     Box::pin(ledger_is_exact("nats")).await;
 }

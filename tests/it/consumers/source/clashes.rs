@@ -12,6 +12,7 @@ use super::{call, event, publish, source};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
 use crate::fixtures::relay::Relay;
+use crate::operations::polling::until_command;
 
 /// Waits for `count` events, and returns one member of each.
 async fn printed(relay: &Relay, count: usize, pointer: &str) -> Vec<Value> {
@@ -43,7 +44,7 @@ async fn copies_of_one_events_headers_on_kafka_are_each_kept_once() {
     for always in [false, true] {
         let (subscription, db) = (Subscription::provision("kafka").await, Database::shared("copies"));
         let config = source(&db, &subscription).with("route.0.stdout", "{}").with("source.mapping", &mapping(always));
-        let relay = config.clone().with_short_lease().start_with(&[]).await;
+        let relay = config.start_with(&[]).await;
         let original = event(1, "order.placed", "{}");
         // The first copy has left the local queue when the others arrive.
         publish(&subscription, &[line_of(&original, 1, 0)]).await;
@@ -55,7 +56,8 @@ async fn copies_of_one_events_headers_on_kafka_are_each_kept_once() {
         assert_eq!(printed(&relay, 3, "/event_type").await, [if always { "line" } else { "order.placed" }; 3]);
         assert_eq!(relay.logged("mapping.always"), usize::from(!always));
         if !always {
-            until("status names the key", async || call(&config, &["status"], 0).contains("mapping.always")).await;
+            until_command("status names the key", async || call(&config, &["status"], 0).contains("mapping.always"))
+                .await;
             // The relay's own retry has another position, and no other ID.
             let repeated = event(1, "repeated", "{}");
             publish(&subscription, &[repeated.clone(), repeated, event(1, "last", "{}")]).await;

@@ -8,13 +8,14 @@ use super::{call, placed, publish, source, wait_for};
 use crate::fixtures::database::{Database, authority};
 use crate::fixtures::deadline::until;
 use crate::fixtures::relay::RelayConfig;
+use crate::operations::polling::until_command;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_role_receives_from_nats_and_every_interface_says_why_it_cannot() {
     let (direct, db) = (Subscription::provision("nats").await, Database::own().await);
     let proxy = FaultProxy::start(authority(&direct.url)).await.unwrap();
     let subscription = Subscription { url: proxy.url_for(&direct.url), ..direct.clone() };
-    let admin = source(&db, &subscription).with("route.0.stdout", "{}").with_short_lease();
+    let admin = source(&db, &subscription).with("route.0.stdout", "{}");
     db.psql(&call(&admin, &["migrate", "roles"], 0));
     db.psql("CREATE ROLE billing LOGIN IN ROLE consumer_billing_relay; REVOKE INSERT ON inbox.processed_events FROM consumer_billing_relay");
     let config = admin.clone().with("database.url", &format!("postgres://billing@{}/postgres", db.authority()));
@@ -25,13 +26,15 @@ async fn relay_role_receives_from_nats_and_every_interface_says_why_it_cannot() 
     let relay = config.start_with(&[]).await;
     publish(&direct, &[placed(1, 7)]).await;
     until("the event is delivered", async || relay.output().contains(r#""order": 7"#)).await;
-    until("status names the source", async || call(&config, &["status"], 0).contains(": receiving")).await;
-    assert!(relay.scrape().await.contains("outbox_consumer_received_total{route=\"billing\"} 1\n"));
+    until_command("status names the source", async || call(&config, &["status"], 0).contains(": receiving")).await;
+    // NATS delivers the message again if the relay stalls before it acknowledges.
+    let received = r#"outbox_consumer_received_total{route="billing"} "#;
+    assert!(relay.scrape().await.lines().any(|line| line.strip_prefix(received).is_some_and(|count| count != "0")));
     assert_eq!(db.psql("SELECT count(*) FROM inbox.replicas"), "2", "the subscription and the schema are claimed");
 
     drop(proxy);
     assert!(call(&config, &["check", "--connect"], 1).contains("source: error: NATS consumer"));
-    until("status says why", async || call(&config, &["status"], 0).contains("intake_failing")).await;
+    until_command("status says why", async || call(&config, &["status"], 0).contains("intake_failing")).await;
     let (status, ready) = relay.probe("/readyz").await;
     assert!(status == 503 && ready["reason"].as_str().unwrap().contains("intake_failing"), "{ready}");
     let page = relay.http_get("/ui/", "").await.1;

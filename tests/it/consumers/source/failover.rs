@@ -7,7 +7,7 @@ use tokio::task::block_in_place;
 
 use super::{Handler, INVOICES, Language, TABLES, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::until;
+use crate::operations::polling::until_rows;
 
 const QUEUED: &str = "SELECT count(*) FROM consumer_billing.events";
 const OWNED: &str = "SELECT count(owner) > 0 AND count(owner) = count(*) FROM consumer_billing.buckets";
@@ -24,14 +24,13 @@ async fn python_handler_repeats_a_lost_write_on_redis() {
     let responses = FaultProxy::start(format!("127.0.0.1:{}", handler.port)).await.unwrap();
     let config = Handler { port: responses.addr().port(), ..handler }.route(source(&db, &subscription));
     let config = config.with("database.url", &relay_address.url_for(&db.url()));
-    // The lease and the handler's request must outlast the failover.
-    let config = config.with("relay.lease", "120s").with("route.0.webhook.request_timeout", "120s");
+    // The lease must outlast the failover.
+    let config = config.with("relay.lease", "10m");
     let standby = block_in_place(|| db.server().start_standby(&replication.addr().to_string()).unwrap());
     publish(&subscription, &[placed(1, 1)]).await;
     let relay = config.start_with(&[]).await;
-    let standby_gives = |query, expected| block_in_place(|| standby.psql(query)).is_ok_and(|found| found == expected);
-    until("the standby has the event and leases", async || standby_gives(QUEUED, "1") && standby_gives(OWNED, "t"))
-        .await;
+    until_rows(&standby.url(), QUEUED, "1").await;
+    until_rows(&standby.url(), OWNED, "t").await;
 
     // The invoice commits on the primary alone.
     replication.hold_replies();

@@ -5,15 +5,17 @@ use outbox_fixtures::subscription::{Connected, Subscription};
 use outbox_testkit::subscriber_suite::Subscription as _;
 use tokio::task::block_in_place;
 
-use super::{call, placed, publish, source, wait_for};
+use super::{call, placed, publish, source, subscriber_url, wait_for};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
 use crate::fixtures::relay::{Relay, RelayConfig};
+use crate::operations::polling::until_command;
 
 const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
 const POSITIONS: &str = "SELECT count(*) > 0 FROM consumer_billing.positions";
 const GAP: &str = r#"code="messages_lost""#;
 
+/// The lease is short because `status` reads what a relay reports with each renewal.
 fn printing(db: &Database, subscription: &Subscription) -> RelayConfig {
     source(db, subscription).with("route.0.stdout", "{}").with_short_lease()
 }
@@ -23,8 +25,13 @@ fn orders(numbers: std::ops::Range<i64>) -> Vec<Envelope> {
 }
 
 async fn wait_for_status(config: &RelayConfig, text: &str) -> String {
-    until(text, async || call(config, &["status"], 0).contains(text)).await;
-    call(config, &["status"], 0)
+    let mut status = String::new();
+    until_command(text, async || {
+        status = call(config, &["status"], 0);
+        status.contains(text)
+    })
+    .await;
+    status
 }
 
 async fn pages_for_gap(relay: &Relay) -> bool {
@@ -60,6 +67,7 @@ async fn gap_is_reported_until_acknowledged(broker: &str, range: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn on_kafka() {
     Box::pin(gap_is_reported_until_acknowledged("kafka", "3 to 7 in partition")).await;
 }
@@ -109,7 +117,7 @@ async fn source_on_nats_works_without_the_table_and_says_so() {
     publish(&subscription, &orders(0..2)).await;
     wait_for(&db, RECEIVED, "2").await;
     wait_for_status(&config, "positions_untracked").await;
-    assert_eq!(relay.probe("/readyz").await.0, 200);
+    until("the replica is ready", async || relay.probe("/readyz").await.0 == 200).await;
 
     call(&config, &["migrate", "up"], 0);
     call(&config, &["migrate", "status"], 0);
@@ -125,17 +133,17 @@ async fn check_warns_of_an_asynchronous_standby_with_rabbitmq() {
     assert!(!warns());
     let primary = db.authority();
     let _standby = block_in_place(|| db.server().start_standby(&primary).unwrap());
-    assert!(warns());
+    until_command("an asynchronous standby is a risk", async || warns()).await;
     db.psql("ALTER SYSTEM SET synchronous_standby_names = '*'");
     db.psql("SELECT pg_reload_conf()");
-    until("a synchronous standby is safe", async || !warns()).await;
+    until_command("a synchronous standby is safe", async || !warns()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn source_stands_by_with_growing_lag_while_rabbitmq_waits_for_another_consumer() {
     let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("standby"));
     let config = printing(&db, &subscription);
-    let url = format!("{}&prefetch=1", subscription.urls()[1]);
+    let url = format!("{}&prefetch=1", subscriber_url(&subscription));
     let mut frozen = outbox_relay::url::subscriber(&url).unwrap();
     frozen.receive(1).await.unwrap();
     let _relay = config.start_with(&[]).await;

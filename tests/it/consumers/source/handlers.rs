@@ -15,7 +15,7 @@ async fn handler_bills_rejects_and_waits(language: Language, broker: &str) {
     let (subscription, db) = (Subscription::provision(broker).await, Database::shared("source_handler"));
     db.psql(&format!("{TABLES}; ALTER TABLE invoices ADD CONSTRAINT unlucky CHECK (order_id <> 13)"));
     let handler = Handler::new(language);
-    let config = handler.route(source(&db, &subscription)).with_short_lease().with("relay.max_attempts", "1");
+    let config = handler.route(source(&db, &subscription)).with("relay.max_attempts", "1");
     let config = config.with("route.0.match.event_type", "order.p*").with("route.1.name", "rest");
     let config = config.with("route.1.discard", "{}");
     let first = placed(1, 1);
@@ -53,12 +53,13 @@ async fn python_on_redis() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn python_on_the_sqs_emulator() {
     Box::pin(handler_bills_rejects_and_waits(Language::Python, "sqs")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_on_rabbitmq() {
+async fn nodejs_on_rabbitmq() {
     Box::pin(handler_bills_rejects_and_waits(Language::Node, "rabbitmq")).await;
 }
 
@@ -92,7 +93,7 @@ async fn python_takes_a_read_only_database_for_an_outage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_takes_a_read_only_database_for_an_outage() {
+async fn nodejs_takes_a_read_only_database_for_an_outage() {
     read_only_database_is_an_outage(Language::Node).await;
 }
 
@@ -108,7 +109,7 @@ async fn python_bug_on_a_quiet_route_is_a_retry_at_once_on_nats() {
     wait_for(&db, "SELECT attempts FROM consumer_billing.retries", "1").await;
     assert!(call(&config, &["status"], 0).contains("retrying: 1 event"));
     assert!(call(&config, &["retries", "list"], 0).contains("500"));
-    assert_eq!(relay.reason().await, "");
+    until("the route is ready", async || relay.reason().await.is_empty()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,7 +117,7 @@ async fn full_queue_leaves_the_backlog_in_nats_and_a_bridge_to_redis_keeps_its_o
     let (from, to) = (Subscription::provision("nats").await, Subscription::provision("redis").await);
     let db = Database::shared("source_bridge");
     let config = source(&db, &from).with("source.max_backlog", "10").with("route.0.name", "bridge");
-    let config = config.with("route.0.redis.stream", &to.name).with_short_lease();
+    let config = config.with("route.0.redis.stream", &to.name);
     let events: Vec<_> = (1..=40).map(|order| placed(1, order)).collect();
     publish(&from, &events).await;
     let stuck = config.clone().with("route.0.redis.url", "redis://127.0.0.1:1").start_with(&[]).await;

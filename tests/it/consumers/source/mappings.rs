@@ -17,7 +17,7 @@ async fn plain_client_is_handled_once_the_mapping_is_right(broker: &str) {
     db.psql(TABLES);
     let handler = Handler::new(Language::Node);
     let _process = handler.start(&db.url());
-    let config = handler.route(source(&db, &subscription)).with_short_lease();
+    let config = handler.route(source(&db, &subscription));
     let client = Connected(subscription.clone(), subscription.publisher());
     let body = |order: u32| format!(r#"{{"pattern":"order.placed","data":{{"orderId":7,"order":{order}}}}}"#);
     for order in [1, 2, 2] {
@@ -42,13 +42,13 @@ async fn plain_client_is_handled_once_the_mapping_is_right(broker: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn node_handles_a_plain_client_of_redis() {
+async fn nodejs_handles_a_plain_client_of_redis() {
     Box::pin(plain_client_is_handled_once_the_mapping_is_right("redis")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "repeats the scenario on the other brokers"]
-async fn node_handles_plain_clients_of_kafka_nats_rabbitmq_and_sqs() {
+async fn nodejs_handles_plain_clients_of_kafka_nats_rabbitmq_and_sqs() {
     for broker in ["kafka", "nats", "rabbitmq", "sqs"] {
         Box::pin(plain_client_is_handled_once_the_mapping_is_right(broker)).await;
     }
@@ -67,7 +67,7 @@ const client = new ClientRMQ({ urls: [url], queue, noAssert: true });
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads NestJS"]
-async fn node_handles_nestjs_on_rabbitmq() {
+async fn nodejs_handles_nestjs_on_rabbitmq() {
     let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("source_nestjs"));
     db.psql(TABLES);
     let packages = block_in_place(|| require("node", drivers::nestjs(&|_| {})));

@@ -21,8 +21,8 @@ use tokio::process::{Child, Command};
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::until;
 use crate::fixtures::relay::RelayConfig;
+use crate::operations::polling::until_rows;
 
 /// The tutorial's tables, with a column that records the order of the invoices.
 const TABLES: &str = "CREATE TABLE invoices (order_id bigint, place bigserial);
@@ -63,6 +63,7 @@ impl Handler {
             .with("route.0.webhook.url", &format!("http://127.0.0.1:{}/events", self.port))
             .with("route.0.webhook.signing", "none")
             .with("route.0.webhook.max_in_flight", "4")
+            .with("route.0.webhook.request_timeout", "10m")
     }
 }
 
@@ -73,8 +74,14 @@ fn source(db: &Database, subscription: &Subscription) -> RelayConfig {
     config
 }
 
+/// Returns a URL whose RabbitMQ connection outlasts a stall.
+fn subscriber_url(subscription: &Subscription) -> String {
+    let [_, url] = subscription.urls();
+    url.replace("heartbeat=2s", "heartbeat=10m")
+}
+
 fn unmigrated_source(db: &Database, subscription: &Subscription) -> RelayConfig {
-    let [_, mut url] = subscription.urls();
+    let mut url = subscriber_url(subscription);
     if subscription.broker == "sqs" {
         url.push_str("&access_key_id=demo&secret_access_key=demo");
     }
@@ -109,5 +116,5 @@ async fn publish(subscription: &Subscription, events: &[Envelope]) {
 }
 
 async fn wait_for(db: &Database, query: &str, expected: &str) {
-    until(&format!("{query} gives {expected}"), async || db.psql(query) == expected).await;
+    until_rows(&db.url(), query, expected).await;
 }

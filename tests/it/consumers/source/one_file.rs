@@ -13,12 +13,11 @@ use outbox_testkit::services::postgres::Options;
 use super::{call, placed, publish, source, wait_for};
 use crate::fixtures::commands::has_phrase;
 use crate::fixtures::database::{Database, authority};
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, Restartable as _, WebhookEndpoint};
 use crate::fixtures::relay::RelayConfig;
 use crate::fixtures::{load, pages};
-
-const LIMIT: Duration = seconds(90);
+use crate::operations::polling::until_command;
 
 const INSERT: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
                       VALUES ('order', '7', 'order.placed', '4711')";
@@ -150,7 +149,7 @@ async fn nats_source_that_is_down_is_named_and_delays_no_other_part() {
     };
     let checked = call(&config, &["check", "--connect"], 1);
     assert!(has_line(&checked, "error: ", &payments) && has_line(&checked, "ok: ", &orders), "{checked}");
-    until("status names the source", async || {
+    until_command("status names the source", async || {
         let status = call(&config, &["status"], 0);
         status.starts_with("failing: ")
             && has_line(&status, "intake_failing", &payments)
@@ -164,7 +163,8 @@ async fn nats_source_that_is_down_is_named_and_delays_no_other_part() {
     proxy.apply(Mode::Pass).await;
     receives(&mut handler, 3).await;
     assert!(!handler.arrived().await[before..].contains(&in_both.event_id), "the second copy is dropped");
-    until("status recovers", async || call(&config, &["status"], 0).starts_with("healthy: no problems\n")).await;
+    until_command("status recovers", async || call(&config, &["status"], 0).starts_with("healthy: no problems\n"))
+        .await;
     until("at most 7 connections stay open", async || (1..=7).contains(&db.number(CONNECTIONS).await)).await;
     assert_eq!(relay.stop().await, Some(0));
 }

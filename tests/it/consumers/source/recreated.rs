@@ -5,8 +5,9 @@ use outbox_testkit::subscriber_suite::Subscription as _;
 
 use super::{call, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::relay::{Relay, RelayConfig};
+use crate::operations::polling::until_command;
 
 const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
 const JUMPS: &str = "SELECT string_agg(DISTINCT action, ' ') FROM consumer_billing.audit WHERE action ~ 'gap$|skip'";
@@ -29,8 +30,7 @@ impl Case {
     async fn new(broker: &str) -> Self {
         let (subscription, db) = (Subscription::provision(broker).await, Database::shared("recreated"));
         let config = source(&db, &subscription).with("route.0.name", "out").with("route.0.stdout", "{}");
-        let mut case =
-            Self { subscription, db, config: config.with("source.max_backlog", "3").with_short_lease(), sent: 0 };
+        let mut case = Self { subscription, db, config: config.with("source.max_backlog", "3"), sent: 0 };
         if case.has_positions() {
             case.change_url("", "");
         }
@@ -95,16 +95,17 @@ async fn recreated_log_is_received_and_reported(broker: &str, state: State) {
     let _relay = case.survives(state, recreate).await;
     if case.has_positions() {
         wait_for(&case.db, JUMPS, "possible-gap").await;
-        until("status warns", async || call(&case.config, &["status"], 0).contains("possible_gap")).await;
+        until_command("status warns", async || call(&case.config, &["status"], 0).contains("possible_gap")).await;
     }
 }
 
-/// The first state runs in every tier, and the others only with `--full`.
+/// All but the first state run only with `--full`.
 macro_rules! scenarios {
-    ($name:ident, $scenario:ident, $broker:literal, $state:ident $(, $long:ident)*) => {
+    ($(#[$tier:meta])* $name:ident, $scenario:ident, $broker:literal, $state:ident $(, $long:ident)*) => {
         #[tokio::test(flavor = "multi_thread")]
+        $(#[$tier])*
         async fn $name() {
-            let count = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { usize::MAX } else { 1 };
+            let count = if is_full() { usize::MAX } else { 1 };
             for state in [State::$state $(, State::$long)*].into_iter().take(count) {
                 println!("{state:?}");
                 Box::pin($scenario($broker, state)).await;
@@ -117,46 +118,84 @@ macro_rules! scenarios {
 scenarios!(forgotten_on_kafka, forgotten_subscription_resumes_at_its_position, "kafka", Stopped);
 scenarios!(forgotten_on_nats, forgotten_subscription_resumes_at_its_position, "nats", Running, Stopped, Full);
 scenarios!(forgotten_on_redis, forgotten_subscription_resumes_at_its_position, "redis", Full, Stopped, Running);
-scenarios!(recreated_on_kafka, recreated_log_is_received_and_reported, "kafka", Full, Stopped, Running);
+scenarios!(
+    #[ignore = "runs with --full"]
+    recreated_on_kafka,
+    recreated_log_is_received_and_reported,
+    "kafka",
+    Full,
+    Stopped,
+    Running
+);
 scenarios!(recreated_on_nats, recreated_log_is_received_and_reported, "nats", Stopped, Running, Full);
-scenarios!(recreated_on_redis, recreated_log_is_received_and_reported, "redis", Running, Stopped, Full);
+scenarios!(
+    #[ignore = "runs with --full"]
+    recreated_on_redis,
+    recreated_log_is_received_and_reported,
+    "redis",
+    Running,
+    Stopped,
+    Full
+);
 scenarios!(recreated_on_rabbitmq, recreated_log_is_received_and_reported, "rabbitmq", Full, Stopped, Running);
-scenarios!(recreated_on_sqs, recreated_log_is_received_and_reported, "sqs", Full, Stopped, Running);
+scenarios!(
+    #[ignore = "runs with --full"]
+    recreated_on_sqs,
+    recreated_log_is_received_and_reported,
+    "sqs",
+    Full,
+    Stopped,
+    Running
+);
 
 /// The backup is eight days old, and predates another spelling of the address. On Kafka, it also predates a topic.
-#[tokio::test(flavor = "multi_thread")]
-async fn restore_after_a_changed_subscription_loses_nothing_on_kafka_nats_and_redis() {
-    for broker in ["kafka", "nats", "redis"] {
-        let mut case = Case::new(broker).await;
-        let relay = case.start().await;
-        case.send(2).await;
-        case.expect_all().await;
-        assert_eq!(relay.stop().await, Some(0));
-        case.db.psql(
-            "CREATE TABLE marks AS TABLE consumer_billing.positions; CREATE TABLE ids AS TABLE inbox.processed_events",
-        );
+async fn restore_after_a_changed_subscription_loses_nothing(broker: &str) {
+    let mut case = Case::new(broker).await;
+    let relay = case.start().await;
+    case.send(2).await;
+    case.expect_all().await;
+    assert_eq!(relay.stop().await, Some(0));
+    case.db.psql(
+        "CREATE TABLE marks AS TABLE consumer_billing.positions; CREATE TABLE ids AS TABLE inbox.processed_events",
+    );
 
-        case.change_url("127.0.0.1", "localhost");
+    case.change_url("127.0.0.1", "localhost");
+    case.send(2).await;
+    if broker == "kafka" {
+        let added = Subscription::provision(broker).await;
+        case.change_url("topic=", &format!("topic={},", added.name));
+        case.subscription = added;
         case.send(2).await;
-        if broker == "kafka" {
-            let added = Subscription::provision(broker).await;
-            case.change_url("topic=", &format!("topic={},", added.name));
-            case.subscription = added;
-            case.send(2).await;
-        }
-        let relay = case.start().await;
-        case.expect_all().await;
-        assert_eq!(relay.stop().await, Some(0));
-
-        case.db.psql(
-            "TRUNCATE consumer_billing.positions, inbox.processed_events, consumer_billing.events;
-             UPDATE marks SET server = 'of the backup', seen_at = now() - interval '8 days';
-             INSERT INTO consumer_billing.positions TABLE marks; INSERT INTO inbox.processed_events TABLE ids",
-        );
-        let _relay = case.start().await;
-        case.expect_all().await;
-        assert_eq!(case.db.psql(JUMPS), "", "{broker}");
     }
+    let relay = case.start().await;
+    case.expect_all().await;
+    assert_eq!(relay.stop().await, Some(0));
+
+    case.db.psql(
+        "TRUNCATE consumer_billing.positions, inbox.processed_events, consumer_billing.events;
+         UPDATE marks SET server = 'of the backup', seen_at = now() - interval '8 days';
+         INSERT INTO consumer_billing.positions TABLE marks; INSERT INTO inbox.processed_events TABLE ids",
+    );
+    let _relay = case.start().await;
+    case.expect_all().await;
+    assert_eq!(case.db.psql(JUMPS), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_loses_nothing_on_kafka() {
+    Box::pin(restore_after_a_changed_subscription_loses_nothing("kafka")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn restore_loses_nothing_on_nats() {
+    Box::pin(restore_after_a_changed_subscription_loses_nothing("nats")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn restore_loses_nothing_on_redis() {
+    Box::pin(restore_after_a_changed_subscription_loses_nothing("redis")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

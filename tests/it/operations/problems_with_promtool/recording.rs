@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use outbox_relay::problems::Code;
@@ -9,6 +10,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::fixtures::deadline::{is_full, pass, seconds};
+use crate::fixtures::pages::page;
 use crate::operations::metrics::promtool;
 
 const SCRAPE_INTERVAL: Duration = seconds(5);
@@ -18,8 +20,8 @@ const PAGE_WITHIN: Duration = seconds(300);
 
 /// Returns the critical alert that the runbooks' index gives for a code.
 pub(super) fn alert_of(code: Code) -> Option<&'static str> {
-    let index = include_str!("../../../../docs/operations/README.md");
-    let row = index.lines().find_map(|line| line.strip_prefix(&format!("| `{}` | error | [", code.as_str())))?;
+    static INDEX: LazyLock<String> = LazyLock::new(|| page("operations/README.md"));
+    let row = INDEX.lines().find_map(|line| line.strip_prefix(&format!("| `{}` | error | [", code.as_str())))?;
     row.split(']').next()
 }
 

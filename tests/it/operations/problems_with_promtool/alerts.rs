@@ -1,5 +1,6 @@
 //! Alerts for failures that only the relay itself sees, and for operations that must page nobody.
 
+use outbox_fixtures::tier::workload;
 use outbox_pg::{SchemaName, migrate};
 use outbox_relay::problems::{Code, Severity};
 use outbox_testkit::services::process::free_port;
@@ -9,7 +10,10 @@ use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::until;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-const TENANTS: usize = 30;
+/// Returns more than the 20 failing outboxes that the metrics name.
+fn tenants() -> usize {
+    workload(21, 21, 30)
+}
 
 async fn scrape(relays: &[(&'static str, &Relay)]) -> Vec<(&'static str, String)> {
     let mut pages = Vec::new();
@@ -23,9 +27,22 @@ async fn shows(relay: &Relay, line: &str) {
     until(line, async || relay.scrape().await.contains(line)).await;
 }
 
+/// Returns metrics that a recording can repeat. A stall can cause a passing error, which would page if it lasted.
+async fn scrape_without_errors(relay: &Relay) -> String {
+    let is_error = |line: &str| line.contains("severity=\"error\"") && !line.ends_with(" 0");
+    let mut metrics = String::new();
+    until("the relay reports no error", async || {
+        metrics = relay.scrape().await;
+        !metrics.lines().any(is_error)
+    })
+    .await;
+    metrics
+}
+
 #[test]
 fn every_error_has_one_critical_alert() {
-    let rules = include_str!("../../../../deploy/prometheus/alerts.yml");
+    let rules =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/prometheus/alerts.yml")).unwrap();
     for code in Code::ALL {
         let alert = alert_of(*code);
         assert_eq!(alert.is_some(), code.severity() == Severity::Error, "{code:?}");
@@ -40,16 +57,19 @@ async fn burst_and_rolling_restart_page_nobody() {
     let db = Database::shared("alerts_healthy");
     let config = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");
     let (mut conn, mut recording) = (db.connect().await, Recording::default());
-    let burst = "SELECT outbox.enqueue('order', (n % 100)::text, 'placed', '{}') FROM generate_series(1, 20000) AS n";
+    let events = workload(4_000, 4_000, 20_000);
+    let burst = format!(
+        "SELECT outbox.enqueue('order', (n % 100)::text, 'placed', '{{}}') FROM generate_series(1, {events}) AS n"
+    );
     let drained = || until("the outbox is empty", async || db.count("events").await == 0);
     let old = config.start().await;
     old.wait_owner().await;
     recording
-        .during(async || scrape(&[("old", &old)]).await, async { (run(&mut conn, burst).await, drained().await) })
+        .during(async || scrape(&[("old", &old)]).await, async { (run(&mut conn, &burst).await, drained().await) })
         .await;
     let new = config.start().await;
     recording.during(async || scrape(&[("old", &old), ("new", &new)]).await, new.wait_owner()).await;
-    run(&mut conn, burst).await;
+    run(&mut conn, &burst).await;
     assert_eq!(old.stop().await, Some(0));
     let settled = async {
         drained().await;
@@ -57,6 +77,7 @@ async fn burst_and_rolling_restart_page_nobody() {
         shows(&new, "outbox_events_pending{route=\"*\"} 0").await;
     };
     recording.during(async || scrape(&[("new", &new)]).await, settled).await;
+    recording.add([("new", scrape_without_errors(&new).await)]);
     recording.failure_begins();
     recording.complete(async || scrape(&[("new", &new)]).await).await;
     recording.assert_pages("healthy", &[]).await;
@@ -113,12 +134,12 @@ async fn lost_login_pages_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn lost_database_of_many_outboxes_pages_once() {
-    Box::pin(failure_pages_once("database", TENANTS, printing, DISABLE_LOGIN, Code::DatabaseError)).await;
+    Box::pin(failure_pages_once("database", tenants(), printing, DISABLE_LOGIN, Code::DatabaseError)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_broker_of_many_outboxes_pages_once() {
     let dead =
         |config: RelayConfig| config.with("route.0.nats.url", &format!("nats://127.0.0.1:{}", free_port().unwrap()));
-    Box::pin(failure_pages_once("broker", TENANTS, dead, "SELECT", Code::BrokerUnavailable)).await;
+    Box::pin(failure_pages_once("broker", tenants(), dead, "SELECT", Code::BrokerUnavailable)).await;
 }

@@ -141,13 +141,13 @@ async fn interfaces_agree(is_selected: impl Fn(Kind, Code) -> bool) {
         db.psql(&format!("CREATE DATABASE {name}"));
         let on_dead = if code == Code::Blocked { OnDead::Block } else { OnDead::default() };
         let deployment = Box::pin(Deployment::new(kind, db.server().url_of(&name), &name, on_dead)).await;
-        cases.push((name, deployment, code, is_ready));
+        // Each case has a thread, because rendering and searching pages would delay the others. It starts at once, so
+        // that the relays do not all connect at the same time.
+        cases.push(spawn_blocking(move || {
+            Handle::current().block_on(Box::pin(fail_and_repair(&name, deployment, code, is_ready)))
+        }));
     }
-    // Each case has a thread. In one task, rendering and searching pages would make the others' connections time out.
-    let threads = cases.into_iter().map(|(name, deployment, code, is_ready)| {
-        spawn_blocking(move || Handle::current().block_on(Box::pin(fail_and_repair(&name, deployment, code, is_ready))))
-    });
-    for result in futures_util::future::join_all(threads).await {
+    for result in futures_util::future::join_all(cases).await {
         result.unwrap();
     }
 }
@@ -165,6 +165,7 @@ async fn fail_and_repair(name: &str, mut deployment: Deployment, code: Code, is_
     Box::pin(inject(code, &mut deployment, &hold)).await;
     recording.during(async || deployment.scrape().await, Box::pin(deployment.expect(Some(code), is_ready))).await;
     if let Some(alert) = expected_alert(code, deployment.kind) {
+        recording.add(deployment.scrape_with(code).await);
         recording.complete(async || deployment.scrape().await).await;
         recording.assert_pages(name, &[alert]).await;
     }

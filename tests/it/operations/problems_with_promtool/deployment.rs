@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use outbox_consumer::Consumer;
 use outbox_core::Publisher;
+use outbox_fixtures::wait::guard;
 use outbox_pg::inbox::Inbox;
 use outbox_pg::operator::Operator;
 use outbox_pg::queues::Queue;
@@ -27,6 +28,7 @@ use super::server::Server;
 use crate::fixtures::database::{number, run};
 use crate::fixtures::deadline::{pass, seconds, until};
 use crate::fixtures::relay::RelayConfig;
+use crate::operations::polling::until_command;
 
 pub(super) const LOGIN: &str = "CREATE ROLE relay LOGIN REPLICATION PASSWORD 'relay'";
 
@@ -39,7 +41,6 @@ const SETUP: &str = "
     ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO relay;
     ALTER DEFAULT PRIVILEGES GRANT ALL ON SEQUENCES TO relay;
     GRANT ALL ON public.outboxevent TO relay";
-const DEADLINE: Duration = seconds(120);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -242,6 +243,12 @@ impl Deployment {
         vec![("a", relay.get("/metrics").await.1)]
     }
 
+    /// Like [`Self::scrape`], but waits until no passing problem outranks `code`, because a recording repeats the result.
+    pub(super) async fn scrape_with(&self, code: Code) -> Vec<(&'static str, String)> {
+        let Some(relay) = &self.relay else { return Vec::new() };
+        vec![("a", self.await_code(Some(code), async || relay.get("/metrics").await).await)]
+    }
+
     pub(super) async fn await_delivery(&self) {
         let mut conn = self.connection.lock().await;
         for schema in [self.entry(), self.database.schema.as_str()] {
@@ -258,9 +265,10 @@ impl Deployment {
     /// Renames the aggregate ID in the table and the mapping, once the status of capture names the missing column.
     pub(super) async fn remap(&mut self, from: &str, to: &str) {
         let admin = CaptureAdmin::new(&self.database, &self.capture).unwrap();
-        let has_reason =
-            async || Box::pin(admin.status()).await.unwrap().problem.is_some_and(|text| text.contains(from));
-        until("the status has the relay's reason", has_reason).await;
+        let has_reason = async || {
+            Box::pin(admin.status()).await.is_ok_and(|status| status.problem.is_some_and(|text| text.contains(from)))
+        };
+        until_command("the status has the relay's reason", has_reason).await;
         self.stop().await;
         self.sql(&format!("ALTER TABLE outboxevent RENAME {from} TO {to}")).await;
         self.capture = CaptureConfig::new(&self.capture.slot)
@@ -272,6 +280,12 @@ impl Deployment {
         let output = self.run(arguments).await;
         assert!(output.status.success(), "{arguments}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Returns whether a command succeeded, and its output.
+    async fn report(&self, arguments: &'static str) -> (bool, String) {
+        let output = self.run(arguments).await;
+        (output.status.success(), String::from_utf8(output.stdout).unwrap())
     }
 
     async fn run(&self, arguments: &'static str) -> std::process::Output {
@@ -301,11 +315,12 @@ impl Deployment {
             }
         }
         for command in ["status", "status --output json"] {
-            self.await_code(code, async || (true, self.command(command).await)).await;
+            self.await_code(code, async || self.report(command).await).await;
         }
         let severity = code.map(Code::severity);
         let exit_code = severity.map_or(0, |severity| if severity == Severity::Error { 2 } else { 1 });
-        until("the exit code", async || self.run("status --exit-code").await.status.code() == Some(exit_code)).await;
+        until_command("the exit code", async || self.run("status --exit-code").await.status.code() == Some(exit_code))
+            .await;
         if let Some(relay) = &self.relay {
             until(&format!("readiness with {code:?}"), async || relay.get("/readyz").await.0 == is_ready).await;
             assert_eq!(
@@ -321,12 +336,13 @@ impl Deployment {
     /// Waits until the problem is attributed to `part`, and the other parts are healthy.
     async fn expect_only_in(&self, part: &str, code: Code) {
         let is_listed = |json: String| {
-            let status: Value = serde_json::from_str(&json).unwrap();
+            let status: Value = serde_json::from_str(&json).unwrap_or_default();
             let mut problems = status["problems"].as_array().into_iter().flatten();
             problems.any(|problem| problem["code"] == code.as_str() && problem["scope"]["outbox"] == part)
         };
         if self.kind.has_file_with_parts() {
-            until("status names the part", async || is_listed(self.command("status --output json").await)).await;
+            until_command("status names the part", async || is_listed(self.report("status --output json").await.1))
+                .await;
             for server in self.relay.iter().chain([&self.console]) {
                 until("the API names the part", async || is_listed(server.get("/api/v1/status").await.1)).await;
             }
@@ -340,22 +356,22 @@ impl Deployment {
         .await;
     }
 
-    async fn await_code(&self, expected: Option<Code>, ask: impl AsyncFn() -> (bool, String)) {
-        let deadline = Instant::now() + DEADLINE;
+    async fn await_code(&self, expected: Option<Code>, ask: impl AsyncFn() -> (bool, String)) -> String {
+        let deadline = Instant::now() + guard();
         loop {
             let (is_success, text) = ask().await;
             // The pause of another route outranks some warnings.
             let is_harmless = |code| code == Code::RoutePaused && expected.is_some_and(|expected| expected != code);
             let found = Code::ALL.iter().copied().find(|code| !is_harmless(*code) && names(&text, *code));
             if is_success && found == expected {
-                return;
+                return text;
             }
             assert!(
                 Instant::now() < deadline,
                 "{}: expected {expected:?}, found {found:?} in:\n{text}",
                 self.capture.slot
             );
-            pass(Duration::from_millis(500)).await;
+            pass(seconds(1)).await;
         }
     }
 }
