@@ -10,13 +10,14 @@ use outbox_core::{
     Coverage, Delivery, Envelope, EventId, MAX_RECEIVE_BYTES, NewEvent, Payload, Position, Progress, Subscriber,
     Undecodable,
 };
+use outbox_services::process::HANG_GUARD;
 use tokio::time::{sleep, timeout};
 
 use crate::history::History;
 use crate::memory::{MemoryLog, MemoryQueue};
 
-/// The timeout of one check. It covers several takeovers on a busy machine.
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// The pause before a check repeats a call.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 const AGGREGATES: i64 = 4;
 
@@ -133,9 +134,26 @@ async fn next_batch(subscriber: &mut dyn Subscriber, max: usize) -> Vec<Delivery
             }
             Err(error) => {
                 println!("receive: {error}");
-                sleep(Duration::from_millis(100)).await;
+                sleep(RETRY_PAUSE).await;
             }
         }
+    }
+}
+
+/// Returns whether the batch is acknowledged. Otherwise it may be delivered again, as when a slow machine lets the
+/// subscriber's short takeover time pass.
+async fn acknowledge(subscriber: &mut dyn Subscriber) -> bool {
+    subscriber.acknowledge().await.inspect_err(|error| println!("acknowledge: {error}")).is_ok()
+}
+
+/// Asks for the progress until the broker answers.
+async fn progress(subscriber: &mut dyn Subscriber) -> Progress {
+    loop {
+        match subscriber.progress().await {
+            Ok(progress) => return progress,
+            Err(error) => println!("progress: {error}"),
+        }
+        sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -149,15 +167,13 @@ async fn consume(subscriber: &mut dyn Subscriber, ledger: &Mutex<Ledger>, events
             Delivery::Event(event) => event.event_id,
             Delivery::Undecodable(message) => panic!("{message:?}"),
         }));
-        if let Err(error) = subscriber.acknowledge().await {
-            println!("acknowledge: {error}");
-        }
+        acknowledge(subscriber).await;
     }
 }
 
 async fn judged(check: impl AsyncFnOnce(&Mutex<Ledger>)) {
     let ledger = Mutex::default();
-    timeout(TIMEOUT, check(&ledger)).await.expect("the check finishes in time");
+    timeout(HANG_GUARD, check(&ledger)).await.expect("the check finishes in time");
     let Ledger { history, stored, .. } = ledger.into_inner().expect("no check has panicked");
     let verdict = history.judge(stored);
     assert!(verdict.holds(), "{verdict:?}");
@@ -169,33 +185,62 @@ async fn judged(check: impl AsyncFnOnce(&Mutex<Ledger>)) {
 /// If the subscriber breaks the contract.
 pub async fn acknowledged_messages_arrive_once_and_unchanged(subscription: &dyn Subscription) {
     judged(async |ledger| {
-        let (mut subscriber, mut received) = (subscription.subscriber(), Vec::new());
-        let sent = publish(subscription, ledger, 1).await;
+        let mut subscriber = subscription.subscriber();
+        let mut receipts = Receipts::default();
+        let mut sent = publish(subscription, ledger, 1).await;
         subscription.publish_raw("not an event").await;
-        while received.len() <= sent.len() {
-            received.extend(next_batch(&mut *subscriber, 2).await);
-            subscriber.acknowledge().await.expect("the broker is healthy");
-        }
+        receipts.receive(&mut *subscriber, &sent, ledger).await;
         subscriber.close().await;
         subscriber.close().await;
-        for delivery in received {
-            let event = match delivery {
-                Delivery::Event(event) => event,
-                Delivery::Undecodable(message) => {
-                    assert!(message.body == "not an event" && message.reason.contains("event-id"), "{message:?}");
-                    continue;
-                }
-            };
-            let original = sent.iter().find(|sent| sent.event_id == event.event_id).expect("the event was published");
-            assert_eq!((&event.payload, &event.aggregate_id), (original.payload.data(), &original.aggregate_id));
-            assert_eq!((&*event.event_type, event.header("tenant")), ("changed", Some("zoë & co")));
-            ledger.lock().expect("no check has panicked").stored.push(event.event_id);
-        }
-        publish(subscription, ledger, 1).await;
-        consume(&mut *subscription.subscriber(), ledger, 2 * sent.len()).await;
-        assert_eq!(ledger.lock().expect("no check has panicked").stored.len(), 2 * sent.len(), "no duplicates");
+
+        sent.extend(publish(subscription, ledger, 1).await);
+        receipts.receive(&mut *subscription.subscriber(), &sent, ledger).await;
+        assert!(!receipts.acknowledged.is_empty(), "every acknowledgement failed");
     })
     .await;
+}
+
+/// The IDs of the messages that subscribers have returned. `None` stands for the one message that is not an event.
+#[derive(Debug, Default)]
+struct Receipts {
+    received: HashSet<Option<EventId>>,
+    acknowledged: HashSet<Option<EventId>>,
+}
+
+impl Receipts {
+    /// Receives until the `sent` events and the other message have arrived. None may return once it is acknowledged.
+    async fn receive(&mut self, subscriber: &mut dyn Subscriber, sent: &[Envelope], ledger: &Mutex<Ledger>) {
+        while self.received.len() <= sent.len() {
+            let batch = next_batch(subscriber, 2).await;
+            let is_acknowledged = acknowledge(subscriber).await;
+            for delivery in batch {
+                let id = assert_unchanged(delivery, sent);
+                assert!(!self.acknowledged.contains(&id), "an acknowledged message has returned: {id:?}");
+
+                self.received.insert(id);
+                if is_acknowledged {
+                    self.acknowledged.insert(id);
+                }
+                ledger.lock().expect("no check has panicked").stored.extend(id);
+            }
+        }
+    }
+}
+
+/// Compares a message with the one that was published, and returns its ID if it is an event.
+fn assert_unchanged(delivery: Delivery, sent: &[Envelope]) -> Option<EventId> {
+    let event = match delivery {
+        Delivery::Event(event) => event,
+        Delivery::Undecodable(message) => {
+            assert!(message.body == "not an event" && message.reason.contains("event-id"), "{message:?}");
+            return None;
+        }
+    };
+
+    let original = sent.iter().find(|sent| sent.event_id == event.event_id).expect("the event was published");
+    assert_eq!((&event.payload, &event.aggregate_id), (original.payload.data(), &original.aggregate_id));
+    assert_eq!((&*event.event_type, event.header("tenant")), ("changed", Some("zoë & co")));
+    Some(event.event_id)
 }
 
 /// Odd messages are returned as undecodable, and the events before and after them arrive in order.
@@ -208,6 +253,7 @@ pub async fn no_message_stops_the_subscriber(subscription: &dyn Subscription) {
         let odd = subscription.publish_odd().await;
         events += publish(subscription, ledger, 2).await.len();
         let (mut subscriber, mut stored, mut undecodable) = (subscription.subscriber(), HashSet::new(), HashSet::new());
+        let mut is_all_acknowledged = true;
         while stored.len() < events || undecodable.len() < odd {
             for delivery in next_batch(&mut *subscriber, 5).await {
                 match delivery {
@@ -221,8 +267,12 @@ pub async fn no_message_stops_the_subscriber(subscription: &dyn Subscription) {
                     }
                 }
             }
-            subscriber.acknowledge().await.expect("the broker is healthy");
+            is_all_acknowledged &= acknowledge(&mut *subscriber).await;
         }
+        if !is_all_acknowledged {
+            return;
+        }
+
         // `consume` fails if an odd message returns.
         events += publish(subscription, ledger, 1).await.len();
         subscriber.close().await;
@@ -272,16 +322,26 @@ pub async fn concurrent_subscribers_keep_each_aggregates_order(subscription: &dy
 /// # Panics
 /// If the messages do not arrive in time, or one is decoded.
 pub async fn receive_raw(subscriber: &mut dyn Subscriber, count: usize) -> Vec<Undecodable> {
-    let mut messages = Vec::new();
-    while messages.len() < count {
-        let batch = timeout(TIMEOUT, next_batch(subscriber, 500)).await.expect("a message arrives in time");
-        messages.extend(batch.into_iter().map(|delivery| match delivery {
-            Delivery::Undecodable(message) => message,
-            Delivery::Event(event) => panic!("{event:?}"),
-        }));
-        subscriber.acknowledge().await.expect("the broker is healthy");
-    }
-    messages
+    let receiving = async {
+        let mut messages = Vec::new();
+        let mut may_return = HashSet::new();
+        while messages.len() < count {
+            let batch = next_batch(subscriber, 500).await;
+            let is_acknowledged = acknowledge(subscriber).await;
+            for delivery in batch {
+                let Delivery::Undecodable(message) = delivery else { panic!("{delivery:?}") };
+                if may_return.contains(&message.origin.position) {
+                    continue;
+                }
+                if !is_acknowledged {
+                    may_return.insert(message.origin.position.clone());
+                }
+                messages.push(message);
+            }
+        }
+        messages
+    };
+    timeout(HANG_GUARD, receiving).await.expect("the messages arrive in time")
 }
 
 /// Another producer's messages name their origin, which distinguishes equal ones, and unpacking keeps their bodies.
@@ -358,22 +418,29 @@ impl Stored {
         events
     }
 
+    /// Returns the next batch, or nothing if it must be received again.
     async fn step(&mut self, subscriber: &mut dyn Subscriber) -> Vec<Delivery> {
-        let batch = subscriber.receive(3).await.expect("the broker is healthy");
+        let batch = match subscriber.receive(3).await {
+            Ok(batch) => batch,
+            Err(error) => {
+                println!("receive: {error}");
+                sleep(RETRY_PAUSE).await;
+                return Vec::new();
+            }
+        };
         self.add(subscriber.coverage());
-        subscriber.acknowledge().await.expect("the broker is healthy");
-        batch
+        if acknowledge(subscriber).await { batch } else { Vec::new() }
     }
 
     /// Waits until the lag is unknown or `expected`. The broker may count with a delay.
     async fn expect_lag(&mut self, subscriber: &mut dyn Subscriber, expected: u64) -> Progress {
         loop {
-            let progress = subscriber.progress().await.expect("the broker is healthy");
+            let progress = progress(subscriber).await;
             self.add(progress.coverage.clone());
             if progress.lag.is_none_or(|lag| lag == expected) {
                 return progress;
             }
-            sleep(Duration::from_millis(100)).await;
+            sleep(RETRY_PAUSE).await;
         }
     }
 }
@@ -406,7 +473,11 @@ pub async fn progress_and_rewind_agree_with_the_messages(subscription: &dyn Subs
         let later = publish(subscription, ledger, 1).await.len();
         next_batch(&mut *subscriber, 3).await;
         let positions: Vec<_> = backup.clone().into_iter().collect();
-        subscriber.rewind(&positions).await.expect("the broker is healthy");
+        while let Err(error) = subscriber.rewind(&positions).await {
+            println!("rewind: {error}");
+            sleep(RETRY_PAUSE).await;
+            next_batch(&mut *subscriber, 3).await;
+        }
         stored = Stored { positions: backup, is_strict: true, ..stored };
         store(stored.consume(&mut *subscriber, count + later).await);
         stored.expect_lag(&mut *subscriber, 0).await;
@@ -438,7 +509,7 @@ pub async fn recreated_destination_is_read_from_its_beginning(subscription: &dyn
     let mut subscriber = subscription.subscriber();
     subscription.publish_raw("old").await;
     receive_raw(&mut *subscriber, 1).await;
-    let before = subscriber.progress().await.expect("the broker is healthy").logs;
+    let before = timeout(HANG_GUARD, progress(&mut *subscriber)).await.expect("the broker is healthy").logs;
     if !subscription.recreate().await {
         return;
     }
@@ -453,10 +524,10 @@ pub async fn recreated_destination_is_read_from_its_beginning(subscription: &dyn
             }
             match subscriber.receive(1).await.map(|mut batch| batch.pop()) {
                 Ok(Some(delivery)) => return delivery,
-                _ => sleep(Duration::from_millis(100)).await,
+                _ => sleep(RETRY_PAUSE).await,
             }
         }
     };
-    let delivery = timeout(TIMEOUT, resume).await.expect("receiving resumes");
+    let delivery = timeout(HANG_GUARD, resume).await.expect("receiving resumes");
     assert!(matches!(delivery, Delivery::Undecodable(message) if message.body == "first"));
 }

@@ -2,11 +2,11 @@
 
 use std::collections::HashMap;
 
-use outbox_core::{ErrorKind, Headers, Payload, Receipt};
+use outbox_core::{Headers, Payload, Receipt};
 
 use super::{
     Fault, PublisherHarness, arrived_ids, event, events, fill, ids, kinds, not_claimed, partly_not_claimed, publish,
-    publish_all, sorted,
+    publish_all, publish_all_despite_throttling, sorted,
 };
 
 /// Every event arrives once, with its ID, payload and headers unchanged.
@@ -78,20 +78,7 @@ pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHar
     for event in batch.iter_mut().step_by(50) {
         event.payload = Payload::bytes(vec![b'x'; 60_000], "text/plain");
     }
-    // A call has a deadline, so a publisher may report the unsent events as throttled. The relay then retries them.
-    let mut unsent = batch.clone();
-    while !unsent.is_empty() {
-        let outcomes = publish(&*publisher, &unsent).await;
-        assert!(outcomes.iter().any(Result::is_ok), "no progress: {:?}", outcomes[0]);
-        for outcome in &outcomes {
-            match outcome {
-                Ok(receipt) => assert_eq!(*receipt, Receipt::confirmed()),
-                Err(error) => assert_eq!(error.kind(), ErrorKind::Throttled, "{error}"),
-            }
-        }
-        unsent =
-            unsent.into_iter().zip(outcomes).filter_map(|(event, outcome)| outcome.is_err().then_some(event)).collect();
-    }
+    publish_all_despite_throttling(&*publisher, &batch).await;
     let arrived = harness.arrived(batch.len()).await;
     assert_eq!(sorted(arrived_ids(&arrived)), sorted(ids(&batch)));
 }
@@ -167,7 +154,7 @@ pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
     let mut calls = tokio::task::JoinSet::new();
     for batch in batches.clone() {
         let publisher = std::sync::Arc::clone(&publisher);
-        calls.spawn(async move { publish_all(&*publisher, &batch).await });
+        calls.spawn(async move { publish_all_despite_throttling(&*publisher, &batch).await });
     }
     while let Some(call) = calls.join_next().await {
         call.expect("a concurrent call panicked");

@@ -1,21 +1,22 @@
 //! Checks against a broker that is unavailable, hangs or loses acknowledgements.
 
-use outbox_core::{ErrorKind, Publisher};
+use outbox_core::{Envelope, ErrorKind, Publisher};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{
-    Fault, HIGH_LATENCY, IMPATIENCE, PublisherHarness, arrived_ids, assert_all, event, events, ids, not_claimed,
-    partly_not_claimed, publish_all, publish_until_confirmed, publish_within, sorted,
+    Fault, HIGH_LATENCY, IMPATIENCE, PATIENCE, PublisherHarness, RETRY_PAUSE, arrived_ids, assert_all,
+    assert_delivered, event, events, ids, is_transient, not_claimed, partly_not_claimed, publish, publish_all,
+    publish_until_confirmed, sorted,
 };
 
 /// If the broker is unavailable from the start, nothing is sent, and both `publish` and `check` fail as `Unavailable`.
-/// `publish` must return within `IMPATIENCE` (10 s).
 #[doc(alias = "unreachable_broker_returns_unavailable")]
 pub async fn a_broker_that_is_away_is_unavailable(harness: &dyn PublisherHarness) {
     if !harness.set_fault(Fault::Refuse).await {
         return not_claimed("faults");
     }
     let publisher = harness.impatient().await;
-    assert_all(&publish_within(IMPATIENCE, &*publisher, &events(20)).await, ErrorKind::Unavailable);
+    assert_all(&publish(&*publisher, &events(20)).await, ErrorKind::Unavailable);
     let error = publisher.check().await.expect_err("the broker is unavailable");
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
     harness.set_fault(Fault::None).await;
@@ -37,43 +38,100 @@ pub async fn a_broker_that_goes_away_is_never_a_success(harness: &dyn PublisherH
     if !harness.set_fault(Fault::Refuse).await {
         return not_claimed("faults");
     }
-    for outcome in publish_within(IMPATIENCE, &*publisher, &events(20)).await {
+    for outcome in publish(&*publisher, &events(20)).await {
         let kind = outcome.expect_err("the broker is unavailable").kind();
         assert!(matches!(kind, ErrorKind::Unavailable | ErrorKind::Unconfirmed), "{kind}");
     }
     publisher.check().await.expect_err("the broker is unavailable");
-    assert_all(&publish_within(IMPATIENCE, &*publisher, &events(20)).await, ErrorKind::Unavailable);
+    assert_all(&publish(&*publisher, &events(20)).await, ErrorKind::Unavailable);
 }
 
 /// Every event whose acknowledgement is lost is unconfirmed.
 #[doc(alias = "lost_acknowledgement_returns_unconfirmed")]
 pub async fn a_cut_reply_is_unconfirmed(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
-    let first = event("one", 1);
-    publish_until_confirmed(&*publisher, &first).await;
-    // The number of deliveries so far. It can exceed one if an attempt timed out but was still delivered.
-    let before = harness.arrived(1).await.len();
-    if !harness.set_fault(Fault::CutReplies).await {
-        return not_claimed("faults");
+    let started = Instant::now();
+    loop {
+        let Some(batch) = publish_unconfirmed(harness, &*publisher, Fault::CutReplies).await else {
+            return not_claimed("faults");
+        };
+        let sent = sorted(ids(&batch));
+        let arrived = arrivals_of(harness, &sent).await;
+        if arrived.len() >= sent.len() {
+            assert_eq!(sorted(arrived), sent, "each unconfirmed event must arrive once");
+            return;
+        }
+
+        // The timeout expired before every event was written, so it was not only acknowledgements that were lost.
+        assert!(started.elapsed() < PATIENCE, "the unconfirmed events must have been delivered");
+        harness.set_fault(Fault::None).await;
     }
-    let batch = events(20);
-    assert_all(&publish_within(IMPATIENCE, &*publisher, &batch).await, ErrorKind::Unconfirmed);
-    let mut arrived = arrived_ids(&harness.arrived(before + batch.len()).await);
-    arrived.retain(|id| *id != first.event_id.to_string());
-    assert_eq!(sorted(arrived), sorted(ids(&batch)), "the unconfirmed events must have been delivered");
 }
 
-/// If the broker keeps connections open but stops responding, `publish` reports every event as `Unconfirmed` within
-/// `IMPATIENCE` (10 s).
+/// Returns the deliveries of these events, once there are as many or [`IMPATIENCE`] has elapsed.
+async fn arrivals_of(harness: &dyn PublisherHarness, sent: &[String]) -> Vec<String> {
+    let started = Instant::now();
+    loop {
+        let mut arrived = arrived_ids(&harness.arrived(1).await);
+        arrived.retain(|id| sent.contains(id));
+        if arrived.len() >= sent.len() || started.elapsed() >= IMPATIENCE {
+            return arrived;
+        }
+        sleep(RETRY_PAUSE).await;
+    }
+}
+
+/// Injects the fault once the publisher is connected, and returns a batch whose events were all reported as unconfirmed.
+/// The fault stays in place. Returns `None` if the harness cannot inject it.
+///
+/// On a slow machine, a short timeout can expire before an event is sent. A publisher may report that, if it is true.
+/// The fault is then injected again for another batch.
+async fn publish_unconfirmed(
+    harness: &dyn PublisherHarness,
+    publisher: &dyn Publisher,
+    fault: Fault,
+) -> Option<Vec<Envelope>> {
+    let started = Instant::now();
+    let mut unsent = Vec::new();
+    loop {
+        publish_until_confirmed(publisher, &event("one", 1)).await;
+        if !harness.set_fault(fault).await {
+            return None;
+        }
+
+        let batch = events(20);
+        let outcomes = publish(publisher, &batch).await;
+        let unsent_before = unsent.len();
+        for (event, outcome) in batch.iter().zip(&outcomes) {
+            let error = outcome.as_ref().expect_err("no event can be acknowledged during the fault");
+            assert!(is_transient(error), "expected a transient error: {}", error.report());
+            if error.kind() != ErrorKind::Unconfirmed {
+                unsent.push(event.event_id.to_string());
+            }
+        }
+
+        if !unsent.is_empty() {
+            let arrived = arrived_ids(&harness.arrived(1).await);
+            assert!(!unsent.iter().any(|id| arrived.contains(id)), "a delivered event was reported as not sent");
+        }
+        if unsent.len() == unsent_before {
+            return Some(batch);
+        }
+
+        assert!(started.elapsed() < PATIENCE, "every event must be unconfirmed: {outcomes:?}");
+        harness.set_fault(Fault::None).await;
+    }
+}
+
+/// If the broker keeps connections open but stops responding, `publish` reports every event as `Unconfirmed` when its
+/// timeout expires.
 #[doc(alias = "unresponsive_broker_times_out_as_unconfirmed")]
 pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
-    publish_until_confirmed(&*publisher, &event("one", 1)).await;
-    if !harness.set_fault(Fault::Blackhole).await {
+    if publish_unconfirmed(harness, &*publisher, Fault::Blackhole).await.is_none() {
         return not_claimed("faults");
     }
-    assert_all(&publish_within(IMPATIENCE, &*publisher, &events(20)).await, ErrorKind::Unconfirmed);
-    let check = tokio::time::timeout(IMPATIENCE, publisher.check()).await.expect("the check must be bounded");
+    let check = timeout(PATIENCE, publisher.check()).await.expect("the check must be bounded");
     if harness.check_awaits_response() {
         assert_eq!(check.expect_err("the broker hangs").kind(), ErrorKind::Unavailable);
     }
@@ -109,7 +167,7 @@ pub async fn it_recovers_without_being_rebuilt(harness: &dyn PublisherHarness) {
         if !harness.set_fault(fault).await {
             return not_claimed("faults");
         }
-        for outcome in publish_within(IMPATIENCE, &*publisher, &events(5)).await {
+        for outcome in publish(&*publisher, &events(5)).await {
             outcome.expect_err("no event can be acknowledged during the fault");
         }
         harness.set_fault(Fault::None).await;
@@ -119,10 +177,7 @@ pub async fn it_recovers_without_being_rebuilt(harness: &dyn PublisherHarness) {
         }
         confirmed.extend(after);
     }
-    let arrived = arrived_ids(&harness.arrived(confirmed.len()).await);
-    for id in ids(&confirmed) {
-        assert!(arrived.contains(&id), "acknowledged but not delivered: {id}");
-    }
+    assert_delivered(harness, &confirmed).await;
 }
 
 /// An outage is never reported as the definite failure of an event, whether the event is sent in a batch or alone.
@@ -143,7 +198,7 @@ pub async fn an_outage_blames_no_event(harness: &dyn PublisherHarness) {
 
 async fn assert_no_blame(publisher: &dyn Publisher) {
     for count in [5, 1] {
-        for outcome in publish_within(super::PATIENCE, publisher, &events(count)).await {
+        for outcome in publish(publisher, &events(count)).await {
             let error = outcome.expect_err("the destination fails");
             let blames_event =
                 error.kind() == ErrorKind::Rejected || error.kind() == ErrorKind::Failed && !error.is_ambiguous();

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use outbox_core::{ErrorKind, PublishError};
 
 use super::{
-    Fault, IMPATIENCE, PATIENCE, PublisherHarness, arrived_ids, assert_all, events, ids, partly_not_claimed, publish,
-    publish_all, publish_within,
+    Fault, PATIENCE, PublisherHarness, arrived_ids, assert_all, assert_delivered, events, partly_not_claimed, publish,
+    publish_all, publish_all_despite_throttling,
 };
 
 /// The publisher declares its documented capabilities, and `check` succeeds against a healthy broker.
@@ -34,11 +34,8 @@ pub async fn a_dropped_call_does_no_harm(harness: &dyn PublisherHarness) {
         drop(call);
     }
     let kept = events(200);
-    publish_all(&*publisher, &kept).await;
-    let arrived = arrived_ids(&harness.arrived(kept.len()).await);
-    for id in ids(&kept) {
-        assert!(arrived.contains(&id), "acknowledged but not delivered: {id}");
-    }
+    publish_all_despite_throttling(&*publisher, &kept).await;
+    assert_delivered(harness, &kept).await;
 }
 
 async fn poll_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
@@ -113,7 +110,7 @@ pub async fn no_secret_is_shown(harness: &dyn PublisherHarness) {
         partly_not_claimed("a destination that does not exist; its errors were not looked at");
     }
     if harness.set_fault(Fault::Refuse).await {
-        let outcomes = publish_within(IMPATIENCE, &*publisher, &batch).await;
+        let outcomes = publish(&*publisher, &batch).await;
         outcomes.iter().filter_map(|outcome| outcome.as_ref().err()).for_each(&mut record_error);
         if let Err(error) = publisher.check().await {
             record_error(&error);

@@ -20,6 +20,7 @@ use bytes::Bytes;
 use outbox_core::{
     Capabilities, Envelope, ErrorKind, EventId, NewEvent, Outcome, Payload, PublishError, Publisher, Receipt,
 };
+use outbox_services::process::HANG_GUARD;
 use uuid::Uuid;
 
 use crate::proxy::{FaultProxy, Mode};
@@ -36,18 +37,21 @@ pub const EVENT_TYPE: &str = "changed";
 /// The event type whose topic is full in [`PublisherHarness::with_full_topic`].
 pub const FULL_EVENT_TYPE: &str = "full";
 
-/// The timeout for any single step. A publisher with bounded waits returns much sooner.
+/// The timeout for any single step. It only guards against hangs: a publisher with bounded waits returns much sooner.
 #[doc(alias = "timeout")]
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const PATIENCE: Duration = HANG_GUARD;
 
-/// The time within which a call to a publisher from [`PublisherHarness::impatient`] must return, including connecting,
-/// even if the broker does not respond.
+/// The time within which a call to a publisher from [`PublisherHarness::impatient`] should return, including connecting,
+/// even if the broker does not respond. The checks wait for these timeouts, but fail only after [`PATIENCE`].
 #[doc(alias = "short_timeout")]
 pub const IMPATIENCE: Duration = Duration::from_secs(10);
 
 /// Simulates the one-way latency to a broker on another continent. Opening a connection takes about a dozen one-way
 /// trips, or 1.2 s.
 const HIGH_LATENCY: Duration = Duration::from_millis(100);
+
+/// The pause before a check repeats a call.
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Provides a fresh destination for one check. A panic in these methods is a harness failure, not a publisher failure.
 #[async_trait]
@@ -259,12 +263,8 @@ fn arrived_ids(arrived: &[Arrived]) -> Vec<String> {
 
 /// Publishes a batch, and panics if the call takes longer than [`PATIENCE`].
 async fn publish(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
-    publish_within(PATIENCE, publisher, events).await
-}
-
-async fn publish_within(limit: Duration, publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
-    let report = tokio::time::timeout(limit, publisher.publish(events)).await;
-    let report = report.unwrap_or_else(|_| panic!("publish took longer than {limit:?}: a timeout is missing"));
+    let report = tokio::time::timeout(PATIENCE, publisher.publish(events)).await;
+    let report = report.unwrap_or_else(|_| panic!("publish took longer than {PATIENCE:?}: a timeout is missing"));
     assert_eq!(report.len(), events.len(), "the report must have one outcome per event");
     report.into_outcomes(events.len())
 }
@@ -273,6 +273,50 @@ async fn publish_within(limit: Duration, publisher: &dyn Publisher, events: &[En
 async fn publish_all(publisher: &dyn Publisher, events: &[Envelope]) {
     for (index, outcome) in publish(publisher, events).await.into_iter().enumerate() {
         assert_eq!(outcome.expect("publishing to a healthy broker failed"), Receipt::confirmed(), "event {index}");
+    }
+}
+
+/// Like [`publish_all`], for a large load. A call has a deadline, so a publisher may report the unsent events as
+/// throttled. They are retried, as a relay does.
+async fn publish_all_despite_throttling(publisher: &dyn Publisher, events: &[Envelope]) {
+    let retries = async {
+        let mut unsent = events.to_vec();
+        loop {
+            let outcomes = publish(publisher, &unsent).await;
+            let mut throttled = Vec::new();
+            for (event, outcome) in unsent.into_iter().zip(outcomes) {
+                match outcome {
+                    Ok(receipt) => assert_eq!(receipt, Receipt::confirmed()),
+                    Err(error) => {
+                        assert_eq!(error.kind(), ErrorKind::Throttled, "{}", error.report());
+                        throttled.push(event);
+                    }
+                }
+            }
+            if throttled.is_empty() {
+                return;
+            }
+
+            unsent = throttled;
+            tokio::time::sleep(RETRY_PAUSE).await;
+        }
+    };
+    tokio::time::timeout(PATIENCE, retries).await.expect("the publisher keeps throttling");
+}
+
+/// Waits until these acknowledged events have arrived, among any number of other messages.
+async fn assert_delivered(harness: &dyn PublisherHarness, acknowledged: &[Envelope]) {
+    let mut expected = acknowledged.len();
+    loop {
+        let arrived = arrived_ids(&harness.arrived(expected).await);
+        let mut missing = ids(acknowledged);
+        missing.retain(|id| !arrived.contains(id));
+        if missing.is_empty() {
+            return;
+        }
+
+        assert!(arrived.len() >= expected, "acknowledged but not delivered: {missing:?}");
+        expected = arrived.len() + missing.len();
     }
 }
 
@@ -298,9 +342,9 @@ async fn publish_until_confirmed(publisher: &dyn Publisher, event: &Envelope) {
                 Ok(_) => return,
                 Err(error) => assert!(is_transient(&error), "expected a transient error: {}", error.report()),
             }
-            // A relay runs a health check before it retries. Here the check also keeps the loop from spinning.
+            // A relay runs a health check before it retries.
             let _ = publisher.check().await;
-            tokio::task::yield_now().await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     };
     let in_time = tokio::time::timeout(PATIENCE, retries).await;

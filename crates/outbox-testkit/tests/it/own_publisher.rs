@@ -12,25 +12,24 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, rfc3339_micros};
-use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
+use outbox_testkit::publisher_suite::{Arrived, Fault, PATIENCE, PublisherHarness};
 
 /// The maximum payload size, checked before anything is written.
 const MAX_EVENT_BYTES: usize = 1 << 20;
-
-/// The timeout for writing and syncing one batch.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Appends events to a file. Each record is a line of headers, the body and a newline. To keep the example short, it
 /// does not truncate a partial record after the disk fills up, as a production publisher would have to.
 #[derive(Debug, Clone)]
 struct JournalPublisher {
     path: PathBuf,
+    /// The timeout for writing and syncing one batch.
+    write_timeout: Duration,
     closed: Arc<AtomicBool>,
 }
 
 impl JournalPublisher {
-    fn new(path: PathBuf) -> Self {
-        Self { path, closed: Arc::default() }
+    fn new(path: PathBuf, write_timeout: Duration) -> Self {
+        Self { path, write_timeout, closed: Arc::default() }
     }
 }
 
@@ -66,7 +65,7 @@ impl Publisher for JournalPublisher {
                     file.sync_data() // acknowledge only once the records are durable
                 });
                 // Some records may already be on disk, so every failure from here on is `Unconfirmed`.
-                match tokio::time::timeout(WRITE_TIMEOUT, write).await {
+                match tokio::time::timeout(self.write_timeout, write).await {
                     Ok(Ok(Ok(()))) => Ok(Receipt::confirmed()),
                     Ok(Ok(Err(error))) => Err(unconfirmed("cannot write to the journal").with_source(error)),
                     Ok(Err(panicked)) => Err(unconfirmed("the writer task panicked").with_source(panicked)),
@@ -151,7 +150,7 @@ impl PublisherHarness for Journal {
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {
-        Arc::new(JournalPublisher::new(self.path()))
+        Arc::new(JournalPublisher::new(self.path(), PATIENCE))
     }
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
@@ -159,7 +158,7 @@ impl PublisherHarness for Journal {
     }
 
     async fn lost(&self) -> Option<Arc<dyn Publisher>> {
-        Some(Arc::new(JournalPublisher::new(self.directory.path().join("missing"))))
+        Some(Arc::new(JournalPublisher::new(self.directory.path().join("missing"), PATIENCE)))
     }
 
     async fn arrived(&self, _count: usize) -> Vec<Arrived> {

@@ -4,13 +4,11 @@ use std::io::{self, ErrorKind};
 use std::time::Duration;
 
 use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::services::process::HANG_GUARD;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-
-/// A generous timeout for loopback I/O, reached only if the proxy is broken.
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to wait before concluding that no response is coming.
 const QUIET_PERIOD: Duration = Duration::from_millis(150);
@@ -48,7 +46,7 @@ async fn round_trip(client: &mut TcpStream, text: &[u8]) -> io::Result<()> {
 /// Asserts that the connection is reset rather than closed gracefully.
 async fn assert_reset(client: &mut TcpStream) {
     let mut rest = Vec::new();
-    let ended = timeout(TIMEOUT, client.read_to_end(&mut rest)).await.expect("the connection is still open");
+    let ended = timeout(HANG_GUARD, client.read_to_end(&mut rest)).await.expect("the connection is still open");
     let error = ended.expect_err("expected a reset, got EOF");
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
 }
@@ -70,7 +68,7 @@ async fn pass_mode_forwards_large_streams_and_eof() {
         writes.shutdown().await
     };
     let mut got = Vec::new();
-    timeout(TIMEOUT, async { tokio::try_join!(send, reads.read_to_end(&mut got)) }).await.unwrap().unwrap();
+    timeout(HANG_GUARD, async { tokio::try_join!(send, reads.read_to_end(&mut got)) }).await.unwrap().unwrap();
     assert!(got == sent);
     assert_eq!(proxy.accepted(), 1);
 }
@@ -121,10 +119,11 @@ async fn reset_after_forwards_no_more_than_its_byte_limit() {
     client.write_all(b"abcdefgh").await.unwrap();
     assert_reset(&mut client).await;
     // The reset may discard data that the server has not read yet, but the server never receives more than the limit.
-    if let Ok(Some(seen)) = timeout(QUIET_PERIOD, reports.recv()).await {
-        assert_eq!(seen, b"abcd");
+    let mut seen = Vec::new();
+    while let Ok(Some(chunk)) = timeout(QUIET_PERIOD, reports.recv()).await {
+        seen.extend(chunk);
     }
-    assert!(timeout(QUIET_PERIOD, reports.recv()).await.is_err());
+    assert!(seen.is_empty() || seen == b"abcd", "{seen:?}");
 }
 
 #[tokio::test]
@@ -148,12 +147,12 @@ async fn blackhole_mode_buffers_traffic_until_cleared() {
     client.write_all(b"held").await.unwrap();
     assert_silent(&mut client).await;
     assert!(reports.try_recv().is_err());
-    let mut new = timeout(TIMEOUT, TcpStream::connect(proxy.addr())).await.unwrap().unwrap();
+    let mut new = timeout(HANG_GUARD, TcpStream::connect(proxy.addr())).await.unwrap().unwrap();
     new.write_all(b"new").await.unwrap();
     assert_silent(&mut new).await;
     proxy.set_mode(Mode::Pass);
     let mut response = [0; 4];
-    timeout(TIMEOUT, client.read_exact(&mut response)).await.unwrap().unwrap();
+    timeout(HANG_GUARD, client.read_exact(&mut response)).await.unwrap().unwrap();
     assert_eq!(&response, b"held");
 }
 
@@ -166,10 +165,17 @@ async fn cut_replies_mode_forwards_requests_and_drops_responses() {
     reports.recv().await.unwrap();
     proxy.set_mode(Mode::CutReplies);
     client.write_all(b"lost").await.unwrap();
-    assert_eq!(timeout(TIMEOUT, reports.recv()).await.unwrap().unwrap(), b"lost");
-    assert_silent(&mut client).await;
+    assert_eq!(timeout(HANG_GUARD, reports.recv()).await.unwrap().unwrap(), b"lost");
+
+    // The server closes the connection after its response, so the end of the stream shows that the response is gone.
+    client.shutdown().await.unwrap();
+    let mut responses = Vec::new();
+    timeout(HANG_GUARD, client.read_to_end(&mut responses)).await.unwrap().unwrap();
+    assert_eq!(responses, b"");
+
     proxy.set_mode(Mode::Pass);
-    round_trip(&mut client, b"after").await.unwrap();
+    let mut new = TcpStream::connect(proxy.addr()).await.unwrap();
+    round_trip(&mut new, b"after").await.unwrap();
 }
 
 #[tokio::test]
@@ -180,12 +186,12 @@ async fn held_replies_arrive_in_order_after_release() {
     proxy.hold_replies();
     for request in [b"one", b"two"] {
         client.write_all(request).await.unwrap();
-        assert_eq!(timeout(TIMEOUT, reports.recv()).await.unwrap().unwrap(), request);
+        assert_eq!(timeout(HANG_GUARD, reports.recv()).await.unwrap().unwrap(), request);
     }
     assert_silent(&mut client).await;
     proxy.release_replies();
     let mut replies = [0; 6];
-    timeout(TIMEOUT, client.read_exact(&mut replies)).await.unwrap().unwrap();
+    timeout(HANG_GUARD, client.read_exact(&mut replies)).await.unwrap().unwrap();
     assert_eq!(&replies, b"onetwo");
 }
 
@@ -210,15 +216,15 @@ async fn cut_resets_open_connections_but_accepts_new_ones() {
     assert_reset(&mut client).await;
     let mut new = TcpStream::connect(proxy.addr()).await.unwrap();
     round_trip(&mut new, b"y").await.unwrap();
-    timeout(TIMEOUT, proxy.wait_accepted(2)).await.unwrap();
+    timeout(HANG_GUARD, proxy.wait_accepted(2)).await.unwrap();
 }
 
 #[tokio::test]
 async fn proxy_resets_clients_if_the_upstream_is_unreachable_and_closes_its_port_when_stopped() {
-    let gone = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
-    let addr = gone.local_addr().unwrap().to_string();
-    drop(gone);
-    let proxy = FaultProxy::start(addr).await.unwrap();
+    // A socket that never listens keeps other tests from taking the port.
+    let unreachable = TcpSocket::new_v4().unwrap();
+    unreachable.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let proxy = FaultProxy::start(unreachable.local_addr().unwrap().to_string()).await.unwrap();
     let mut client = TcpStream::connect(proxy.addr()).await.unwrap();
     assert_reset(&mut client).await;
     let addr = proxy.addr();
