@@ -2,8 +2,9 @@
 
 use outbox_consumer::mapping::{Field, MessageMapping};
 use outbox_consumer::{Consumer, Context, Headers, Mapped};
+use outbox_fixtures::wait::block_until;
 
-use crate::fixture::{Case, ENTRIES, Replica, placed, until, write};
+use crate::fixture::{Case, ENTRIES, Replica, placed, write};
 
 #[derive(serde::Deserialize, outbox_consumer::Event)]
 #[event(aggregate_type = "order", event_type = "paid")]
@@ -27,7 +28,9 @@ async fn events_of_two_types_are_both_kept_and_their_retries_are_not() {
     let paid = async |event: Paid, cx: &mut Context| write(cx, &event.0.to_string()).await;
     let replica = Replica::start(builder.handle(placed).handle(paid));
     case.wait_for(ENTRIES, "1 3");
-    until(|| replica.health.relay().problems().iter().any(|problem| problem.code.as_str() == "ids_shared"));
+    block_until("the clash is reported", || {
+        replica.health.relay().problems().iter().any(|problem| problem.code.as_str() == "ids_shared")
+    });
     send(7, "paid", 4);
     send(8, "paid", 5);
     case.wait_for(ENTRIES, "1 3 5");

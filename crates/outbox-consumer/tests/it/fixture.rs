@@ -1,16 +1,18 @@
 //! A database with a ledger, an in-memory queue, and handlers that write the ledger.
 
-use std::time::Duration;
+use std::path::Path;
+use std::sync::Mutex;
 
 use outbox_consumer::{
-    Consumer, ConsumerBuilder, ConsumerHealth, Context, HandlerResult, NewEvent, Payload, PgConfig, RouteConfig,
-    SchemaName,
+    Consumer, ConsumerBuilder, ConsumerHealth, Context, HandlerResult, NewEvent, Payload, PgConfig, SchemaName, Service,
 };
+use outbox_fixtures::wait::{block_until, guard, guarded};
 use outbox_pg::dead_letters::{self, Redriven};
 use outbox_pg::operator::{Operator, Selector};
 use outbox_testkit::memory::MemoryQueue;
-use outbox_testkit::services::postgres::{TestDb, require_database};
+use outbox_testkit::services::postgres::{Session, TestDb, require_copy, require_database};
 use outbox_testkit::services::process::wait_until;
+use tokio::runtime::Runtime;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -45,21 +47,44 @@ pub(crate) fn sequence(count: u32) -> String {
     (0..count).map(|number| number.to_string()).collect::<Vec<_>>().join(" ")
 }
 
-#[track_caller]
-pub(crate) fn until(condition: impl FnMut() -> bool) {
-    assert!(wait_until(Duration::from_secs(60), condition));
+/// Reads a file below `docs`. Including it would recompile the tests after every edit.
+pub(crate) fn read_manual(path: &str) -> String {
+    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(path)).unwrap()
+}
+
+/// Creates the ledger, the outbox and the tables of the consumer `test`.
+async fn create_tables(url: &str) {
+    let database = PgConfig::new(url);
+    let mut connection = database.connect().await.unwrap();
+    sqlx::raw_sql(LEDGER).execute(&mut connection).await.unwrap();
+    outbox_pg::migrate::ensure(&mut connection, &database.schema).await.unwrap();
+
+    let consumer = Consumer::builder("test", database, MemoryQueue::new().subscriber()).on(placed);
+    let service = Service::builder().consumer(consumer).build().unwrap();
+    service.migrate().await.unwrap();
 }
 
 pub(crate) struct Case {
+    session: Mutex<Session>,
     pub(crate) db: TestDb,
     pub(crate) queue: MemoryQueue,
 }
 
 impl Case {
+    /// Starts with the ledger, the outbox and the tables of the consumer `test`.
     pub(crate) fn new() -> Self {
-        let db = require_database("consumer");
-        db.psql(LEDGER).unwrap();
-        Self { db, queue: MemoryQueue::new() }
+        Self::on(require_copy("consumer", "consumer", |url| Runtime::new().unwrap().block_on(create_tables(url))))
+    }
+
+    /// Starts with only the ledger.
+    pub(crate) fn unmigrated() -> Self {
+        let case = Self::on(require_database("consumer"));
+        case.query(LEDGER);
+        case
+    }
+
+    fn on(db: TestDb) -> Self {
+        Self { session: Mutex::new(Session::new(&db.url)), db, queue: MemoryQueue::new() }
     }
 
     pub(crate) fn database(&self) -> PgConfig {
@@ -71,10 +96,48 @@ impl Case {
     }
 
     #[track_caller]
+    pub(crate) fn query(&self, sql: &str) -> String {
+        self.session.lock().unwrap().query(sql).unwrap()
+    }
+
+    #[track_caller]
     pub(crate) fn wait_for(&self, query: &str, expected: &str) {
-        let reached = wait_until(Duration::from_secs(60), || self.db.psql(query).is_ok_and(|found| found == expected));
-        let dead = "SELECT DISTINCT reason FROM consumer_test.dead_letters";
-        assert!(reached, "expected {expected}, found {:?}; dead: {:?}", self.db.psql(query), self.db.psql(dead));
+        let mut session = self.session.lock().unwrap();
+        if !wait_until(guard(), || session.query(query).is_ok_and(|found| found == expected)) {
+            let dead = session.query("SELECT DISTINCT reason FROM consumer_test.dead_letters");
+            panic!("expected {expected}, found {:?}; dead: {dead:?}", session.query(query));
+        }
+    }
+
+    /// Waits until every message that was sent is handled, skipped or a dead letter.
+    #[track_caller]
+    pub(crate) fn wait_until_drained(&self) {
+        block_until("every message is acknowledged", || self.queue.unacknowledged() == 0);
+        self.wait_for("SELECT count(*) FROM consumer_test.events", "0");
+    }
+
+    /// Sends `size` consecutively numbered events at a time and waits for their outcomes, until `is_shown` holds for the
+    /// number of events so far. Returns that number.
+    ///
+    /// A consumer gives up groups while its handlers or its database are slow, so one backlog may not show them.
+    #[track_caller]
+    pub(crate) fn send_backlogs(
+        &self,
+        size: u32,
+        mut event: impl FnMut(u32) -> NewEvent,
+        is_shown: impl Fn(u32) -> bool,
+    ) -> u32 {
+        let mut sent = 0;
+        block_until("a backlog shows the behaviour", || {
+            for number in sent..sent + size {
+                self.queue.send(&event(number));
+            }
+            sent += size;
+
+            self.wait_until_drained();
+            is_shown(sent)
+        });
+        sent
     }
 
     pub(crate) async fn redrive(&self) {
@@ -93,20 +156,19 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) fn start<S: Send + Sync + 'static>(builder: ConsumerBuilder<S>) -> Self {
-        let consumer =
-            builder.with_route(|route| route.with_max_attempts(1).with_lease(RouteConfig::MIN_LEASE)).build().unwrap();
+        let consumer = builder.with_route(|route| route.with_max_attempts(1)).build().unwrap();
         let (health, stop) = (consumer.health(), CancellationToken::new());
         let running = consumer.run(stop.clone().cancelled_owned());
         Self { health, stop, task: AbortOnDropHandle::new(tokio::spawn(async { running.await.unwrap() })) }
     }
 
     pub(crate) fn ready(self) -> Self {
-        until(|| self.health.is_ready());
+        block_until("the consumer is ready", || self.health.is_ready());
         self
     }
 
     pub(crate) async fn stop(self) {
         self.stop.cancel();
-        self.task.await.unwrap();
+        guarded("the consumer stops", self.task).await.unwrap();
     }
 }

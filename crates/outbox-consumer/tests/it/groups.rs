@@ -5,7 +5,6 @@ use outbox_consumer::{ConsumerBuilder, Context, HandlerOptions, HandlerResult};
 use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, event_of, placed, sequence, write};
 
 const TRANSACTIONS: &str = "SELECT count(DISTINCT xmin::text) FROM ledger";
-const HANDLED: &str = "SELECT count(*) FROM ledger";
 const DEAD_PAYLOADS: &str = "SELECT string_agg(payload::text, ' ' ORDER BY id) FROM consumer_test.dead_letters";
 
 #[derive(serde::Deserialize, outbox_consumer::Event)]
@@ -28,18 +27,20 @@ async fn all_placed(events: &[Placed], cx: &mut Context) -> HandlerResult {
 }
 
 fn number(case: &Case, query: &str) -> u32 {
-    case.db.psql(query).unwrap().parse().unwrap()
+    case.query(query).parse().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn group_shares_a_transaction_within_its_size_and_never_waits() {
     let case = Case::new();
-    (0..200).for_each(|number| drop(case.queue.send(&event("placed", number))));
     let _replica = Replica::start(case.builder().handle(placed).with_group_size(20));
-    case.wait_for(ENTRIES, &sequence(200));
-    assert!((10..200).contains(&number(&case, TRANSACTIONS)));
-    case.queue.send(&event("placed", 200));
-    case.wait_for(ENTRIES, &sequence(201));
+    let sent = case.send_backlogs(200, |number| event("placed", number), |sent| number(&case, TRANSACTIONS) < sent);
+    assert_eq!(case.query(ENTRIES), sequence(sent));
+    let largest = "SELECT max(n) FROM (SELECT count(*) AS n FROM ledger GROUP BY xmin::text) AS l";
+    assert!(number(&case, largest) <= 20);
+
+    case.queue.send(&event("placed", sent));
+    case.wait_for(ENTRIES, &sequence(sent + 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -52,24 +53,6 @@ async fn other_handlers_keep_their_own_transactions_beside_a_batch_handler() {
     assert_eq!(number(&case, TRANSACTIONS), 50);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn order_holds_across_types_and_handlers() {
-    let case = Case::new();
-    let mut rng = fastrand::Rng::with_seed(1);
-    for number in 0..600 {
-        case.queue.send(&event_of(number % 5, ["placed", "placed", "paid", "shipped"][rng.usize(..4)], number));
-    }
-    let all_paid = async |events: &[Paid], cx: &mut Context| write_all(cx, events.iter().map(|event| event.0)).await;
-    let shipped = async |event: Shipped, cx: &mut Context| write(cx, &event.0.to_string()).await;
-    let builder = case.builder().handle_batch(all_placed).handle_batch(all_paid).handle(shipped).with_group_size(50);
-    let _replica = Replica::start(builder);
-    case.wait_for(HANDLED, "600");
-    let misplaced = "SELECT count(*) FROM (SELECT entry::int / 5 + 1 AS version,
-                     row_number() OVER (PARTITION BY entry::int % 5 ORDER BY place) AS n FROM ledger) AS l WHERE version <> n";
-    assert_eq!(number(&case, misplaced), 0);
-    assert!(number(&case, TRANSACTIONS) < 600);
-}
-
 /// Any failed attempt is a dead letter here, so an innocent event that used one would be missing.
 fn only_event_37_fails(case: &Case, builder: ConsumerBuilder) {
     (0..100).for_each(|number| drop(case.queue.send(&event("placed", number))));
@@ -79,32 +62,9 @@ fn only_event_37_fails(case: &Case, builder: ConsumerBuilder) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_guilty_event_of_a_group_uses_an_attempt() {
-    for fault in ["error", "panic", "ignored error", "deferred constraint"] {
-        let case = Case::new();
-        case.db
-            .psql("CREATE TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); INSERT INTO once VALUES (1)")
-            .unwrap();
-        let handler = async move |event: Placed, cx: &mut Context| -> HandlerResult {
-            let is_guilty = event.0 == 37;
-            placed(event, cx).await?;
-            match fault {
-                _ if !is_guilty => {}
-                "error" => return Err("refused".into()),
-                "panic" => panic!("a defect"),
-                "ignored error" => drop(sqlx::query("SELECT 1 / 0").execute(cx.db()).await),
-                _ => sqlx::query("INSERT INTO once VALUES (1)").execute(cx.db()).await.map(drop)?,
-            }
-            Ok(())
-        };
-        only_event_37_fails(&case, case.builder().handle(handler).with_group_size(64));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn only_the_guilty_event_of_a_batch_uses_an_attempt() {
     let case = Case::new();
-    case.db.psql("ALTER TABLE ledger ADD CHECK (entry <> '37')").unwrap();
+    case.query("ALTER TABLE ledger ADD CHECK (entry <> '37')");
     only_event_37_fails(&case, case.builder().handle_batch(all_placed));
 }
 
@@ -123,56 +83,6 @@ async fn event_that_is_discarded_during_its_group_commits_nothing() {
     assert_eq!(number(&case, DEAD), 0);
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn groups_that_deadlock_use_no_attempt() {
-    let case = Case::new();
-    case.db.psql("CREATE TABLE counters AS SELECT generate_series(0, 6) AS id, 0 AS total").unwrap();
-    (0..1_000).for_each(|number| drop(case.queue.send(&event_of(number % 100, "placed", number))));
-    let count = async |event: Placed, cx: &mut Context| -> HandlerResult {
-        let update = sqlx::query("UPDATE counters SET total = total + 1 WHERE id = $1");
-        update.bind(i64::from(event.0 * event.0 / 3 % 7)).execute(cx.db()).await?;
-        Ok(())
-    };
-    let _replica = Replica::start(case.builder().handle(count).with_group_size(50));
-    case.wait_for("SELECT sum(total), (SELECT count(*) FROM consumer_test.all_events) FROM counters", "1000|0");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn batch_is_bounded_by_bytes_and_its_concurrency_counts_calls() {
-    #[derive(serde::Deserialize, outbox_consumer::Event)]
-    #[event(aggregate_type = "order", event_type = "noted")]
-    struct Noted(#[event(aggregate_id)] String);
-
-    let case = Case::new();
-    for order in 0..40 {
-        let payload = outbox_consumer::Payload::json(&"x".repeat(100_000)).unwrap();
-        case.queue.send(&outbox_consumer::NewEvent::new("order", order.to_string(), "noted", payload));
-    }
-    let handler = async |events: &[Noted], cx: &mut Context| -> HandlerResult {
-        let alone: bool = sqlx::query_scalar("SELECT pg_try_advisory_xact_lock(1)").fetch_one(cx.db()).await?;
-        write(cx, &if alone { events.len().to_string() } else { "1000".to_owned() }).await
-    };
-    let _replica =
-        Replica::start(case.builder().handle_batch_with(HandlerOptions::default().with_concurrency(1), handler));
-    case.wait_for("SELECT sum(entry::int), max(entry::int) BETWEEN 2 AND 10 FROM ledger", "40|t");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn back_to_back_transactions_keep_the_clock_in_order_and_leave_none_open() {
-    let case = Case::new();
-    case.db.psql("ALTER TABLE ledger ADD at timestamptz DEFAULT now()").unwrap();
-    (0..600).for_each(|number| drop(case.queue.send(&event_of(number % 6, "placed", number))));
-    let _replica = Replica::start(case.builder().handle(placed));
-    case.wait_for(TRANSACTIONS, "600");
-    let earlier =
-        "SELECT count(*) FROM (SELECT at < lag(at) OVER (PARTITION BY entry::int % 6 ORDER BY place) AS is_earlier
-                   FROM ledger) AS l WHERE is_earlier";
-    assert_eq!(number(&case, earlier), 0);
-    let open =
-        "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'";
-    case.wait_for(open, "0");
-}
-
 #[tokio::test]
 async fn invalid_group_settings_are_refused() {
     let builder = outbox_consumer::Consumer::builder(
@@ -184,55 +94,168 @@ async fn invalid_group_settings_are_refused() {
     assert!(errors.contains("group_size") && errors.contains("handler[placed].batch"), "{errors}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn grouping_is_set_per_handler() {
-    let paid = async |event: Paid, cx: &mut Context| write(cx, &event.0.to_string()).await;
-    let grouping = |grouping| HandlerOptions::default().with_grouping(grouping);
-    for is_default in [true, false] {
+mod slow {
+    use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
+
+    use tokio::sync::Semaphore;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn order_holds_across_types_and_handlers() {
         let case = Case::new();
-        (0..80).for_each(|number| drop(case.queue.send(&event(if number < 60 { "placed" } else { "paid" }, number))));
-        let _replica = Replica::start(if is_default {
-            case.builder().with_group_size(100).handle(placed).handle_with(grouping(false), paid)
-        } else {
-            case.builder().handle_with(grouping(true), placed).handle(paid)
-        });
-        case.wait_for(ENTRIES, &sequence(80));
-        assert!(number(&case, TRANSACTIONS) < 80);
-        assert_eq!(number(&case, &format!("{TRANSACTIONS} WHERE entry::int >= 59")), 21);
+        let mut rng = fastrand::Rng::with_seed(1);
+        let any_type =
+            |number: u32| event_of(number % 5, ["placed", "placed", "paid", "shipped"][rng.usize(..4)], number);
+        let all_paid =
+            async |events: &[Paid], cx: &mut Context| write_all(cx, events.iter().map(|event| event.0)).await;
+        let shipped = async |event: Shipped, cx: &mut Context| write(cx, &event.0.to_string()).await;
+        let builder =
+            case.builder().handle_batch(all_placed).handle_batch(all_paid).handle(shipped).with_group_size(50);
+        let _replica = Replica::start(builder);
+        let sent = case.send_backlogs(600, any_type, |sent| number(&case, TRANSACTIONS) < sent);
+        assert_eq!(number(&case, "SELECT count(*) FROM ledger"), sent);
+        let misplaced = "SELECT count(*) FROM (SELECT entry::int / 5 + 1 AS version,
+                     row_number() OVER (PARTITION BY entry::int % 5 ORDER BY place) AS n FROM ledger) AS l WHERE version <> n";
+        assert_eq!(number(&case, misplaced), 0);
     }
-}
 
-fn fallbacks(replica: &Replica, reason: &str) -> u32 {
-    let metrics = replica.health.metrics();
-    let mut samples = metrics.lines().filter(|line| line.starts_with("outbox_consumer_handler_fallbacks_total"));
-    samples.find(|line| line.contains(reason)).unwrap().rsplit(' ').next().unwrap().parse().unwrap()
-}
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_the_guilty_event_of_a_group_uses_an_attempt() {
+        for fault in ["error", "panic", "ignored error", "deferred constraint"] {
+            let case = Case::new();
+            case.query("CREATE TABLE once (n int UNIQUE DEFERRABLE INITIALLY DEFERRED); INSERT INTO once VALUES (1)");
+            let handler = async move |event: Placed, cx: &mut Context| -> HandlerResult {
+                let is_guilty = event.0 == 37;
+                placed(event, cx).await?;
+                match fault {
+                    _ if !is_guilty => {}
+                    "error" => return Err("refused".into()),
+                    "panic" => panic!("a defect"),
+                    "ignored error" => drop(sqlx::query("SELECT 1 / 0").execute(cx.db()).await),
+                    _ => sqlx::query("INSERT INTO once VALUES (1)").execute(cx.db()).await.map(drop)?,
+                }
+                Ok(())
+            };
+            only_event_37_fails(&case, case.builder().handle(handler).with_group_size(64));
+        }
+    }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn slices_that_roll_back_or_that_a_wrapper_splits_are_counted() {
-    let upsert = async |events: &[Placed], cx: &mut Context| -> HandlerResult {
-        if events.len() > 1 { Err("cannot affect a row a second time".into()) } else { all_placed(events, cx).await }
-    };
-    for is_wrapped in [false, true] {
+    #[tokio::test(flavor = "multi_thread")]
+    async fn groups_that_deadlock_use_no_attempt() {
         let case = Case::new();
-        (0..20).for_each(|number| drop(case.queue.send(&event("placed", number))));
-        let builder = case.builder().handle_batch(upsert);
-        let wrapper = async |next: outbox_consumer::Next, cx: &mut Context| next.run(cx).await;
-        let replica = Replica::start(if is_wrapped { builder.wrap(wrapper) } else { builder });
-        case.wait_for(ENTRIES, &sequence(20));
-        assert_eq!(["wrapper", "error"].map(|reason| fallbacks(&replica, reason) > 0), [is_wrapped, !is_wrapped]);
+        case.query("CREATE TABLE counters AS SELECT generate_series(0, 6) AS id, 0 AS total");
+        (0..1_000).for_each(|number| drop(case.queue.send(&event_of(number % 100, "placed", number))));
+        let count = async |event: Placed, cx: &mut Context| -> HandlerResult {
+            let update = sqlx::query("UPDATE counters SET total = total + 1 WHERE id = $1");
+            update.bind(i64::from(event.0 * event.0 / 3 % 7)).execute(cx.db()).await?;
+            Ok(())
+        };
+        let _replica = Replica::start(case.builder().handle(count).with_group_size(50));
+        case.wait_for("SELECT sum(total), (SELECT count(*) FROM consumer_test.all_events) FROM counters", "1000|0");
     }
-}
 
-#[tokio::test(flavor = "multi_thread")]
-async fn slow_batch_handler_keeps_its_slices() {
-    let case = Case::new();
-    (0..40).for_each(|number| drop(case.queue.send(&event("placed", number))));
-    let slow = async |events: &[Placed], cx: &mut Context| -> HandlerResult {
-        sqlx::query("SELECT pg_sleep(0.5)").execute(cx.db()).await?;
-        all_placed(events, cx).await
-    };
-    let _replica = Replica::start(case.builder().handle_batch(slow));
-    case.wait_for(ENTRIES, &sequence(40));
-    assert!(number(&case, TRANSACTIONS) < 40);
+    #[tokio::test(flavor = "multi_thread")]
+    async fn batch_is_bounded_by_bytes_and_its_concurrency_counts_calls() {
+        #[derive(serde::Deserialize, outbox_consumer::Event)]
+        #[event(aggregate_type = "order", event_type = "noted")]
+        struct Noted(#[event(aggregate_id)] String);
+
+        static TURN: Semaphore = Semaphore::const_new(1);
+        static CONCURRENT_CALLS: AtomicUsize = AtomicUsize::new(0);
+        static LARGEST_SLICE: AtomicUsize = AtomicUsize::new(0);
+        // The handler observes every call, including those of groups that roll back.
+        async fn observe(events: &[Noted], cx: &mut Context) -> HandlerResult {
+            let turn = TURN.try_acquire();
+            CONCURRENT_CALLS.fetch_add(usize::from(turn.is_err()), SeqCst);
+            LARGEST_SLICE.fetch_max(events.len(), SeqCst);
+            write(cx, &events.len().to_string()).await
+        }
+        let case = Case::new();
+        let noted = |order: u32| {
+            let payload = outbox_consumer::Payload::raw_json(format!("\"{}\"", "x".repeat(100_000)));
+            outbox_consumer::NewEvent::new("order", order.to_string(), "noted", payload)
+        };
+        let _replica =
+            Replica::start(case.builder().handle_batch_with(HandlerOptions::default().with_concurrency(1), observe));
+
+        let sent = case.send_backlogs(40, noted, |_| LARGEST_SLICE.load(SeqCst) > 1);
+        assert_eq!(number(&case, "SELECT sum(entry::int) FROM ledger"), sent);
+        assert!(LARGEST_SLICE.load(SeqCst) <= 10, "{LARGEST_SLICE:?}");
+        assert_eq!(CONCURRENT_CALLS.load(SeqCst), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn back_to_back_transactions_keep_the_clock_in_order_and_leave_none_open() {
+        let case = Case::new();
+        case.query("ALTER TABLE ledger ADD at timestamptz DEFAULT now()");
+        (0..600).for_each(|number| drop(case.queue.send(&event_of(number % 6, "placed", number))));
+        let _replica = Replica::start(case.builder().handle(placed));
+        case.wait_for(TRANSACTIONS, "600");
+        let earlier =
+            "SELECT count(*) FROM (SELECT at < lag(at) OVER (PARTITION BY entry::int % 6 ORDER BY place) AS is_earlier
+                   FROM ledger) AS l WHERE is_earlier";
+        assert_eq!(number(&case, earlier), 0);
+        let open = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND state = 'idle in transaction'";
+        case.wait_for(open, "0");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn grouping_is_set_per_handler() {
+        let paid = async |event: Paid, cx: &mut Context| write(cx, &event.0.to_string()).await;
+        let grouping = |grouping| HandlerOptions::default().with_grouping(grouping);
+        for is_default in [true, false] {
+            let case = Case::new();
+            let _replica = Replica::start(if is_default {
+                case.builder().with_group_size(100).handle(placed).handle_with(grouping(false), paid)
+            } else {
+                case.builder().handle_with(grouping(true), placed).handle(paid)
+            });
+            let either = |number: u32| event(if number % 80 < 60 { "placed" } else { "paid" }, number);
+            let sent = case.send_backlogs(80, either, |sent| number(&case, TRANSACTIONS) < sent);
+            assert_eq!(case.query(ENTRIES), sequence(sent));
+            let paid_in_groups = "SELECT count(*) FROM ledger AS paid JOIN ledger AS other ON other.xmin = paid.xmin
+                               WHERE paid.entry::int % 80 >= 60 AND other.place <> paid.place";
+            assert_eq!(number(&case, paid_in_groups), 0);
+        }
+    }
+
+    fn fallbacks(replica: &Replica, reason: &str) -> u32 {
+        let metrics = replica.health.metrics();
+        let mut samples = metrics.lines().filter(|line| line.starts_with("outbox_consumer_handler_fallbacks_total"));
+        samples.find(|line| line.contains(reason)).unwrap().rsplit(' ').next().unwrap().parse().unwrap()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn slices_that_roll_back_or_that_a_wrapper_splits_are_counted() {
+        let upsert = async |events: &[Placed], cx: &mut Context| -> HandlerResult {
+            if events.len() > 1 {
+                Err("cannot affect a row a second time".into())
+            } else {
+                all_placed(events, cx).await
+            }
+        };
+        for is_wrapped in [false, true] {
+            let case = Case::new();
+            let builder = case.builder().handle_batch(upsert);
+            let wrapper = async |next: outbox_consumer::Next, cx: &mut Context| next.run(cx).await;
+            let replica = Replica::start(if is_wrapped { builder.wrap(wrapper) } else { builder });
+            let [reason, other_reason] = if is_wrapped { ["wrapper", "error"] } else { ["error", "wrapper"] };
+            let sent = case.send_backlogs(20, |number| event("placed", number), |_| fallbacks(&replica, reason) > 0);
+            assert_eq!(case.query(ENTRIES), sequence(sent));
+            assert_eq!(fallbacks(&replica, other_reason), 0);
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn slow_batch_handler_keeps_its_slices() {
+        let case = Case::new();
+        let slow = async |events: &[Placed], cx: &mut Context| -> HandlerResult {
+            sqlx::query("SELECT pg_sleep(0.5)").execute(cx.db()).await?;
+            all_placed(events, cx).await
+        };
+        let _replica = Replica::start(case.builder().handle_batch(slow));
+        let sent = case.send_backlogs(4, |number| event("placed", number), |sent| number(&case, TRANSACTIONS) < sent);
+        assert_eq!(case.query(ENTRIES), sequence(sent));
+    }
 }

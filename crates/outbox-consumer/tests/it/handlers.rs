@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use outbox_consumer::{Consumer, Context, EnqueueError, ErrorKind, Next, PublishError, SchemaName};
+use outbox_consumer::{Consumer, Context, EnqueueError, ErrorKind, Next, PublishError};
 use sqlx::{Executor as _, PgConnection};
 
 use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, placed};
@@ -67,7 +67,6 @@ async fn handler_uses_its_state_in_a_query_and_schedules_an_event_in_the_same_tr
     }
     const TRACE: &str = "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01";
     let case = Case::new();
-    outbox_pg::migrate::up(&mut case.database().connect().await.unwrap(), &SchemaName::default()).await.unwrap();
     let builder = Consumer::builder_with_state("test", case.database(), case.queue.subscriber(), "state".to_owned());
     let _replica = Replica::start(builder.handle(remind));
     case.queue.send(&event("placed", 1).with_header("traceparent", TRACE));

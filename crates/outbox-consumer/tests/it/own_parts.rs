@@ -13,7 +13,7 @@ async fn write_application_name(_: Placed, cx: &mut Context) -> HandlerResult {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handlers_use_the_given_pool_and_inbox() {
-    let case = Case::new();
+    let case = Case::unmigrated();
     let options = case.db.url.parse::<PgConnectOptions>().unwrap().application_name("own");
     let inbox = Inbox::new(SchemaName::new("received").unwrap());
     let builder = case.builder().with_pool(PgPool::connect_lazy_with(options)).with_inbox(inbox);

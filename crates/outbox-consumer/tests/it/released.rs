@@ -1,18 +1,15 @@
 //! Compatibility with the local queue and inbox that `tests/released/consumer.rs` creates with an earlier release.
 
 use std::process::{Command, Stdio};
-use std::time::Duration;
 
 use outbox_consumer::{Consumer, Context, HandlerResult, MappingResult, Message, PgConfig, SchemaName};
 use outbox_core::NewEvent;
+use outbox_fixtures::wait::block_until_rows;
 use outbox_pg::dead_letters::{self, Redriven};
 use outbox_pg::operator::{Operator, Selector};
 use outbox_testkit::memory::MemoryQueue;
-use outbox_testkit::services::process::wait_until;
 use outbox_testkit::services::{postgres, require};
 use tokio_util::task::AbortOnDropHandle;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 const COUNTS: &str = "
   SELECT format('%s pending, %s dead, %s received', (SELECT count(*) FROM consumer_billing.events),
@@ -49,10 +46,7 @@ fn event_id(number: u32) -> String {
 #[ignore = "needs the released binary; run `cargo xtask compat`"]
 async fn released_local_queue_keeps_its_pending_events_dead_letters_and_deduplication() {
     let db = require("pg", postgres::test_database("released_consumer"));
-    let wait_for = |expected: &str| {
-        let reached = wait_until(TIMEOUT, || db.psql(COUNTS).is_ok_and(|counts| counts == expected));
-        assert!(reached, "expected {expected}, found {:?}", db.psql(COUNTS));
-    };
+    let wait_for = |expected: &str| block_until_rows(&db.url, COUNTS, expected);
     let program = std::env::var_os("OUTBOX_RELEASED_CONSUMER").unwrap();
     let mut old = Command::new(program).arg(&db.url).stdin(Stdio::piped()).spawn().unwrap();
     wait_for("2 pending, 2 dead, 5 received");

@@ -7,10 +7,11 @@ use outbox_consumer::{
     Consumer, ConsumerBuilder, Context, ErrorKind, Outbox, PgRelay, PublishError, RouteConfig, Service, url,
 };
 use outbox_core::Filter;
+use outbox_fixtures::wait::block_until;
 use outbox_relay::PgRelayBuilder;
 use tokio::sync::Notify;
 
-use crate::fixture::{Case, ENTRIES, Placed, event, event_of, placed, sequence, until, write};
+use crate::fixture::{Case, ENTRIES, Placed, event, event_of, placed, sequence, write};
 
 fn relay(case: &Case) -> PgRelayBuilder {
     PgRelay::builder(case.database()).publish("orders", url::publisher("memory:").unwrap())
@@ -52,8 +53,8 @@ async fn run_until_idle_follows_the_events_that_handlers_write_or_schedule() {
     service.migrate().await.unwrap();
     enqueue(&case, 0).await;
     service.run_until_idle().await.unwrap();
-    assert_eq!(case.db.psql(ENTRIES).unwrap(), sequence(21));
-    assert_eq!(case.db.psql("SELECT payload FROM outbox.scheduled").unwrap(), "21");
+    assert_eq!(case.query(ENTRIES), sequence(21));
+    assert_eq!(case.query("SELECT payload FROM outbox.scheduled"), "21");
 }
 
 #[tokio::test]
@@ -68,34 +69,7 @@ async fn named_replica_handles_the_events_of_two_subscribers() {
     case.queue.send(&event_of(1, "placed", 0));
     enqueue(&case, 1).await;
     service.run_until_idle().await.unwrap();
-    assert_eq!(case.db.psql(ENTRIES).unwrap().matches("pod-7").count(), 2);
-}
-
-#[tokio::test]
-async fn run_until_idle_returns_what_keeps_an_event_from_being_handled() {
-    async fn fail(received: Placed, _: &mut Context) -> anyhow::Result<()> {
-        match received.0 {
-            0 => anyhow::bail!("out of stock"),
-            1 => Err(PublishError::new(ErrorKind::Rejected, "unknown customer").into()),
-            2 => Err(PublishError::new(ErrorKind::Unavailable, "the tax service is down").into()),
-            _ => panic!("a defect"),
-        }
-    }
-    let expected = ["placed of order a: ", "unknown customer", "the tax service is down", "a defect"];
-    for (number, expected) in (0..).zip(expected) {
-        let case = Case::new();
-        let service = migrated(relay(&case), consumer(&case, "test").handle(fail)).await;
-        enqueue(&case, number).await;
-        let error = service.run_until_idle().await.unwrap_err().to_string();
-        assert!(error.contains(expected) && (number > 0 || error.contains("out of stock")), "{error}");
-    }
-
-    let case = Case::new();
-    let carts = RouteConfig::new("carts").with_filter(Filter::default().aggregate_types(["cart"]).unwrap());
-    let relay = PgRelay::builder(case.database()).publish(carts, url::publisher("memory:").unwrap());
-    let service = migrated(relay, consumer(&case, "test").handle(placed)).await;
-    enqueue(&case, 0).await;
-    assert!(service.run_until_idle().await.unwrap_err().to_string().starts_with("no_route (outbox outbox)"));
+    assert_eq!(case.query(ENTRIES).matches("pod-7").count(), 2);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,27 +90,27 @@ async fn failed_server_stops_the_consumers_before_the_relay() {
         Err(std::io::Error::other("the port is taken"))
     }));
     case.wait_for("SELECT count(*) FROM consumer_test.events", "1");
-    until(|| !health.is_ready());
-    assert_eq!(case.db.psql("SELECT count(*) FROM outbox.relays").unwrap(), "1");
+    block_until("the shutdown begins", || !health.is_ready());
+    assert_eq!(case.query("SELECT count(*) FROM outbox.relays"), "1");
     may_finish.notify_one();
     let error = anyhow::Error::new(running.await.unwrap().unwrap_err());
     assert_eq!(format!("{error:#}"), "the server failed: the port is taken");
     let left = "SELECT (SELECT count(*) FROM outbox.relays), (SELECT count(*) FROM consumer_test.relays)";
-    assert_eq!([case.db.psql(ENTRIES).unwrap(), case.db.psql(left).unwrap()], ["finished", "0|0"]);
+    assert_eq!([case.query(ENTRIES), case.query(left)], ["finished", "0|0"]);
 }
 
 #[tokio::test]
 async fn spawned_migration_creates_all_tables_of_a_consumer_unless_it_opts_out() {
-    let case = Case::new();
+    let case = Case::unmigrated();
     let skipped = consumer(&case, "skipped").handle(placed).without_migrations();
     Service::builder().consumer(skipped).build().unwrap().migrate().await.unwrap();
-    assert_eq!(case.db.psql("SELECT to_regnamespace('consumer_skipped') IS NULL").unwrap(), "t");
+    assert_eq!(case.query("SELECT to_regnamespace('consumer_skipped') IS NULL"), "t");
 
     let consumer = consumer(&case, "test").handle(placed);
     let service = Service::builder().consumer(consumer).build().unwrap();
     tokio::spawn(async move { service.migrate().await }).await.unwrap().unwrap();
     let tables = "consumer_test.events, consumer_test.handled_types, inbox.processed_events, inbox.replicas";
-    assert_eq!(case.db.psql(&format!("SELECT count(*) FROM {tables}")).unwrap(), "0");
+    assert_eq!(case.query(&format!("SELECT count(*) FROM {tables}")), "0");
 }
 
 #[tokio::test]
@@ -151,6 +125,33 @@ async fn builder_names_the_outbox_of_each_mistake() {
 mod slow {
     use super::*;
     use crate::fixture::Replica;
+
+    #[tokio::test]
+    async fn run_until_idle_returns_what_keeps_an_event_from_being_handled() {
+        async fn fail(received: Placed, _: &mut Context) -> anyhow::Result<()> {
+            match received.0 {
+                0 => anyhow::bail!("out of stock"),
+                1 => Err(PublishError::new(ErrorKind::Rejected, "unknown customer").into()),
+                2 => Err(PublishError::new(ErrorKind::Unavailable, "the tax service is down").into()),
+                _ => panic!("a defect"),
+            }
+        }
+        let expected = ["placed of order a: ", "unknown customer", "the tax service is down", "a defect"];
+        for (number, expected) in (0..).zip(expected) {
+            let case = Case::new();
+            let service = migrated(relay(&case), consumer(&case, "test").handle(fail)).await;
+            enqueue(&case, number).await;
+            let error = service.run_until_idle().await.unwrap_err().to_string();
+            assert!(error.contains(expected) && (number > 0 || error.contains("out of stock")), "{error}");
+        }
+
+        let case = Case::new();
+        let carts = RouteConfig::new("carts").with_filter(Filter::default().aggregate_types(["cart"]).unwrap());
+        let relay = PgRelay::builder(case.database()).publish(carts, url::publisher("memory:").unwrap());
+        let service = migrated(relay, consumer(&case, "test").handle(placed)).await;
+        enqueue(&case, 0).await;
+        assert!(service.run_until_idle().await.unwrap_err().to_string().starts_with("no_route (outbox outbox)"));
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn trickle_after_a_burst_keeps_few_handler_connections() {
@@ -167,9 +168,10 @@ mod slow {
         let _replica = Replica::start(case.builder().handle(handler));
         (0..8).for_each(|order| drop(case.queue.send(&crate::fixture::event_of(order, "placed", 1))));
         case.wait_for("SELECT count(*) FROM ledger", "8");
-        until(|| {
+        block_until("few handler connections are left", || {
             case.queue.send(&event("placed", 0));
-            case.db.psql(ARE_FEW).unwrap() == "t"
+            case.wait_until_drained();
+            case.query(ARE_FEW) == "t"
         });
     }
 
@@ -181,17 +183,22 @@ mod slow {
         let service = migrated(relay(&case), consumer(&case, "test").handle(placed)).await;
         let _running =
             tokio_util::task::AbortOnDropHandle::new(tokio::spawn(service.run(std::future::pending::<()>())));
-        case.db
-            .psql("SELECT outbox.enqueue('order', n::text, 'placed', '1') FROM generate_series(1, 500) AS n")
-            .unwrap();
-        case.wait_for("SELECT count(*) FROM ledger", "500");
-        let busy = case.db.psql(NAMES).unwrap();
-        assert!(busy.contains("outbox-relay handler") && busy.contains("outbox-relay intake"), "{busy}");
+
+        // These connections close when they are idle, which they may be by the time that the test looks.
+        let mut events = 0;
+        block_until("the busy connections are seen", || {
+            case.query("SELECT outbox.enqueue('order', n::text, 'placed', '1') FROM generate_series(1, 500) AS n");
+            events += 500;
+            case.wait_for("SELECT count(*) FROM ledger", &events.to_string());
+            let busy = case.query(NAMES);
+            busy.contains("outbox-relay handler") && busy.contains("outbox-relay intake")
+        });
+
         case.wait_for(
             NAMES,
             "outbox-relay,outbox-relay,outbox-relay doorbell,outbox-relay doorbell,outbox-relay liveness",
         );
         enqueue(&case, 0).await;
-        case.wait_for("SELECT count(*) FROM ledger", "501");
+        case.wait_for("SELECT count(*) FROM ledger", &(events + 1).to_string());
     }
 }

@@ -7,6 +7,7 @@ use opentelemetry::trace::{SpanId, TracerProvider as _};
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
 use outbox_consumer::{Consumer, Context, Outbox, PgRelay, Service, url};
+use outbox_fixtures::wait::guarded;
 use tracing::Instrument as _;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt as _;
@@ -77,6 +78,24 @@ async fn two_requests_are_two_complete_traces() {
     assert!(spans.iter().any(is_own_trace), "an event without a trace starts one");
 }
 
+/// Handles an event of each trace, with one follow-up per slice. Starts again if a slow database has split the slice.
+async fn handle_in_one_slice(requests: &[String]) -> Case {
+    loop {
+        let case = Case::new();
+        for request in requests {
+            let traced = event("placed", 0).with_header("traceparent", format!("00-{request}-00000000000000aa-01"));
+            case.queue.send(&traced.with_header("baggage", format!("request={request}")));
+        }
+
+        let handler = async |_: &[Placed], cx: &mut Context| cx.outbox().enqueue(&event("billed", 0)).await.map(drop);
+        let service = Service::builder().consumer(case.builder().handle_batch(handler)).build().unwrap();
+        service.run_until_idle().await.unwrap();
+        if case.query("SELECT count(*) FROM outbox.events") == "1" {
+            return case;
+        }
+    }
+}
+
 #[tokio::test]
 async fn slice_links_to_each_trace_and_its_follow_ups_join_none() {
     let exported = Exported::default();
@@ -84,20 +103,13 @@ async fn slice_links_to_each_trace_and_its_follow_ups_join_none() {
     let layer = tracing_opentelemetry::layer().with_tracer(provider.tracer("test"));
     let _default = tracing::subscriber::set_default(tracing_subscriber::registry().with(layer).with(LevelFilter::INFO));
 
-    let case = Case::new();
-    outbox_pg::migrate::ensure(&mut case.database().connect().await.unwrap(), &case.database().schema).await.unwrap();
     let requests: Vec<String> = (1..=5).map(|number| format!("{number:032x}")).collect();
-    for request in &requests {
-        let traced = event("placed", 0).with_header("traceparent", format!("00-{request}-00000000000000aa-01"));
-        case.queue.send(&traced.with_header("baggage", format!("request={request}")));
-    }
-    let handler = async |_: &[Placed], cx: &mut Context| cx.outbox().enqueue(&event("billed", 0)).await.map(drop);
-    Service::builder().consumer(case.builder().handle_batch(handler)).build().unwrap().run_until_idle().await.unwrap();
+    let case = guarded("the events share one slice", handle_in_one_slice(&requests)).await;
 
     let spans = exported.0.lock().unwrap().clone();
-    let slice = spans.iter().find(|span| span.links.len() > 1).unwrap();
+    let slice = spans.iter().rfind(|span| span.links.len() > 1).unwrap();
     assert_eq!(slice.links.iter().map(|link| link.span_context.trace_id().to_string()).collect::<Vec<_>>(), requests);
-    let headers = case.db.psql("SELECT headers FROM outbox.events").unwrap();
+    let headers = case.query("SELECT headers FROM outbox.events");
     assert!(headers.contains(&slice.span_context.trace_id().to_string()), "{headers}");
     assert!(!requests.iter().any(|request| headers.contains(request)), "{headers}");
 }

@@ -11,7 +11,7 @@ macro_rules! block {
             include!($file);
 
             pub(super) fn apply(consumer: outbox_consumer::ConsumerBuilder) -> outbox_consumer::ConsumerBuilder {
-                let guide = include_str!("../../../../../docs/guides/consuming.md");
+                let guide = crate::fixture::read_manual("guides/consuming.md");
                 assert!(guide.contains(include_str!($file)), "{} differs from the guide", $file);
                 $function(consumer)
             }
@@ -27,16 +27,19 @@ block!(batch, "batch.txt", add_handler);
 async fn each_invoice_has_its_own_tenant_and_slices_stay_large() {
     let case = Case::new();
     let table = "CREATE TABLE invoices (order_id int, tenant text DEFAULT current_setting('app.tenant'))";
-    case.db.psql(table).unwrap();
-    for order in 0..300 {
+    case.query(table);
+    let placed = |order: u32| {
         let payload = Payload::raw_json(format!(r#"{{"order": {order}}}"#));
         let event = NewEvent::new("order", order.to_string(), "order.placed", payload);
-        case.queue.send(&if order % 3 == 0 { event } else { event.with_header("tenant", (order % 3).to_string()) });
-    }
+        match order % 3 {
+            0 => event,
+            tenant => event.with_header("tenant", tenant.to_string()),
+        }
+    };
     let _replica = Replica::start(batch::apply(groups::apply(wrapper::apply(case.builder()))));
-    case.wait_for("SELECT count(*) FROM invoices WHERE tenant = (ARRAY['', '1', '2'])[order_id % 3 + 1]", "300");
-    case.wait_for(
-        "SELECT max(n) > 3 FROM (SELECT count(*) AS n FROM invoices GROUP BY xmin::text, cmin::text) AS s",
-        "t",
-    );
+
+    let is_large = "SELECT max(n) > 3 FROM (SELECT count(*) AS n FROM invoices GROUP BY xmin::text, cmin::text) AS s";
+    let sent = case.send_backlogs(300, placed, |_| case.query(is_large) == "t");
+    let with_own_tenant = "SELECT count(*) FROM invoices WHERE tenant = (ARRAY['', '1', '2'])[order_id % 3 + 1]";
+    assert_eq!(case.query(with_own_tenant), sent.to_string());
 }

@@ -5,9 +5,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_consumer::{Consumer, ConsumerBuilder, Context, HandlerResult, Next};
+use outbox_fixtures::tier::is_full;
 use sqlx::{Connection as _, Executor as _};
 
-use crate::fixture::{Case, Placed, Replica, event_of, until};
+use crate::fixture::{Case, Placed, Replica, event_of};
 
 const EVENTS: u32 = 48;
 const AGGREGATES: u32 = 4;
@@ -141,9 +142,8 @@ fn consumer(case: &Case, program: &Arc<Program>, way: Way) -> ConsumerBuilder<Ar
 /// Runs the program, and returns its tables with each aggregate's rows in their order.
 async fn tables(program: &Arc<Program>, way: Way) -> [String; 4] {
     let case = Case::new();
-    case.db.psql(TABLES).unwrap();
+    case.query(TABLES);
     let mut connection = case.database().connect().await.unwrap();
-    outbox_pg::migrate::ensure(&mut connection, &case.database().schema).await.unwrap();
     for ((tenant, _), number) in program.events.iter().zip(0..) {
         let event = event_of(number % AGGREGATES, "placed", number);
         case.queue.send(&tenant.iter().fold(event, |event, tenant| event.with_header("tenant", tenant.to_string())));
@@ -156,8 +156,7 @@ async fn tables(program: &Arc<Program>, way: Way) -> [String; 4] {
     // tidy: the lock must be held for longer than a group waits
     tokio::time::sleep(Duration::from_millis(500)).await;
     connection.execute("COMMIT").await.unwrap();
-    until(|| case.queue.unacknowledged() == 0);
-    case.wait_for("SELECT count(*) FROM consumer_test.events", "0");
+    case.wait_until_drained();
     replica.stop().await;
     [
         &format!("SELECT event, step, tenant FROM entries ORDER BY event % {AGGREGATES}, place"),
@@ -165,12 +164,12 @@ async fn tables(program: &Arc<Program>, way: Way) -> [String; 4] {
         "SELECT payload, headers FROM outbox.events ORDER BY aggregate_id, id",
         "SELECT payload FROM consumer_test.dead_letters ORDER BY payload::text",
     ]
-    .map(|query| case.db.psql(query).unwrap())
+    .map(|query| case.query(query))
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn handlers_give_the_same_rows_alone_in_groups_and_in_batches() {
-    let seeds = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { 12 } else { 4 };
+    let seeds = if is_full() { 12 } else { 4 };
     let mut steps = BTreeSet::new();
     for seed in 0..seeds {
         let program = Arc::new(Program::generate(seed));

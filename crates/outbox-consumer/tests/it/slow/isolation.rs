@@ -4,9 +4,10 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use outbox_consumer::{Context, ErrorKind, Event, HandlerOptions, HandlerResult, NewEvent, Payload, PublishError};
+use outbox_fixtures::wait::block_until;
 use tokio::sync::Semaphore;
 
-use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, event_of, placed, until, write};
+use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, event_of, placed, write};
 
 #[derive(serde::Deserialize, Event)]
 #[event(aggregate_type = "order", event_type = "mailed")]
@@ -40,9 +41,11 @@ async fn outage_and_slow_handler_hold_only_their_types_and_aggregates() {
     case.queue.send(&event_of(0, "placed", 2));
     let two_at_once = HandlerOptions::default().with_concurrency(2).with_timeout(Duration::from_secs(600));
     let replica = Replica::start(case.builder().handle(mail).handle_with(two_at_once, print).handle(placed));
-    until(|| replica.health.problem().is_some_and(|problem| problem.contains("the mail API is down")));
-    until(|| replica.health.is_ready());
-    until(|| TRAYS.available_permits() == 0);
+    block_until("the outage is reported", || {
+        replica.health.problem().is_some_and(|problem| problem.contains("the mail API is down"))
+    });
+    block_until("the consumer is ready", || replica.health.is_ready());
+    block_until("two events are printing", || TRAYS.available_permits() == 0);
     case.queue.send(&event("placed", 1));
     case.wait_for(ENTRIES, "1");
 
@@ -82,7 +85,7 @@ async fn handler_has_its_own_attempts_retry_delay_timeout_and_metrics() {
         let start = format!("outbox_consumer_handler_{name} ");
         replica.health.metrics().lines().find_map(|line| line.strip_prefix(&start)?.parse().ok()).unwrap()
     };
-    until(|| sample(&format!(r#"calls_total{{{labels},outcome="ok"}}"#)) >= 1);
+    block_until("the success is counted", || sample(&format!(r#"calls_total{{{labels},outcome="ok"}}"#)) >= 1);
     assert!(sample(&format!(r#"calls_total{{{labels},outcome="failed"}}"#)) >= 5);
     assert!(sample(&format!("duration_seconds_count{{{labels}}}")) >= 6);
 }
@@ -117,7 +120,7 @@ async fn unknown_enum_value_holds_its_aggregate_until_a_version_reads_it_or_the_
     case.wait_for(ENTRIES, "2Card");
     replica.stop().await;
 
-    case.db.psql("UPDATE consumer_test.retries SET next_attempt_at = now()").unwrap();
+    case.query("UPDATE consumer_test.retries SET next_attempt_at = now()");
     let _replica = Replica::start(case.builder().handle(new).with_handler_wait(Duration::from_secs(1)));
     case.wait_for(ENTRIES, "2Card 1Cash 1Card");
     case.wait_for("SELECT reason_kind FROM consumer_test.dead_letters", "rejected");

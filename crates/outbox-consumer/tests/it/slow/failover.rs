@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 
 use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig};
+use outbox_fixtures::wait::{block_until, block_until_rows, guard};
 use outbox_testkit::memory::MemoryQueue;
 use outbox_testkit::proxy::{self, FaultProxy};
 use outbox_testkit::services::postgres::{Mode, Options, Postgres};
@@ -13,7 +14,7 @@ use tokio::sync::Semaphore;
 use tokio::task::block_in_place;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::fixture::{ENTRIES, LEDGER, Placed, event, until, write};
+use crate::fixture::{ENTRIES, LEDGER, Placed, event, write};
 
 const QUEUED: &str = "SELECT count(*) FROM consumer_test.events";
 
@@ -35,14 +36,22 @@ async fn event_whose_handling_is_lost_is_handled_again_before_its_successor() {
     let start_proxy = async || FaultProxy::start(format!("127.0.0.1:{}", primary.port())).await.unwrap();
     let (replication, relay, handlers) = (start_proxy().await, start_proxy().await, start_proxy().await);
     let standby = block_in_place(|| primary.start_standby(&replication.addr().to_string()).unwrap());
-    let pool = PgPoolOptions::new().max_connections(1).connect_lazy(&handlers.url_for(&primary.url())).unwrap();
+    let pool = PgPoolOptions::new()
+        .max_connections(1)
+        .acquire_timeout(guard())
+        .connect_lazy(&handlers.url_for(&primary.url()))
+        .unwrap();
     let (queue, gate) = (MemoryQueue::new(), Arc::new(Gate { passes: Semaphore::new(0), calls: AtomicU32::new(0) }));
     [1, 2].into_iter().for_each(|number| drop(queue.send(&event("placed", number))));
     let database = PgConfig::new(relay.url_for(&primary.url()));
     let builder = Consumer::builder_with_state("test", database, queue.subscriber(), Arc::clone(&gate));
     let consumer = builder.with_pool(pool.clone()).on(gated).build().unwrap();
+    let status = consumer.health().relay().relay().routes()[0].watch();
     let _running = AbortOnDropHandle::new(tokio::spawn(consumer.run(std::future::pending::<()>())));
-    block_in_place(|| until(|| gate.calls.load(SeqCst) == 1 && standby.psql(QUEUED).is_ok_and(|count| count == "2")));
+    block_in_place(|| {
+        block_until("the first event is being handled", || gate.calls.load(SeqCst) >= 1);
+        block_until_rows(&standby.url(), QUEUED, "2");
+    });
 
     // The first event commits on the primary alone. The second then waits for the pool's only connection.
     replication.hold_replies();
@@ -60,10 +69,13 @@ async fn event_whose_handling_is_lost_is_handled_again_before_its_successor() {
         proxy.set_upstream(format!("127.0.0.1:{}", standby.port()));
     }
     drop(connection);
-    block_in_place(|| until(|| gate.calls.load(SeqCst) >= 2));
+    // After a slow promotion, the relay has lost its lease and calls no handler.
+    block_in_place(|| {
+        block_until("the second event is offered", || gate.calls.load(SeqCst) >= 2 || !status.borrow().owner)
+    });
     drop(pool.acquire().await.unwrap());
     relay.cut();
     relay.set_mode(proxy::Mode::Pass);
-    block_in_place(|| until(|| standby.psql(QUEUED).unwrap() == "0"));
+    block_in_place(|| block_until_rows(&standby.url(), QUEUED, "0"));
     assert_eq!(standby.psql(ENTRIES).unwrap(), "1 2");
 }

@@ -4,13 +4,14 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use outbox_consumer::{Consumer, Context, HandlerResult, NewEvent, PasswordSource, Payload, PgConfig, SchemaName};
+use outbox_fixtures::wait::{block_until, block_until_rows};
 use outbox_testkit::memory::MemoryQueue;
 use outbox_testkit::services::postgres::{Mode, Options, Pooler, Postgres};
 use outbox_testkit::services::process::free_port;
 use outbox_testkit::services::require;
 use sqlx::Executor as _;
 
-use crate::fixture::{Case, ENTRIES, LEDGER, Placed, Replica, event, placed, sequence, until, write};
+use crate::fixture::{Case, ENTRIES, LEDGER, Placed, Replica, event, placed, sequence, write};
 
 fn server(options: Options) -> Postgres {
     let server = require("pg", Postgres::start(options));
@@ -26,9 +27,9 @@ async fn acknowledged_events_survive_a_crash_with_synchronous_commit_off() {
         || Replica::start(Consumer::builder("test", PgConfig::new(server.url()), queue.subscriber()).on(placed));
     let _replica = start().ready();
     (0..100).for_each(|number| drop(queue.send(&event("placed", number))));
-    until(|| queue.unacknowledged() == 0);
+    block_until("every message is acknowledged", || queue.unacknowledged() == 0);
     server.restart(Mode::Immediate).unwrap();
-    until(|| server.psql(ENTRIES) == Ok(sequence(100)));
+    block_until_rows(&server.url(), ENTRIES, &sequence(100));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -45,13 +46,13 @@ async fn handlers_skip_a_host_that_is_down_and_follow_a_rotated_password() {
     let database = PgConfig::new(url).with_password_source(source);
     let _replica = Replica::start(Consumer::builder("test", database, queue.subscriber()).on(placed));
     queue.send(&event("placed", 0));
-    until(|| server.psql(ENTRIES) == Ok(sequence(1)));
+    block_until_rows(&server.url(), ENTRIES, &sequence(1));
 
     *password.lock().unwrap() = "two";
     server.psql("ALTER USER app PASSWORD 'two'").unwrap();
     server.psql("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE usename = 'app'").unwrap();
     queue.send(&event("placed", 1));
-    until(|| server.psql(ENTRIES) == Ok(sequence(2)));
+    block_until_rows(&server.url(), ENTRIES, &sequence(2));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -68,7 +69,7 @@ async fn no_attempt_fails_behind_a_transaction_pooler() {
         queue.send(&NewEvent::new("order", (number % 20).to_string(), "placed", Payload::raw_json("1")));
     }
     let _replica = Replica::start(Consumer::builder("test", database, queue.subscriber()).on(forward));
-    until(|| server.psql("SELECT count(*) FROM outbox.events").unwrap() == "300");
+    block_until_rows(&server.url(), "SELECT count(*) FROM outbox.events", "300");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -80,7 +81,7 @@ async fn handler_keeps_a_stricter_timeout_and_may_set_the_isolation_level() {
     }
     let case = Case::new();
     for (own, entries) in [("20s", "20s"), ("1h", "20s 1min")] {
-        case.db.psql(&format!("ALTER DATABASE {} SET statement_timeout = '{own}'", case.db.name)).unwrap();
+        case.query(&format!("ALTER DATABASE {} SET statement_timeout = '{own}'", case.db.name));
         let replica = Replica::start(case.builder().on(show));
         case.queue.send(&event("placed", 0));
         case.wait_for(ENTRIES, entries);
@@ -98,8 +99,17 @@ async fn serialization_failures_use_an_attempt_only_if_they_persist() {
         placed(event, cx).await
     }
     let case = Case::new();
-    [2, 1_000].into_iter().for_each(|failures| drop(case.queue.send(&event("placed", failures))));
     let _replica = Replica::start(case.builder().on(conflict));
-    case.wait_for("SELECT payload FROM consumer_test.dead_letters", "1000");
-    case.wait_for(ENTRIES, "2");
+
+    // The repetitions have a time limit, after which the failure counts as persistent.
+    block_until("an event succeeds after two failures", || {
+        CALLS.store(0, SeqCst);
+        case.queue.send(&event("placed", 2));
+        case.wait_until_drained();
+        case.query(ENTRIES) == "2"
+    });
+
+    case.queue.send(&event("placed", 1_000));
+    case.wait_for("SELECT count(*) FROM consumer_test.dead_letters WHERE payload::text = '1000'", "1");
+    assert_eq!(case.query(ENTRIES), "2");
 }

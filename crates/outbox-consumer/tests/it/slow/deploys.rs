@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use outbox_consumer::{Context, HandlerResult, NewEvent, Payload};
+use outbox_fixtures::wait::block_until;
 
-use crate::fixture::{Case, DEAD, ENTRIES, Replica, event, placed, until, write};
+use crate::fixture::{Case, DEAD, ENTRIES, Replica, event, placed, read_manual, write};
 
 const TYPES: &str = "SELECT count(*) FROM consumer_test.handled_types";
 const AGE_RECORD: &str = "UPDATE consumer_test.handled_types SET seen_at = now() - interval '1 hour'";
@@ -21,6 +22,13 @@ fn newer(case: &Case) -> Replica {
     Replica::start(case.builder().on(placed).on(paid))
 }
 
+/// Runs the newer version until its types are recorded.
+async fn record_newer(case: &Case) {
+    let replica = newer(case).ready();
+    case.wait_for(TYPES, "2");
+    replica.stop().await;
+}
+
 fn is_waiting(replica: &Replica) -> bool {
     replica.health.problem().is_some_and(|problem| problem.contains("`order/paid`") && problem.contains("waiting"))
 }
@@ -29,11 +37,12 @@ fn is_waiting(replica: &Replica) -> bool {
 async fn older_replica_keeps_events_in_order_for_the_version_that_handles_them() {
     let case = Case::new();
     let old = Replica::start(case.builder().on(placed)).ready();
-    newer(&case).ready().stop().await;
+    record_newer(&case).await;
     case.queue.send(&event("paid", 1));
     case.queue.send(&event("placed", 2));
-    until(|| is_waiting(&old));
-    assert!(old.health.is_ready() && old.health.relay().is_ready());
+    block_until("the replica waits and is ready", || {
+        is_waiting(&old) && old.health.is_ready() && old.health.relay().is_ready()
+    });
     case.queue.send(&NewEvent::new("order", "b", "placed", Payload::raw_json("0")));
     case.wait_for(ENTRIES, "0");
     old.stop().await;
@@ -44,12 +53,12 @@ async fn older_replica_keeps_events_in_order_for_the_version_that_handles_them()
 #[tokio::test(flavor = "multi_thread")]
 async fn rollback_turns_waiting_events_into_redrivable_dead_letters() {
     let case = Case::new();
-    newer(&case).ready().stop().await;
+    record_newer(&case).await;
     let old = Replica::start(case.builder().on(placed));
     (1..=300).for_each(|number| drop(case.queue.send(&event("paid", number))));
     case.queue.send(&event("placed", 0));
-    until(|| is_waiting(&old));
-    case.db.psql(AGE_RECORD).unwrap();
+    block_until("the replica waits for the handler", || is_waiting(&old));
+    case.query(AGE_RECORD);
     case.wait_for(ENTRIES, "0");
     case.wait_for(DEAD, "300");
     old.ready().stop().await;
@@ -61,7 +70,7 @@ async fn rollback_turns_waiting_events_into_redrivable_dead_letters() {
 #[tokio::test(flavor = "multi_thread")]
 async fn retired_type_is_skipped_only_after_its_handler_has_been_gone_for_the_wait() {
     let case = Case::new();
-    newer(&case).ready().stop().await;
+    record_newer(&case).await;
     let retiring = || case.builder().on(placed).retire("order", "paid");
     let first = Replica::start(retiring());
     case.queue.send(&event("paid", 1));
@@ -79,21 +88,22 @@ async fn retired_type_is_skipped_only_after_its_handler_has_been_gone_for_the_wa
 async fn running_replica_keeps_its_types_live() {
     let case = Case::new();
     let _replica = Replica::start(case.builder().on(placed).with_handler_wait(Duration::from_secs(1))).ready();
-    case.db.psql(AGE_RECORD).unwrap();
+    case.wait_for(TYPES, "1");
+    case.query(AGE_RECORD);
     case.wait_for(&format!("{TYPES} WHERE seen_at > now() - interval '10 minutes'"), "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn consumer_without_migrations_runs_without_the_table_and_uses_the_manuals() {
     let case = Case::new();
-    newer(&case).ready().stop().await;
-    case.db.psql("DROP TABLE consumer_test.handled_types").unwrap();
+    record_newer(&case).await;
+    case.query("DROP TABLE consumer_test.handled_types");
     let _replica =
         Replica::start(case.builder().on(placed).without_migrations().with_handler_wait(Duration::from_secs(1)));
     case.queue.send(&event("other", 0));
     case.queue.send(&event("placed", 1));
     case.wait_for(ENTRIES, "1");
-    let sql = include_str!("../../../../docs/reference/consumer-tables.sql");
+    let sql = read_manual("reference/consumer-tables.sql");
     case.db.psql(&sql.replace("billing", "test")).unwrap();
     case.wait_for(TYPES, "1");
 }
@@ -103,7 +113,7 @@ async fn skipped_type_is_listed_with_the_nearest_handler() {
     let case = Case::new();
     (0..2).for_each(|_| drop(case.queue.send(&NewEvent::new("Order", "a", "paid", Payload::raw_json("1")))));
     let replica = newer(&case);
-    until(|| case.queue.unacknowledged() == 0);
+    block_until("every message is acknowledged", || case.queue.unacknowledged() == 0);
     let [skipped] = replica.health.skipped_types().try_into().unwrap();
     assert_eq!((&*skipped.aggregate_type, skipped.events, skipped.nearest_handler), ("Order", 2, ("order", "paid")));
 }

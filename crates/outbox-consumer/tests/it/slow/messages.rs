@@ -94,21 +94,21 @@ async fn cloudevents_are_ordered_by_key_once_nothing_is_queued_by_subject() {
     let first = cloudevents(&case).ready();
     case.wait_for("SELECT count(*) FROM consumer_test.relays", "1");
     first.stop().await;
-    case.db.psql(&format!("{PAUSE}; {OLD_REPLICA}")).unwrap();
+    case.query(&format!("{PAUSE}; {OLD_REPLICA}"));
     let _replica = cloudevents(&case);
     send_line(&case, 1);
     case.wait_for(QUEUED, "line-1");
-    case.db.psql("DELETE FROM consumer_test.relays WHERE name = 'old'").unwrap();
+    case.query("DELETE FROM consumer_test.relays WHERE name = 'old'");
     send_line(&case, 2);
     case.wait_for(QUEUED, "line-1 line-2");
 
     // Release 0.1.4 holds back only the switch for binary keys.
-    case.db.psql(&OLD_REPLICA.replace("0.1.3", "0.1.4")).unwrap();
-    case.db.psql("DELETE FROM consumer_test.events").unwrap();
+    case.query(&OLD_REPLICA.replace("0.1.3", "0.1.4"));
+    case.query("DELETE FROM consumer_test.events");
     send_line(&case, 3);
     case.wait_for(QUEUED, "order-1");
     case.wait_for("SELECT string_agg(consumer, ',') FROM inbox.ordered_by_key", "test");
-    case.db.psql("DELETE FROM consumer_test.relays WHERE name = 'old'").unwrap();
+    case.query("DELETE FROM consumer_test.relays WHERE name = 'old'");
     let _another = cloudevents(&case).ready();
     (4..=5).for_each(|number| send_line(&case, number));
     case.wait_for(QUEUED, "order-1 order-1 order-1");
@@ -128,7 +128,7 @@ async fn cloudevents_that_share_an_id_are_each_kept_once() {
     let first = cloudevents(&case).ready();
     case.wait_for("SELECT count(*) FROM consumer_test.relays", "1");
     first.stop().await;
-    case.db.psql(r#"UPDATE consumer_test.config_in_force SET paused_routes = '{"test": {}}'"#).unwrap();
+    case.query(r#"UPDATE consumer_test.config_in_force SET paused_routes = '{"test": {}}'"#);
 
     // The first ID clashes within a batch, and the second with a queued event.
     send("a", &[1, 2, 1]);
@@ -139,7 +139,7 @@ async fn cloudevents_that_share_an_id_are_each_kept_once() {
     case.wait_for(QUEUED, "1 2 3 4");
 
     // The inbox remembers both clashes after the events have left the queue.
-    case.db.psql("DELETE FROM consumer_test.events").unwrap();
+    case.query("DELETE FROM consumer_test.events");
     send("a", &[5]);
     case.wait_for(QUEUED, "5");
     send("a", &[1, 2]);
@@ -168,7 +168,7 @@ for number, write in enumerate([http.to_binary, http.to_structured, kafka.to_bin
 "#;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn cloudevents_of_the_python_sdk_are_handled_once() {
+async fn events_of_the_cloudevents_sdk_are_handled_once() {
     let (case, sdk) = (Case::new(), require("cloudevents-sdk", install::cloudevents_sdk(&|_| {})));
     let output = Command::new("python3").args(["-c", SDK_WRITER]).env("PYTHONPATH", sdk).output().unwrap();
     assert!(output.status.success(), "{output:?}");

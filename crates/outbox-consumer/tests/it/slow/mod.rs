@@ -1,0 +1,8 @@
+//! Scenarios that run with `--ci`.
+
+mod connections;
+mod deploys;
+mod differential;
+mod failover;
+mod isolation;
+mod messages;
