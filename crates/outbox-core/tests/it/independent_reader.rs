@@ -14,7 +14,7 @@ use crate::sdk::{Received, read};
 const PROTOCOLS: [(&str, &str); 3] = [("http", "ce-"), ("kafka", "ce_"), ("amqp", "cloudEvents:")];
 
 #[test]
-fn python_sdk_decodes_binary_and_structured_cloudevents_over_http_kafka_and_amqp() {
+fn cloudevents_sdk_decodes_binary_and_structured_events_in_each_protocol_binding() {
     let mut sent = Vec::new();
     let mut expected = Vec::new();
     for (format, (protocol, prefix)) in

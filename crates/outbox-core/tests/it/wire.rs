@@ -260,7 +260,7 @@ fn payload_that_is_itself_a_cloudevent_is_sent_in_structured_mode() {
 }
 
 #[test]
-fn debezium_default_topic_parses_and_renders() {
+fn event_router_default_topic_parses_and_renders() {
     let syntax = TopicSyntax::new(249).with_separator('.');
     let topic = TopicTemplate::parse(DEBEZIUM_TOPIC, syntax).unwrap();
     assert_eq!(topic.render(&event()).unwrap(), "outbox.event.order");
