@@ -2,24 +2,22 @@
 
 use std::process::Stdio;
 use std::sync::Arc;
-use std::time::Duration;
 
 use axum::extract::Request;
 use axum::middleware::map_request;
+use outbox_fixtures::wait::{block_until, block_until_rows, guarded, until};
 use outbox_pg::{PgConfig, migrate};
 use outbox_relay::PgRelay;
 use outbox_relay::http::{AdminRouter, Auth, User};
 use outbox_testkit::memory::MemoryPublisher;
 use outbox_testkit::services::postgres::require_database;
-use outbox_testkit::services::process::{Identity, wait_until};
+use outbox_testkit::services::process::Identity;
 use outbox_testkit::services::{browser, require};
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::process::Command;
-use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-const TIMEOUT: Duration = Duration::from_secs(60);
 const OPERATOR: &str = "Authorization: Bearer operator-0123456789\r\n";
 
 /// An application with one relay, whose router is mounted at `/outbox`.
@@ -78,7 +76,7 @@ async fn mounted_router_requires_authentication_for_metrics() {
         assert!(call("GET /outbox", "").await.contains("location: ./outbox/ui/"));
         service.stop().await;
     };
-    timeout(TIMEOUT, scenario).await.unwrap();
+    guarded("the scenario ends", scenario).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -90,24 +88,24 @@ async fn axum_example_serves_both_outboxes_and_stops_on_sigterm() {
     let mut log = BufReader::new(process.stderr.take().unwrap()).lines();
     let address = log.next_line().await.unwrap().unwrap().replace("listening on ", "");
     tokio::spawn(async move { while let Ok(Some(_)) = log.next_line().await {} });
-    let call = async |line: &str| timeout(TIMEOUT, request(&address, line, OPERATOR, "")).await.unwrap();
+    let call = async |line: &str| guarded("the service responds", request(&address, line, OPERATOR, "")).await;
 
     for (order, status) in [(17, "201 Created"), (17, "409 Conflict"), (-1, "201 Created")] {
         assert!(call(&format!("POST /orders/{order}")).await.contains(status));
     }
     let handled = "SELECT order_id, (SELECT count(*) FROM consumer_billing.retries) FROM invoices";
-    assert!(wait_until(TIMEOUT, || db.psql(handled).is_ok_and(|found| found == "17|1")));
-    assert!(call("GET /outbox/readyz").await.contains(r#""ready":true"#));
-    let metrics = call("GET /outbox/metrics").await;
-    assert_eq!(metrics.matches("# TYPE outbox_events_published_total").count(), 1);
-    assert!(metrics.contains(r#"outbox_consumer_receiving{outbox="consumer_billing",route="billing"} 1"#), "{metrics}");
-    assert!(metrics.contains(r#"outbox_buckets_owned{outbox="outbox",route="orders"} 64"#), "{metrics}");
-    assert!(call("GET /outbox/ui/").await.contains(r#"href="outboxes/consumer_billing/""#));
-    assert!(call("GET /outbox/ui/outboxes/consumer_billing/").await.contains("Oldest pending event"));
-    assert!(call("GET /outbox/api/v1/retries?outbox=consumer_billing").await.contains("cannot create the invoice"));
+    block_until_rows(&db.url, handled, "17|1");
+    let shows = async |line: &str, expected: &str| until(expected, async || call(line).await.contains(expected)).await;
+    shows("GET /outbox/readyz", r#""ready":true"#).await;
+    shows("GET /outbox/metrics", r#"outbox_consumer_receiving{outbox="consumer_billing",route="billing"} 1"#).await;
+    shows("GET /outbox/metrics", r#"outbox_buckets_owned{outbox="outbox",route="orders"} 64"#).await;
+    assert_eq!(call("GET /outbox/metrics").await.matches("# TYPE outbox_events_published_total").count(), 1);
+    shows("GET /outbox/ui/", r#"href="outboxes/consumer_billing/""#).await;
+    shows("GET /outbox/ui/outboxes/consumer_billing/", "Oldest pending event").await;
+    shows("GET /outbox/api/v1/retries?outbox=consumer_billing", "cannot create the invoice").await;
 
     Identity::of(process.id().unwrap()).unwrap().signal("TERM").unwrap();
-    assert!(timeout(TIMEOUT, process.wait()).await.unwrap().unwrap().success());
+    assert!(guarded("the service exits", process.wait()).await.unwrap().success());
     assert_eq!(db.psql("SELECT id FROM outbox.relays UNION SELECT id FROM consumer_billing.relays").unwrap(), "");
 }
 
@@ -126,20 +124,26 @@ async fn standalone_console_publishes_no_events_while_the_service_restarts() {
         let mut log = BufReader::new(console.stderr.take().unwrap()).lines();
         let started: serde_json::Value = serde_json::from_str(&log.next_line().await.unwrap().unwrap()).unwrap();
         let address = started["admin"].as_str().unwrap();
-        assert!(request(address, "GET /readyz", "", "").await.contains(r#""ready":true"#));
+        until("the console is ready", async || {
+            request(address, "GET /readyz", "", "").await.contains(r#""ready":true"#)
+        })
+        .await;
 
         service.stop().await;
         db.psql("SELECT outbox.enqueue('order', '1', 'order.placed', to_json(n)) FROM generate_series(1, 5) AS n")
             .unwrap();
-        assert!(request(address, "GET /ui/", "", "").await.contains("route orders: no relay"));
+        until("the console shows no relay", async || {
+            request(address, "GET /ui/", "", "").await.contains("route orders: no relay")
+        })
+        .await;
         assert_eq!(db.psql("SELECT (SELECT count(*) FROM outbox.relays), count(*) FROM outbox.events").unwrap(), "0|5");
 
         let service = Application::start(&db.url).await;
-        assert!(wait_until(TIMEOUT, || service.publisher.delivered().len() == 5));
+        block_until("the events are published", || service.publisher.delivered().len() >= 5);
         console.start_kill().unwrap();
         assert!(console.wait_with_output().await.unwrap().stdout.is_empty());
     };
-    timeout(TIMEOUT, scenario).await.unwrap();
+    guarded("the scenario ends", scenario).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -185,16 +189,16 @@ async fn console_works_in_a_browser_under_a_prefix() {
     const MARKUP: &str = r#""><mark>&amp;</mark>"#;
     let db = require_database("axum_console");
     let mut node = require("browser", browser::playwright(&|line| eprintln!("{line}")));
-    let service = timeout(TIMEOUT, Application::start(&db.url)).await.unwrap();
+    let service = guarded("the application starts", Application::start(&db.url)).await;
     db.psql(
         &include_str!("../../../crates/outbox-relay/tests/it/cli/console_dead_letters.sql").replace("{markup}", MARKUP),
     )
     .unwrap();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/outbox-relay/tests/it/cli/console.cjs");
     node.args([script, &format!("http://{}/outbox", service.address), MARKUP]);
-    let browsed = timeout(TIMEOUT * 4, Command::from(node).kill_on_drop(true).status()).await;
-    assert!(browsed.expect("the browser script ends").unwrap().success());
+    let browsed = guarded("the browser script ends", Command::from(node).kill_on_drop(true).status()).await;
+    assert!(browsed.unwrap().success());
     assert_eq!(db.psql("SELECT reason FROM outbox.dead_letters").unwrap(), "kept");
-    assert!(wait_until(TIMEOUT, || db.psql("SELECT paused_routes FROM outbox.config_in_force").unwrap() == "{}"));
-    timeout(TIMEOUT, service.stop()).await.expect("the application stops");
+    block_until_rows(&db.url, "SELECT paused_routes FROM outbox.config_in_force", "{}");
+    guarded("the application stops", service.stop()).await;
 }

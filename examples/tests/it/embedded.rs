@@ -4,14 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Envelope, NewEvent, Payload};
+use outbox_fixtures::wait::{block_until, guarded};
 use outbox_pg::{Outbox, Partition, PgConfig, migrate};
 use outbox_relay::{HandlerPublisher, PgRelay, PgRelayBuilder, RouteConfig};
 use outbox_testkit::memory::MemoryPublisher;
 use outbox_testkit::services::postgres::require_database;
-use outbox_testkit::services::process::wait_until;
-use tokio::time::timeout;
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn builder_enables_notifications_scheduling_history_and_health() {
@@ -29,12 +26,13 @@ async fn builder_enables_notifications_scheduling_history_and_health() {
     assert!(!health.is_ready());
     let running = tokio::spawn(relay.run(async move { delivered.recv().await }));
     let is_listening = |line: &str| line.starts_with("outbox_listener_up{") && line.ends_with("} 1");
-    assert!(wait_until(TIMEOUT, || health.is_ready() && health.metrics().lines().any(is_listening)));
-    assert!(health.is_live() && health.metrics().contains("\noutbox_retention_age_seconds"));
+    block_until("the relay listens", || health.is_ready() && health.metrics().lines().any(is_listening));
+    block_until("retention is measured", || health.metrics().contains("\noutbox_retention_age_seconds"));
+    assert!(health.is_live());
 
     let event = NewEvent::new("order", "17", "order.expired", Payload::raw_json("{}"));
     let id = Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event).await.unwrap();
-    assert_eq!(timeout(TIMEOUT, running).await.unwrap().unwrap().unwrap(), Some(id));
+    assert_eq!(guarded("the event is delivered", running).await.unwrap().unwrap(), Some(id));
     assert!(health.is_live() && !health.is_ready());
     assert_eq!(db.psql("SELECT event_id FROM outbox.history").unwrap().trim(), id.to_string());
 }

@@ -18,6 +18,7 @@ use outbox_examples::legacy_outbox;
 use outbox_examples::orders::create_table;
 use outbox_examples::writers::{self, Journal, Load, Table};
 use outbox_testkit::services::postgres::{self, Options, Postgres};
+use outbox_testkit::services::process::HANG_GUARD;
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Connection as _, PgConnection, PgPool};
 use tokio::signal::unix::{SignalKind, signal};
@@ -39,7 +40,7 @@ const ORDERS: i64 = 400;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The demo fails if nothing is committed or received for this long.
-const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = HANG_GUARD;
 
 fn main() -> ExitCode {
     let args = Args::parse();
@@ -108,7 +109,8 @@ async fn demo(
     let settings = destination.map(Destination::settings).unwrap_or_default();
     let target = Target { broker: args.broker, settings };
     let arrivals = Arrivals::default();
-    let mut relay = Relay::prepare(database, &target, args.custom_relay, arrivals.clone()).await?;
+    let mut relay =
+        Relay::prepare(database, &target, args.custom_relay, usize::from(args.kill), arrivals.clone()).await?;
     print_progress(started, "migrated");
     if args.capture {
         let mut conn = PgConnection::connect(database).await?;
@@ -147,7 +149,11 @@ async fn watch(
         Some(destination) => Some(tokio::spawn(destination.consume(arrivals.clone()).await?)),
         None => None,
     };
-    let pool = PgPoolOptions::new().max_connections(WRITER_CONNECTIONS).connect(database).await?;
+    let pool = PgPoolOptions::new()
+        .max_connections(WRITER_CONNECTIONS)
+        .acquire_timeout(STALL_TIMEOUT)
+        .connect(database)
+        .await?;
     create_table(&mut *pool.acquire().await?).await?;
     let events = usize::try_from(args.events)?;
     let load = Load { events, writers: WRITERS, orders: ORDERS, seed: args.seed };

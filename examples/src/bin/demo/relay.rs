@@ -4,10 +4,9 @@ use std::io::Write as _;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::time::Duration;
 
 use outbox_examples::consumer::{Arrivals, Failure, read_lines};
-use outbox_testkit::services::process::{Guard, Identity, private_dir};
+use outbox_testkit::services::process::{Guard, HANG_GUARD, Identity, private_dir};
 use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::process::{Child, Command};
 use tokio::task::JoinHandle;
@@ -16,9 +15,6 @@ use crate::broker::BrokerKind;
 
 /// The relay's in-flight limit, which bounds the duplicates after a kill.
 pub(crate) const WINDOW: usize = 2000;
-
-/// Longer than the relay's shutdown grace period of 20 s.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How much of the relay's log is shown on failure.
 const LOG_LINES: usize = 20;
@@ -67,9 +63,10 @@ impl Relay {
         database: &str,
         target: &Target,
         custom: bool,
+        kills: usize,
         arrivals: Arrivals,
     ) -> Result<Self, Failure> {
-        let mut relay = Self::with_config(&configuration(database, target)?, arrivals).await?;
+        let mut relay = Self::with_config(&configuration(database, target, kills)?, arrivals).await?;
         let launch = &mut relay.launch;
         launch.reads_stdout = target.broker == BrokerKind::Stdout;
         if custom {
@@ -146,8 +143,8 @@ impl Relay {
         if let Some(identity) = running.child.id().and_then(Identity::of) {
             identity.signal("TERM")?;
         }
-        let ended = tokio::time::timeout(STOP_TIMEOUT, running.child.wait()).await;
-        let status = ended.map_err(|_| format!("the relay did not stop within {STOP_TIMEOUT:?}"))??;
+        let ended = tokio::time::timeout(HANG_GUARD, running.child.wait()).await;
+        let status = ended.map_err(|_| format!("the relay did not stop within {HANG_GUARD:?}"))??;
         if !status.success() {
             return Err(format!("the relay did not stop cleanly ({status})").into());
         }
@@ -183,18 +180,22 @@ async fn read_to_end(running: Running) -> Result<(), Failure> {
     Ok(())
 }
 
-fn configuration(database: &str, target: &Target) -> Result<String, Failure> {
+fn configuration(database: &str, target: &Target, kills: usize) -> Result<String, Failure> {
     // A JSON string literal is also a valid TOML string.
     let quoted = |text: &str| serde_json::to_string(text);
     let mut table = format!("[route.{}]\n", target.broker.name());
     for (key, value) in &target.settings {
         table.push_str(&format!("{key} = {}\n", quoted(value)?));
     }
-    // A short lease speeds up takeover after a kill. The full sweep is disabled because it would mask events that
-    // normal reads missed.
+
+    // A short lease speeds up takeover after a kill. Without kills no duplicate is allowed, so the lease must outlast a
+    // stall of the machine.
+    let lease = if kills > 0 { "3s" } else { "60s" };
+
+    // The full sweep is disabled because it would mask events that normal reads missed.
     Ok(format!(
         "[database]\nurl = {}\n\n\
-         [relay]\nname = \"demo\"\nwindow = {WINDOW}\nlease = \"3s\"\nfull_sweep_interval = \"1h\"\n\n\
+         [relay]\nname = \"demo\"\nwindow = {WINDOW}\nlease = \"{lease}\"\nfull_sweep_interval = \"1h\"\n\n\
          [admin]\nlisten = \"off\"\n\n\
          [[route]]\nname = \"orders\"\n\n{table}",
         quoted(database)?
