@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::Finding;
@@ -13,8 +13,7 @@ const LINK: &str = "crates/outbox-pg/migrations";
 const FROZEN: &str = "migrations/FROZEN";
 
 pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
-    let target = fs::read_link(root().join(LINK)).ok();
-    if target.as_deref() != Some(Path::new("../../migrations")) {
+    if link_target(&root().join(LINK)).as_deref() != Some(Path::new("../../migrations")) {
         let remedy = "restore it with `ln -s ../../migrations crates/outbox-pg/migrations`";
         findings.push(Finding::new(LINK, "is not a link to ../../migrations", remedy));
     }
@@ -42,6 +41,11 @@ pub(super) fn check(findings: &mut Vec<Finding>) -> Outcome {
         )),
     }
     Ok(())
+}
+
+/// With `core.symlinks=false`, Git checks out a symlink as a file that contains its target.
+fn link_target(link: &Path) -> Option<PathBuf> {
+    fs::read_link(link).or_else(|_| fs::read_to_string(link).map(PathBuf::from)).ok()
 }
 
 fn names() -> Outcome<Vec<String>> {
@@ -76,7 +80,37 @@ fn changed(frozen: &str, sums: &BTreeMap<String, String>) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use super::changed;
+    use outbox_services::process::{Guard, private_dir, run};
+
+    use super::*;
+
+    #[test]
+    fn checkout_with_crlf_and_without_symlinks_has_the_same_migrations() {
+        let dir = private_dir("outbox-checkout-test").unwrap();
+        let _guard = Guard::new(&dir).unwrap();
+        let git = |work_tree: &Path, arguments: &[&str]| {
+            let mut git = Command::new("git");
+            git.arg("--git-dir").arg(dir.join("git")).arg("--work-tree").arg(work_tree).current_dir(work_tree);
+            run(git.args(["-c", "core.autocrlf=true", "-c", "core.symlinks=false"]).args(arguments)).unwrap();
+        };
+        let checkout = dir.join("checkout");
+        fs::create_dir(&checkout).unwrap();
+        git(&checkout, &["init"]);
+        git(root(), &["add", ".gitattributes", "migrations", LINK, "crates/outbox-pg/build.rs"]);
+        git(&checkout, &["checkout-index", "--all"]);
+        assert!(checkout.join(LINK).is_file());
+        assert_eq!(link_target(&checkout.join(LINK)), link_target(&root().join(LINK)));
+
+        let package = checkout.join("crates/outbox-pg");
+        run(Command::new("rustc").arg(package.join("build.rs")).arg("--out-dir").arg(&dir)).unwrap();
+        let printed = output(Command::new(dir.join("build")).current_dir(&package)).unwrap();
+        let found = printed.lines().find_map(|line| line.strip_prefix("cargo::rustc-env=MIGRATIONS_DIR=")).unwrap();
+
+        for name in names().unwrap() {
+            let released = fs::read_to_string(root().join("migrations").join(&name)).unwrap();
+            assert_eq!(fs::read_to_string(package.join(found).join(&name)).unwrap(), released, "{name}");
+        }
+    }
 
     #[test]
     fn reports_changed_or_missing_released_migrations() {

@@ -279,7 +279,7 @@ mod tests {
     /// A database that does not use UTF-8 rejects a statement with a character outside its encoding, even in a comment.
     #[test]
     fn sql_files_contain_only_ascii() {
-        for path in ["src", "migrations"].into_iter().flat_map(sql_files) {
+        for path in ["src", env!("MIGRATIONS_DIR")].into_iter().flat_map(sql_files) {
             assert!(std::fs::read(&path).unwrap().is_ascii(), "{}", path.display());
         }
     }

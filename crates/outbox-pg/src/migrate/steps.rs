@@ -3,6 +3,13 @@
 use sqlx::SqlSafeStr;
 use sqlx::migrate::{Migration, MigrationType};
 
+/// Embeds a file from the folder that the build script has found.
+macro_rules! migration {
+    ($file:literal) => {
+        include_str!(concat!("../../", env!("MIGRATIONS_DIR"), "/", $file))
+    };
+}
+
 /// One migration, with the SQL that applies and reverts it.
 pub(crate) struct Step {
     pub(crate) version: i64,
@@ -16,92 +23,92 @@ pub(crate) const STEPS: &[Step] = &[
     Step {
         version: 20_261_130_000_001,
         name: "outbox",
-        up: include_str!("../../migrations/20261130000001_outbox.up.sql"),
-        down: include_str!("../../migrations/20261130000001_outbox.down.sql"),
+        up: migration!("20261130000001_outbox.up.sql"),
+        down: migration!("20261130000001_outbox.down.sql"),
     },
     Step {
         version: 20_261_201_000_001,
         name: "doorbell",
-        up: include_str!("../../migrations/20261201000001_doorbell.up.sql"),
-        down: include_str!("../../migrations/20261201000001_doorbell.down.sql"),
+        up: migration!("20261201000001_doorbell.up.sql"),
+        down: migration!("20261201000001_doorbell.down.sql"),
     },
     Step {
         version: 20_261_217_000_001,
         name: "sharing",
-        up: include_str!("../../migrations/20261217000001_sharing.up.sql"),
-        down: include_str!("../../migrations/20261217000001_sharing.down.sql"),
+        up: migration!("20261217000001_sharing.up.sql"),
+        down: migration!("20261217000001_sharing.down.sql"),
     },
     Step {
         version: 20_261_217_000_002,
         name: "audit",
-        up: include_str!("../../migrations/20261217000002_audit.up.sql"),
-        down: include_str!("../../migrations/20261217000002_audit.down.sql"),
+        up: migration!("20261217000002_audit.up.sql"),
+        down: migration!("20261217000002_audit.down.sql"),
     },
     Step {
         version: 20_261_217_000_003,
         name: "condition",
-        up: include_str!("../../migrations/20261217000003_condition.up.sql"),
-        down: include_str!("../../migrations/20261217000003_condition.down.sql"),
+        up: migration!("20261217000003_condition.up.sql"),
+        down: migration!("20261217000003_condition.down.sql"),
     },
     Step {
         version: 20_261_217_000_005,
         name: "history",
-        up: include_str!("../../migrations/20261217000005_history.up.sql"),
-        down: include_str!("../../migrations/20261217000005_history.down.sql"),
+        up: migration!("20261217000005_history.up.sql"),
+        down: migration!("20261217000005_history.down.sql"),
     },
     Step {
         version: 20_261_218_000_001,
         name: "cancel",
-        up: include_str!("../../migrations/20261218000001_cancel.up.sql"),
-        down: include_str!("../../migrations/20261218000001_cancel.down.sql"),
+        up: migration!("20261218000001_cancel.up.sql"),
+        down: migration!("20261218000001_cancel.down.sql"),
     },
     Step {
         version: 20_261_223_000_001,
         name: "doorbell_condition",
-        up: include_str!("../../migrations/20261223000001_doorbell_condition.up.sql"),
-        down: include_str!("../../migrations/20261223000001_doorbell_condition.down.sql"),
+        up: migration!("20261223000001_doorbell_condition.up.sql"),
+        down: migration!("20261223000001_doorbell_condition.down.sql"),
     },
     Step {
         version: 20_261_225_000_001,
         name: "replica_identity",
-        up: include_str!("../../migrations/20261225000001_replica_identity.up.sql"),
-        down: include_str!("../../migrations/20261225000001_replica_identity.down.sql"),
+        up: migration!("20261225000001_replica_identity.up.sql"),
+        down: migration!("20261225000001_replica_identity.down.sql"),
     },
     Step {
         version: 20_261_225_000_002,
         name: "enqueue_jsonb",
-        up: include_str!("../../migrations/20261225000002_enqueue_jsonb.up.sql"),
-        down: include_str!("../../migrations/20261225000002_enqueue_jsonb.down.sql"),
+        up: migration!("20261225000002_enqueue_jsonb.up.sql"),
+        down: migration!("20261225000002_enqueue_jsonb.down.sql"),
     },
     Step {
         version: 20_261_225_000_003,
         name: "route_pause",
-        up: include_str!("../../migrations/20261225000003_route_pause.up.sql"),
-        down: include_str!("../../migrations/20261225000003_route_pause.down.sql"),
+        up: migration!("20261225000003_route_pause.up.sql"),
+        down: migration!("20261225000003_route_pause.down.sql"),
     },
     Step {
         version: 20_261_225_000_004,
         name: "capture",
-        up: include_str!("../../migrations/20261225000004_capture.up.sql"),
-        down: include_str!("../../migrations/20261225000004_capture.down.sql"),
+        up: migration!("20261225000004_capture.up.sql"),
+        down: migration!("20261225000004_capture.down.sql"),
     },
     Step {
         version: 20_261_229_000_001,
         name: "history_key",
-        up: include_str!("../../migrations/20261229000001_history_key.up.sql"),
-        down: include_str!("../../migrations/20261229000001_history_key.down.sql"),
+        up: migration!("20261229000001_history_key.up.sql"),
+        down: migration!("20261229000001_history_key.down.sql"),
     },
     Step {
         version: 20_261_229_000_002,
         name: "replay_order",
-        up: include_str!("../../migrations/20261229000002_replay_order.up.sql"),
-        down: include_str!("../../migrations/20261229000002_replay_order.down.sql"),
+        up: migration!("20261229000002_replay_order.up.sql"),
+        down: migration!("20261229000002_replay_order.down.sql"),
     },
     Step {
         version: 20_261_229_000_003,
         name: "doorbell_hint",
-        up: include_str!("../../migrations/20261229000003_doorbell_hint.up.sql"),
-        down: include_str!("../../migrations/20261229000003_doorbell_hint.down.sql"),
+        up: migration!("20261229000003_doorbell_hint.up.sql"),
+        down: migration!("20261229000003_doorbell_hint.down.sql"),
     },
 ];
 
@@ -119,7 +126,7 @@ mod tests {
 
     #[test]
     fn embedded_migrations_match_the_directory() {
-        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/migrations");
+        let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/", env!("MIGRATIONS_DIR"));
         let mut files: Vec<String> = std::fs::read_dir(directory)
             .unwrap()
             .map(|entry| entry.unwrap().file_name().into_string().unwrap())

@@ -251,7 +251,7 @@ async fn each_down_migration_restores_previous_schema() {
     let database = Database::empty("migrations_down");
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
-    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("migrations");
+    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(env!("MIGRATIONS_DIR"));
     let mut files: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.retain(|path| path.to_str().unwrap().ends_with(".up.sql"));
     files.sort();
