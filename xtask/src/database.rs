@@ -16,8 +16,8 @@ pub(crate) static SERVICE: Service = Service {
     stop_signal: "INT",
 };
 
-/// The version to download if PostgreSQL is not installed: the newest supported one.
-const DEFAULT_MAJOR: u32 = *install::POSTGRES_MAJORS.end();
+/// Eight tests share the server, and each may run several relays with their pools.
+const MAX_CONNECTIONS: &str = "500";
 
 /// Parses `--pg MAJOR` and returns the version and the remaining arguments.
 pub(crate) fn take_major(arguments: &[String]) -> Outcome<(Option<u32>, Vec<String>)> {
@@ -33,12 +33,9 @@ pub(crate) fn take_major(arguments: &[String]) -> Outcome<(Option<u32>, Vec<Stri
 
 /// Locates PostgreSQL's binaries, downloading them if necessary.
 pub(crate) fn find_postgres(major: Option<u32>) -> Outcome<Binaries> {
-    let download = || match install::postgres(major.unwrap_or(DEFAULT_MAJOR), &progress) {
-        Err(error) if major.is_none() => {
-            progress(&error.to_string());
-            install::distribution_postgres(&progress)
-        }
-        result => result,
+    let download = || match major {
+        Some(major) => install::postgres(major, &progress),
+        None => install::any_postgres(&progress),
     };
     Binaries::find(major).or_else(|_| Binaries::in_dir(&download()?)).map_err(error_text)
 }
@@ -47,7 +44,8 @@ pub(crate) fn find_postgres(major: Option<u32>) -> Outcome<Binaries> {
 pub(crate) fn start_postgres(major: Option<u32>) -> Outcome<Postgres> {
     let binaries = find_postgres(major)?;
     println!("PostgreSQL: starting version {} from {}", binaries.major, binaries.dir.display());
-    Postgres::start(Options::default().with_major(binaries.major)).map_err(error_text)
+    let options = Options::default().with_binaries(binaries).with_setting("max_connections", MAX_CONNECTIONS);
+    Postgres::start(options).map_err(error_text)
 }
 
 /// Like [`start_postgres`], and wraps the server so that it can be shared by a run or detached.

@@ -1,6 +1,7 @@
 //! The download cache, and atomic installation into it.
 
 use std::fs;
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -42,6 +43,20 @@ pub fn make_base_dir() -> Result<PathBuf> {
         return Err(ServiceError::new(format!("{shown} belongs to another user; remove it")));
     }
     Ok(dir)
+}
+
+/// Returns where to cache data that the program at `source` generates. Another build of it gets another directory.
+pub(crate) fn template_dir(label: &str, source: &Path) -> Result<PathBuf> {
+    let templates = make_base_dir()?.join("templates");
+    fs::create_dir_all(&templates)
+        .map_err(|error| ServiceError::with_context("can't create the template directory", error))?;
+
+    let modified = fs::metadata(source).and_then(|found| found.modified());
+    let modified =
+        modified.map_err(|error| ServiceError::with_context(&format!("can't inspect {}", source.display()), error))?;
+    let mut build = DefaultHasher::new();
+    (source, modified).hash(&mut build);
+    Ok(templates.join(format!("{label}-{:x}", build.finish())))
 }
 
 /// Creates an empty directory, removing any existing one.

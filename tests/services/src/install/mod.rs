@@ -11,7 +11,7 @@ pub use self::cargo_tools::{cargo_tool, nextest};
 pub use crate::cache::{base_dir, make_base_dir};
 pub use crate::kafka::download::download as kafka;
 use crate::packages::{conda, debian, python};
-pub use crate::postgres::download::{POSTGRES_MAJORS, distribution_postgres, pgbouncer, postgres};
+pub use crate::postgres::download::{POSTGRES_MAJORS, any_postgres, distribution_postgres, pgbouncer, postgres};
 use crate::process::{children, on_path};
 pub use crate::rabbitmq::download::download as rabbitmq;
 use crate::{Result, ServiceError};

@@ -2,6 +2,7 @@
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 
 use super::download::{DISTRIBUTION_DIR, POSTGRES_MAJORS, downloaded_postgres};
 use crate::process::{homebrew, installed, run};
@@ -25,7 +26,7 @@ pub struct Binaries {
 impl Binaries {
     /// Searches [`BIN_VARIABLE`], the `PATH`, the directories of Linux packages, Homebrew and Postgres.app (newest
     /// first) and the downloads of `cargo xtask services up`, in that order. Without `major`, it ignores versions that
-    /// are too old.
+    /// are too old. It always ignores installations that [`in_dir`](Self::in_dir) rejects.
     ///
     /// # Errors
     /// Fails if no installation is found, or none has the requested major version.
@@ -65,17 +66,15 @@ impl Binaries {
     /// Uses the binaries in `dir`.
     ///
     /// # Errors
-    /// Fails if a binary is missing or `initdb` does not report its version.
+    /// Fails if a binary is missing or does not run, for example because a library or the time zones are missing.
     pub fn in_dir(dir: &Path) -> Result<Self> {
         for name in ["initdb", "postgres", "psql"] {
             if !dir.join(name).is_file() {
                 return Err(ServiceError::new(format!("{} does not contain `{name}`", dir.display())));
             }
         }
-        let printed = run(Command::new(dir.join("initdb")).arg("--version"))?;
-        let printed = String::from_utf8_lossy(&printed.stdout).into_owned();
-        let major = parse_major(&printed)
-            .ok_or_else(|| ServiceError::new(format!("`initdb --version` printed no version: {}", printed.trim())))?;
+        let major = server_major(dir)?;
+        check_psql(dir)?;
         Ok(Self { dir: dir.to_owned(), major })
     }
 
@@ -87,9 +86,41 @@ impl Binaries {
 }
 
 /// Returns a `psql` that does not depend on a launched server: from any server installation, or else the `PATH`.
-pub(super) fn any_psql() -> PathBuf {
-    let beside = candidates().into_iter().map(|dir| dir.join("psql")).find(|psql| psql.is_file());
-    beside.unwrap_or_else(|| PathBuf::from("psql"))
+pub(super) fn any_psql() -> &'static Path {
+    static PSQL: OnceLock<PathBuf> = OnceLock::new();
+    PSQL.get_or_init(|| {
+        // Every test process gets here, so only a download that the run has not selected is checked.
+        let selected = std::env::var_os(BIN_VARIABLE).map(PathBuf::from);
+        let downloads = cache::base_dir();
+        for dir in candidates() {
+            let is_trusted = selected.as_ref() == Some(&dir) || !dir.starts_with(&downloads);
+            if dir.join("psql").is_file() && (is_trusted || check_psql(&dir).is_ok()) {
+                return dir.join("psql");
+            }
+        }
+        PathBuf::from("psql")
+    })
+}
+
+/// Runs the server until it has loaded its libraries and settings, and returns its major version.
+///
+/// `initdb --version` would prove less: only the server needs libxml2, and the zone `UTC`, which every client selects.
+fn server_major(dir: &Path) -> Result<u32> {
+    let mut command = Command::new(dir.join("postgres"));
+    // Root may run the server only if `-C` comes first.
+    command.args(["-C", "server_version_num", "-c", "timezone=UTC", "-c", "config_file=/dev/null", "-D"]).arg(dir);
+    let output = run(command.env("LC_ALL", "C"))?;
+
+    let printed = String::from_utf8_lossy(&output.stdout);
+    match printed.trim().parse::<u32>() {
+        Ok(version) => Ok(version / 10_000),
+        Err(_) => Err(ServiceError::new(format!("`postgres` printed no version: {}", printed.trim()))),
+    }
+}
+
+/// Only `psql` needs a library for line editing.
+fn check_psql(dir: &Path) -> Result<()> {
+    run(Command::new(dir.join("psql")).arg("--version")).map(drop)
 }
 
 fn candidates() -> Vec<PathBuf> {
@@ -117,22 +148,4 @@ fn packaged(major: u32) -> Vec<PathBuf> {
         format!("/Applications/Postgres.app/Contents/Versions/{major}/bin"),
     ];
     dirs.into_iter().map(PathBuf::from).chain(homebrew(&format!("opt/postgresql@{major}/bin"))).collect()
-}
-
-/// Extracts 15 from `initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)`.
-fn parse_major(printed: &str) -> Option<u32> {
-    let (_, after) = printed.split_once("(PostgreSQL) ")?;
-    after.split(|c: char| !c.is_ascii_digit()).next()?.parse().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::parse_major;
-
-    #[test]
-    fn parses_major_version_from_initdb_output() {
-        assert_eq!(parse_major("initdb (PostgreSQL) 15.18 (Debian 15.18-0+deb12u1)\n"), Some(15));
-        assert_eq!(parse_major("initdb (PostgreSQL) 18beta1\n"), Some(18));
-        assert_eq!(parse_major("initdb: nonsense"), None);
-    }
 }

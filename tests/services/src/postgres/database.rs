@@ -5,10 +5,13 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use super::binaries::any_psql;
 use super::{Options, Postgres, URL_VARIABLE, psql};
-use crate::process::HANG_GUARD;
+use crate::process::{HANG_GUARD, wait_until};
 use crate::{Result, ServiceError, require, require_or_skip};
 
-/// PostgreSQL truncates identifiers to 63 bytes, and the unique suffix needs up to 24 of them.
+/// PostgreSQL truncates longer identifiers.
+const MAX_NAME_LEN: usize = 63;
+
+/// The unique suffix of a name needs up to 24 bytes.
 const MAX_PREFIX_LEN: usize = 36;
 
 /// Returns the URL of the shared server: [`URL_VARIABLE`] if it is set, or else a server that the first call starts for
@@ -55,7 +58,7 @@ fn create(name: &str, template: &str) -> Result<TestDb> {
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let micros = now.map_or(0, |since| since.as_micros() % 1_000_000_000_000);
     let name = format!("{stem}_{micros:x}_{:x}_{number}", std::process::id());
-    psql::execute(&any_psql(), &server_url, &format!("CREATE DATABASE \"{name}\" TEMPLATE \"{template}\""))?;
+    execute_when_unused(&server_url, &format!("CREATE DATABASE \"{name}\" TEMPLATE \"{template}\""))?;
     Ok(TestDb { url: with_database(&server_url, &name)?, name, server_url })
 }
 
@@ -68,7 +71,8 @@ pub fn require_database(name: &str) -> TestDb {
 /// Like [`require_database`], but copies a template, which is faster than migrating each test's database.
 ///
 /// If this build of the test program has no template of that name yet, `prepare` gets the URL of an empty database to
-/// fill. It runs on its own thread, so it may start an async runtime. Templates stay on the server.
+/// fill. It runs on its own thread, so it may start an async runtime. Templates stay on the server. A copy lacks what
+/// `ALTER DATABASE` and `GRANT … ON DATABASE` have set.
 #[track_caller]
 pub fn require_copy(name: &str, template: &str, prepare: impl FnOnce(&str) + Send) -> TestDb {
     require("pg", copy(name, template, prepare))
@@ -76,28 +80,44 @@ pub fn require_copy(name: &str, template: &str, prepare: impl FnOnce(&str) + Sen
 
 fn copy(name: &str, template: &str, prepare: impl FnOnce(&str) + Send) -> Result<TestDb> {
     let template = format!("template_{template}_{:x}", build_time()?);
+    if template.len() > MAX_NAME_LEN {
+        return Err(ServiceError::new(format!("the name {template} is longer than {MAX_NAME_LEN} bytes")));
+    }
     if let Ok(database) = create(name, &template) {
         return Ok(database);
     }
 
     let draft = test_database("draft")?;
-    let prepared = std::thread::scope(|scope| scope.spawn(|| prepare(&draft.url)).join());
-    prepared.map_err(|_| ServiceError::new(format!("preparing {template} panicked")))?;
+    if let Err(panic) = std::thread::scope(|scope| scope.spawn(|| prepare(&draft.url)).join()) {
+        std::panic::resume_unwind(panic);
+    }
 
     // The template gets its name only when it is complete. If another test has been faster, this draft is dropped.
     let publish = format!(
         "DO $$ BEGIN
              ALTER DATABASE \"{draft}\" ALLOW_CONNECTIONS false;
-             PERFORM pg_terminate_backend(pid, {guard}) FROM pg_stat_activity WHERE datname = '{draft}';
+             PERFORM pg_terminate_backend(pid) FROM pg_stat_activity
+             WHERE datname = '{draft}' AND backend_type = 'client backend';
              ALTER DATABASE \"{draft}\" RENAME TO \"{template}\";
          EXCEPTION WHEN duplicate_database OR unique_violation THEN NULL;
          END $$",
         draft = draft.name,
-        guard = HANG_GUARD.as_millis(),
     );
-    psql::execute(&any_psql(), &draft.server_url, &publish)?;
+    execute_when_unused(&draft.server_url, &publish)?;
 
     create(name, &template)
+}
+
+/// Runs a statement that needs a database without sessions. The server waits only 5 s for them to exit, and that
+/// includes autovacuum workers.
+fn execute_when_unused(server_url: &str, sql: &str) -> Result<()> {
+    let mut result = Ok(());
+    // After a timeout, `result` holds the last error.
+    let _ = wait_until(HANG_GUARD, || {
+        result = psql::execute(any_psql(), server_url, sql).map(drop);
+        !result.as_ref().is_err_and(|error| error.to_string().contains("is being accessed by other users"))
+    });
+    result
 }
 
 /// Returns when this program was built, in microseconds, so that a later build never copies an outdated template.
@@ -122,7 +142,7 @@ pub fn require_major(url: &str, major: u32) {
 /// # Errors
 /// Fails if the server is unreachable.
 pub fn major_of(url: &str) -> Result<u32> {
-    let version = psql::execute(&any_psql(), url, "SHOW server_version_num")?;
+    let version = psql::execute(any_psql(), url, "SHOW server_version_num")?;
     let version = version.trim().parse::<u32>();
     Ok(version.map_err(|error| ServiceError::with_context("can't read the server's version", error))? / 10_000)
 }
@@ -138,7 +158,7 @@ impl TestDb {
     /// # Errors
     /// Fails if the server is unreachable or a statement fails.
     pub fn psql(&self, sql: &str) -> Result<String> {
-        psql::execute(&any_psql(), &self.url, sql)
+        psql::execute(any_psql(), &self.url, sql)
     }
 }
 
@@ -149,7 +169,7 @@ impl Drop for TestDb {
             return;
         }
         let sql = format!("DROP DATABASE IF EXISTS \"{}\" WITH (FORCE)", self.name);
-        if let Err(error) = psql::execute(&any_psql(), &self.server_url, &sql) {
+        if let Err(error) = psql::execute(any_psql(), &self.server_url, &sql) {
             eprintln!("database {} could not be dropped: {error}", self.name);
         }
     }

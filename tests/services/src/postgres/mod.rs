@@ -11,6 +11,7 @@ mod psql;
 mod server;
 mod session;
 mod standby;
+mod wrappers;
 
 pub use binaries::{BIN_VARIABLE, Binaries};
 pub use database::{

@@ -3,22 +3,17 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use super::binaries::Binaries;
 use super::psql;
 use crate::process::{
     Detached, Identity, Server, Spec, chown_unprivileged, free_port, is_listening, private_dir, run, unprivileged,
 };
-use crate::{Result, ServiceError, cache};
+use crate::{Result, cache};
 
 const SPEC: Spec = Spec {
     name: "PostgreSQL",
     dir_prefix: "outbox-pg",
-    // Start-up normally takes 0.2 s, but replaying a large WAL on a loaded machine takes much longer.
-    start_timeout: Duration::from_secs(60),
-    // A fast shutdown terminates sessions and writes a checkpoint.
-    stop_timeout: Duration::from_secs(60),
     rotate_log: true,
     // A restart right after a kill fails with this message until the old backends exit and release the shared memory.
     retry_on: Some("still in use"),
@@ -172,7 +167,7 @@ impl Postgres {
     /// Stops the server and waits for it to exit. The data is kept for [`Self::start_again`].
     ///
     /// # Errors
-    /// Fails if the server does not exit within 60 s.
+    /// Fails if the server hangs.
     pub fn stop(&mut self, mode: Mode) -> Result<()> {
         let signal = match mode {
             Mode::Fast => "INT",
@@ -246,6 +241,8 @@ impl Postgres {
         if !self.options.durable {
             // `synchronous_commit` stays on; otherwise a killed server would lose acknowledged commits.
             all.extend([setting("fsync", "off"), setting("full_page_writes", "off")]);
+            // Filling each new WAL segment with 16 MB of zeros only speeds up `fsync`.
+            all.push(setting("wal_init_zero", "off"));
         }
         all.extend(self.options.settings.iter().cloned());
         all
@@ -268,15 +265,8 @@ fn pid_file_shows_ready(data: &Path, pid: u32) -> bool {
 
 /// Returns a cached data directory to copy for each server. `initdb` takes 1 s, and a copy takes 0.1 s.
 fn template(binaries: &Binaries) -> Result<PathBuf> {
-    let templates = cache::make_base_dir()?.join("templates");
-    fs::create_dir_all(&templates)
-        .map_err(|error| ServiceError::with_context("can't create the template directory", error))?;
-    // The cache key includes the path, because two builds of one version may have incompatible data directories.
-    let name: String = binaries.dir.to_string_lossy().replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-    let user = if crate::process::is_root() { "nobody" } else { "own" };
-    let version = run(Command::new(binaries.path("initdb")).arg("--version"))?;
-    let version = String::from_utf8_lossy(&version.stdout).replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-    let cached = templates.join(format!("{user}{name}{version}"));
+    let label = if crate::process::is_root() { "postgresql-nobody" } else { "postgresql-own" };
+    let cached = cache::template_dir(label, &binaries.path("initdb"))?;
     if cached.is_dir() {
         return Ok(cached.join("data"));
     }

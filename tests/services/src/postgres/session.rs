@@ -1,11 +1,12 @@
 //! A `psql` process that stays connected, for polling.
 
-use std::io::{self, BufRead as _, BufReader, Read as _, Write as _};
+use std::io::{self, BufRead as _, BufReader, Write as _};
 use std::process::{Child, ChildStdout, Stdio};
+use std::thread::{self, JoinHandle};
 
 use super::binaries::any_psql;
 use super::psql;
-use crate::process::kill_and_reap;
+use crate::process::{kill_and_reap, tail};
 use crate::{Result, ServiceError};
 
 /// The line that `psql` prints after each query's rows.
@@ -25,7 +26,7 @@ impl Session {
         Self { url: url.to_owned(), connection: None }
     }
 
-    /// Runs SQL and returns the unaligned rows.
+    /// Runs SQL and returns the unaligned rows. Each statement is its own transaction.
     ///
     /// # Errors
     /// Fails if the server is unreachable or a statement fails. The next query then connects again.
@@ -46,17 +47,18 @@ impl Session {
 struct Connection {
     psql: Child,
     output: BufReader<ChildStdout>,
+    /// Reads standard error until `psql` exits, so that notices never fill the pipe.
+    errors: Option<JoinHandle<io::Result<String>>>,
 }
 
 impl Connection {
     fn open(url: &str) -> io::Result<Self> {
-        let mut command = psql::command(&any_psql(), url);
-        // Nothing reads standard error until `psql` exits, so notices must not fill the pipe.
-        command.env("PGOPTIONS", "-c client_min_messages=error");
+        let mut command = psql::command(any_psql(), url);
         let mut psql = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
 
         let output = psql.stdout.take().ok_or(io::ErrorKind::BrokenPipe)?;
-        Ok(Self { psql, output: BufReader::new(output) })
+        let errors = psql.stderr.take().map(|errors| thread::spawn(|| io::read_to_string(errors)));
+        Ok(Self { psql, output: BufReader::new(output), errors })
     }
 
     fn query(&mut self, sql: &str) -> io::Result<String> {
@@ -76,13 +78,11 @@ impl Connection {
 
     /// Returns the error that made `psql` exit.
     fn exit_reason(&mut self) -> io::Error {
-        let mut printed = String::new();
-        if let Some(errors) = &mut self.psql.stderr
-            && let Err(error) = errors.read_to_string(&mut printed)
-        {
-            return error;
+        match self.errors.take().map(JoinHandle::join) {
+            Some(Ok(Ok(printed))) => io::Error::other(tail(&printed, 1500)),
+            Some(Ok(Err(error))) => error,
+            Some(Err(_)) | None => io::ErrorKind::BrokenPipe.into(),
         }
-        io::Error::other(printed.trim().to_owned())
     }
 }
 
