@@ -4,15 +4,12 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use outbox_services::process::Identity;
+use outbox_services::process::{HANG_GUARD, Identity};
 
 use crate::environment::{variable, without_password};
 use crate::launch::Service;
 use crate::state::State;
 use crate::{Outcome, brokers, database, error_text};
-
-/// How long to wait for a killed server to exit. It exits immediately unless the machine is overloaded.
-const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How long to wait for a graceful shutdown, which takes up to 7 s for RabbitMQ and one checkpoint for PostgreSQL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -73,7 +70,7 @@ fn down() -> Outcome {
             }
         }
         for process in &entry.processes {
-            process.signal("KILL").and_then(|()| process.wait_gone(KILL_TIMEOUT)).map_err(error_text)?;
+            process.signal("KILL").and_then(|()| process.wait_gone(HANG_GUARD)).map_err(error_text)?;
         }
         remove_dir(&entry.dir)?;
         state.remove(service.key)?;

@@ -4,17 +4,13 @@ use std::fs;
 use std::hash::{BuildHasher, RandomState};
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
-use crate::process::{Server, Spec, free_port, is_listening, log_tail, run, wait_until};
+use crate::process::{HANG_GUARD, Server, Spec, free_port, is_listening, log_tail, run, wait_until};
 use crate::{Result, ServiceError, install};
 
 const SPEC: Spec = Spec {
     name: "kube-apiserver",
     dir_prefix: "outbox-kubernetes",
-    // Start-up takes 5 s, or much longer on a loaded machine.
-    start_timeout: Duration::from_secs(120),
-    stop_timeout: Duration::from_secs(30),
     rotate_log: false,
     retry_on: None,
     drop_signal: "KILL",
@@ -100,7 +96,7 @@ fn start_etcd(server: &mut Server, program: &Path) -> Result<String> {
     command.arg(format!("--initial-cluster=default={peer_url}"));
     let log = server.dir().join("etcd.log");
     server.spawn_sidecar(&mut command, &log)?;
-    if wait_until(SPEC.start_timeout, || is_listening(port) || server.sidecar().is_none()) && is_listening(port) {
+    if wait_until(HANG_GUARD, || is_listening(port) || server.sidecar().is_none()) && is_listening(port) {
         return Ok(url);
     }
     Err(ServiceError::new(format!("etcd did not start: {}", log_tail(&log))))

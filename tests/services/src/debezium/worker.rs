@@ -3,18 +3,16 @@
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Stdio};
-use std::time::Duration;
 
 use super::connector::Connector;
 use crate::cache::{base_dir, remove};
 use crate::java::{self, Profile};
-use crate::process::{Guard, Identity, free_port, kill_and_reap, log_tail, private_dir, run, spawn_server};
+use crate::process::{Guard, HANG_GUARD, Identity, free_port, kill_and_reap, log_tail, private_dir, run, spawn_server};
 use crate::{Result, ServiceError};
 
 /// The version that is downloaded on first use.
 pub const VERSION: &str = "3.6.3.Final";
 
-const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 const LOG_FILE: &str = "log";
 
 /// JVM options for the embedded engine. The heap size is fixed, because the default grows with the machine's memory.
@@ -122,10 +120,10 @@ impl Debezium {
     /// Sends `SIGTERM` and waits for the process to exit. Kafka Connect commits its offsets first.
     ///
     /// # Errors
-    /// Fails if the process is still running after two minutes.
+    /// Fails if the process hangs.
     pub fn stop(self) -> Result<()> {
         self.process.signal("TERM")?;
-        self.process.wait_gone(STOP_TIMEOUT)
+        self.process.wait_gone(HANG_GUARD)
     }
 }
 

@@ -4,12 +4,9 @@
 
 use std::io::{self, Read, Write};
 use std::net::TcpStream;
-use std::time::Duration;
 
-use crate::process::wait_until;
+use crate::process::{HANG_GUARD, wait_until};
 use crate::{Result, ServiceError};
-
-const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// An API key and version. The versions used here have no tagged fields.
 type Api = (i16, i16);
@@ -47,7 +44,7 @@ pub fn create_topic(brokers: &str, name: &str, partitions: u32, configs: &[(&str
 /// `brokers` is as for [`create_topic`].
 ///
 /// # Errors
-/// Fails if a partition is still unavailable after 60 s.
+/// Fails if a partition stays unavailable.
 pub fn record_count(brokers: &str, topic: &str, partitions: u32) -> Result<usize> {
     // Only the leader of a partition reports its offsets.
     let ask_leader = |partition| {
@@ -56,7 +53,7 @@ pub fn record_count(brokers: &str, topic: &str, partitions: u32) -> Result<usize
     };
     let mut count: io::Result<usize> = Ok(0);
     // After a timeout, `count` holds the last error.
-    let _ = wait_until(TIMEOUT, || {
+    let _ = wait_until(HANG_GUARD, || {
         count = (0..partitions).map(ask_leader).sum();
         count.is_ok()
     });
@@ -88,7 +85,7 @@ fn request_topic(address: &str, name: &str, partitions: u32, configs: &[(&str, &
         write_string(&mut body, key)?;
         write_string(&mut body, value)?;
     }
-    body.extend(30_000_i32.to_be_bytes()); // timeout in ms
+    body.extend(i32::try_from(HANG_GUARD.as_millis()).map_err(io::Error::other)?.to_be_bytes()); // timeout in ms
     body.push(0); // validate only
 
     let mut response = call(address, CREATE_TOPICS, &body)?;
@@ -160,8 +157,8 @@ fn call(address: &str, (key, version): Api, body: &[u8]) -> io::Result<io::BufRe
     let length = i32::try_from(request.len()).map_err(io::Error::other)?.to_be_bytes();
 
     let mut socket = TcpStream::connect(address)?;
-    socket.set_read_timeout(Some(TIMEOUT))?;
-    socket.set_write_timeout(Some(TIMEOUT))?;
+    socket.set_read_timeout(Some(HANG_GUARD))?;
+    socket.set_write_timeout(Some(HANG_GUARD))?;
     socket.write_all(&[length.as_slice(), request.as_slice()].concat())?;
     let mut response = io::BufReader::new(socket);
     read_bytes::<8>(&mut response)?; // length, correlation ID

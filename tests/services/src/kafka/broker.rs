@@ -2,24 +2,15 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
+use std::process::Command;
 
 use super::config::{Membership, Ports};
 use super::{Options, admin, binaries, find};
 use crate::process::{Detached, Identity, Server, Spec, is_listening, run};
-use crate::{Result, ServiceError, java};
+use crate::{Result, ServiceError, cache, java};
 
-const SPEC: Spec = Spec {
-    name: "Kafka",
-    dir_prefix: "outbox-kafka",
-    // Start-up takes about 3 s on an idle machine.
-    start_timeout: Duration::from_secs(120),
-    // A graceful shutdown takes under 1 s, or about 5 s when the JVM writes a class archive.
-    stop_timeout: Duration::from_secs(60),
-    rotate_log: false,
-    retry_on: None,
-    drop_signal: "KILL",
-};
+const SPEC: Spec =
+    Spec { name: "Kafka", dir_prefix: "outbox-kafka", rotate_log: false, retry_on: None, drop_signal: "KILL" };
 
 const CONFIG_FILE: &str = "server.properties";
 const CLUSTER_ID: &str = "b3V0Ym94LXRlc3RrYWZrYQ";
@@ -80,7 +71,7 @@ impl Kafka {
     fn start_on(options: Options, ports: Ports) -> Result<Self> {
         let home = options.version.map_or_else(find, binaries::version)?;
         let mut broker = Self { home, options, ports, server: Server::new(&SPEC)? };
-        broker.format_storage()?;
+        broker.prepare_storage()?;
         broker.launch(&[])?;
         Ok(broker)
     }
@@ -146,7 +137,7 @@ impl Kafka {
     /// Shuts the broker down gracefully and waits for it to exit.
     ///
     /// # Errors
-    /// Fails if the broker does not exit within 60 s.
+    /// Fails if the broker hangs.
     pub fn stop(&mut self) -> Result<()> {
         self.server.stop("TERM")
     }
@@ -184,10 +175,25 @@ impl Kafka {
         self.server.detach(url)
     }
 
-    fn format_storage(&self) -> Result<()> {
+    /// Writes the configuration and the storage. Formatting starts a JVM, so single brokers without users copy its result.
+    fn prepare_storage(&self) -> Result<()> {
         let dir = self.server.dir();
         fs::write(dir.join(CONFIG_FILE), self.options.properties(self.ports))
             .map_err(|error| ServiceError::with_context("can't write the broker's configuration", error))?;
+        if self.options.membership.is_some() || self.options.security.is_some() {
+            return self.format_storage();
+        }
+
+        let template = cache::template_dir("kafka", &self.home.join("libs"))?;
+        if template.is_dir() {
+            return run(Command::new("cp").arg("-R").arg(template.join("data")).arg(dir)).map(drop);
+        }
+        self.format_storage()?;
+        cache::populate(&template, |staging| run(Command::new("cp").arg("-R").arg(dir.join("data")).arg(staging)))
+    }
+
+    fn format_storage(&self) -> Result<()> {
+        let dir = self.server.dir();
         let mut command = java::command(&self.home, dir, &java::Profile::FastStart, "kafka.tools.StorageTool");
         command.args(["format", "--cluster-id", CLUSTER_ID, "--config", CONFIG_FILE]);
         if let Some(security) = &self.options.security {

@@ -6,7 +6,7 @@ use std::process::Command;
 
 use super::{find, record_count};
 use crate::java::{self, Profile};
-use crate::process::run;
+use crate::process::{HANG_GUARD, run};
 use crate::{Result, ServiceError};
 
 /// Reads a whole single-partition topic from the broker at `host:port` with the Java client.
@@ -20,7 +20,7 @@ pub fn console_consumer(address: &str, topic: &str) -> Result<Vec<String>> {
     let class = "org.apache.kafka.tools.consumer.ConsoleConsumer";
     let output = run(java::command(&find()?, &std::env::temp_dir(), &Profile::FastStart, class)
         .args(["--bootstrap-server", address, "--topic", topic, "--partition", "0", "--offset", "earliest"])
-        .args(["--max-messages", &count.to_string(), "--timeout-ms", "60000"])
+        .args(["--max-messages", &count.to_string(), "--timeout-ms", &HANG_GUARD.as_millis().to_string()])
         .args(["--formatter-property", "print.headers=true", "--formatter-property", "print.key=true"]))?;
     let lines: Vec<String> = String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect();
     // Count the lines, because the consumer exits successfully even after a timeout or an unreadable record.

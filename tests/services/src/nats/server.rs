@@ -9,23 +9,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use super::{Binary, Version};
-use crate::process::{Detached, Identity, Server, Spec, free_port, tail, wait_until};
+use crate::process::{Detached, HANG_GUARD, Identity, Server, Spec, free_port, tail, wait_until};
 use crate::{Result, ServiceError};
 
-const SPEC: Spec = Spec {
-    name: "NATS",
-    dir_prefix: "outbox-nats",
-    // Start-up takes 0.1 s, or longer when JetStream recovers its store on a loaded machine.
-    start_timeout: Duration::from_secs(30),
-    // A graceful shutdown takes milliseconds.
-    stop_timeout: Duration::from_secs(30),
-    rotate_log: true,
-    retry_on: None,
-    drop_signal: "KILL",
-};
-
-/// How long to wait for the server to log the result of a configuration reload. It normally takes milliseconds.
-const RELOAD_TIMEOUT: Duration = Duration::from_secs(10);
+const SPEC: Spec =
+    Spec { name: "NATS", dir_prefix: "outbox-nats", rotate_log: true, retry_on: None, drop_signal: "KILL" };
 
 /// The certificates and key for a TLS server, in PEM.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -144,7 +132,7 @@ impl Nats {
     /// Shuts the server down gracefully and waits for it to exit.
     ///
     /// # Errors
-    /// Fails if the server does not exit within 30 s.
+    /// Fails if the server hangs.
     pub fn stop(&mut self) -> Result<()> {
         self.server.stop("TERM")
     }
@@ -187,7 +175,7 @@ impl Nats {
         let before = self.read_log()?.len();
         self.server.signal("HUP")?;
         let since = |server: &Self| server.read_log().map(|text| text[before.min(text.len())..].to_owned());
-        let done = wait_until(RELOAD_TIMEOUT, || {
+        let done = wait_until(HANG_GUARD, || {
             since(self).is_ok_and(|text| {
                 text.contains("Reloaded server configuration") || text.contains("Failed to reload server configuration")
             })
@@ -227,6 +215,8 @@ impl Nats {
             fs::write(self.dir().join(name), text)
                 .map_err(|error| ServiceError::with_context("can't write the server's configuration", error))
         };
+        // By default, the server gives a client 2 s for the TLS handshake and 2 s to log in.
+        let timeout = format!("timeout: {}", HANG_GUARD.as_secs());
         if let Some(tls) = &self.options.tls {
             write("server.pem", &tls.cert_pem)?;
             write("server-key.pem", &tls.key_pem)?;
@@ -236,9 +226,12 @@ impl Nats {
                 // Writing to a String can't fail.
                 let _ = write!(block, ", ca_file: \"{dir}/client-ca.pem\", verify: true");
             }
-            config.push_str(&format!("tls {{ {block} }}\n"));
+            config.push_str(&format!("tls {{ {timeout}, {block} }}\n"));
         }
-        config.push_str(&self.options.extra);
+        if !self.options.extra.contains("authorization {") {
+            config.push_str(&format!("authorization {{ {timeout} }}\n"));
+        }
+        config.push_str(&self.options.extra.replace("authorization {", &format!("authorization {{ {timeout}\n")));
         write("nats.conf", &config)
     }
 }

@@ -2,22 +2,13 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 
 use super::download::pgbouncer;
 use crate::process::{Server, Spec, chown_unprivileged, free_port, is_listening, run, unprivileged};
 use crate::{Result, ServiceError};
 
-const SPEC: Spec = Spec {
-    name: "PgBouncer",
-    dir_prefix: "outbox-pooler",
-    // Start-up takes tens of milliseconds, or longer on a loaded machine.
-    start_timeout: Duration::from_secs(30),
-    stop_timeout: Duration::from_secs(30),
-    rotate_log: false,
-    retry_on: None,
-    drop_signal: "KILL",
-};
+const SPEC: Spec =
+    Spec { name: "PgBouncer", dir_prefix: "outbox-pooler", rotate_log: false, retry_on: None, drop_signal: "KILL" };
 
 /// Server connections per database. The pool is small, so that clients have to share connections.
 const POOL_SIZE: u32 = 4;

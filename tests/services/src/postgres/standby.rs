@@ -2,14 +2,10 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 
-use super::Postgres;
-use crate::process::{log_tail, run, unprivileged, wait_until};
+use super::{Postgres, Session};
+use crate::process::{HANG_GUARD, log_tail, run, unprivileged, wait_until};
 use crate::{Result, ServiceError};
-
-/// How long to wait for a standby to start streaming. It retries a failed connection to its primary only every 5 s.
-const STREAMING_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Postgres {
     /// Starts an asynchronous hot standby from a base backup of this server, with the same settings, and waits until it
@@ -39,20 +35,21 @@ impl Postgres {
         // tidy: controls a test server, not the outbox schema
         let query = "SELECT EXISTS (SELECT FROM pg_stat_replication \
                      WHERE application_name = 'standby' AND state = 'streaming')";
-        if wait_until(STREAMING_TIMEOUT, || self.psql(query).is_ok_and(|answer| answer == "t")) {
+        let mut session = Session::new(&self.url());
+        if wait_until(HANG_GUARD, || session.query(query).is_ok_and(|answer| answer == "t")) {
             return Ok(standby);
         }
         let log = log_tail(&standby.log());
-        Err(ServiceError::new(format!("the standby did not start streaming within {STREAMING_TIMEOUT:?}: {log}")))
+        Err(ServiceError::new(format!("the standby did not start streaming within {HANG_GUARD:?}: {log}")))
     }
 
     /// Promotes a standby to a primary on a new timeline and waits until it accepts writes. Sessions stay connected.
     ///
     /// # Errors
-    /// Fails if the server is not a standby or is not promoted within 60 s.
+    /// Fails if the server is not a standby or is not promoted.
     pub fn promote(&self) -> Result<()> {
         // tidy: controls a test server, not the outbox schema
-        match self.psql("SELECT pg_promote(true, 60)")?.as_str() {
+        match self.psql(&format!("SELECT pg_promote(true, {})", HANG_GUARD.as_secs()))?.as_str() {
             "t" => Ok(()),
             other => Err(ServiceError::new(format!("the standby was not promoted: pg_promote returned `{other}`"))),
         }

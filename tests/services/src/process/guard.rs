@@ -37,7 +37,7 @@ pub struct Guard {
 }
 
 /// Reads `pid start-time signal` lines until `end` or end-of-file. Then signals each process whose start time still
-/// matches, kills it if it has not exited after 10 s, and removes `$1`.
+/// matches, kills it if it has not exited after a minute, and removes `$1`.
 const GUARD_SCRIPT: &str = r#"
 trap '' HUP INT TERM
 set -f
@@ -64,7 +64,7 @@ for one in $all; do
   if [ "$signal" != KILL ] && state; then
     kill "-$signal" "$pid"; kill -CONT "$pid"
     tries=0
-    while state && [ "$state" != Z ] && [ $tries -lt 500 ]; do tries=$((tries+1)); sleep 0.02; done
+    while state && [ "$state" != Z ] && [ $tries -lt 3000 ]; do tries=$((tries+1)); sleep 0.02; done
   fi
   state && kill -KILL "$pid"
 done

@@ -4,11 +4,8 @@ use std::time::Duration;
 
 use super::command::send_signal;
 use super::table::Table;
-use super::wait::wait_until;
+use super::wait::{HANG_GUARD, wait_until};
 use crate::{Result, ServiceError};
-
-/// The timeout for `SIGSTOP` to take effect. Each thread stops only when it is next scheduled.
-const PAUSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Identifies a process by PID and start time, so that a reused PID is not mistaken for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -50,13 +47,13 @@ impl Identity {
     /// Suspends the process with `SIGSTOP` and waits for all its threads to stop. Its connections stay open.
     ///
     /// # Errors
-    /// Fails if the process cannot be signalled or has not stopped after 10 s.
+    /// Fails if the process cannot be signalled or does not stop.
     pub fn pause(&self) -> Result<()> {
         self.signal("STOP")?;
-        if wait_until(PAUSE_TIMEOUT, || Table::source_of(&self.started).is_suspended(self.pid)) {
+        if wait_until(HANG_GUARD, || Table::source_of(&self.started).is_suspended(self.pid)) {
             return Ok(());
         }
-        Err(ServiceError::new(format!("process {} has not stopped after {PAUSE_TIMEOUT:?}", self.pid)))
+        Err(ServiceError::new(format!("process {} has not stopped after {HANG_GUARD:?}", self.pid)))
     }
 
     /// Waits for the process to exit.

@@ -33,6 +33,8 @@ pub fn free_port() -> Result<u16> {
         // another caller's check of the same port.
         let reserved = reserve(port).and_then(|name| TcpListener::bind(("127.0.0.1", port)).map(|_| name));
         match reserved {
+            // A child that another thread is spawning holds a copy of the listener until it executes its program.
+            Ok(_) if is_listening(port) => {}
             Ok(name) => {
                 RESERVED.lock().unwrap_or_else(PoisonError::into_inner).push(name);
                 return Ok(port);

@@ -9,8 +9,11 @@ use std::time::{Duration, Instant};
 use super::command::{log_tail, spawn_server};
 use super::guard::{Guard, private_dir};
 use super::identity::Identity;
-use super::wait::{kill_and_reap, wait_until};
+use super::wait::{HANG_GUARD, kill_and_reap, wait_until};
 use crate::{Result, ServiceError};
+
+/// The pause after a transient failure to start. It leaves the CPU to the processes that have yet to exit.
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// The lifecycle settings that differ between kinds of server.
 #[derive(Debug)]
@@ -19,11 +22,9 @@ pub(crate) struct Spec {
     pub(crate) name: &'static str,
     /// The prefix of the temporary directory. `cargo xtask services down` requires it to start with `outbox-`.
     pub(crate) dir_prefix: &'static str,
-    pub(crate) start_timeout: Duration,
-    pub(crate) stop_timeout: Duration,
     /// Whether each start renames the previous log to `log.before` instead of appending to it.
     pub(crate) rotate_log: bool,
-    /// Log text that marks a failed start as transient, so that it is retried until `start_timeout` has elapsed.
+    /// Log text that marks a failed start as transient, so that it is retried.
     /// Requires `rotate_log`, because the text from an earlier attempt would otherwise still match.
     pub(crate) retry_on: Option<&'static str>,
     /// The signal that ends the server when it is dropped or its owner dies.
@@ -46,6 +47,7 @@ pub struct Detached {
 pub(crate) struct Server {
     spec: &'static Spec,
     dir: PathBuf,
+    start_timeout: Duration,
     /// `None` while the server is stopped.
     child: Option<Child>,
     sidecar: Option<Child>,
@@ -61,7 +63,7 @@ impl Server {
         fs::set_permissions(&dir, fs::Permissions::from_mode(0o700)).map_err(|error| {
             ServiceError::with_context(&format!("can't set the permissions of {}", dir.display()), error)
         })?;
-        Ok(Self { spec, dir, child: None, sidecar: None, guard: Some(guard) })
+        Ok(Self { spec, dir, start_timeout: HANG_GUARD, child: None, sidecar: None, guard: Some(guard) })
     }
 
     pub(crate) fn dir(&self) -> &Path {
@@ -96,12 +98,12 @@ impl Server {
         if self.child.is_some() {
             return Err(ServiceError::new(format!("{} is already running", self.spec.name)));
         }
-        let Spec { start_timeout, retry_on, .. } = *self.spec;
+        let retry_on = self.spec.retry_on;
         let is_transient = |error: &ServiceError| retry_on.is_some_and(|text| error.to_string().contains(text));
-        let deadline = Instant::now() + start_timeout;
+        let deadline = Instant::now() + self.start_timeout;
         loop {
             match self.start_once(command, &is_ready) {
-                Err(error) if is_transient(&error) && Instant::now() < deadline => {}
+                Err(error) if is_transient(&error) && Instant::now() < deadline => std::thread::sleep(RETRY_PAUSE),
                 result => return result,
             }
         }
@@ -111,7 +113,7 @@ impl Server {
     pub(crate) fn stop(&mut self, signal: &str) -> Result<()> {
         if let Some(process) = self.process() {
             process.signal(signal)?;
-            process.wait_gone(self.spec.stop_timeout)?;
+            process.wait_gone(HANG_GUARD)?;
         }
         let Some(mut child) = self.child.take() else { return Ok(()) };
         kill_and_reap(&mut child)
@@ -149,7 +151,7 @@ impl Server {
     }
 
     fn start_once(&mut self, command: &mut Command, is_ready: &impl Fn(u32) -> bool) -> Result<()> {
-        let Spec { name, start_timeout, rotate_log, .. } = *self.spec;
+        let Spec { name, rotate_log, .. } = *self.spec;
         let log = self.log();
         if rotate_log && log.exists() {
             fs::rename(&log, self.dir.join("log.before"))
@@ -157,7 +159,7 @@ impl Server {
         }
         let mut child = self.spawn(command, &log)?;
         let mut exited = None;
-        let ready = wait_until(start_timeout, || {
+        let ready = wait_until(self.start_timeout, || {
             exited = child.try_wait().ok().flatten();
             exited.is_some() || is_ready(child.id())
         });
@@ -169,7 +171,7 @@ impl Server {
         if ready {
             return Ok(());
         }
-        Err(ServiceError::new(format!("{name} was not ready within {start_timeout:?}: {}", log_tail(&log))))
+        Err(ServiceError::new(format!("{name} was not ready within {:?}: {}", self.start_timeout, log_tail(&log))))
     }
 
     /// Spawns a process and registers it with the watchdog.
@@ -201,8 +203,6 @@ mod tests {
     const SPEC: Spec = Spec {
         name: "test server",
         dir_prefix: "outbox-server-test",
-        start_timeout: Duration::from_secs(60),
-        stop_timeout: Duration::from_secs(60),
         rotate_log: true,
         retry_on: Some("busy"),
         drop_signal: "KILL",
@@ -226,8 +226,8 @@ mod tests {
 
     #[test]
     fn drop_kills_a_server_that_never_became_ready_and_its_sidecar_process() {
-        const IMMEDIATE_TIMEOUT: Spec = Spec { start_timeout: Duration::ZERO, ..SPEC };
-        let mut server = Server::new(&IMMEDIATE_TIMEOUT).unwrap();
+        let mut server = Server::new(&SPEC).unwrap();
+        server.start_timeout = Duration::ZERO;
         let (mut command, dir) = (script(&server, "exec tail -f /dev/null"), server.dir().to_owned());
         server.spawn_sidecar(&mut command, &dir.join("sidecar.log")).unwrap();
         let error = server.start(&mut command, |_| false).unwrap_err().to_string();

@@ -4,14 +4,12 @@ use std::fs;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use super::command::run_within;
+use super::wait::HANG_GUARD;
 
 /// If set, Linux uses `ps` as other systems do, so that a whole test run can exercise it.
 const PS_VARIABLE: &str = "OUTBOX_TEST_USE_PS";
-
-const PS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A source of process states and start times. The watchdog's script must format start times in the same way.
 #[derive(Debug, Clone, Copy)]
@@ -74,7 +72,7 @@ fn ps(pid: u32, options: &[&str]) -> Vec<Entry> {
     command.args(options).args(["-ww", "-o", "stat=", "-o", "lstart=", "-p", &pid.to_string()]);
     // Without its own process group, Ctrl-C would end `ps` and make a running process appear to have exited.
     command.env("LC_ALL", "C").env("TZ", "UTC0").process_group(0);
-    let printed = run_within(PS_TIMEOUT, &mut command).map(|output| output.stdout).unwrap_or_default();
+    let printed = run_within(HANG_GUARD, &mut command).map(|output| output.stdout).unwrap_or_default();
     String::from_utf8_lossy(&printed).lines().filter_map(parse_ps).collect()
 }
 
@@ -111,7 +109,7 @@ mod tests {
             process.pause().unwrap();
             assert!(process.is_alive(), "{table:?}");
             process.signal("KILL").unwrap();
-            process.wait_gone(PS_TIMEOUT).unwrap();
+            process.wait_gone(HANG_GUARD).unwrap();
             child.wait().unwrap();
             assert!(!process.is_alive() && !table.is_suspended(process.pid), "{table:?}");
         }

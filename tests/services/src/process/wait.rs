@@ -10,6 +10,9 @@ pub const HANG_GUARD: Duration = Duration::from_secs(5 * 60);
 /// The polling interval, well below the fastest server start-up (0.2 s) and well above the cost of one check.
 const POLL_INTERVAL: Duration = Duration::from_millis(15);
 
+/// The longest pause after an expensive check, such as one that starts a process.
+const MAX_POLL_INTERVAL: Duration = Duration::from_millis(250);
+
 /// Checking a child costs one system call, and every test waits for several.
 const REAP_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -36,13 +39,15 @@ pub(crate) fn kill_and_reap(child: &mut Child) -> io::Result<()> {
 fn poll(interval: Duration, limit: Duration, mut condition: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + limit;
     loop {
+        let started = Instant::now();
         if condition() {
             return true;
         }
         if Instant::now() >= deadline {
             return false;
         }
-        std::thread::sleep(interval);
+        // Polling an expensive condition back to back would starve the server that it waits for.
+        std::thread::sleep((started.elapsed() * 4).clamp(interval, MAX_POLL_INTERVAL));
     }
 }
 

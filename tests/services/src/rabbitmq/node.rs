@@ -10,16 +10,12 @@ use std::time::Duration;
 
 use super::Binaries;
 use super::tls::{self, Tls};
-use crate::process::{Identity, Server, Spec, free_port, is_listening, log_tail, run, wait_until};
+use crate::process::{HANG_GUARD, Identity, Server, Spec, free_port, is_listening, log_tail, run, wait_until};
 use crate::{Result, ServiceError};
 
 const SPEC: Spec = Spec {
     name: "RabbitMQ",
     dir_prefix: "outbox-amqp",
-    // The first start takes 4 to 7 s on an idle machine and 17 s on a loaded one.
-    start_timeout: Duration::from_secs(120),
-    // A graceful shutdown takes up to 7 s.
-    stop_timeout: Duration::from_secs(60),
     rotate_log: true,
     // A restart right after a kill fails with this message until the port mapper (`epmd`) drops the old node's name.
     retry_on: Some("already running"),
@@ -186,7 +182,7 @@ impl RabbitMq {
     /// Shuts the node down gracefully and waits for it to exit, which takes up to 7 s.
     ///
     /// # Errors
-    /// Fails if the node does not exit within 60 s.
+    /// Fails if the node hangs.
     pub fn stop(&mut self) -> Result<()> {
         self.server.stop("TERM")
     }
@@ -269,6 +265,8 @@ impl RabbitMq {
              loopback_users = none\ndisk_free_limit.absolute = 50MB\nvm_memory_high_watermark.absolute = 3GB\n\
              log.console = true\nlog.console.level = warning\nlog.file = false\n"
         );
+        // By default, the broker gives a client 10 s for the AMQP handshake and 5 s for the TLS handshake.
+        config += &format!("handshake_timeout = {0}\nssl_handshake_timeout = {0}\n", HANG_GUARD.as_millis());
         if let Some(tls) = tls {
             config += &tls.config(self.dir(), self.ports.tls);
         }
@@ -311,7 +309,7 @@ impl RabbitMq {
         command.args(["-port", &port.to_string(), "-address", "127.0.0.1"]).env("HOME", self.dir().join("home"));
         command.current_dir(self.dir());
         self.server.spawn_sidecar(&mut command, &log)?;
-        if wait_until(SPEC.start_timeout, || is_listening(port)) {
+        if wait_until(HANG_GUARD, || is_listening(port)) {
             return Ok(());
         }
         Err(ServiceError::new(format!("Erlang's port mapper did not start: {}", log_tail(&log))))
@@ -358,15 +356,15 @@ impl RabbitMq {
 }
 
 /// Binds to loopback, uses one scheduler and disables busy waiting. On a loaded machine, spinning threads make start-up
-/// many times slower.
-const ERLANG_FLAGS: &str = "-kernel inet_dist_use_interface {127,0,0,1} +S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none";
+/// many times slower. `rabbitmqctl` gets the longest time to connect that Erlang allows, instead of 7 s.
+const ERLANG_FLAGS: &str = "-kernel inet_dist_use_interface {127,0,0,1} -kernel net_setuptime 120 \
+                            +S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none";
 
 /// Whether the broker responds to the AMQP protocol header with a method frame.
 fn accepts_amqp(port: u16) -> bool {
-    let timeout = Duration::from_secs(5);
     let handshake = || -> std::io::Result<u8> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
-        socket.set_read_timeout(Some(timeout))?;
+        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
         socket.write_all(b"AMQP\x00\x00\x09\x01")?;
         let mut frame_type = [0];
         socket.read_exact(&mut frame_type)?;

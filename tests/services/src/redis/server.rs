@@ -3,22 +3,13 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::time::Duration;
 
 use super::Binary;
 use crate::process::{Detached, Identity, Server, Spec, free_port};
 use crate::{Result, ServiceError};
 
-const SPEC: Spec = Spec {
-    name: "Valkey",
-    dir_prefix: "outbox-redis",
-    // Start-up takes 0.1 s, or longer when the server loads its data on a loaded machine.
-    start_timeout: Duration::from_secs(30),
-    stop_timeout: Duration::from_secs(30),
-    rotate_log: true,
-    retry_on: None,
-    drop_signal: "KILL",
-};
+const SPEC: Spec =
+    Spec { name: "Valkey", dir_prefix: "outbox-redis", rotate_log: true, retry_on: None, drop_signal: "KILL" };
 
 /// The server logs this after loading its data. Unlike a `PING`, the check needs neither TLS nor a login.
 const READY: &str = "Ready to accept connections";
@@ -124,7 +115,7 @@ impl Redis {
     /// Shuts the server down gracefully and waits for it to exit.
     ///
     /// # Errors
-    /// Fails if the server does not exit within 30 s.
+    /// Fails if the server hangs.
     pub fn stop(&mut self) -> Result<()> {
         self.server.stop("TERM")
     }

@@ -9,17 +9,8 @@ use super::Emulator;
 use crate::Result;
 use crate::process::{Detached, Identity, Server, Spec, free_port};
 
-const SPEC: Spec = Spec {
-    name: "the SQS emulator",
-    dir_prefix: "outbox-sqs",
-    // Start-up takes 0.5 s on an idle machine.
-    start_timeout: Duration::from_secs(60),
-    // During a graceful shutdown, ministack writes its state to disk.
-    stop_timeout: Duration::from_secs(30),
-    rotate_log: false,
-    retry_on: None,
-    drop_signal: "KILL",
-};
+const SPEC: Spec =
+    Spec { name: "the SQS emulator", dir_prefix: "outbox-sqs", rotate_log: false, retry_on: None, drop_signal: "KILL" };
 
 /// An emulator on a free loopback port. `Drop` kills it and removes its directory.
 #[derive(Debug)]
@@ -78,7 +69,7 @@ impl Sqs {
     /// Shuts the emulator down gracefully and waits for it to exit. [`Emulator::Ministack`] keeps queues and messages.
     ///
     /// # Errors
-    /// Fails if the emulator does not exit within 30 s.
+    /// Fails if the emulator hangs.
     pub fn stop(&mut self) -> Result<()> {
         self.server.stop("TERM")
     }
@@ -121,10 +112,9 @@ impl Sqs {
 
 /// Whether a `GET` request for `path` returns status 200.
 fn is_healthy(port: u16, path: &str) -> bool {
-    let timeout = Duration::from_secs(5);
     let request = || -> std::io::Result<bool> {
         let mut socket = TcpStream::connect(("127.0.0.1", port))?;
-        socket.set_read_timeout(Some(timeout))?;
+        socket.set_read_timeout(Some(Duration::from_secs(5)))?;
         write!(socket, "GET {path} HTTP/1.1\r\nHost: 127.0.0.1:{port}\r\nConnection: close\r\n\r\n")?;
         let mut status = [0; 12];
         socket.read_exact(&mut status)?;

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use outbox_services::kafka::{Kafka, Options, record_count};
+use outbox_services::process::HANG_GUARD;
 use outbox_services::require;
 
 /// Whether the broker responds to an `ApiVersions` request in time.
@@ -20,22 +21,22 @@ fn responds(address: &str, within: Duration) -> bool {
 }
 
 #[test]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 fn broker_supports_pause_kill_and_restart_and_cleans_up_on_drop() {
     let mut broker = require("kafka", Kafka::start(Options::default()));
-    let (address, long) = (broker.address(), Duration::from_secs(20));
-    assert!(responds(&address, long));
+    let address = broker.address();
+    assert!(responds(&address, HANG_GUARD));
     broker.create_topic("orders", 3).unwrap();
     broker.pause().unwrap();
     assert!(!responds(&address, Duration::from_millis(300)));
     broker.resume().unwrap();
-    assert!(responds(&address, long));
+    assert!(responds(&address, HANG_GUARD));
 
     broker.kill9().unwrap();
     assert!(!responds(&address, Duration::from_millis(100)));
     assert!(broker.pause().is_err(), "a killed broker cannot be paused");
     broker.start_again().unwrap();
-    assert!(responds(&address, long));
+    assert!(responds(&address, HANG_GUARD));
     assert_eq!(record_count(&address, "orders", 3), Ok(0), "the topic survives a crash");
     let duplicate = broker.create_topic("orders", 3).unwrap_err();
     assert!(duplicate.to_string().contains("already exists"), "{duplicate}");

@@ -2,15 +2,15 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::time::Duration;
 
+use outbox_services::process::HANG_GUARD;
 use outbox_services::redis::{Binary, Options, Redis};
 use outbox_services::require;
 
 /// Sends an inline command and returns the first line of the response, or `None` on failure.
 fn send(port: u16, command: &str) -> Option<String> {
     let mut socket = TcpStream::connect(("127.0.0.1", port)).ok()?;
-    socket.set_read_timeout(Some(Duration::from_secs(20))).ok()?;
+    socket.set_read_timeout(Some(HANG_GUARD)).ok()?;
     socket.write_all(format!("{command}\r\n").as_bytes()).ok()?;
     BufReader::new(socket).lines().next()?.ok()
 }

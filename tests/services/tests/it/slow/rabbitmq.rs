@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::time::Duration;
 
-use outbox_services::process::wait_until;
+use outbox_services::process::{HANG_GUARD, wait_until};
 use outbox_services::rabbitmq::RabbitMq;
 use outbox_services::require;
 
@@ -32,7 +32,7 @@ fn api(broker: &RabbitMq, request: &str) -> String {
     };
     // After a start, the management plugin responds with 500 until it has collected its first statistics.
     let mut response = String::new();
-    let ready = wait_until(Duration::from_secs(60), || {
+    let ready = wait_until(HANG_GUARD, || {
         response = send().unwrap_or_default();
         response.get(8..10) == Some(" 2")
     });
@@ -41,29 +41,29 @@ fn api(broker: &RabbitMq, request: &str) -> String {
 }
 
 #[test]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 fn node_supports_pause_memory_alarm_and_kill_and_cleans_up_on_drop() {
     let mut broker = require("amqp", RabbitMq::start());
-    let (port, long) = (broker.port(), Duration::from_secs(20));
-    assert!(responds(port, long));
+    let port = broker.port();
+    assert!(responds(port, HANG_GUARD));
     broker.pause().unwrap();
     assert!(!responds(port, Duration::from_millis(300)));
     broker.resume().unwrap();
-    assert!(responds(port, long));
+    assert!(responds(port, HANG_GUARD));
 
     let alarmed = |broker: &RabbitMq| api(broker, "GET /api/nodes").contains("\"mem_alarm\":true");
     assert!(!alarmed(&broker));
     broker.block_memory().unwrap();
-    assert!(wait_until(long, || alarmed(&broker)));
+    assert!(wait_until(HANG_GUARD, || alarmed(&broker)));
     broker.unblock_memory().unwrap();
-    assert!(wait_until(long, || !alarmed(&broker)));
+    assert!(wait_until(HANG_GUARD, || !alarmed(&broker)));
 
     api(&broker, "PUT /api/vhosts/kept");
     broker.kill9().unwrap();
     assert!(!responds(port, Duration::from_millis(100)));
     assert!(broker.pause().is_err(), "a killed node cannot be paused");
     broker.start_again().unwrap();
-    assert!(responds(port, long));
+    assert!(responds(port, HANG_GUARD));
     assert!(api(&broker, "GET /api/vhosts").contains("\"kept\""));
 
     let process = broker.process().unwrap();

@@ -3,8 +3,9 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::process::{Command, Stdio};
+use std::sync::{Barrier, Mutex};
 
-use outbox_services::postgres::{Mode, Options, Pooler, Postgres, require_database};
+use outbox_services::postgres::{Mode, Options, Pooler, Postgres, Session, require_copy, require_database};
 use outbox_services::require;
 
 #[test]
@@ -97,6 +98,87 @@ fn test_databases_are_isolated_and_dropped() {
 }
 
 #[test]
+fn session_keeps_its_connection_and_returns_the_rows_of_each_query() {
+    let database = require_database("session");
+    let mut session = Session::new(&database.url);
+    let backend = session.query("SELECT pg_backend_pid()").unwrap();
+
+    for query in ["SELECT 1 WHERE false", "VALUES (1, 'a'), (2, NULL);", "SELECT E'a\\n\\nb' -- comment", "SELECT NULL"]
+    {
+        assert_eq!(session.query(query), database.psql(query), "{query}");
+    }
+    let more_notices_than_a_pipe_holds = "DO $$ BEGIN RAISE INFO '%', repeat('x', 200000); END $$";
+    assert_eq!(session.query(more_notices_than_a_pipe_holds).unwrap(), "");
+
+    assert_eq!(session.query("SELECT pg_backend_pid()").unwrap(), backend);
+}
+
+#[test]
+fn session_reports_errors_and_connects_again() {
+    let mut server = require("pg", Postgres::start(Options::default()));
+    let mut session = Session::new(&server.url());
+
+    let error = session.query("SELECT * FROM missing").unwrap_err().to_string();
+    assert!(error.contains(r#"relation "missing" does not exist"#), "{error}");
+    assert_eq!(session.query("SELECT 1").unwrap(), "1");
+
+    server.stop(Mode::Fast).unwrap();
+    assert!(session.query("SELECT 2").is_err(), "the connection is closed");
+    assert!(session.query("SELECT 3").is_err(), "the server is down");
+    server.start_again().unwrap();
+    assert_eq!(session.query("SELECT 4").unwrap(), "4");
+}
+
+#[test]
+fn copies_of_a_template_are_prepared_once_and_isolated() {
+    // Templates stay on the server, which may outlive this run.
+    let template = require_database("once").name.clone();
+    let mut left_open = None;
+    let first = require_copy("first", &template, |url| {
+        left_open.insert(Session::new(url)).query("CREATE TABLE t AS SELECT 1 AS n").unwrap();
+    });
+    first.psql("INSERT INTO t VALUES (2)").unwrap();
+
+    let second = require_copy("second", &template, |_| panic!("the template exists"));
+
+    assert_eq!(first.psql("SELECT sum(n) FROM t").unwrap(), "3");
+    assert_eq!(second.psql("SELECT sum(n) FROM t").unwrap(), "1");
+}
+
+#[test]
+fn concurrent_tests_copy_the_same_template_and_leave_no_draft() {
+    let observer = require_database("race");
+    let both_prepare = Barrier::new(2);
+    let drafts = Mutex::new(Vec::new());
+    let copy = || {
+        require_copy("copy", &observer.name, |url| {
+            let sql = "CREATE TABLE t AS SELECT current_database() AS draft; TABLE t";
+            drafts.lock().unwrap().push(Session::new(url).query(sql).unwrap());
+            both_prepare.wait();
+        })
+    };
+
+    let [first, second] =
+        std::thread::scope(|scope| [scope.spawn(copy), scope.spawn(copy)].map(|thread| thread.join().unwrap()));
+
+    assert_eq!(first.psql("TABLE t").unwrap(), second.psql("TABLE t").unwrap());
+    let drafts = drafts.lock().unwrap().join("', '");
+    assert_eq!(observer.psql(&format!("SELECT count(*) FROM pg_database WHERE datname IN ('{drafts}')")).unwrap(), "0");
+}
+
+#[test]
+fn failed_preparation_leaves_no_template() {
+    let template = require_database("failed").name.clone();
+    let failed = std::panic::catch_unwind(|| require_copy("first", &template, |_| panic!("a migration failed")));
+    assert!(failed.is_err());
+
+    let copy = require_copy("second", &template, |url| {
+        Session::new(url).query("CREATE TABLE t ()").unwrap();
+    });
+    copy.psql("TABLE t").unwrap();
+}
+
+#[test]
 fn pooler_runs_consecutive_transactions_on_different_backends() {
     let server = require("pg", Postgres::start(Options::default()));
     let pooler = Pooler::start(&format!("127.0.0.1:{}", server.port()), &|line| println!("{line}"));
@@ -124,4 +206,5 @@ fn pooler_runs_consecutive_transactions_on_different_backends() {
 
     let pids = two_transactions();
     assert!(matches!(&pids[..], [first, second] if first != second), "{pids:?}");
+    assert_eq!(Session::new(&url).query("SELECT 1").unwrap(), "1");
 }

@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use outbox_services::nats::{Nats, Options, Version};
+use outbox_services::process::HANG_GUARD;
 use outbox_services::require;
 
 /// Sends `CONNECT` and `PING` and returns the first response line, or `None` on failure or timeout. `login` holds extra
@@ -29,25 +30,25 @@ fn ping(port: u16, login: &str, within: Duration) -> Option<String> {
 }
 
 #[test]
-fn server_supports_pause_kill_and_reload_and_cleans_up_on_drop() {
+fn new_and_old_nats_support_pause_kill_and_reload_and_clean_up_on_drop() {
     for line in [Version::New, Version::Old] {
         let mut server = require("nats", Nats::start(line));
-        let (port, long, pong) = (server.port(), Duration::from_secs(20), Some("PONG".to_owned()));
-        assert_eq!(ping(port, "", long), pong);
+        let (port, pong) = (server.port(), Some("PONG".to_owned()));
+        assert_eq!(ping(port, "", HANG_GUARD), pong);
         server.pause().unwrap();
         assert_eq!(ping(port, "", Duration::from_millis(300)), None);
         server.resume().unwrap();
-        assert_eq!(ping(port, "", long), pong);
+        assert_eq!(ping(port, "", HANG_GUARD), pong);
 
         server.kill9().unwrap();
         assert_eq!(ping(port, "", Duration::from_millis(100)), None);
         assert!(server.pause().is_err(), "a killed server cannot be paused");
         server.start_again().unwrap();
-        assert_eq!((server.port(), ping(port, "", long)), (port, pong.clone()));
+        assert_eq!((server.port(), ping(port, "", HANG_GUARD)), (port, pong.clone()));
 
         server.reload("authorization { user: u, password: p }\n").unwrap();
-        assert!(ping(port, "", long).unwrap().contains("Authorization Violation"));
-        assert_eq!(ping(port, ",\"user\":\"u\",\"pass\":\"p\"", long), pong);
+        assert!(ping(port, "", HANG_GUARD).unwrap().contains("Authorization Violation"));
+        assert_eq!(ping(port, ",\"user\":\"u\",\"pass\":\"p\"", HANG_GUARD), pong);
         assert!(server.reload("nonsense {").is_err(), "an invalid configuration must be rejected");
 
         let (process, dir) = (server.process().unwrap(), server.dir().to_owned());

@@ -5,6 +5,7 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 use std::time::Duration;
 
+use outbox_services::process::HANG_GUARD;
 use outbox_services::require;
 use outbox_services::sqs::{Emulator, Sqs};
 
@@ -46,12 +47,12 @@ fn listens_beyond_loopback(port: u16) -> bool {
 
 fn run(emulator: Emulator, keeps_queues: bool) {
     let mut server = require("sqs", Sqs::start(emulator));
-    let (port, long, create) = (server.port(), Duration::from_secs(20), r#"{"QueueName":"kept"}"#);
-    let lists = |port| request(port, "ListQueues", "{}", long).unwrap().contains("/kept");
+    let (port, create) = (server.port(), r#"{"QueueName":"kept"}"#);
+    let lists = |port| request(port, "ListQueues", "{}", HANG_GUARD).unwrap().contains("/kept");
     if cfg!(target_os = "linux") {
         assert!(!listens_beyond_loopback(port));
     }
-    assert!(request(port, "CreateQueue", create, long).unwrap().contains("/kept"));
+    assert!(request(port, "CreateQueue", create, HANG_GUARD).unwrap().contains("/kept"));
     assert!(lists(port));
 
     server.pause().unwrap();
@@ -60,7 +61,7 @@ fn run(emulator: Emulator, keeps_queues: bool) {
     assert!(lists(port));
 
     server.stop().unwrap();
-    assert_eq!(request(port, "ListQueues", "{}", long), None);
+    assert_eq!(request(port, "ListQueues", "{}", HANG_GUARD), None);
     assert!(server.pause().is_err(), "a stopped emulator cannot be paused");
     server.start_again().unwrap();
     assert_eq!(lists(port), keeps_queues);
@@ -81,7 +82,7 @@ fn fauxqs_loses_queues_on_restart_and_cleans_up_on_drop() {
 }
 
 #[test]
-#[ignore = "slow; runs with --full"]
-fn ministack_keeps_queues_on_restart_and_cleans_up_on_drop() {
+#[ignore = "runs with --full"]
+fn sns_emulator_keeps_queues_on_restart_and_cleans_up_on_drop() {
     run(Emulator::Ministack, true);
 }
