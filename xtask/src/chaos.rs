@@ -13,7 +13,8 @@ const OPTIONS: &str = "  --minutes N  duration of fault injection per seed (defa
 Set OUTBOX_CHAOS_PGBOUNCER=1 to connect the relays through PgBouncer.
 Prints the fault schedule, a timeline and the result of the history check.";
 
-const TEST: &str = "test(=chaos::delivery_guarantees_hold_under_random_faults)";
+/// The name of each broker's test, without the broker's name at its end.
+const TEST_PREFIX: &str = "chaos::delivery_guarantees_hold_under_random_faults_on_";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
     let names = broker_names();
@@ -43,15 +44,13 @@ pub(crate) fn run(arguments: &[String]) -> Outcome {
         return Err(format!("--broker must be one of {}, got `{broker}`", names.join(", ")));
     }
 
+    let filter = format!("test(={TEST_PREFIX}{broker})");
     for seed in seed..seed + seeds {
         println!("== seed {seed}: {minutes} min on {broker}");
-        let mut environment = vec![
-            ("OUTBOX_CHAOS_SEED", seed.to_string()),
-            ("OUTBOX_CHAOS_BROKER", broker.clone()),
-            ("OUTBOX_CHAOS_SECONDS", (minutes * 60).to_string()),
-        ];
+        let mut environment =
+            vec![("OUTBOX_CHAOS_SEED", seed.to_string()), ("OUTBOX_CHAOS_SECONDS", (minutes * 60).to_string())];
         environment.extend(second_relay.clone());
-        test::run_with(&["-p", "outbox-tests", "--no-capture", "-E", TEST], &environment)?;
+        test::run_with(&["--ignored", "-p", "outbox-tests", "--no-capture", "-E", &filter], &environment)?;
     }
     Ok(())
 }

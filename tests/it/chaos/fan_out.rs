@@ -3,7 +3,6 @@
 
 use std::collections::HashSet;
 use std::fs;
-use std::time::Duration;
 
 use outbox_core::EventId;
 use outbox_testkit::kafka_gateway::Gateway;
@@ -12,12 +11,10 @@ use serde_json::Value;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, authority};
-use crate::fixtures::deadline::{is_full, seconds, until};
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::destination::{Destination, KafkaTopic, Proxyable as _, RabbitMqQueue};
 use crate::fixtures::load::{self, Background};
 use crate::fixtures::relay::{Relay, RelayConfig};
-
-const LIMIT: Duration = seconds(60);
 
 const NAMES: [&str; 2] = ["old", "new"];
 
@@ -39,13 +36,12 @@ impl Side {
     }
 }
 
-/// The route, with timeouts that detect a hung broker quickly.
+/// The route. It keeps the default timeouts, which also cover the calls to the healthy broker.
 fn route(amqp_url: &str, exchange: &str, brokers: &str, topic: &str) -> String {
     let [first, second] = NAMES;
     format!(
         r#"
         [relay]
-        lease = "6s"
         probe_max = "250ms"
 
         [[route]]
@@ -56,16 +52,12 @@ fn route(amqp_url: &str, exchange: &str, brokers: &str, topic: &str) -> String {
         [route.destination.rabbitmq]
         url = "{amqp_url}"
         exchange = "{exchange}"
-        connect_timeout = "1s"
-        confirm_timeout = "2s"
 
         [[route.destination]]
         name = "{second}"
         [route.destination.kafka]
         brokers = "{brokers}"
         topic = "{topic}"
-        connect_timeout = "1s"
-        confirm_timeout = "2s"
         "#
     )
 }
@@ -103,7 +95,8 @@ async fn wait_healthy(db: &Database, relay: &Relay) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_brokers_receive_everything_in_order_when_each_is_cut_off_in_turn() {
+#[ignore = "runs with --full"]
+async fn rabbitmq_and_kafka_receive_everything_in_order_when_each_is_cut_off_in_turn() {
     let mut queue = RabbitMqQueue::shared().await;
     let mut topic = KafkaTopic::shared();
     let db = Database::shared("chaos_fan_out");

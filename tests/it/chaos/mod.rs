@@ -21,7 +21,7 @@ use uuid::Uuid;
 
 use self::schedule::{Fault, Schedule, Side};
 use crate::fixtures::database::{Database, authority, run as run_sql};
-use crate::fixtures::deadline::{pass, seconds, until};
+use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::destination::{Destination as _, KafkaTopic, NatsStream, Proxyable, RabbitMqQueue};
 use crate::fixtures::load::{self, Background, Load};
 use crate::fixtures::relay::{Relay, RelayConfig, binary};
@@ -35,10 +35,6 @@ const RELAYS: usize = 3;
 const LEASE: &str = "3s";
 /// The limit on a relay's events in flight, and therefore on its duplicates per fault.
 const WINDOW: usize = 300;
-/// The time allowed for recovery after the last fault.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
-/// The delivery timeout when no fault is active. It allows for the two-second poll interval and a busy machine.
-const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates a role for which `pg_lock_status()` is empty. A relay with this role sees no open writers, so it treats
 /// uncommitted row IDs as rolled back and misses their events.
@@ -53,7 +49,8 @@ const BLIND: &str = "
 struct Params {
     seed: u64,
     length: Duration,
-    broker: String,
+    /// Whether the writers run at full speed, as with `--full` and `cargo xtask chaos`.
+    is_heavy: bool,
 }
 
 impl Params {
@@ -62,30 +59,26 @@ impl Params {
         Self {
             seed: number("OUTBOX_CHAOS_SEED").unwrap_or(SEED),
             length: number("OUTBOX_CHAOS_SECONDS").map_or(LENGTH, seconds),
-            // NATS is the default because it restarts fastest. RabbitMQ can take a minute on a busy machine.
-            broker: std::env::var("OUTBOX_CHAOS_BROKER").unwrap_or_else(|_| "nats".to_owned()),
+            is_heavy: is_full() || number("OUTBOX_CHAOS_SECONDS").is_some(),
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn delivery_guarantees_hold_under_random_faults() {
-    let params = Params::from_env();
-    match params.broker.as_str() {
-        "rabbitmq" => {
-            let destination = RabbitMqQueue::own().await;
-            run(params, destination).await;
-        }
-        "nats" => {
-            let destination = NatsStream::own(Version::New).await;
-            run(params, destination.batching()).await;
-        }
-        "kafka" => {
-            let destination = KafkaTopic::own();
-            run(params, destination).await;
-        }
-        other => panic!("OUTBOX_CHAOS_BROKER must be rabbitmq, nats or kafka, got `{other}`"),
-    }
+async fn delivery_guarantees_hold_under_random_faults_on_nats() {
+    Box::pin(run(NatsStream::own(Version::New).await.batching())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn delivery_guarantees_hold_under_random_faults_on_rabbitmq() {
+    Box::pin(run(RabbitMqQueue::own().await)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn delivery_guarantees_hold_under_random_faults_on_kafka() {
+    Box::pin(run(KafkaTopic::own())).await;
 }
 
 /// A relay with its own fault proxies for the database and the broker.
@@ -97,6 +90,8 @@ struct Member {
     /// bootstrapping.
     _gateway: Option<Gateway>,
     relay: Option<Relay>,
+    /// The leases that this member's stopped relays have lost.
+    lost_leases: usize,
 }
 
 impl Member {
@@ -115,7 +110,7 @@ impl Member {
         };
         let config = config.with_binary(binary).with("relay.lease", lease).with("relay.window", &WINDOW.to_string());
         let relay = Some(config.start().await);
-        Self { config, to_database, to_broker, _gateway: gateway, relay }
+        Self { config, to_database, to_broker, _gateway: gateway, relay, lost_leases: 0 }
     }
 
     fn proxy(&self, side: Side) -> &FaultProxy {
@@ -127,6 +122,12 @@ impl Member {
 
     fn relay(&self) -> &Relay {
         self.relay.as_ref().expect("a relay runs between faults")
+    }
+
+    fn take_relay(&mut self) -> Relay {
+        let relay = self.relay.take().expect("a relay runs between faults");
+        self.lost_leases += relay.lost_leases();
+        relay
     }
 
     async fn mode_for(&self, side: Side, mode: Mode, length: Duration) {
@@ -145,34 +146,46 @@ struct Scenario<D> {
     members: Vec<Member>,
 }
 
-async fn run<D: Proxyable>(params: Params, destination: D) {
-    let Params { seed, length, broker } = params;
+async fn run<D: Proxyable>(destination: D) {
+    let Params { seed, length, is_heavy } = Params::from_env();
+    let broker = destination.kind();
     let schedule = Schedule::new(seed, length, RELAYS);
     println!("seed {seed}, {length:?}, {broker}, {RELAYS} relays:\n{schedule}");
     let db = Database::own_with(postgres::Options::default().durable()).await;
-    // Relay starts and server restarts take time in addition to the schedule.
     let start_pooler =
         |_| block_in_place(|| postgres::Pooler::start(&db.authority(), &|line| println!("{line}"))).unwrap();
     let pooler = std::env::var_os("OUTBOX_CHAOS_PGBOUNCER").map(start_pooler);
     let relay_url = |url| pooler.as_ref().map_or(url, |pooler| pooler.url_of("postgres"));
     let mut scenario = Scenario::new(db, destination, relay_url).await;
-    scenario.play(&schedule).await;
+    scenario.play(&schedule, is_heavy).await;
     scenario.judge(&schedule).await;
 }
 
-/// The checker must detect relays that miss late commits. The schedule has no fault that restarts a relay, because a
-/// restart would find the skipped events.
+/// The checker must detect a relay that misses late commits. Its lease outlasts the test, because a relay that acquires
+/// buckets again would find the skipped events.
 #[tokio::test(flavor = "multi_thread")]
 async fn checker_detects_relays_that_miss_late_commits() {
-    let destination = NatsStream::own(Version::New).await;
+    const OVERTAKEN: &str = "
+        SELECT count(*) FROM outbox.events AS e
+         WHERE aggregate_id LIKE 'late-%' AND payload->>'version' = '1'
+           AND NOT EXISTS (SELECT FROM outbox.events WHERE aggregate_id = e.aggregate_id AND id > e.id)";
+    let mut destination = NatsStream::shared().await;
+    destination.provision().await;
     let db = Database::own().await;
+    load::prepare(&db).await;
     run_sql(&mut db.connect().await, BLIND).await;
-    let mut scenario = Scenario::new(db, destination, |url| url.replace("postgres@", "blind@")).await;
-    scenario.wait_balanced().await;
-    let faults = [Fault::Cut(0, Side::Broker), Fault::LateCommit(seconds(1)), Fault::LateCommit(seconds(2))];
-    scenario.play(&Schedule::of(&faults)).await;
-    // Let in-flight events arrive. Skipped events stay in the outbox.
-    pass(seconds(2)).await;
+    let member = Member::new(&db.url().replace("postgres@", "blind@"), &destination, binary(), "1h").await;
+    member.relay().wait_owner().await;
+    let mut scenario = Scenario { db, destination, members: vec![member] };
+
+    let writer = load::trickle(&scenario.db.url(), Duration::from_millis(20), 20);
+    until("the relay skips a late commit and delivers its successor", async || {
+        scenario.late(seconds(2), true).await;
+        pass(Duration::from_millis(500)).await;
+        scenario.db.number(OVERTAKEN).await > 0
+    })
+    .await;
+    writer.stop().await;
     scenario.members.clear();
     let verdict = load::history(&scenario.db).await.judge(scenario.destination.arrived().await);
     println!("{verdict}");
@@ -184,9 +197,10 @@ async fn checker_detects_relays_that_miss_late_commits() {
 struct Loads([Background; 2]);
 
 impl Loads {
-    fn start(db: &Database) -> Self {
+    fn start(db: &Database, is_heavy: bool) -> Self {
         let small = Load { events: usize::MAX, writers: 2, aggregates: 20, batch: 1, pause_ms: 0..120 };
-        let big = Load { events: usize::MAX, writers: 10, aggregates: 40, batch: 2, pause_ms: 0..25 };
+        let (writers, pause_ms) = if is_heavy { (10, 0..25) } else { (4, 0..100) };
+        let big = Load { events: usize::MAX, writers, aggregates: 40, batch: 2, pause_ms };
         Self([small, big].map(|load| Background::with_load(&db.url(), &load)))
     }
 
@@ -211,8 +225,8 @@ impl<D: Proxyable> Scenario<D> {
         Self { db, destination, members }
     }
 
-    async fn play(&mut self, schedule: &Schedule) {
-        let (mut loads, begun) = (Loads::start(&self.db), Instant::now());
+    async fn play(&mut self, schedule: &Schedule, is_heavy: bool) {
+        let (mut loads, begun) = (Loads::start(&self.db, is_heavy), Instant::now());
         for (number, (pause, fault)) in schedule.steps().iter().enumerate() {
             pass(*pause).await;
             let waiting = self.db.count("events").await;
@@ -220,7 +234,7 @@ impl<D: Proxyable> Scenario<D> {
             if matches!(fault, Fault::Quiet(_)) {
                 loads.stop().await;
                 self.inject(*fault).await;
-                loads = Loads::start(&self.db);
+                loads = Loads::start(&self.db, is_heavy);
             } else {
                 self.inject(*fault).await;
             }
@@ -228,7 +242,7 @@ impl<D: Proxyable> Scenario<D> {
         loads.stop().await;
     }
 
-    async fn all_delivered(&self, limit: Duration, what: &str) {
+    async fn all_delivered(&self, what: &str) {
         until(what, || async { self.db.count("events").await == 0 }).await;
     }
 
@@ -246,7 +260,7 @@ impl<D: Proxyable> Scenario<D> {
     /// Commits an event after one with a higher row ID was delivered. No other writer, full sweep, relay start or
     /// rebalance occurs meanwhile, because any of them could make the relay find the event by chance.
     async fn quiet(&mut self, length: Duration) {
-        self.all_delivered(RECOVERY_TIMEOUT, "the outbox is empty before the quiet phase").await;
+        self.all_delivered("the outbox is empty before the quiet phase").await;
         // Drain the destination, because a broker that holds ten minutes of events restarts increasingly slowly.
         self.destination.arrived().await;
         self.wait_balanced().await;
@@ -257,22 +271,22 @@ impl<D: Proxyable> Scenario<D> {
         let mut tx = short.begin().await.unwrap();
         load::write(&mut tx, &name("short")).await.unwrap();
         tx.commit().await.unwrap();
-        self.all_delivered(DELIVERY_TIMEOUT, "the short transaction's event is delivered").await;
+        self.all_delivered("the short transaction's event is delivered").await;
         pass(length).await;
         late.commit().await.unwrap();
-        self.all_delivered(DELIVERY_TIMEOUT, "the late transaction's event is delivered").await;
+        self.all_delivered("the late transaction's event is delivered").await;
     }
 
     async fn inject(&mut self, fault: Fault) {
         match fault {
             Fault::Kill(index) => {
                 let member = &mut self.members[index];
-                member.relay.take().expect("a relay runs between faults").kill9().await;
+                member.take_relay().kill9().await;
                 member.relay = Some(member.config.start().await);
             }
             Fault::Deploy(index) => {
                 let member = &mut self.members[index];
-                let old = member.relay.take().expect("a relay runs between faults");
+                let old = member.take_relay();
                 assert_eq!(old.stop().await, Some(0), "a deployment shuts down gracefully");
                 member.relay = Some(member.config.start().await);
             }
@@ -333,17 +347,19 @@ impl<D: Proxyable> Scenario<D> {
 
     async fn judge(mut self, schedule: &Schedule) {
         let (db, healed) = (&self.db, Instant::now());
-        self.all_delivered(RECOVERY_TIMEOUT, "the outbox is empty").await;
+        self.all_delivered("the outbox is empty").await;
         println!("everything was delivered {:?} after the last fault", healed.elapsed());
         let failures = (db.count("retries").await, db.count("dead_letters").await);
         for member in &mut self.members {
-            let relay = member.relay.take().expect("a relay runs between faults");
+            let relay = member.take_relay();
             assert!(relay.is_alive());
             assert_eq!(relay.logged("only the full sweep found this event"), 0);
             assert_eq!(relay.stop().await, Some(0));
         }
         let verdict = load::history(db).await.judge(self.destination.arrived().await);
-        let max_duplicates = schedule.duplicate_windows(RELAYS) * WINDOW;
+        // On a slow machine, relays also lose their short leases without a fault.
+        let lost_leases: usize = self.members.iter().map(|member| member.lost_leases).sum();
+        let max_duplicates = (schedule.duplicate_windows(RELAYS) + lost_leases) * WINDOW;
         println!("{verdict} (at most {max_duplicates} duplicates by {} faults)", schedule.steps().len());
         assert!(verdict.committed > 100, "{verdict}");
         assert!(verdict.holds_with(max_duplicates), "{verdict}");

@@ -119,11 +119,6 @@ impl Schedule {
         Self(faults)
     }
 
-    /// Creates a schedule of exactly these faults, with a pause before each.
-    pub(crate) fn of(faults: &[Fault]) -> Self {
-        Self(faults.iter().map(|fault| (Duration::from_millis(500), *fault)).collect())
-    }
-
     pub(crate) fn steps(&self) -> &[(Duration, Fault)] {
         &self.0
     }
