@@ -18,13 +18,12 @@ use outbox_pg::{
 use outbox_relay::{OnDead, Route};
 use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 use uuid::Uuid;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, seconds, until};
-use crate::fixtures::embedded::config;
+use crate::fixtures::deadline::{is_full, pass, seconds, until};
+use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::load::{self, Load, event};
 use crate::fixtures::recorder::Recorder;
 
@@ -73,9 +72,9 @@ impl Publisher for Flaky {
 }
 
 /// Runs relays one after another for a few seconds each. Every second relay is aborted instead of shut down.
-async fn relays(url: String, number: usize, publisher: Arc<Flaky>, end: Instant) {
+async fn relays(url: String, number: usize, publisher: Arc<Flaky>, end: CancellationToken) {
     let mut generation = 0_usize;
-    while Instant::now() < end {
+    while !end.is_cancelled() {
         generation += 1;
         let mut config = config();
         (config.lease, config.poll_interval, config.max_attempts) = (seconds(3), Duration::from_millis(50), 2);
@@ -86,8 +85,12 @@ async fn relays(url: String, number: usize, publisher: Arc<Flaky>, end: Instant)
         let shutdown = CancellationToken::new();
         let mut running = JoinSet::new();
         running.spawn(route.run(shutdown.clone().cancelled_owned()));
-        let stop_at = end.min(Instant::now() + Duration::from_millis(fastrand::u64(2_000..8_000)));
-        assert!(timeout_at(stop_at, running.join_next()).await.is_err(), "a relay exited unexpectedly");
+        let lifetime = Duration::from_millis(fastrand::u64(if is_full() { 2_000..8_000 } else { 1_000..4_000 }));
+        tokio::select! {
+            ended = running.join_next() => panic!("a relay exited unexpectedly: {ended:?}"),
+            () = pass(lifetime) => {}
+            () = end.cancelled() => {}
+        }
         if (generation + number).is_multiple_of(2) {
             running.abort_all();
         } else {
@@ -98,12 +101,12 @@ async fn relays(url: String, number: usize, publisher: Arc<Flaky>, end: Instant)
 }
 
 /// Runs random operator and maintenance actions until `end`.
-async fn operate(url: String, end: Instant, done: Arc<AtomicU64>) {
+async fn operate(url: String, end: CancellationToken, done: Arc<AtomicU64>) {
     let (schema, all, operator) = (SchemaName::default(), Selector::default(), Operator::default());
     let mut conn = PgConnection::connect(&url).await.unwrap();
     let store = PgStore::new(&PgConfig::new(url.as_str()), "promoting").unwrap();
     let outbox = Outbox::default();
-    while Instant::now() < end {
+    while !end.is_cancelled() {
         let affected = match fastrand::u8(0..9) {
             0 => {
                 dead_letters::redrive(&mut conn, &schema, &all, &operator, Redriven::SameId, 0, 500)
@@ -149,7 +152,7 @@ async fn operate(url: String, end: Instant, done: Arc<AtomicU64>) {
 
 /// Inserts blocked events and deletes them from two stores at once, in different orders. This simulates former bucket
 /// owners that receive late acknowledgements. The test does not expect these events to be delivered.
-async fn confirm_late(url: String, end: Instant) {
+async fn confirm_late(url: String, end: CancellationToken) {
     const BLOCKED: &str = "
         WITH written AS (
           INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
@@ -160,7 +163,7 @@ async fn confirm_late(url: String, end: Instant) {
     let mut conn = PgConnection::connect(&url).await.unwrap();
     let store = || PgStore::new(&PgConfig::new(url.as_str()), "late").unwrap();
     let (one, other) = (store(), store().with_history());
-    while Instant::now() < end {
+    while !end.is_cancelled() {
         let rows: Vec<(i64, Uuid)> = sqlx::query_as(BLOCKED).fetch_all(&mut conn).await.unwrap();
         let confirmed =
             |(id, event_id)| Confirmed { id, event_id: EventId::from_uuid(event_id), retried: true, locked: false };
@@ -183,20 +186,21 @@ async fn settle(store: &PgStore, confirmed: &[Confirmed]) {
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_relay_and_operator_actions_do_not_deadlock() {
     let db = Database::shared("deadlocks");
-    let length = if is_full() { seconds(600) } else { seconds(10) };
+    let length = if is_full() { seconds(600) } else { seconds(4) };
     load::prepare(&db).await;
-    let (recorder, end) = (Recorder::new(), Instant::now() + length);
+    let recorder = Recorder::new();
+    let end = CancellationToken::new();
     let publisher = Arc::new(Flaky { recorder: Arc::clone(&recorder), is_healthy: AtomicBool::new(false) });
     let mut working = JoinSet::new();
     for number in 0..RELAYS {
-        working.spawn(relays(db.url(), number, Arc::clone(&publisher), end));
+        working.spawn(relays(db.url(), number, Arc::clone(&publisher), end.clone()));
     }
     let done = Arc::new(AtomicU64::new(0));
     for _ in 0..3 {
-        working.spawn(operate(db.url(), end, Arc::clone(&done)));
+        working.spawn(operate(db.url(), end.clone(), Arc::clone(&done)));
     }
     for _ in 0..2 {
-        working.spawn(confirm_late(db.url(), end));
+        working.spawn(confirm_late(db.url(), end.clone()));
     }
     let mut retaining = JoinSet::new();
     for _ in 0..2 {
@@ -205,6 +209,15 @@ async fn concurrent_relay_and_operator_actions_do_not_deadlock() {
         retaining.spawn(async move { retention.run().await });
     }
     let mut writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(usize::MAX) });
+    pass(length).await;
+    until("writers, relays and operators have made progress", async || {
+        if let Some(ended) = working.try_join_next() {
+            panic!("a task ended early: {ended:?}");
+        }
+        db.number("SELECT count(*) FROM ledger").await > 100 && recorder.distinct() > 0 && done.load(Relaxed) > 100
+    })
+    .await;
+    end.cancel();
     while let Some(ended) = working.join_next().await {
         ended.unwrap();
     }
@@ -213,7 +226,8 @@ async fn concurrent_relay_and_operator_actions_do_not_deadlock() {
 
     // Drain the outbox with failures switched off, redriving dead letters and retrying blocked events.
     publisher.is_healthy.store(true, Relaxed);
-    let last = tokio::spawn(relays(db.url(), 1, Arc::clone(&publisher), Instant::now() + seconds(60)));
+    db.expire_leases().await;
+    let last = Embedded::alone(&db.url(), config(), &publisher).await;
     let (schema, all, operator) = (SchemaName::default(), Selector::default(), Operator::default());
     until("all events are delivered", || async {
         let mut conn = db.connect().await;
@@ -222,10 +236,10 @@ async fn concurrent_relay_and_operator_actions_do_not_deadlock() {
         (db.count("events").await, db.count("dead_letters").await) == (0, 0)
     })
     .await;
-    last.abort();
+    last.stop().await;
     let verdict = load::history(&db).await.judge(recorder.arrivals());
     println!("{verdict}; operators changed {}", done.load(Relaxed));
-    assert!(verdict.lost == 0 && verdict.committed > 100 && done.load(Relaxed) > 100, "{verdict}");
+    assert_eq!(verdict.lost, 0, "{verdict}");
     // Wait for all sessions to end before reading the deadlock count, because a session may not report its
     // statistics until then.
     let sessions = "SELECT count(*) - 1 FROM pg_stat_activity WHERE datname = current_database()";

@@ -10,13 +10,13 @@ use outbox_testkit::memory::{MemoryPublisher, Scripted};
 use tokio_util::sync::CancellationToken;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::{is_full, seconds, until};
 use crate::fixtures::embedded::config;
 use crate::fixtures::recorder::Recorder;
 
-/// Writes 10,000 events while two rows are locked. Only the locked rows stay in the table.
+/// Writes several windows of events while two rows are locked. Only the locked rows stay in the table.
 async fn deliver_past_locked_rows(name: &str, keeps_history: bool) {
-    const ROUNDS: usize = 5;
+    let rounds = if is_full() { 5 } else { 2 };
     let db = Database::shared(name);
     let fill = |events: usize| {
         format!(
@@ -37,19 +37,19 @@ async fn deliver_past_locked_rows(name: &str, keeps_history: bool) {
     let route = Route::new(config, Arc::new(store), Arc::clone(&recorder) as Arc<dyn Publisher>).unwrap();
     let health = route.health();
     let running = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
-    for round in 1..=ROUNDS {
+    for round in 1..=rounds {
         run(&mut conn, &fill(2_000)).await;
         recorder.wait_distinct(10 + round * 2_000).await;
         until("all other events are deleted", || async { db.count("events").await == 2 }).await;
     }
     until("the status reports the locked events", || async { health.status().locked == 2 }).await;
-    assert_eq!(health.status().not_ready(), None);
+    until("the relay is ready", || async { health.status().not_ready().is_none() }).await;
     run(&mut reader, "ROLLBACK").await;
     run(&mut deleter, "ROLLBACK").await;
     until("the unlocked events are deleted", || async { db.count("events").await == 0 }).await;
     shutdown.cancel();
     running.await.unwrap().unwrap();
-    let all = 10 + ROUNDS * 2_000;
+    let all = 10 + rounds * 2_000;
     assert_eq!((recorder.distinct(), recorder.arrivals().len()), (all, all), "no event is duplicated");
     let copies = "SELECT count(DISTINCT event_id) FROM outbox.history";
     let kept = if keeps_history { i64::try_from(all).unwrap() } else { 0 };
@@ -95,7 +95,8 @@ async fn locked_retry_rows_delay_only_their_events() {
     until("five events have retry rows", || async { db.count("retries").await == 5 }).await;
     run(&mut operator, "BEGIN; UPDATE outbox.retries SET next_attempt_at = now()").await;
     IS_LOCKED.store(true, Relaxed);
-    for round in 0..5 {
+    let rounds = if is_full() { 5 } else { 2 };
+    for round in 0..rounds {
         run(&mut conn, &fill(&format!("good {round} "), 300)).await;
         run(&mut conn, &fill(&format!("bad {round} "), 10)).await;
         until("all other events are delivered", || async { db.count("events").await == 5 }).await;

@@ -19,7 +19,7 @@ async fn assert_recovers(
     (reason, line): (&str, &str),
     restore: impl AsyncFnOnce(),
 ) {
-    let length = seconds(if is_full() { 60 } else { 8 });
+    let length = seconds(if is_full() { 60 } else { 3 });
     load::prepare(db).await;
     let proxy = FaultProxy::start(db.authority()).await.unwrap();
     let url = proxy.url_for(&db.url()).replace("postgres@", &format!("{role}@"));
@@ -45,7 +45,7 @@ async fn assert_recovers(
     pass(length).await;
     let (attempts, cpu_used, took) = (proxy.accepted() - attempts, relay.cpu_time() - cpu_used, begun.elapsed());
     relay.wait_idle().await;
-    // Allow 40 s: during an outage the relay logs only every 20 s, and its first line may have shown a different error.
+    // During an outage the relay logs only every 20 s, and its first line may have shown a different error.
     until("the log reports the cause", || std::future::ready(relay.logged(line) > 0)).await;
     restore().await;
     let restored = Instant::now();
@@ -59,7 +59,7 @@ async fn assert_recovers(
     // Allow three connection attempts per second, plus a few fast initial retries. The connections for reads, settles
     // and the lease each reconnect at most once per second, and the doorbell's less often.
     assert!(attempts < 10 + 3 * took.as_secs(), "{attempts} connections tried in {took:?}");
-    assert!(relay.logged("") < if is_full() { 60 } else { 30 }, "{:?}", relay.log());
+    relay.assert_short_log(25);
     assert_eq!(relay.stop().await, Some(0));
 }
 

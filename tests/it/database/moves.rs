@@ -1,6 +1,7 @@
 //! The database's address moves to a copy, while the old server keeps its connections.
 
 use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig};
+use outbox_fixtures::wait::block_until_rows;
 use outbox_testkit::memory::MemoryQueue;
 use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::postgres::Postgres;
@@ -38,7 +39,7 @@ async fn expect_everything_to_follow(relay: &Relay, db: &Database, old: &Postgre
     db.psql(ENQUEUE);
     until("the new server's event is published", async || relay.output().contains("moved")).await;
     until("the doorbell follows", async || db.number(DOORBELL_LOCKS).await == 1).await;
-    until("no connection to the old server is left", async || old.psql(CLIENTS).unwrap() == "0").await;
+    block_in_place(|| block_until_rows(&old.url(), CLIENTS, "0"));
 }
 
 async fn relay_follows(old_server_change: &[&str]) {
@@ -60,13 +61,13 @@ async fn relay_leaves_an_old_server_that_stays_writable() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn relay_leaves_an_old_server_that_turns_read_only() {
     relay_follows(&["ALTER SYSTEM SET default_transaction_read_only = on", "SELECT pg_reload_conf()"]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn relay_for_many_outboxes_leaves_an_old_server_that_stays_writable() {
     let (mut db, address, url) = behind_an_address().await;
     let config = RelayConfig::new(&url).with("route.0.stdout", "{}").with("outboxes.schemas", "outbox*");
@@ -87,7 +88,7 @@ async fn record(_: Placed, cx: &mut Context) -> HandlerResult {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn consumer_leaves_an_old_server_that_stays_writable() {
     let (mut db, address, url) = behind_an_address().await;
     db.psql("CREATE TABLE ledger ()");

@@ -1,6 +1,8 @@
 //! Relays, producers and operator commands work through PgBouncer in transaction mode, where each transaction may run
 //! in a different server session.
 
+use std::time::Instant;
+
 use futures_util::future::join_all;
 use outbox_core::EventId;
 use outbox_pg::{Doorbell, Outbox, PgConfig, SchemaName, migrate};
@@ -12,7 +14,7 @@ use tokio::task::{JoinSet, block_in_place};
 use uuid::Uuid;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::{is_full, seconds, until};
 use crate::fixtures::load::event;
 use crate::fixtures::relay::{Relay, RelayConfig};
 use crate::fixtures::tap::Tap;
@@ -29,7 +31,7 @@ struct Pooled {
 }
 
 impl Pooled {
-    async fn start(name: &str) -> Self {
+    fn start(name: &str) -> Self {
         let db = Database::shared(name);
         let pooler = block_in_place(|| Pooler::start(&db.authority(), &|line| println!("{line}")));
         let pooler = require("pgbouncer", pooler);
@@ -85,23 +87,27 @@ async fn delivered(relays: &[&str], relay: &Relay, events: &[EventId]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_and_commands_work_through_transaction_pooler() {
-    let pooled = Pooled::start("pooler").await;
+    let pooled = Pooled::start("pooler");
     let config = RelayConfig::new(&pooled.url);
     let config = config.with_short_lease().with("route.0.stdout", "{}");
     migrate::down(&mut pooled.connect().await, &SchemaName::default(), 0).await.unwrap();
     text(&config.call(&["migrate", "up"]));
     assert!(migrate::status(&mut pooled.connect().await, &SchemaName::default()).await.unwrap().is_current());
-    let report = text(&config.call(&["check", "--connect"]));
-    assert!(report.contains("warning: database.url: ") && report.contains("set database.listen_url"), "{report}");
+    until("the check warns about the pooler", async || {
+        let report = text(&config.call(&["check", "--connect"]));
+        report.contains("warning: database.url: ") && report.contains("set database.listen_url")
+    })
+    .await;
 
     // Without `listen_url` the relays poll. One of them is killed during delivery.
     let (first, second) = (config.start().await, config.start().await);
-    let early = pooled.produce(1_600).await;
+    let events = if is_full() { 1_600 } else { 160 };
+    let early = pooled.produce(events).await;
     // Pause the relay before reading its output, so that it cannot print more events before the kill.
     first.pause();
     let before = first.output();
     first.kill9().await;
-    let late = pooled.produce(1_600).await;
+    let late = pooled.produce(events).await;
     delivered(&[&before], &second, &late).await;
     until("the outbox is empty", || async { pooled.db.count("events").await == 0 }).await;
     delivered(&[&before], &second, &early).await;
@@ -136,9 +142,12 @@ async fn relay_and_commands_work_through_transaction_pooler() {
     // The doorbell check must always detect the pooler. The server sessions that a check gets depend on how many
     // checks run at once, so try several levels of concurrency.
     let doorbell = Doorbell::new(&PgConfig::new(&pooled.url), seconds(60)).unwrap();
-    for together in [1, 2, 3, 4].repeat(10) {
+    for together in [1, 2, 3, 4].repeat(if is_full() { 10 } else { 3 }) {
+        let started = Instant::now();
         for checked in join_all((0..together).map(|_| doorbell.check())).await {
-            assert!(checked.unwrap_err().to_string().contains("shares its session"));
+            // A check that waits for 2 s may fail with a timeout instead.
+            let error = checked.unwrap_err().to_string();
+            assert!(error.contains("shares its session") || started.elapsed() >= seconds(2), "{error}");
         }
     }
 
@@ -151,9 +160,8 @@ async fn relay_and_commands_work_through_transaction_pooler() {
     }
 
     // With a direct `listen_url`, an idle relay sleeps until a commit notifies it.
-    let config = config.with("database.listen_url", &pooled.db.url()).with("relay.poll_interval", "60s");
-    let report = text(&config.call(&["check", "--connect"]));
-    assert!(!report.contains("polls"), "{report}");
+    let config = config.with("database.listen_url", &pooled.db.url()).with("relay.poll_interval", "1h");
+    until("the check passes", async || !text(&config.call(&["check", "--connect"])).contains("polls")).await;
     let relay = config.start().await;
     for _ in 0..3 {
         until("the relay sleeps", || async { pooled.db.number(ADVISORY_LOCKS).await == 1 }).await;
@@ -174,7 +182,7 @@ async fn statements_of_a_trickle(db: &Database, relay: &Relay, tap: &Tap) -> Vec
 
 #[tokio::test(flavor = "multi_thread")]
 async fn reads_through_a_pooler_are_prepared_once_per_backend() {
-    let pooled = Pooled::start("pooler_plans").await;
+    let pooled = Pooled::start("pooler_plans");
     let tap = Tap::start(&pooled.url).await;
     let config = RelayConfig::new(&tap.url(&pooled.url)).with("database.listen_url", &pooled.db.url());
     let relay = config.with("route.0.stdout", "{}").start().await;

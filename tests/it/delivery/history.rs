@@ -7,7 +7,7 @@ use serde_json::Value;
 use sqlx::{AssertSqlSafe, PgConnection};
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::relay::RelayConfig;
 
 /// Inserts 300 events for ten aggregates, with a mix of payload types and headers.
@@ -119,7 +119,7 @@ async fn dead_letters_are_deleted_after_retention_period() {
         INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at,
                                          attempts, reason_kind, reason, died_at)
         SELECT n, gen_random_uuid(), 'a', 'b', 'c', '1', now(), 1, 'failed', 'x',
-               now() - CASE WHEN n % 3 = 0 THEN interval '59 minutes' ELSE interval '61 minutes' END
+               now() - CASE WHEN n % 3 = 0 THEN interval '10 minutes' ELSE interval '61 minutes' END
           FROM generate_series(1, 3001) AS n";
     run(&mut conn, letters).await;
     run(&mut conn, &migrate::roles_sql(&SchemaName::default())).await;
@@ -228,16 +228,15 @@ const BLOCK_AFTER_FIRST_BATCH: &str = "
 /// once.
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_kill_leaves_one_history_row_per_event() {
-    const EVENTS: i64 = 20_000;
+    let count = if is_full() { 20_000 } else { 2_000 };
     let db = Database::shared("history_killed");
     let config = RelayConfig::new(&db.url());
     let fill = format!(
         "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
-         SELECT 'order', n % 500, 'changed', '1' FROM generate_series(1, {EVENTS}) AS n"
+         SELECT 'order', n % 500, 'changed', '1' FROM generate_series(1, {count}) AS n"
     );
     db.psql(&fill);
-    let config =
-        config.with("history.keep", "7d").with("route.0.stdout", "{}").with_short_lease().with("relay.window", "300");
+    let config = config.with("history.keep", "7d").with("route.0.stdout", "{}").with("relay.window", "300");
     let mut gate = db.connect().await;
     run(&mut gate, BLOCK_AFTER_FIRST_BATCH).await;
     let relay = config.start().await;
@@ -245,10 +244,11 @@ async fn relay_kill_leaves_one_history_row_per_event() {
     relay.kill9().await;
     assert!(db.count("events").await > 0, "the relay finished before it was killed");
     run(&mut gate, "SELECT pg_advisory_unlock(1)").await;
+    db.expire_leases().await;
     let next = config.start().await;
     until("all events are published", || async { db.count("events").await == 0 }).await;
     assert_eq!(next.stop().await, Some(0));
     let copies = "SELECT count(*) FROM outbox.history";
     let events = "SELECT count(DISTINCT event_id) FROM outbox.history";
-    assert_eq!((db.number(copies).await, db.number(events).await), (EVENTS, EVENTS));
+    assert_eq!((db.number(copies).await, db.number(events).await), (count, count));
 }

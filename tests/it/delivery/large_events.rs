@@ -19,7 +19,7 @@ const MAX_RESIDENT: u64 = 400 * 1024 * 1024;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_events_arrive_intact_with_bounded_memory() {
-    let count: u32 = if is_full() { 100 } else { 12 };
+    let count: u32 = if is_full() { 100 } else { 6 };
     let url = broker();
     let db = Database::shared("large_events");
     let config = RelayConfig::new(&db.url());
@@ -36,6 +36,9 @@ async fn large_events_arrive_intact_with_bounded_memory() {
             outbox.enqueue(&mut conn, &event(uuid::Uuid::now_v7(), "small", 1)).await.unwrap();
         }
     }
+    // A timeout or a lost lease would duplicate events.
+    let config = config.with("route.0.rabbitmq.confirm_timeout", "30m").with("relay.publish_timeout", "1h");
+    let config = config.with("relay.lease", "1h");
     let relay = config.with_rabbitmq(&url, &queue.name).start().await;
     let mut peak = 0;
     until("all events are delivered", async || {

@@ -9,7 +9,7 @@ use sqlx::{Connection as _, PgConnection};
 use uuid::Uuid;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{seconds, until, within};
+use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::load::event;
 use crate::fixtures::recorder::Recorder;
@@ -85,12 +85,13 @@ async fn committed_late(open: Duration) {
 /// Three seconds are enough to test that case.
 #[tokio::test(flavor = "multi_thread")]
 async fn event_of_a_transaction_open_for_three_seconds_is_delivered() {
-    within(seconds(60), committed_late(seconds(3))).await;
+    Box::pin(committed_late(seconds(3))).await;
 }
 
 /// The reader tracks a long-running transaction separately, so the low watermark advances far past its uncommitted
 /// event.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn late_commit_is_delivered_after_thousands_of_later_events() {
     let scenario = Scenario::start().await;
     let mut conn = scenario.db.connect().await;
@@ -110,6 +111,7 @@ async fn late_commit_is_delivered_after_thousands_of_later_events() {
 
 /// The `INSERT` pauses for five seconds after allocating its ID and before writing its row.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn event_whose_insert_is_paused_in_a_before_insert_trigger_is_delivered() {
     const TRIGGER: &str = "
         CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -156,7 +158,7 @@ async fn overtaken_by_an_older_transaction(open: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn late_commit_is_delivered_after_being_overtaken_by_a_transaction_with_an_older_id() {
-    within(seconds(60), overtaken_by_an_older_transaction(seconds(10))).await;
+    Box::pin(overtaken_by_an_older_transaction(seconds(10))).await;
 }

@@ -1,7 +1,7 @@
 //! Large row IDs, unusual schema names and invalid configuration keys.
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
@@ -36,7 +36,7 @@ async fn row_ids_up_to_i64_max_are_delivered() {
             until("the outbox is empty", || async { db.count("events").await == 0 }).await;
             let last = first + if started_here { 149 } else { 49 };
             assert_eq!(db.number("SELECT max(id) FROM outbox.dead_letters").await, last);
-            assert!(relay.reason().await.is_empty());
+            until("the relay is ready", async || relay.reason().await.is_empty()).await;
             assert_eq!(consumer.count(), expected);
         }
     }
@@ -57,7 +57,9 @@ async fn schema_names_with_special_characters_work() {
     let db = Database::shared("schema_names");
     let config = RelayConfig::new(&db.url());
     run(&mut db.connect().await, "CREATE TABLE victim (alive boolean)").await;
-    for schema in ["My-Schema", "a\"b", "o'brien $$ ż", "x; drop table victim; --", "select"] {
+    let schemas =
+        ["My-\"o'brien $$ ż; drop table victim; --", "select", "a\"b", "o'brien $$ ż", "x; drop table victim; --"];
+    for schema in schemas.into_iter().take(if is_full() { schemas.len() } else { 2 }) {
         let config = config.clone().with("database.schema", schema).with("route.0.stdout", "{}");
         let call = |arguments: &[&str]| {
             let done = config.call(arguments);

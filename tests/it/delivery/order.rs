@@ -1,7 +1,6 @@
 //! An embedded relay delivers concurrently written events once and in order.
 
 use std::collections::HashSet;
-use std::time::Duration;
 
 use outbox_core::{EventId, NewEvent, Payload};
 use outbox_pg::Outbox;
@@ -13,11 +12,6 @@ use crate::fixtures::deadline::{is_full, seconds, until};
 use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::load::{self, Load};
 use crate::fixtures::recorder::Recorder;
-
-/// The timeout for one test. With `--full`, a test takes about four minutes on two busy CPUs.
-fn limit() -> Duration {
-    seconds(if is_full() { 880 } else { 280 })
-}
 
 /// Asserts that all events arrive once and in order, without retries or help from the full sweep.
 async fn judge(db: &Database, recorder: &Recorder, relay: Embedded) {
@@ -35,7 +29,7 @@ async fn judge(db: &Database, recorder: &Recorder, relay: Embedded) {
 /// Runs 16 writers that lock their aggregates, while another transaction stays open.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_and_long_running_writers_keep_order() {
-    let (events, open) = if is_full() { (100_000, seconds(30)) } else { (4_000, seconds(5)) };
+    let (events, open) = if is_full() { (100_000, seconds(30)) } else { (1_000, seconds(3)) };
     let db = Database::own().await;
     load::prepare(&db).await;
     let recorder = Recorder::new();
@@ -72,6 +66,7 @@ async fn backlog_and_new_events_are_delivered_once_and_in_order() {
 
 /// One aggregate has nearly all the events, which must not delay those of other aggregates.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn hot_aggregate_does_not_starve_others() {
     let hot = if is_full() { 1_000_000 } else { 20_000 };
     let db = Database::own().await;

@@ -67,6 +67,7 @@ async fn blocked_aggregate_resumes_in_order_after_retry_or_skip() {
     let relay = Embedded::start(&db.url(), config.clone(), &publisher).await;
     let blocked = "SELECT count(*) FROM outbox.retries WHERE blocked AND aggregate_id IN ('a', 'c')";
     until("both aggregates are blocked", || async { db.number(blocked).await == 2 }).await;
+    until("the other aggregate is delivered", || async { db.count("events").await == 4 }).await;
     relay.stop().await;
 
     let publisher = Arc::new(MemoryPublisher::new());

@@ -122,7 +122,7 @@ async fn missing_exchange_on_one_route_does_not_block_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn unresponsive_broker_on_one_route_does_not_block_another() {
     let url = broker();
     let mut stream = NatsStream::shared().await;
@@ -140,7 +140,7 @@ async fn unresponsive_broker_on_one_route_does_not_block_another() {
 
     let config = two_brokers(config, &stream, "cart", &url, &queue.name);
     let config = config.with("route.0.nats.url", &proxy.url_for(&stream.url()));
-    let relay = config.with("route.0.nats.confirm_timeout", "2s").start().await;
+    let relay = config.start().await;
     wait_owner(&relay, 0).await;
     wait_owner(&relay, 1).await;
     proxy.set_mode(Mode::Blackhole);
@@ -187,13 +187,13 @@ async fn rolling_route_change_causes_no_loss_or_duplicates() {
     .await;
     let mismatches = || after.logged("active relays have a different route configuration");
     until("each route logs the mismatch", || async { mismatches() >= 2 }).await;
-    second_consumer.wait_for(second_consumer.count() + 500).await;
+    second_consumer.wait_for(second_consumer.count() + 100).await;
     assert_eq!(first_consumer.count(), 0, "the old routes are still active");
-    assert_eq!(mismatches(), 2, "each route logs the mismatch once per minute");
+    assert!(mismatches() <= 2 * after.max_repeats(seconds(60)), "each route logs the mismatch once per minute");
     assert_eq!(before.stop().await, Some(0));
     wait_owner(&after, 0).await;
     wait_owner(&after, 1).await;
-    first_consumer.wait_for(501).await;
+    first_consumer.wait_for(101).await;
     writers.stop().await;
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     assert_eq!(after.stop().await, Some(0));
@@ -203,7 +203,7 @@ async fn rolling_route_change_causes_no_loss_or_duplicates() {
     let verdict = history.judge(all());
     println!("{verdict}");
     assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
-    assert!(first_consumer.count() > 500 && second_consumer.count() > 500, "both configurations delivered events");
+    assert!(first_consumer.count() > 100 && second_consumer.count() > 100, "both configurations delivered events");
     assert_eq!(db.number("SELECT count(owner) FROM outbox.buckets").await, 0);
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
 }
@@ -224,7 +224,9 @@ async fn unrouted_events_wait_until_a_route_matches() {
         status == 200 && unrouted["aggregate_type"] == "order" && unrouted["event_type"] == "changed"
     })
     .await;
-    assert_eq!(relay.logged("no route matches this event"), 1);
+    let reports = || relay.logged("no route matches this event");
+    until("the unrouted event is logged", || async { reports() > 0 }).await;
+    assert!(reports() <= relay.max_repeats(seconds(60)), "{}", relay.log_text());
     assert_eq!((relay.logged("\\\"version\\\""), left(&db, "order").await), (0, 500), "no payload is logged");
     assert_eq!(relay.output().lines().count(), 500);
     assert_eq!(relay.stop().await, Some(0));

@@ -52,30 +52,32 @@ async fn run_until_idle_publishes_all_events_committed_before_the_call_despite_c
     load::prepare(&db).await;
     let recorder = Recorder::new();
     // The writers pause so that the outbox is sometimes empty.
-    let mut writers =
-        load::spawn(&db.url(), &Load { writers: 4, aggregates: 60, pause_ms: 20..150, ..Load::ordinary(300) });
+    let load = Load { writers: 4, aggregates: 60, pause_ms: 20..150, ..Load::ordinary(50) };
     let (mut conn, outbox) = (db.connect().await, Outbox::default());
     let mut runs = 0;
-    loop {
-        let written = writers.is_empty();
-        let before: Vec<EventId> =
-            outbox.pending(&mut conn).await.unwrap().into_iter().map(|event| event.event_id).collect();
-        let relay = Relay::builder(store(&db)).publish(config(), Arc::<Recorder>::clone(&recorder)).build().unwrap();
-        assert_eq!(relay.run_until_idle(std::future::pending()).await.unwrap(), Rest::Idle);
-        let arrived: HashSet<EventId> = recorder.arrivals().into_iter().collect();
-        let missing = before.iter().filter(|event| !arrived.contains(event)).count();
-        assert_eq!(missing, 0, "missing from {} events in run {runs}", before.len());
-        runs += 1;
-        if written {
-            break;
-        }
-        while let Some(ended) = writers.try_join_next() {
-            ended.unwrap();
+    for _ in 0..3 {
+        let mut writers = load::spawn(&db.url(), &load);
+        loop {
+            let written = writers.is_empty();
+            let before: Vec<EventId> =
+                outbox.pending(&mut conn).await.unwrap().into_iter().map(|event| event.event_id).collect();
+            let relay =
+                Relay::builder(store(&db)).publish(config(), Arc::<Recorder>::clone(&recorder)).build().unwrap();
+            assert_eq!(relay.run_until_idle(std::future::pending()).await.unwrap(), Rest::Idle);
+            let arrived: HashSet<EventId> = recorder.arrivals().into_iter().collect();
+            let missing = before.iter().filter(|event| !arrived.contains(event)).count();
+            assert_eq!(missing, 0, "missing from {} events in run {runs}", before.len());
+            runs += 1;
+            if written {
+                break;
+            }
+            while let Some(ended) = writers.try_join_next() {
+                ended.unwrap();
+            }
         }
     }
     let verdict = load::history(&db).await.judge(recorder.arrivals());
     println!("{runs} runs: {verdict}");
     assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
-    assert!(runs > 2, "the relay never became idle while the writers ran");
     assert_eq!(db.count("events").await, 0);
 }

@@ -8,7 +8,7 @@ use sqlx::{Connection as _, PgConnection};
 use uuid::Uuid;
 
 use crate::fixtures::database::{Database, number, run};
-use crate::fixtures::deadline::{pass, seconds, until};
+use crate::fixtures::deadline::{guarded, is_full, pass, seconds, until};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 fn event() -> NewEvent {
@@ -74,7 +74,7 @@ async fn backlog(conn: &mut PgConnection, aggregate_type: &str, events: i64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduled_events_are_promoted_once_and_in_order_despite_frozen_and_killed_relays() {
-    const EVENTS: i64 = 20_000;
+    let events: i64 = if is_full() { 20_000 } else { 8_000 };
     let db = Database::shared("scheduled_kills");
     let config = RelayConfig::new(&db.url());
     // No route matches the promoted events, so they stay in `events` and can be counted.
@@ -82,18 +82,18 @@ async fn scheduled_events_are_promoted_once_and_in_order_despite_frozen_and_kill
     let config = config.with_short_lease().with("relay.poll_interval", "20ms");
     let mut conn = db.connect().await;
     let (killed, frozen) = (config.start().await, config.start().await);
-    backlog(&mut conn, "order", EVENTS).await;
+    backlog(&mut conn, "order", events).await;
     until("some events are promoted", async || db.count("events").await > 0).await;
     killed.kill9().await;
     frozen.signal("STOP");
-    println!("{} of {EVENTS} were promoted when one was killed and the other stopped", db.count("events").await);
+    println!("{} of {events} were promoted when one was killed and the other stopped", db.count("events").await);
     let third = config.start().await;
     until("the third relay promotes the remaining events", async || db.count("scheduled").await == 0).await;
     frozen.signal("CONT");
-    backlog(&mut conn, "cart", EVENTS / 10).await;
+    backlog(&mut conn, "cart", events / 10).await;
     until("all events are promoted", async || db.count("scheduled").await == 0).await;
-    assert_eq!(db.count("events").await, EVENTS + EVENTS / 10);
-    assert_eq!(db.number("SELECT count(DISTINCT event_id) FROM outbox.events").await, EVENTS + EVENTS / 10);
+    assert_eq!(db.count("events").await, events + events / 10);
+    assert_eq!(db.number("SELECT count(DISTINCT event_id) FROM outbox.events").await, events + events / 10);
     let disordered = "SELECT count(*) FROM (SELECT created_at, lag(created_at) OVER
                         (PARTITION BY aggregate_type, aggregate_id ORDER BY id) AS before FROM outbox.events) AS e
                        WHERE created_at < before";
@@ -112,22 +112,25 @@ async fn cancel_racing_with_promotion_has_one_winner() {
     // Make the cancellation race with the promotion: wait longer after a cancellation that succeeded, and less
     // after one that came too late.
     let mut pause = Duration::from_millis(30);
-    for _ in 0..50 {
-        let id = outbox.enqueue_in(&mut conn, Duration::from_millis(10), &event()).await.unwrap();
-        pass(pause).await;
-        match outbox.cancel(&mut conn, id).await.unwrap() {
-            Cancellation::Cancelled => {
-                cancelled.push(id.to_string());
-                pause = pause.mul_f64(1.3);
-            }
-            Cancellation::NotScheduled => {
-                sent.push(id.to_string());
-                pause = pause.mul_f64(0.8);
+    let rounds = if is_full() { 50 } else { 20 };
+    guarded("each side has won a race", async {
+        while cancelled.len() + sent.len() < rounds || cancelled.is_empty() || sent.is_empty() {
+            let id = outbox.enqueue_in(&mut conn, Duration::from_millis(10), &event()).await.unwrap();
+            pass(pause).await;
+            match outbox.cancel(&mut conn, id).await.unwrap() {
+                Cancellation::Cancelled => {
+                    cancelled.push(id.to_string());
+                    pause = pause.mul_f64(1.3);
+                }
+                Cancellation::NotScheduled => {
+                    sent.push(id.to_string());
+                    pause = pause.mul_f64(0.8);
+                }
             }
         }
-    }
+    })
+    .await;
     println!("{} were cancelled, {} were sent", cancelled.len(), sent.len());
-    assert!(!cancelled.is_empty() && !sent.is_empty());
     until("the uncancelled events are printed", async || {
         let output = relay.output();
         sent.iter().all(|id| output.contains(id))

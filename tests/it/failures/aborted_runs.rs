@@ -51,9 +51,10 @@ impl Publisher for Slow {
     }
 }
 
-fn short() -> RouteConfig {
+fn small_window() -> RouteConfig {
     let mut config = config();
-    (config.window, config.batch_size, config.lease) = (WINDOW, 50, RouteConfig::MIN_LEASE);
+    config.window = WINDOW;
+    config.batch_size = 50;
     config
 }
 
@@ -74,9 +75,14 @@ async fn aborted_embedded_relay_restarts_without_losing_events() {
             stores.clear();
             stores.push(Arc::new(PgStore::new(&PgConfig::new(db.url()), "embedding").unwrap()));
         }
+        // Some runs end while connecting or waiting for the previous run's lease, and others while publishing.
+        let publishes = round % 3 > 0;
+        if publishes {
+            db.expire_leases().await;
+        }
         let store = Arc::clone(&stores[0]);
         let publisher = Arc::new(Slow(Arc::clone(&recorder)));
-        let relay = Relay::builder(store).publish(short(), publisher).build().unwrap();
+        let relay = Relay::builder(store).publish(small_window(), publisher).build().unwrap();
         let (health, stop) = (relay.health(), CancellationToken::new());
         let before = recorder.arrivals().len();
         let drops = CancellationToken::new();
@@ -87,8 +93,7 @@ async fn aborted_embedded_relay_restarts_without_losing_events() {
                 () = drop_it.cancelled() => {}
             }
         });
-        // Some runs end while connecting or waiting for the previous run's lease, and others while publishing.
-        if round % 3 > 0 {
+        if publishes {
             until("the route is owned", || async { health.routes()[0].status().owner }).await;
             working += 1;
         }
@@ -112,7 +117,8 @@ async fn aborted_embedded_relay_restarts_without_losing_events() {
     }
     println!("{working} runs ended while publishing; at most {max_sessions} sessions");
     writers.stop().await;
-    let last = Embedded::start(&db.url(), short(), &recorder).await;
+    db.expire_leases().await;
+    let last = Embedded::start(&db.url(), small_window(), &recorder).await;
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     last.stop().await;
     drop(stores);

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
-use crate::fixtures::load::{self, Load};
+use crate::fixtures::load::{self, Background};
 
 /// Starts and restarts the `killable` binary, as a process supervisor would.
 struct Killable {
@@ -72,6 +72,7 @@ async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
             break (child, process);
         }
         crashes += 1;
+        db.expire_leases().await;
         assert!(crashes <= 5, "the poison event is not isolated after {crashes} crashes");
     };
     assert!((4..=5).contains(&crashes), "{crashes} crashes");
@@ -97,14 +98,14 @@ async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn no_event_is_dead_lettered_when_the_relay_is_repeatedly_killed_from_outside() {
-    let (events, kills) = (8_000, 10);
+    let kills = 10;
     let db = Database::shared("ordinary_kills");
     let mut killable = Killable::new(&db, "nobody", 200);
     load::prepare(&db).await;
     load::fill(&db, 4_000, 300).await;
-    let writers = load::spawn(&db.url(), &Load { pause_ms: 0..20, ..Load::ordinary(events - 4_000) });
+    let writers = Background::start(&db.url(), 2);
     for kill in 0..kills {
         let (mut child, process) = killable.start();
         let before = killable.arrived().len();
@@ -116,7 +117,7 @@ async fn no_event_is_dead_lettered_when_the_relay_is_repeatedly_killed_from_outs
         assert!(charged <= kill + 1, "{charged} events have a crash count after {} kills", kill + 1);
     }
     let (mut child, process) = killable.start();
-    load::finish(writers).await;
+    writers.stop().await;
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     until("the crash counters are reset", || async { db.number(CRASH_STATE).await == 0 }).await;
     process.signal("TERM").unwrap();

@@ -5,7 +5,7 @@ use outbox_testkit::services::postgres;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{guarded, until};
 use crate::fixtures::load::{self, Background};
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -35,15 +35,10 @@ impl Scenario {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
         load::prepare(&db).await;
-        load::fill(&db, 2_000, 100).await;
-        let relay = config
-            .with_rabbitmq(&url, &queue.name)
-            .with_short_lease()
-            .with("relay.window", &WINDOW.to_string())
-            .start()
-            .await;
+        load::fill(&db, 1_000, 100).await;
+        let relay = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string()).start().await;
         relay.wait_owner().await;
-        let writers = Background::start(&db.url(), 6);
+        let writers = Background::start(&db.url(), 4);
         Self { db, proxy, relay, _queue: queue, consumer, writers }
     }
 
@@ -59,13 +54,12 @@ impl Scenario {
         until("the outbox is empty", || async { db.count("events").await == 0 }).await;
         assert!(relay.is_alive());
         until("the relay is ready", || async { relay.reason().await.is_empty() }).await;
-        let lines = relay.logged("");
-        assert!(lines < faults * MAX_LINES, "{lines} lines: {:?}", relay.log());
+        relay.assert_short_log(faults * MAX_LINES);
         assert_eq!(relay.stop().await, Some(0));
         let consumer = &self.consumer;
         until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
         let verdict = history.judge(consumer.events());
-        println!("{faults} faults: {verdict}; {lines} log lines");
+        println!("{faults} faults: {verdict}");
         assert!(verdict.holds(), "{verdict}");
         assert!(verdict.duplicates <= faults * WINDOW, "{verdict}");
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
@@ -76,10 +70,10 @@ impl Scenario {
 async fn database_restart_under_load_loses_no_events() {
     let mut scenario = Scenario::start().await;
     for _ in 0..2 {
-        scenario.wait_for_more(400).await;
+        scenario.wait_for_more(200).await;
         block_in_place(|| scenario.db.server().restart(postgres::Mode::Immediate)).unwrap();
     }
-    scenario.wait_for_more(500).await;
+    scenario.wait_for_more(100).await;
     scenario.end(2).await;
 }
 
@@ -88,17 +82,17 @@ async fn repeated_database_connection_resets_lose_no_events() {
     const CUTS: usize = 8;
     let scenario = Scenario::start().await;
     for _ in 0..CUTS {
-        scenario.wait_for_more(150).await;
+        scenario.wait_for_more(100).await;
         let before = scenario.proxy.accepted();
         scenario.proxy.cut();
-        scenario.proxy.wait_accepted(before + 1).await;
+        guarded("the relay reconnects", scenario.proxy.wait_accepted(before + 1)).await;
     }
     scenario.end(CUTS).await;
 }
 
 /// The connections are neither reset nor answered, so only the relay's timeouts can detect the outage.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn unresponsive_database_times_out_and_delivery_resumes() {
     let scenario = Scenario::start().await;
     scenario.wait_for_more(500).await;

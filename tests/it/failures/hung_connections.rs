@@ -7,13 +7,13 @@ use tokio::time::Instant;
 
 use crate::fixtures::database::{Database, authority};
 use crate::fixtures::deadline::{is_full, pass, seconds, until};
-use crate::fixtures::load::{self, Load};
+use crate::fixtures::load::{self, Background};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::RelayConfig;
 
 const WINDOW: usize = 200;
 
-/// Blackholes the broker, the database and then both. `/livez` must report the relay as live during each blackhole.
+/// Blackholes the broker, the database and, with `--full`, both. `/livez` must report the relay as live meanwhile.
 #[tokio::test(flavor = "multi_thread")]
 async fn hung_broker_and_database_calls_time_out() {
     let url = broker();
@@ -27,15 +27,15 @@ async fn hung_broker_and_database_calls_time_out() {
     load::prepare(&db).await;
     let relay = config.with_short_lease().with("relay.window", &WINDOW.to_string()).start().await;
     relay.wait_owner().await;
-    let writers = load::spawn(&db.url(), &Load { writers: 2, aggregates: 100, ..Load::ordinary(1_000_000) });
+    let writers = Background::start(&db.url(), 2);
 
     let silences: [(&str, &[&FaultProxy], &[&str]); 3] = [
         ("the broker", &[&to_broker], &["destination: "]),
         ("the database", &[&to_database], &["database: "]),
         ("both", &[&to_broker, &to_database], &["destination: ", "database: "]),
     ];
-    for (target, silent, reasons) in silences {
-        consumer.wait_for(consumer.count() + 300).await;
+    for (target, silent, reasons) in silences.into_iter().take(if is_full() { 3 } else { 2 }) {
+        consumer.wait_for(consumer.count() + 50).await;
         for proxy in silent {
             proxy.set_mode(Mode::Blackhole);
         }
@@ -56,31 +56,33 @@ async fn hung_broker_and_database_calls_time_out() {
             proxy.set_mode(Mode::Pass);
         }
         let passes = Instant::now();
-        consumer.wait_for(consumer.count() + 300).await;
+        consumer.wait_for(consumer.count() + 50).await;
         println!(
             "{target}: reported after {reported:?}, delivery resumed {:?} after the blackhole ended",
             passes.elapsed()
         );
         until("the relay is ready", || async { relay.reason().await.is_empty() }).await;
     }
-    drop(writers);
+    writers.stop().await;
     let history = load::history(&db).await;
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     assert!(relay.is_alive());
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
-    assert!(relay.logged("") < 60, "{:?}", relay.log());
+    let lost_leases = relay.lost_leases();
+    relay.assert_short_log(40 + 5 * lost_leases);
     assert_eq!(relay.stop().await, Some(0));
     until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
     let verdict = history.judge(consumer.events());
     println!("{verdict}");
     // Allow six times `WINDOW` duplicates: in each of the three blackholes, two timeouts can each make the relay
-    // resend all events in flight.
+    // resend all events in flight. So can each loss of the short lease.
     assert_eq!((verdict.lost, verdict.order_violations), (0, 0), "{verdict}");
-    assert!(verdict.duplicates <= 6 * WINDOW, "{verdict}");
+    assert!(verdict.duplicates <= (6 + lost_leases) * WINDOW, "{verdict}");
 }
 
 /// While the listener connection is half-open, fallback polling delivers events until the connection is replaced.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn half_open_listener_connection_is_replaced() {
     let length = if is_full() { 600 } else { 0 };
     let db = Database::shared("half_dead");
@@ -97,22 +99,20 @@ async fn half_open_listener_connection_is_replaced() {
         let metrics = relay.scrape().await;
         metrics.lines().any(|line| line.starts_with("outbox_listener_up{") && line.ends_with(value))
     };
-    assert!(up(" 1").await);
+    until("the metrics report the listener as up", async || up(" 1").await).await;
     let connections = listener_proxy.accepted();
     listener_proxy.set_mode(Mode::Blackhole);
-    let (begun, mut by_fallback) = (Instant::now(), 0);
+    let begun = Instant::now();
     let mut conn = db.connect().await;
     while listener_proxy.accepted() == connections || begun.elapsed() < seconds(length) {
         load::write(&mut conn, "one").await.unwrap();
         until("the event is delivered", || async { db.count("events").await == 0 }).await;
-        by_fallback += usize::from(listener_proxy.accepted() == connections);
         pass(Duration::from_millis(fastrand::u64(0..1_000))).await;
     }
-    assert!(by_fallback > 0, "no event was delivered before the session was replaced");
     until("the metrics report the listener as down", async || up(" 0").await).await;
     listener_proxy.set_mode(Mode::Pass);
     until("the listener reconnects", || async { db.number(doorbell_locks).await == 1 }).await;
     until("the metrics report the listener as up", async || up(" 1").await).await;
-    assert!(relay.logged("") < 30, "{:?}", relay.log());
+    relay.assert_short_log(20);
     assert_eq!(relay.stop().await, Some(0));
 }

@@ -1,4 +1,4 @@
-//! During a long outage the relay uses no attempts and limits its logging and reconnects. Delivery resumes promptly.
+//! During a long outage the relay uses no attempts and limits its logging and reconnects. Delivery then resumes.
 
 use std::time::Duration;
 
@@ -21,21 +21,21 @@ const WINDOW: usize = 500;
 const MAX_LINES_PER_MINUTE: u64 = 20;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn events_use_no_attempts_during_a_long_rabbitmq_outage_on_private_broker() {
     let queue = RabbitMqQueue::own().await;
     survives_long_outage(queue).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn events_use_no_attempts_during_a_long_nats_outage() {
     let stream = NatsStream::own(Version::New).await;
     survives_long_outage(stream).await;
 }
 
 async fn survives_long_outage(mut destination: impl Restartable) {
-    let minutes = if is_full() { 10 } else { 1 };
+    let minutes: u64 = if is_full() { 10 } else { 1 };
     let db = Database::shared(&format!("long_{}", destination.kind()));
     let config = RelayConfig::new(&db.url());
     load::prepare(&db).await;
@@ -49,13 +49,14 @@ async fn survives_long_outage(mut destination: impl Restartable) {
     .await;
 
     let lines = relay.logged("");
+    let killed = Instant::now();
     destination.kill_server().await;
     for minute in 1..=minutes {
         pass(seconds(60)).await;
-        let reason = relay.reason().await;
-        assert!(reason.starts_with("destination: "), "minute {minute}: {reason}");
+        until("the relay reports the outage", async || relay.reason().await.starts_with("destination: ")).await;
         let logged = (relay.logged("") - lines) as u64;
-        assert!(logged <= minute * MAX_LINES_PER_MINUTE, "{logged} lines in {minute} minutes: {:?}", relay.log());
+        let max_lines = killed.elapsed().as_secs() * MAX_LINES_PER_MINUTE / 60;
+        assert!(logged <= max_lines, "{logged} lines in {minute} minutes: {:?}", relay.log());
         assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "minute {minute}");
     }
     let logged = relay.logged("") - lines;
@@ -123,7 +124,7 @@ async fn relay_limits_reconnects_and_logging_during_a_long_database_outage() {
     // Allow three connection attempts per second. The connections for reads, settles and the lease each reconnect
     // at most once per second, and the doorbell's less often.
     assert!(attempts < 3 * took.as_secs(), "{attempts} connections tried in {took:?}");
-    assert!(logged <= 20, "{logged} lines");
+    assert!(logged as u64 <= 12 + took.as_secs() / 10, "{logged} lines in {took:?}");
 
     writer.stop().await;
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;

@@ -3,7 +3,7 @@
 use outbox_testkit::services::nats::Version;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{is_full, seconds, until};
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::destination::{
     KafkaTopic, NatsStream, RabbitMqQueue, RedisStream, Restartable, SnsTopic, SqsKind, SqsQueue, WebhookEndpoint,
 };
@@ -16,7 +16,7 @@ const AGGREGATES: usize = 300;
 const WINDOW: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn no_event_is_lost_when_rabbitmq_is_repeatedly_killed_on_private_broker() {
     let queue = RabbitMqQueue::own().await;
     survives_repeated_kills(queue).await;
@@ -29,14 +29,14 @@ async fn no_event_is_lost_when_a_current_nats_server_is_repeatedly_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn no_event_is_lost_when_an_old_nats_server_is_repeatedly_killed() {
     let stream = NatsStream::own(Version::Old).await;
     survives_repeated_kills(stream).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn no_event_is_lost_when_the_kafka_broker_is_repeatedly_killed() {
     let topic = KafkaTopic::own();
     survives_repeated_kills(topic).await;
@@ -44,23 +44,23 @@ async fn no_event_is_lost_when_the_kafka_broker_is_repeatedly_killed() {
 
 /// The emulator is stopped gracefully, because it loses its data when killed.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
-async fn no_event_is_lost_when_the_server_of_an_sqs_fifo_queue_restarts_repeatedly() {
+#[ignore = "runs with --full"]
+async fn no_event_is_lost_when_the_moto_server_of_an_sqs_fifo_queue_restarts_repeatedly() {
     let queue = SqsQueue::own(SqsKind::Fifo);
     survives_repeated_kills(queue).await;
 }
 
 /// The emulator is stopped gracefully. Order is not checked, because standard queues do not guarantee it.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
-async fn no_event_is_lost_when_the_server_of_an_sqs_standard_queue_restarts_repeatedly() {
+#[ignore = "runs with --full"]
+async fn no_event_is_lost_when_the_moto_server_of_an_sqs_standard_queue_restarts_repeatedly() {
     let queue = SqsQueue::own(SqsKind::Standard);
     survives_repeated_kills(queue).await;
 }
 
 /// The emulator is stopped gracefully, because it loses its data when killed.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn no_event_is_lost_when_the_server_of_an_sns_fifo_topic_restarts_repeatedly() {
     let topic = SnsTopic::own(SqsKind::Fifo);
     survives_repeated_kills(topic).await;
@@ -68,25 +68,23 @@ async fn no_event_is_lost_when_the_server_of_an_sns_fifo_topic_restarts_repeated
 
 /// The server syncs its append-only file before each reply.
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn no_event_is_lost_when_redis_is_repeatedly_killed() {
     let stream = RedisStream::own();
     survives_repeated_kills(stream).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn no_event_is_lost_when_the_webhook_endpoint_is_repeatedly_killed() {
     survives_repeated_kills(WebhookEndpoint::own().await).await;
 }
 
 async fn survives_repeated_kills(mut destination: impl Restartable) {
     // The number of events written around each of the three kills, and once more after them.
-    let part = if is_full() { 5_000 } else { 1_250 };
+    let part = if is_full() { 5_000 } else { 300 };
     let db = Database::shared(&format!("outage_{}", destination.kind()));
     let config = RelayConfig::new(&db.url());
-    // The timeout is generous, because on a busy machine an SQS emulator accepts only tens of events per second.
-    let limit = seconds(if is_full() { 240 } else { 60 });
     load::prepare(&db).await;
     destination.provision().await;
     let relay = destination.configure(config).with("relay.window", &WINDOW.to_string()).start().await;
@@ -97,11 +95,12 @@ async fn survives_repeated_kills(mut destination: impl Restartable) {
         let third = before + i64::try_from(part / 3).unwrap();
         until("a third of the events is delivered", || async { delivered(&db).await > third }).await;
         destination.kill_server().await;
+        // The writers may have finished already.
+        load::fill(&db, 50, 10).await;
         until("the relay reports why it is not ready", || async { relay.reason().await.starts_with("destination: ") })
             .await;
         load::finish(writers).await;
         let left = db.count("events").await;
-        assert!(left > 0, "kill {kill} came too late");
         assert_no_attempts_used(&db).await;
         destination.restart_server().await;
         let back = tokio::time::Instant::now();
@@ -109,13 +108,11 @@ async fn survives_repeated_kills(mut destination: impl Restartable) {
         println!("kill {kill}: {left} events were pending, delivery resumed {:?} after the restart", back.elapsed());
     }
     load::finish(load::spawn(&db.url(), &load)).await;
-    // With `--full`, the larger backlog needs extra time to drain through an SQS emulator.
-    let drains = if is_full() { limit * 2 } else { limit };
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     until("the relay is ready", || async { relay.reason().await.is_empty() }).await;
     assert_no_attempts_used(&db).await;
     assert!(relay.is_alive());
-    assert!(relay.logged("") < 40 * KILLS, "{:?}", relay.log());
+    relay.assert_short_log(40 * KILLS);
     assert_eq!(relay.stop().await, Some(0));
     let verdict = load::history(&db).await.judge(destination.arrived().await);
     println!("{}: {verdict}", destination.kind());

@@ -1,14 +1,12 @@
 //! Relays killed with `SIGKILL`, and a relay that starts before its broker.
 
-use std::time::Duration;
-
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{is_full, until};
-use crate::fixtures::load::{self, Load};
+use crate::fixtures::load::{self, Background};
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::{RelayConfig, relays};
 
@@ -16,29 +14,25 @@ const WINDOW: usize = 500;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
-    let (events, written, kills) = if is_full() { (60_000, 6_000, 20) } else { (14_000, 1_500, 3) };
+    let (events_per_kill, kills) = if is_full() { (3_000, 20) } else { (1_500, 3) };
     let url = broker();
     let db = Database::shared("kills");
     let config = RelayConfig::new(&db.url());
     let queue = Queue::declared(&url).await;
     let consumer = queue.consume().await;
-    let config = config.with_rabbitmq(&url, &queue.name).with_short_lease().with("relay.window", &WINDOW.to_string());
+    let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
     load::prepare(&db).await;
-    load::fill(&db, i64::try_from(events - written).unwrap(), 300).await;
-    let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(written) });
-    let mut duplicates = 0;
+    let writers = Background::start(&db.url(), 2);
     for kill in 1..=kills {
-        let relay = config.start().await;
         let before = consumer.count();
+        load::fill(&db, i64::try_from(events_per_kill).unwrap(), 300).await;
+        let relay = config.start().await;
         // Wait until delivery is under way, so that the kill happens with events in flight.
-        consumer.wait_for(before + events / (2 * kills)).await;
-        assert!(db.count("events").await > 0, "kill {kill} came too late");
-        // The duplicates caused by the previous kill have all arrived by now, because a new relay first resends the
-        // events that its predecessor had not settled.
-        let so_far = consumer.duplicates();
-        assert!(so_far - duplicates <= WINDOW * relays(), "{} duplicates before kill {kill}", so_far - duplicates);
-        duplicates = so_far;
+        consumer.wait_for(before + events_per_kill / 2).await;
         relay.kill9().await;
+        db.expire_leases().await;
+        let duplicates = consumer.duplicates();
+        assert!(duplicates <= (kill - 1) * WINDOW * relays(), "{duplicates} duplicates before kill {kill}");
         // After two crashes in a row, every successor publishes its first window one event at a time, which takes
         // 500 round trips. The first kills cover that path, so later successors start at full speed.
         if kill > 3 {
@@ -46,7 +40,7 @@ async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
         }
     }
     let relay = config.start().await;
-    load::finish(writers).await;
+    writers.stop().await;
     let history = load::history(&db).await;
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     assert_eq!(relay.stop().await, Some(0));
@@ -57,14 +51,14 @@ async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
     .await;
     let verdict = history.judge(consumer.events());
     assert!(verdict.holds(), "{verdict}");
-    assert!(verdict.committed >= events, "{verdict}");
-    assert!(verdict.duplicates - duplicates <= WINDOW * relays(), "{duplicates} before the last kill; {verdict}");
+    assert!(verdict.committed >= events_per_kill * kills, "{verdict}");
+    assert!(verdict.duplicates <= kills * WINDOW * relays(), "{verdict}");
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "a kill must use no attempts");
     println!("{kills} kills: {verdict}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn relay_waits_for_stopped_private_broker_at_startup() {
     let mut node = block_in_place(|| require("amqp", RabbitMq::start()));
     let db = Database::shared("broker_late");

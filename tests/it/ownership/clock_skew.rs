@@ -7,7 +7,7 @@ use std::time::Instant;
 use outbox_testkit::services::{install, require};
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{is_full, seconds, until, within};
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::load::{self, Load};
 use crate::fixtures::queue::{Queue, broker};
@@ -32,7 +32,7 @@ async fn run_with_skew(library: &Path, url: &str, offset: &str, later: &str) {
     let config = RelayConfig::new(&db.url());
     let queue = Queue::declared(url).await;
     let consumer = queue.consume().await;
-    let config = config.with_rabbitmq(url, &queue.name).with("relay.lease", "8s");
+    let config = config.with_rabbitmq(url, &queue.name);
     load::prepare(&db).await;
     load::fill(&db, 500, 50).await;
     let directory = tempfile::tempdir().unwrap();
@@ -48,20 +48,22 @@ async fn run_with_skew(library: &Path, url: &str, offset: &str, later: &str) {
         "libfaketime must skew the clock"
     );
     let accurate = config.start().await;
-    let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(1_500) });
-    until("half of the events are delivered", || std::future::ready(consumer.count() > 1_000)).await;
+    let events = if is_full() { 1_500 } else { 300 };
+    let writers = load::spawn(&db.url(), &Load { writers: 4, ..Load::ordinary(events) });
+    consumer.wait_for(500 + events / 3).await;
     fs::write(&file, later).unwrap();
     let changed = db.psql("SELECT clock_timestamp()");
     load::finish(writers).await;
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
-    // Wait for more than one lease period after the clock jump, then check that ownership has not changed.
-    let early =
-        format!("SELECT count(*) FROM outbox.relays WHERE renewed_at <= '{changed}'::timestamptz + interval '8 s'");
-    until("both relays have renewed a full lease period after the jump", || async { db.number(&early).await == 0 })
-        .await;
+    // A relay that used its own clock would stop renewing or lose its lease. `--full` watches a whole lease period.
+    let watched = if is_full() { 15 } else { 1 };
+    let early = format!(
+        "SELECT count(*) FROM outbox.relays WHERE renewed_at <= '{changed}'::timestamptz + interval '{watched} s'"
+    );
+    until("both relays have renewed after the jump", || async { db.number(&early).await == 0 }).await;
     let (_, body) = skewed.probe("/readyz").await;
     assert_eq!(body["routes"][0]["owner"], true, "{offset} {later}: {body}");
-    assert_eq!(skewed.logged("lost the route lease"), 0);
+    assert_eq!(skewed.lost_leases(), 0);
     assert_eq!(accurate.logged("this relay owns the route"), 0);
     // Lease expiry is computed from the database clock.
     let far = "SELECT count(*) FROM outbox.relays WHERE abs(extract(epoch FROM lease_end - now())) > 60";
@@ -98,31 +100,28 @@ async fn clock_skew_does_not_affect_retry_delay() {
     for offset in ["+2h", "-2h"] {
         let db = Database::shared("clocks_retry");
         let config = RelayConfig::new(&db.url());
-        within(seconds(90), async {
-            let mut endpoint = WebhookEndpoint::own().await;
-            endpoint.provision().await;
-            endpoint.refuse(1);
-            load::prepare(&db).await;
-            run(&mut db.connect().await, RECORD_RETRIES).await;
-            let directory = tempfile::tempdir().unwrap();
-            let file = directory.path().join("offset");
-            fs::write(&file, offset).unwrap();
-            let config = endpoint.configure(config).with("relay.retry_initial", "3s").with("relay.retry_max", "3s");
-            let config = config.with("relay.blame_after", "0s");
-            let relay = config.start_with(&fake(&library, &file)).await;
-            relay.wait_owner().await;
-            load::write(&mut db.connect().await, "one").await.unwrap();
-            until("the event is delivered", || async { db.count("events").await == 0 }).await;
-            let left = db.number("SELECT due_ms - written_ms FROM recorded_retries").await;
-            assert!(left <= 3_000, "{offset}: the retry was scheduled {left} ms ahead");
-            let due = db.number("SELECT due_ms FROM recorded_retries").await;
-            let now = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
-            let late = db.number(now).await - due;
-            assert!(late >= 0, "{offset}: {} ms too early", -late);
-            assert_eq!(endpoint.arrived().await.len(), 1);
-            assert_eq!(relay.stop().await, Some(0));
-        })
-        .await;
+        let mut endpoint = WebhookEndpoint::own().await;
+        endpoint.provision().await;
+        endpoint.refuse(1);
+        load::prepare(&db).await;
+        run(&mut db.connect().await, RECORD_RETRIES).await;
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("offset");
+        fs::write(&file, offset).unwrap();
+        let config = endpoint.configure(config).with("relay.retry_initial", "1s").with("relay.retry_max", "1s");
+        let config = config.with("relay.blame_after", "0s");
+        let relay = config.start_with(&fake(&library, &file)).await;
+        relay.wait_owner().await;
+        load::write(&mut db.connect().await, "one").await.unwrap();
+        until("the event is delivered", || async { db.count("events").await == 0 }).await;
+        let left = db.number("SELECT due_ms - written_ms FROM recorded_retries").await;
+        assert!(left <= 1_000, "{offset}: the retry was scheduled {left} ms ahead");
+        let due = db.number("SELECT due_ms FROM recorded_retries").await;
+        let now = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
+        let late = db.number(now).await - due;
+        assert!(late >= 0, "{offset}: {} ms too early", -late);
+        assert_eq!(endpoint.arrived().await.len(), 1);
+        assert_eq!(relay.stop().await, Some(0));
     }
 }
 

@@ -27,7 +27,6 @@ use crate::fixtures::relay::RelayConfig;
 use crate::fixtures::{embedded, load};
 
 const LEASE: Duration = seconds(3_600);
-const TIMEOUT: Duration = seconds(60);
 
 const LOCKS: &str = "pg_locks WHERE locktype = 'advisory' AND classid = 1869968483
                      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
@@ -218,7 +217,8 @@ async fn evicting_a_live_relay_causes_duplicates_but_no_reordering() {
     let mut start_publishing = async |url: String| {
         let gate = Arc::new(Gate { open: watch::Sender::new(false), recorder: Arc::clone(&recorder) });
         let mut config = embedded::config();
-        (config.lease, config.publish_timeout) = (LEASE, 3 * TIMEOUT);
+        config.lease = LEASE;
+        config.publish_timeout = LEASE;
         let route = Route::new(config, Arc::new(store(&PgConfig::new(url))), Arc::<Gate>::clone(&gate)).unwrap();
         let health = route.health();
         running.spawn(route.run(std::future::pending()));

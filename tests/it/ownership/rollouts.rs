@@ -7,12 +7,10 @@ use tokio::time::Instant;
 
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::{Database, authority};
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::{is_full, seconds, until};
 use crate::fixtures::destination::{Destination as _, Proxyable as _, RabbitMqQueue};
 use crate::fixtures::load;
 use crate::fixtures::relay::{Relay, RelayConfig};
-
-const LIMIT: Duration = seconds(60);
 
 /// The lease of a wrong replica, which is watched for half of it. A healthy one has its share after a third.
 const LEASE: Duration = seconds(4);
@@ -51,11 +49,13 @@ async fn rollout_of_a_mistake_halts_and_every_event_arrives_in_order() {
         ("role", "database.url", db.url().replace("postgres@", "incomplete@"), "permission denied"),
     ];
     let mut old = vec![good.start_with(&[]).await, good.start_with(&[]).await];
-    let writer = load::trickle(&db.url(), Duration::from_millis(20), 40);
+    let writer = load::trickle(&db.url(), Duration::from_millis(50), 40);
 
-    for config in [good.clone(), with_route_change(&good)] {
+    for (round, config) in [good.clone(), with_route_change(&good)].into_iter().enumerate() {
         let config = config.with("relay.lease", &format!("{}s", LEASE.as_secs()));
-        for (name, key, value, cause) in &mistakes {
+        // Without `--full`, each mistake is made once, with or without the route change.
+        let (skipped, step) = if is_full() { (0, 1) } else { (round, 2) };
+        for (name, key, value, cause) in mistakes.iter().skip(skipped).step_by(step) {
             let new = config.clone().with(key, value).with("relay.name", name).start_with(&[]).await;
             let started = Instant::now();
             until(&format!("the replica with the wrong {name} says why"), async || {
@@ -74,8 +74,11 @@ async fn rollout_of_a_mistake_halts_and_every_event_arrives_in_order() {
                     code == 1 && text.contains(&warning)
                 })
                 .await;
-                let (_, page) = old[0].http_get("/ui/", "").await;
-                assert!(page.contains("A relay has yielded") && page.contains(name), "{page}");
+                until("the console warns", async || {
+                    let (_, page) = old[0].http_get("/ui/", "").await;
+                    page.contains("A relay has yielded") && page.contains(name)
+                })
+                .await;
             }
             assert_eq!(new.stop().await, Some(0));
         }

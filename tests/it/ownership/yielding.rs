@@ -10,12 +10,10 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::{Database, authority};
-use crate::fixtures::deadline::{seconds, until};
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::load;
 use crate::fixtures::relay::RelayConfig;
-
-const LIMIT: Duration = seconds(60);
 
 /// Cuts off the replica that has every bucket of `schema`, and starts a second. `webhook` is the configuration's table.
 async fn yields_and_returns(db: &Database, config: RelayConfig, webhook: &str, schema: &str) {
@@ -70,6 +68,7 @@ async fn replica_yields_a_queue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn replica_yields_a_tenant() {
     let db = Database::shared("yield_tenant");
     let config = RelayConfig::new(&db.url()).with("outboxes.schemas", "outbox");
@@ -77,6 +76,7 @@ async fn replica_yields_a_tenant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn replica_yields_the_events_of_a_nats_source() {
     let db = Database::shared("yield_source");
     let subscription = Subscription::provision("nats").await;

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outbox_testkit::services::postgres::Options;
 use tokio::task::JoinSet;
-use tokio::time::interval;
+use tokio::time::{MissedTickBehavior, interval};
 
 use crate::fixtures::database::{Database, number, run};
 use crate::fixtures::deadline::{is_full, pass, seconds, until};
@@ -25,6 +25,7 @@ const AGGRESSIVE: &str = "
 
 const SIZE: &str = "SELECT pg_table_size('outbox.events')";
 const DEAD: &str = "SELECT pg_stat_get_dead_tuples('outbox.events'::regclass)";
+const BACKLOG: &str = "SELECT coalesce(max(id) - min(id), 0) FROM outbox.events";
 const WRITTEN: &str = "SELECT last_value FROM outbox.events_id_seq";
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,9 +47,16 @@ async fn busy(state: &str, options: &str, length: Duration, naptime: &str) -> St
     let (mut conn, mut writer) = (db.connect().await, JoinSet::new());
     writer.spawn(async move {
         let mut ticks = interval(INSERT_INTERVAL);
+        ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
-            ticks.tick().await;
-            run(&mut conn, INSERT).await;
+            for _ in 0..50 {
+                ticks.tick().await;
+                run(&mut conn, INSERT).await;
+            }
+            // On a slow machine, a growing backlog would keep the table large.
+            while number(&mut conn, BACKLOG).await > 2_000 {
+                pass(Duration::from_millis(100)).await;
+            }
         }
     });
 
@@ -57,7 +65,7 @@ async fn busy(state: &str, options: &str, length: Duration, naptime: &str) -> St
         pass(length / 20).await;
         largest = largest.max(number(&mut conn, SIZE).await);
         max_dead = max_dead.max(number(&mut conn, DEAD).await);
-        if part < 18 {
+        if part == 17 {
             before = reads(&relay).await;
         }
     }

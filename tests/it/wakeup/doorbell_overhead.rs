@@ -81,16 +81,28 @@ async fn hung_keepalive_on_the_listen_connection_does_not_delay_events() {
             == 1
     };
     let idle = "state = 'idle' AND state_change < now() - interval '3 s'";
-    until("the listener is idle", async || listener_is(idle).await).await;
-    listener_proxy.set_mode(Mode::CutReplies);
-    // The keepalive check starts with `BEGIN`. The proxy drops the reply, which leaves the session idle in a
-    // transaction.
-    until("the check is pending", async || listener_is("state = 'idle in transaction'").await).await;
-    // Deliver two events, because a read that was already under way might find the first by chance.
-    for _ in 0..2 {
-        recorder.wait_for(enqueue(&mut conn).await).await;
-    }
-    assert!(relay.health.is_listening(), "delivery waited for the check to time out");
-    until("the check times out", async || !relay.health.is_listening()).await;
+    // No setting lengthens the check's timeout, so a stalled machine may need several checks to deliver during one.
+    until("events are delivered while a check is pending", async || {
+        until("the listener is idle", async || relay.health.is_listening() && listener_is(idle).await).await;
+        listener_proxy.set_mode(Mode::CutReplies);
+        // The keepalive check starts with `BEGIN`. The proxy drops the reply, which leaves the session idle in a
+        // transaction.
+        until("the check is pending", async || {
+            listener_is("state = 'idle in transaction'").await || !relay.health.is_listening()
+        })
+        .await;
+
+        // Deliver two events, because a read that was already under way might find the first by chance.
+        for _ in 0..2 {
+            recorder.wait_for(enqueue(&mut conn).await).await;
+        }
+        let was_pending = relay.health.is_listening();
+
+        until("the check times out", async || !relay.health.is_listening()).await;
+        listener_proxy.cut();
+        listener_proxy.set_mode(Mode::Pass);
+        was_pending
+    })
+    .await;
     relay.stop().await;
 }

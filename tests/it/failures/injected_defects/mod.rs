@@ -27,7 +27,7 @@ use crate::fixtures::load;
 use crate::fixtures::recorder::Recorder;
 
 /// How long to wait before concluding that an event will not arrive.
-const GRACE_PERIOD: Duration = Duration::from_secs(2);
+const GRACE_PERIOD: Duration = Duration::from_millis(300);
 
 /// An in-process relay. Dropping it aborts its task, which simulates a crash.
 struct Running {
@@ -199,7 +199,7 @@ async fn crash_before_acknowledgement(acks_early: bool) -> Verdict {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn checker_detects_premature_acknowledgement() {
     let control = crash_before_acknowledgement(false).await;
     assert!(control.holds() && control.committed == 5, "{control}");
@@ -210,13 +210,12 @@ async fn checker_detects_premature_acknowledgement() {
 /// moved past the crashed relay's events, so it must rescan the buckets that it takes over.
 async fn crash_of_peer(bug: Bug) -> Verdict {
     let (db, recorder) = scenario().await;
-    let mut config = config();
-    config.lease = RouteConfig::MIN_LEASE;
-    let survivor = Running::start(config.clone(), FaultyStore::new(&db.url(), bug), Arc::<Recorder>::clone(&recorder));
+    // Keep the default lease. A survivor that lost its lease would rescan its buckets.
+    let survivor = Running::start(config(), FaultyStore::new(&db.url(), bug), Arc::<Recorder>::clone(&recorder));
     survivor.owns().await;
     let silent = Gated::new(&recorder);
     silent.gate.set_open(false);
-    let dying = Running::start(config, FaultyStore::new(&db.url(), Bug::None), Arc::new(silent));
+    let dying = Running::start(config(), FaultyStore::new(&db.url(), Bug::None), Arc::new(silent));
     dying.owns().await;
     let halves = "SELECT count(*) FROM (SELECT FROM outbox.buckets GROUP BY owner HAVING count(*) = 32) AS owners";
     until("each relay owns half of the buckets", || async { db.number(halves).await == 2 }).await;
@@ -240,7 +239,7 @@ async fn crash_of_peer(bug: Bug) -> Verdict {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn checker_detects_events_lost_by_a_relay_that_does_not_rescan_after_a_takeover() {
     let control = crash_of_peer(Bug::None).await;
     assert!(control.holds() && control.committed == 40, "{control}");
@@ -291,7 +290,7 @@ async fn late_write_back(bug: Bug) -> Verdict {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "slow; runs with --full"]
+#[ignore = "runs with --full"]
 async fn checker_detects_unfenced_write_back() {
     let control = late_write_back(Bug::None).await;
     assert!(control.holds() && control.committed == 1, "{control}");
