@@ -175,7 +175,7 @@ impl Kafka {
         self.server.detach(url)
     }
 
-    /// Writes the configuration and the storage. Formatting starts a JVM, so single brokers without users copy its result.
+    /// Writes the configuration and the storage. Formatting starts a JVM, so plain brokers copy its result.
     fn prepare_storage(&self) -> Result<()> {
         let dir = self.server.dir();
         fs::write(dir.join(CONFIG_FILE), self.options.properties(self.ports))

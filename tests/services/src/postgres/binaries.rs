@@ -1,12 +1,18 @@
 //! Locates the PostgreSQL binaries.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use super::download::{DISTRIBUTION_DIR, POSTGRES_MAJORS, downloaded_postgres};
 use crate::process::{homebrew, installed, run};
 use crate::{Result, ServiceError, cache};
+
+/// The oldest and the newest PostgreSQL major version that the project supports.
+pub const POSTGRES_MAJORS: std::ops::RangeInclusive<u32> = 14..=18;
+
+/// The cache directory of the distribution's version.
+pub(super) const DISTRIBUTION_DIR: &str = "postgresql-distribution";
 
 /// Names a directory with `initdb`, `postgres` and `psql` that takes precedence over other installations.
 pub const BIN_VARIABLE: &str = "OUTBOX_TEST_PG_BIN";
@@ -135,6 +141,12 @@ fn candidates() -> Vec<PathBuf> {
     dirs.push(base.join(DISTRIBUTION_DIR).join("bin"));
     dirs.retain(|dir| dir.join("initdb").is_file());
     dirs
+}
+
+/// Returns the `bin` directory of a downloaded PostgreSQL, which may be nested one level deep.
+pub(super) fn downloaded_postgres(target: &Path) -> Option<PathBuf> {
+    let within = |dir: &Path| Some(dir.join("bin")).filter(|bin| bin.join("initdb").is_file());
+    within(target).or_else(|| fs::read_dir(target).ok()?.flatten().find_map(|entry| within(&entry.path())))
 }
 
 /// The directories in which packages install a major version.
