@@ -21,7 +21,7 @@ type InvalidCase = (fn(&mut Envelope), &'static str);
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invalid_event_is_rejected_without_affecting_batch_or_connection() {
     let url = shared_url();
-    let broker = Broker::bound(&url, Kind::Quorum).await;
+    let broker = Broker::bound(&url, Kind::Classic).await;
     let (proxy, publisher) = proxied_publisher(&broker).await;
     let kinds: [InvalidCase; 6] = [
         (

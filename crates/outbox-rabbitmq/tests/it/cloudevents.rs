@@ -17,7 +17,7 @@ event = from_rabbitmq(RabbitMQMessage(json.loads(sys.argv[1]), sys.argv[2], sys.
 print(event.get_id(), event.get_data()['number'])";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn python_sdk_reads_cloudevents_with_the_ce_header_prefix() {
+async fn cloudevents_sdk_reads_events_with_the_ce_header_prefix() {
     let url = shared_url();
     let sdk = require("cloudevents-sdk", install::cloudevents_sdk(&|_| {}));
     let (broker, format, event) =

@@ -11,10 +11,12 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use tokio::sync::Mutex;
 
-use crate::fixture::{Broker, Kind, shared_url};
+use crate::fixture::{Broker, Kind, new_config, shared_url};
 
-mod classic {
-    outbox_testkit::publisher_suite!(super::classic_queue);
+mod slow {
+    mod classic {
+        outbox_testkit::publisher_suite!(crate::conformance::classic_queue);
+    }
 }
 
 mod quorum {
@@ -22,7 +24,7 @@ mod quorum {
 }
 
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// A timeout that is long enough for a healthy broker on a busy machine but keeps the suite fast.
+/// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
 const SHORT: Duration = Duration::from_millis(1500);
 
 async fn classic_queue() -> Option<Harness> {
@@ -39,7 +41,7 @@ async fn harness(kind: Kind) -> Option<Harness> {
     let host = authority.split('/').next().unwrap().rsplit('@').next().unwrap();
     let proxy = FaultProxy::start(host).await.unwrap();
     let broker = Broker::bound(&url, kind).await;
-    let config = RabbitMqConfig::new(proxy.url_for(&url), &broker.exchange).with_max_message_bytes(MAX_MESSAGE_BYTES);
+    let config = new_config(proxy.url_for(&url), &broker.exchange).with_max_message_bytes(MAX_MESSAGE_BYTES);
     Some(Harness { broker, proxy, config, arrived: Mutex::default() })
 }
 

@@ -9,7 +9,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use tokio::runtime::Handle;
 
 use crate::fixture::{
-    Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, shared_url, until,
+    Broker, Kind, arrived_ids, error, events, ids, new_config, publish, publish_until_confirmed, shared_url, until,
 };
 
 const ATTEMPTS: usize = 50;
@@ -86,9 +86,8 @@ fn malformed_url_list_is_rejected_without_leaking_the_password() {
 async fn connection_errors_explain_common_url_mistakes() {
     let url = shared_url();
     let authority = url.split('/').nth(2).unwrap();
-    let report = async |url| {
-        RabbitMqPublisher::connect(RabbitMqConfig::new(url, "")).unwrap().check().await.unwrap_err().report()
-    };
+    let report =
+        async |url| RabbitMqPublisher::connect(new_config(url, "")).unwrap().check().await.unwrap_err().report();
     assert!(report(format!("amqp://{authority}/")).await.contains("/%2f"));
     let password = authority.split([':', '@']).nth(1).unwrap();
     let echoed = report(format!("amqp://{authority}/{password}")).await;
@@ -117,6 +116,7 @@ async fn publisher_uses_a_connection_supplied_by_the_application_until_the_publi
 async fn publisher_reconnects_after_original_runtime_shuts_down() {
     let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
+    // Only a timeout reveals that the connection has lost its runtime, so calls that must succeed are repeated.
     let short = Duration::from_millis(1500);
     let config = broker.config().with_confirm_timeout(short).with_connect_timeout(short);
     let publisher = std::sync::Arc::new(RabbitMqPublisher::connect(config).unwrap());
@@ -125,10 +125,10 @@ async fn publisher_reconnects_after_original_runtime_shuts_down() {
     let in_first = batch[0].clone();
     let other_runtime = std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        runtime.block_on(async { assert!(publish(&*first, &[in_first]).await[0].is_ok()) });
+        runtime.block_on(publish_until_confirmed(&*first, &in_first));
     });
     tokio::task::block_in_place(|| other_runtime.join().unwrap());
-    until(|| async { publish(&*publisher, &batch[1..]).await[0].is_ok() }).await;
+    publish_until_confirmed(&*publisher, &batch[1]).await;
     let arrived = arrived_ids(&broker.take().await);
     assert!(ids(&batch).iter().all(|id| arrived.contains(id)));
 }

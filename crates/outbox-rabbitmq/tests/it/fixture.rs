@@ -7,7 +7,7 @@ use bytes::Bytes;
 use lapin::ExchangeKind;
 use lapin::options::{ExchangeDeclareOptions, ExchangeDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
-use outbox_fixtures::publishing::collect_until;
+use outbox_fixtures::publishing::{LONG_TIMEOUT, collect_until};
 use outbox_fixtures::rabbitmq::Topology;
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE};
@@ -17,6 +17,17 @@ pub(crate) use outbox_fixtures::publishing::{
     arrived_ids, error, events, ids, publish, publish_until_confirmed, until,
 };
 pub(crate) use outbox_fixtures::rabbitmq::{Kind, shared_url};
+
+/// Returns a configuration whose timeouts a busy machine does not reach.
+pub(crate) fn new_config(url: impl Into<String>, exchange: impl Into<String>) -> RabbitMqConfig {
+    RabbitMqConfig::new(url, exchange).with_confirm_timeout(LONG_TIMEOUT).with_connect_timeout(LONG_TIMEOUT)
+}
+
+/// Like [`new_config`], for a subscriber.
+#[cfg(feature = "subscriber")]
+pub(crate) fn subscriber_config(url: impl Into<String>, queue: &str) -> outbox_rabbitmq::RabbitMqSubscriberConfig {
+    outbox_rabbitmq::RabbitMqSubscriberConfig::new(url, queue).with_connect_timeout(LONG_TIMEOUT)
+}
 
 /// An exchange and a queue whose names are unique to one test.
 pub(crate) struct Broker(Topology);
@@ -101,7 +112,7 @@ impl Broker {
     }
 
     pub(crate) fn config(&self) -> RabbitMqConfig {
-        RabbitMqConfig::new(&self.url, &self.exchange).with_max_message_bytes(1 << 20)
+        new_config(&self.url, &self.exchange).with_max_message_bytes(1 << 20)
     }
 
     pub(crate) fn publisher(&self) -> RabbitMqPublisher {

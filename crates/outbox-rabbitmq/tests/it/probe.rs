@@ -1,11 +1,11 @@
 //! The health check against a broker that refuses `exchange.declare`.
 
 use outbox_core::Publisher as _;
-use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
+use outbox_rabbitmq::RabbitMqPublisher;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::fixture::shared_url;
+use crate::fixture::{new_config, shared_url};
 
 /// Forwards one connection and clears the `passive` flag of each `exchange.declare`.
 async fn forward(listener: TcpListener, broker: String) -> std::io::Result<()> {
@@ -31,7 +31,7 @@ async fn health_check_succeeds_when_the_broker_denies_permission_to_declare_the_
     let url = shared_url();
     let broker = url.split('/').nth(2).unwrap().rsplit('@').next().unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let config = RabbitMqConfig::new(url.replace(broker, &listener.local_addr().unwrap().to_string()), "amq.reserved");
+    let config = new_config(url.replace(broker, &listener.local_addr().unwrap().to_string()), "amq.reserved");
     tokio::spawn(forward(listener, broker.to_owned()));
     let publisher = RabbitMqPublisher::connect(config).unwrap();
     for _ in 0..2 {

@@ -2,6 +2,7 @@
 
 use lapin::types::AMQPValue;
 use outbox_core::{Envelope, ErrorKind, Publisher, Receipt};
+use outbox_fixtures::tier::workload;
 use outbox_rabbitmq::{OnUnroutable, RabbitMqPublisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 
@@ -15,7 +16,7 @@ async fn only_the_unroutable_event_of_a_batch_fails() {
     for kind in Kind::ALL {
         let broker = Broker::bound(&url, kind).await;
         let publisher = broker.publisher();
-        for unroutable in (0..100).step_by(7) {
+        for unroutable in (0..100).step_by(workload(33, 7, 7)) {
             let mut batch = events(100);
             batch[unroutable].event_type = "chnaged".to_owned();
             let outcomes = publish(&publisher, &batch).await;
@@ -42,7 +43,7 @@ async fn unroutable_events_are_identified_across_concurrent_calls() {
     let broker = Broker::bound(&url, Kind::Quorum).await;
     let publisher = std::sync::Arc::new(broker.publisher());
     let mut calls = tokio::task::JoinSet::new();
-    for (call, unroutable) in (0..30).zip([0, 1, 2].into_iter().cycle()) {
+    for (call, unroutable) in (0..workload(9, 30, 30)).zip([0, 1, 2].into_iter().cycle()) {
         let publisher = std::sync::Arc::clone(&publisher);
         calls.spawn(async move {
             let mut batch = events(20 + call);

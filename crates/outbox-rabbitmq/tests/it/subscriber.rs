@@ -4,10 +4,10 @@ use lapin::BasicProperties;
 use lapin::options::BasicPublishOptions;
 use lapin::types::{AMQPValue, DecimalValue, FieldTable};
 use outbox_core::{Origin, Provision, Subscriber};
-use outbox_rabbitmq::{RabbitMqSubscriber, RabbitMqSubscriberConfig};
+use outbox_rabbitmq::RabbitMqSubscriber;
 use outbox_testkit::subscriber_suite::receive_raw;
 
-use crate::fixture::{Broker, Kind, events, publish, shared_url, until};
+use crate::fixture::{Broker, Kind, events, publish, shared_url, subscriber_config, until};
 use crate::logs::Log;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -27,8 +27,7 @@ async fn documented_queue_survives_repeated_redelivery_with_a_warning() {
         tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(move || writer.clone()).finish());
     for _ in 0..23 {
         until(|| async {
-            let mut subscriber =
-                RabbitMqSubscriber::connect(RabbitMqSubscriberConfig::new(&broker.url, &broker.queue)).unwrap();
+            let mut subscriber = RabbitMqSubscriber::connect(subscriber_config(&broker.url, &broker.queue)).unwrap();
             let batch = subscriber.receive(1).await.unwrap();
             subscriber.close().await;
             !batch.is_empty()
@@ -45,7 +44,7 @@ async fn send(broker: &Broker, exchange: &str, properties: BasicProperties, body
 }
 
 fn bound_to(broker: &Broker, exchanges: &str) -> RabbitMqSubscriber {
-    let config = RabbitMqSubscriberConfig::new(&broker.url, &broker.queue).with_binding(exchanges, ["#"]);
+    let config = subscriber_config(&broker.url, &broker.queue).with_binding(exchanges, ["#"]);
     RabbitMqSubscriber::connect(config).unwrap()
 }
 
@@ -54,7 +53,7 @@ async fn provisioning_without_keys_does_not_widen_the_bindings_of_a_queue_with_m
     let broker = Broker::bound(&shared_url(), Kind::Classic).await;
     let narrow = format!("{}-narrow", broker.exchange);
     let subscriber = |keys: &[&str]| {
-        let config = RabbitMqSubscriberConfig::new(&broker.url, &broker.queue);
+        let config = subscriber_config(&broker.url, &broker.queue);
         RabbitMqSubscriber::connect(config.with_binding(&narrow, keys.iter().copied())).unwrap()
     };
     bound_to(&broker, &broker.exchange).provision(Provision::Create).await.unwrap();

@@ -1,10 +1,10 @@
 //! Missing and deleted exchanges, and the broker's channel limit.
 
 use outbox_core::{ErrorKind, Publisher};
-use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
+use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, shared_url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, new_config, publish, shared_url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_exchange_is_reported_as_misconfigured_until_declared() {
@@ -40,7 +40,7 @@ async fn missing_exchange_is_reported_as_misconfigured_until_declared() {
 async fn failed_health_checks_do_not_exhaust_the_channel_ids() {
     let url = shared_url();
     let broker = Broker::bare(&url).await;
-    let config = RabbitMqConfig::new(format!("{url}?channel_max=10"), &broker.exchange);
+    let config = new_config(format!("{url}?channel_max=10"), &broker.exchange);
     let publisher = RabbitMqPublisher::connect(config.with_channels(4)).unwrap();
     let mut misconfigured = 0;
     for _ in 0..55 {
@@ -56,7 +56,7 @@ async fn failed_health_checks_do_not_exhaust_the_channel_ids() {
 async fn publishes_beyond_the_channel_limit_are_reported_as_throttled_and_the_health_check_passes() {
     let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
-    let config = RabbitMqConfig::new(format!("{url}?channel_max=2"), &broker.exchange).with_channels(4);
+    let config = new_config(format!("{url}?channel_max=2"), &broker.exchange).with_channels(4);
     let publisher = RabbitMqPublisher::connect(config).unwrap();
     let batch = events(1_000);
     let throttled = publish(&publisher, &batch).await.into_iter().filter_map(Result::err);

@@ -8,14 +8,12 @@ use futures_util::FutureExt;
 use lapin::types::AMQPValue;
 use lapin::uri::AMQPUri;
 use outbox_core::{Delivery, Envelope, Subscriber};
-use outbox_rabbitmq::{RabbitMqSubscriber, RabbitMqSubscriberConfig};
+use outbox_fixtures::wait::guarded;
+use outbox_rabbitmq::RabbitMqSubscriber;
 use outbox_testkit::proxy::FaultProxy;
-use outbox_testkit::publisher_suite::PATIENCE;
 use outbox_testkit::services::rabbitmq::RabbitMq;
-use outbox_testkit::services::require;
-use tokio::time::timeout;
 
-use crate::fixture::{Broker, Kind, events, publish, shared_url};
+use crate::fixture::{Broker, Kind, events, publish, shared_url, subscriber_config};
 
 /// Forwards one connection and clears the passive flag of `queue.declare`. Any version of the broker then requires the
 /// `configure` permission, as 4.2.6 and 4.3.0 do.
@@ -40,9 +38,7 @@ fn forward_without_passive_flag(listener: &TcpListener, port: u16) -> io::Result
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn subscriber_needs_only_read_permission_on_private_broker() {
-    let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start()));
+pub(super) async fn subscriber_needs_only_read_permission(node: &RabbitMq) {
     tokio::task::block_in_place(|| {
         node.ctl(&["add_user", "reader", "hunter2"]).unwrap();
         node.ctl(&["set_permissions", "-p", "/", "reader", "^$", "^$", ".*"]).unwrap();
@@ -57,7 +53,7 @@ async fn subscriber_needs_only_read_permission_on_private_broker() {
             let (listener, port) = (TcpListener::bind("127.0.0.1:0").unwrap(), node.port());
             let url = format!("amqp://reader:hunter2@{}", listener.local_addr().unwrap());
             thread::spawn(move || forward_without_passive_flag(&listener, port));
-            RabbitMqSubscriber::connect(RabbitMqSubscriberConfig::new(url, &broker.queue).with_prefetch(1)).unwrap()
+            RabbitMqSubscriber::connect(subscriber_config(url, &broker.queue).with_prefetch(1)).unwrap()
         };
         let (mut active, mut standby) = (subscriber(), subscriber());
         let first = next_batch(&mut active, 9).await;
@@ -76,7 +72,7 @@ async fn cancelled_receive_skips_no_message_and_leaves_the_connection_to_close()
     assert!(publish(&broker.publisher(), &sent).await.iter().all(Result::is_ok));
     let address = broker.url.parse::<AMQPUri>().unwrap().authority;
     let proxy = FaultProxy::start(format!("{}:{}", address.host, address.port)).await.unwrap();
-    let config = RabbitMqSubscriberConfig::new(proxy.url_for(&broker.url), &broker.queue);
+    let config = subscriber_config(proxy.url_for(&broker.url), &broker.queue);
     let mut subscriber = RabbitMqSubscriber::connect(config).unwrap();
     expect_next(&mut subscriber, &sent[0]).await;
 
@@ -106,6 +102,6 @@ async fn next_batch(subscriber: &mut RabbitMqSubscriber, max: usize) -> Vec<Deli
             batch = subscriber.receive(max).await.unwrap();
         }
     };
-    timeout(PATIENCE, receiving).await.unwrap();
+    guarded("a message arrives", receiving).await;
     batch
 }

@@ -12,7 +12,7 @@ use outbox_testkit::services::rabbitmq::{ClientCertificates, RabbitMq, Tls};
 use outbox_testkit::services::require;
 use tempfile::TempDir;
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, new_config, publish};
 
 /// A timeout longer than the test, so a call that returns cannot have timed out.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -52,7 +52,7 @@ impl TlsFixture {
 
     fn config_to(&self, host: &str) -> RabbitMqConfig {
         let url = format!("amqps://guest:guest@{host}:{}/%2f", self.node.tls_port());
-        RabbitMqConfig::new(url, &self.broker.exchange)
+        new_config(url, &self.broker.exchange)
     }
 
     fn with_client(&self, config: RabbitMqConfig, identity: &Identity) -> RabbitMqConfig {

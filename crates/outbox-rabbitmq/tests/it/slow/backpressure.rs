@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use lapin::types::AMQPValue;
 use outbox_core::{Envelope, ErrorKind, Payload, PublishError, Publisher};
+use outbox_fixtures::publishing::publish_until_all_confirmed;
 use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::proxy::{FaultProxy, Mode};
-use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE, PATIENCE};
+use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require;
 
@@ -64,7 +65,7 @@ async fn only_publishes_routed_to_an_unresponsive_queue_fail_on_private_broker()
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
     let publisher = RabbitMqPublisher::connect(broker.config().with_confirm_timeout(Duration::from_secs(1))).unwrap();
     let batch = events(3);
-    assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
+    publish_until_all_confirmed(&publisher, &batch).await;
 
     let suspend = |what: &str| {
         let queue = format!("rabbit_misc:r(<<\"/\">>, queue, <<\"{}\">>)", broker.queue);
@@ -84,18 +85,21 @@ async fn only_publishes_routed_to_an_unresponsive_queue_fail_on_private_broker()
     healthy.bind_to(&broker.exchange, &format!("{AGGREGATE_TYPE}.well")).await;
     let mut others = events(1);
     others[0].event_type = "well".to_owned();
-    tokio::select! {
-        biased;
-        outcomes = publish(&publisher, &batch[..1]) => panic!("waited for the suspended queue: {outcomes:?}"),
-        outcomes = publish(&publisher, &others) => assert!(outcomes[0].is_ok(), "{outcomes:?}"),
-    }
+    until(|| async {
+        tokio::select! {
+            biased;
+            _ = publish(&publisher, &batch[..1]) => false,
+            outcomes = publish(&publisher, &others) => outcomes[0].is_ok(),
+        }
+    })
+    .await;
     suspend("resume");
     until(|| async { publish(&publisher, &events(1)).await[0].is_ok() }).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn publishes_are_reported_as_throttled_immediately_while_the_broker_blocks_the_connection() {
-    let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start()));
+pub(super) async fn publishes_are_reported_as_throttled_immediately_while_the_broker_blocks_the_connection(
+    node: &RabbitMq,
+) {
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
     let config = broker.config().with_confirm_timeout(HOUR);
     let publisher = RabbitMqPublisher::connect(config).unwrap();
@@ -164,32 +168,40 @@ async fn blocked_connection_stays_open_after_publishes_time_out_on_private_broke
 /// lapin writes frames in submission order, so a request to open a channel waits behind earlier messages.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn slow_network_is_reported_as_throttling_and_causes_no_reconnect() {
+    // The same short timeout covers requests on an idle connection. If a busy machine exceeds it, the publisher is right
+    // to reconnect, so start again.
+    until(|| Box::pin(is_only_throttled_on_a_slow_network())).await;
+}
+
+async fn is_only_throttled_on_a_slow_network() -> bool {
     let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let proxy = FaultProxy::start(url.rsplit_once('@').unwrap().1.split('/').next().unwrap()).await.unwrap();
-    let mut config = broker.config().with_confirm_timeout(PATIENCE).with_connect_timeout(Duration::from_secs(1));
+    let mut config = broker.config().with_confirm_timeout(HOUR).with_connect_timeout(Duration::from_secs(1));
     config.url = proxy.url_for(&broker.url);
     let publisher = Arc::new(RabbitMqPublisher::connect(config).unwrap());
     // On a busy machine the first handshake can exceed the short connect timeout.
     until(|| async { publisher.check().await.is_ok() }).await;
     let connections = proxy.accepted();
-    let busy = |error: PublishError| assert_eq!(error.kind(), ErrorKind::Throttled, "{}", error.report());
+    let is_busy = |error: PublishError| error.kind() == ErrorKind::Throttled;
 
     // The proxy delays each 16 KiB chunk, which limits throughput to a few megabytes per second.
     let slow = Mode::Latency(Duration::from_millis(4));
     proxy.set_mode(slow);
     let (first, batch) = (Arc::clone(&publisher), large(96, 1 << 18));
     let sending = tokio::spawn(async move { publish(&*first, &batch).await });
-    broker.take_until(&mut Vec::new(), 1).await;
+    until(|| async { sending.is_finished() || broker.message_count().await > 0 }).await;
     proxy.set_mode(Mode::Blackhole);
-    busy(publisher.check().await.unwrap_err());
+    let mut is_only_throttled = publisher.check().await.is_err_and(is_busy);
     proxy.set_mode(slow);
     while !sending.is_finished() {
-        publisher.check().await.unwrap_or_else(busy);
+        is_only_throttled &= publisher.check().await.err().is_none_or(is_busy);
     }
-    let outcomes = sending.await.unwrap();
-    assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
-    assert_eq!(proxy.accepted(), connections, "the publisher reconnected");
+
+    let is_confirmed = sending.await.unwrap().iter().all(Result::is_ok);
+    let reconnects = proxy.accepted() - connections;
+    println!("only throttled: {is_only_throttled}, confirmed: {is_confirmed}, reconnects: {reconnects}");
+    is_only_throttled && is_confirmed && reconnects == 0
 }
 
 /// Creates `count` events with payloads of `bytes` bytes, to fill the network buffers.

@@ -1,20 +1,20 @@
 //! Authentication failures and the permissions that the publisher needs.
 
 use outbox_core::{ErrorKind, Publisher};
-use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
+use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require;
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, shared_url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, new_config, publish, shared_url};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rejected_login_is_reported_as_unavailable_without_the_password() {
     let url = shared_url();
     let (scheme, rest) = url.split_once("://").unwrap();
     let address = rest.rsplit_once('@').map_or(rest, |(_, address)| address);
-    let wrong = RabbitMqConfig::new(format!("{scheme}://nobody:hunter2@{address}"), "x");
-    let mut no_vhost = RabbitMqConfig::new(&url, "x");
+    let wrong = new_config(format!("{scheme}://nobody:hunter2@{address}"), "x");
+    let mut no_vhost = new_config(&url, "x");
     no_vhost.url = format!("{}/no-such-vhost", url.rsplit_once('/').unwrap().0);
     for config in [wrong, no_vhost] {
         let publisher = RabbitMqPublisher::connect(config).unwrap();
@@ -42,7 +42,7 @@ async fn publisher_needs_only_write_permission_on_the_exchange() {
     });
     let connect = |exchange: &str| {
         let url = node.url().replace("guest:guest@", "relay:hunter2@");
-        RabbitMqPublisher::connect(RabbitMqConfig::new(url, exchange)).unwrap()
+        RabbitMqPublisher::connect(new_config(url, exchange)).unwrap()
     };
     let publisher = connect(&broker.exchange);
     publisher.check().await.unwrap();
@@ -65,7 +65,7 @@ async fn publisher_needs_only_write_permission_on_the_exchange() {
     let grant = ["set_topic_permissions", "-p", "/", "relay", &broker.exchange, &topic, "^$"];
     tokio::task::block_in_place(|| node.ctl(&grant)).unwrap();
     let url = node.url().replace("guest:guest@", "relay:hunter2@");
-    let publisher = RabbitMqPublisher::connect(RabbitMqConfig::new(url, &broker.exchange).with_channels(1)).unwrap();
+    let publisher = RabbitMqPublisher::connect(new_config(url, &broker.exchange).with_channels(1)).unwrap();
     let mut refused = events(1);
     refused[0].event_type = "refused".to_owned();
     for _ in 0..3 {

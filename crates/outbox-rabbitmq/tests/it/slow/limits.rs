@@ -3,7 +3,6 @@
 use outbox_core::{ErrorKind, Payload};
 use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::services::rabbitmq::RabbitMq;
-use outbox_testkit::services::require;
 
 use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, publish, publish_until_confirmed, shared_url};
 
@@ -62,9 +61,7 @@ async fn headers_up_to_frame_max_are_accepted() {
 }
 
 /// When the broker's size limit is below `max_message_bytes`, it closes the channel without identifying the message.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_the_event_over_the_broker_size_limit_is_rejected() {
-    let node = tokio::task::block_in_place(|| require("amqp", RabbitMq::start()));
+pub(super) async fn only_the_event_over_the_broker_size_limit_is_rejected(node: &RabbitMq) {
     // RabbitMQ 3.10 reads the limit from the application environment; RabbitMQ 4 caches it in a persistent term.
     let set_limit =
         "application:set_env(rabbit, max_message_size, 50000), persistent_term:put(max_message_size, 50000).";
