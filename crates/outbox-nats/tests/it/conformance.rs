@@ -12,19 +12,21 @@ use outbox_testkit::publisher_suite::{Arrived, Fault, PATIENCE, PublisherHarness
 use outbox_testkit::services::nats::Version;
 use tokio::sync::Mutex;
 
-use crate::fixture::{Namespace, private_server_with};
+use crate::fixture::{Namespace, new_config, private_server_with, round_trip};
 
 mod new_server {
     outbox_testkit::publisher_suite!(super::new_server_behind_a_proxy);
 }
 
-mod old_server {
-    outbox_testkit::publisher_suite!(super::old_server_behind_a_proxy);
+mod old_nats {
+    mod old_server {
+        outbox_testkit::publisher_suite!(crate::conformance::old_server_behind_a_proxy);
+    }
 }
 
 /// A body size limit that leaves room for headers within the server's default `max_payload`.
 const MAX_MESSAGE_BYTES: usize = 1 << 19;
-/// A timeout that is long enough for a healthy server on a busy machine but keeps the suite fast.
+/// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
 const SHORT: Duration = Duration::from_millis(1500);
 const PASSWORD: &str = "correct-horse";
 
@@ -42,9 +44,9 @@ async fn harness(version: Version) -> Option<Harness> {
     let url = server.url().replace("://", &format!("://relay:{PASSWORD}@"));
     let proxy = FaultProxy::start(format!("127.0.0.1:{}", server.port())).await.unwrap();
     let options = async_nats::ConnectOptions::with_user_and_password("relay".to_owned(), PASSWORD.to_owned());
-    let namespace = Namespace::from_client(&url, options.connect(server.url()).await.unwrap());
+    let namespace = Namespace::connect(&server.url(), options).await;
     namespace.create_stream(|_| {}).await;
-    let config = NatsConfig::new(proxy.url_for(&url), namespace.template()).with_max_message_bytes(MAX_MESSAGE_BYTES);
+    let config = new_config(proxy.url_for(&url), namespace.template()).with_max_message_bytes(MAX_MESSAGE_BYTES);
     Some(Harness { _server: server, namespace, proxy, config, arrived: Mutex::new((1, Vec::new())) })
 }
 
@@ -94,7 +96,7 @@ impl PublisherHarness for Harness {
     async fn failing(&self) -> Option<Arc<dyn Publisher>> {
         let client = self.namespace.jetstream.client();
         let mut requests = client.subscribe("failing.>").await.unwrap();
-        client.flush().await.unwrap();
+        round_trip(&client).await;
         tokio::spawn(async move {
             while let Some(request) = futures_util::StreamExt::next(&mut requests).await {
                 let error = r#"{"error":{"code":400,"err_code":99,"description":"unknown"}}"#;

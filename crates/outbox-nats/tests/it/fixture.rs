@@ -2,25 +2,57 @@
 
 use std::collections::BTreeMap;
 
+use async_nats::jetstream::Context;
 use async_nats::jetstream::stream::{Config, Stream};
-use async_nats::jetstream::{self, Context};
-use outbox_core::{Envelope, Outcome};
-use outbox_fixtures::nats::{read_stream, stream_config, topic_template};
+use async_nats::{Client, ConnectOptions};
+use outbox_core::{Envelope, Outcome, Publisher};
+use outbox_fixtures::nats::{context, read_stream, stream_config, topic_template};
+use outbox_fixtures::publishing::LONG_TIMEOUT;
+use outbox_fixtures::wait::guarded;
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE};
-use outbox_testkit::services::nats::Version;
 use uuid::Uuid;
 
 pub(crate) use outbox_fixtures::nats::{private_server, private_server_with, shared_url};
 pub(crate) use outbox_fixtures::publishing::{
-    arrived_ids, error, events, ids, publish, publish_until_confirmed, until,
+    arrived_ids, error, events, ids, publish, publish_until_all_confirmed, publish_until_confirmed, until,
 };
 
 /// The publisher's limit on the length of a subject.
 pub(crate) const MAX_SUBJECT_BYTES: usize = 4000;
 
-/// The newest and oldest tested server versions. Every guarantee must hold on both.
-pub(crate) const VERSIONS: [Version; 2] = [Version::New, Version::Old];
+/// Runs functions that take a server version as tests on the newest and on the oldest tested server. Use it for behaviour
+/// that differs between them.
+macro_rules! test_on_each_version {
+    ($($name:ident),+ $(,)?) => {
+        crate::fixture::test_on_each_version!(@ new_server, New, $($name),+);
+        crate::fixture::test_on_each_version!(@ old_nats, Old, $($name),+);
+    };
+    (@ $module:ident, $version:ident, $($name:ident),+) => {
+        mod $module {
+            $(
+                #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+                async fn $name() {
+                    Box::pin(super::$name(outbox_testkit::services::nats::Version::$version)).await;
+                }
+            )+
+        }
+    };
+}
+pub(crate) use test_on_each_version;
+
+/// Returns a configuration whose timeouts a busy machine does not reach.
+pub(crate) fn new_config(url: impl Into<String>, topic: impl Into<String>) -> NatsConfig {
+    NatsConfig::new(url, topic).with_confirm_timeout(LONG_TIMEOUT).with_connect_timeout(LONG_TIMEOUT)
+}
+
+/// Like [`new_config`], for a subscriber with the durable consumer `test`.
+#[cfg(feature = "subscriber")]
+pub(crate) fn subscriber_config(url: &str, stream: &str) -> outbox_nats::NatsSubscriberConfig {
+    let mut config = outbox_nats::NatsSubscriberConfig::new(url, stream, "test");
+    config.connection.connect_timeout = LONG_TIMEOUT;
+    config
+}
 
 /// A unique stream name and subject prefix for one test, with a direct connection that bypasses any fault proxy.
 pub(crate) struct Namespace {
@@ -32,12 +64,12 @@ pub(crate) struct Namespace {
 impl Namespace {
     /// Connects and picks a unique stream name and subject prefix, without creating the stream.
     pub(crate) async fn bare(url: &str) -> Self {
-        Self::from_client(url, async_nats::connect(url).await.unwrap())
+        Self::connect(url, ConnectOptions::new()).await
     }
 
-    pub(crate) fn from_client(url: &str, client: async_nats::Client) -> Self {
+    pub(crate) async fn connect(url: &str, options: ConnectOptions) -> Self {
         let prefix = format!("t{}", Uuid::now_v7().simple());
-        Self { url: url.to_owned(), prefix, jetstream: jetstream::new(client) }
+        Self { url: url.to_owned(), prefix, jetstream: context(url, options).await }
     }
 
     /// Creates a namespace with a stream that captures all of its subjects.
@@ -66,7 +98,7 @@ impl Namespace {
 
     /// Appends the messages from sequence number `next` onwards to `arrived`, and advances `next`.
     pub(crate) async fn read(&self, next: &mut u64, arrived: &mut Vec<Arrived>) {
-        for message in read_stream(&self.jetstream, &self.prefix, *next, 1).await {
+        for message in read_stream(&self.jetstream, &self.prefix, *next, 32).await {
             *next += 1;
             let single = |(name, values): (&async_nats::HeaderName, &Vec<async_nats::HeaderValue>)| {
                 assert_eq!(values.len(), 1, "{name}");
@@ -89,12 +121,31 @@ impl Namespace {
     }
 
     pub(crate) fn config(&self) -> NatsConfig {
-        NatsConfig::new(&self.url, self.template())
+        new_config(&self.url, self.template())
     }
 
     pub(crate) fn publisher(&self) -> NatsPublisher {
         NatsPublisher::connect(self.config()).unwrap()
     }
+}
+
+/// Waits until the server has processed the client's subscriptions. `flush` waits only until they are written.
+pub(crate) async fn round_trip(client: &Client) {
+    client.request("no-responders", "".into()).await.unwrap_err();
+}
+
+/// Repeats a publish that times out until each error names its topic. The lookup that finds the topic has a fixed
+/// timeout, which a busy machine can exceed.
+pub(crate) async fn publish_until_diagnosed(publisher: &dyn Publisher, events: &[Envelope]) -> Vec<Outcome> {
+    guarded("each error names its topic", async {
+        loop {
+            let outcomes = publish(publisher, events).await;
+            if outcomes.iter().all(|outcome| error(outcome).topic().is_some()) {
+                return outcomes;
+            }
+        }
+    })
+    .await
 }
 
 pub(crate) fn set_header(event: &mut Envelope, name: &str, value: impl Into<String>) {

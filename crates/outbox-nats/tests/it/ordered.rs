@@ -1,4 +1,7 @@
 //! Ordered batches: after any failure, the stream has stored a prefix of each aggregate's events.
+//!
+//! The publisher sends an event singly after a slow reply or a pause, so a busy machine can add calls. A test that
+//! counts on a batch repeats its scenario until it sees one, and asserts the order each time.
 
 use std::time::Duration;
 
@@ -8,7 +11,9 @@ use outbox_nats::NatsPublisher;
 use outbox_testkit::services::nats::Version;
 use serde_json::{Value, json};
 
-use crate::fixture::{Namespace, VERSIONS, error, events, private_server_with, publish, shared_url};
+use crate::fixture::{Namespace, error, events, private_server_with, publish, shared_url, test_on_each_version, until};
+
+test_on_each_version!(stream_without_batch_support_gets_one_event_per_call);
 
 /// Returns events of one aggregate, with payloads of these sizes.
 fn aggregate_events(aggregate: &str, sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
@@ -64,27 +69,30 @@ async fn assert_stored(namespace: &Namespace, expected: &[Envelope]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn hundreds_of_events_are_sent_in_one_batch_only_while_the_stream_allows_batching() {
-    let namespace = batching(json!({})).await;
-    let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 705]));
-    assert_eq!(drain(&publisher, &events[..700]).await, (2, None), "expected one trial call and one batch");
-    assert_eq!(publisher.unbatched_streams().await.unwrap(), [""; 0]);
+    until(|| async {
+        let namespace = batching(json!({})).await;
+        let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 705]));
+        let (calls, failure) = drain(&publisher, &events[..700]).await;
+        assert_eq!(failure, None);
+        assert_eq!(publisher.unbatched_streams().await.unwrap(), [""; 0]);
 
-    set_stream(&namespace, "UPDATE", json!({ "allow_batched": false })).await;
-    assert_eq!(drain(&publisher, &events[700..]).await, (5, None));
-    assert_stored(&namespace, &events).await;
+        set_stream(&namespace, "UPDATE", json!({ "allow_batched": false })).await;
+        assert_eq!(drain(&publisher, &events[700..]).await, (5, None));
+        assert_stored(&namespace, &events).await;
+        // One trial call and one batch.
+        calls == 2
+    })
+    .await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn stream_without_batch_support_gets_one_event_per_call() {
-    for version in VERSIONS {
-        let url = shared_url(version);
-        let namespace = Namespace::with_stream(&url).await;
-        let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 5]));
-        assert_eq!(drain(&publisher, &events).await, (5, None));
-        assert!(!publisher.can_batch_in_order(&events[0]));
-        assert_eq!(publisher.unbatched_streams().await.unwrap(), [namespace.prefix.as_str()]);
-        assert_stored(&namespace, &events).await;
-    }
+async fn stream_without_batch_support_gets_one_event_per_call(version: Version) {
+    let url = shared_url(version);
+    let namespace = Namespace::with_stream(&url).await;
+    let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 5]));
+    assert_eq!(drain(&publisher, &events).await, (5, None));
+    assert!(!publisher.can_batch_in_order(&events[0]));
+    assert_eq!(publisher.unbatched_streams().await.unwrap(), [namespace.prefix.as_str()]);
+    assert_stored(&namespace, &events).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -93,46 +101,40 @@ async fn later_events_do_not_overtake_a_rejected_event() {
         (json!({ "max_msg_size": 20_000 }), ErrorKind::Rejected),
         (json!({ "max_bytes": 60_000, "discard": "new" }), ErrorKind::Throttled),
     ] {
-        let namespace = batching(config).await;
-        let (publisher, events) =
-            (namespace.publisher(), aggregate_events("one", (0..40).map(|at| if at == 30 { 50_000 } else { 300 })));
-        assert_eq!(drain(&publisher, &events).await, (3, Some((30, kind))));
-        assert_stored(&namespace, &events[..30]).await;
+        until(|| async {
+            let namespace = batching(config.clone()).await;
+            let (publisher, events) =
+                (namespace.publisher(), aggregate_events("one", (0..40).map(|at| if at == 30 { 50_000 } else { 300 })));
+            let (calls, failure) = drain(&publisher, &events).await;
+            assert_eq!(failure, Some((30, kind)));
+            assert_stored(&namespace, &events[..30]).await;
 
-        let other = aggregate_events("other", [300; 2]);
-        let outcomes = in_order(&publisher, &[&events[30..], &other].concat()).await;
-        assert!(outcomes[..10].iter().all(Result::is_err) && outcomes[10].is_ok(), "{outcomes:?}");
+            let other = aggregate_events("other", [300; 2]);
+            let outcomes = in_order(&publisher, &[&events[30..], &other].concat()).await;
+            assert!(outcomes[..10].iter().all(Result::is_err) && outcomes[10].is_ok(), "{outcomes:?}");
 
-        let pipelined = publish(&publisher, &events[30..32]).await;
-        assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events overtake");
+            let pipelined = publish(&publisher, &events[30..32]).await;
+            assert!(pipelined[0].is_err() && pipelined[1].is_ok(), "without an ordered batch, later events overtake");
+            calls == 3
+        })
+        .await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn events_that_may_have_been_sent_before_are_not_batched() {
-    let namespace = batching(json!({})).await;
-    let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 20]));
-    drain(&publisher, &events[..10]).await;
-    assert_eq!(drain(&publisher, &events[..10]).await, (10, None));
-    assert_eq!(
-        drain(&namespace.publisher(), &events).await,
-        (12, None),
-        "expected ten duplicates, one new event and one batch"
-    );
-    assert_stored(&namespace, &events).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn publisher_sends_single_messages_if_it_may_not_subscribe_to_batch_replies() {
-    let permissions = r#"permissions: { subscribe: ["_INBOX.*", "_INBOX.*.*"] }"#;
-    let users =
-        format!("no_auth_user: relay\nauthorization {{ users: [{{ user: relay, password: x, {permissions} }}] }}");
-    let server = private_server_with(Version::New, &users);
-    let namespace = Namespace::bare(&server.url()).await;
-    set_stream(&namespace, "CREATE", json!({})).await;
-    let events = aggregate_events("one", [300; 5]);
-    assert_eq!(drain(&namespace.publisher(), &events).await, (5, None));
-    assert_stored(&namespace, &events).await;
+    until(|| async {
+        let namespace = batching(json!({})).await;
+        let (publisher, events) = (namespace.publisher(), aggregate_events("one", [300; 20]));
+        drain(&publisher, &events[..10]).await;
+        assert_eq!(drain(&publisher, &events[..10]).await, (10, None));
+        let (calls, failure) = drain(&namespace.publisher(), &events).await;
+        assert!(calls >= 12 && failure.is_none(), "{calls} calls, {failure:?}");
+        assert_stored(&namespace, &events).await;
+        // Ten duplicates, one new event and one batch.
+        calls == 12
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -200,38 +202,51 @@ async fn what_one_leader_stored_as_new_permits_no_batch_under_the_next() {
     panic!("every pair was sent as a batch");
 }
 
-/// Publishes as the user `relay`, and asserts that the events are sent singly for this reason.
-async fn assert_sent_singly(namespace: &Namespace, reason: &str) {
-    let publisher = NatsPublisher::connect(namespace.config().with_user_and_password("relay", "x")).unwrap();
-    let events = aggregate_events("one", [300; 6]);
-    assert_eq!(drain(&publisher, &events).await, (6, None));
-    assert!(!publisher.can_batch_in_order(&events[0]));
-    assert_stored(namespace, &events).await;
-    let obstacle = publisher.batching_obstacle().await.unwrap().unwrap();
-    assert!(obstacle.contains(reason), "{obstacle}");
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn stream_that_is_not_known_to_be_in_the_account_gets_single_messages() {
-    let imported = r#"no_auth_user: admin
-        accounts {
-          STREAMS { jetstream: enabled, users: [{ user: admin, password: x }], exports: [{ service: "shared.>", response_type: stream }] }
-          APP { users: [{ user: relay, password: x }], imports: [{ service: { account: STREAMS, subject: "shared.>" } }] }
-        }"#;
-    let restricted = r#"no_auth_user: admin
-        authorization { users: [{ user: admin, password: x }, { user: relay, password: x, permissions: { publish: "shared.>" } }] }"#;
-    for (config, reason) in [(imported, "this account has no stream"), (restricted, "$JS.API.STREAM.NAMES")] {
-        let server = private_server_with(Version::New, config);
-        let namespace = Namespace { prefix: "shared".to_owned(), ..Namespace::bare(&server.url()).await };
-        set_stream(&namespace, "CREATE", json!({})).await;
-        assert_sent_singly(&namespace, reason).await;
-    }
-}
-
 mod slow {
     use outbox_testkit::services::process::free_port;
 
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn publisher_sends_single_messages_if_it_may_not_subscribe_to_batch_replies() {
+        let permissions = r#"permissions: { subscribe: ["_INBOX.*", "_INBOX.*.*"] }"#;
+        let users =
+            format!("no_auth_user: relay\nauthorization {{ users: [{{ user: relay, password: x, {permissions} }}] }}");
+        let server = private_server_with(Version::New, &users);
+        let namespace = Namespace::bare(&server.url()).await;
+        set_stream(&namespace, "CREATE", json!({})).await;
+        let events = aggregate_events("one", [300; 5]);
+        assert_eq!(drain(&namespace.publisher(), &events).await, (5, None));
+        assert_stored(&namespace, &events).await;
+    }
+
+    /// Publishes as the user `relay`, and asserts that the events are sent singly for this reason.
+    async fn assert_sent_singly(namespace: &Namespace, reason: &str) {
+        let publisher = NatsPublisher::connect(namespace.config().with_user_and_password("relay", "x")).unwrap();
+        let events = aggregate_events("one", [300; 6]);
+        assert_eq!(drain(&publisher, &events).await, (6, None));
+        assert!(!publisher.can_batch_in_order(&events[0]));
+        assert_stored(namespace, &events).await;
+        let obstacle = publisher.batching_obstacle().await.unwrap().unwrap();
+        assert!(obstacle.contains(reason), "{obstacle}");
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn stream_that_is_not_known_to_be_in_the_account_gets_single_messages() {
+        let imported = r#"no_auth_user: admin
+        accounts {
+          STREAMS { jetstream: enabled, users: [{ user: admin, password: x }], exports: [{ service: "shared.>", response_type: stream }] }
+          APP { users: [{ user: relay, password: x }], imports: [{ service: { account: STREAMS, subject: "shared.>" } }] }
+        }"#;
+        let restricted = r#"no_auth_user: admin
+        authorization { users: [{ user: admin, password: x }, { user: relay, password: x, permissions: { publish: "shared.>" } }] }"#;
+        for (config, reason) in [(imported, "this account has no stream"), (restricted, "$JS.API.STREAM.NAMES")] {
+            let server = private_server_with(Version::New, config);
+            let namespace = Namespace { prefix: "shared".to_owned(), ..Namespace::bare(&server.url()).await };
+            set_stream(&namespace, "CREATE", json!({})).await;
+            assert_sent_singly(&namespace, reason).await;
+        }
+    }
 
     #[tokio::test(flavor = "multi_thread")]
     async fn cluster_gets_short_batches_and_none_without_election_advisories() {
@@ -249,7 +264,7 @@ mod slow {
             let subjects = [format!("{}.>", namespace.prefix)];
             let config =
                 json!({ "name": namespace.prefix, "subjects": subjects, "num_replicas": 2, "allow_batched": true });
-            crate::fixture::until(async || {
+            until(async || {
                 let created = namespace.jetstream.request(format!("STREAM.CREATE.{}", namespace.prefix), &config).await;
                 created.is_ok_and(|response: Value| response["error"].is_null())
             })

@@ -1,8 +1,10 @@
 //! The subscriber's limits, filters and starting position.
 
-use async_nats::jetstream::{self, Context};
+use async_nats::ConnectOptions;
+use async_nats::jetstream::Context;
 use outbox_core::{MAX_RECEIVE_BYTES, Origin, Subscriber};
-use outbox_fixtures::nats::{private_server_with, set_stream, shared_url};
+use outbox_fixtures::nats::{context, private_server_with, set_stream, shared_url};
+use outbox_fixtures::wait::guarded;
 use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
 use outbox_testkit::services::nats::Version;
 use outbox_testkit::subscriber_suite::receive_raw;
@@ -10,6 +12,14 @@ use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 use uuid::Uuid;
+
+use crate::fixture::{subscriber_config, test_on_each_version, until};
+
+test_on_each_version!(
+    start_from_now_skips_only_messages_before_the_first_start,
+    header_that_the_client_cannot_parse_is_undecodable_and_can_be_acknowledged,
+    work_queue_and_filter_outside_the_stream_are_reported,
+);
 
 /// A stream whose only subject is its name.
 struct Stream {
@@ -20,10 +30,10 @@ struct Stream {
 impl Stream {
     async fn create(url: &str, mut settings: Value) -> Self {
         let name = format!("s{}", Uuid::now_v7().simple());
-        let context = jetstream::new(Box::pin(async_nats::connect(url)).await.unwrap());
+        let context = context(url, ConnectOptions::new()).await;
         settings["name"] = json!(name);
         set_stream(&context, "CREATE", &settings).await;
-        Self { context, config: NatsSubscriberConfig::new(url, name, "test") }
+        Self { context, config: subscriber_config(url, &name) }
     }
 
     async fn send(&self, body: &str) {
@@ -37,17 +47,20 @@ impl Stream {
     fn subscriber(&self) -> NatsSubscriber {
         NatsSubscriber::connect(self.config.clone()).unwrap()
     }
-}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn message_larger_than_a_batch_is_received_and_replayed() {
-    let server = private_server_with(Version::New, "max_payload: 8MB");
-    let stream = Stream::create(&server.url(), json!({})).await;
-    stream.send(&"x".repeat(MAX_RECEIVE_BYTES + 1)).await;
-    assert_eq!(stream.subscriber().receive(9).await.unwrap().len(), 1);
-    stream.send("next").await;
-    let messages = receive_raw(&mut stream.subscriber(), 2).await;
-    assert_eq!((messages[0].body.len(), messages[1].body.len()), (MAX_RECEIVE_BYTES + 1, 4));
+    /// Receives a batch with a new subscriber that does not acknowledge it, and returns its length.
+    async fn abandon_batch(&self) -> usize {
+        let mut subscriber = self.subscriber();
+        guarded("a message arrives", async {
+            loop {
+                let batch = subscriber.receive(9).await.unwrap();
+                if !batch.is_empty() {
+                    return batch.len();
+                }
+            }
+        })
+        .await
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -60,38 +73,31 @@ async fn consumer_inherits_a_lower_max_ack_pending() {
     assert_eq!(receive_raw(&mut stream.subscriber(), 3).await[2].body, "3");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn start_from_now_skips_only_messages_before_the_first_start() {
-    for version in [Version::Old, Version::New] {
-        let mut stream = Stream::create(&shared_url(version), json!({})).await;
-        stream.config = stream.config.with_start_from_now();
-        stream.send("old").await;
-        assert!(stream.subscriber().receive(9).await.unwrap().is_empty());
-        stream.send("first").await;
-        assert_eq!(stream.subscriber().receive(9).await.unwrap().len(), 1);
-        stream.send("second").await;
-        assert_eq!(receive_raw(&mut stream.subscriber(), 2).await[0].body, "first");
-    }
+async fn start_from_now_skips_only_messages_before_the_first_start(version: Version) {
+    let mut stream = Stream::create(&shared_url(version), json!({})).await;
+    stream.config = stream.config.with_start_from_now();
+    stream.send("old").await;
+    assert!(stream.subscriber().receive(9).await.unwrap().is_empty());
+    stream.send("first").await;
+    assert_eq!(stream.abandon_batch().await, 1);
+    stream.send("second").await;
+    assert_eq!(receive_raw(&mut stream.subscriber(), 2).await[0].body, "first");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn header_that_the_client_cannot_parse_is_undecodable_and_can_be_acknowledged() {
-    for version in [Version::Old, Version::New] {
-        let url = shared_url(version);
-        let mut stream =
-            Stream::create(&url, json!({ "subjects": [format!("odd{}.*", Uuid::now_v7().simple())] })).await;
-        let info = stream.context.get_stream(&stream.config.stream).await.unwrap();
-        let subject = info.cached_info().config.subjects[0].replace('*', "wanted");
-        stream.config = stream.config.with_filter_subject(&subject);
-        let mut raw = TcpStream::connect(url.trim_start_matches("nats://")).await.unwrap();
-        let odd = format!("HPUB {subject} 20 23\r\nNATS/1.0\r\na: b\rc\r\n\r\nodd\r\n");
-        let other = subject.replace("wanted", "other");
-        raw.write_all(format!("CONNECT {{\"headers\":true}}\r\n{odd}PUB {other} 0\r\n\r\n").as_bytes()).await.unwrap();
-        let mut subscriber = stream.subscriber();
-        let [message] = &receive_raw(&mut subscriber, 1).await[..] else { panic!("one message matches the filter") };
-        assert!(message.body == "odd" && message.reason.contains("not valid in NATS"), "{message:?}");
-        assert_eq!(info.consumer_info("test").await.unwrap().num_ack_pending, 0);
-    }
+async fn header_that_the_client_cannot_parse_is_undecodable_and_can_be_acknowledged(version: Version) {
+    let url = shared_url(version);
+    let mut stream = Stream::create(&url, json!({ "subjects": [format!("odd{}.*", Uuid::now_v7().simple())] })).await;
+    let info = stream.context.get_stream(&stream.config.stream).await.unwrap();
+    let subject = info.cached_info().config.subjects[0].replace('*', "wanted");
+    stream.config = stream.config.with_filter_subject(&subject);
+    let mut raw = TcpStream::connect(url.trim_start_matches("nats://")).await.unwrap();
+    let odd = format!("HPUB {subject} 20 23\r\nNATS/1.0\r\na: b\rc\r\n\r\nodd\r\n");
+    let other = subject.replace("wanted", "other");
+    raw.write_all(format!("CONNECT {{\"headers\":true}}\r\n{odd}PUB {other} 0\r\n\r\n").as_bytes()).await.unwrap();
+    let mut subscriber = stream.subscriber();
+    let [message] = &receive_raw(&mut subscriber, 1).await[..] else { panic!("one message matches the filter") };
+    assert!(message.body == "odd" && message.reason.contains("not valid in NATS"), "{message:?}");
+    until(|| async { info.consumer_info("test").await.unwrap().num_ack_pending == 0 }).await;
 }
 
 /// Asserts that checking and receiving both fail with this cause.
@@ -122,7 +128,7 @@ async fn list_of_filters_receives_each_subject_and_a_later_change_is_reported() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn list_of_filters_is_refused_on_a_server_that_would_ignore_it() {
+async fn list_of_filters_is_refused_on_old_nats_which_would_ignore_it() {
     let subjects = unique_subjects();
     let stream = Stream::create(&shared_url(Version::Old), json!({ "subjects": subjects })).await;
     assert_refused(&mut stream.filtered(&subjects.join(",")), "needs nats-server 2.10").await;
@@ -143,13 +149,25 @@ async fn existing_consumer_may_have_its_own_filter_but_not_a_list_as_one_subject
     assert_refused(&mut stream.filtered(&list), "but filter_subject selects").await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn work_queue_and_filter_outside_the_stream_are_reported() {
-    for version in [Version::Old, Version::New] {
-        let queue = Stream::create(&shared_url(version), json!({ "retention": "workqueue" })).await;
-        assert_refused(&mut queue.subscriber(), "work queue retention").await;
-        let stream = Stream::create(&shared_url(version), json!({})).await;
-        let error = stream.filtered("misspelled.>").check_subscription().await.unwrap_err();
-        assert!(error.to_string().contains("`misspelled.>` matches none"), "{error}");
+async fn work_queue_and_filter_outside_the_stream_are_reported(version: Version) {
+    let queue = Stream::create(&shared_url(version), json!({ "retention": "workqueue" })).await;
+    assert_refused(&mut queue.subscriber(), "work queue retention").await;
+    let stream = Stream::create(&shared_url(version), json!({})).await;
+    let error = stream.filtered("misspelled.>").check_subscription().await.unwrap_err();
+    assert!(error.to_string().contains("`misspelled.>` matches none"), "{error}");
+}
+
+mod slow {
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn message_larger_than_a_batch_is_received_and_replayed() {
+        let server = private_server_with(Version::New, "max_payload: 8MB");
+        let stream = Stream::create(&server.url(), json!({})).await;
+        stream.send(&"x".repeat(MAX_RECEIVE_BYTES + 1)).await;
+        assert_eq!(stream.abandon_batch().await, 1);
+        stream.send("next").await;
+        let messages = receive_raw(&mut stream.subscriber(), 2).await;
+        assert_eq!((messages[0].body.len(), messages[1].body.len()), (MAX_RECEIVE_BYTES + 1, 4));
     }
 }

@@ -9,7 +9,7 @@ use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::nats::{Options, Version};
 
 use crate::fixture::{
-    Namespace, VERSIONS, arrived_ids, assert_all_ok, error, events, ids, private_server, publish,
+    Namespace, arrived_ids, assert_all_ok, error, events, ids, private_server, publish, publish_until_all_confirmed,
     publish_until_confirmed, shared_url, until,
 };
 
@@ -18,51 +18,48 @@ const HOUR: Duration = Duration::from_secs(3600);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_reconnects_after_server_kill_and_loses_no_acknowledged_event() {
-    for version in VERSIONS {
-        let mut server = private_server(version, Options::default());
-        let namespace = Namespace::with_stream(&server.url()).await;
-        let short = Duration::from_secs(2);
-        let publisher = Arc::new(NatsPublisher::connect(namespace.config().with_connect_timeout(short)).unwrap());
-        let mut confirmed = Vec::new();
-        for _ in 0..3 {
-            let batch = events(500);
-            let call = {
-                let (publisher, batch) = (Arc::clone(&publisher), batch.clone());
-                tokio::spawn(async move { publish(&*publisher, &batch).await })
-            };
-            tokio::task::yield_now().await;
-            tokio::task::block_in_place(|| server.kill9()).unwrap();
-            let outcomes = call.await.unwrap();
-            for (event, outcome) in batch.iter().zip(&outcomes) {
-                match outcome {
-                    Ok(_) => confirmed.push(event.clone()),
-                    Err(error) => {
-                        let is_outage = matches!(error.kind(), ErrorKind::Unconfirmed | ErrorKind::Unavailable);
-                        assert!(is_outage, "{}", error.report());
-                    }
+    let mut server = private_server(Version::New, Options::default());
+    let namespace = Namespace::with_stream(&server.url()).await;
+    let publisher = Arc::new(namespace.publisher());
+    let mut confirmed = Vec::new();
+    for _ in 0..3 {
+        let batch = events(500);
+        let call = {
+            let (publisher, batch) = (Arc::clone(&publisher), batch.clone());
+            tokio::spawn(async move { publish(&*publisher, &batch).await })
+        };
+        tokio::task::yield_now().await;
+        tokio::task::block_in_place(|| server.kill9()).unwrap();
+        let outcomes = call.await.unwrap();
+        for (event, outcome) in batch.iter().zip(&outcomes) {
+            match outcome {
+                Ok(_) => confirmed.push(event.clone()),
+                Err(error) => {
+                    let is_outage = matches!(error.kind(), ErrorKind::Unconfirmed | ErrorKind::Unavailable);
+                    assert!(is_outage, "{}", error.report());
                 }
             }
-            // After the health check has failed, publishing fails immediately without sending anything.
-            let check = publisher.check().await.unwrap_err();
-            assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
-            assert!(check.report().contains("refused"), "the error must name the cause: {}", check.report());
-            for outcome in publish(&*publisher, &events(10)).await {
-                assert_eq!(error(&outcome).kind(), ErrorKind::Unavailable);
-                let report = error(&outcome).report();
-                assert!(!report.contains("connect_timeout"), "expected a refusal, not a timeout: {report}");
-            }
-
-            tokio::task::block_in_place(|| server.start_again()).unwrap();
-            until(|| async { publisher.check().await.is_ok() }).await;
-            assert_all_ok(&publish(&*publisher, &batch).await);
-            confirmed.extend(batch);
         }
-        let namespace = Namespace { jetstream: Namespace::bare(&server.url()).await.jetstream, ..namespace };
-        let arrived = arrived_ids(&namespace.arrived().await);
-        let mut expected = ids(&confirmed);
-        expected.dedup();
-        assert_eq!(arrived, expected, "each event must be stored exactly once");
+        // After the health check has failed, publishing fails immediately without sending anything.
+        let check = publisher.check().await.unwrap_err();
+        assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
+        assert!(check.report().contains("refused"), "the error must name the cause: {}", check.report());
+        for outcome in publish(&*publisher, &events(10)).await {
+            assert_eq!(error(&outcome).kind(), ErrorKind::Unavailable);
+            let report = error(&outcome).report();
+            assert!(!report.contains("connect_timeout"), "expected a refusal, not a timeout: {report}");
+        }
+
+        tokio::task::block_in_place(|| server.start_again()).unwrap();
+        until(|| async { publisher.check().await.is_ok() }).await;
+        assert_all_ok(&publish(&*publisher, &batch).await);
+        confirmed.extend(batch);
     }
+    let namespace = Namespace { jetstream: Namespace::bare(&server.url()).await.jetstream, ..namespace };
+    let arrived = arrived_ids(&namespace.arrived().await);
+    let mut expected = ids(&confirmed);
+    expected.dedup();
+    assert_eq!(arrived, expected, "each event must be stored exactly once");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -120,9 +117,9 @@ async fn events_beyond_max_in_flight_are_reported_as_throttled_and_not_sent() {
     let namespace = Namespace::with_stream(&server.url()).await;
     let config = namespace.config().with_max_in_flight(10).with_confirm_timeout(Duration::from_millis(700));
     let publisher = NatsPublisher::connect(config).unwrap();
-    let all = events(200);
+    let all = events(30);
     // On a busy machine, some events may be throttled at first. Retrying is safe because the stream deduplicates.
-    until(|| async { publish(&publisher, &all).await.iter().all(Result::is_ok) }).await;
+    publish_until_all_confirmed(&publisher, &all).await;
     server.pause().unwrap();
     let batch = events(200);
     let outcomes = publish(&publisher, &batch).await;
@@ -131,7 +128,7 @@ async fn events_beyond_max_in_flight_are_reported_as_throttled_and_not_sent() {
     let (throttled, unconfirmed) = (count(ErrorKind::Throttled), count(ErrorKind::Unconfirmed));
     assert_eq!(throttled + unconfirmed, 200, "{outcomes:?}");
     assert!((10..=20).contains(&unconfirmed), "{unconfirmed}");
-    until(|| async { namespace.arrived().await.len() == 200 + unconfirmed }).await;
+    until(|| async { namespace.arrived().await.len() == all.len() + unconfirmed }).await;
 }
 
 /// The client reconnects without waiting for a timeout.

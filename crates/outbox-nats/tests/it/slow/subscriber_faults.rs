@@ -11,7 +11,7 @@ use outbox_testkit::services::nats::{Binary, Nats, Version};
 use outbox_testkit::services::require;
 use outbox_testkit::subscriber_suite::receive_raw;
 
-use crate::fixture::{Namespace, private_server_with};
+use crate::fixture::{Namespace, private_server_with, subscriber_config};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "starts a cluster; runs with --full"]
@@ -41,7 +41,7 @@ async fn stream_that_another_process_creates_during_provisioning_is_reported_as_
     let namespace = Namespace::bare(&server.url()).await;
     let proxy = FaultProxy::start(server.url().trim_start_matches("nats://")).await.unwrap();
     let subscriber = |url: &str| {
-        let mut config = NatsSubscriberConfig::new(url, "EVENTS", "test");
+        let mut config = subscriber_config(url, "EVENTS");
         config.connection.stream_subjects = vec!["events.>".to_owned()];
         config.connection.max_bytes = Some(1 << 30);
         NatsSubscriber::connect(config).unwrap()

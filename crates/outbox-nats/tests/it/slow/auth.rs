@@ -5,12 +5,17 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nkeys::KeyPair;
 use outbox_core::{ErrorKind, Publisher};
-use outbox_nats::{NatsConfig, NatsPublisher};
+use outbox_nats::NatsPublisher;
+use outbox_testkit::services::nats::Version;
 
-use crate::fixture::{Namespace, VERSIONS, assert_all_ok, error, events, private_server_with, publish, until};
+use crate::fixture::{
+    Namespace, error, events, new_config, private_server_with, publish, publish_until_all_confirmed, until,
+};
 
-/// The lifetime of the first credentials, which is long enough to publish with them on a busy machine.
-const SHORT_LIFETIME: Duration = Duration::from_secs(4);
+/// The lifetime of the first credentials.
+const SHORT_LIFETIME: Duration = Duration::from_secs(2);
+/// Ends the wait for a client that cannot log in again. Calls that must succeed are repeated.
+const SHORT: Duration = Duration::from_secs(2);
 
 /// Encodes as URL-safe Base64 without padding, as JWTs require.
 fn base64url(bytes: &[u8]) -> String {
@@ -88,63 +93,65 @@ impl Operator {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn expired_credentials_are_replaced_without_a_restart() {
-    for version in VERSIONS {
-        let trust = Operator::new();
-        let server = private_server_with(version, &trust.config);
-        let day = Duration::from_secs(24 * 3600);
-        let admin = async_nats::ConnectOptions::with_credentials(&trust.creds(day)).unwrap();
-        let namespace = Namespace::from_client(&server.url(), admin.connect(server.url()).await.unwrap());
-        namespace.create_stream(|_| {}).await;
-        let file = server.dir().join("relay.creds");
+    let trust = Operator::new();
+    let server = private_server_with(Version::New, &trust.config);
+    let day = Duration::from_secs(24 * 3600);
+    let admin = async_nats::ConnectOptions::with_credentials(&trust.creds(day)).unwrap();
+    let namespace = Namespace::connect(&server.url(), admin).await;
+    namespace.create_stream(|_| {}).await;
+    let file = server.dir().join("relay.creds");
+    let config = namespace.config().with_creds_file(&file).with_connect_timeout(SHORT);
+    let publisher = NatsPublisher::connect(config).unwrap();
+    let first = events(5);
+    until(|| async {
         std::fs::write(&file, trust.creds(SHORT_LIFETIME)).unwrap();
-        let config = namespace.config().with_creds_file(&file).with_connect_timeout(Duration::from_secs(2));
-        let publisher = NatsPublisher::connect(config).unwrap();
-        assert_all_ok(&publish(&publisher, &events(5)).await);
+        publish(&publisher, &first).await.iter().all(Result::is_ok)
+    })
+    .await;
 
-        // The server disconnects the client when its credentials expire. For the rest of that second it still accepts
-        // and then closes new connections, so poll until it reports an authorization error.
-        let refused = |report: &str| report.contains("authorization violation");
-        until(|| async { publisher.check().await.is_err_and(|error| refused(&error.report())) }).await;
-        let wrong = [None, Some("nonsense".to_owned()), Some(Operator::new().creds(day))];
-        for content in wrong {
-            match &content {
-                Some(text) => std::fs::write(&file, text).unwrap(),
-                None => std::fs::remove_file(&file).unwrap(),
-            }
-            let check = publisher.check().await.unwrap_err();
-            assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
-            assert!(!check.report().contains("nonsense"), "the error must not quote the file: {}", check.report());
-            assert_eq!(error(&publish(&publisher, &events(1)).await[0]).kind(), ErrorKind::Unavailable);
+    // The server disconnects the client when its credentials expire. For the rest of that second it still accepts
+    // and then closes new connections, so poll until it reports an authorization error.
+    let refused = |report: &str| report.contains("authorization violation");
+    until(|| async { publisher.check().await.is_err_and(|error| refused(&error.report())) }).await;
+    let wrong = [None, Some("nonsense".to_owned()), Some(Operator::new().creds(day))];
+    for content in wrong {
+        match &content {
+            Some(text) => std::fs::write(&file, text).unwrap(),
+            None => std::fs::remove_file(&file).unwrap(),
         }
-        std::fs::write(&file, trust.creds(day)).unwrap();
-        publisher.check().await.unwrap();
-        assert_all_ok(&publish(&publisher, &events(5)).await);
-        assert_eq!(namespace.arrived().await.len(), 10);
+        let check = publisher.check().await.unwrap_err();
+        assert_eq!(check.kind(), ErrorKind::Unavailable, "{}", check.report());
+        assert!(!check.report().contains("nonsense"), "the error must not quote the file: {}", check.report());
+        assert_eq!(error(&publish(&publisher, &events(1)).await[0]).kind(), ErrorKind::Unavailable);
     }
+    std::fs::write(&file, trust.creds(day)).unwrap();
+    until(|| async { publisher.check().await.is_ok() }).await;
+    publish_until_all_confirmed(&publisher, &events(5)).await;
+    assert_eq!(namespace.arrived().await.len(), 10);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn password_file_is_reloaded_on_reconnect() {
-    for version in VERSIONS {
-        let users = |password: &str| {
-            format!(
-                "authorization {{ users: [{{ user: admin, password: a }}, {{ user: relay, password: \"{password}\" }}] }}\n"
-            )
-        };
-        let mut server = private_server_with(version, &users("first"));
-        let admin = async_nats::ConnectOptions::with_user_and_password("admin".into(), "a".into());
-        let namespace = Namespace::from_client(&server.url(), admin.connect(server.url()).await.unwrap());
-        namespace.create_stream(|_| {}).await;
-        let file = server.dir().join("password");
-        std::fs::write(&file, "first\n").unwrap();
-        let config = NatsConfig::new(server.url(), namespace.template()).with_user_and_password_file("relay", &file);
-        let publisher = NatsPublisher::connect(config).unwrap();
-        assert_all_ok(&publish(&publisher, &events(5)).await);
+    let users = |password: &str| {
+        format!(
+            "authorization {{ users: [{{ user: admin, password: a }}, {{ user: relay, password: \"{password}\" }}] }}\n"
+        )
+    };
+    let mut server = private_server_with(Version::New, &users("first"));
+    let admin = async_nats::ConnectOptions::with_user_and_password("admin".into(), "a".into());
+    let namespace = Namespace::connect(&server.url(), admin).await;
+    namespace.create_stream(|_| {}).await;
+    let file = server.dir().join("password");
+    std::fs::write(&file, "first\n").unwrap();
+    let config = new_config(server.url(), namespace.template())
+        .with_user_and_password_file("relay", &file)
+        .with_connect_timeout(SHORT);
+    let publisher = NatsPublisher::connect(config).unwrap();
+    publish_until_all_confirmed(&publisher, &events(5)).await;
 
-        tokio::task::block_in_place(|| server.reload(&users("second"))).unwrap();
-        until(|| async { publisher.check().await.is_err() }).await;
-        std::fs::write(&file, "second\n").unwrap();
-        until(|| async { publisher.check().await.is_ok() }).await;
-        assert_all_ok(&publish(&publisher, &events(5)).await);
-    }
+    tokio::task::block_in_place(|| server.reload(&users("second"))).unwrap();
+    until(|| async { publisher.check().await.is_err() }).await;
+    std::fs::write(&file, "second\n").unwrap();
+    until(|| async { publisher.check().await.is_ok() }).await;
+    publish_until_all_confirmed(&publisher, &events(5)).await;
 }

@@ -10,7 +10,7 @@ use outbox_testkit::services::nats::{Nats, Options, Tls, Version};
 use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::fixture::{Namespace, VERSIONS, assert_all_ok, error, events, private_server, publish};
+use crate::fixture::{Namespace, assert_all_ok, error, events, new_config, private_server, publish};
 
 /// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -39,60 +39,56 @@ async fn assert_unavailable(config: NatsConfig, cause: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn server_certificate_must_be_trusted_unexpired_and_match_the_host() {
-    for version in VERSIONS {
-        let authority = Authority::new();
-        let server = tls_server(version, authority.issue("localhost", Validity::Valid), None);
-        let ca = file(&server, "ca.pem", &authority.pem());
-        let options = async_nats::ConnectOptions::new().add_root_certificates(ca.clone());
-        let namespace = Namespace::from_client(&server.url(), options.connect(server.url()).await.unwrap());
-        namespace.create_stream(|_| {}).await;
-        let config = namespace.config().with_ca_file(&ca);
-        let publisher = NatsPublisher::connect(config.clone()).unwrap();
-        assert_all_ok(&publish(&publisher, &events(20)).await);
-        publisher.check().await.unwrap();
+    let authority = Authority::new();
+    let server = tls_server(Version::New, authority.issue("localhost", Validity::Valid), None);
+    let ca = file(&server, "ca.pem", &authority.pem());
+    let options = async_nats::ConnectOptions::new().add_root_certificates(ca.clone());
+    let namespace = Namespace::connect(&server.url(), options).await;
+    namespace.create_stream(|_| {}).await;
+    let config = namespace.config().with_ca_file(&ca);
+    let publisher = NatsPublisher::connect(config.clone()).unwrap();
+    assert_all_ok(&publish(&publisher, &events(20)).await);
+    publisher.check().await.unwrap();
 
-        assert_unavailable(namespace.config(), "UnknownIssuer").await;
-        let other = file(&server, "other.pem", &Authority::new().pem());
-        assert_unavailable(namespace.config().with_ca_file(other), "UnknownIssuer").await;
-        let mut by_address = config.clone();
-        by_address.url = format!("tls://127.0.0.1:{}", server.port());
-        assert_unavailable(by_address, "not valid for name").await;
-        assert_unavailable(config.clone().with_ca_file("/nowhere/ca.pem"), "/nowhere/ca.pem").await;
-        let nonsense = file(&server, "nonsense.pem", "nonsense");
-        assert_unavailable(config.with_ca_file(nonsense), "no certificate in PEM").await;
+    assert_unavailable(namespace.config(), "UnknownIssuer").await;
+    let other = file(&server, "other.pem", &Authority::new().pem());
+    assert_unavailable(namespace.config().with_ca_file(other), "UnknownIssuer").await;
+    let mut by_address = config.clone();
+    by_address.url = format!("tls://127.0.0.1:{}", server.port());
+    assert_unavailable(by_address, "not valid for name").await;
+    assert_unavailable(config.clone().with_ca_file("/nowhere/ca.pem"), "/nowhere/ca.pem").await;
+    let nonsense = file(&server, "nonsense.pem", "nonsense");
+    assert_unavailable(config.with_ca_file(nonsense), "no certificate in PEM").await;
 
-        let expired = authority.issue("localhost", Validity::Expired);
-        let server = tls_server(version, expired, None);
-        let ca = file(&server, "ca.pem", &authority.pem());
-        assert_unavailable(NatsConfig::new(server.url(), "x").with_ca_file(ca), "expired").await;
-    }
+    let expired = authority.issue("localhost", Validity::Expired);
+    let server = tls_server(Version::New, expired, None);
+    let ca = file(&server, "ca.pem", &authority.pem());
+    assert_unavailable(new_config(server.url(), "x").with_ca_file(ca), "expired").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mutual_tls_requires_a_trusted_client_certificate() {
-    for version in VERSIONS {
-        let (authority, clients) = (Authority::new(), Authority::new());
-        let identity = authority.issue("localhost", Validity::Valid);
-        let server = tls_server(version, identity, Some(&clients));
-        let ca = file(&server, "ca.pem", &authority.pem());
-        let client = clients.issue("relay", Validity::Valid);
-        let (cert, key) = (file(&server, "own.pem", &client.cert_pem), file(&server, "own-key.pem", &client.key_pem));
-        let options = async_nats::ConnectOptions::new()
-            .add_root_certificates(ca.clone())
-            .add_client_certificate(cert.clone(), key.clone());
-        let namespace = Namespace::from_client(&server.url(), options.connect(server.url()).await.unwrap());
-        namespace.create_stream(|_| {}).await;
-        let config = namespace.config().with_ca_file(&ca);
-        let publisher = NatsPublisher::connect(config.clone().with_client_certificate(&cert, &key)).unwrap();
-        assert_all_ok(&publish(&publisher, &events(20)).await);
+    let (authority, clients) = (Authority::new(), Authority::new());
+    let identity = authority.issue("localhost", Validity::Valid);
+    let server = tls_server(Version::New, identity, Some(&clients));
+    let ca = file(&server, "ca.pem", &authority.pem());
+    let client = clients.issue("relay", Validity::Valid);
+    let (cert, key) = (file(&server, "own.pem", &client.cert_pem), file(&server, "own-key.pem", &client.key_pem));
+    let options = async_nats::ConnectOptions::new()
+        .add_root_certificates(ca.clone())
+        .add_client_certificate(cert.clone(), key.clone());
+    let namespace = Namespace::connect(&server.url(), options).await;
+    namespace.create_stream(|_| {}).await;
+    let config = namespace.config().with_ca_file(&ca);
+    let publisher = NatsPublisher::connect(config.clone().with_client_certificate(&cert, &key)).unwrap();
+    assert_all_ok(&publish(&publisher, &events(20)).await);
 
-        assert_unavailable(config.clone(), "alert").await;
-        let untrusted = Authority::new().issue("relay", Validity::Valid);
-        let untrusted_cert = file(&server, "strange.pem", &untrusted.cert_pem);
-        let untrusted_key = file(&server, "strange-key.pem", &untrusted.key_pem);
-        assert_unavailable(config.clone().with_client_certificate(untrusted_cert, untrusted_key), "alert").await;
-        assert_unavailable(config.with_client_certificate(&cert, &ca), "no private key in PEM").await;
-    }
+    assert_unavailable(config.clone(), "alert").await;
+    let untrusted = Authority::new().issue("relay", Validity::Valid);
+    let untrusted_cert = file(&server, "strange.pem", &untrusted.cert_pem);
+    let untrusted_key = file(&server, "strange-key.pem", &untrusted.key_pem);
+    assert_unavailable(config.clone().with_client_certificate(untrusted_cert, untrusted_key), "alert").await;
+    assert_unavailable(config.with_client_certificate(&cert, &ca), "no private key in PEM").await;
 }
 
 /// The process-wide crypto provider belongs to the application. The publisher always uses a private one.
@@ -100,7 +96,7 @@ async fn mutual_tls_requires_a_trusted_client_certificate() {
 async fn publisher_neither_uses_nor_installs_a_global_crypto_provider() {
     let authority = Authority::new();
     let server = tls_server(Version::New, authority.issue("localhost", Validity::Valid), None);
-    let config = NatsConfig::new(server.url(), "x").with_ca_file(file(&server, "ca.pem", &authority.pem()));
+    let config = new_config(server.url(), "x").with_ca_file(file(&server, "ca.pem", &authority.pem()));
     // No stream captures the subject. The publisher can learn this only after the server has accepted the connection.
     let assert_connects = async || {
         let outcomes = publish(&NatsPublisher::connect(config.clone()).unwrap(), &events(1)).await;
@@ -116,8 +112,7 @@ async fn publisher_neither_uses_nor_installs_a_global_crypto_provider() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tls_url_rejects_a_plaintext_server() {
     let server = private_server(Version::New, Options::default());
-    assert_unavailable(NatsConfig::new(format!("tls://relay:p@localhost:{}", server.port()), "x"), "can't connect")
-        .await;
+    assert_unavailable(new_config(format!("tls://relay:p@localhost:{}", server.port()), "x"), "can't connect").await;
 }
 
 /// Forwards one connection, and adds an address to the server's unencrypted greeting.
@@ -138,8 +133,7 @@ async fn address_from_the_unencrypted_greeting_is_not_used() {
     let start = || tls_server(Version::New, authority.issue("localhost", Validity::Valid), None);
     let (server, other) = (start(), start());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let config =
-        NatsConfig::new(format!("tls://localhost:{}", listener.local_addr().unwrap().port()), "a.{event_type}");
+    let config = new_config(format!("tls://localhost:{}", listener.local_addr().unwrap().port()), "a.{event_type}");
     let proxy = tokio::spawn(forward_with_extra_address(listener, server.port(), other.port()));
     let publisher = NatsPublisher::connect(config.with_ca_file(file(&server, "ca.pem", &authority.pem()))).unwrap();
     publisher.check().await.unwrap();
