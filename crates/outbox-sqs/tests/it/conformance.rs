@@ -13,8 +13,10 @@ use tokio::sync::{Mutex, OnceCell};
 use crate::fixture::stub::{Response, Stub};
 use crate::fixture::{KEY, Kind, Queue, SECRET, shared_url};
 
-mod standard {
-    outbox_testkit::publisher_suite!(super::standard_queue);
+mod slow {
+    mod standard {
+        outbox_testkit::publisher_suite!(crate::conformance::standard_queue);
+    }
 }
 
 mod fifo {
@@ -22,7 +24,7 @@ mod fifo {
 }
 
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// A timeout that is long enough for a healthy server on a busy machine but keeps the suite fast.
+/// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
 const SHORT: Duration = Duration::from_millis(1500);
 
 async fn standard_queue() -> Option<Harness> {

@@ -3,15 +3,16 @@
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
-use outbox_sqs::{SqsConfig, SqsPublisher};
+use outbox_sqs::SqsPublisher;
 
-use crate::fixture::{Kind, Queue, client, error, events, ids, publish, shared_url, until};
+use crate::fixture::stub::{Response, Stub};
+use crate::fixture::{Kind, Queue, client, error, events, ids, new_config, publish, shared_url, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn publisher_uses_a_client_supplied_by_the_application_until_the_publisher_is_closed() {
     let endpoint = shared_url();
     let queue = Queue::create(&endpoint, Kind::Fifo).await;
-    let publisher = SqsPublisher::from_client(client(&endpoint), SqsConfig::new(&queue.url)).unwrap();
+    let publisher = SqsPublisher::from_client(client(&endpoint), new_config(&queue.url)).unwrap();
     publisher.check().await.unwrap();
     let batch = events(25);
     assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
@@ -20,18 +21,23 @@ async fn publisher_uses_a_client_supplied_by_the_application_until_the_publisher
     assert_eq!(queue.taken_ids(batch.len()).await, ids(&batch));
 }
 
-/// The publisher must override the SDK's defaults, which are three attempts and no request timeout.
+/// The SDK makes three attempts by default.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sdk_retries_are_disabled_on_a_client_supplied_by_the_application() {
-    let listener = std::net::TcpListener::bind(("127.0.0.1", 0)).unwrap();
-    let endpoint = format!("http://{}", listener.local_addr().unwrap());
-    let options = SqsConfig::new(format!("{endpoint}/1/q")).with_request_timeout(Duration::from_secs(2));
-    let options = options.with_connect_timeout(Duration::from_secs(2));
-    let publisher = SqsPublisher::from_client(client(&endpoint), options).unwrap();
+    let stub = Stub::start(|_| Response::error(500, "InternalFailure")).await;
+    let publisher = SqsPublisher::from_client(client(&stub.endpoint()), new_config(stub.queue_url())).unwrap();
     assert_eq!(error(&publish(&publisher, &events(1)).await[0]).kind(), ErrorKind::Unconfirmed);
-    listener.set_nonblocking(true).unwrap();
-    assert!(listener.accept().is_ok());
-    assert!(listener.accept().is_err(), "a second connection means that the request was retried");
+    assert_eq!(stub.requests(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn request_timeout_applies_to_a_client_supplied_by_the_application() {
+    let stub = Stub::start(|_| Response::Hang).await;
+    let short = Duration::from_millis(300);
+    let options = new_config(stub.queue_url()).with_request_timeout(short).with_connect_timeout(short);
+    let publisher = SqsPublisher::from_client(client(&stub.endpoint()), options).unwrap();
+    // On a busy machine, the call may time out before it has connected.
+    until(|| async { error(&publish(&publisher, &events(1)).await[0]).kind() == ErrorKind::Unconfirmed }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

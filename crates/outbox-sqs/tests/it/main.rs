@@ -8,10 +8,8 @@ mod conformance;
 mod connecting;
 mod fair_queues;
 mod fixture;
-mod limits;
-mod outages;
 mod responses;
+mod slow;
 #[cfg(feature = "subscriber")]
 mod subscriber;
-mod tls;
 mod topology;

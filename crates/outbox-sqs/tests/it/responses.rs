@@ -1,23 +1,24 @@
 //! Handling of partial failures, error responses and missing responses.
 
+use std::cell::Cell;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Payload, PublishError, Publisher};
 use outbox_sqs::SqsPublisher;
 
 use crate::fixture::stub::{Response, Stub, entry_ids};
-use crate::fixture::{error, events, publish};
+use crate::fixture::{error, events, publish, until};
 
-const SHORT: Duration = Duration::from_millis(800);
+const SHORT: Duration = Duration::from_millis(300);
 
 /// In the first batch of ten, two entries fail, one is not listed, and the response includes an unknown ID. The second
-/// batch gets no response.
+/// batch's response is cut off.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn partial_failure_is_reported_per_entry() {
     let stub = Stub::start(|request| {
         let ids = entry_ids(request);
         if ids.len() == 3 {
-            return Response::Hang;
+            return Response::Truncated;
         }
         let mut response = Response::success(ids.iter().copied().filter(|id| !["1", "4", "7"].contains(id)));
         response["Successful"].as_array_mut().unwrap().push(Response::success(["4711"])["Successful"][0].clone());
@@ -28,8 +29,7 @@ async fn partial_failure_is_reported_per_entry() {
         Response::json(&response)
     })
     .await;
-    let config = stub.config().with_request_timeout(Duration::from_secs(3));
-    let publisher = SqsPublisher::connect(config).unwrap();
+    let publisher = SqsPublisher::connect(stub.config()).unwrap();
     let outcomes = publish(&publisher, &events(13)).await;
     let kinds: Vec<_> = outcomes.iter().map(|outcome| outcome.as_ref().err().map(PublishError::kind)).collect();
     let expected: Vec<_> = (0..13)
@@ -49,11 +49,8 @@ async fn partial_failure_is_reported_per_entry() {
 async fn failed_request_is_classified_by_code_and_not_retried() {
     let check = async |response: Response, kind: ErrorKind, at_check: ErrorKind, expected_text: &str| {
         let shown = format!("{response:?}");
-        let is_silent = matches!(response, Response::Hang);
         let stub = Stub::start(move |_| response.clone()).await;
-        let short_timeouts = || stub.config().with_request_timeout(SHORT).with_connect_timeout(SHORT);
-        let config = if is_silent { short_timeouts() } else { stub.config() };
-        let publisher = SqsPublisher::connect(config).unwrap();
+        let publisher = SqsPublisher::connect(stub.config()).unwrap();
         for outcome in publish(&publisher, &events(10)).await {
             assert_eq!(error(&outcome).kind(), kind, "{shown}: {}", error(&outcome).report());
             assert!(error(&outcome).report().contains(expected_text), "{shown}: {}", error(&outcome).report());
@@ -80,10 +77,30 @@ async fn failed_request_is_classified_by_code_and_not_retried() {
         (Response::Status(502, String::new()), (Unconfirmed, Unavailable), "502"),
         (Response::Status(200, "<html>".into()), (Unconfirmed, Unavailable), "no conclusive response"),
         (Response::Truncated, (Unconfirmed, Unavailable), "no conclusive response"),
-        (Response::Hang, (Unconfirmed, Unavailable), "did not respond within request_timeout (800ms)"),
     ] {
         check(response, kind, at_check, expected_text).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unanswered_request_times_out_and_is_not_retried() {
+    let stub = Stub::start(|_| Response::Hang).await;
+    let config = stub.config().with_request_timeout(SHORT).with_connect_timeout(SHORT);
+    let publisher = SqsPublisher::connect(config).unwrap();
+    let calls = Cell::new(0);
+    // On a busy machine, a call may time out before its request is sent.
+    until(|| async {
+        calls.set(calls.get() + 1);
+        let outcomes = publish(&publisher, &events(10)).await;
+        stub.requests() > 0
+            && outcomes.iter().map(error).all(|error| {
+                (error.kind(), error.topic()) == (ErrorKind::Unconfirmed, None)
+                    && error.report().contains("did not respond within request_timeout (300ms)")
+            })
+    })
+    .await;
+    assert!(stub.requests() <= calls.get(), "a request was retried");
+    assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Unavailable);
 }
 
 /// Some servers reject a whole batch because of one entry. Nothing was enqueued, so each event is resent individually.

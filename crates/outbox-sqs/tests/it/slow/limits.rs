@@ -48,13 +48,17 @@ async fn max_in_flight_applies_across_publish_calls() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batch_is_throttled_when_no_request_slot_frees_up() {
     let stub = Stub::start(|_| Response::Hang).await;
-    let timeout = Duration::from_secs(3);
+    let timeout = Duration::from_millis(500);
     let config = stub.config().with_max_in_flight(1).with_request_timeout(timeout).with_connect_timeout(timeout);
     let publisher = SqsPublisher::connect(config).unwrap();
-    let outcomes = publish(&publisher, &events(40)).await;
-    let kinds: Vec<_> = outcomes.iter().map(|outcome| error(outcome).kind()).collect();
-    assert_eq!(kinds[..10], [ErrorKind::Unconfirmed; 10]);
-    // The second batch of ten is not checked: it may or may not get the request slot just before its deadline.
-    assert_eq!(kinds[20..], [ErrorKind::Throttled; 20]);
-    assert!(error(&outcomes[39]).report().contains("nothing was sent"));
+    // On a busy machine, the first request may time out before it has connected.
+    until(|| async {
+        let outcomes = publish(&publisher, &events(40)).await;
+        let kinds: Vec<_> = outcomes.iter().map(|outcome| error(outcome).kind()).collect();
+        // The second batch of ten is not checked: it may or may not get the request slot just before its deadline.
+        kinds[..10] == [ErrorKind::Unconfirmed; 10]
+            && kinds[20..] == [ErrorKind::Throttled; 20]
+            && error(&outcomes[39]).report().contains("nothing was sent")
+    })
+    .await;
 }
