@@ -26,7 +26,7 @@ mod fifo {
 }
 
 const MAX_MESSAGE_BYTES: usize = 256 * 1024;
-/// A timeout that is long enough for a healthy server on a busy machine but keeps the suite fast.
+/// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
 const SHORT: Duration = Duration::from_millis(1500);
 
 async fn standard_topic() -> Option<Harness> {

@@ -1,5 +1,6 @@
 //! Test fixtures: a uniquely named topic on the emulator, and a scripted server.
 
+use outbox_fixtures::publishing::LONG_TIMEOUT;
 use outbox_fixtures::sns::{self, KEY, Kind, REGION, SECRET};
 use outbox_fixtures::sqs;
 use outbox_fixtures::webhook::{Options, Reply, serve};
@@ -8,8 +9,13 @@ use outbox_sqs::aws_sdk_sqs::types::Message;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
 
+/// Returns a configuration whose timeouts a busy machine does not reach.
 pub(crate) fn config(endpoint: &str, topic_arn: &str) -> SnsConfig {
-    SnsConfig::new(topic_arn).with_endpoint_url(endpoint).with_access_key(KEY, SECRET)
+    SnsConfig::new(topic_arn)
+        .with_endpoint_url(endpoint)
+        .with_access_key(KEY, SECRET)
+        .with_request_timeout(LONG_TIMEOUT)
+        .with_connect_timeout(LONG_TIMEOUT)
 }
 
 pub(crate) struct Topic {

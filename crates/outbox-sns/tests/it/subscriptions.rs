@@ -2,7 +2,7 @@
 
 use outbox_core::wire::{Format, Received};
 use outbox_core::{Delivery, Envelope, Payload, Subscriber as _};
-use outbox_fixtures::publishing::{events, publish};
+use outbox_fixtures::publishing::{LONG_TIMEOUT, events, publish};
 use outbox_fixtures::sns::{KEY, Kind, RAW, REGION, SECRET};
 use outbox_sns::SnsPublisher;
 use outbox_sqs::{SqsSubscriber, SqsSubscriberConfig};
@@ -21,7 +21,8 @@ fn samples() -> Vec<Envelope> {
 /// Receives one batch, which holds every message if each has its own aggregate and there are at most ten.
 async fn receive(topic: &Topic, queue_url: &str, format: &Format) -> Vec<Received> {
     let config = SqsSubscriberConfig::new(queue_url).with_region(REGION).with_endpoint_url(&topic.endpoint);
-    let config = config.with_access_key(KEY, SECRET).with_format(format.clone());
+    let mut config = config.with_access_key(KEY, SECRET).with_format(format.clone());
+    config.queue = config.queue.with_request_timeout(LONG_TIMEOUT).with_connect_timeout(LONG_TIMEOUT);
     let mut subscriber = SqsSubscriber::connect(config).unwrap();
     let event = |delivery| match delivery {
         Delivery::Event(event) => event,
