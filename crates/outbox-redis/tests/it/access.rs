@@ -1,12 +1,11 @@
 //! ACL logins, permissions and TLS.
 
 use outbox_core::{ErrorKind, Publisher};
-use outbox_fixtures::redis::{private_server, private_server_with};
-use outbox_redis::RedisConfig;
+use outbox_fixtures::redis::private_server;
 use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::redis::{Options, Tls};
 
-use crate::fixture::{assert_error, assert_refused, connect, duplicates, events, ids, publish, run, stored_ids};
+use crate::fixture::{assert_error, assert_refused, connect, duplicates, events, ids, new_config, run, stored_ids};
 
 /// The permissions that `docs/brokers/redis.md` lists.
 const RULES: &str = "~events:* ~{events:* +eval +evalsha +xadd +xlen +sadd +smismember +pttl +pexpire +rename +unlink \
@@ -18,7 +17,7 @@ async fn documented_permissions_suffice_and_missing_ones_are_misconfigured() {
     let admin = format!("{}/2", server.url());
     run(&admin, &format!("ACL SETUSER relay on >p@ss {RULES}")).await;
     let url = admin.replace("://", "://relay:p%40ss@");
-    let publisher = connect(RedisConfig::new(&url, "events:orders").with_wait_aof(true).with_max_len(10));
+    let publisher = connect(new_config(&url, "events:orders").with_wait_aof(true).with_max_len(10));
     let sent = events(2);
     publisher.check().await.unwrap();
     assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);
@@ -26,7 +25,7 @@ async fn documented_permissions_suffice_and_missing_ones_are_misconfigured() {
     run(&admin, "PEXPIRE {events:orders}:ids 200000").await;
     assert_eq!(duplicates(&publisher, &sent).await, [true, false]);
 
-    let denied = connect(RedisConfig::new(&url, "other"));
+    let denied = connect(new_config(&url, "other"));
     assert_refused(&denied, ErrorKind::Misconfigured, Some("other"), "`other` or its sets `{other}:ids*`: NOPERM")
         .await;
 
@@ -44,7 +43,7 @@ async fn check_names_a_missing_command() {
     let admin = server.url();
     let url = admin.replace("://", "://relay:pass@");
     for stream in ["events:orders", "events:{aggregate_type}"] {
-        let publisher = connect(RedisConfig::new(&url, stream));
+        let publisher = connect(new_config(&url, stream));
         for command in ["evalsha", "pttl", "unlink", "rename", "sadd", "pexpire", "smismember"] {
             run(&admin, &format!("ACL SETUSER relay on >pass {RULES} -{command}")).await;
             let error = publisher.check().await.unwrap_err();
@@ -55,7 +54,7 @@ async fn check_names_a_missing_command() {
     }
     // These patterns cover the rendered streams but not the template.
     run(&admin, "ACL SETUSER relay resetkeys ~events:order ~{events:order}:*").await;
-    let publisher = connect(RedisConfig::new(&url, "events:{aggregate_type}"));
+    let publisher = connect(new_config(&url, "events:{aggregate_type}"));
     publisher.check().await.unwrap();
     assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
 }
@@ -64,7 +63,7 @@ async fn check_names_a_missing_command() {
 async fn missing_or_wrong_password_is_misconfigured() {
     let server = private_server_with(&["--requirepass", "right"]);
     for (login, code) in [("://", "NOAUTH"), ("://:wrong@", "WRONGPASS")] {
-        let publisher = connect(RedisConfig::new(server.url().replace("://", login), "orders"));
+        let publisher = connect(new_config(server.url().replace("://", login), "orders"));
         assert_refused(&publisher, ErrorKind::Misconfigured, None, code).await;
     }
 }
@@ -80,7 +79,7 @@ async fn tls_verifies_both_sides() {
         std::fs::write(&path, text).unwrap();
         path
     };
-    let untrusting = RedisConfig::new(server.url(), "orders");
+    let untrusting = new_config(server.url(), "orders");
     assert_refused(&connect(untrusting.clone()), ErrorKind::Unavailable, None, "UnknownIssuer").await;
 
     let anonymous = untrusting.with_ca_file(file("ca.pem", &authority.pem()));
@@ -102,7 +101,7 @@ async fn single_word_in_the_url_is_a_password_or_a_user_without_one() {
     let admin = server.url();
     let check = async |word: &str| {
         let url = admin.replace("redis://", &format!("valkey://{word}@"));
-        connect(RedisConfig::new(&url, "events:orders")).check().await
+        connect(new_config(&url, "events:orders")).check().await
     };
     run(&admin, &format!("ACL SETUSER relay on nopass {RULES}")).await;
     check("relay").await.unwrap();

@@ -13,14 +13,14 @@ use outbox_testkit::publisher_suite::{Arrived, Fault, PATIENCE, PublisherHarness
 use outbox_testkit::services::redis::Redis;
 use tokio::time::Instant;
 
-use crate::fixture::{connect, run};
+use crate::fixture::{connect, new_config, run};
 
 mod streams {
     outbox_testkit::publisher_suite!(super::server_behind_a_proxy);
 }
 
 const MAX_MESSAGE_BYTES: usize = 1 << 19;
-/// A timeout that is long enough for a healthy server on a busy machine but keeps the suite fast.
+/// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
 const SHORT: Duration = Duration::from_millis(1500);
 const PASSWORD: &str = "correct-horse";
 const STREAM: &str = "events";
@@ -42,7 +42,7 @@ struct Harness {
 
 impl Harness {
     fn config(&self, stream: &str) -> RedisConfig {
-        RedisConfig::new(self.proxy.url_for(&self.url), stream).with_max_message_bytes(MAX_MESSAGE_BYTES)
+        new_config(self.proxy.url_for(&self.url), stream).with_max_message_bytes(MAX_MESSAGE_BYTES)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Events, publishers and assertions that the tests share.
 
 use outbox_core::{Envelope, ErrorKind, EventId, NewEvent, Outcome, Payload, PublishError, Publisher};
+use outbox_fixtures::publishing::LONG_TIMEOUT;
 use outbox_fixtures::redis::{command, read_stream};
 use outbox_redis::{RedisConfig, RedisPublisher};
 use uuid::Uuid;
@@ -13,6 +14,11 @@ pub(crate) fn event(aggregate_id: &str, event_type: &str) -> Envelope {
 /// Creates events of one aggregate.
 pub(crate) fn events(count: usize) -> Vec<Envelope> {
     (0..count).map(|_| event("1", "placed")).collect()
+}
+
+/// Returns a configuration whose timeouts a busy machine does not reach.
+pub(crate) fn new_config(url: impl Into<String>, stream: impl Into<String>) -> RedisConfig {
+    RedisConfig::new(url, stream).with_timeout(LONG_TIMEOUT)
 }
 
 pub(crate) fn connect(config: RedisConfig) -> RedisPublisher {

@@ -5,9 +5,8 @@ use std::net::TcpListener;
 use outbox_core::{ErrorKind, Publisher};
 use outbox_fixtures::publishing::until;
 use outbox_fixtures::redis::private_server_with;
-use outbox_redis::RedisConfig;
 
-use crate::fixture::{assert_refused, connect, duplicates, events, ids, run, stored_ids};
+use crate::fixture::{assert_refused, connect, duplicates, events, ids, new_config, run, stored_ids};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn refused_writes_are_outages_and_store_nothing() {
@@ -17,7 +16,7 @@ async fn refused_writes_are_outages_and_store_nothing() {
     run(&primary.url(), "CONFIG SET requirepass unknown").await;
     let server = private_server_with(&[]);
     let url = server.url();
-    let publisher = connect(RedisConfig::new(&url, "orders"));
+    let publisher = connect(new_config(&url, "orders"));
     let mut stored = Vec::new();
     for (begin, code, end) in [
         ("CONFIG SET maxmemory 1", "OOM", "CONFIG SET maxmemory 0"),
@@ -39,12 +38,12 @@ async fn cluster_with_one_shard_works_once_it_serves_its_slots() {
     // The default cluster port, the client port plus 10,000, may be out of range.
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port().to_string();
     let server = private_server_with(&["--cluster-enabled", "yes", "--cluster-port", &port]);
-    let fixed = connect(RedisConfig::new(server.url(), "orders"));
+    let fixed = connect(new_config(server.url(), "orders"));
     assert_refused(&fixed, ErrorKind::Unavailable, None, "CLUSTERDOWN").await;
     run(&server.url(), "CLUSTER ADDSLOTSRANGE 0 16383").await;
     until(|| async { fixed.check().await.is_ok() }).await;
     for stream in ["orders", "{aggregate_type}"] {
-        let publisher = connect(RedisConfig::new(server.url(), stream));
+        let publisher = connect(new_config(server.url(), stream));
         assert_eq!(publisher.warnings().await.unwrap(), [""; 0]);
         let sent = events(2);
         assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);

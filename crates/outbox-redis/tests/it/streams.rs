@@ -5,15 +5,15 @@ use std::time::Duration;
 
 use outbox_core::{ErrorKind, Payload, Publisher};
 use outbox_fixtures::redis::{command, private_server_with, read_stream};
-use outbox_redis::{DEFAULT_DEDUP_WINDOW, RedisConfig};
+use outbox_redis::DEFAULT_DEDUP_WINDOW;
 
-use crate::fixture::{assert_error, connect, duplicates, event, events, ids, publish, run, stored_ids};
+use crate::fixture::{assert_error, connect, duplicates, event, events, ids, new_config, publish, run, stored_ids};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn duplicates_are_dropped_across_publishers_and_within_a_batch() {
     let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(3));
-    let config = RedisConfig::new(&url, "orders");
+    let config = new_config(&url, "orders");
     assert_eq!(duplicates(&connect(config.clone()), &sent[..1]).await, [false]);
     run(&url, "SCRIPT FLUSH").await;
     let resent = [0, 1, 1, 2].map(|index: usize| sent[index].clone());
@@ -25,7 +25,7 @@ async fn duplicates_are_dropped_across_publishers_and_within_a_batch() {
 async fn event_id_is_remembered_for_one_rotation_but_not_two() {
     let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(2));
-    let publisher = connect(RedisConfig::new(&url, "orders"));
+    let publisher = connect(new_config(&url, "orders"));
     // A set's age is derived from its expiry.
     let pass_one_window = format!("PEXPIRE {{orders}}:ids {}", 2 * DEFAULT_DEDUP_WINDOW.as_millis());
     assert_eq!(duplicates(&publisher, &sent).await, [false, false]);
@@ -42,7 +42,7 @@ async fn event_id_is_remembered_for_one_rotation_but_not_two() {
 async fn zero_window_turns_deduplication_off() {
     let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(1));
-    let publisher = connect(RedisConfig::new(&url, "orders").with_dedup_window(Duration::ZERO));
+    let publisher = connect(new_config(&url, "orders").with_dedup_window(Duration::ZERO));
     assert!(!publisher.capabilities().deduplicates);
     for _ in 0..2 {
         assert_eq!(duplicates(&publisher, &sent).await, [false]);
@@ -54,7 +54,7 @@ async fn zero_window_turns_deduplication_off() {
 async fn script_is_sent_only_when_the_server_lacks_it() {
     let server = private_server_with(&[]);
     let url = server.url();
-    let publisher = connect(RedisConfig::new(&url, "orders"));
+    let publisher = connect(new_config(&url, "orders"));
     assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
     run(&url, "ACL SETUSER default -eval").await;
     assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
@@ -64,7 +64,7 @@ async fn script_is_sent_only_when_the_server_lacks_it() {
 async fn max_len_trims_the_oldest_entries() {
     let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(1000));
-    let publisher = connect(RedisConfig::new(&url, "orders").with_max_len(150));
+    let publisher = connect(new_config(&url, "orders").with_max_len(150));
     assert!(!duplicates(&publisher, &sent).await.contains(&true));
     let stored = stored_ids(&url, "orders").await;
     assert!((150..=250).contains(&stored.len()), "{}", stored.len());
@@ -77,7 +77,7 @@ async fn failure_stores_a_prefix_and_remembers_only_its_ids() {
     let (url, sent) = (server.url(), events(4));
     // Leave room for two more entry IDs.
     run(&url, &format!("XADD orders MAXLEN 0 {}-{} field value", u64::MAX, u64::MAX - 2)).await;
-    let publisher = connect(RedisConfig::new(&url, "orders"));
+    let publisher = connect(new_config(&url, "orders"));
     let outcomes = publish(&publisher, &sent).await;
     assert!(outcomes[..2].iter().all(Result::is_ok), "{outcomes:?}");
     for outcome in &outcomes[2..] {
@@ -95,7 +95,7 @@ async fn failed_script_call_stops_the_calls_pipelined_after_it() {
     let (url, sent) = (server.url(), events(1000));
     for millis in 1..=30 {
         let stream = format!("orders-{millis}");
-        let publisher = connect(RedisConfig::new(&url, &stream));
+        let publisher = connect(new_config(&url, &stream));
         assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);
         // Calls fail until this key expires. In most rounds, it does so between two calls of the batch.
         run(&url, &format!("SET {{{stream}}}:ids:older text PX {millis}")).await;
@@ -113,7 +113,7 @@ async fn large_batches_keep_their_order_when_scripts_are_flushed_and_tokens_expi
     let server = private_server_with(&[]);
     let url = server.url();
     for (stream, window) in [("long", DEFAULT_DEDUP_WINDOW), ("short", Duration::from_millis(1))] {
-        let (publisher, sent) = (connect(RedisConfig::new(&url, stream).with_dedup_window(window)), events(5000));
+        let (publisher, sent) = (connect(new_config(&url, stream).with_dedup_window(window)), events(5000));
         for batch in sent.chunks(1000) {
             let (duplicates, ()) = tokio::join!(duplicates(&publisher, batch), run(&url, "SCRIPT FLUSH"));
             assert!(!duplicates.contains(&true));
@@ -131,7 +131,7 @@ async fn entries_keep_their_own_fields_among_different_entries_and_duplicates() 
         event.headers = (0..4).map(|_| (text(), text())).filter(|(name, _)| name.len() == 1).collect();
         event.payload = Payload::raw_json(text());
     }
-    let publisher = connect(RedisConfig::new(&url, "orders"));
+    let publisher = connect(new_config(&url, "orders"));
     let is_early: Vec<bool> = sent.iter().map(|_| rng.u8(..4) == 0).collect();
     let select = |early| sent.iter().zip(&is_early).filter(move |(_, is_early)| **is_early == early).map(|pair| pair.0);
     assert!(!duplicates(&publisher, &select(true).cloned().collect::<Vec<_>>()).await.contains(&true));
@@ -154,7 +154,7 @@ async fn failing_stream_holds_back_only_its_aggregates() {
     let url = server.url();
     run(&url, "SET bad text").await;
     let sent = [event("1", "bad"), event("1", "good"), event("2", "good")];
-    let outcomes = publish(&connect(RedisConfig::new(&url, "{event_type}")), &sent).await;
+    let outcomes = publish(&connect(new_config(&url, "{event_type}")), &sent).await;
     assert_error(outcomes[0].as_ref().unwrap_err(), ErrorKind::Misconfigured, Some("bad"), "WRONGTYPE");
     assert!(outcomes[1].as_ref().unwrap_err().is_deferred());
     assert!(outcomes[2].is_ok(), "{outcomes:?}");
@@ -169,7 +169,7 @@ async fn headers_are_limited_and_cannot_replace_the_payload() {
     sent[0].headers = (0..1000).map(|number| (format!("h{number}"), String::new())).collect();
     sent[0].headers.insert("payload".to_owned(), "forged".to_owned());
     sent[1].headers = (0..1001).map(|number| (format!("h{number}"), String::new())).collect();
-    let outcomes = publish(&connect(RedisConfig::new(&url, "orders")), &sent).await;
+    let outcomes = publish(&connect(new_config(&url, "orders")), &sent).await;
     assert!(outcomes[0].is_ok(), "{outcomes:?}");
     assert_error(outcomes[1].as_ref().unwrap_err(), ErrorKind::Rejected, None, "1001 headers");
     let fields = read_stream(&url, "orders").await.remove(0).fields;

@@ -1,16 +1,23 @@
 //! The subscriber's paging, starting position and checks, and other producers' entries.
 
 use outbox_core::{Origin, Subscriber};
+use outbox_fixtures::publishing::LONG_TIMEOUT;
 use outbox_fixtures::redis::{command, shared_url, unique_name};
 use outbox_redis::{RedisSubscriber, RedisSubscriberConfig};
 use outbox_testkit::subscriber_suite::receive_raw;
+
+fn config(url: &str, stream: &str) -> RedisSubscriberConfig {
+    let mut config = RedisSubscriberConfig::new(url, stream, "test");
+    config.connection.timeout = LONG_TIMEOUT;
+    config
+}
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn batch_spans_pages_of_new_and_pending_entries() {
     let (url, stream) = (shared_url(), unique_name());
     let fill = "for i = 1, 250 do redis.call('XADD', KEYS[1], '*', 'payload', i) end";
     command::<()>(&url, &["EVAL", fill, "1", &stream]).await;
-    let mut subscriber = RedisSubscriber::connect(RedisSubscriberConfig::new(url, stream, "test")).unwrap();
+    let mut subscriber = RedisSubscriber::connect(config(&url, &stream)).unwrap();
     assert_eq!(subscriber.receive(500).await.unwrap().len(), 250);
     let bodies: Vec<_> = receive_raw(&mut subscriber, 1).await.into_iter().map(|message| message.body).collect();
     assert_eq!(bodies, (1..=250).map(|number: i32| number.to_string()).collect::<Vec<_>>());
@@ -23,7 +30,7 @@ async fn start_from_now_skips_only_entries_before_the_first_start() {
         if stream_exists {
             command::<()>(&url, &["XADD", &stream, "*", "payload", "old"]).await;
         }
-        let config = RedisSubscriberConfig::new(&url, &stream, "test").with_start_from_now();
+        let config = config(&url, &stream).with_start_from_now();
         let subscriber = || RedisSubscriber::connect(config.clone()).unwrap();
         assert!(subscriber().receive(9).await.unwrap().is_empty());
         command::<()>(&url, &["XADD", &stream, "*", "payload", "new"]).await;
@@ -36,7 +43,7 @@ async fn list_or_pattern_of_streams_is_reported_unless_it_is_a_key() {
     let url = shared_url();
     for suffix in [",refunds", ".*"] {
         let stream = format!("{}{suffix}", unique_name());
-        let mut subscriber = RedisSubscriber::connect(RedisSubscriberConfig::new(&url, &stream, "test")).unwrap();
+        let mut subscriber = RedisSubscriber::connect(config(&url, &stream)).unwrap();
         let error = subscriber.check_subscription().await.unwrap_err();
         assert!(error.to_string().contains("not a list or a pattern"), "{error}");
         command::<()>(&url, &["XADD", &stream, "*", "payload", "1"]).await;
@@ -49,7 +56,7 @@ async fn foreign_entry_keeps_every_field() {
     let (url, stream) = (shared_url(), unique_name());
     let add = r"redis.call('XADD', KEYS[1], '7-1', 'data', '{}', 'metadata', '\129\0', 'caf\233', 'x')";
     command::<()>(&url, &["EVAL", add, "1", &stream]).await;
-    let mut subscriber = RedisSubscriber::connect(RedisSubscriberConfig::new(url, &stream, "test")).unwrap();
+    let mut subscriber = RedisSubscriber::connect(config(&url, &stream)).unwrap();
     let message = receive_raw(&mut subscriber, 1).await.remove(0);
     assert_eq!(message.headers["data"], "{}");
     assert_eq!(message.headers["caf\u{fffd}"], "x");
