@@ -1,10 +1,10 @@
 //! Events that exceed Kafka's limits, and keys and headers with unusual characters.
 
 use outbox_core::{ErrorKind, Headers, Payload};
-use outbox_kafka::{Compression, KafkaConfig};
+use outbox_kafka::Compression;
 
 use crate::conformance::{Harness, proxied};
-use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, shared_address};
+use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, new_config, publish, shared_address};
 
 /// For each cause of rejection, one event in a batch of 100 is invalid, and the other 99 must be delivered.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -57,7 +57,7 @@ async fn invalid_event_is_rejected_without_affecting_its_batch() {
 async fn arbitrary_keys_and_headers_arrive_unchanged() {
     let address = shared_address();
     let topic = Topic::created(&address).await;
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let publisher = connect(new_config(&address).with_topic(&topic.name));
     let mut batch = events(100);
     let ids_of_aggregates = ["ключ\r\n\0", " ", "%2F%", "😀"].map(str::to_owned);
     let long = "k".repeat(255);

@@ -13,7 +13,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use tokio::sync::OnceCell;
 
-use crate::fixture::{Topic, connect, shared_address};
+use crate::fixture::{Topic, connect, new_config, shared_address};
 
 mod uncompressed {
     outbox_testkit::publisher_suite!(super::none);
@@ -23,7 +23,7 @@ mod lz4 {
     outbox_testkit::publisher_suite!(super::lz4_compression);
 }
 
-/// A timeout that is long enough for a healthy broker on a busy machine but keeps the suite fast.
+/// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
 const SHORT: Duration = Duration::from_millis(1500);
 
 async fn none() -> Option<Harness> {
@@ -41,7 +41,7 @@ pub(crate) async fn proxied(compression: Compression) -> Harness {
     let gateway = Gateway::start(&broker, &proxy.addr().to_string()).await.unwrap();
     proxy.set_upstream(&gateway.address);
     let topic = Topic::created(&broker).await;
-    let config = KafkaConfig::new(proxy.addr().to_string()).with_topic(&topic.name).with_compression(compression);
+    let config = new_config(proxy.addr().to_string()).with_topic(&topic.name).with_compression(compression);
     Harness { topic, proxy, config, gateway, fake: OnceCell::new() }
 }
 
@@ -74,7 +74,7 @@ impl PublisherHarness for Harness {
         let broker = self.fake.get_or_init(|| async { FakeBroker::start().await.unwrap() }).await;
         assert!(broker.create_topic("failing", 1));
         broker.on(ApiKey::Produce, |_| Control::Error(ErrorCode::InvalidRequest));
-        Some(Arc::new(connect(KafkaConfig::new(broker.bootstrap_servers()).with_topic("failing"))))
+        Some(Arc::new(connect(new_config(broker.bootstrap_servers()).with_topic("failing"))))
     }
 
     async fn impatient(&self) -> Arc<dyn Publisher> {
@@ -91,6 +91,7 @@ impl PublisherHarness for Harness {
         cluster.on(ApiKey::Produce, |request| {
             if request.node_id == 1 { Control::Error(ErrorCode::NotEnoughReplicas) } else { Control::Pass }
         });
+        // The client retries this error until `confirm_timeout`, so keep the default.
         Some(Arc::new(connect(KafkaConfig::new(cluster.bootstrap_servers()).with_topic("{event_type}"))))
     }
 

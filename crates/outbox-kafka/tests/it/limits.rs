@@ -1,10 +1,10 @@
 //! Compression and size limits as Apache Kafka enforces them.
 
 use outbox_core::{Envelope, ErrorKind, Payload};
-use outbox_kafka::{Compression, KafkaConfig};
+use outbox_kafka::Compression;
 
 use crate::fixture::java_client::VerifiedTopic;
-use crate::fixture::{connect, error, events, publish, shared_address};
+use crate::fixture::{connect, error, events, new_config, publish, shared_address};
 
 const TOPIC_LIMIT: usize = 50_000;
 
@@ -25,12 +25,12 @@ fn sized_events(count: i64, bytes: usize) -> Vec<Envelope> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn java_client_reads_every_compression_codec() {
+async fn console_consumer_reads_every_compression_codec() {
     let address = shared_address();
     let mut topic = limited_topic(&address);
     let zstd = cfg!(feature = "zstd").then_some(Compression::Zstd);
     for codec in [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4].into_iter().chain(zstd) {
-        let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name).with_compression(codec));
+        let publisher = connect(new_config(&address).with_topic(&topic.name).with_compression(codec));
         let mut batch = events(20);
         batch[0].aggregate_id = "ключ".to_owned();
         batch[0].headers.insert("city".into(), "Zürich".into());
@@ -48,7 +48,7 @@ async fn java_client_reads_every_compression_codec() {
 async fn topic_size_limit_rejects_only_the_oversized_event() {
     let address = shared_address();
     let mut topic = limited_topic(&address);
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let publisher = connect(new_config(&address).with_topic(&topic.name));
     topic.deliver("events that fit only separately", &publisher, sized_events(8, TOPIC_LIMIT / 2)).await;
 
     let mut batch = events(40);
@@ -62,16 +62,16 @@ async fn topic_size_limit_rejects_only_the_oversized_event() {
     topic.expected.extend(batch);
 
     topic.deliver("after the rejection", &publisher, events(5)).await;
-    topic.verify();
+    topic.verify_payloads().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn largest_default_payload_fits_the_default_broker_limit() {
     let address = shared_address();
     let mut topic = VerifiedTopic::create(&address, &[]);
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let publisher = connect(new_config(&address).with_topic(&topic.name));
     topic.deliver("largest payload", &publisher, sized_events(3, (1 << 20) - 1024)).await;
-    topic.verify();
+    topic.verify_payloads().await;
 }
 
 /// Requests must stay under 1 MB, because Azure Event Hubs closes the connection on one above 1,046,528 bytes.

@@ -4,11 +4,10 @@ use krafka::error::ErrorCode;
 use krafka::testing::{ApiKey, Control, FakeBroker};
 use outbox_core::{Envelope, ErrorKind, Outcome, Payload, PublishError, Publisher};
 use outbox_fixtures::kafka::{client, has_topic_config, set_topic_config};
-use outbox_kafka::KafkaConfig;
 use outbox_testkit::services::kafka::create_topic;
 use tokio::task::block_in_place;
 
-use crate::fixture::{PARTITIONS, Topic, connect, error, events, publish, shared_address, until};
+use crate::fixture::{PARTITIONS, Topic, connect, error, events, new_config, publish, shared_address, until};
 
 /// Returns events of one aggregate, with payloads of these sizes.
 fn aggregate_events(sizes: impl IntoIterator<Item = usize>) -> Vec<Envelope> {
@@ -56,7 +55,7 @@ async fn assert_stored(topic: &Topic, expected: &[Envelope]) {
 async fn one_publish_call_delivers_hundreds_of_events_of_one_aggregate() {
     let address = shared_address();
     let (topic, events) = (Topic::created(&address).await, aggregate_events([300; 700]));
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let publisher = connect(new_config(&address).with_topic(&topic.name));
     assert_eq!(prefix(&in_order(&publisher, &events).await), 700);
     assert_stored(&topic, &events).await;
     assert_eq!(publisher.unbatched_topics().await.unwrap(), [""; 0]);
@@ -68,7 +67,7 @@ async fn later_events_do_not_overtake_an_oversized_event() {
     let topic = Topic::bare(&address).await;
     let limit = [("max.message.bytes", "20000")];
     block_in_place(|| create_topic(&address, &topic.name, PARTITIONS.cast_unsigned(), &limit)).unwrap();
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let publisher = connect(new_config(&address).with_topic(&topic.name));
     let events = aggregate_events((0..200).map(|at| if at == 70 { 30_000 } else { 300 }));
     let (done, failure) = drain(&publisher, &events).await;
     assert_eq!((done, failure.unwrap().kind()), (70, ErrorKind::Rejected));
@@ -83,7 +82,7 @@ async fn later_events_do_not_overtake_an_oversized_event() {
 async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowered() {
     let address = shared_address();
     let topic = Topic::created(&address).await;
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let publisher = connect(new_config(&address).with_topic(&topic.name));
     let events = aggregate_events((0..1_500).map(|at| if at == 1_000 { 150_000 } else { 300 }));
     assert_eq!(prefix(&in_order(&publisher, &events[..2]).await), 2);
 
@@ -102,8 +101,7 @@ async fn later_events_do_not_overtake_an_oversized_event_after_the_limit_is_lowe
 async fn ordered_batching_is_disabled_if_topic_size_limit_is_neither_readable_nor_configured() {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
-    let (config, events) =
-        (KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders"), aggregate_events([300; 10]));
+    let (config, events) = (new_config(broker.bootstrap_servers()).with_topic("orders"), aggregate_events([300; 10]));
     let publisher = connect(config.clone());
     assert_eq!(prefix(&in_order(&publisher, &events).await), 1);
     assert!(!publisher.can_batch_in_order(&events[0]));
@@ -119,7 +117,7 @@ async fn only_the_first_event_is_resent_after_an_ordered_batch_is_rejected() {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
     broker.on_times(ApiKey::Produce, 1, |_| Control::Error(ErrorCode::InvalidRecord));
-    let config = KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders").with_topic_max_bytes(1 << 20);
+    let config = new_config(broker.bootstrap_servers()).with_topic("orders").with_topic_max_bytes(1 << 20);
     let outcomes = in_order(&connect(config), &aggregate_events([300; 2_000])).await;
     assert_eq!((prefix(&outcomes), broker.all_records("orders").unwrap().len()), (1, 1));
     assert!(outcomes[1..].iter().all(|outcome| error(outcome).is_deferred()));
@@ -129,7 +127,7 @@ async fn only_the_first_event_is_resent_after_an_ordered_batch_is_rejected() {
 async fn disabling_ordered_batches_sends_one_event_per_aggregate() {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
-    let config = KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders").with_ordered_batches(false);
+    let config = new_config(broker.bootstrap_servers()).with_topic("orders").with_ordered_batches(false);
     for config in [config.clone(), config.with_topic_max_bytes(1 << 20)] {
         let (publisher, events) = (connect(config), aggregate_events([300; 10]));
         assert!(!publisher.can_batch_in_order(&events[0]));
@@ -144,7 +142,7 @@ async fn size_limit_is_refreshed_in_the_background() {
     let address = shared_address();
     let topic = Topic::bare(&address).await;
     block_in_place(|| create_topic(&address, &topic.name, 1, &[("max.message.bytes", "5000")])).unwrap();
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let publisher = connect(new_config(&address).with_topic(&topic.name));
     let events = aggregate_events([3_000; 2]);
     assert_eq!(prefix(&in_order(&publisher, &events).await), 1);
     set_topic_config(&client(&address).await.admin(), &topic.name, "max.message.bytes", "50000").await;

@@ -2,10 +2,11 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use outbox_core::{Envelope, ErrorKind, Publisher};
+use outbox_fixtures::tier::workload;
 use outbox_kafka::KafkaConfig;
 use outbox_testkit::services::kafka::{Kafka, Options};
 use outbox_testkit::services::require;
@@ -17,6 +18,14 @@ const ROUNDS: i64 = 40;
 const EVENTS: usize = 20_000;
 const MAX_KILLS: usize = 3;
 
+/// The state that the sender shares with the test.
+#[derive(Default)]
+struct Progress {
+    confirmed: AtomicUsize,
+    was_killed: AtomicBool,
+    has_failed_since_kill: AtomicBool,
+}
+
 /// Publishes 20,000 events while the broker is killed once, or three times with `--full`. Like the relay, the test
 /// sends an aggregate's next event only after the previous one is acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,23 +35,26 @@ async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
     let second = Duration::from_secs(1);
     let config = KafkaConfig::new(broker.address()).with_topic(&topic.name);
     let publisher = Arc::new(connect(config.with_confirm_timeout(2 * second).with_connect_timeout(second)));
-    let confirmed = Arc::new(AtomicUsize::new(0));
+    let progress = Arc::new(Progress::default());
     let sending = {
-        let (publisher, confirmed) = (Arc::clone(&publisher), Arc::clone(&confirmed));
-        tokio::spawn(async move { send_all(&*publisher, &confirmed).await })
+        let (publisher, progress) = (Arc::clone(&publisher), Arc::clone(&progress));
+        tokio::spawn(async move { send_all(&*publisher, &progress).await })
     };
-    let kills = if std::env::var_os("OUTBOX_TEST_FULL").is_some() { MAX_KILLS } else { 1 };
+    let kills = workload(1, 1, MAX_KILLS);
     let mut kinds = HashSet::new();
     for kill in 1..=kills {
-        until(|| async { confirmed.load(Ordering::Relaxed) >= EVENTS * kill / (MAX_KILLS + 1) }).await;
+        until(|| async { progress.confirmed.load(Ordering::Relaxed) >= EVENTS * kill / (MAX_KILLS + 1) }).await;
         tokio::task::block_in_place(|| broker.kill9()).unwrap();
+        progress.was_killed.store(true, Ordering::Relaxed);
+        until(|| async { progress.has_failed_since_kill.load(Ordering::Relaxed) }).await;
         until(|| async { publisher.check().await.is_err() }).await;
         kinds.insert(publisher.check().await.unwrap_err().kind());
         tokio::task::block_in_place(|| broker.start_again()).unwrap();
     }
     let (sent, failures) = sending.await.unwrap();
     kinds.extend(failures.keys());
-    let transient = [ErrorKind::Unavailable, ErrorKind::Unconfirmed];
+    // A slow broker can leave no time to send the end of a batch, which is then throttled.
+    let transient = [ErrorKind::Unavailable, ErrorKind::Unconfirmed, ErrorKind::Throttled];
     assert!(kinds.iter().all(|kind| transient.contains(kind)), "unexpected kind in {kinds:?}");
     assert!(failures.values().sum::<usize>() > 0, "no publish failed during the kills");
 
@@ -63,12 +75,12 @@ async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
 
 /// Sends one event per aggregate in each round, retrying until all are acknowledged. Returns the round of each event ID
 /// and the number of failures of each kind.
-async fn send_all(
-    publisher: &dyn Publisher,
-    confirmed: &AtomicUsize,
-) -> (HashMap<String, i64>, HashMap<ErrorKind, usize>) {
+async fn send_all(publisher: &dyn Publisher, progress: &Progress) -> (HashMap<String, i64>, HashMap<ErrorKind, usize>) {
     let (mut sent, mut failures) = (HashMap::new(), HashMap::new());
     for round in 1..=ROUNDS {
+        if round == ROUNDS {
+            until(|| async { progress.was_killed.load(Ordering::Relaxed) }).await;
+        }
         let mut remaining: Vec<Envelope> = events(AGGREGATES);
         sent.extend(remaining.iter().map(|event| (event.event_id.to_string(), round)));
         while !remaining.is_empty() {
@@ -77,7 +89,7 @@ async fn send_all(
             for (event, outcome) in remaining.into_iter().zip(outcomes) {
                 match outcome {
                     Ok(_) => {
-                        confirmed.fetch_add(1, Ordering::Relaxed);
+                        progress.confirmed.fetch_add(1, Ordering::Relaxed);
                     }
                     Err(error) => {
                         *failures.entry(error.kind()).or_default() += 1;
@@ -88,7 +100,12 @@ async fn send_all(
             remaining = retries;
             if !remaining.is_empty() {
                 // Like the relay, wait for a successful health check before retrying.
-                until(|| async { publisher.check().await.is_ok() }).await;
+                until(|| async {
+                    let was_killed = progress.was_killed.load(Ordering::Relaxed);
+                    progress.has_failed_since_kill.fetch_or(was_killed, Ordering::Relaxed);
+                    publisher.check().await.is_ok()
+                })
+                .await;
             }
         }
     }

@@ -3,18 +3,18 @@
 use std::time::Duration;
 
 use outbox_fixtures::kafka::{add_partitions, client};
-use outbox_kafka::{KafkaConfig, Partitioner};
+use outbox_kafka::Partitioner;
 use outbox_testkit::services::kafka::{create_topic, record_count};
 use tokio::task::block_in_place;
 
-use crate::fixture::{PARTITIONS, Topic, connect, events, publish, shared_address};
+use crate::fixture::{PARTITIONS, Topic, connect, events, new_config, publish, shared_address};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn new_partition_count_is_used_within_five_seconds() {
     let address = shared_address();
     let check = async |is_recreated: bool| {
         let topic = Topic::created(&address).await;
-        let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+        let publisher = connect(new_config(&address).with_topic(&topic.name));
         assert!(publish(&publisher, &events(60)).await.iter().all(Result::is_ok));
         if is_recreated {
             topic.delete().await;
@@ -39,7 +39,7 @@ async fn new_partition_count_is_used_within_five_seconds() {
 async fn crc32_partitioner_agrees_with_librdkafka() {
     let address = shared_address();
     let topic = Topic::created(&address).await;
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name).with_partitioner(Partitioner::Crc32));
+    let publisher = connect(new_config(&address).with_topic(&topic.name).with_partitioner(Partitioner::Crc32));
     let checksums: [u32; 8] =
         [0xac09_fb15, 0x3500_aaaf, 0x4207_9a39, 0xdc63_0f9a, 0xab64_3f0c, 0x326d_6eb6, 0x456a_5e20, 0xd5d5_43b1];
     assert!(publish(&publisher, &events(8)).await.iter().all(Result::is_ok));
@@ -51,10 +51,10 @@ async fn crc32_partitioner_agrees_with_librdkafka() {
 
 /// Each record is stored in the partition that the Java client would choose for its key.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn default_partitioner_agrees_with_the_java_client() {
+async fn default_partitioner_agrees_with_the_reference_client() {
     let address = shared_address();
     let topic = Topic::created(&address).await;
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let publisher = connect(new_config(&address).with_topic(&topic.name));
     let mut batch = events(300);
     batch[0].aggregate_id = "21".into();
     batch[1].aggregate_id = "abc".into();

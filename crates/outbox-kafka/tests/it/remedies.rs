@@ -2,15 +2,14 @@
 
 use krafka::error::ErrorCode;
 use krafka::testing::{ApiKey, Control, FakeBroker};
-use outbox_kafka::KafkaConfig;
 
-use crate::fixture::{connect, events, publish};
+use crate::fixture::{connect, events, new_config, publish};
 
 async fn report(api: ApiKey, code: ErrorCode) -> String {
     let broker = FakeBroker::start().await.unwrap();
     assert!(broker.create_topic("orders", 1));
     broker.on(api, move |_| Control::Error(code));
-    let publisher = connect(KafkaConfig::new(broker.bootstrap_servers()).with_topic("orders"));
+    let publisher = connect(new_config(broker.bootstrap_servers()).with_topic("orders"));
     publish(&publisher, &events(1)).await.remove(0).unwrap_err().report()
 }
 

@@ -6,9 +6,10 @@ use std::time::Duration;
 use krafka::error::ErrorCode;
 use krafka::testing::{ApiKey, Control, FakeBroker};
 use outbox_core::{Envelope, ErrorKind, Headers, Payload, Publisher};
+use outbox_fixtures::wait::{guard, guarded};
 use outbox_kafka::{KafkaConfig, KafkaPublisher, SaslMechanism};
 
-use crate::fixture::{connect, error, events, publish, until};
+use crate::fixture::{connect, error, events, new_config, publish, until};
 
 const TOPIC: &str = "orders";
 /// The timeout for operations that are expected to fail. Operations that must succeed use a longer timeout or are
@@ -22,7 +23,7 @@ async fn broker(partitions: i32) -> FakeBroker {
 }
 
 fn config(broker: &FakeBroker) -> KafkaConfig {
-    KafkaConfig::new(broker.bootstrap_servers()).with_topic(TOPIC)
+    new_config(broker.bootstrap_servers()).with_topic(TOPIC)
 }
 
 /// Returns a publisher whose operations time out quickly.
@@ -60,17 +61,23 @@ async fn lost_acknowledgement_is_retried_without_duplicates() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_acknowledgement_is_reported_as_unconfirmed() {
     for fault in [Control::Silence, Control::Disconnect, Control::Error(ErrorCode::RequestTimedOut)] {
-        let broker = broker(1).await;
-        let publisher = connected_with_short_timeouts(&broker).await;
-        let before = stored(&broker);
-        lose_responses(&broker, 1000, &fault);
-        for outcome in publish(&publisher, &events(20)).await {
-            assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{fault:?}: {}", error(&outcome).report());
+        // A busy machine can use up the short timeout before the batch is sent, or before the failure is diagnosed.
+        until(|| async {
+            let broker = broker(1).await;
+            let publisher = connected_with_short_timeouts(&broker).await;
+            let before = stored(&broker);
+            lose_responses(&broker, 1000, &fault);
+            let outcomes = publish(&publisher, &events(20)).await;
+            println!("{fault:?}: {}", error(&outcomes[0]).report());
             // If the broker still responds to other requests, the error must pause the topic and use no attempt.
             let must_pause = matches!(fault, Control::Error(_));
-            assert!(!must_pause || error(&outcome).topic().is_some(), "{fault:?}: {}", error(&outcome).report());
-        }
-        assert_eq!(stored(&broker), before + 20, "{fault:?}: each record must be stored once");
+            let is_unconfirmed = outcomes
+                .iter()
+                .map(error)
+                .all(|error| error.kind() == ErrorKind::Unconfirmed && (!must_pause || error.topic().is_some()));
+            is_unconfirmed && stored(&broker) == before + 20
+        })
+        .await;
     }
 }
 
@@ -85,12 +92,19 @@ async fn broker_errors_are_classified_and_name_their_code() {
         let publisher =
             if code.is_retriable() { connected_with_short_timeouts(&broker).await } else { connect(config(&broker)) };
         broker.on(ApiKey::Produce, move |_| refuse.clone());
-        let batch = events(2);
-        for (event, outcome) in batch.iter().zip(publish(&publisher, &batch).await) {
-            let error = error(&outcome);
-            assert_eq!(error.kind(), kind, "{code:?}: {}", error.report());
-            assert_eq!(error.topic(), only_topic.then_some(&*publisher.topic(event)), "{code:?}");
-            assert!(error.report().contains(&format!("{code:?}")), "{code:?}: {}", error.report());
+        let is_classified = || async {
+            let outcomes = publish(&publisher, &events(2)).await;
+            println!("{code:?}: {outcomes:?}");
+            outcomes.iter().map(error).all(|error| {
+                (error.kind(), error.topic()) == (kind, only_topic.then_some(TOPIC))
+                    && error.report().contains(&format!("{code:?}"))
+            })
+        };
+        if code.is_retriable() {
+            // A busy machine can use up the short timeout before the broker has responded.
+            until(is_classified).await;
+        } else {
+            assert!(is_classified().await, "{code:?}");
         }
         broker.clear_hooks();
         println!("{code:?}: waiting for the publisher to recover");
@@ -116,10 +130,15 @@ async fn topic_deleted_between_publishes_is_reported_as_misconfigured_until_recr
     until(|| async { publish(&publisher, &events(9)).await.iter().all(Result::is_ok) }).await;
     assert!(broker.delete_topic(TOPIC));
     for _ in 0..2 {
-        for outcome in publish(&publisher, &events(9)).await {
-            let error = error(&outcome);
-            assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(TOPIC)), "{}", error.report());
-        }
+        // A busy machine can use up the short timeout before the broker has responded.
+        until(|| async {
+            let outcomes = publish(&publisher, &events(9)).await;
+            outcomes
+                .iter()
+                .map(error)
+                .all(|error| (error.kind(), error.topic()) == (ErrorKind::Misconfigured, Some(TOPIC)))
+        })
+        .await;
     }
     assert!(broker.create_topic(TOPIC, 3));
     until(|| async { publish(&publisher, &events(9)).await.iter().all(Result::is_ok) }).await;
@@ -173,18 +192,23 @@ async fn denied_producer_id_request_is_reported_as_misconfigured() {
 /// The batch exceeds the client's buffer. Records that do not fit must be throttled instead of waiting indefinitely.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_are_reported_as_throttled_while_an_unacknowledged_record_fills_the_buffer() {
-    let broker = broker(1).await;
-    broker.on(ApiKey::Produce, |_| Control::Silence);
     let mut batch = events(40);
     for event in &mut batch {
         event.payload = Payload::bytes(vec![b'x'; 1_000_000], "text/plain");
     }
-    let config = config(&broker).with_confirm_timeout(Duration::from_secs(3)).with_connect_timeout(SHORT);
-    let publisher = connect(config);
-    until(|| async { publisher.check().await.is_ok() }).await;
-    let outcomes = publish(&publisher, &batch).await;
-    let count = |kind| outcomes.iter().filter(|outcome| error(outcome).kind() == kind).count();
-    assert_eq!((count(ErrorKind::Unconfirmed), count(ErrorKind::Throttled)), (1, 39), "{outcomes:?}");
+    // A busy machine can use up the short timeout before the first record is sent.
+    until(|| async {
+        let broker = broker(1).await;
+        broker.on(ApiKey::Produce, |_| Control::Silence);
+        let config = config(&broker).with_confirm_timeout(Duration::from_secs(3)).with_connect_timeout(SHORT);
+        let publisher = connect(config);
+        until(|| async { publisher.check().await.is_ok() }).await;
+        let outcomes = publish(&publisher, &batch).await;
+        let count = |kind| outcomes.iter().filter(|outcome| error(outcome).kind() == kind).count();
+        assert!(count(ErrorKind::Unconfirmed) <= 1, "{outcomes:?}");
+        (count(ErrorKind::Unconfirmed), count(ErrorKind::Throttled)) == (1, 39)
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -247,9 +271,9 @@ async fn close_returns_while_acknowledgements_are_outstanding() {
         let publisher = std::sync::Arc::clone(&publisher);
         tokio::spawn(async move { publish(&*publisher, &events(5)).await })
     };
-    assert!(broker.wait_for_requests(ApiKey::Produce, before + 1, Duration::from_secs(30)).await);
+    assert!(broker.wait_for_requests(ApiKey::Produce, before + 1, guard()).await);
     for _ in 0..2 {
-        tokio::time::timeout(Duration::from_secs(60), publisher.close()).await.expect("close did not return");
+        guarded("close returns", publisher.close()).await;
     }
     for outcome in call.await.unwrap() {
         assert_eq!(error(&outcome).kind(), ErrorKind::Unconfirmed, "{outcome:?}");

@@ -13,7 +13,7 @@ use outbox_testkit::services::require;
 use tempfile::TempDir;
 
 use crate::fixture::java_client::VerifiedTopic;
-use crate::fixture::{connect, error, events, publish, until};
+use crate::fixture::{connect, error, events, new_config, publish, until};
 
 const USER: &str = "relay";
 pub(crate) const PASSWORD: &str = "hunter2";
@@ -32,11 +32,13 @@ async fn publisher_works_with_tls_sasl_and_write_only_acls_on_private_broker() {
     denied_topic_does_not_block_others(&broker, &mut topic).await;
     provisioning_names_the_missing_acl(&broker, &topic.name).await;
     revoked_acl_is_recoverable(&broker, &mut topic).await;
-    topic.verify();
+    topic.verify_payloads().await;
+    #[cfg(feature = "subscriber")]
+    Box::pin(crate::subscriber_faults::missing_read_permission_is_reported(&broker)).await;
 }
 
 async fn mutual_tls(broker: &SecuredBroker, topic: &mut VerifiedTopic) {
-    let untrusting = KafkaConfig::new(broker.server.tls_address()).with_topic(&topic.name).with_tls();
+    let untrusting = new_config(broker.server.tls_address()).with_topic(&topic.name).with_tls();
     let anonymous = untrusting.clone().with_ca_file(broker.ca_file());
     let issued_by = |authority: &Authority| {
         let Identity { cert_pem, key_pem } = authority.issue(USER, Validity::Valid);
@@ -150,7 +152,7 @@ impl SecuredBroker {
     }
 
     pub(crate) fn login(&self, mechanism: SaslMechanism, password: &str) -> KafkaConfig {
-        KafkaConfig::new(self.server.sasl_address()).with_ca_file(self.ca_file()).with_sasl(mechanism, USER, password)
+        new_config(self.server.sasl_address()).with_ca_file(self.ca_file()).with_sasl(mechanism, USER, password)
     }
 
     pub(crate) async fn grant_write(&self, topic: &str) {

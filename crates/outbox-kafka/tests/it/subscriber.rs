@@ -5,11 +5,11 @@ use krafka::Record;
 use outbox_core::wire::NULL_BODY_HEADER;
 use outbox_core::{Origin, Payload, Subscriber};
 use outbox_fixtures::kafka::{add_partitions, client};
-use outbox_kafka::{KafkaConfig, KafkaSubscriber, KafkaSubscriberConfig};
+use outbox_kafka::{KafkaSubscriber, KafkaSubscriberConfig};
 use outbox_testkit::services::kafka::record_count;
 use outbox_testkit::subscriber_suite::receive_raw;
 
-use crate::fixture::{PARTITIONS, Topic, connect, events, publish, shared_address};
+use crate::fixture::{PARTITIONS, Topic, connect, events, new_config, publish, shared_address};
 
 async fn send(address: &str, topic: &str, partition: i32, body: &str) {
     let client = client(address).await;
@@ -25,7 +25,9 @@ async fn start_from_now_loses_nothing_after_a_restart_or_in_an_added_partition()
     let address = shared_address();
     let topic = Topic::created(&address).await.name;
     send(&address, &topic, 0, "old").await;
-    let config = KafkaSubscriberConfig::new(&address, &topic, &topic).with_start_from_now();
+    let config = KafkaSubscriberConfig::new(&address, &topic, &topic)
+        .with_connection(new_config(&address))
+        .with_start_from_now();
     let mut first = KafkaSubscriber::connect(config.clone()).unwrap();
     assert!(first.receive(9).await.unwrap().is_empty());
     first.close().await;
@@ -57,7 +59,7 @@ async fn foreign_record_arrives_whole_and_only_a_tombstone_is_published_as_null(
         record.headers = vec![("count".to_owned(), Some(long.clone())), ("app:version".to_owned(), Some("\0".into()))];
         let _stored = Box::pin(producer.send(record)).await.unwrap();
     }
-    let config = KafkaSubscriberConfig::new(&address, &topic.name, &topic.name);
+    let config = KafkaSubscriberConfig::new(&address, &topic.name, &topic.name).with_connection(new_config(&address));
     let messages = receive_raw(&mut KafkaSubscriber::connect(config).unwrap(), 2).await;
     assert_eq!(messages[0].binary_headers["count"], long);
     assert_eq!(messages[0].headers["app:version"], "\0");
@@ -65,7 +67,7 @@ async fn foreign_record_arrives_whole_and_only_a_tombstone_is_published_as_null(
     assert_eq!(messages[1].origin, Origin::new(&topic.name, "0:1").with_key(Some(long)));
 
     let target = Topic::created(&address).await;
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&target.name));
+    let publisher = connect(new_config(&address).with_topic(&target.name));
     for message in messages {
         let mut event = events(1).remove(0).with_payload(Payload::bytes(message.body, "application/octet-stream"));
         event.aggregate_id = "200".to_owned();

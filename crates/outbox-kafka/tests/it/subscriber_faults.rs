@@ -6,9 +6,8 @@ use outbox_kafka::{KafkaSubscriber, KafkaSubscriberConfig, SaslMechanism};
 use crate::fixture::Topic;
 use crate::security::{PASSWORD, SecuredBroker};
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn missing_read_permission_is_reported_on_private_broker() {
-    let broker = SecuredBroker::start().await;
+/// A scenario of the `security` test, whose broker it shares.
+pub(crate) async fn missing_read_permission_is_reported(broker: &SecuredBroker) {
     let topic = Topic::created(&broker.server.address()).await.name;
     // `Write` implies `Describe`.
     broker.grant_write(&topic).await;

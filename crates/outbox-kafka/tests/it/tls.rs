@@ -14,7 +14,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
 
-use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, until};
+use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, new_config, publish, until};
 
 /// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -67,7 +67,7 @@ impl TlsBroker {
     }
 
     fn config(&self) -> KafkaConfig {
-        KafkaConfig::new(&self.address).with_topic(&self.topic.name).with_tls()
+        new_config(&self.address).with_topic(&self.topic.name).with_tls()
     }
 
     fn trusting(&self, authority: &Authority) -> KafkaConfig {

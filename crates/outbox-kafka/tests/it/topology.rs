@@ -3,9 +3,8 @@
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
-use outbox_kafka::KafkaConfig;
 
-use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, publish, shared_address, until};
+use crate::fixture::{Topic, arrived_ids, connect, error, events, ids, new_config, publish, shared_address, until};
 
 /// A timeout longer than the test, so a call that returns cannot have waited for it.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -16,7 +15,7 @@ async fn missing_topic_fails_only_its_events_until_created() {
     let address = shared_address();
     let existing = Topic::created(&address).await;
     let missing = Topic::bare(&address).await;
-    let config = KafkaConfig::new(&address).with_topic("{header:topic}");
+    let config = new_config(&address).with_topic("{header:topic}");
     let publisher = connect(config.with_confirm_timeout(HOUR).with_connect_timeout(HOUR));
     let mut batch = events(100);
     for (number, event) in batch.iter_mut().enumerate() {
@@ -51,7 +50,7 @@ async fn missing_topic_fails_only_its_events_until_created() {
 async fn deleted_topic_is_reported_as_misconfigured_until_recreated() {
     let address = shared_address();
     let topic = Topic::created(&address).await;
-    let publisher = connect(KafkaConfig::new(&address).with_topic(&topic.name));
+    let publisher = connect(new_config(&address).with_topic(&topic.name));
     assert!(publish(&publisher, &events(3)).await.iter().all(Result::is_ok));
     topic.delete().await;
     let missing = (ErrorKind::Misconfigured, Some(topic.name.as_str()));
