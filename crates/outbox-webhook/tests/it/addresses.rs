@@ -1,10 +1,15 @@
 //! Address restrictions, DNS failures and proxy environment variables.
 
+use std::time::Duration;
+
 use outbox_core::{ErrorKind, Publisher};
 use outbox_webhook::{PlainHttp, PrivateAddresses, WebhookPublisher};
 
 use crate::fixture::receiver::Receiver;
 use crate::fixture::{config, event, events, kinds, publish, publish_one};
+
+/// Ends a lookup that must fail, on a machine whose name server does not respond.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// With `private_addresses = "refuse"`, a hostname that resolves to loopback fails before any connection is opened.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -31,6 +36,7 @@ async fn alternative_ip_notations_do_not_bypass_the_address_policy() {
     let receiver = Receiver::start().await;
     for host in ["2130706433", "0x7f000001", "127.1", "0177.0.0.1", "0", "localhost.", "[::ffff:127.0.0.1]", "[::]"] {
         let config = config(format!("http://{host}:{}/", receiver.addr.port()))
+            .with_connect_timeout(LOOKUP_TIMEOUT)
             .with_plain_http(PlainHttp::Anywhere)
             .with_private_addresses(PrivateAddresses::Refuse);
         // Each host must fail validation, the address check or DNS resolution.
@@ -44,7 +50,9 @@ async fn alternative_ip_notations_do_not_bypass_the_address_policy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unresolvable_hostname_is_reported_as_unavailable_with_the_cause() {
-    let publisher = WebhookPublisher::connect(config("https://no-such-host.invalid/")).unwrap();
+    let publisher =
+        WebhookPublisher::connect(config("https://no-such-host.invalid/").with_connect_timeout(LOOKUP_TIMEOUT))
+            .unwrap();
     let error = publish_one(&publisher, &event(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.report().contains("no-such-host.invalid"), "{}", error.report());

@@ -10,18 +10,21 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
 use outbox_webhook::{DEFAULT_MAX_IN_FLIGHT, WebhookConfig, WebhookPublisher};
 
+use crate::fixture::config;
 use crate::fixture::receiver::{Receiver, Reply, SECRET};
 
 mod http {
     outbox_testkit::publisher_suite!(super::plain);
 }
 
-mod https {
-    outbox_testkit::publisher_suite!(super::encrypted);
+mod slow {
+    mod https {
+        outbox_testkit::publisher_suite!(crate::conformance::encrypted);
+    }
 }
 
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
-/// A timeout that is long enough for a healthy endpoint on a busy machine but keeps the suite fast.
+/// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
 const SHORT: Duration = Duration::from_millis(2500);
 const AUTHORIZATION: &str = "Bearer token-that-must-not-be-shown";
 const SECRET_PATH: &str = "path-that-must-not-be-shown";
@@ -51,7 +54,7 @@ impl Harness {
         receiver.respond_with(default_reply);
         let scheme = if ca.is_some() { "https" } else { "http" };
         let url = format!("{scheme}://localhost:{}/{SECRET_PATH}?{SECRET_PATH}", proxy.addr().port());
-        let mut config = WebhookConfig::new(url, SECRET)
+        let mut config = config(url)
             .with_authorization(AUTHORIZATION)
             .with_header("x-api-key", AUTHORIZATION)
             .with_max_message_bytes(MAX_MESSAGE_BYTES);
@@ -61,8 +64,9 @@ impl Harness {
         Self { receiver, proxy, config, ca }
     }
 
+    /// No fault holds a connection attempt, so only requests need a short timeout.
     fn short_timeouts(&self) -> WebhookConfig {
-        self.config.clone().with_request_timeout(SHORT).with_connect_timeout(SHORT)
+        self.config.clone().with_request_timeout(SHORT)
     }
 
     async fn heal(&self) {

@@ -3,12 +3,13 @@
 use std::time::{Duration, Instant};
 
 use outbox_core::{ErrorKind, PublishError, Publisher};
+use outbox_fixtures::publishing::{LONG_TIMEOUT, until};
 use outbox_webhook::WebhookPublisher;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use crate::fixture::receiver::{Receiver, Reply};
-use crate::fixture::{config, event, events, id, kinds, publish, publish_one, publisher};
+use crate::fixture::{config, event, events, id, kinds, publish, publish_one, publisher, stop_clock};
 
 async fn error_for_reply(reply: Reply) -> (PublishError, WebhookPublisher) {
     let receiver = Receiver::start().await;
@@ -60,8 +61,9 @@ async fn redirect_is_not_followed() {
     assert_eq!(elsewhere.connections(), 0);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn response_body_in_error_is_sanitized_and_truncated() {
+    let _stopped = stop_clock();
     let (error, _) = error_for_reply(Reply::text(422, "total must\r\nbe positive\u{7}")).await;
     let report = error.report();
     assert!(report.ends_with("returned 422 Unprocessable Entity: \"total must be positive\""), "{report}");
@@ -87,20 +89,19 @@ async fn retry_after_is_honoured() {
 
         // Use a short delay to verify that publishing resumes.
         let receiver = Receiver::start().await;
-        receiver.respond_to_all(Reply::with(status, "retry-after", "2"));
+        receiver.respond_to_all(Reply::with(status, "retry-after", "1"));
         let publisher = WebhookPublisher::connect(config(receiver.url("/"))).unwrap();
         let started = Instant::now();
         assert_eq!(publish_one(&publisher, &event(1)).await.unwrap_err().kind(), ErrorKind::Throttled);
         receiver.respond_to_all(Reply::status(204));
         let kept = event(51);
-        let mut tries = tokio::time::interval(Duration::from_millis(20));
-        while let Err(error) = publish_one(&publisher, &kept).await {
-            assert_eq!(error.kind(), ErrorKind::Throttled);
-            assert!(started.elapsed() < Duration::from_secs(60), "the pause never ended");
-            tries.tick().await;
-        }
+        until(|| async {
+            let outcome = publish_one(&publisher, &kept).await;
+            outcome.inspect_err(|error| assert_eq!(error.kind(), ErrorKind::Throttled)).is_ok()
+        })
+        .await;
         let waited = started.elapsed();
-        assert!(waited >= Duration::from_secs(2), "{waited:?}");
+        assert!(waited >= Duration::from_secs(1), "{waited:?}");
         assert_eq!(receiver.ids()[1..], [id(&kept)]);
         publisher.check().await.unwrap();
     }
@@ -140,7 +141,10 @@ async fn status_404_with_a_url_template_affects_only_the_failing_url() {
 }
 
 /// Starts a server that responds to one request with raw bytes, and returns a publisher for it.
-async fn raw_endpoint(response: &'static [u8]) -> (WebhookPublisher, tokio::task::JoinHandle<()>) {
+async fn raw_endpoint(
+    response: &'static [u8],
+    request_timeout: Duration,
+) -> (WebhookPublisher, tokio::task::JoinHandle<()>) {
     let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
     let url = format!("http://{}/", listener.local_addr().unwrap());
     let serve = tokio::spawn(async move {
@@ -153,7 +157,7 @@ async fn raw_endpoint(response: &'static [u8]) -> (WebhookPublisher, tokio::task
         // Keep the connection open until the publisher closes it, so that the outcome cannot depend on end of file.
         let _ = stream.read_buf(&mut request).await;
     });
-    (publisher(url), serve)
+    (WebhookPublisher::connect(config(url).with_request_timeout(request_timeout)).unwrap(), serve)
 }
 
 /// Simulates a wrong port: the server sends another protocol's greeting, or closes the connection on unknown input.
@@ -190,10 +194,11 @@ async fn examine_method_detects_that_the_endpoint_is_not_an_http_server() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_determines_outcome_despite_incomplete_body() {
-    let (succeeding, _serve) = raw_endpoint(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\npart").await;
+    let (succeeding, _serve) = raw_endpoint(b"HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\npart", LONG_TIMEOUT).await;
     publish_one(&succeeding, &event(1)).await.unwrap();
     let (bad, _serve) =
-        raw_endpoint(b"HTTP/1.1 400 Bad Request\r\ntransfer-encoding: chunked\r\n\r\n4\r\npart\r\n").await;
+        raw_endpoint(b"HTTP/1.1 400 Bad Request\r\ntransfer-encoding: chunked\r\n\r\n4\r\npart\r\n", LONG_TIMEOUT)
+            .await;
     let error = publish_one(&bad, &event(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Failed);
     assert!(error.report().ends_with("\"part\""), "{}", error.report());
@@ -201,19 +206,22 @@ async fn status_determines_outcome_despite_incomplete_body() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn malformed_or_truncated_response_is_reported_as_unconfirmed() {
-    for malformed in [
-        b"SSH-2.0-OpenSSH_9.2\r\n".as_slice(),
-        b"HTTP/1.1 2",
-        b"HTTP/1.1 abc OK\r\n\r\n",
-        b"HTTP/1.1 200 OK\r\nno colon\r\n\r\n",
-        b"\x15\x03\x01\x00\x02\x02\x46",
-        b"\r\n\r\n",
+    // Only the timeout ends the wait for the rest of a truncated response.
+    let short = Duration::from_millis(300);
+    for (malformed, request_timeout) in [
+        (b"SSH-2.0-OpenSSH_9.2\r\n".as_slice(), LONG_TIMEOUT),
+        (b"HTTP/1.1 2".as_slice(), short),
+        (b"HTTP/1.1 abc OK\r\n\r\n".as_slice(), LONG_TIMEOUT),
+        (b"HTTP/1.1 200 OK\r\nno colon\r\n\r\n".as_slice(), LONG_TIMEOUT),
+        (b"\x15\x03\x01\x00\x02\x02\x46".as_slice(), short),
+        (b"\r\n\r\n".as_slice(), short),
     ] {
-        let (publisher, serve) = raw_endpoint(malformed).await;
+        let (publisher, serve) = raw_endpoint(malformed, request_timeout).await;
         let error = publish_one(&publisher, &event(1)).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Unconfirmed, "{}", error.report());
         serve.abort();
     }
-    let (publisher, _serve) = raw_endpoint(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n").await;
+    let (publisher, _serve) =
+        raw_endpoint(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n", LONG_TIMEOUT).await;
     publish_one(&publisher, &event(1)).await.unwrap();
 }

@@ -10,7 +10,7 @@ use outbox_webhook::{WebhookConfig, WebhookPublisher};
 use tempfile::TempDir;
 
 use crate::fixture::receiver::{Receiver, SECRET};
-use crate::fixture::{config, event, events, publish, publish_one};
+use crate::fixture::{config, event, events, publish, publish_one, stop_clock};
 
 /// A timeout longer than the test, so a call that returns cannot have timed out.
 const HOUR: Duration = Duration::from_secs(3600);
@@ -86,8 +86,9 @@ async fn reject_expired_server_certificate() {
 
 /// With TLS 1.3, the client learns of a rejected certificate only after its handshake. It must not send an event before
 /// then.
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn mutual_tls_requires_valid_client_certificate() {
+    let _stopped = stop_clock();
     let (authority, clients, files) = (Authority::new(), Authority::new(), Files::new());
     let receiver = Receiver::start_tls(&authority.issue("localhost", Validity::Valid), Some(&clients)).await;
     let ca = files.write("ca.pem", &authority.pem());

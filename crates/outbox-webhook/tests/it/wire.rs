@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
 
 use crate::fixture::receiver::{Receiver, SECRET};
-use crate::fixture::{config, event, publish_one, publisher};
+use crate::fixture::{config, event, publish_one, publisher, stop_clock};
 
 const OTHER_SECRET: &str = "whsec_C2FVsBQIhrscChlQIMV+b5sSYspob7oD";
 
@@ -95,8 +95,9 @@ async fn unsigned_request_has_id_but_no_signature() {
     assert!(headers.contains_key("webhook-id") && !headers.contains_key("webhook-signature"));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test]
 async fn connections_are_reused() {
+    let _stopped = stop_clock();
     let receiver = Receiver::start().await;
     let publisher = publisher(receiver.url("/"));
     for number in 1..=20 {
