@@ -1,11 +1,13 @@
 //! ACL logins, permissions and TLS.
 
 use outbox_core::{ErrorKind, Publisher};
-use outbox_fixtures::redis::private_server;
+use outbox_fixtures::redis::{private_server, private_server_with};
 use outbox_testkit::certificates::{Authority, Validity};
 use outbox_testkit::services::redis::{Options, Tls};
 
-use crate::fixture::{assert_error, assert_refused, connect, duplicates, events, ids, new_config, run, stored_ids};
+use crate::fixture::{
+    assert_error, assert_refused, connect, duplicates, events, ids, new_config, publish, run, stored_ids,
+};
 
 /// The permissions that `docs/brokers/redis.md` lists.
 const RULES: &str = "~events:* ~{events:* +eval +evalsha +xadd +xlen +sadd +smismember +pttl +pexpire +rename +unlink \
