@@ -46,7 +46,7 @@ fn deployment_configs_are_valid_with_generated_secrets() {
     let places = [
         ("systemd/outbox.toml", "/run/credentials/outbox-relay.service", "systemd/outbox-relay.service"),
         ("docker/outbox.toml", "/run/secrets", "docker/compose.yaml"),
-        ("kubernetes/outbox.toml", "/run/secrets/outbox", "kubernetes/deployment.yaml"),
+        ("kubernetes/config/outbox.toml", "/run/secrets/outbox", "kubernetes/deployment.yaml"),
     ];
     for (config, place, beside) in places {
         let config = text(config);

@@ -43,10 +43,10 @@ fn helm_chart_renders_the_plain_manifests_and_passes_schema_validation() {
         golden::check(deploy(place).join(name), &format!("{}\n", manifest.trim_end()));
     }
 
-    let config = "config=../kubernetes/outbox.toml";
+    let config = "config=../kubernetes/config/outbox.toml";
     let full = stdout_of(&mut helm(&["template", "orders", ".", "--set-file", config, "--set", ALL_VALUES]));
     let kept = full.lines().find_map(|line| line.strip_prefix("  outbox.toml: ")).unwrap();
-    assert_eq!(serde_json::from_str::<String>(kept).unwrap(), text("kubernetes/outbox.toml"));
+    assert_eq!(serde_json::from_str::<String>(kept).unwrap(), text("kubernetes/config/outbox.toml"));
     let (_, mounted) = full.split_once("configMap: { name: ").unwrap();
     let mounted = mounted.split(',').next().unwrap();
     assert!(mounted.starts_with("orders-") && full.contains(&format!("  name: {mounted}\n")), "{full}");
