@@ -198,6 +198,7 @@ async fn password_callback_is_called_again_after_the_server_rejects_the_cached_p
 
     *token.lock().unwrap() = "second-token";
     // A rejection evicts only a password that has been cached for a second. Otherwise it stays for a minute.
+    // tidy: the second is a minimum, which a slow machine also exceeds
     tokio::time::sleep(Duration::from_secs(1)).await;
     config("dbname=postgres").connect().await.unwrap();
 }
