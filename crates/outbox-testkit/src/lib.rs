@@ -73,4 +73,5 @@ pub mod publisher_suite;
 pub mod round_trip;
 pub mod store_suite;
 pub mod subscriber_suite;
+mod tier;
 pub use outbox_services as services;

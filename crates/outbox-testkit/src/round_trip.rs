@@ -140,7 +140,7 @@ fn is_same_payload(sent: &Payload, received: &Bytes) -> bool {
 #[doc(alias = "check_round_trips")]
 pub fn events_come_back(pass: impl Fn(&Format, &Envelope) -> Option<Result<Received, Unreadable>>) {
     for format in formats() {
-        let mut runner = TestRunner::new(config());
+        let mut runner = TestRunner::new(config(CASES));
         let mut passed = std::cell::Cell::new(0);
         let checked = runner.run(&event(), |mut event| {
             let is_cloud_event = matches!(format, Format::CloudEvents(_));
@@ -187,15 +187,16 @@ pub fn foreign_messages_do_no_harm(read: impl Fn(&Format, Vec<(String, Vec<u8>)>
     ];
     let messages = (headers, body);
     for format in FORMATS.iter().filter_map(|name| name.parse().ok()) {
-        let checked = TestRunner::new(config()).run(&messages, |(headers, body)| {
-            read(&format, headers, body.into());
-            Ok(())
-        });
+        let checked =
+            TestRunner::new(config(crate::tier::workload(60, 150, CASES))).run(&messages, |(headers, body)| {
+                read(&format, headers, body.into());
+                Ok(())
+            });
         checked.unwrap_or_else(|error| panic!("{}: {error}", format.as_str()));
     }
 }
 
 /// Disables regression files. The minimal failing case is printed instead; add it to the adapter's own tests.
-fn config() -> Config {
-    Config { cases: CASES, failure_persistence: None, ..Config::default() }
+fn config(cases: u32) -> Config {
+    Config { cases, failure_persistence: None, ..Config::default() }
 }

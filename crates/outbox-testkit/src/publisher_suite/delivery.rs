@@ -8,6 +8,7 @@ use super::{
     Fault, PublisherHarness, arrived_ids, event, events, fill, ids, kinds, not_claimed, partly_not_claimed, publish,
     publish_all, publish_all_despite_throttling, sorted,
 };
+use crate::tier::workload;
 
 /// Every event arrives once, with its ID, payload and headers unchanged.
 #[doc(alias = "delivers_id_payload_and_headers_unchanged")]
@@ -74,8 +75,8 @@ pub async fn an_empty_batch_does_no_io(harness: &dyn PublisherHarness) {
 #[doc(alias = "batch_exceeding_broker_limits_is_split")]
 pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
-    let mut batch = events(2500);
-    for event in batch.iter_mut().step_by(50) {
+    let mut batch = events(workload(300, 1_100, 2_500));
+    for event in batch.iter_mut().step_by(workload(15, 25, 50)) {
         event.payload = Payload::bytes(vec![b'x'; 60_000], "text/plain");
     }
     publish_all_despite_throttling(&*publisher, &batch).await;
@@ -150,7 +151,7 @@ pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness
 #[doc(alias = "concurrent_publishes_deliver_every_event")]
 pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
-    let batches: Vec<_> = (0..40).map(|call| events(if call % 10 == 0 { 120 } else { 3 })).collect();
+    let batches: Vec<_> = (0..workload(10, 20, 40)).map(|call| events(if call % 10 == 0 { 120 } else { 3 })).collect();
     let mut calls = tokio::task::JoinSet::new();
     for batch in batches.clone() {
         let publisher = std::sync::Arc::clone(&publisher);

@@ -8,6 +8,7 @@ use super::{
     assert_delivered, event, events, ids, is_transient, not_claimed, partly_not_claimed, publish, publish_all,
     publish_until_confirmed, sorted,
 };
+use crate::tier::workload;
 
 /// If the broker is unavailable from the start, nothing is sent, and both `publish` and `check` fail as `Unavailable`.
 #[doc(alias = "unreachable_broker_returns_unavailable")]
@@ -171,7 +172,7 @@ pub async fn it_recovers_without_being_rebuilt(harness: &dyn PublisherHarness) {
             outcome.expect_err("no event can be acknowledged during the fault");
         }
         harness.set_fault(Fault::None).await;
-        let after = events(20);
+        let after = events(workload(5, 10, 20));
         for event in &after {
             publish_until_confirmed(&*publisher, event).await;
         }

@@ -8,6 +8,7 @@ use super::{
     Fault, PATIENCE, PublisherHarness, arrived_ids, assert_all, assert_delivered, events, partly_not_claimed, publish,
     publish_all, publish_all_despite_throttling,
 };
+use crate::tier::workload;
 
 /// The publisher declares its documented capabilities, and `check` succeeds against a healthy broker.
 #[doc(alias = "declared_capabilities_match_documentation")]
@@ -23,7 +24,7 @@ pub async fn capabilities_are_as_claimed(harness: &dyn PublisherHarness) {
 pub async fn a_dropped_call_does_no_harm(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     for polls in 0..8 {
-        let batch = events(150);
+        let batch = events(workload(25, 50, 150));
         let mut call = Box::pin(publisher.publish(&batch));
         for _ in 0..polls {
             if poll_once(call.as_mut()).await {
@@ -33,7 +34,7 @@ pub async fn a_dropped_call_does_no_harm(harness: &dyn PublisherHarness) {
         }
         drop(call);
     }
-    let kept = events(200);
+    let kept = events(workload(50, 100, 200));
     publish_all_despite_throttling(&*publisher, &kept).await;
     assert_delivered(harness, &kept).await;
 }
@@ -65,7 +66,7 @@ pub async fn a_closed_publisher_is_unavailable(harness: &dyn PublisherHarness) {
 pub async fn close_flushes(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     publish_all(&*publisher, &events(1)).await;
-    let batch = events(500);
+    let batch = events(workload(100, 250, 500));
     let call = {
         let (publisher, batch) = (Arc::clone(&publisher), batch.clone());
         tokio::spawn(async move { publish(&*publisher, &batch).await })

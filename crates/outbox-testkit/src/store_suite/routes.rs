@@ -9,9 +9,7 @@ use outbox_core::{
 
 use super::reading::{read_keys, sweep_all};
 use super::{LEASE, StoreHarness, event_ids, forward, open, read, read_all, settle};
-
-/// More rows than a filtered lane scans in one read.
-const BACKLOG: usize = 300_000;
+use crate::tier::workload;
 
 pub(super) fn filter(aggregate_types: &[&str], event_types: &[&str]) -> Filter {
     let filter = Filter::default().aggregate_types(aggregate_types.iter().copied()).expect("valid patterns");
@@ -126,9 +124,11 @@ pub async fn a_late_commit_is_read_by_its_own_route_in_order(harness: &dyn Store
 /// A lane skips other routes' backlog in a few reads, and does not scan it again.
 #[doc(alias = "backlog_of_other_routes_is_scanned_once")]
 pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
+    // A filtered lane of the PostgreSQL store scans 100,000 rows in its first read.
+    let backlog = workload(3_000, 110_000, 300_000);
     let routes = two_routes();
     let first = harness.insert(vec![new_event("cart", "a", "filled")]).await;
-    harness.insert((0..BACKLOG).map(|number| new_event("order", &number.to_string(), "order.placed")).collect()).await;
+    harness.insert((0..backlog).map(|number| new_event("order", &number.to_string(), "order.placed")).collect()).await;
     let last = harness.insert(vec![new_event("cart", "a", "emptied"), new_event("order", "b", "changed")]).await;
     let end = harness.remaining().await.last().expect("the outbox is not empty").id;
     let (store, mut carts) = reader(harness, &routes, "carts").await;
@@ -145,7 +145,7 @@ pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
         }
     }
     assert_eq!(event_ids(&seen), [first[0], last[0]]);
-    assert!(reads <= 5, "{reads} reads to cross {BACKLOG} events");
+    assert!(reads <= 5, "{reads} reads to cross {backlog} events");
     settle(&*store, &seen).await;
     // Without concurrent writers, two more reads advance the low watermark to the end of the table. The loop makes one
     // extra read.

@@ -7,6 +7,7 @@ use outbox_core::{Store, rfc3339_micros};
 use tokio::task::JoinSet;
 
 use super::{ROUTE, StoreHarness, event, event_ids, read_all, reader};
+use crate::tier::workload;
 
 /// Calls `promote` once and returns the number of scheduled events that it moved into the outbox.
 async fn promote(store: &dyn Store) -> u64 {
@@ -34,13 +35,13 @@ pub async fn what_is_due_is_promoted_in_that_order_and_nothing_else(harness: &dy
 /// aggregate stays in order.
 #[doc(alias = "concurrent_relays_promote_each_event_once_in_order")]
 pub async fn many_relays_promote_each_event_once_and_in_order(harness: &dyn StoreHarness) {
-    const EVENTS: usize = 1_500;
     const RELAYS: usize = 4;
+    let count: usize = workload(300, 1_500, 1_500);
     let (_, _, mut lane) = reader(harness).await;
     let now = SystemTime::now();
     // Multiplying by a prime gives each event a distinct due time, in shuffled order.
-    let due = |number: usize| now - Duration::from_millis((number * 7_919 % EVENTS) as u64 + 1);
-    let events = (0..EVENTS).map(|number| (event(&(number % 5).to_string(), number), due(number)));
+    let due = |number: usize| now - Duration::from_millis((number * 7_919 % count) as u64 + 1);
+    let events = (0..count).map(|number| (event(&(number % 5).to_string(), number), due(number)));
     harness.schedule(events.collect()).await;
     let mut promoting = JoinSet::new();
     for _ in 0..RELAYS {
@@ -57,9 +58,9 @@ pub async fn many_relays_promote_each_event_once_and_in_order(harness: &dyn Stor
             promoted
         });
     }
-    assert_eq!(promoting.join_all().await.into_iter().sum::<u64>(), EVENTS as u64);
+    assert_eq!(promoting.join_all().await.into_iter().sum::<u64>(), count as u64);
     let promoted = read_all(&mut *lane).await;
-    assert_eq!(promoted.len(), EVENTS);
+    assert_eq!(promoted.len(), count);
     let mut last = BTreeMap::new();
     for event in promoted {
         let (aggregate, created) = (event.envelope.aggregate_id, event.envelope.created_at);

@@ -6,8 +6,8 @@ use outbox_core::{Claimed, EventId, Lane, NewEvent, Payload, ReadRequest, Routes
 
 use super::routes::filter;
 use super::{LEASE, OpenTransaction, ROUTE, StoreHarness, event, event_ids, forward, read, settle};
+use crate::tier::workload;
 
-const SEEDS: u64 = 12;
 const STEPS: usize = 150;
 const AGGREGATES: usize = 3;
 const WRITERS: usize = 4;
@@ -33,7 +33,7 @@ async fn run(harness: &dyn StoreHarness, routes: &Routes) {
         let selection = routes.selection(name).expect("the route exists");
         owned.push(store.acquire(&selection, LEASE).await.expect("acquire failed").owned().expect("the route is free"));
     }
-    for seed in 1..=SEEDS {
+    for seed in 1..=workload(2, 4, 12) {
         let mut readers = Vec::new();
         for ownership in &owned {
             let (lane, selection) = (super::open(&*store, ownership).await, ownership.selection.clone());
