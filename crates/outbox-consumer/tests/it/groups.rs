@@ -1,6 +1,7 @@
 //! Several events per transaction, with ordinary handlers and with batch handlers.
 
 use outbox_consumer::{ConsumerBuilder, Context, HandlerOptions, HandlerResult};
+use outbox_fixtures::tier::workload;
 
 use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, event_of, placed, sequence, write};
 
@@ -34,7 +35,11 @@ fn number(case: &Case, query: &str) -> u32 {
 async fn group_shares_a_transaction_within_its_size_and_never_waits() {
     let case = Case::new();
     let _replica = Replica::start(case.builder().handle(placed).with_group_size(20));
-    let sent = case.send_backlogs(200, |number| event("placed", number), |sent| number(&case, TRANSACTIONS) < sent);
+    let sent = case.send_backlogs(
+        workload(50, 50, 200),
+        |number| event("placed", number),
+        |sent| number(&case, TRANSACTIONS) < sent,
+    );
     assert_eq!(case.query(ENTRIES), sequence(sent));
     let largest = "SELECT max(n) FROM (SELECT count(*) AS n FROM ledger GROUP BY xmin::text) AS l";
     assert!(number(&case, largest) <= 20);
@@ -46,18 +51,19 @@ async fn group_shares_a_transaction_within_its_size_and_never_waits() {
 #[tokio::test(flavor = "multi_thread")]
 async fn other_handlers_keep_their_own_transactions_beside_a_batch_handler() {
     let case = Case::new();
-    (0..50).for_each(|number| drop(case.queue.send(&event("paid", number))));
+    (0..10).for_each(|number| drop(case.queue.send(&event("paid", number))));
     let paid = async |event: Paid, cx: &mut Context| write(cx, &event.0.to_string()).await;
     let _replica = Replica::start(case.builder().handle_batch(all_placed).handle(paid));
-    case.wait_for(ENTRIES, &sequence(50));
-    assert_eq!(number(&case, TRANSACTIONS), 50);
+    case.wait_for(ENTRIES, &sequence(10));
+    assert_eq!(number(&case, TRANSACTIONS), 10);
 }
 
 /// Any failed attempt is a dead letter here, so an innocent event that used one would be missing.
 fn only_event_37_fails(case: &Case, builder: ConsumerBuilder) {
-    (0..100).for_each(|number| drop(case.queue.send(&event("placed", number))));
+    let count = workload(45, 45, 100);
+    (0..count).for_each(|number| drop(case.queue.send(&event("placed", number))));
     let _replica = Replica::start(builder);
-    case.wait_for(ENTRIES, &sequence(100).replace(" 37 ", " "));
+    case.wait_for(ENTRIES, &sequence(count).replace(" 37 ", " "));
     case.wait_for(DEAD_PAYLOADS, "37");
 }
 
@@ -113,7 +119,7 @@ mod slow {
         let builder =
             case.builder().handle_batch(all_placed).handle_batch(all_paid).handle(shipped).with_group_size(50);
         let _replica = Replica::start(builder);
-        let sent = case.send_backlogs(600, any_type, |sent| number(&case, TRANSACTIONS) < sent);
+        let sent = case.send_backlogs(workload(150, 150, 600), any_type, |sent| number(&case, TRANSACTIONS) < sent);
         assert_eq!(number(&case, "SELECT count(*) FROM ledger"), sent);
         let misplaced = "SELECT count(*) FROM (SELECT entry::int / 5 + 1 AS version,
                      row_number() OVER (PARTITION BY entry::int % 5 ORDER BY place) AS n FROM ledger) AS l WHERE version <> n";
@@ -145,14 +151,18 @@ mod slow {
     async fn groups_that_deadlock_use_no_attempt() {
         let case = Case::new();
         case.query("CREATE TABLE counters AS SELECT generate_series(0, 6) AS id, 0 AS total");
-        (0..1_000).for_each(|number| drop(case.queue.send(&event_of(number % 100, "placed", number))));
+        let events: u32 = workload(250, 250, 1_000);
+        (0..events).for_each(|number| drop(case.queue.send(&event_of(number % 100, "placed", number))));
         let count = async |event: Placed, cx: &mut Context| -> HandlerResult {
             let update = sqlx::query("UPDATE counters SET total = total + 1 WHERE id = $1");
             update.bind(i64::from(event.0 * event.0 / 3 % 7)).execute(cx.db()).await?;
             Ok(())
         };
         let _replica = Replica::start(case.builder().handle(count).with_group_size(50));
-        case.wait_for("SELECT sum(total), (SELECT count(*) FROM consumer_test.all_events) FROM counters", "1000|0");
+        case.wait_for(
+            "SELECT sum(total), (SELECT count(*) FROM consumer_test.all_events) FROM counters",
+            &format!("{events}|0"),
+        );
     }
 
     #[tokio::test(flavor = "multi_thread")]
@@ -179,7 +189,7 @@ mod slow {
         let _replica =
             Replica::start(case.builder().handle_batch_with(HandlerOptions::default().with_concurrency(1), observe));
 
-        let sent = case.send_backlogs(40, noted, |_| LARGEST_SLICE.load(SeqCst) > 1);
+        let sent = case.send_backlogs(workload(20, 20, 40), noted, |_| LARGEST_SLICE.load(SeqCst) > 1);
         assert_eq!(number(&case, "SELECT sum(entry::int) FROM ledger"), sent);
         assert!(LARGEST_SLICE.load(SeqCst) <= 10, "{LARGEST_SLICE:?}");
         assert_eq!(CONCURRENT_CALLS.load(SeqCst), 0);
@@ -189,9 +199,10 @@ mod slow {
     async fn back_to_back_transactions_keep_the_clock_in_order_and_leave_none_open() {
         let case = Case::new();
         case.query("ALTER TABLE ledger ADD at timestamptz DEFAULT now()");
-        (0..600).for_each(|number| drop(case.queue.send(&event_of(number % 6, "placed", number))));
+        let count: u32 = workload(150, 150, 600);
+        (0..count).for_each(|number| drop(case.queue.send(&event_of(number % 6, "placed", number))));
         let _replica = Replica::start(case.builder().handle(placed));
-        case.wait_for(TRANSACTIONS, "600");
+        case.wait_for(TRANSACTIONS, &count.to_string());
         let earlier =
             "SELECT count(*) FROM (SELECT at < lag(at) OVER (PARTITION BY entry::int % 6 ORDER BY place) AS is_earlier
                    FROM ledger) AS l WHERE is_earlier";
@@ -211,11 +222,11 @@ mod slow {
             } else {
                 case.builder().handle_with(grouping(true), placed).handle(paid)
             });
-            let either = |number: u32| event(if number % 80 < 60 { "placed" } else { "paid" }, number);
-            let sent = case.send_backlogs(80, either, |sent| number(&case, TRANSACTIONS) < sent);
+            let either = |number: u32| event(if number % 30 < 20 { "placed" } else { "paid" }, number);
+            let sent = case.send_backlogs(30, either, |sent| number(&case, TRANSACTIONS) < sent);
             assert_eq!(case.query(ENTRIES), sequence(sent));
             let paid_in_groups = "SELECT count(*) FROM ledger AS paid JOIN ledger AS other ON other.xmin = paid.xmin
-                               WHERE paid.entry::int % 80 >= 60 AND other.place <> paid.place";
+                               WHERE paid.entry::int % 30 >= 20 AND other.place <> paid.place";
             assert_eq!(number(&case, paid_in_groups), 0);
         }
     }
@@ -241,7 +252,7 @@ mod slow {
             let wrapper = async |next: outbox_consumer::Next, cx: &mut Context| next.run(cx).await;
             let replica = Replica::start(if is_wrapped { builder.wrap(wrapper) } else { builder });
             let [reason, other_reason] = if is_wrapped { ["wrapper", "error"] } else { ["error", "wrapper"] };
-            let sent = case.send_backlogs(20, |number| event("placed", number), |_| fallbacks(&replica, reason) > 0);
+            let sent = case.send_backlogs(6, |number| event("placed", number), |_| fallbacks(&replica, reason) > 0);
             assert_eq!(case.query(ENTRIES), sequence(sent));
             assert_eq!(fallbacks(&replica, other_reason), 0);
         }

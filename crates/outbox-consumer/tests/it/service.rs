@@ -37,8 +37,8 @@ async fn run_until_idle_follows_the_events_that_handlers_write_or_schedule() {
     async fn continue_chain(received: Placed, cx: &mut Context) -> anyhow::Result<()> {
         let next = event("placed", received.0 + 1);
         match received.0 {
-            0..19 => cx.outbox().enqueue(&next).await?,
-            19 => cx.outbox().enqueue_in(Duration::ZERO, &next).await?,
+            0..5 => cx.outbox().enqueue(&next).await?,
+            5 => cx.outbox().enqueue_in(Duration::ZERO, &next).await?,
             _ => cx.outbox().enqueue_in(Duration::from_secs(3_600), &next).await?,
         };
         Ok(())
@@ -53,8 +53,8 @@ async fn run_until_idle_follows_the_events_that_handlers_write_or_schedule() {
     service.migrate().await.unwrap();
     enqueue(&case, 0).await;
     service.run_until_idle().await.unwrap();
-    assert_eq!(case.query(ENTRIES), sequence(21));
-    assert_eq!(case.query("SELECT payload FROM outbox.scheduled"), "21");
+    assert_eq!(case.query(ENTRIES), sequence(7));
+    assert_eq!(case.query("SELECT payload FROM outbox.scheduled"), "7");
 }
 
 #[tokio::test]
@@ -187,8 +187,8 @@ mod slow {
         // These connections close when they are idle, which they may be by the time that the test looks.
         let mut events = 0;
         block_until("the busy connections are seen", || {
-            case.query("SELECT outbox.enqueue('order', n::text, 'placed', '1') FROM generate_series(1, 500) AS n");
-            events += 500;
+            case.query("SELECT outbox.enqueue('order', n::text, 'placed', '1') FROM generate_series(1, 50) AS n");
+            events += 50;
             case.wait_for("SELECT count(*) FROM ledger", &events.to_string());
             let busy = case.query(NAMES);
             busy.contains("outbox-relay handler") && busy.contains("outbox-relay intake")

@@ -1,6 +1,7 @@
 //! The guide's blocks for wrappers, groups and batch handlers, in one program.
 
 use outbox_consumer::{NewEvent, Payload};
+use outbox_fixtures::tier::workload;
 
 use crate::fixture::{Case, Replica};
 
@@ -39,7 +40,7 @@ async fn each_invoice_has_its_own_tenant_and_slices_stay_large() {
     let _replica = Replica::start(batch::apply(groups::apply(wrapper::apply(case.builder()))));
 
     let is_large = "SELECT max(n) > 3 FROM (SELECT count(*) AS n FROM invoices GROUP BY xmin::text, cmin::text) AS s";
-    let sent = case.send_backlogs(300, placed, |_| case.query(is_large) == "t");
+    let sent = case.send_backlogs(workload(30, 60, 300), placed, |_| case.query(is_large) == "t");
     let with_own_tenant = "SELECT count(*) FROM invoices WHERE tenant = (ARRAY['', '1', '2'])[order_id % 3 + 1]";
     assert_eq!(case.query(with_own_tenant), sent.to_string());
 }

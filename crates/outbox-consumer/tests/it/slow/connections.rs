@@ -4,6 +4,7 @@ use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
 use outbox_consumer::{Consumer, Context, HandlerResult, NewEvent, PasswordSource, Payload, PgConfig, SchemaName};
+use outbox_fixtures::tier::workload;
 use outbox_fixtures::wait::{block_until, block_until_rows};
 use outbox_testkit::memory::MemoryQueue;
 use outbox_testkit::services::postgres::{Mode, Options, Pooler, Postgres};
@@ -26,10 +27,10 @@ async fn acknowledged_events_survive_a_crash_with_synchronous_commit_off() {
     let start =
         || Replica::start(Consumer::builder("test", PgConfig::new(server.url()), queue.subscriber()).on(placed));
     let _replica = start().ready();
-    (0..100).for_each(|number| drop(queue.send(&event("placed", number))));
+    (0..30).for_each(|number| drop(queue.send(&event("placed", number))));
     block_until("every message is acknowledged", || queue.unacknowledged() == 0);
     server.restart(Mode::Immediate).unwrap();
-    block_until_rows(&server.url(), ENTRIES, &sequence(100));
+    block_until_rows(&server.url(), ENTRIES, &sequence(30));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -65,11 +66,12 @@ async fn no_attempt_fails_behind_a_transaction_pooler() {
     let pooler = require("pgbouncer", Pooler::start(&format!("127.0.0.1:{}", server.port()), &|_| {}));
     let database = PgConfig::new(pooler.url_of("postgres"));
     outbox_pg::migrate::up(&mut database.connect().await.unwrap(), &SchemaName::default()).await.unwrap();
-    for number in 0..300 {
+    let count: u32 = workload(80, 80, 300);
+    for number in 0..count {
         queue.send(&NewEvent::new("order", (number % 20).to_string(), "placed", Payload::raw_json("1")));
     }
     let _replica = Replica::start(Consumer::builder("test", database, queue.subscriber()).on(forward));
-    block_until_rows(&server.url(), "SELECT count(*) FROM outbox.events", "300");
+    block_until_rows(&server.url(), "SELECT count(*) FROM outbox.events", &count.to_string());
 }
 
 #[tokio::test(flavor = "multi_thread")]

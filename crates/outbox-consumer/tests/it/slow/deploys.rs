@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use outbox_consumer::{Context, HandlerResult, NewEvent, Payload};
+use outbox_fixtures::tier::workload;
 use outbox_fixtures::wait::block_until;
 
 use crate::fixture::{Case, DEAD, ENTRIES, Replica, event, placed, read_manual, write};
@@ -55,16 +56,17 @@ async fn rollback_turns_waiting_events_into_redrivable_dead_letters() {
     let case = Case::new();
     record_newer(&case).await;
     let old = Replica::start(case.builder().on(placed));
-    (1..=300).for_each(|number| drop(case.queue.send(&event("paid", number))));
+    let waiting: u32 = workload(30, 30, 300);
+    (1..=waiting).for_each(|number| drop(case.queue.send(&event("paid", number))));
     case.queue.send(&event("placed", 0));
     block_until("the replica waits for the handler", || is_waiting(&old));
     case.query(AGE_RECORD);
     case.wait_for(ENTRIES, "0");
-    case.wait_for(DEAD, "300");
+    case.wait_for(DEAD, &waiting.to_string());
     old.ready().stop().await;
     let _new = newer(&case);
     case.redrive().await;
-    case.wait_for(ENTRIES, &crate::fixture::sequence(301));
+    case.wait_for(ENTRIES, &crate::fixture::sequence(waiting + 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -176,7 +176,14 @@ async fn handlers_give_the_same_rows_alone_in_groups_and_in_batches() {
         steps.extend(program.events.iter().flat_map(|(_, steps)| steps.clone()));
         let alone = tables(&program, Way::Alone).await;
         assert!(alone[..3].iter().all(|table| !table.is_empty()));
-        for way in [Way::Group, Way::Batch] {
+
+        // Without a key, a batch handler's slices have one event, as the calls of a group do.
+        let ways = match (is_full(), program.is_keyed) {
+            (true, _) => vec![Way::Group, Way::Batch],
+            (false, true) => vec![Way::Batch],
+            (false, false) => vec![Way::Group],
+        };
+        for way in ways {
             assert_eq!(tables(&program, way).await, alone, "seed {seed}, {way:?}, {:?}", program.wrapper);
         }
     }

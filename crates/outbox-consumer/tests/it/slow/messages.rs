@@ -3,6 +3,7 @@
 use std::process::Command;
 
 use outbox_consumer::{Consumer, Context, Headers, NewEvent, Payload};
+use outbox_fixtures::tier::workload;
 use outbox_testkit::services::{install, require};
 
 use crate::fixture::{Case, DEAD, ENTRIES, Replica, placed, sequence, write};
@@ -21,19 +22,21 @@ fn send_cloudevent(case: &Case, number: u32) {
 #[tokio::test(flavor = "multi_thread")]
 async fn redrive_decodes_messages_again_in_order_after_the_format_is_fixed() {
     let case = Case::new();
-    (0..200).chain([7]).for_each(|number| send_cloudevent(&case, number));
+    let count: u32 = workload(30, 30, 200);
+    let messages = (count + 1).to_string();
+    (0..count).chain([7]).for_each(|number| send_cloudevent(&case, number));
     let wrong = Replica::start(case.builder().on(placed));
     let explained = format!("{DEAD} WHERE reason_kind = 'undecodable' AND reason LIKE '%the format `cloudevents`%'");
-    case.wait_for(&explained, "201");
+    case.wait_for(&explained, &messages);
     case.redrive().await;
-    case.wait_for(&explained, "201");
+    case.wait_for(&explained, &messages);
     wrong.stop().await;
 
     let _replicas = [cloudevents(&case), cloudevents(&case)];
     case.redrive().await;
-    case.wait_for(ENTRIES, &sequence(200));
-    [8, 200].into_iter().for_each(|number| send_cloudevent(&case, number));
-    case.wait_for(ENTRIES, &sequence(201));
+    case.wait_for(ENTRIES, &sequence(count));
+    [8, count].into_iter().for_each(|number| send_cloudevent(&case, number));
+    case.wait_for(ENTRIES, &sequence(count + 1));
     case.wait_for("SELECT count(*) FROM consumer_test.all_events", "0");
 }
 
