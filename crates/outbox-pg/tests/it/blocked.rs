@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use outbox_core::EventId;
+use outbox_fixtures::tier::workload;
 use outbox_pg::blocked::{list, retry, skip};
 use outbox_pg::operator::{Changed, Operator, Selector};
 use outbox_pg::{Outbox, SchemaName, migrate, retries};
@@ -120,7 +121,7 @@ async fn each_blocked_event_is_changed_once_when_operators_retry_and_skip_concur
     let mut one = database.connect().await;
     let mut two = database.connect().await;
     let mut three = database.connect().await;
-    for round in 0..20 {
+    for round in 0..workload(5, 20, 20) {
         run(
             &mut conn,
             "DELETE FROM outbox.retries; DELETE FROM outbox.dead_letters; \

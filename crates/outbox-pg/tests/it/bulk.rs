@@ -17,7 +17,8 @@ async fn enqueue_many_preserves_input_order_at_any_batch_size() {
     let database = Database::migrated("bulk");
     let outbox = Outbox::default();
     let mut conn = database.connect().await;
-    for count in [0, 1, 7_000, 10_000, workload(10_001, 100_000, 100_000)] {
+    // A statement takes up to 2,000 events.
+    for count in [0, 1, workload(2_000, 2_000, 10_000), workload(2_001, 7_000, 7_000), workload(2, 10_000, 100_000)] {
         let events = numbered(count);
         let mut tx = conn.begin().await.unwrap();
         let ids = outbox.enqueue_many(&mut tx, &events).await.unwrap();

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 
 use outbox_core::EventId;
+use outbox_fixtures::tier::workload;
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::{Arrival, DEFAULT_RETENTION, Inbox, InboxError, MIN_RETENTION, Replicas, SchemaClaim};
 use sqlx::{Connection, PgConnection};
@@ -14,7 +15,10 @@ use uuid::Uuid;
 
 use crate::database::{Database, number, run};
 
-const DELIVERIES: usize = 20;
+/// How many sessions race each other.
+fn sessions() -> usize {
+    workload(8, 8, 20)
+}
 
 fn event() -> EventId {
     EventId::from_uuid(Uuid::new_v4())
@@ -39,12 +43,12 @@ async fn accept(conn: &mut PgConnection, consumer: &str, event: EventId) -> Arri
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_deliveries_take_effect_once_despite_rollbacks() {
     let (database, mut conn) = prepared("inbox_parallel").await;
-    let start = Arc::new(Barrier::new(DELIVERIES));
+    let start = Arc::new(Barrier::new(sessions()));
     for failures in [0, 1, 5] {
         let event = event();
         let failures = Arc::new(AtomicI32::new(failures));
         let mut deliveries = JoinSet::new();
-        for _ in 0..DELIVERIES {
+        for _ in 0..sessions() {
             let (mut conn, start, failures) = (database.connect().await, Arc::clone(&start), Arc::clone(&failures));
             deliveries.spawn(async move {
                 start.wait().await;
@@ -102,7 +106,7 @@ async fn concurrent_inbox_creation_succeeds_in_any_schema() {
         assert!(matches!(&missing, InboxError::Missing { schema, .. } if schema == name), "{missing:?}");
         tx.rollback().await.unwrap();
         let mut creations = JoinSet::new();
-        for _ in 0..DELIVERIES {
+        for _ in 0..sessions() {
             let (mut conn, inbox) = (database.connect().await, inbox.clone());
             creations.spawn(async move { inbox.create(&mut conn).await.unwrap() });
         }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use outbox_core::{
     Acquisition, Buckets, Change, Claimed, Condition, Ownership, Selection, Store, WriteBack, WriteBackStatus,
 };
+use outbox_fixtures::tier::workload;
 use outbox_pg::{PgConfig, PgStore, SchemaName, migrate};
 use sqlx::{AssertSqlSafe, PgConnection};
 use tokio::task::JoinSet;
@@ -43,7 +44,7 @@ async fn only_one_of_concurrently_joining_relays_acquires_buckets() {
     let mut conn = database.connect().await;
     let mut last_token = 0;
     // The first round also creates the bucket rows. Later rounds follow a clean release or expired leases in turn.
-    for round in 0..6 {
+    for round in 0..workload(3, 6, 6) {
         let mut claims = JoinSet::new();
         for store in &stores {
             let store = Arc::clone(store);

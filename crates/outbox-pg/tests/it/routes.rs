@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use outbox_core::{Acquisition, Filter, Lane, Ownership, ReadRequest, Routes, Store, StoreErrorKind};
+use outbox_fixtures::tier::workload;
 use outbox_pg::{PgConfig, PgStore};
 use outbox_testkit::services::postgres::Options;
 use sqlx::{Connection as _, PgConnection};
@@ -132,7 +133,7 @@ async fn different_route_configurations_are_never_active_together() {
     let stores: Vec<_> = (0..4).map(|_| store(database.url())).collect();
     let mut conn = database.connect().await;
     let mut rounds_of = [0, 0];
-    for round in 0..12 {
+    for round in 0..workload(4, 12, 12) {
         let mut claims = JoinSet::new();
         for (index, store) in stores.iter().enumerate() {
             let (store, routes) = (Arc::clone(store), lists[(index + round) % 2].clone());
@@ -205,7 +206,9 @@ mod slow {
             .unwrap();
         let store = store(&server.url());
         let mut lane = lane(&store, &routes(), "carts").await;
-        insert(&mut conn, "order", 300_000).await;
+        // One read scans 100,000 IDs.
+        let dead_rows: u32 = workload(120_000, 120_000, 300_000);
+        insert(&mut conn, "order", dead_rows).await;
         run(&mut conn, "DELETE FROM outbox.events").await.unwrap();
         for _ in 0..3 {
             read_all(&mut *lane).await;
@@ -216,11 +219,11 @@ mod slow {
             let batch = lane.read(forward(1000)).await.unwrap();
             fastest = fastest.min(began.elapsed());
             assert!(batch.complete && batch.events.is_empty());
-            assert_eq!(batch.covered_through, 300_000, "the cursor advances past dead rows");
+            assert_eq!(batch.covered_through, i64::from(dead_rows), "the cursor advances past dead rows");
         }
-        println!("a poll behind 300 000 dead rows takes {fastest:?}");
+        println!("a poll behind {dead_rows} dead rows takes {fastest:?}");
         insert(&mut conn, "cart", 1).await;
-        assert_eq!(read_all(&mut *lane).await.0, [300_001]);
+        assert_eq!(read_all(&mut *lane).await.0, [i64::from(dead_rows) + 1]);
         old.close().await.unwrap();
     }
 
@@ -236,7 +239,7 @@ mod slow {
         insert(&mut slow, "cart", 3).await;
         let mut expected = vec![1, 2, 3];
         let mut passed = 0;
-        for round in 0..4 {
+        for round in 0..workload(2, 2, 4) {
             insert(&mut conn, "order", 100_000).await;
             insert(&mut conn, "cart", 1).await;
             let id = 3 + (round + 1) * 100_001;

@@ -87,15 +87,17 @@ impl StoreHarness for Postgres {
     async fn schedule(&self, events: Vec<(NewEvent, SystemTime)>) -> Vec<EventId> {
         let mut transaction = self.pool.begin().await.unwrap();
         let mut ids = Vec::new();
+        let mut due_micros = Vec::new();
         for (event, due) in events {
-            let id = Outbox::default().enqueue_at(&mut transaction, due, &event).await.unwrap();
-            // `enqueue_at` clamps past times to now, so set the exact due time afterwards.
-            let micros = due.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros();
-            let due = format!("timestamptz 'epoch' + {micros} * interval '1 microsecond'");
-            let moved = format!("UPDATE outbox.scheduled SET due_at = {due} WHERE event_id = '{id}'");
-            run(&mut transaction, &moved).await.unwrap();
-            ids.push(id);
+            ids.push(Outbox::default().enqueue_at(&mut transaction, due, &event).await.unwrap());
+            due_micros.push(i64::try_from(due.duration_since(SystemTime::UNIX_EPOCH).unwrap().as_micros()).unwrap());
         }
+
+        // `enqueue_at` clamps past times to now, so set the exact due times afterwards.
+        let moved = "UPDATE outbox.scheduled SET due_at = timestamptz 'epoch' + micros * interval '1 microsecond' \
+                       FROM unnest($1::uuid[], $2::bigint[]) AS due (id, micros) WHERE event_id = due.id";
+        let event_ids: Vec<Uuid> = ids.iter().map(|id| id.as_uuid()).collect();
+        sqlx::query(moved).bind(event_ids).bind(due_micros).execute(&mut *transaction).await.unwrap();
         transaction.commit().await.unwrap();
         ids
     }
@@ -121,8 +123,11 @@ impl StoreHarness for Postgres {
     }
 
     async fn remaining(&self) -> Vec<StoredEvent> {
-        let rows: Vec<(i64, Uuid)> = self.rows("SELECT id, event_id FROM outbox.events ORDER BY id").await;
-        rows.into_iter().map(|(row, event_id)| StoredEvent { id: row, event_id: id(event_id) }).collect()
+        // Two arrays decode much faster than the rows of a large backlog.
+        let sql = "SELECT coalesce(array_agg(id ORDER BY id), '{}'), coalesce(array_agg(event_id ORDER BY id), '{}') \
+                     FROM outbox.events";
+        let (rows, event_ids): (Vec<i64>, Vec<Uuid>) = sqlx::query_as(sql).fetch_one(&self.pool).await.unwrap();
+        rows.into_iter().zip(event_ids).map(|(row, event_id)| StoredEvent { id: row, event_id: id(event_id) }).collect()
     }
 
     async fn retries(&self) -> Vec<StoredRetry> {

@@ -377,11 +377,12 @@ fn search(setup: Setup, defect: Defect) -> Result<usize, Box<World>> {
 #[test]
 fn no_interleaving_loses_a_wakeup() {
     // Two producers and two relays expose every `Defect`; see `interleaving_search_detects_each_injected_defect`.
-    let usual = [(1, 1), (2, 1), (3, 1), (2, 2)];
+    let usual = [(1, 1), (2, 1), (1, 2), (3, 1), (2, 2)];
     let sizes = workload([(1, 1), (2, 1), (1, 2)].as_slice(), usual.as_slice(), usual.as_slice());
     let larger: &[(usize, usize)] = if is_full() { &[(3, 2), (2, 3)] } else { &[] };
     for &(producers, relays) in sizes.iter().chain(larger) {
-        let variants = if larger.contains(&(producers, relays)) { 1 } else { 3 };
+        let is_largest = if is_full() { larger.contains(&(producers, relays)) } else { (producers, relays) == (2, 2) };
+        let variants = if is_largest { 1 } else { 3 };
         for (fallbacks, gains_bucket) in [(0, false), (1, false), (0, true)].into_iter().take(variants) {
             let setup = Setup { producers, relays, fallbacks, gains_bucket };
             let worlds = search(setup, Defect::None).unwrap_or_else(|world| panic!("{setup:?}: {world:?}"));

@@ -95,7 +95,10 @@ fn watermark_keeps_a_bounded_number_of_samples_while_a_transaction_stays_open() 
     let now = Instant::now();
     for sequence in 0..5_000 {
         watermark.add_sample(sequence, vec![holder("3/1", None)], now);
-        watermark.advance(&snapshot);
+        // Each call visits every sample.
+        if sequence % 500 == 499 {
+            watermark.advance(&snapshot);
+        }
     }
     assert_eq!((watermark.samples.len(), watermark.low()), (MAX_SAMPLES, 0));
     watermark.add_sample(6_000, vec![], now);

@@ -2,6 +2,7 @@
 //! them.
 
 use outbox_core::Store as _;
+use outbox_fixtures::tier::is_full;
 use outbox_pg::dead_letters::{self, Redriven};
 use outbox_pg::operator::{Operator, Selector};
 use outbox_pg::{SchemaName, migrate};
@@ -49,6 +50,11 @@ async fn upgrade_from_every_version_preserves_rows() {
     let (schema, mut conn) = (SchemaName::default(), database.connect().await);
     let versions = migrate::status(&mut conn, &schema).await.unwrap().applied;
     for (at, &version) in versions.iter().enumerate() {
+        // Without `--full`, start only from the previous version and from the first, which runs every later migration.
+        if !is_full() && ![0, versions.len() - 2].contains(&at) {
+            continue;
+        }
+
         migrate::down(&mut conn, &schema, 0).await.unwrap();
         migrate::up(&mut conn, &schema).await.unwrap();
         migrate::down(&mut conn, &schema, version).await.unwrap();

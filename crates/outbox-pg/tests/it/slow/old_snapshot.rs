@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use outbox_fixtures::tier::is_full;
+use outbox_fixtures::tier::{is_full, workload};
 use outbox_testkit::services::postgres::{Options, Postgres};
 use sqlx::PgConnection;
 use tokio::time::interval;
@@ -63,7 +63,8 @@ async fn read_does_not_scan_dead_rows_retained_by_old_snapshot() {
 
     let _old = old_snapshot(&server).await;
     let mut conn = connect(&server).await;
-    for _ in 0..10 {
+    let rounds: u64 = workload(4, 4, 10);
+    for _ in 0..rounds {
         insert(&mut conn, 5_000).await;
         let events = reader.read(5_000).await.events;
         assert_eq!(events.len(), 5_000);
@@ -76,8 +77,8 @@ async fn read_does_not_scan_dead_rows_retained_by_old_snapshot() {
     let during = touched(&mut reader).await;
     assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 0);
     let all = pages(&server, "SELECT count(*) FROM outbox.events");
-    println!("pages of a read: {before} before, {during} with 50 000 dead rows on {all} pages");
-    assert!(all > 500, "the table should still hold dead rows: {all} pages");
+    println!("pages of a read: {before} before, {during} with {rounds} times 5,000 dead rows on {all} pages");
+    assert!(all > 50 * rounds, "the table should still hold dead rows: {all} pages");
     // The margin allows for one more index level, and for the events to span one more page in both table and index.
     assert!(during <= before + 6, "{before} before, {during} now");
 }

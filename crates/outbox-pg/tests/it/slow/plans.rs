@@ -2,6 +2,7 @@
 //! round trips per operation.
 
 use outbox_core::{Condition, Renewal, Standing, Store as _};
+use outbox_fixtures::tier::is_full;
 use outbox_pg::{PgConfig, PgStore};
 use outbox_testkit::services::postgres::Options;
 use sqlx::{AssertSqlSafe, PgConnection};
@@ -176,6 +177,10 @@ async fn statements_use_index_regardless_of_statistics() {
     assert_plans(&mut conn, "200 000 retries, analysed").await;
     run(&mut conn, "DELETE FROM outbox.events; DELETE FROM outbox.retries").await.unwrap();
     assert_plans(&mut conn, "all deleted").await;
+    if !is_full() {
+        return;
+    }
+
     run(&mut conn, "VACUUM ANALYZE outbox.events, outbox.retries").await.unwrap();
     fill(&mut conn, 200_000).await;
     assert_plans(&mut conn, "loaded again after statistics of a table that had become empty, no retries").await;

@@ -1,6 +1,7 @@
 //! Tests of the query plans of filtered routes. Reads must use the index, stay within their ID range, and not rescan
 //! another route's backlog.
 
+use outbox_fixtures::tier::is_full;
 use sqlx::PgConnection;
 
 use crate::database::{Database, run};
@@ -114,6 +115,10 @@ async fn filtered_statements_use_index_regardless_of_statistics() {
     run(&mut conn, retries).await.unwrap();
     run(&mut conn, "ANALYZE outbox.events, outbox.retries").await.unwrap();
     assert_plans(&mut conn, "200 000 retries, analysed").await;
+    if !is_full() {
+        return;
+    }
+
     run(&mut conn, "DELETE FROM outbox.events; DELETE FROM outbox.retries").await.unwrap();
     run(&mut conn, "VACUUM ANALYZE outbox.events, outbox.retries").await.unwrap();
     fill(&mut conn).await;

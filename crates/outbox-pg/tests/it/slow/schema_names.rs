@@ -1,6 +1,7 @@
 //! Tests that any valid schema name works and that invalid names are rejected.
 
 use outbox_core::Store as _;
+use outbox_fixtures::tier::is_full;
 use outbox_pg::{Outbox, PgConfig, PgStore, Role, SchemaName, migrate};
 
 use crate::database::{Database, event, number, run};
@@ -12,7 +13,8 @@ async fn unusual_schema_names_work_without_sql_injection() {
     let mut conn = database.connect().await;
     run(&mut conn, "CREATE TABLE victim (id int); INSERT INTO victim VALUES (1)").await.unwrap();
     let longest = "x".repeat(63);
-    let names = [
+    let mut names = vec!["My-ż a\"b'c$$d.\\{schema}{from}$1; drop table victim; --", "user", longest.as_str()];
+    let single_oddities = [
         "My-Schema",
         "select",
         "a\"b",
@@ -21,13 +23,15 @@ async fn unusual_schema_names_work_without_sql_injection() {
         "a.b",
         "ż",
         "x; drop table victim; --",
-        "user",
         "{schema}",
         "$1",
         "{from}",
         "a\\b",
-        longest.as_str(),
     ];
+    if is_full() {
+        names.extend(single_oddities);
+    }
+
     for name in names {
         let schema = SchemaName::new(name).unwrap();
         migrate::up(&mut conn, &schema).await.unwrap();

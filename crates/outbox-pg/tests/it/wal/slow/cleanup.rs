@@ -399,7 +399,7 @@ async fn no_uncopied_row_is_deleted_despite_late_commits_restarts_and_a_lost_slo
     let seed = std::env::var("OUTBOX_SEED").map_or_else(|_| fastrand::u64(..), |seed| seed.parse().unwrap());
     eprintln!("OUTBOX_SEED={seed}");
     let mut random = fastrand::Rng::with_seed(seed);
-    let rounds = workload(4, 4, 60);
+    let rounds = workload(2, 2, 60);
     pg.init().await;
 
     let writers = Writers { pg: &pg, commits: watch::Sender::new(Some(0)) };

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::EventId;
+use outbox_fixtures::tier::workload;
 use outbox_fixtures::wait::until;
 use outbox_pg::PgConfig;
 use outbox_pg::wal::CaptureState;
@@ -147,7 +148,7 @@ async fn three_relays_capture_each_event_exactly_once_despite_many_injected_faul
 
 /// Each round interrupts the slot's holder while it copies a transaction of many batches.
 async fn chaos(rounds: usize) {
-    const EVENTS: usize = 300;
+    let events: usize = workload(150, 150, 300);
     let mut pg = Fixture::initialized().await;
     let config = pg.config.clone().with_batch_size(7).with_lease(Duration::from_secs(3));
     let proxies = [pg.proxy().await, pg.proxy().await, pg.proxy().await];
@@ -159,7 +160,7 @@ async fn chaos(rounds: usize) {
     let mut history = History::default();
     for round in 0..rounds {
         proxies.iter().for_each(|(proxy, _)| proxy.set_mode(Mode::Latency(Duration::from_millis(2))));
-        let (first, last) = (round * EVENTS + 1, (round + 1) * EVENTS);
+        let (first, last) = (round * events + 1, (round + 1) * events);
         let write = format!("INSERT INTO outboxevent (type) SELECT generate_series({first}, {last}) RETURNING id");
         pg.sql(&format!("BEGIN; {write}; ROLLBACK")).await.lines().for_each(|line| history.rolled_back(id(line)));
         for (line, place) in pg.sql(&write).await.lines().zip(first..) {
