@@ -1,7 +1,9 @@
 //! Runs `adopt` and its scripts as a user would, and reads the events that capture or the trigger stored.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::process::Command;
+use std::sync::LazyLock;
 
 use outbox_fixtures::wait::guard;
 use outbox_testkit::services::postgres::{Binaries, Options};
@@ -24,6 +26,8 @@ const STORED: &str = "
             SELECT id, event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers,
                    created_at, due_at FROM outbox.scheduled) AS stored
      ORDER BY due_at NULLS FIRST, id";
+
+static PSQL: LazyLock<PathBuf> = LazyLock::new(|| Binaries::find(None).unwrap().path("psql"));
 
 type Text = Option<String>;
 type Row = (Uuid, Vec<String>, Text, Option<Vec<u8>>, Text, Text, Text, Text);
@@ -146,7 +150,7 @@ impl Fixture {
     /// Like [`Self::apply`], but returns the error output if the script fails.
     pub(super) fn try_apply(&self, script: &str) -> Result<(), String> {
         let saved = file(script);
-        let mut psql = Command::new(Binaries::find(None).unwrap().path("psql"));
+        let mut psql = Command::new(&*PSQL);
         psql.args(["--no-psqlrc", "--set=ON_ERROR_STOP=1", "--dbname", &self.db.url(), "--file"]).arg(saved.path());
         let output = block_in_place(|| psql.env("PGCLIENTENCODING", "UTF8").output()).unwrap();
         if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&output.stderr).into_owned()) }

@@ -134,6 +134,7 @@ async fn prisma_table_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn table_with_a_processed_at_column_is_adopted() {
     let shape = Shape {
         table: "outbox_events",
@@ -200,6 +201,7 @@ async fn eventuate_tram_table_is_adopted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn masstransit_table_is_adopted() {
     let shape = Shape {
         table: r#""OutboxMessage""#,
@@ -281,6 +283,7 @@ async fn modulith_table_is_adopted() {
 
 /// Watermill's table.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn table_with_offset_and_metadata_columns_is_adopted() {
     let shape = Shape {
         table: "watermill_orders",

@@ -6,6 +6,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 
+use outbox_fixtures::tier::workload;
 use serde_json::Value;
 
 use super::fixture::Fixture;
@@ -35,8 +36,8 @@ fn source(mapping: &str, field: &str) -> String {
         .join(".")
 }
 
-/// Returns what is wrong with the proposal for a table, and cuts the table over.
-fn mistakes(fixture: &Fixture, sql: &str) -> Vec<String> {
+/// Returns what is wrong with the proposal for a table and, if `runs_scripts` is set, with its cut-over and rollback.
+fn mistakes(fixture: &Fixture, sql: &str, runs_scripts: bool) -> Vec<String> {
     let header: BTreeMap<&str, &str> =
         sql.lines().filter_map(|line| line.strip_prefix("-- ")?.split_once(": ")).collect();
     let table = header["table"];
@@ -58,6 +59,10 @@ fn mistakes(fixture: &Fixture, sql: &str) -> Vec<String> {
     {
         mistakes.push(format!("incomplete: {proposal}"));
     }
+    if !runs_scripts {
+        return mistakes;
+    }
+
     let options: Vec<&str> = header["old_relay"].split(' ').collect();
     let explicit = fixture.try_adopt(table, "", &[&["--sql=cutover"], &options[..]].concat());
     if let Ok(inferred) = fixture.try_adopt(table, "", &["--sql=cutover"])
@@ -76,11 +81,14 @@ fn mistakes(fixture: &Fixture, sql: &str) -> Vec<String> {
 async fn tables_of_ordinary_applications_get_the_right_mapping() {
     let fixture = Fixture::shared("adopt_tables");
     let files = fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/it/adopt/tables")).unwrap();
-    let judge = |file: std::io::Result<fs::DirEntry>| {
-        let file = file.unwrap();
-        (file.file_name(), mistakes(&fixture, &fs::read_to_string(file.path()).unwrap()))
-    };
-    let mut results: BTreeMap<_, _> = files.map(judge).collect();
+    let mut files: Vec<fs::DirEntry> = files.map(Result::unwrap).collect();
+    files.sort_by_key(fs::DirEntry::file_name);
+    let tables_per_cut_over: usize = workload(7, 7, 1);
+    let mut results = BTreeMap::new();
+    for (index, file) in files.iter().enumerate() {
+        let sql = fs::read_to_string(file.path()).unwrap();
+        results.insert(file.file_name(), mistakes(&fixture, &sql, index.is_multiple_of(tables_per_cut_over)));
+    }
     assert_eq!(results.len(), 20);
     results.retain(|_, mistakes| !mistakes.is_empty());
     // Neither names nor rows show the aggregate of these two. A constant keeps their order, and is marked as a guess.

@@ -63,7 +63,10 @@ async fn committed_row_is_sent_once_by_one_relay() {
                 "DELETE FROM t WHERE id > 1; DELETE FROM outbox.events; ALTER TABLE t DROP IF EXISTS note; {statements}"
             ));
             assert_eq!(payloads(&fixture).await, expected[index], "{old_relay:?}: {statements}");
-            assert_eq!(fixture.db.psql("SELECT array_agg(id) FROM t WHERE status = 'pending'"), "{1}", "{statements}");
+            let only_old_row =
+                "SELECT count(*) FROM (SELECT array_agg(id) AS ids FROM t WHERE status = 'pending') AS pending
+                  WHERE ids = '{1}'";
+            assert_eq!(fixture.db.number(only_old_row).await, 1, "{statements}");
         }
     }
 }
@@ -121,7 +124,7 @@ async fn cut_over_refuses_a_marker_that_it_cannot_prove() {
     ] {
         let error = cut_over(&fixture, change, old_relay).unwrap_err();
         assert!(error.contains(expected), "{change}: {error}");
-        assert_eq!(fixture.db.psql("SELECT to_regnamespace('cutover_t')"), "", "{change}");
+        assert_eq!(fixture.db.number("SELECT count(to_regnamespace('cutover_t'))").await, 0, "{change}");
     }
     let with_attempt = [TIME, &["--published", "attempts=1"]].concat();
     for (change, old_relay) in [(audit.as_str(), TIME), (needs_attempt, &with_attempt)] {
@@ -240,7 +243,8 @@ async fn due_time_a_moment_ahead_keeps_the_order_in_capture_and_the_trigger() {
 #[tokio::test(flavor = "multi_thread")]
 async fn check_reports_a_cut_over_that_a_later_change_broke() {
     let fixture = Fixture::own().await;
-    fixture.apply("CREATE ROLE owner");
+    fixture.apply(&format!("CREATE ROLE owner; {TABLE}"));
+    let script = fixture.adopt("t", "", &[&["--sql=cutover"], STATUS].concat());
     let check = || {
         let output = fixture.relay.clone().with("route.0.stdout", "{}").call(&["check", "--connect"]);
         (output.status.success(), String::from_utf8(output.stdout).unwrap())
@@ -254,8 +258,7 @@ async fn check_reports_a_cut_over_that_a_later_change_broke() {
         ("DROP TABLE t CASCADE; CREATE TABLE t ()", Some("missing or disabled")),
         ("ALTER VIEW cutover_t.cutover_events OWNER TO owner", Some("owner may not insert")),
     ] {
-        cut_over(&fixture, "", STATUS).unwrap();
-        fixture.apply(change);
+        fixture.apply(&format!("{TABLE}\n{script}\n{change}"));
         let (passed, output) = check();
         assert_eq!(
             (passed, output.contains("cut-over")),

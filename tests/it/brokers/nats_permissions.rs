@@ -33,7 +33,8 @@ async fn events_for_a_denied_subject_wait_until_publish_permission_is_granted() 
     let config = RelayConfig::new(&db.url());
     stream.provision().await;
     load::prepare(&db).await;
-    load::fill_types(&db, 600, &["orders", "billing"]).await;
+    let per_type: i64 = workload(100, 100, 300);
+    load::fill_types(&db, 2 * per_type, &["orders", "billing"]).await;
     let left = async |kind: &str| {
         db.number(&format!("SELECT count(*) FROM outbox.events WHERE aggregate_type = '{kind}'")).await
     };
@@ -54,7 +55,7 @@ async fn events_for_a_denied_subject_wait_until_publish_permission_is_granted() 
         pass(Duration::from_secs(1)).await;
     }
     until("the subject is still reported", async || relay.reason().await.to_lowercase().contains(REFUSED)).await;
-    assert_eq!((left("billing").await, db.count("retries").await, db.count("dead_letters").await), (300, 0, 0));
+    assert_eq!((left("billing").await, db.count("retries").await, db.count("dead_letters").await), (per_type, 0, 0));
     let log = relay.log();
     let reports = log.iter().filter(|line| line.to_string().to_lowercase().contains(REFUSED)).count();
     let elapsed = started.elapsed().as_secs();

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use lapin::types::AMQPValue;
+use outbox_fixtures::tier::workload;
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::until;
@@ -115,7 +116,7 @@ async fn events_inserted_by_psql_arrive_byte_for_byte() {
 #[tokio::test(flavor = "multi_thread")]
 async fn delivery_pauses_while_the_queue_is_full_and_events_use_no_attempts() {
     let url = broker();
-    for kind in ["classic", "quorum"] {
+    for &kind in workload::<&[&str]>(&["quorum"], &["quorum"], &["classic", "quorum"]) {
         let db = Database::shared("full_queue");
         let config = RelayConfig::new(&db.url());
         let queue = Queue::bare(&url).await;

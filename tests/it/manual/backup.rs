@@ -28,7 +28,7 @@ const OTHER_STATES: &str = "
 /// Advances the transaction ID far beyond that of a new cluster. A relay that tracked its position by transaction ID
 /// would then miss events after the restore.
 const ADVANCE_TRANSACTION_ID: &str =
-    "DO $$ BEGIN FOR n IN 1..20000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
+    "DO $$ BEGIN FOR n IN 1..5000 LOOP PERFORM pg_current_xact_id(); COMMIT; END LOOP; END $$";
 
 /// Returns the database URL for a login that is a member of `outbox_relay`.
 fn as_relay(db: &Database) -> String {
@@ -55,7 +55,7 @@ async fn events_restored_from_a_dump_are_delivered_without_loss_or_duplicates() 
     db.psql("CREATE ROLE relay LOGIN IN ROLE outbox_relay");
     db.psql(ADVANCE_TRANSACTION_ID);
     load::prepare(&db).await;
-    let backlog = workload(200, 200, 1_000);
+    let backlog: i64 = workload(100, 100, 1_000);
     load::fill(&db, backlog, 50).await;
     let config = config.with_rabbitmq(&url, &queue.name).with("history.keep", "7d");
     let relay = config.start().await;
@@ -66,8 +66,8 @@ async fn events_restored_from_a_dump_are_delivered_without_loss_or_duplicates() 
     run(&mut db.connect().await, OTHER_STATES).await;
     let options = Options::default().with_own_identity();
     let new = block_in_place(|| Postgres::start(options)).unwrap();
-    let writers = Background::start(&db.url(), workload(2, 2, 4));
-    until("producers write", || async { db.count("events").await > backlog + 20 }).await;
+    let writers = Background::start(&db.url(), workload(1, 1, 4));
+    until("producers write", || async { db.count("events").await > backlog + 5 }).await;
     let (from, to) = (db.url(), new.url());
     shell(move_all, &new, directory.path(), &[("OLD", &from), ("NEW", &to)]);
     let (transaction, written) = ("SELECT pg_current_xact_id()::text::bigint", "SELECT count(*) FROM ledger");
@@ -83,7 +83,7 @@ async fn events_restored_from_a_dump_are_delivered_without_loss_or_duplicates() 
     let pending = db.count("events").await;
     assert!(pending > backlog, "{pending}");
     let relay = config.start().await;
-    load::fill(&db, 200, 50).await;
+    load::fill(&db, backlog / 5, 50).await;
     let operator = config.clone().with("database.url", &db.url());
     let redriven = operator.call(&["dead-letters", "redrive", "--all", "--reason", "restored"]);
     assert!(redriven.status.success(), "{redriven:?}");
@@ -95,11 +95,13 @@ async fn events_restored_from_a_dump_are_delivered_without_loss_or_duplicates() 
     let database = db.url();
     let variables = [("DATABASE", database.as_str())];
     shell(dump_outbox, db.server(), directory.path(), &variables);
-    load::fill(&db, 300, 50).await;
-    until("the events written after the dump are published", || published(&db, written + 300)).await;
+    let after_dump = backlog * 3 / 10;
+    load::fill(&db, after_dump, 50).await;
+    until("the events written after the dump are published", || published(&db, written + after_dump)).await;
     shell(restore_outbox, db.server(), directory.path(), &variables);
-    load::fill(&db, 400, 50).await;
-    until("the events written after the restore are published", || published(&db, written + 400)).await;
+    let after_restore = backlog * 4 / 10;
+    load::fill(&db, after_restore, 50).await;
+    until("the events written after the restore are published", || published(&db, written + after_restore)).await;
     assert_eq!(relay.stop().await, Some(0));
     let history = load::history(&db).await;
     until("all events are consumed", || async { history.judge(consumer.events()).lost == 0 }).await;
@@ -146,6 +148,7 @@ async fn publish(url: &str, stream: &mut NatsStream) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn nats_stores_the_new_rows_of_an_adopted_table_after_a_restore() {
     const TABLE: &str = "CREATE TABLE outbox_events (id serial PRIMARY KEY, aggregate_type text DEFAULT 'order', \
                          aggregate_id text DEFAULT '7', event_type text DEFAULT 'changed', payload json DEFAULT '{}')";

@@ -105,6 +105,7 @@ async fn python_producer_matches_rust_enqueue() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn nodejs_producer_matches_rust_enqueue() {
     let driver = block_in_place(|| drivers::node_pg(&|line| println!("{line}")));
     let driver = require("node", driver);

@@ -11,6 +11,14 @@ use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
 use crate::fixtures::relay::binary;
 
+/// Ends the leases of a killed service, so that its successor need not wait for them.
+const END_LEASES: &str = "
+    DO $$ DECLARE owner_schema name; BEGIN
+      FOR owner_schema IN SELECT schemaname FROM pg_tables WHERE tablename = 'relays' LOOP
+        EXECUTE format('UPDATE %I.relays SET lease_end = now()', owner_schema);
+      END LOOP;
+    END $$";
+
 async fn saga_keeps_balance_and_stock_consistent(broker: &str) {
     // The purse covers about 90 orders.
     let count: i64 = workload(120, 120, 200);
@@ -34,6 +42,7 @@ async fn saga_keeps_balance_and_stock_consistent(broker: &str) {
     let concluded = "SELECT count(*) FROM orders WHERE state <> 'placed'";
     until("some orders are concluded", async || orders.number(concluded).await > 0).await;
     first.kill().await.unwrap();
+    payments.psql(END_LEASES);
     let _second = start("payments", &payments, &to_orders, &to_payments);
     until("all orders are concluded", async || orders.number(concluded).await == count).await;
 

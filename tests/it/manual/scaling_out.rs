@@ -55,7 +55,7 @@ async fn moved_tenant_keeps_its_events_and_former_places_are_reported() {
     old.psql(&format!(
         "UPDATE tenants SET url = '{from}'; INSERT INTO tenants VALUES ('initech', 'initech_outbox', '{from}')"
     ));
-    let config = RelayConfig::new(&from).with_config_file(&file).with("outboxes.discovery_interval", "500ms");
+    let config = RelayConfig::new(&from).with_config_file(&file).with("outboxes.discovery_interval", "1s");
     expect(call(&config, "migrate up"), 0, &[]);
     old.psql("CREATE SCHEMA acme; CREATE TABLE acme.orders AS SELECT 7 AS id");
     for schema in ["acme_outbox", "globex_outbox", "initech_outbox"] {

@@ -184,7 +184,7 @@ async fn walkthrough_commands_print_documented_output() {
     let server = block_in_place(|| require("pg", Postgres::start(Options::default())));
     // The page's polling loop must outlast a slow machine, yet report its last answer before the test gives up.
     let deadline = format!("SECONDS + {}", guard().as_secs() * 3 / 4);
-    let page = page("../examples/walkthrough.md").replace("SECONDS + 60", &deadline).replace("sleep 0.1", "sleep 0.5");
+    let page = page("../examples/walkthrough.md").replace("SECONDS + 60", &deadline).replace("sleep 0.1", "sleep 1");
     let steps = steps(&page);
     let queue = Queue::declared(&url).await;
     let consumer = queue.consume().await;
@@ -220,6 +220,7 @@ async fn tutorial_prints_documented_output(tutorial: &str, sequel: &str, python_
     let port = free_port().unwrap().to_string();
     let page = tutorial
         .replace("8080", &port)
+        .replace("sleep 0.2", "sleep 1")
         .replace("postgres://postgres@localhost/app", &server.url())
         .replace("nats://localhost:4222", &nats.url())
         .replace("~/outbox", concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
@@ -244,8 +245,11 @@ async fn tutorial_prints_documented_output(tutorial: &str, sequel: &str, python_
 #[tokio::test(flavor = "multi_thread")]
 async fn tutorial_works_with_a_python_handler() {
     let psycopg = block_in_place(|| require("python", drivers::psycopg(&|_| {})));
-    // The producer runs last, so that no later step waits behind its 20,000 events.
-    let pages = page("guides/http-handlers.md") + page("guides/producers.md").as_str();
+    let mut pages = page("guides/http-handlers.md");
+    if is_full() {
+        // The producer runs last, so that no later step waits behind its 20,000 events.
+        pages += &page("guides/producers.md");
+    }
     let sequel: Vec<String> = blocks(&pages)
         .filter(|(kind, _)| matches!(*kind, "sh" | "text"))
         .map(|(kind, text)| format!("\n```{kind}\n{text}\n```\n"))
@@ -254,6 +258,7 @@ async fn tutorial_works_with_a_python_handler() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn tutorial_works_with_a_rust_handler() {
     // The example `billing` replaces both the relay's consumer and the Python program.
     let page = page("start/tutorial.md");
