@@ -96,7 +96,7 @@ impl StoreHarness for Postgres {
         // `enqueue_at` clamps past times to now, so set the exact due times afterwards.
         let moved = "UPDATE outbox.scheduled SET due_at = timestamptz 'epoch' + micros * interval '1 microsecond' \
                        FROM unnest($1::uuid[], $2::bigint[]) AS due (id, micros) WHERE event_id = due.id";
-        let event_ids: Vec<Uuid> = ids.iter().map(|id| id.as_uuid()).collect();
+        let event_ids: Vec<Uuid> = ids.iter().map(EventId::as_uuid).collect();
         sqlx::query(moved).bind(event_ids).bind(due_micros).execute(&mut *transaction).await.unwrap();
         transaction.commit().await.unwrap();
         ids
