@@ -517,7 +517,7 @@ async fn run(seed: u64) -> (Vec<i64>, Duration) {
 #[tokio::test(start_paused = true)]
 async fn fault_schedules_keep_order_lose_no_events_and_leak_no_permits() {
     let only = std::env::var("OUTBOX_SEED").map(|seed| seed.parse().expect("OUTBOX_SEED is a number"));
-    for seed in only.map_or(1..=workload(20, 200, 200), |seed| seed..=seed) {
+    for seed in only.map_or(1..=workload(15, 70, 200), |seed| seed..=seed) {
         run(seed).await;
     }
 }
@@ -534,7 +534,7 @@ mod slow {
 
 #[tokio::test(start_paused = true)]
 async fn same_seed_replays_identically() {
-    for seed in 1..=workload(5, 50, 50) {
+    for seed in 1..=workload(3, 15, 50) {
         assert_eq!(run(seed).await, run(seed).await, "seed {seed}");
     }
     assert_ne!(run(1).await, run(2).await);

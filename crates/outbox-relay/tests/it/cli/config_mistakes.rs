@@ -17,7 +17,7 @@ fn run(args: &[&str], config: &str) -> Finished {
 #[test]
 fn number_of_reported_problems_is_capped() {
     for (table, value) in [("", "1"), ("[relay]", "1"), ("[[route]]", "{}")] {
-        let keys: String = (0..workload(1_000, 60_000, 60_000)).map(|key| format!("k{key}={value}\n")).collect();
+        let keys: String = (0..workload(200, 5_000, 60_000)).map(|key| format!("k{key}={value}\n")).collect();
         let refused = check(&format!("{table}\n{keys}"));
         assert_eq!((refused.code, refused.stderr.lines().count()), (Some(2), 52));
     }

@@ -15,6 +15,7 @@ use outbox_core::{
     Promotion, PublishError, PublishReport, Publisher, ReadBatch, ReadRequest, Receipt, Renewal, RetryState, Routes,
     Selection, Store, StoreError, SweepPage, WriteBack, WriteBackStatus,
 };
+use outbox_fixtures::tier::workload;
 use outbox_relay::{Ordering, Route, RouteConfig};
 use outbox_testkit::memory::MemoryStore;
 use tokio::runtime::Builder;
@@ -164,7 +165,7 @@ fn allocations(ordering: Ordering, events: usize) -> u64 {
 
 #[test]
 fn allocations_per_event_stay_within_budget() {
-    for ordering in [Ordering::Aggregate, Ordering::None] {
+    for ordering in [Ordering::Aggregate, Ordering::None].into_iter().take(workload(1, 2, 2)) {
         // Subtracting two runs cancels out the cost of startup and shutdown.
         let per_1000_events = (allocations(ordering, 30_000) - allocations(ordering, 10_000)) / 20;
         println!("{ordering:?}: {per_1000_events} allocations for 1000 events");

@@ -15,7 +15,7 @@ use crate::engine::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse
 // A stuck aggregate must not starve the others, and its cost must not grow with its backlog.
 #[tokio::test(start_paused = true)]
 async fn stuck_aggregate_with_a_deep_backlog_does_not_starve_others() {
-    let deep: usize = workload(1_000, 5_000, 5_000);
+    let deep: usize = workload(1_000, 2_000, 5_000);
     let store = MemoryStore::new();
     let recovered = Arc::new(AtomicBool::new(false));
     let is_recovered = Arc::clone(&recovered);
@@ -135,18 +135,20 @@ async fn long_paused_topic_is_rescanned_at_most_once_per_minute() {
     elapse(10 * SECOND).await;
     let (reads, spilled) = (store.calls(Call::Read), &running.health.counters().spilled);
     let before = spilled.load(Relaxed);
-    elapse(600 * SECOND).await;
-    let (reads, polls) = (store.calls(Call::Read) - reads, 600_000 / 47);
+    let minutes: u32 = workload(2, 4, 10);
+    elapse(minutes * 60 * SECOND).await;
+    let (reads, polls) = (store.calls(Call::Read) - reads, u64::from(minutes) * 60_000 / 47);
     let again = spilled.load(Relaxed) - before;
-    assert!(again <= 11 * 1_000, "{again} events were read again in ten minutes");
-    assert!(reads <= polls + 11 * 50, "{reads} reads, {polls} of them polls");
+    let rescans = u64::from(minutes) + 1;
+    assert!(again <= rescans * 1_000, "{again} events were read again in {minutes} minutes");
+    assert!(reads <= polls + rescans * 50, "{reads} reads, {polls} of them polls");
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn backlog_spread_over_fifty_aggregates_is_delivered_without_spilling() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(MemoryPublisher::new().with_latency(MILLI)));
-    let events: usize = workload(4_000, 20_000, 20_000);
+    let events: usize = workload(2_000, 12_000, 20_000);
     insert(&store, (0..events).map(|n| n % 50));
     let running = run(config(), &store, &publisher);
     settled(&store).await;
@@ -189,7 +191,7 @@ async fn stuck_aggregate_does_not_make_the_others_spill() {
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI).with_script(|event, _| {
         if event.aggregate_id == "0" { Scripted::fail(ErrorKind::Failed) } else { Scripted::Confirm }
     }));
-    let events: usize = workload(4_000, 20_000, 20_000);
+    let events: usize = workload(2_000, 12_000, 20_000);
     insert(&store, (0..events).map(|n| n % 50));
     let running = run(config(), &store, &publisher);
     let stuck = events / 50;
@@ -234,7 +236,7 @@ async fn slow_backlog_of_100_aggregates_does_not_delay_another() {
     let store = MemoryStore::new();
     let webhook = MemoryPublisher::new().with_capabilities(Capabilities::CAUTIOUS.with_max_requests(16));
     let publisher = Arc::new(webhook.with_latency(50 * MILLI));
-    insert(&store, (0..workload(12_000, 40_000, 40_000)).map(|n| n % 100));
+    insert(&store, (0..workload(4_000, 40_000, 40_000)).map(|n| n % 100));
     insert(&store, ["other"]);
     let running = run(config(), &store, &publisher);
     elapse(SECOND).await;

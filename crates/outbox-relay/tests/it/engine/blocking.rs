@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{Capabilities, ErrorKind};
-use outbox_fixtures::tier::is_full;
+use outbox_fixtures::tier::workload;
 use outbox_relay::{OnDead, Ordering, RouteConfig};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
@@ -38,7 +38,7 @@ async fn permanently_failed_event_blocks_only_its_aggregate() {
         store.wait_until(|view| view.retry(1).is_some_and(|row| row.blocked)).await;
         insert(&store, ["a", "bad"]);
         publisher.wait_for(3).await;
-        elapse(SECOND * if is_full() { 600 } else { 70 }).await;
+        elapse(SECOND * workload(15, 70, 600)).await;
         assert_eq!(publisher.delivered_ids(), [3, 4, 5]);
         store.view(|view| {
             let row = view.retry(1).unwrap();
@@ -74,7 +74,7 @@ async fn undecodable_event_blocks_its_successors() {
         insert(&store, ["a", "a", "b"]);
         let running = run(blocking(), &store, &publisher);
         store.wait_until(|view| view.retry(2).is_some_and(|row| row.blocked) && view.pending() == 3).await;
-        elapse(60 * SECOND).await;
+        elapse(workload(15, 60, 60) * SECOND).await;
         let mut delivered = publisher.delivered_ids();
         delivered.sort_unstable();
         assert_eq!(delivered, [1, 5], "order in a batch: {keeps_order_in_batch}");

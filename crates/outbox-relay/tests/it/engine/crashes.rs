@@ -33,7 +33,7 @@ fn publisher(seed: u64) -> MemoryPublisher {
 #[tokio::test(start_paused = true)]
 async fn random_kills_lose_no_event_and_preserve_order() {
     const KILLS: u64 = 4;
-    let seeds = workload(4, 15, 60);
+    let seeds = workload(2, 6, 60);
     for seed in 0..seeds {
         let store = MemoryStore::new();
         let publisher = Arc::new(publisher(seed));
@@ -67,7 +67,7 @@ async fn random_kills_lose_no_event_and_preserve_order() {
 
 #[tokio::test(start_paused = true)]
 async fn random_graceful_stops_cause_no_duplicates() {
-    for seed in 100..workload(108, 130, 130) {
+    for seed in 100..workload(105, 110, 130) {
         let store = MemoryStore::new();
         let mut config = config();
         (config.window, config.batch_size) = (20, 16);

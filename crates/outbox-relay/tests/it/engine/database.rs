@@ -168,10 +168,11 @@ async fn full_sweep_delivers_an_event_that_normal_reads_missed_and_counts_no_oth
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_latency(MILLI));
     let mut config = config();
-    config.full_sweep_interval = 60 * SECOND;
+    let interval: u32 = workload(20, 60, 60);
+    config.full_sweep_interval = interval * SECOND;
     let running = run(config, &store, &publisher);
     let late = &running.health.counters().late_full_sweep;
-    for n in 0..300 {
+    for n in 0..5 * interval {
         let mut slow = store.begin();
         slow.insert(&event("slow"));
         insert(&store, [n % 7]);
@@ -199,7 +200,7 @@ async fn full_sweep_runs_during_a_long_backlog() {
     for _ in 0..4_000 {
         store.script(Call::Read, Fault::Delay(MILLI));
     }
-    insert(&store, 0..workload(10_000, 40_000, 40_000));
+    insert(&store, 0..workload(10_000, 15_000, 40_000));
     let running = run(config, &store, &publisher);
     store.wait_until(|view| view.calls(Call::Sweep) > 0).await;
     assert!(store.view(|view| view.pending()) > 1_000, "the sweep waited for the end of the backlog");

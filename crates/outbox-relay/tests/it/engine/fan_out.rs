@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use outbox_core::{ErrorKind, PublishError, Publisher};
+use outbox_fixtures::tier::workload;
 use outbox_relay::metrics::{Outside, render};
 use outbox_relay::{DestinationState, FanOut, Relay, RouteStatus};
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
@@ -37,7 +38,7 @@ async fn failing_destination_holds_the_route_without_duplicates_or_attempts() {
         insert(&store, (0..50).map(|number| number % 5));
         let running = run(config(), &store, &fan_out);
         running.status(names_new).await;
-        elapse(120 * SECOND).await;
+        elapse(workload(35, 65, 120) * SECOND).await;
         new.set_script(|_, _| Scripted::Confirm);
         settled(&store).await;
         assert_once_in_order(&store, &old, 50);

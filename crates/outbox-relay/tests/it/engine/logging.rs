@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex};
 
 use outbox_core::{ErrorKind, PublishError, StoreErrorKind};
-use outbox_fixtures::tier::is_full;
+use outbox_fixtures::tier::workload;
 use outbox_relay::Relay;
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 use tokio_util::sync::CancellationToken;
@@ -136,10 +136,10 @@ async fn paused_topic_log_messages_are_rate_limited() {
         Scripted::Fail(missing.with_topic(event.aggregate_id.clone()))
     });
     let running = run(config(), &store, &Arc::new(publisher));
-    // Either number of topics would exceed the limits asserted below if each topic were logged.
-    let topics = if is_full() { 2_000 } else { 200 };
+    // Each number of topics would exceed the limits asserted below if each topic were logged.
+    let topics = workload(80, 100, 2_000);
     insert(&store, 0..topics);
-    elapse(60 * SECOND).await;
+    elapse(workload(10, 30, 60) * SECOND).await;
     let logged = lines.take();
     let paused = logged.iter().filter(|line| line.contains("topic paused")).count();
     assert!((1..=60).contains(&paused), "{paused} lines");

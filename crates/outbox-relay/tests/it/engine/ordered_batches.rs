@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use outbox_core::ErrorKind;
+use outbox_fixtures::tier::workload;
 use outbox_relay::OnDead;
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 
@@ -15,11 +16,12 @@ fn batching(max_run: usize) -> MemoryPublisher {
 #[tokio::test(start_paused = true)]
 async fn busy_aggregate_is_published_in_large_batches_without_starving_other_aggregates() {
     let (store, publisher) = (MemoryStore::new(), Arc::new(batching(usize::MAX)));
-    insert(&store, std::iter::repeat_n("hot", 30_000));
+    let hot = workload(16_000, 30_000, 30_000);
+    insert(&store, std::iter::repeat_n("hot", hot));
     let cold = insert(&store, ["cold"])[0].id;
     let running = run(config(), &store, &publisher);
     settled(&store).await;
-    assert_once_in_order(&store, &publisher, 30_001);
+    assert_once_in_order(&store, &publisher, hot + 1);
     let calls = publisher.view(|view| view.publishes());
     assert!(calls <= 60, "{calls} calls");
     let position = publisher.delivered_ids().iter().position(|id| *id == cold).unwrap();

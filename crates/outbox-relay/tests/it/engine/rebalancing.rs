@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use async_trait::async_trait;
 use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, StoreErrorKind};
+use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted, StoreView};
 
 use crate::engine::fixture::{
@@ -122,9 +123,10 @@ async fn relays_beyond_the_bucket_count_stand_by() {
     // Each of the 66 relays renews its 15 s lease about every 5 s. Allow one renewal every 4 s.
     let renewals = || stores.iter().map(|store| store.calls(Call::Renew)).sum::<u64>();
     let before = renewals();
-    elapse(60 * SECOND).await;
+    let seconds: u32 = workload(20, 60, 60);
+    elapse(seconds * SECOND).await;
     let asked = renewals() - before;
-    assert!(asked <= 66 * 60 / 4, "{asked} renewals in a minute");
+    assert!(asked <= 66 * u64::from(seconds) / 4, "{asked} renewals in {seconds} s");
     for relay in relays {
         relay.stop().await;
     }

@@ -139,9 +139,9 @@ async fn rejected_write_back_delays_only_its_event() {
     let rejecting = Arc::new(RejectingStore::new(&store, |change| change.id != 300));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
     insert(&store, 1..=500);
-    let route =
-        Route::new(config(), Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
-            .unwrap();
+    let config = config().with_poll_interval(SECOND);
+    let route = Route::new(config, Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
+        .unwrap();
     let (health, shutdown) = (route.health(), CancellationToken::new());
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.dead_letters().len() == 499).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use outbox_core::{ErrorKind, NewEvent, Payload, PublishError, Publisher, StoreErrorKind};
-use outbox_fixtures::tier::is_full;
+use outbox_fixtures::tier::{is_full, workload};
 use outbox_relay::{Filter, Relay, RelayHealth, RouteConfig, RunError};
 use outbox_testkit::memory::{Call, Delivered, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::task::JoinHandle;
@@ -107,7 +107,8 @@ async fn failing_routes_do_not_slow_a_healthy_route() {
     let begun = Instant::now();
     healthy.wait_for(1_000).await;
     assert!(begun.elapsed() < SECOND, "the healthy route took {:?}", begun.elapsed());
-    for part in 1..=6 {
+    let parts = workload(1, 2, 6);
+    for part in 1..=parts {
         // Even the 30 s of the test's short form are enough for the failing routes' backoff to reach its 2 s maximum.
         elapse(SECOND * if is_full() { 600 } else { 30 }).await;
         let (inserted, before) = (Instant::now(), 1_000 + (part - 1) * 100);
@@ -125,10 +126,11 @@ async fn failing_routes_do_not_slow_a_healthy_route() {
         }
         assert_eq!(running.health.routes()[3].status().not_ready(), None);
     }
-    assert_all_of(&healthy, "well", 1_600);
+    assert_all_of(&healthy, "well", 1_000 + parts * 100);
     // Acknowledged events are deleted in groups.
     elapse(SECOND).await;
-    store.view(|view| assert_eq!((view.retries().len(), view.dead_letters().len(), view.pending()), (0, 0, 4_800)));
+    let pending = 3_000 + parts * 300;
+    store.view(|view| assert_eq!((view.retries().len(), view.dead_letters().len(), view.pending()), (0, 0, pending)));
     running.stop().await;
 }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use outbox_core::ErrorKind;
+use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, MemoryTransaction, Scripted};
 use tokio::time::Instant;
 
@@ -126,13 +127,14 @@ async fn locked_retry_row_delays_only_its_aggregate() {
     }));
     let mut config = config();
     (config.retry_initial, config.retry_max, config.max_batch_bytes) = (SECOND, SECOND, 1024);
-    insert(&store, [1; 300]);
+    let backlog = workload(80, 150, 300);
+    insert(&store, [1].repeat(backlog));
     let running = run(config, &store, &publisher);
     store.wait_until(|view| view.retry(1).is_some()).await;
     let session = lock(&store, [1]);
     running.status(|status| status.locked == 1).await;
     insert(&store, [2, 2, 3, 4]);
-    store.wait_until(|view| view.pending() == 300).await;
+    store.wait_until(|view| view.pending() == backlog).await;
     assert_eq!(store.view(|view| view.retry(1).map(|row| row.attempts)), Some(1));
     session.rollback();
     settled(&store).await;

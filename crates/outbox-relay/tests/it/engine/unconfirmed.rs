@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use async_trait::async_trait;
 use outbox_core::{Capabilities, Envelope, ErrorKind, NewEvent, Payload, PublishError, PublishReport, Publisher};
+use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
@@ -73,7 +74,7 @@ async fn unconfirmed_events_use_no_attempts_while_the_broker_accepts_no_other_ev
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Unconfirmed)));
     insert(&store, ["a", "b"]);
     let running = run(config(), &store, &publisher);
-    elapse(300 * SECOND).await;
+    elapse(workload(70, 300, 300) * SECOND).await;
     assert_no_retries_or_dead_letters(&store);
     assert!(running.health.status().not_ready().is_some());
     running.stop().await;

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher};
-use outbox_fixtures::tier::is_full;
+use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
@@ -29,7 +29,7 @@ async fn unresponsive_topic_does_not_delay_other_topics_and_its_events_use_no_at
     }));
     insert(&store, ["silent"; 3]);
     let running = run(config(), &store, &publisher);
-    let rounds = if is_full() { 100 } else { 15 };
+    let rounds = workload(4, 8, 100);
     for n in 0..rounds {
         insert(&store, [n]);
         elapse(20 * SECOND).await;
@@ -144,8 +144,9 @@ async fn isolated_event_is_not_starved_by_unresponsive_topics() {
     insert(&store, ["unlucky"]);
     let (begun, mut others) = (Instant::now(), 0);
     while publisher.inner.view(|view| view.delivered().iter().all(|event| event.aggregate_id != "unlucky")) {
-        insert(&store, others..others + 100);
-        others += 100;
+        let more = workload(10, 100, 100);
+        insert(&store, others..others + more);
+        others += more;
         elapse(100 * MILLI).await;
         assert!(begun.elapsed() < 60 * SECOND, "the isolated event is still waiting after {others} other events");
     }

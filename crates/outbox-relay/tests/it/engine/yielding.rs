@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use outbox_core::{
     Capabilities, Envelope, ErrorKind, Filter, NewEvent, Payload, PublishError, PublishReport, Publisher,
 };
-use outbox_fixtures::tier::is_full;
+use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
@@ -176,11 +176,11 @@ impl World {
 
 #[tokio::test(start_paused = true)]
 async fn broken_relay_yields_stays_unready_and_returns_after_it_recovers() {
-    for fault in FAULTS {
+    for fault in FAULTS.into_iter().take(workload(1, FAULTS.len(), FAULTS.len())) {
         let (mut world, [healthy, broken]) = World::start().await;
         broken.link.set(fault);
         assert!(world.write_for(15).await < BOUND, "{fault:?}");
-        for second in 0..60 {
+        for second in 0..workload(20, 30, 60) {
             assert!(world.write_for(1).await < BOUND, "{fault:?}");
             assert!(healthy.is_ready() && !broken.is_ready(), "{fault:?} at {second}");
         }
@@ -194,7 +194,7 @@ async fn broken_relay_yields_stays_unready_and_returns_after_it_recovers() {
 
 #[tokio::test(start_paused = true)]
 async fn waits_stay_bounded_while_one_relay_is_cut_off_and_another_flaps() {
-    for seed in 0..if is_full() { 20 } else { 2 } {
+    for seed in 0..workload(1, 2, 20) {
         let mut rng = fastrand::Rng::with_seed(seed);
         let (mut world, [_healthy, cut_off, flapping]) = World::start().await;
         cut_off.link.set(FAULTS[rng.usize(..2)]);
@@ -283,7 +283,7 @@ async fn failure_that_follows_its_event_stops_moving() {
         world.store.insert(&event(aggregate));
         elapse(40 * SECOND).await;
         let moves = replicas.each_ref().map(Replica::moves);
-        elapse(90 * SECOND).await;
+        elapse(workload(30, 90, 90) * SECOND).await;
         assert_eq!(replicas.each_ref().map(Replica::moves), moves, "{aggregate}");
     }
 }

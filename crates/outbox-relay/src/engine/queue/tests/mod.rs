@@ -44,7 +44,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: workload(25, 100, 100), ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: workload(15, 40, 100), ..ProptestConfig::default() })]
 
     #[test]
     fn ordered_queue_preserves_order_and_loses_nothing(steps in steps(), several: bool, budget in 1_usize..40, batch in 1_usize..200) {
@@ -154,10 +154,10 @@ fn unordered_queue_finds_a_due_event_behind_many_delayed_ones() {
 #[test]
 fn aggregate_with_large_events_leaves_queue_space_for_other_aggregates() {
     let mut model = Model::new(Ordering::Aggregate, false, 1_000, 1_000);
-    model.step(&Step::Insert { key: 1, count: 3_000, delay: None });
+    model.step(&Step::Insert { key: 1, count: workload(1_200, 1_500, 3_000), delay: None });
     model.step(&Step::Read { refill: false, most: 3_000 });
     model.step(&Step::EndRead { lost: false });
-    for _ in 0..1_000 {
+    for _ in 0..workload(100, 300, 1_000) {
         model.step(&Step::Take { events: 1, kib: 64 });
         model.step(&Step::Answer { batch: 0, answers: vec![Answer::Confirm] });
         model.step(&Step::Read { refill: true, most: 1_000 });

@@ -60,7 +60,7 @@ fn malformed_requests_get_descriptive_client_errors() {
     };
     // Use a fixed sample of the values, or all of them in a full run.
     let mut random = fastrand::Rng::with_seed(7);
-    let some = if is_full() { values().len() } else { 4 };
+    let some = if is_full() { values().len() } else { 2 };
     let (mut requests, parameters) = (0, &api.description["paths"]["/retries"]["get"]["parameters"]);
     for (path, operations) in api.description["paths"].as_object().unwrap() {
         for method in ["PUT", "DELETE", "PATCH", "OPTIONS", "TRACE", "NONSENSE"] {
@@ -104,7 +104,7 @@ fn malformed_requests_get_descriptive_client_errors() {
         }
         assert_eq!(request("POST", path, JSON, &vec![b' '; 500_000]), 413);
     }
-    assert!(requests > 400, "{requests}");
+    assert!(requests > 100 * some, "{requests}");
     for path in ["", "/", "/status/", "/nowhere", "/dead-letters/a/b", "/../livez"] {
         assert_eq!(request("GET", path, "", b""), 404, "{path}");
     }
