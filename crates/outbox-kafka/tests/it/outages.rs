@@ -14,9 +14,11 @@ use outbox_testkit::services::require;
 use crate::fixture::{Topic, connect, events, publish, until};
 
 const AGGREGATES: i64 = 500;
-const ROUNDS: i64 = 40;
-const EVENTS: usize = 20_000;
 const MAX_KILLS: usize = 3;
+
+fn rounds() -> i64 {
+    workload(8, 8, 40)
+}
 
 /// The state that the sender shares with the test.
 #[derive(Default)]
@@ -26,7 +28,7 @@ struct Progress {
     has_failed_since_kill: AtomicBool,
 }
 
-/// Publishes 20,000 events while the broker is killed once, or three times with `--full`. Like the relay, the test
+/// Publishes events while the broker is killed once, or three times with `--full`. Like the relay, the test
 /// sends an aggregate's next event only after the previous one is acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
@@ -41,9 +43,10 @@ async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
         tokio::spawn(async move { send_all(&*publisher, &progress).await })
     };
     let kills = workload(1, 1, MAX_KILLS);
+    let total = usize::try_from(AGGREGATES * rounds()).unwrap();
     let mut kinds = HashSet::new();
     for kill in 1..=kills {
-        until(|| async { progress.confirmed.load(Ordering::Relaxed) >= EVENTS * kill / (MAX_KILLS + 1) }).await;
+        until(|| async { progress.confirmed.load(Ordering::Relaxed) >= total * kill / (MAX_KILLS + 1) }).await;
         tokio::task::block_in_place(|| broker.kill9()).unwrap();
         progress.was_killed.store(true, Ordering::Relaxed);
         until(|| async { progress.has_failed_since_kill.load(Ordering::Relaxed) }).await;
@@ -58,7 +61,7 @@ async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
     assert!(kinds.iter().all(|kind| transient.contains(kind)), "unexpected kind in {kinds:?}");
     assert!(failures.values().sum::<usize>() > 0, "no publish failed during the kills");
 
-    let arrived = topic.arrived(EVENTS).await;
+    let arrived = topic.arrived(total).await;
     let mut seen = HashSet::new();
     let mut last_round: HashMap<String, i64> = HashMap::new();
     for message in &arrived {
@@ -68,8 +71,8 @@ async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
             assert!(before.is_none_or(|before| before < number), "out of order: {number} after {before:?}");
         }
     }
-    assert_eq!(seen.len(), EVENTS, "events were lost ({} duplicates)", arrived.len() - seen.len());
-    println!("{EVENTS} events, {} duplicates, failures: {failures:?}", arrived.len() - EVENTS);
+    assert_eq!(seen.len(), total, "events were lost ({} duplicates)", arrived.len() - seen.len());
+    println!("{total} events, {} duplicates, failures: {failures:?}", arrived.len() - total);
     publisher.close().await;
 }
 
@@ -77,8 +80,8 @@ async fn broker_kills_lose_no_events_and_keep_order_on_private_broker() {
 /// and the number of failures of each kind.
 async fn send_all(publisher: &dyn Publisher, progress: &Progress) -> (HashMap<String, i64>, HashMap<ErrorKind, usize>) {
     let (mut sent, mut failures) = (HashMap::new(), HashMap::new());
-    for round in 1..=ROUNDS {
-        if round == ROUNDS {
+    for round in 1..=rounds() {
+        if round == rounds() {
             until(|| async { progress.was_killed.load(Ordering::Relaxed) }).await;
         }
         let mut remaining: Vec<Envelope> = events(AGGREGATES);

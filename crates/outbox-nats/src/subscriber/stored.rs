@@ -97,7 +97,7 @@ mod tests {
     fn random_headers_are_valid_only_if_they_are_text() {
         const BYTES: &[u8] = b"a: \r\n\t%\0\xc3\xa9";
         let mut rng = fastrand::Rng::with_seed(1);
-        for _ in 0..20_000 {
+        for _ in 0..outbox_fixtures::tier::workload(2_000, 7_000, 20_000) {
             let mut block = b"NATS/1.0\r\n".to_vec();
             block.extend((0..rng.usize(..12)).map(|_| BYTES[rng.usize(..BYTES.len())]));
             assert!(!parse_headers(&block).1 || str::from_utf8(&block).is_ok(), "{block:?}");

@@ -27,7 +27,7 @@ mod old_nats {
 /// A body size limit that leaves room for headers within the server's default `max_payload`.
 const MAX_MESSAGE_BYTES: usize = 1 << 19;
 /// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
-const SHORT: Duration = Duration::from_millis(1500);
+const SHORT: Duration = Duration::from_secs(1);
 const PASSWORD: &str = "correct-horse";
 
 async fn new_server_behind_a_proxy() -> Option<Harness> {

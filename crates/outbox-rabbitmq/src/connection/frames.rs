@@ -154,7 +154,7 @@ mod tests {
     #[test]
     fn any_properties_become_one_frame_that_lapin_can_parse() {
         let mut rng = fastrand::Rng::with_seed(1);
-        for _ in 0..20_000 {
+        for _ in 0..outbox_fixtures::tier::workload(2_000, 7_000, 20_000) {
             let noise: Vec<u8> = (0..rng.usize(..24)).map(|_| rng.u8(..) >> rng.u8(..8)).collect();
             let mut repaired = BytesMut::from(&take(&mut content_header(&noise)).unwrap()[..]);
             assert!(parse_properties(&repaired[PROPERTIES_START..repaired.len() - 1]).is_ok(), "{noise:?}");

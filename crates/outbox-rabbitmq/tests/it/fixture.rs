@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 
 use bytes::Bytes;
+use futures_util::StreamExt as _;
 use lapin::ExchangeKind;
-use lapin::options::{ExchangeDeclareOptions, ExchangeDeleteOptions};
+use lapin::message::Delivery;
+use lapin::options::{BasicAckOptions, ExchangeDeclareOptions, ExchangeDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 use outbox_fixtures::publishing::{LONG_TIMEOUT, collect_until};
 use outbox_fixtures::rabbitmq::Topology;
+use outbox_fixtures::wait::guarded;
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, Arrived, EVENT_TYPE};
 use uuid::Uuid;
@@ -83,10 +86,41 @@ impl Broker {
         self.channel.queue_unbind(queue, exchange, routing_key.into(), FieldTable::default()).await.unwrap();
     }
 
+    async fn take_deliveries(&self) -> Vec<Delivery> {
+        let mut deliveries = Vec::new();
+        // `basic.get` costs a round trip for each message, and a Raft entry on a quorum queue.
+        while let ready @ 20.. = self.message_count().await {
+            deliveries.extend(self.consume(u16::try_from(ready.min(1000)).unwrap()).await);
+        }
+        while let Some(delivery) = self.get().await {
+            deliveries.push(delivery);
+        }
+        deliveries
+    }
+
+    /// Consumes `count` messages that are ready. The prefetch limit keeps any others in the queue.
+    async fn consume(&self, count: u16) -> Vec<Delivery> {
+        self.channel.basic_qos(count, Default::default()).await.unwrap();
+        let tag = Uuid::now_v7().to_string();
+        let queue = self.queue.as_str().into();
+        let consuming =
+            self.channel.basic_consume(queue, tag.as_str().into(), Default::default(), FieldTable::default());
+        let mut consumer = Box::pin(consuming).await.unwrap();
+
+        let mut deliveries = Vec::new();
+        for _ in 0..count {
+            deliveries.push(guarded("a ready message arrives", consumer.next()).await.unwrap().unwrap());
+        }
+
+        self.channel.basic_cancel(tag.as_str().into(), Default::default()).await.unwrap();
+        deliveries.last().unwrap().ack(BasicAckOptions { multiple: true }).await.unwrap();
+        deliveries
+    }
+
     /// Consumes all messages in the queue.
     pub(crate) async fn take(&self) -> Vec<Arrived> {
         let mut taken = Vec::new();
-        while let Some(message) = self.get().await {
+        for message in self.take_deliveries().await {
             let properties = &message.properties;
             let table = properties.headers().clone().unwrap_or_default();
             // Skip broker headers: a quorum queue adds the numeric `x-delivery-count`.

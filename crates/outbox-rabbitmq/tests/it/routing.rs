@@ -16,7 +16,7 @@ async fn only_the_unroutable_event_of_a_batch_fails() {
     for kind in Kind::ALL {
         let broker = Broker::bound(&url, kind).await;
         let publisher = broker.publisher();
-        for unroutable in (0..100).step_by(workload(33, 7, 7)) {
+        for unroutable in (0..100).step_by(workload(33, 14, 7)) {
             let mut batch = events(100);
             batch[unroutable].event_type = "chnaged".to_owned();
             let outcomes = publish(&publisher, &batch).await;

@@ -21,7 +21,7 @@ mod streams {
 
 const MAX_MESSAGE_BYTES: usize = 1 << 19;
 /// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
-const SHORT: Duration = Duration::from_millis(1500);
+const SHORT: Duration = Duration::from_secs(1);
 const PASSWORD: &str = "correct-horse";
 const STREAM: &str = "events";
 

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use outbox_core::{ErrorKind, Payload, Publisher};
 use outbox_fixtures::redis::{command, private_server_with, read_stream};
+use outbox_fixtures::tier::workload;
 use outbox_redis::DEFAULT_DEDUP_WINDOW;
 
 use crate::fixture::{assert_error, connect, duplicates, event, events, ids, new_config, publish, run, stored_ids};
@@ -93,7 +94,7 @@ async fn failure_stores_a_prefix_and_remembers_only_its_ids() {
 async fn failed_script_call_stops_the_calls_pipelined_after_it() {
     let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(1000));
-    for millis in 1..=30 {
+    for millis in (1..=30).step_by(workload(3, 3, 1)) {
         let stream = format!("orders-{millis}");
         let publisher = connect(new_config(&url, &stream));
         assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);
@@ -113,7 +114,8 @@ async fn large_batches_keep_their_order_when_scripts_are_flushed_and_tokens_expi
     let server = private_server_with(&[]);
     let url = server.url();
     for (stream, window) in [("long", DEFAULT_DEDUP_WINDOW), ("short", Duration::from_millis(1))] {
-        let (publisher, sent) = (connect(new_config(&url, stream).with_dedup_window(window)), events(5000));
+        let (publisher, sent) =
+            (connect(new_config(&url, stream).with_dedup_window(window)), events(workload(2000, 2000, 5000)));
         for batch in sent.chunks(1000) {
             let (duplicates, ()) = tokio::join!(duplicates(&publisher, batch), run(&url, "SCRIPT FLUSH"));
             assert!(!duplicates.contains(&true));

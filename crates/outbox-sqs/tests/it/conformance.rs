@@ -25,7 +25,7 @@ mod fifo {
 
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
-const SHORT: Duration = Duration::from_millis(1500);
+const SHORT: Duration = Duration::from_secs(1);
 
 async fn standard_queue() -> Option<Harness> {
     harness(Kind::Standard).await

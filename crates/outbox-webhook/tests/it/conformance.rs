@@ -25,7 +25,7 @@ mod slow {
 
 const MAX_MESSAGE_BYTES: usize = 1 << 20;
 /// The timeout of calls that a fault holds. The suite repeats a call with this timeout if it must succeed.
-const SHORT: Duration = Duration::from_millis(2500);
+const SHORT: Duration = Duration::from_secs(1);
 const AUTHORIZATION: &str = "Bearer token-that-must-not-be-shown";
 const SECRET_PATH: &str = "path-that-must-not-be-shown";
 

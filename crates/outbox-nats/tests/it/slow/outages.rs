@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::tier::workload;
 use outbox_nats::NatsPublisher;
 use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::nats::{Options, Version};
@@ -22,8 +23,8 @@ async fn publisher_reconnects_after_server_kill_and_loses_no_acknowledged_event(
     let namespace = Namespace::with_stream(&server.url()).await;
     let publisher = Arc::new(namespace.publisher());
     let mut confirmed = Vec::new();
-    for _ in 0..3 {
-        let batch = events(500);
+    for _ in 0..workload(2, 2, 3) {
+        let batch = events(workload(150, 150, 500));
         let call = {
             let (publisher, batch) = (Arc::clone(&publisher), batch.clone());
             tokio::spawn(async move { publish(&*publisher, &batch).await })

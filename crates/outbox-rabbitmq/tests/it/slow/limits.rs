@@ -61,11 +61,8 @@ async fn headers_up_to_frame_max_are_accepted() {
 }
 
 /// When the broker's size limit is below `max_message_bytes`, it closes the channel without identifying the message.
+/// Needs a broker whose limit is 50,000 bytes.
 pub(super) async fn only_the_event_over_the_broker_size_limit_is_rejected(node: &RabbitMq) {
-    // RabbitMQ 3.10 reads the limit from the application environment; RabbitMQ 4 caches it in a persistent term.
-    let set_limit =
-        "application:set_env(rabbit, max_message_size, 50000), persistent_term:put(max_message_size, 50000).";
-    tokio::task::block_in_place(|| node.ctl(&["eval", set_limit])).unwrap();
     let broker = Broker::bound(&node.url(), Kind::Classic).await;
     let publisher = RabbitMqPublisher::connect(broker.config().with_channels(1)).unwrap();
     let mut batch = events(40);

@@ -38,11 +38,8 @@ fn forward_without_passive_flag(listener: &TcpListener, port: u16) -> io::Result
     }
 }
 
+/// Needs the user `reader`, which has only read permission.
 pub(super) async fn subscriber_needs_only_read_permission(node: &RabbitMq) {
-    tokio::task::block_in_place(|| {
-        node.ctl(&["add_user", "reader", "hunter2"]).unwrap();
-        node.ctl(&["set_permissions", "-p", "/", "reader", "^$", "^$", ".*"]).unwrap();
-    });
     for kind in Kind::ALL {
         let broker = Broker::bare(&node.url()).await;
         broker.declare_exchange(&[]).await;

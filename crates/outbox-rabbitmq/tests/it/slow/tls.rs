@@ -87,17 +87,11 @@ async fn assert_refused(case: &str, config: RabbitMqConfig, cause: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs with --full"]
 async fn reject_invalid_broker_certificate() {
     let fixture = TlsFixture::start(ClientCertificates::Ignored).await;
     fixture.assert_accepted(fixture.config()).await;
-    assert_invalid_files_are_named(&fixture).await;
-
-    let unknown = fixture.config_to("localhost");
-    assert_refused("system CAs only", unknown.clone(), "UnknownIssuer").await;
-    let other = fixture.file("other.pem", &Authority::new().pem());
-    assert_refused("wrong CA", unknown.with_ca_file(other), "UnknownIssuer").await;
-    let by_address = fixture.config_to("127.0.0.1").with_ca_file(fixture.file("ca.pem", &fixture.authority.pem()));
-    assert_refused("wrong hostname", by_address, "not valid for name").await;
+    assert_untrusted_broker_is_refused(&fixture).await;
 
     let expired = fixture.authority.issue("localhost", Validity::Expired);
     tokio::task::block_in_place(|| fixture.node.renew_certificate(&expired.cert_pem, &expired.key_pem)).unwrap();
@@ -108,16 +102,27 @@ async fn reject_invalid_broker_certificate() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn mutual_tls_requires_valid_client_certificate() {
+async fn mutual_tls_requires_valid_certificates_on_both_sides() {
     let fixture = TlsFixture::start(ClientCertificates::Required).await;
     let client =
         |authority: &Authority, validity| fixture.with_client(fixture.config(), &authority.issue("relay", validity));
     fixture.assert_accepted(client(&fixture.authority, Validity::Valid)).await;
 
+    assert_invalid_files_are_named(&fixture).await;
+    assert_untrusted_broker_is_refused(&fixture).await;
     assert_refused("none", fixture.config(), REFUSED).await;
     assert_refused("expired", client(&fixture.authority, Validity::Expired), REFUSED).await;
     assert_refused("untrusted CA", client(&Authority::new(), Validity::Valid), REFUSED).await;
     fixture.assert_accepted(client(&fixture.authority, Validity::Valid)).await;
+}
+
+async fn assert_untrusted_broker_is_refused(fixture: &TlsFixture) {
+    let unknown = fixture.config_to("localhost");
+    assert_refused("system CAs only", unknown.clone(), "UnknownIssuer").await;
+    let other = fixture.file("other.pem", &Authority::new().pem());
+    assert_refused("wrong CA", unknown.with_ca_file(other), "UnknownIssuer").await;
+    let by_address = fixture.config_to("127.0.0.1").with_ca_file(fixture.file("ca.pem", &fixture.authority.pem()));
+    assert_refused("wrong hostname", by_address, "not valid for name").await;
 }
 
 async fn assert_invalid_files_are_named(fixture: &TlsFixture) {
