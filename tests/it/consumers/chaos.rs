@@ -83,7 +83,7 @@ async fn ledger_is_exact(broker: &str, access: Access, mode: &str) {
         while !is_done.load(SeqCst) {
             run(&mut conn, &format!("BEGIN; {CHANGE}; {}", if rng.u8(..10) == 0 { "ROLLBACK" } else { "COMMIT" }))
                 .await;
-            pass(Duration::from_millis(workload(90, 90, 30))).await;
+            pass(Duration::from_millis(workload(150, 150, 30))).await;
         }
     };
     let faults = async {

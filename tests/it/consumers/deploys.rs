@@ -6,6 +6,7 @@ use std::time::Duration;
 use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, RouteConfig, Service};
 use outbox_core::{Envelope, NewEvent, Payload};
 use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::MemoryQueue;
 use outbox_testkit::subscriber_suite::Subscription as _;
 use tokio_util::sync::CancellationToken;
@@ -82,12 +83,13 @@ async fn every_event_is_handled_in_order(broker: &str, has_groups: bool) {
                 .publish(&[Envelope::new(number, uuid::Uuid::now_v7().into(), event)
                     .with_created_at(std::time::SystemTime::now())])
                 .await;
-            pass(Duration::from_millis(30)).await;
+            pass(Duration::from_millis(workload(80, 80, 30))).await;
         }
     };
     let deploy = async {
         for next in [Some(true), Some(false), Some(false), Some(false), Some(true), Some(true), None] {
-            let (target, received) = (sent.load(SeqCst) + 15, "SELECT count(*) FROM inbox.processed_events");
+            let (target, received) =
+                (sent.load(SeqCst) + workload(6, 6, 15), "SELECT count(*) FROM inbox.processed_events");
             until("these replicas receive", async || db.number(received).await >= target).await;
             let (_, stop, task) = replicas.remove(0);
             stop.cancel();

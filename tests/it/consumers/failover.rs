@@ -37,7 +37,7 @@ struct Producer {
 impl Producer {
     /// Allows enough traffic for the next stage of the scenario.
     fn allow_more(&self) {
-        self.allowed.store(self.sent.load(SeqCst) + workload(200, 200, 100_000), SeqCst);
+        self.allowed.store(self.sent.load(SeqCst) + workload(50, 50, 100_000), SeqCst);
     }
 
     /// Gives each account its next version.
@@ -88,6 +88,7 @@ async fn ledger_is_exact(broker: &str, mode: &str) {
     let consumers = start_consumers(&url, &subscription, mode);
 
     // A lagging standby is promoted under traffic.
+    let stage = workload(20, 20, 50);
     let is_done = AtomicBool::new(false);
     let produce = async {
         while !is_done.load(SeqCst) {
@@ -99,12 +100,12 @@ async fn ledger_is_exact(broker: &str, mode: &str) {
     };
     let fail_over = async {
         producer.allow_more();
-        until("events are handled", async || db.number(HANDLED).await >= 50).await;
+        until("events are handled", async || db.number(HANDLED).await >= stage).await;
         until_rows(&standby.url(), "SELECT count(*) > 0 FROM ledger", "t").await;
         replication.hold_replies();
         let replicated = db.number(RECEIVED).await;
         producer.allow_more();
-        until("the standby is behind", async || db.number(HANDLED).await > replicated + 50).await;
+        until("the standby is behind", async || db.number(HANDLED).await > replicated + stage).await;
         let lost =
             db.number(RECEIVED).await - block_in_place(|| standby.psql(RECEIVED)).unwrap().parse::<i64>().unwrap();
         assert!(lost > 0);
@@ -114,7 +115,7 @@ async fn ledger_is_exact(broker: &str, mode: &str) {
         block_in_place(|| standby.promote()).unwrap();
         drop(db.replace_server(standby));
         producer.allow_more();
-        let target = producer.sent.load(SeqCst) + 50;
+        let target = producer.sent.load(SeqCst) + stage;
         until("the lost events and new ones are handled", async || db.number(HANDLED).await >= target).await;
         is_done.store(true, SeqCst);
     };

@@ -130,6 +130,7 @@ async fn filtered_nats_consumer_has_no_gap() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn new_nats_consumer_has_no_gap() {
     Box::pin(deletion_of_nothing_unread_is_no_gap("nats", "&start_from_now=true")).await;
 }

@@ -149,10 +149,12 @@ macro_rules! on_brokers {
 }
 
 on_brokers!(second_name_receives_only_if_it_starts_after_the_first_has_stopped:
+    #[ignore = "runs with --full"]
     shared_subscription_is_refused_on_rabbitmq = "rabbitmq",
     shared_subscription_is_refused_on_nats = "nats",
     #[ignore = "runs with --full"]
     shared_subscription_is_refused_on_kafka = "kafka",
+    #[ignore = "runs with --full"]
     shared_subscription_is_refused_on_redis = "redis",
     #[ignore = "runs with --full"]
     shared_subscription_is_refused_on_sqs = "sqs"

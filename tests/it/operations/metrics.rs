@@ -98,12 +98,12 @@ async fn assert_scrape_is_cached(db: &Database, relay: &Relay) {
     .await;
 }
 
-/// Inserts `$1` events. Every tenth exceeds the webhook's size limit and has a unique event type.
+/// Inserts `$1` events. One in `$2` exceeds the webhook's size limit and has a unique event type.
 const EVENTS: &str = "
     INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
     SELECT 'order', 'id-planted-' || n,
-           CASE WHEN n % 10 = 0 THEN 'large \"one\" \\' || n ELSE 'order.placed' END,
-           to_json(CASE WHEN n % 10 = 0 THEN repeat('payload-planted', 6000) ELSE 'payload-planted' END),
+           CASE WHEN n % $2 = 0 THEN 'large \"one\" \\' || n ELSE 'order.placed' END,
+           to_json(CASE WHEN n % $2 = 0 THEN repeat('payload-planted', 600) ELSE 'payload-planted' END),
            '{\"secret\": \"header-planted\"}'
       FROM generate_series(1, $1) AS n";
 
@@ -121,18 +121,19 @@ const DRAINED: [(&str, f64); 7] = [
 #[tokio::test(flavor = "multi_thread")]
 async fn metrics_report_relay_activity_pass_promtool_and_are_still_served_while_the_database_is_down() {
     // More than 100 are rejected, so that their event types exceed the limit on series.
-    let events: i32 = workload(1_100, 1_100, 3_000);
-    let rejected = f64::from(events / 10);
+    let events: i32 = workload(220, 220, 3_000);
+    let one_in: i32 = workload(2, 2, 10);
+    let rejected = f64::from(events / one_in);
     let published = f64::from(events) - rejected;
     let mut db = Database::own().await;
     let config = RelayConfig::new(&db.url());
     let mut endpoint = WebhookEndpoint::own().await;
     endpoint.provision().await;
-    let config = endpoint.configure(config).with("route.0.webhook.max_message_bytes", "64KiB");
+    let config = endpoint.configure(config).with("route.0.webhook.max_message_bytes", "4KiB");
     let config = config.with("route.0.webhook.authorization", "config-planted").with("route.0.name", "to \"all\"");
     let relay = config.with("route.0.webhook.request_timeout", "10m").start().await;
     relay.wait_owner().await;
-    sqlx::query(EVENTS).bind(events).execute(&mut db.connect().await).await.unwrap();
+    sqlx::query(EVENTS).bind(events).bind(one_in).execute(&mut db.connect().await).await.unwrap();
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
 
     let route = ("route", "to \"all\"");
@@ -206,7 +207,10 @@ async fn gauges_report_age_of_unrouted_event_and_of_open_transaction() {
 
 pub(super) fn promtool() -> Command {
     let found = block_in_place(|| install::promtool(&|line| println!("{line}")));
-    Command::new(require("promtool", found))
+    let mut command = Command::new(require("promtool", found));
+    // Rule tests run thousands of small queries, so collect their garbage less often.
+    command.env("GOGC", "800");
+    command
 }
 
 /// Validates the output with Prometheus's own parser, in addition to [`parse`].

@@ -7,7 +7,7 @@ use outbox_testkit::proxy::{FaultProxy, Mode};
 use tokio::time::Instant;
 
 use crate::fixtures::database::{Database, authority};
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::load;
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -149,7 +149,7 @@ async fn shutdown_waits_grace_period_for_unresponsive_broker() {
 /// The events are acknowledged but cannot be deleted, so the next relay publishes them again.
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_waits_grace_period_for_unavailable_database() {
-    for mode in [Mode::Closed, Mode::Blackhole] {
+    for mode in [Mode::Blackhole, Mode::Closed].into_iter().take(if is_full() { 2 } else { 1 }) {
         let scenario = Scenario::start("stop_database").await;
         let relay = scenario.relay_awaiting_confirms().await;
         scenario.to_database.apply(mode).await;

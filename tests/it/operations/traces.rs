@@ -163,7 +163,7 @@ async fn each_publish_attempt_of_sampled_event_exports_a_span() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unresponsive_collector_blocks_neither_delivery_nor_shutdown() {
     // Both counts exceed the exporter's queue of 8,192 spans.
-    let events: usize = workload(10_000, 10_000, 20_000);
+    let events: usize = workload(9_000, 9_000, 20_000);
     let db = Database::shared("traces_into_nothing");
     let config = RelayConfig::new(&db.url());
     // The kernel accepts connections on this socket, but the test never reads from them.

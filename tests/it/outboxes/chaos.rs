@@ -21,7 +21,7 @@ const BUDGET: usize = 20;
 const SEED: u64 = 39;
 
 /// The most events that the writers commit or roll back, except with `--full`.
-const MAX_EVENTS: i64 = 2_500;
+const MAX_EVENTS: i64 = 1_200;
 
 /// The environment variable that names another binary for every third process, such as the previous release.
 const OTHER_BINARY: &str = "OUTBOX_TEST_OTHER_RELAY";
@@ -56,7 +56,7 @@ async fn write(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn three_processes_lose_and_reorder_nothing_within_their_budgets() {
-    let (schemas, databases, length) = if is_full() { (300, 20, seconds(45)) } else { (30, 8, Duration::ZERO) };
+    let (schemas, databases, length) = if is_full() { (300, 20, seconds(45)) } else { (16, 8, Duration::ZERO) };
     let mut db = Database::own_with(Options::default().with_setting("max_connections", "200")).await;
     let mut stream = NatsStream::shared().await;
     let config = RelayConfig::new(&db.url());

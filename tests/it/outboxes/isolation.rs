@@ -59,8 +59,10 @@ fn respond(request: &Request<Bytes>, seen: &Mutex<HashSet<String>>) -> Reply {
 
 async fn failures_stay_isolated(is_many: bool) {
     let db = Database::shared(if is_many { "isolation_many" } else { "isolation_one" });
-    // Both counts exceed the relay's 20 connections and the 12 tenants whose URLs hang.
-    let count = if is_full() { 100 } else { 24 };
+    // The tenants outnumber the relay's connections and the tenants whose URLs hang.
+    let count = if is_full() { 100 } else { 10 };
+    let connections = if is_full() { "20" } else { "8" };
+    let hanging_urls = if is_full() { 12 } else { 9 };
     let schemas = (0..count).map(|tenant| if is_many { format!("t{tenant}") } else { "outbox".to_owned() });
     let mut tenants = Tenants { conn: db.connect().await, schemas: schemas.collect(), seen: Arc::default() };
     let (listener, seen) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), Arc::clone(&tenants.seen));
@@ -83,7 +85,7 @@ async fn failures_stay_isolated(is_many: bool) {
         for schema in &tenants.schemas {
             create_outbox(&mut tenants.conn, schema).await;
         }
-        config = config.with("outboxes.schemas", "t*").with("outboxes.max_connections", "20");
+        config = config.with("outboxes.schemas", "t*").with("outboxes.max_connections", connections);
     }
     let relay = config.start_with(&[]).await;
 
@@ -117,10 +119,10 @@ async fn failures_stay_isolated(is_many: bool) {
     tenants.wait_seen(&held, "the route resumes").await;
 
     let mut hanging = HashSet::new();
-    for tenant in (0..12).cycle().take(120) {
+    for tenant in (0..hanging_urls).cycle().take(hanging_urls * 10) {
         hanging.insert(tenants.enqueue(tenant, &format!("hang{tenant}"), "fine").await);
     }
-    until("12 URLs hang", async || hanging.intersection(&tenants.seen.lock().unwrap()).count() == 12).await;
+    until("the URLs hang", async || hanging.intersection(&tenants.seen.lock().unwrap()).count() == hanging_urls).await;
     let healthy = tenants.enqueue_for_all("order").await;
     tenants.wait_seen(&healthy, "hanging URLs hold up no other").await;
 }

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 use super::{create_outbox, enqueue};
 use crate::fixtures::database::{Database, number};
-use crate::fixtures::deadline::{pass, until};
+use crate::fixtures::deadline::{is_full, pass, until};
 use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::relay::RelayConfig;
 
@@ -43,7 +43,7 @@ async fn wait_for(servers: &mut [PgConnection; 2], expected: &[(&str, usize)]) {
             println!("{:.1?}: {now:?}", started.elapsed());
         }
         last = now;
-        pass(Duration::from_millis(200)).await;
+        pass(Duration::from_millis(750)).await;
         last == expected
     })
     .await;
@@ -76,7 +76,7 @@ async fn added_processes_take_their_share_without_duplicates() {
                 let event = enqueue(&mut conn, schema, &aggregate).await.unwrap();
                 history.lock().unwrap().committed(event, &aggregate, place);
             }
-            pass(Duration::from_millis(250)).await;
+            pass(Duration::from_millis(if is_full() { 250 } else { 750 })).await;
         }
     };
     let scale = async {

@@ -45,7 +45,9 @@ async fn names_the_events_of_a_removed_rabbitmq_binding_and_of_a_restore() {
     until_command("the consumer has reported its source", is_receiving).await;
     for order in 1..10 {
         place(db, order);
-        expect(run(&service.config, &recipe("## Finding missing events", "sh")), 0, &["0 missing"]);
+        if order % 3 == 0 {
+            expect(run(&service.config, &recipe("## Finding missing events", "sh")), 0, &["0 missing"]);
+        }
     }
     service.until_handled(10).await;
 

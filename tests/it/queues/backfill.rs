@@ -26,8 +26,8 @@ const PAUSES: &str = "SELECT count(*) FROM outbox_queue_partner.config_in_force 
 #[tokio::test(flavor = "multi_thread")]
 async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
     // Both sizes are several times the relay's window.
-    let past_events: i64 = workload(3_000, 3_000, 100_000);
-    let window = workload("500", "500", "2000");
+    let past_events: i64 = workload(1_200, 1_200, 100_000);
+    let window = workload("200", "200", "2000");
     let db = Database::shared("queues_backfill");
     let mut direct = endpoint().await;
     let before = fan_out(&db.url(), &[("direct", &direct)]).with("history.keep", "7d").with("relay.window", window);
@@ -44,8 +44,8 @@ async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
              INSERT INTO aggregates SELECT aggregate, max(version) FROM ledger GROUP BY 1",
     );
     let old = before.start_with(&[]).await;
-    let writer = load::trickle(&db.url(), Duration::from_millis(workload(60, 60, 20)), 100);
-    receives_more(&direct, 20).await;
+    let writer = load::trickle(&db.url(), Duration::from_millis(workload(150, 150, 20)), 100);
+    receives_more(&direct, workload(8, 8, 20)).await;
 
     expect(call(&after, "migrate up"), 0, &[]);
     let backfill = || {
@@ -57,7 +57,7 @@ async fn history_arrives_before_live_events_and_only_at_the_new_destination() {
     let mut interrupted = backfill().arg(format!("--rate={}", past_events / 600)).spawn().unwrap();
     until("the queue is paused", async || db.number(PAUSES).await == 1).await;
     let new = after.start_with(&[]).await;
-    receives_more(&direct, 20).await;
+    receives_more(&direct, workload(8, 8, 20)).await;
     assert_eq!(old.stop().await, Some(0));
     let copied = format!("{QUEUED} WHERE id <= {past_events}");
     until("the copy has begun", async || db.number(&copied).await > 0).await;

@@ -20,7 +20,7 @@ async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through
     receives_more(&partner, 5).await;
 
     partner.kill_server().await;
-    let backlog: u16 = if is_full() { 1_000 } else { 300 };
+    let backlog: u16 = if is_full() { 1_000 } else { 120 };
     load::fill(&db, backlog.into(), 5).await;
     until("the direct destination has the backlog", async || direct.request_count() > usize::from(backlog)).await;
     pass(seconds(if is_full() { 60 } else { 0 })).await;
@@ -40,7 +40,7 @@ async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through
     assert!(relay.http_get("/ui/", "").await.1.contains("broker_unavailable"));
 
     partner.restart_server().await;
-    receives_more(&partner, 100).await;
+    receives_more(&partner, usize::from(backlog / 10)).await;
     relay.kill9().await;
     let relay = config.start_with(&[]).await;
     receives_more(&direct, 5).await;

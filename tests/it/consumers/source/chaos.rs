@@ -57,7 +57,7 @@ async fn ledger_is_exact(broker: &str) {
         let mut conn = producer.connect().await;
         while !is_done.load(SeqCst) {
             run(&mut conn, CHANGE).await;
-            pass(Duration::from_millis(workload(150, 150, 60))).await;
+            pass(Duration::from_millis(workload(400, 400, 60))).await;
         }
     };
     let faults = async {
@@ -110,13 +110,13 @@ async fn python_ledger_is_exact_on_rabbitmq() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs with --full"]
 async fn python_ledger_is_exact_on_nats() {
     Box::pin(ledger_is_exact("nats")).await;
 }
 
 /// Kafka clients use the proxy only to bootstrap, so here only the processes fail.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn python_ledger_is_exact_on_kafka() {
     Box::pin(ledger_is_exact("kafka")).await;
 }

@@ -78,6 +78,7 @@ async fn on_nats() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn on_redis() {
     Box::pin(gap_is_reported_until_acknowledged("redis", "from 1")).await;
 }

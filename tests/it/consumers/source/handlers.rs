@@ -48,6 +48,7 @@ async fn handler_bills_rejects_and_waits(language: Language, broker: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn python_on_redis() {
     Box::pin(handler_bills_rejects_and_waits(Language::Python, "redis")).await;
 }

@@ -54,6 +54,9 @@ impl Handler {
         let mut command = Command::new(program);
         command.arg(format!("{}/../examples/consumers/{file}", env!("CARGO_MANIFEST_DIR"))).env(variable, packages);
         command.env("DATABASE_URL", database_url).env("PORT", self.port.to_string());
+        // The packages are installed without bytecode, and compiling psycopg takes most of a start.
+        command.env_remove("PYTHONDONTWRITEBYTECODE");
+        command.env("PYTHONPYCACHEPREFIX", concat!(env!("CARGO_TARGET_TMPDIR"), "/pycache"));
         command.kill_on_drop(true).spawn().unwrap()
     }
 

@@ -78,6 +78,7 @@ async fn file_from_init_takes_an_insert_to_a_handler_through_empty_nats() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn two_variables_move_a_file_between_rabbitmq_nats_and_sqs() {
     let page = pages::page("reference/broker-urls.md");
     let (_, text) = pages::blocks(&page).next().unwrap();
@@ -177,7 +178,7 @@ async fn nats_source_becomes_a_consumer_in_a_rolling_deploy() {
     load::prepare(&db).await;
     let old = with_webhook(source(&db, &orders), "route.0", &handler).with_short_lease().start_with(&[]).await;
     let _publisher = publisher(&db, &orders).start_with(&[]).await;
-    let writer = load::trickle(&db.url(), Duration::from_millis(50), 30);
+    let writer = load::trickle(&db.url(), Duration::from_millis(150), 30);
     receives(&mut handler, 10).await;
 
     let config = with_webhook(with_consumer(RelayConfig::new(&db.url()), &orders), "consumer.0.route.0", &handler);
@@ -195,6 +196,7 @@ async fn nats_source_becomes_a_consumer_in_a_rolling_deploy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn captured_rows_reach_a_nats_consumer_whose_queue_keeps_its_own_dead_letters() {
     let db = Database::own_with(Options::default().with_setting("wal_level", "logical")).await;
     db.psql("CREATE TABLE outboxevent (id uuid PRIMARY KEY, aggregatetype text, aggregateid text, type text, payload jsonb)");

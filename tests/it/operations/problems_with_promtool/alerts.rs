@@ -57,7 +57,7 @@ async fn burst_and_rolling_restart_page_nobody() {
     let db = Database::shared("alerts_healthy");
     let config = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");
     let (mut conn, mut recording) = (db.connect().await, Recording::default());
-    let events = workload(4_000, 4_000, 20_000);
+    let events = workload(1_000, 1_000, 20_000);
     let burst = format!(
         "SELECT outbox.enqueue('order', (n % 100)::text, 'placed', '{{}}') FROM generate_series(1, {events}) AS n"
     );
@@ -133,6 +133,7 @@ async fn lost_login_pages_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn lost_database_of_many_outboxes_pages_once() {
     Box::pin(failure_pages_once("database", tenants(), printing, DISABLE_LOGIN, Code::DatabaseError)).await;
 }

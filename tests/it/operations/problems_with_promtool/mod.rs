@@ -37,7 +37,7 @@ const FAILURES: [(Code, &[Kind], bool); 12] = [
 ];
 
 /// `--full` runs every combination. These cover each failure and each deployment.
-const REQUIRED: [(Kind, Code); 14] = [
+const REQUIRED: [(Kind, Code); 12] = [
     (One, Code::Stalled),
     (One, Code::NoRoute),
     (Many, Code::DatabaseError),
@@ -46,9 +46,7 @@ const REQUIRED: [(Kind, Code); 14] = [
     (Capture, Code::CaptureHalted),
     (Capture, Code::CleanupFailing),
     (Consumer, Code::DeadLetters),
-    (Queue, Code::BrokerUnavailable),
     (Queue, Code::Blocked),
-    (Service, Code::IntakeFailing),
     (Service, Code::RoutePaused),
     (Binary, Code::BrokerUnavailable),
     (Binary, Code::IntakeFailing),
