@@ -5,8 +5,7 @@ use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::Path;
 
-/// Mutated inputs per target.
-const MUTATIONS: usize = 300;
+use outbox_fixtures::tier::workload;
 
 /// The maximum number of bytes that one mutation inserts or removes.
 const MAX_MUTATION_BYTES: usize = 16;
@@ -74,7 +73,8 @@ fn try_seeds(target: &str, run: fn(&[u8])) {
     for seed in &seeds {
         try_one(run, seed);
     }
-    for _ in 0..MUTATIONS {
+    let mutations: usize = workload(100, 100, 300);
+    for _ in 0..mutations {
         let mut input = any(&seeds).clone();
         for _ in 0..fastrand::usize(1..=4) {
             mutate(&mut input, any(&seeds));
