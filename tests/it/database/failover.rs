@@ -202,7 +202,7 @@ async fn switchover_to_up_to_date_replica_loses_no_events(outboxes: usize) {
     let standby = scenario.standby(&upstream);
     let relay = scenario.relay().await;
     let url = scenario.address.url_for(&scenario.db.url());
-    let writers = Background::start(&url, 6);
+    let writers = Background::start(&url, if is_full() { 6 } else { 3 });
     scenario.wait_for_more(2 * WINDOW).await;
 
     block_in_place(|| scenario.db.server().stop(postgres::Mode::Fast)).unwrap();
@@ -250,7 +250,8 @@ async fn fail_over_with_reused_ids(outboxes: usize, owner: Owner) {
     let mut scenario = Scenario::start(outboxes).await;
     let link = FaultProxy::start(scenario.db.authority()).await.unwrap();
     let standby = scenario.standby(&link.addr().to_string());
-    load::fill(&scenario.db, 500, 50).await;
+    let unit: usize = if is_full() { 500 } else { 100 };
+    load::fill(&scenario.db, i64::try_from(unit).unwrap(), 50).await;
     let early = match owner {
         Owner::Replicated => Some(scenario.relay().await),
         Owner::Unknown => None,
@@ -270,9 +271,9 @@ async fn fail_over_with_reused_ids(outboxes: usize, owner: Owner) {
 
     // These writes reach only the old primary. The writers on the new primary use the same aggregates.
     // Their number is bounded, so that the new primary's sequence can overtake the old one's.
-    let load = Load { writers: 8, batch: 5, pause_ms: 0..4, ..Load::ordinary(2_500) };
+    let load = Load { writers: 8, batch: 2, pause_ms: 0..4, ..Load::ordinary(5 * unit) };
     let writers = load::spawn(&scenario.db.url(), &load);
-    scenario.wait_for_more(1_500).await;
+    scenario.wait_for_more(3 * unit).await;
     block_in_place(|| scenario.db.server().kill9()).unwrap();
     scenario.address.apply(Mode::Closed).await;
     drop(writers);
@@ -280,26 +281,26 @@ async fn fail_over_with_reused_ids(outboxes: usize, owner: Owner) {
     block_in_place(|| scenario.db.server().promote()).unwrap();
     // Events still in the new primary's outbox were already delivered, but their deletion was not replicated.
     let back = usize::try_from(scenario.db.count("events").await).unwrap();
-    assert_eq!(back, if owner == Owner::Replicated { 0 } else { 500 });
+    assert_eq!(back, if owner == Owner::Replicated { 0 } else { unit });
     let first = scenario.db.number("SELECT nextval('outbox.events_id_seq')").await;
 
     // Advance the new primary's ID sequence beyond the old primary's before the relay connects. The relay then
     // cannot notice the failover by a lower sequence value, only by the server's identity.
-    load::finish(load::spawn(&scenario.db.url(), &Load { events: 4_000, batch: 20, ..load.clone() })).await;
+    load::finish(load::spawn(&scenario.db.url(), &Load { events: 8 * unit, batch: 10, ..load.clone() })).await;
     let port = scenario.db.server().port();
     scenario.redirect_to(port);
     scenario.address.apply(Mode::Pass).await;
     let redirected = Instant::now();
     scenario.wait_for_more(1).await;
     println!("delivery resumed {:?} after the address moved to the new primary", redirected.elapsed());
-    load::finish(load::spawn(&scenario.db.url(), &Load { events: 500, ..load })).await;
+    load::finish(load::spawn(&scenario.db.url(), &Load { events: unit, ..load })).await;
     scenario.drained(&relay).await;
     assert_eq!(relay.stop().await, Some(0));
 
     block_in_place(|| old.start_again()).unwrap();
     let last = block_in_place(|| old.psql("SELECT last_value FROM outbox.events_id_seq")).unwrap();
     let reused = last.parse::<i64>().unwrap() - first;
-    assert!(reused > 500, "only {reused} IDs were reused");
+    assert!(reused > i64::try_from(unit).unwrap(), "only {reused} IDs were reused");
     assert!(scenario.db.number("SELECT last_value FROM outbox.events_id_seq").await > first + reused);
     let history = load::history(&scenario.db).await;
     let consumer = &scenario.consumer;
@@ -315,7 +316,7 @@ async fn fail_over_with_reused_ids(outboxes: usize, owner: Owner) {
     let here: HashSet<EventId> = here.lines().map(|id| EventId::from_uuid(id.parse().unwrap())).collect();
     let unknown = consumer.events().into_iter().filter(|id| !here.contains(id) && !committed.contains(id));
     assert_eq!(unknown.count(), 0, "an uncommitted event was delivered");
-    assert!(verdict.invented > 500, "{verdict}");
+    assert!(verdict.invented > unit, "{verdict}");
 }
 
 /// Administrators and cloud providers make a database read-only when its disk is nearly full.
@@ -324,7 +325,7 @@ async fn read_only_database_pauses_delivery_until_writable(outboxes: usize) {
     let relay = scenario.relay().await;
     let mut conn = scenario.db.connect().await;
     let url = scenario.address.url_for(&scenario.db.url());
-    let writers = Background::start(&url, 6);
+    let writers = Background::start(&url, if is_full() { 6 } else { 3 });
     for (set, reset) in [
         // `ALTER SYSTEM` affects existing sessions, whereas `ALTER DATABASE` affects only new ones.
         ("ALTER SYSTEM SET default_transaction_read_only = on", "ALTER SYSTEM RESET default_transaction_read_only"),

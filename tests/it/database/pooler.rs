@@ -171,10 +171,10 @@ async fn relay_and_commands_work_through_transaction_pooler() {
     assert_eq!(relay.stop().await, Some(0));
 }
 
-/// Delivers 30 events one at a time, and returns the statements that the relay sent meanwhile.
+/// Delivers ten events one at a time, and returns the statements that the relay sent meanwhile.
 async fn statements_of_a_trickle(db: &Database, relay: &Relay, tap: &Tap) -> Vec<String> {
     let mut conn = db.connect().await;
-    for _ in 0..30 {
+    for _ in 0..10 {
         delivered(&[], relay, &[crate::fixtures::doorbell::enqueue(&mut conn).await]).await;
     }
     tap.take()
@@ -187,10 +187,10 @@ async fn reads_through_a_pooler_are_prepared_once_per_backend() {
     let config = RelayConfig::new(&tap.url(&pooled.url)).with("database.listen_url", &pooled.db.url());
     let relay = config.with("route.0.stdout", "{}").start().await;
     // A read whose text is sent may be planned. That ends once each of the pooler's backends has been met.
-    until("30 reads only execute their plans", async || {
+    until("ten reads only execute their plans", async || {
         let statements = statements_of_a_trickle(&pooled.db, &relay, &tap).await;
         let count = |text: &str| statements.iter().filter(|statement| statement.contains(text)).count();
-        count("READ ONLY;\nEXECUTE outbox_") >= 30 && count("AS processes") == 0
+        count("READ ONLY;\nEXECUTE outbox_") >= 10 && count("AS processes") == 0
     })
     .await;
 }

@@ -11,7 +11,7 @@ use outbox_testkit::services::postgres::require_major;
 use sqlx::{Connection as _, PgConnection};
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::{guarded, pass, seconds, until};
+use crate::fixtures::deadline::{guarded, is_full, pass, seconds, until};
 use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::load::{self, Background, Load};
 use crate::fixtures::recorder::Recorder;
@@ -132,6 +132,12 @@ async fn database_with(name: &str, settings: &[&str]) -> Database {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn non_default_server_settings_do_not_affect_delivery() {
+    // Without `--full`, one database has all the settings. Of those that conflict, the first applies.
+    if !is_full() {
+        let settings: Vec<&str> = SETTINGS.iter().rev().flat_map(|(_, settings)| settings.iter().copied()).collect();
+        return Box::pin(exercise(database_with("all", &settings).await, "all")).await;
+    }
+
     let mut working = Vec::new();
     for (name, settings) in SETTINGS {
         let db = database_with(name, settings).await;

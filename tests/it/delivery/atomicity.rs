@@ -7,7 +7,7 @@ use outbox_testkit::services::postgres::Binaries;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, run};
-use crate::fixtures::deadline::until;
+use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::load;
 use crate::fixtures::recorder::Recorder;
@@ -71,7 +71,7 @@ async fn event_and_business_row_stay_atomic_when_producer_is_killed_around_commi
     after.done();
     after.kill9();
     // Kill the producer while `COMMIT` is in flight. Either outcome is valid if the row and the event agree.
-    for version in 3..13 {
+    for version in 3..if is_full() { 13 } else { 7 } {
         let mut during = Producer::start(&db.url());
         during.begin_and_write(version);
         during.done();

@@ -19,7 +19,7 @@ const MAX_RESIDENT: u64 = 400 * 1024 * 1024;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_events_arrive_intact_with_bounded_memory() {
-    let count: u32 = if is_full() { 100 } else { 6 };
+    let count: u32 = if is_full() { 100 } else { 2 };
     let url = broker();
     let db = Database::shared("large_events");
     let config = RelayConfig::new(&db.url());

@@ -10,7 +10,7 @@ use crate::fixtures::relay::RelayConfig;
 async fn row_ids_up_to_i64_max_are_delivered() {
     const EVENTS: &str = "
         INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
-        SELECT 'order', (n % 7)::text, 'placed', to_json(repeat('x', CASE n WHEN 50 THEN 70000 ELSE 1 END))
+        SELECT 'order', (n % 25)::text, 'placed', to_json(repeat('x', CASE n WHEN 50 THEN 70000 ELSE 1 END))
           FROM generate_series(1, 100) AS n";
     let url = broker();
     let db = Database::shared("large_ids");
@@ -21,7 +21,8 @@ async fn row_ids_up_to_i64_max_are_delivered() {
     let config = config.with("relay.lease", "15s");
     let mut relay = config.start().await;
     let mut expected = 0;
-    for first in [1_i64, 3_000_000_000, (1 << 53) + 1, i64::MAX - 807] {
+    let firsts = [1_i64, 3_000_000_000, (1 << 53) + 1, i64::MAX - 807];
+    for first in firsts.into_iter().skip(if is_full() { 0 } else { 2 }) {
         run(&mut db.connect().await, &format!("ALTER SEQUENCE outbox.events_id_seq RESTART {first}")).await;
         // Test each ID range with a relay that was running when the sequence was restarted, and with one started
         // afterwards.

@@ -29,7 +29,7 @@ async fn judge(db: &Database, recorder: &Recorder, relay: Embedded) {
 /// Runs 16 writers that lock their aggregates, while another transaction stays open.
 #[tokio::test(flavor = "multi_thread")]
 async fn concurrent_and_long_running_writers_keep_order() {
-    let (events, open) = if is_full() { (100_000, seconds(30)) } else { (1_000, seconds(3)) };
+    let (events, open) = if is_full() { (100_000, seconds(30)) } else { (400, seconds(3)) };
     let db = Database::own().await;
     load::prepare(&db).await;
     let recorder = Recorder::new();
@@ -48,19 +48,19 @@ async fn concurrent_and_long_running_writers_keep_order() {
     judge(&db, &recorder, relay).await;
 }
 
-/// Half of the events are committed before the relay starts, and the rest while it runs.
+/// More events than fit in the relay's queue are committed before it starts, and others while it runs.
 #[tokio::test(flavor = "multi_thread")]
 async fn backlog_and_new_events_are_delivered_once_and_in_order() {
-    let half = if is_full() { 500_000 } else { 10_000 };
+    let (backlog, written): (usize, usize) = if is_full() { (500_000, 500_000) } else { (11_000, 1_000) };
     let db = Database::own().await;
     load::prepare(&db).await;
-    load::fill(&db, i64::try_from(half).unwrap(), 5_000).await;
+    load::fill(&db, i64::try_from(backlog).unwrap(), 5_000).await;
     let recorder = Recorder::new();
-    let load = Load { writers: 8, aggregates: 2_000, batch: 25, pause_ms: 0..1, ..Load::ordinary(half) };
+    let load = Load { writers: 8, aggregates: 2_000, batch: 25, pause_ms: 0..1, ..Load::ordinary(written) };
     let writers = load::spawn(&db.url(), &load);
     let relay = Embedded::start(&db.url(), config(), &recorder).await;
     load::finish(writers).await;
-    recorder.wait_distinct(2 * half).await;
+    recorder.wait_distinct(backlog + written).await;
     judge(&db, &recorder, relay).await;
 }
 

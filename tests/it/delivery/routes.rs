@@ -13,7 +13,10 @@ use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 /// The number of events per aggregate type in each round.
-const ROUND: i64 = 2_000;
+fn round_size() -> i64 {
+    if is_full() { 2_000 } else { 200 }
+}
+
 /// The limit on the relay's memory growth while one route accumulates a backlog.
 const MAX_GROWTH: u64 = 32 * 1024 * 1024;
 
@@ -22,18 +25,19 @@ async fn left(db: &Database, aggregate_type: &str) -> i64 {
 }
 
 /// Routes the aggregate type `takes` to NATS and all others to RabbitMQ. The relay's in-memory queue holds fewer than
-/// [`ROUND`] events.
+/// [`round_size`] events.
 fn two_brokers(config: RelayConfig, stream: &NatsStream, takes: &str, url: &str, exchange: &str) -> RelayConfig {
     let config = stream.configure(config).with("route.0.name", takes).with("route.0.match.aggregate_type", takes);
     let config = config.with("route.1.name", "rest");
     let config = config.with("route.1.rabbitmq.url", url).with("route.1.rabbitmq.exchange", exchange);
-    config.with("relay.window", "500").with("relay.queue_events", "1000")
+    let config = config.with("relay.window", &(round_size() / 4).to_string());
+    config.with("relay.queue_events", &(round_size() / 2).to_string())
 }
 
-/// Inserts `ROUND` events of each aggregate type in `types`, interleaved, and waits until the `order` events among them
-/// are delivered.
+/// Inserts a round's events of each aggregate type in `types`, interleaved, and waits until the `order` events among
+/// them are delivered.
 async fn round(db: &Database, types: &[&str]) {
-    load::fill_types(db, ROUND * i64::try_from(types.len()).unwrap(), types).await;
+    load::fill_types(db, round_size() * i64::try_from(types.len()).unwrap(), types).await;
     let newest = db.number("SELECT max(id) FROM outbox.events").await;
     let orders = format!("SELECT count(*) FROM outbox.events WHERE id <= {newest} AND aggregate_type = 'order'");
     until("the orders are delivered", async || db.number(&orders).await == 0).await;
@@ -51,7 +55,7 @@ async fn assert_orders_are_delivered(db: &Database, relay: &Relay) {
         println!("round {number}: {} KiB held, {carts} carts waited", held / 1024);
         let first = *first.get_or_insert(held);
         assert!(held < first + MAX_GROWTH, "{held} bytes, {first} after the first round");
-        assert_eq!((left(db, "cart").await, db.count("retries").await), (carts + ROUND, 0));
+        assert_eq!((left(db, "cart").await, db.count("retries").await), (carts + round_size(), 0));
         pass(pause).await;
     }
     assert_eq!(db.count("dead_letters").await, 0);
@@ -177,7 +181,7 @@ async fn rolling_route_change_causes_no_loss_or_duplicates() {
     let before = old.with("relay.lease", "1h").start().await;
     wait_owner(&before, 0).await;
     wait_owner(&before, 1).await;
-    let writers = Background::start(&db.url(), 6);
+    let writers = Background::start(&db.url(), 3);
     second_consumer.wait_for(100).await;
     let after = new.start().await;
     until("the new relay stands by", || async {

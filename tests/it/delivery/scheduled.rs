@@ -74,7 +74,7 @@ async fn backlog(conn: &mut PgConnection, aggregate_type: &str, events: i64) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn scheduled_events_are_promoted_once_and_in_order_despite_frozen_and_killed_relays() {
-    let events: i64 = if is_full() { 20_000 } else { 8_000 };
+    let events: i64 = if is_full() { 20_000 } else { 4_000 };
     let db = Database::shared("scheduled_kills");
     let config = RelayConfig::new(&db.url());
     // No route matches the promoted events, so they stay in `events` and can be counted.

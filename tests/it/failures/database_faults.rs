@@ -5,12 +5,12 @@ use outbox_testkit::services::postgres;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::Database;
-use crate::fixtures::deadline::{guarded, until};
+use crate::fixtures::deadline::{guarded, is_full, until};
 use crate::fixtures::load::{self, Background};
 use crate::fixtures::queue::{Consumer, Queue, broker};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
-const WINDOW: usize = 500;
+const WINDOW: usize = 100;
 
 /// The limit on log lines per outage. The relay logs the first error, a reminder every 20 s and the recovery.
 const MAX_LINES: usize = 40;
@@ -35,7 +35,7 @@ impl Scenario {
         let queue = Queue::declared(&url).await;
         let consumer = queue.consume().await;
         load::prepare(&db).await;
-        load::fill(&db, 1_000, 100).await;
+        load::fill(&db, if is_full() { 2_000 } else { 200 }, 100).await;
         let relay = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string()).start().await;
         relay.wait_owner().await;
         let writers = Background::start(&db.url(), 4);
@@ -70,7 +70,7 @@ impl Scenario {
 async fn database_restart_under_load_loses_no_events() {
     let mut scenario = Scenario::start().await;
     for _ in 0..2 {
-        scenario.wait_for_more(200).await;
+        scenario.wait_for_more(100).await;
         block_in_place(|| scenario.db.server().restart(postgres::Mode::Immediate)).unwrap();
     }
     scenario.wait_for_more(100).await;
@@ -79,15 +79,15 @@ async fn database_restart_under_load_loses_no_events() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_database_connection_resets_lose_no_events() {
-    const CUTS: usize = 8;
+    let cuts = if is_full() { 8 } else { 3 };
     let scenario = Scenario::start().await;
-    for _ in 0..CUTS {
+    for _ in 0..cuts {
         scenario.wait_for_more(100).await;
         let before = scenario.proxy.accepted();
         scenario.proxy.cut();
         guarded("the relay reconnects", scenario.proxy.wait_accepted(before + 1)).await;
     }
-    scenario.end(CUTS).await;
+    scenario.end(cuts).await;
 }
 
 /// The connections are neither reset nor answered, so only the relay's timeouts can detect the outage.

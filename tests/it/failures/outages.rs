@@ -82,7 +82,7 @@ async fn no_event_is_lost_when_the_webhook_endpoint_is_repeatedly_killed() {
 
 async fn survives_repeated_kills(mut destination: impl Restartable) {
     // The number of events written around each of the three kills, and once more after them.
-    let part = if is_full() { 5_000 } else { 300 };
+    let part = if is_full() { 5_000 } else { 90 };
     let db = Database::shared(&format!("outage_{}", destination.kind()));
     let config = RelayConfig::new(&db.url());
     load::prepare(&db).await;

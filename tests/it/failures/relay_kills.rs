@@ -1,40 +1,41 @@
 //! Relays killed with `SIGKILL`, and a relay that starts before its broker.
 
+use std::time::Duration;
+
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require;
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{is_full, until};
-use crate::fixtures::load::{self, Background};
+use crate::fixtures::load;
 use crate::fixtures::queue::{Queue, broker};
 use crate::fixtures::relay::{RelayConfig, relays};
 
-const WINDOW: usize = 500;
-
 #[tokio::test(flavor = "multi_thread")]
 async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
-    let (events_per_kill, kills) = if is_full() { (3_000, 20) } else { (1_500, 3) };
+    let (window, kills): (usize, usize) = if is_full() { (500, 20) } else { (20, 3) };
+    let events_per_kill = if is_full() { 3_000 } else { 400 };
     let url = broker();
     let db = Database::shared("kills");
     let config = RelayConfig::new(&db.url());
     let queue = Queue::declared(&url).await;
     let consumer = queue.consume().await;
-    let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
+    let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &window.to_string());
     load::prepare(&db).await;
-    let writers = Background::start(&db.url(), 2);
+    let writers = load::trickle(&db.url(), Duration::from_millis(if is_full() { 10 } else { 200 }), 40);
     for kill in 1..=kills {
         let before = consumer.count();
         load::fill(&db, i64::try_from(events_per_kill).unwrap(), 300).await;
         let relay = config.start().await;
         // Wait until delivery is under way, so that the kill happens with events in flight.
-        consumer.wait_for(before + events_per_kill / 2).await;
+        consumer.wait_for(before + events_per_kill / 4).await;
         relay.kill9().await;
         db.expire_leases().await;
         let duplicates = consumer.duplicates();
-        assert!(duplicates <= (kill - 1) * WINDOW * relays(), "{duplicates} duplicates before kill {kill}");
+        assert!(duplicates <= (kill - 1) * window * relays(), "{duplicates} duplicates before kill {kill}");
         // After two crashes in a row, every successor publishes its first window one event at a time, which takes
-        // 500 round trips. The first kills cover that path, so later successors start at full speed.
+        // a round trip each. The first kills cover that path, so later successors start at full speed.
         if kill > 3 {
             run(&mut db.connect().await, "UPDATE outbox.buckets SET deaths = 0").await;
         }
@@ -52,7 +53,7 @@ async fn killed_relay_loses_nothing_and_duplicates_at_most_one_window() {
     let verdict = history.judge(consumer.events());
     assert!(verdict.holds(), "{verdict}");
     assert!(verdict.committed >= events_per_kill * kills, "{verdict}");
-    assert!(verdict.duplicates <= kills * WINDOW * relays(), "{verdict}");
+    assert!(verdict.duplicates <= kills * window * relays(), "{verdict}");
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0), "a kill must use no attempts");
     println!("{kills} kills: {verdict}");
 }

@@ -54,7 +54,7 @@ async fn buckets_rebalance_when_relays_join_leave_and_crash() {
     let config = config.with_rabbitmq(&url, &queue.name).with("relay.window", &WINDOW.to_string());
     let config = config.with("relay.lease", "6s");
     load::prepare(&db).await;
-    let writers = Background::start(&db.url(), 3);
+    let writers = Background::start(&db.url(), if is_full() { 3 } else { 1 });
     let first = config.start().await;
     first.wait_owner().await;
     let mut second = config.start().await;
@@ -132,7 +132,7 @@ async fn frozen_relay_resumes_without_losing_or_reordering_events() {
     load::prepare(&db).await;
     let (frozen, other) = (config.start().await, config.start().await);
     wait_balanced(&[&frozen, &other]).await;
-    let writers = Background::start(&db.url(), 4);
+    let writers = Background::start(&db.url(), if is_full() { 4 } else { 2 });
     for round in 1..=rounds {
         consumer.wait_for(consumer.count() + 100).await;
         frozen.signal("STOP");

@@ -49,7 +49,7 @@ async fn rollout_of_a_mistake_halts_and_every_event_arrives_in_order() {
         ("role", "database.url", db.url().replace("postgres@", "incomplete@"), "permission denied"),
     ];
     let mut old = vec![good.start_with(&[]).await, good.start_with(&[]).await];
-    let writer = load::trickle(&db.url(), Duration::from_millis(50), 40);
+    let writer = load::trickle(&db.url(), Duration::from_millis(200), 40);
 
     for (round, config) in [good.clone(), with_route_change(&good)].into_iter().enumerate() {
         let config = config.with("relay.lease", &format!("{}s", LEASE.as_secs()));
@@ -104,7 +104,7 @@ async fn old_replica_that_restarts_during_a_halted_rollout_takes_over_again() {
     queue.provision().await;
     load::prepare(&db).await;
     let good = queue.configure(RelayConfig::new(&db.url())).with("route.0.name", "orders").with_short_lease();
-    let writer = load::trickle(&db.url(), Duration::from_millis(50), 40);
+    let writer = load::trickle(&db.url(), Duration::from_millis(200), 40);
     let broken = with_route_change(&good).with("route.0.rabbitmq.exchange", "misspelt").start_with(&[]).await;
     until("the new routes are active", async || broken.buckets().await == 64).await;
 

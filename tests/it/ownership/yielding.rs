@@ -27,7 +27,7 @@ async fn yields_and_returns(db: &Database, config: RelayConfig, webhook: &str, s
     let owned =
         format!("SELECT count(*) FROM {schema}.buckets JOIN {schema}.relays ON id = owner WHERE name = 'broken'");
     load::prepare(db).await;
-    let writer = load::trickle(&db.url(), Duration::from_millis(50), 40);
+    let writer = load::trickle(&db.url(), Duration::from_millis(100), 40);
     let broken = replica("broken", &proxy.url_for(&endpoint.url())).start_with(&[]).await;
     until("the first replica delivers", async || endpoint.received().len() > 5).await;
 

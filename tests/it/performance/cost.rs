@@ -14,7 +14,7 @@ use outbox_testkit::services::postgres::Options;
 use sqlx::PgConnection;
 
 use crate::fixtures::database::{Database, number, run};
-use crate::fixtures::deadline::{pass, until};
+use crate::fixtures::deadline::{is_full, pass, until};
 use crate::fixtures::doorbell::{DoorbellRelay, enqueue, wait_asleep};
 use crate::fixtures::embedded::{Embedded, config};
 use crate::fixtures::recorder::Recorder;
@@ -162,7 +162,8 @@ async fn backlog_of_one_aggregate_is_fetched_about_once() {
         "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
          SELECT 'order', 'hot', 'order.changed', to_json(repeat('x', 300)) FROM generate_series(1, {EVENTS})"
     );
-    for (config, max_run) in [(config(), 700), (config().with_large_batches(), 1_300)] {
+    let cases = [(config(), 700), (config().with_large_batches(), 1_300)];
+    for (config, max_run) in cases.into_iter().take(if is_full() { 2 } else { 1 }) {
         run(&mut db.connect().await, &write).await;
         let publisher = Arc::new(MemoryPublisher::new().with_ordered_batches(max_run));
         let relay = Embedded::alone(&db.url(), config, &publisher).await;

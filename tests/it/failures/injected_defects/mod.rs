@@ -1,6 +1,6 @@
 //! Injects deliberate defects. The history checker must detect each one, and must pass the same scenario without it.
 //!
-//! The scenarios use dedicated servers, because unrelated activity can mask a missed event. Some defects cannot be
+//! Most scenarios use dedicated servers, because other activity can mask a missed event. Some defects cannot be
 //! injected from outside and are covered by model tests instead. `outbox-pg/src/reader/cursor/tests` covers deriving
 //! the low watermark from a snapshot and forgetting settled IDs too early. `outbox-pg/src/doorbell/state/tests.rs`
 //! covers notifying other relays before the doorbell lock is released.
@@ -124,6 +124,13 @@ async fn scenario() -> (Database, Arc<Recorder>) {
     (db, Recorder::new())
 }
 
+/// For defects that do not depend on the reader, which other activity on the server cannot mask.
+async fn shared_scenario() -> (Database, Arc<Recorder>) {
+    let db = Database::shared("defects");
+    load::prepare(&db).await;
+    (db, Recorder::new())
+}
+
 /// Waits until `relay` is the only live relay and owns every bucket.
 async fn owns_all(relay: &Running, db: &Database) {
     relay.owns().await;
@@ -168,6 +175,7 @@ async fn late_commit(bug: Bug) -> Verdict {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
 async fn checker_detects_missing_or_delayed_look_back() {
     let control = late_commit(Bug::None).await;
     assert!(control.holds() && control.committed == 3, "{control}");
@@ -299,7 +307,7 @@ async fn checker_detects_unfenced_write_back() {
 
 /// The ID sequence restarts while an acknowledged event is about to be deleted.
 async fn reused_ids(bug: Bug) -> Verdict {
-    let (db, recorder) = scenario().await;
+    let (db, recorder) = shared_scenario().await;
     let store = FaultyStore::new(&db.url(), bug);
     let relay = Running::start(config(), Arc::<FaultyStore>::clone(&store), Arc::<Recorder>::clone(&recorder));
     relay.owns().await;
@@ -332,7 +340,7 @@ async fn checker_detects_settle_that_matches_row_id_but_not_event_id() {
 /// The first of an aggregate's two events fails. If the publisher falsely declares that it keeps order within a batch,
 /// the second event overtakes the first.
 async fn failed_head(keeps_order_in_batch: bool) -> Verdict {
-    let (db, recorder) = scenario().await;
+    let (db, recorder) = shared_scenario().await;
     let store = FaultyStore::new(&db.url(), Bug::None);
     let closed = store.reads.write().await;
     let mut failing = Gated::new(&recorder);
