@@ -11,9 +11,6 @@ use proptest::sample::select;
 use proptest::test_runner::{Config, TestRunner};
 use uuid::Uuid;
 
-/// The number of random events or messages generated for each format.
-const CASES: u32 = 300;
-
 /// Header names that have a special meaning in a message format or protocol.
 const KNOWN_NAMES: [&str; 22] = [
     "event-id",
@@ -140,7 +137,7 @@ fn is_same_payload(sent: &Payload, received: &Bytes) -> bool {
 #[doc(alias = "check_round_trips")]
 pub fn events_come_back(pass: impl Fn(&Format, &Envelope) -> Option<Result<Received, Unreadable>>) {
     for format in formats() {
-        let mut runner = TestRunner::new(config(CASES));
+        let mut runner = TestRunner::new(config(cases()));
         let mut passed = std::cell::Cell::new(0);
         let checked = runner.run(&event(), |mut event| {
             let is_cloud_event = matches!(format, Format::CloudEvents(_));
@@ -164,7 +161,7 @@ pub fn events_come_back(pass: impl Fn(&Format, &Envelope) -> Option<Result<Recei
             Ok(())
         });
         checked.unwrap_or_else(|error| panic!("{}: {error}", format.as_str()));
-        assert!(*passed.get_mut() > CASES / 2, "{}: only {} events were encoded", format.as_str(), passed.get());
+        assert!(*passed.get_mut() > cases() / 2, "{}: only {} events were encoded", format.as_str(), passed.get());
     }
 }
 
@@ -187,11 +184,10 @@ pub fn foreign_messages_do_no_harm(read: impl Fn(&Format, Vec<(String, Vec<u8>)>
     ];
     let messages = (headers, body);
     for format in FORMATS.iter().filter_map(|name| name.parse().ok()) {
-        let checked =
-            TestRunner::new(config(crate::tier::workload(60, 150, CASES))).run(&messages, |(headers, body)| {
-                read(&format, headers, body.into());
-                Ok(())
-            });
+        let checked = TestRunner::new(config(cases())).run(&messages, |(headers, body)| {
+            read(&format, headers, body.into());
+            Ok(())
+        });
         checked.unwrap_or_else(|error| panic!("{}: {error}", format.as_str()));
     }
 }
@@ -199,4 +195,9 @@ pub fn foreign_messages_do_no_harm(read: impl Fn(&Format, Vec<(String, Vec<u8>)>
 /// Disables regression files. The minimal failing case is printed instead; add it to the adapter's own tests.
 fn config(cases: u32) -> Config {
     Config { cases, failure_persistence: None, ..Config::default() }
+}
+
+/// The number of random events or messages generated for each format.
+fn cases() -> u32 {
+    crate::tier::workload(60, 150, 300)
 }

@@ -1,12 +1,11 @@
-//! Sizes the suites' workloads. `outbox_fixtures::tier` does the same for tests, but that crate depends on this one.
+//! Sizes the suites' workloads.
 
-/// Selects the workload for `cargo xtask test` without a tier, with `--ci` or with `--full`.
+/// Selects the workload for the tier that `cargo xtask test` runs. Anywhere else, as in a user's project, the suites
+/// run in full.
 pub(crate) fn workload<T>(quick: T, ci: T, full: T) -> T {
-    if std::env::var_os("OUTBOX_TEST_FULL").is_some() {
-        full
-    } else if std::env::var_os("OUTBOX_TEST_CI").is_some() {
-        ci
-    } else {
-        quick
+    match std::env::var("OUTBOX_TEST_TIER").as_deref() {
+        Ok("default") => quick,
+        Ok("ci") => ci,
+        _ => full,
     }
 }

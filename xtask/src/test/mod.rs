@@ -59,8 +59,7 @@ fn run_steps(options: &Options, environment: &[(&str, String)]) -> Outcome {
     servers.set_environment(&mut command);
     set_binary_paths(&mut command);
     command.env(LEDGER_VARIABLE, &ledger.path).envs(environment.iter().cloned());
-    command.envs((options.tier == Tier::Ci).then_some(("OUTBOX_TEST_CI", "1")));
-    command.envs((options.tier == Tier::Full).then_some(("OUTBOX_TEST_FULL", "1")));
+    command.env("OUTBOX_TEST_TIER", options.tier.profile());
     command.envs(options.relays.map(|relays| ("OUTBOX_TEST_RELAYS", relays.to_string())));
 
     let passed = step("tests", || run_tests(&mut command, options.tier));

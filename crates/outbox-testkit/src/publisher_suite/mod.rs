@@ -4,8 +4,6 @@
 //! check. A check panics if the publisher violates the contract. For an undeclared capability, it verifies the
 //! documented refusal. A check that the harness cannot support prints *not claimed* instead of passing silently.
 //! Results are recorded by package and calling module, for the manual's conformance page.
-//!
-//! Some checks use larger workloads if the environment variable `OUTBOX_TEST_CI` or `OUTBOX_TEST_FULL` is set.
 
 pub mod delivery;
 pub mod faults;

@@ -3,8 +3,6 @@
 //! Implement [`StoreHarness`] and call [`store_suite!`](crate::store_suite!) to generate one test per check. A check
 //! panics if the store violates the contract. A check that the harness cannot support prints *not claimed* instead of
 //! passing silently.
-//!
-//! Some checks use larger workloads if the environment variable `OUTBOX_TEST_CI` or `OUTBOX_TEST_FULL` is set.
 
 pub mod ownership;
 pub mod payloads;
