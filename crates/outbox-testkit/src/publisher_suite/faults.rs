@@ -86,7 +86,7 @@ async fn arrivals_of(harness: &dyn PublisherHarness, sent: &[String]) -> Vec<Str
 /// The fault stays in place. Returns `None` if the harness cannot inject it.
 ///
 /// On a slow machine, a short timeout can expire before an event is sent. A publisher may report that, if it is true.
-/// The fault is then injected again for another batch.
+/// The call can also outlast [`IMPATIENCE`]. The fault is then injected again for another batch.
 async fn publish_unconfirmed(
     harness: &dyn PublisherHarness,
     publisher: &dyn Publisher,
@@ -101,7 +101,10 @@ async fn publish_unconfirmed(
         }
 
         let batch = events(20);
+        let called = Instant::now();
         let outcomes = publish(publisher, &batch).await;
+        let took = called.elapsed();
+
         let unsent_before = unsent.len();
         for (event, outcome) in batch.iter().zip(&outcomes) {
             let error = outcome.as_ref().expect_err("no event can be acknowledged during the fault");
@@ -115,17 +118,20 @@ async fn publish_unconfirmed(
             let arrived = arrived_ids(&harness.arrived(1).await);
             assert!(!unsent.iter().any(|id| arrived.contains(id)), "a delivered event was reported as not sent");
         }
-        if unsent.len() == unsent_before {
+        if unsent.len() == unsent_before && took < IMPATIENCE {
             return Some(batch);
         }
 
-        assert!(started.elapsed() < PATIENCE, "every event must be unconfirmed: {outcomes:?}");
+        assert!(
+            started.elapsed() < PATIENCE,
+            "expected only unconfirmed events within {IMPATIENCE:?}; got {outcomes:?} after {took:?}"
+        );
         harness.set_fault(Fault::None).await;
     }
 }
 
-/// If the broker keeps connections open but stops responding, `publish` reports every event as `Unconfirmed` when its
-/// timeout expires.
+/// If the broker keeps connections open but stops responding, `publish` reports every event as `Unconfirmed` within
+/// `IMPATIENCE` (10 s).
 #[doc(alias = "unresponsive_broker_times_out_as_unconfirmed")]
 pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;

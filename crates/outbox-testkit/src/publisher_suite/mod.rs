@@ -42,7 +42,7 @@ pub const FULL_EVENT_TYPE: &str = "full";
 pub const PATIENCE: Duration = HANG_GUARD;
 
 /// The time within which a call to a publisher from [`PublisherHarness::impatient`] should return, including connecting,
-/// even if the broker does not respond. The checks wait for these timeouts, but fail only after [`PATIENCE`].
+/// even if the broker does not respond. A slow machine can delay a call, so a check fails only if none does.
 #[doc(alias = "short_timeout")]
 pub const IMPATIENCE: Duration = Duration::from_secs(10);
 
