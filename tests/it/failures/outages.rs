@@ -45,7 +45,7 @@ async fn no_event_is_lost_when_the_kafka_broker_is_repeatedly_killed() {
 /// The emulator is stopped gracefully, because it loses its data when killed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
-async fn no_event_is_lost_when_the_moto_server_of_an_sqs_fifo_queue_restarts_repeatedly() {
+async fn no_event_is_lost_when_the_ministack_server_of_an_sqs_fifo_queue_restarts_repeatedly() {
     let queue = SqsQueue::own(SqsKind::Fifo);
     survives_repeated_kills(queue).await;
 }
@@ -53,7 +53,7 @@ async fn no_event_is_lost_when_the_moto_server_of_an_sqs_fifo_queue_restarts_rep
 /// The emulator is stopped gracefully. Order is not checked, because standard queues do not guarantee it.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
-async fn no_event_is_lost_when_the_moto_server_of_an_sqs_standard_queue_restarts_repeatedly() {
+async fn no_event_is_lost_when_the_ministack_server_of_an_sqs_standard_queue_restarts_repeatedly() {
     let queue = SqsQueue::own(SqsKind::Standard);
     survives_repeated_kills(queue).await;
 }

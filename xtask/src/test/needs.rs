@@ -141,7 +141,12 @@ pub(super) static NEEDS: &[Need] = &[
         tests: Scope::named(&["redis"]),
     },
     Need { key: "sqs", source: Source::Broker("sqs"), prerequisite: NODE, tests: Scope::named(&["sqs", "sns"]) },
-    Need { key: "sns", source: Source::Broker("sns"), prerequisite: PYTHON, tests: Scope::named(&["sns", "moto"]) },
+    Need {
+        key: "sns",
+        source: Source::Broker("sns"),
+        prerequisite: PYTHON,
+        tests: Scope::named(&["sns", "ministack"]),
+    },
     Need {
         key: "pgbouncer",
         source: Source::Tool(&[], || install::pgbouncer(&progress).map(drop)),

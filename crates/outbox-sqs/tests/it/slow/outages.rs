@@ -11,7 +11,7 @@ use crate::fixture::{Kind, Queue, error, events, ids, publish, until};
 /// Uses Ministack, the emulator that keeps its queues across a graceful stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "slow; runs with --full"]
-async fn repeated_restarts_lose_no_confirmed_events_on_private_moto() {
+async fn repeated_restarts_lose_no_confirmed_events_on_private_ministack() {
     let mut server = tokio::task::block_in_place(|| require("sns", Sqs::start(Emulator::Ministack)));
     for kind in Kind::ALL {
         let queue = Queue::create(&server.url(), kind).await;
