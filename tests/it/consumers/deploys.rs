@@ -15,8 +15,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::chaos::MISPLACED;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, until};
+use crate::fixtures::polling::{until_command, until_rows};
 use crate::fixtures::relay::RelayConfig;
-use crate::operations::polling::{until_command, until_rows};
 
 const ACCOUNTS: i64 = 5;
 

@@ -15,7 +15,7 @@ use tokio::task::block_in_place;
 use super::chaos::MISPLACED;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, until};
-use crate::operations::polling::until_rows;
+use crate::fixtures::polling::until_rows;
 
 const ACCOUNTS: i64 = 7;
 const HANDLED: &str = "SELECT count(*) FROM ledger";

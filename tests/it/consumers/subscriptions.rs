@@ -10,7 +10,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{guarded, until};
-use crate::operations::polling::until_rows;
+use crate::fixtures::polling::until_rows;
 
 #[derive(serde::Deserialize, outbox_core::Event)]
 #[event(aggregate_type = "account", event_type = "changed")]

@@ -1,7 +1,6 @@
 //! Monitoring, graceful shutdown and the compatibility of commands.
 
 mod metrics;
-pub(crate) mod polling;
 mod problems_with_promtool;
 mod released;
 mod shutdown;

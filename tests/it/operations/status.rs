@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::until;
 use crate::fixtures::load;
+use crate::fixtures::polling::until_command;
 use crate::fixtures::queue::broker;
 use crate::fixtures::relay::RelayConfig;
-use crate::operations::polling::until_command;
 
 /// A URL at which no server listens.
 const UNREACHABLE_URL: &str = "http://127.0.0.1:1/hook";

@@ -16,8 +16,8 @@ use uuid::Uuid;
 use super::create_outbox;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, pass, until};
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::RelayConfig;
-use crate::operations::polling::until_command;
 
 struct Tenants {
     conn: PgConnection,

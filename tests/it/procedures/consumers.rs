@@ -9,8 +9,8 @@ use super::service::{Service, place, recipe, run, until_history};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::destination::Destination as _;
+use crate::fixtures::polling::until_rows;
 use crate::fixtures::relay::RelayConfig;
-use crate::operations::polling::until_rows;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn recipes_work_for_a_configured_consumer_on_rabbitmq() {

@@ -6,8 +6,8 @@ use outbox_testkit::services::nats::Version;
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::RelayConfig;
-use crate::operations::polling::until_command;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn nearly_full_nats_stream_is_a_warning_and_can_be_enlarged() {

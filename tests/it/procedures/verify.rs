@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use super::service::{Service, place, recipe, run, until_history};
 use crate::fixtures::commands::{call, expect};
-use crate::operations::polling::until_command;
+use crate::fixtures::polling::until_command;
 
 const VERIFY: &str = "inbox verify --outbox billing --since 2h --grace 0s";
 

@@ -9,8 +9,8 @@ use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{seconds, until};
 use crate::fixtures::destination::Restartable as _;
 use crate::fixtures::load;
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::{Relay, RelayConfig};
-use crate::operations::polling::until_command;
 
 /// Outlasts a stall. If the old relay's lease expired, the new one would take over instead of standing by.
 const LEASE: &str = "15s";

@@ -6,7 +6,7 @@ use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::destination::Restartable as _;
 use crate::fixtures::load;
-use crate::operations::polling::until_command;
+use crate::fixtures::polling::until_command;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through_a_kill() {

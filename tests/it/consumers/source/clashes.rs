@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use super::{call, event, publish, source};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::Relay;
-use crate::operations::polling::until_command;
 
 /// Waits for `count` events, and returns one member of each.
 async fn printed(relay: &Relay, count: usize, pointer: &str) -> Vec<Value> {

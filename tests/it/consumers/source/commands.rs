@@ -7,8 +7,8 @@ use outbox_testkit::proxy::FaultProxy;
 use super::{call, placed, publish, source, wait_for};
 use crate::fixtures::database::{Database, authority};
 use crate::fixtures::deadline::until;
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::RelayConfig;
-use crate::operations::polling::until_command;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn relay_role_receives_from_nats_and_every_interface_says_why_it_cannot() {

@@ -7,7 +7,7 @@ use tokio::task::block_in_place;
 
 use super::{Handler, INVOICES, Language, TABLES, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
-use crate::operations::polling::until_rows;
+use crate::fixtures::polling::until_rows;
 
 const QUEUED: &str = "SELECT count(*) FROM consumer_billing.events";
 const OWNED: &str = "SELECT count(owner) > 0 AND count(owner) = count(*) FROM consumer_billing.buckets";

@@ -8,8 +8,8 @@ use tokio::task::block_in_place;
 use super::{call, placed, publish, source, subscriber_url, wait_for};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::{Relay, RelayConfig};
-use crate::operations::polling::until_command;
 
 const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
 const POSITIONS: &str = "SELECT count(*) > 0 FROM consumer_billing.positions";

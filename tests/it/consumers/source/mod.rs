@@ -21,8 +21,8 @@ use tokio::process::{Child, Command};
 use tokio::task::block_in_place;
 
 use crate::fixtures::database::Database;
+use crate::fixtures::polling::until_rows;
 use crate::fixtures::relay::RelayConfig;
-use crate::operations::polling::until_rows;
 
 /// The tutorial's tables, with a column that records the order of the invoices.
 const TABLES: &str = "CREATE TABLE invoices (order_id bigint, place bigserial);

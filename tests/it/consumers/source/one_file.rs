@@ -15,9 +15,9 @@ use crate::fixtures::commands::has_phrase;
 use crate::fixtures::database::{Database, authority};
 use crate::fixtures::deadline::until;
 use crate::fixtures::destination::{Destination as _, Restartable as _, WebhookEndpoint};
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::RelayConfig;
 use crate::fixtures::{load, pages};
-use crate::operations::polling::until_command;
 
 const INSERT: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
                       VALUES ('order', '7', 'order.placed', '4711')";

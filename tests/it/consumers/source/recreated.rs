@@ -6,8 +6,8 @@ use outbox_testkit::subscriber_suite::Subscription as _;
 use super::{call, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{is_full, until};
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::{Relay, RelayConfig};
-use crate::operations::polling::until_command;
 
 const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
 const JUMPS: &str = "SELECT string_agg(DISTINCT action, ' ') FROM consumer_billing.audit WHERE action ~ 'gap$|skip'";

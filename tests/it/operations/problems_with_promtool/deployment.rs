@@ -27,8 +27,8 @@ use super::handlers::{HttpConsumer, handle};
 use super::server::Server;
 use crate::fixtures::database::{number, run};
 use crate::fixtures::deadline::{pass, seconds, until};
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::RelayConfig;
-use crate::operations::polling::until_command;
 
 pub(super) const LOGIN: &str = "CREATE ROLE relay LOGIN REPLICATION PASSWORD 'relay'";
 
