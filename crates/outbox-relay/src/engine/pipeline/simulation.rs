@@ -517,7 +517,7 @@ async fn run(seed: u64) -> (Vec<i64>, Duration) {
 #[tokio::test(start_paused = true)]
 async fn fault_schedules_keep_order_lose_no_events_and_leak_no_permits() {
     let only = std::env::var("OUTBOX_SEED").map(|seed| seed.parse().expect("OUTBOX_SEED is a number"));
-    for seed in only.map_or(1..=workload(15, 70, 200), |seed| seed..=seed) {
+    for seed in only.map_or(1..=workload(15, 200, 200), |seed| seed..=seed) {
         run(seed).await;
     }
 }

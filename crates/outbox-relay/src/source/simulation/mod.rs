@@ -275,7 +275,7 @@ fn run_seeds(seeds: impl Iterator<Item = u64>) {
 
 #[test]
 fn every_message_is_handled_once_in_order_or_lies_in_a_record() {
-    run_seeds(0..workload(12, 100, 300));
+    run_seeds(0..workload(12, 300, 300));
 }
 
 #[test]

@@ -437,7 +437,7 @@ fn count(variant: Variant, schedules: u64) -> (Violations, Option<u64>) {
 
 #[test]
 fn random_schedules_deliver_each_event_once_and_in_order() {
-    let schedules = workload(200, 2_000, 60_000);
+    let schedules = workload(200, 5_000, 60_000);
     assert_eq!(count(Variant::Correct, schedules), (Violations::default(), None));
 }
 
