@@ -57,8 +57,12 @@ pub async fn settling_is_by_id_and_identity(harness: &dyn StoreHarness) {
         Confirmed { id: events[0].envelope.id, ..confirmed(&events[1]) },
         Confirmed { id: i64::MAX, ..confirmed(&events[1]) },
     ];
-    store.settle(ROUTE, &wrong).await.expect("settle failed");
-    assert_eq!(harness.remaining().await.len(), 2);
+
+    // A store may use different statements for retried events, scattered row IDs and adjacent ones.
+    for settled in [&wrong[..], &wrong[1..], &wrong[1..2]] {
+        store.settle(ROUTE, settled).await.expect("settle failed");
+        assert_eq!(harness.remaining().await.len(), 2, "{settled:?}");
+    }
     assert_eq!(harness.retries().await.len(), 1, "the stored event must keep its retry row");
 }
 
