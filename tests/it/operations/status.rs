@@ -123,7 +123,7 @@ async fn assert_backlog_is_estimated(db: &Database, config: &RelayConfig, when: 
 async fn status_estimates_large_backlog_with_bounded_reads() {
     let db = Database::own().await;
     let config = RelayConfig::new(&db.url().replace("postgres@", "measured@"));
-    let events = workload(60_000, 60_000, 2_000_000);
+    let events = workload(300_000, 300_000, 2_000_000);
     let mut conn = db.connect().await;
     // Keep stale statistics, so that the planner believes the table has ten rows.
     run(&mut conn, "ALTER TABLE outbox.events SET (autovacuum_enabled = false)").await;

@@ -200,7 +200,7 @@ async fn full_sweep_runs_during_a_long_backlog() {
     for _ in 0..4_000 {
         store.script(Call::Read, Fault::Delay(MILLI));
     }
-    insert(&store, 0..workload(10_000, 15_000, 40_000));
+    insert(&store, 0..40_000);
     let running = run(config, &store, &publisher);
     store.wait_until(|view| view.calls(Call::Sweep) > 0).await;
     assert!(store.view(|view| view.pending()) > 1_000, "the sweep waited for the end of the backlog");
