@@ -89,6 +89,8 @@ pub struct Status {
     pub blocked: Count,
     /// Events that failed permanently.
     pub dead_letters: Count,
+    /// Whether events take their row IDs at commit; see [`migrate::enable_order_at_commit`].
+    pub order_at_commit: bool,
 }
 
 /// An error from [`status`].
@@ -144,8 +146,20 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
     let overdue = overdue(conn, schema).await?;
     let [retries, blocked, _] = retry_counts(conn, schema).await.map_err(|error| denied(error, schema, "retries"))?;
     let dead_letters = dead_letters(conn, schema).await.map_err(|error| denied(error, schema, "dead_letters"))?;
+    let order_at_commit = migrate::order::is_enabled(conn, schema).await?;
     tx.commit().await?;
-    Ok(Status { migrations, owners, in_force, pending, scheduled, overdue, retries, blocked, dead_letters })
+    Ok(Status {
+        migrations,
+        owners,
+        in_force,
+        pending,
+        scheduled,
+        overdue,
+        retries,
+        blocked,
+        dead_letters,
+        order_at_commit,
+    })
 }
 
 /// Counts pending events with ids greater than `above`. Pass 0 to count all, or an id just below the first pending

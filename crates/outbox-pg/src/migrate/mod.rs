@@ -5,6 +5,7 @@
 //! Versions are recorded in the outbox schema's `_sqlx_migrations` table, in the sqlx format.
 
 mod history_key;
+pub(crate) mod order;
 mod restore;
 pub(crate) mod roles;
 mod script;
@@ -16,6 +17,7 @@ use std::time::{Duration, Instant};
 use sqlx::{AssertSqlSafe, Connection, PgConnection, Postgres, Transaction};
 use thiserror::Error;
 
+pub use self::order::{disable_order_at_commit, enable_order_at_commit, no_order_at_commit_sql, order_at_commit_sql};
 pub use self::script::{sql, sql_from, sql_from_no_transaction, sql_no_transaction};
 use self::steps::{STEPS, Step};
 use crate::db::error::RedactedError;
@@ -303,6 +305,9 @@ async fn revert(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> Re
         for step in STEPS.iter().rev().filter(above) {
             let version = step.version;
             apply_settings(&mut tx, schema, remaining_wait(started)).await?;
+            if step.name == "outbox" {
+                order::remove(&mut tx, schema).await.map_err(|source| MigrateError::Step { version, source })?;
+            }
             let ran = sqlx::raw_sql(step.down).execute(&mut *tx).await;
             ran.map_err(|source| MigrateError::Step { version, source })?;
             if step.name == "capture" {

@@ -17,6 +17,7 @@ mod inbox;
 mod lane;
 mod migration_scripts;
 mod migrations;
+mod order_at_commit;
 mod oversized;
 mod payloads;
 mod positions;

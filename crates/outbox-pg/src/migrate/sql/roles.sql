@@ -108,7 +108,7 @@ BEGIN
       SELECT 'FUNCTION', p.oid::regprocedure::text, p.proowner
         FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_namespace AS n ON n.oid = p.pronamespace
        WHERE n.nspname = current_schema() AND p.proname IN ('enqueue', 'enqueue_jsonb', 'cancel', 'redrive', 'ring_doorbell', 'history_partitions', 'extend_history',
-                                                           'force_two_phase_commit',
+                                                           'force_two_phase_commit', 'order_at_commit', 'track_row_id',
                                                            'purge_history')
     ) AS ours
      WHERE owner <> (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = migrator)
@@ -137,5 +137,14 @@ EXCEPTION WHEN insufficient_privilege THEN
   RAISE WARNING 'cannot grant privileges on capture_copied: %; run this again, as an administrator', SQLERRM;
 END
 $copied$;
+
+-- This SECURITY DEFINER function exists only after `migrate up --order-at-commit`.
+DO $order$
+BEGIN
+  IF pg_catalog.to_regprocedure('order_at_commit()') IS NOT NULL THEN
+    REVOKE ALL ON FUNCTION order_at_commit() FROM PUBLIC;
+  END IF;
+END
+$order$;
 RESET search_path;
 RESET outbox.roles;

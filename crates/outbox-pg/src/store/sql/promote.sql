@@ -7,6 +7,7 @@
 -- finds only events that are due later or were committed since, and new IDs follow that order. The lock key is derived
 -- from the table's row type, because a table name in a string literal would need a second level of quoting. Rows that a
 -- cancelling transaction has locked are skipped, because waiting for them would delay all other events.
+-- outbox.keep_row_ids exempts the events from order at commit.
 --
 -- Index: scheduled_due_at, scheduled_pkey.
 -- Locks: a transaction-level advisory lock; rows of scheduled, FOR UPDATE SKIP LOCKED; RowExclusiveLock on events.
@@ -14,6 +15,7 @@ BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;
 SET LOCAL jit = off;
+SET LOCAL outbox.keep_row_ids = on;
 SET LOCAL lock_timeout = {lock_ms};
 SET LOCAL statement_timeout = '15s';
 WITH due AS MATERIALIZED (

@@ -35,6 +35,7 @@ async fn unusual_schema_names_work_without_sql_injection() {
     for name in names {
         let schema = SchemaName::new(name).unwrap();
         migrate::up(&mut conn, &schema).await.unwrap();
+        assert!(migrate::enable_order_at_commit(&mut conn, &schema).await.unwrap());
         run(&mut conn, &migrate::roles_sql(&schema)).await.unwrap();
         let outbox = Outbox::new(schema.clone());
         outbox.enqueue(&mut conn, &event("one")).await.unwrap();
