@@ -95,7 +95,9 @@
 //! - A replica does not list the primary's lock holders, so reads from a replica are rejected.
 //! - A table rewrite would make `events` appear empty to an older snapshot, so a sampled read locks the table first,
 //!   and a quick read compares the tables' file nodes.
-//! - The argument covers only IDs that the `INSERT` itself takes from the sequence. An ID that was assigned manually, or
+//! - With [order at commit](crate::migrate::enable_order_at_commit), a writer may replace an ID just before it commits.
+//!   It still holds the lock, so F1 and F2 apply to the new ID. No snapshot sees the old one, as after a rollback.
+//! - The argument covers only IDs that a lock holder takes from the sequence. An ID that was assigned manually, or
 //!   fetched beforehand, is found by the full sweep, or by a forward read if it is above that read's start.
 //!
 //! `watermark` implements steps 3 and 7, `cursor` steps 4, 8 and 9. `planner` chooses each read, and `lane` makes its

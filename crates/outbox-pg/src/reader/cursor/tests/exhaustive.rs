@@ -74,7 +74,7 @@ impl State {
     fn produce(&mut self, producer: usize) {
         let Some(mut running) = self.producers[producer].take() else { return };
         if running.next_step_is_invisible() {
-            running = self.server.step(running).expect("an insert follows the aggregate lock");
+            running = self.server.step(running).expect("more steps follow the aggregate lock");
         }
         let waits = running.next_step_is_invisible();
         self.producers[producer] = if waits { Some(running) } else { self.server.step(running) };
@@ -137,7 +137,8 @@ impl State {
         }
     }
 
-    /// Drains the outbox after all producers have ended, and checks that each event was delivered once and in order.
+    /// Drains the outbox after all producers have ended, and checks that each event was delivered once and in
+    /// its aggregate's commit order.
     fn delivers_correctly(mut self, search: &Search) -> bool {
         if self.read.observed == 0 {
             self.read_quickly(search.variant, search.limit);
@@ -146,12 +147,13 @@ impl State {
         for _ in 0..quiet {
             while !self.read(search.order, search.limit) {}
         }
-        let ids: BTreeSet<i64> = self.delivered.iter().map(|(id, _)| *id).collect();
-        let mut last = BTreeMap::new();
-        let in_order = |(id, aggregate): &(i64, u64)| last.insert(*aggregate, *id).is_none_or(|before| before < *id);
-        ids.len() == self.delivered.len()
-            && ids.iter().eq(self.server.committed.keys())
-            && self.delivered.iter().all(in_order)
+
+        // The sort is stable, so it keeps the order within each aggregate.
+        let Server { commit_order, committed, .. } = &self.server;
+        let mut expected: Vec<(i64, u64)> = commit_order.iter().map(|id| (*id, committed[id])).collect();
+        expected.sort_by_key(|(_, aggregate)| *aggregate);
+        self.delivered.sort_by_key(|(_, aggregate)| *aggregate);
+        self.delivered == expected
     }
 }
 
@@ -208,6 +210,18 @@ fn writes(aggregates: &[u64], row_first: bool, commits: bool) -> Vec<Step> {
     steps
 }
 
+/// Returns the steps of a transaction that inserts its events before it locks their aggregates, as many ORMs do.
+fn inserts_first(aggregates: &[u64], order_at_commit: bool) -> Vec<Step> {
+    let mut steps = vec![Step::TakeTableLock, Step::TakeXid];
+    steps.extend(aggregates.iter().copied().map(Step::Insert));
+    steps.extend(aggregates.iter().copied().collect::<BTreeSet<_>>().into_iter().map(Step::LockAggregate));
+    if order_at_commit {
+        steps.extend((0..aggregates.len()).map(Step::Renumber));
+    }
+    steps.extend([Step::BecomeVisible, Step::ReleaseTableLock]);
+    steps
+}
+
 /// Returns the number of visited states and the first violation.
 fn search(
     order: [Observation; 3],
@@ -241,6 +255,45 @@ fn all_interleavings_deliver_each_event_once_and_in_order() {
         }
     }
     println!("{states} states in {:?}", started.elapsed());
+}
+
+#[test]
+fn all_interleavings_of_writers_that_insert_first_keep_order_only_if_they_are_renumbered() {
+    let reads = workload(1, 1, 2);
+    let violation =
+        |transactions: &[Vec<Step>]| search(CORRECT_ORDER, 1, reads, usize::from(is_full()), transactions).1;
+
+    assert!(violation(&[inserts_first(&[0], false), inserts_first(&[0], false)]).is_some());
+
+    assert_eq!(violation(&[inserts_first(&[0], true), inserts_first(&[0], true)]), None);
+    if workload(false, true, true) {
+        assert_eq!(violation(&[inserts_first(&[0, 0], true), inserts_first(&[0], true)]), None);
+    }
+    if is_full() {
+        assert_eq!(violation(&[inserts_first(&[0], true), inserts_first(&[1], true)]), None);
+    }
+}
+
+#[test]
+fn long_writer_that_is_renumbered_is_read_in_commit_order() {
+    let mut start = State::new(&[inserts_first(&[0], true), inserts_first(&[0], true)], 1, 0, Instant::now());
+    for _ in 0..3 {
+        start.produce(0);
+    }
+    for _ in 0..2 {
+        while !start.read(CORRECT_ORDER, 9) {}
+        start.now += Duration::from_secs(3);
+    }
+    assert_eq!((start.cursor.watermark().long_writers(), start.cursor.watermark().low()), (1, 1));
+
+    let mut search = Search {
+        order: CORRECT_ORDER,
+        variant: Variant::Correct,
+        limit: 9,
+        seen: HashSet::new(),
+        hasher: RandomState::new(),
+    };
+    assert_eq!(search.find_violation(start), None);
 }
 
 /// Checks step 6 of the [watermark argument](crate::reader).

@@ -31,6 +31,8 @@ pub(super) enum Step {
     TakeTableLock,
     TakeXid,
     Insert(u64),
+    /// The trigger of order at commit, for the transaction's event with this index.
+    Renumber(usize),
     BecomeVisible,
     Abort,
     ReleaseTableLock,
@@ -42,6 +44,14 @@ pub(super) struct Transaction {
     xid: Option<u64>,
     steps: Vec<Step>,
     rows: Vec<(i64, u64)>,
+    run: Option<Run>,
+}
+
+/// A transaction's latest consecutive IDs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+struct Run {
+    first: i64,
+    last: i64,
 }
 
 impl Transaction {
@@ -64,6 +74,8 @@ pub(super) struct Server {
     /// The aggregate of each event that is committed and not yet deleted, by ID.
     pub(super) table: BTreeMap<i64, u64>,
     pub(super) committed: BTreeMap<i64, u64>,
+    /// The committed events, in the order of their commits and then of their inserts.
+    pub(super) commit_order: Vec<i64>,
 }
 
 impl Server {
@@ -78,6 +90,7 @@ impl Server {
             locked: BTreeMap::new(),
             table: BTreeMap::new(),
             committed: BTreeMap::new(),
+            commit_order: Vec::new(),
         }
     }
 
@@ -134,11 +147,24 @@ impl Server {
             Step::Insert(aggregate) => {
                 self.sequence += 1;
                 transaction.rows.push((self.sequence, aggregate));
+                transaction.run = match transaction.run {
+                    Some(Run { first, last }) if last + 1 == self.sequence => Some(Run { first, last: self.sequence }),
+                    _ => Some(Run { first: self.sequence, last: self.sequence }),
+                };
+            }
+            Step::Renumber(index) => {
+                let (id, _) = &mut transaction.rows[index];
+                let keeps_id = transaction.run.is_some_and(|run| run.first <= *id && run.last == self.sequence);
+                if !keeps_id {
+                    self.sequence += 1;
+                    *id = self.sequence;
+                }
             }
             Step::BecomeVisible | Step::Abort => {
                 if step == Step::BecomeVisible {
                     self.table.extend(transaction.rows.iter().copied());
                     self.committed.extend(transaction.rows.iter().copied());
+                    self.commit_order.extend(transaction.rows.iter().map(|(id, _)| *id));
                 }
                 if let Some(xid) = transaction.xid {
                     self.running.remove(&xid);
@@ -156,7 +182,7 @@ impl Server {
     pub(super) fn begin(&mut self, mut steps: Vec<Step>) -> Transaction {
         self.next_vxid += 1;
         steps.reverse();
-        Transaction { vxid: format!("3/{}", self.next_vxid), xid: None, steps, rows: Vec::new() }
+        Transaction { vxid: format!("3/{}", self.next_vxid), xid: None, steps, rows: Vec::new(), run: None }
     }
 
     pub(super) fn begin_random(&mut self, random: &mut Random, aggregates: u64) -> Transaction {
