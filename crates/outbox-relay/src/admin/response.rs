@@ -146,6 +146,8 @@ pub(crate) struct Status {
     /// Pending events that no route matches. In a large backlog, this is an estimate.
     pub(crate) unrouted: Count,
     pub(crate) paused_routes: Vec<String>,
+    /// Whether events take their row IDs at commit, after `migrate up --order-at-commit`.
+    pub(crate) order_at_commit: bool,
     /// Fingerprint of the active route configuration.
     #[schema(required)]
     pub(crate) config_in_force: Option<String>,
@@ -342,6 +344,7 @@ impl Status {
             dead_letters: count(status.dead_letters),
             unrouted,
             paused_routes,
+            order_at_commit: status.order_at_commit,
             sources: subscriptions.iter().map(|subscription| subscription.description.clone()).collect(),
             subscriptions,
             problems,

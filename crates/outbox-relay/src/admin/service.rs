@@ -389,6 +389,16 @@ impl AdminService {
         changed.map_err(|error| AdminError::database(&error, schema))
     }
 
+    /// Turns order at commit on or off, and returns whether that is a change.
+    pub(crate) async fn set_order_at_commit(&mut self, enabled: bool) -> Result<bool> {
+        let (connection, schema) = self.database.open().await?;
+        let changed = match enabled {
+            true => migrate::enable_order_at_commit(connection, schema).await,
+            false => migrate::disable_order_at_commit(connection, schema).await,
+        };
+        changed.map_err(|error| AdminError::database(&error, schema))
+    }
+
     pub(crate) async fn migrations(&mut self) -> Result<MigrationStatus> {
         let (connection, schema) = self.database.open().await?;
         query(schema, migrate::status(connection, schema)).await

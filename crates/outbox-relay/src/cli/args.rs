@@ -16,7 +16,7 @@ use super::commands::generate::{Generate, version};
 use super::commands::handlers::HandlersCommand;
 use super::commands::inbox::InboxCommand;
 use super::commands::init::InitArgs;
-use super::commands::migrate::SqlArgs;
+use super::commands::migrate::{SqlArgs, UpArgs};
 use super::commands::purge::{PURGE_EXAMPLES, PurgeArgs};
 use super::commands::replay::{REPLAY_EXAMPLES, ReplayArgs};
 use super::commands::retries::RetriesCommand;
@@ -240,15 +240,7 @@ pub(crate) enum Command {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Migrate {
     /// Apply pending migrations in one transaction; safe to run again
-    Up {
-        /// Restore the doorbell, the trigger that notifies idle relays
-        #[arg(long, conflicts_with = "no_doorbell")]
-        doorbell: bool,
-        /// Omit or remove the doorbell trigger until --doorbell restores it. Required for PREPARE TRANSACTION; also set
-        /// relay.wakeup = "poll"
-        #[arg(long)]
-        no_doorbell: bool,
-    },
+    Up(UpArgs),
     /// Show applied and pending migrations; exit 1 if any are pending
     Status,
     /// Print the migration SQL without connecting to the database

@@ -117,9 +117,7 @@ async fn run(
         }
         Command::Run { .. } => daemon::run(settings, transforms).await,
         Command::Console => daemon::console::run(settings, selection.configured()).await,
-        Command::Migrate(Migrate::Up { doorbell, no_doorbell }) => {
-            migrate::up(selection, (doorbell || no_doorbell).then_some(doorbell), output).await
-        }
+        Command::Migrate(Migrate::Up(args)) => migrate::up(selection, &args, output).await,
         Command::Migrate(Migrate::Status) => migrate::status(selection, output).await,
         Command::Migrate(Migrate::Sql(script)) => migrate::sql(selection, &script, output),
         Command::Migrate(Migrate::Roles) => migrate::roles(selection, output),

@@ -1,8 +1,8 @@
 //! `migrate up`, `migrate status`, `migrate sql` and `migrate roles`.
 
 use clap::Args;
+use outbox_pg::Role;
 use outbox_pg::migrate::{self, MigrateError, MigrationStatus};
-use outbox_pg::{Role, SchemaName};
 use serde::Serialize;
 use serde_json::json;
 
@@ -21,6 +21,51 @@ const NO_TWO_PHASE_COMMIT: &str = "Citus refused to set up two-phase commit, so 
     log in to the workers";
 
 #[derive(Debug, Args)]
+pub(crate) struct UpArgs {
+    /// Restore the doorbell, the trigger that notifies idle relays
+    #[arg(long, conflicts_with = "no_doorbell")]
+    doorbell: bool,
+    /// Omit or remove the doorbell trigger until --doorbell restores it. Required for PREPARE TRANSACTION; also set
+    /// relay.wakeup = "poll"
+    #[arg(long)]
+    no_doorbell: bool,
+    #[command(flatten)]
+    order: OrderArgs,
+}
+
+#[derive(Debug, Args)]
+struct OrderArgs {
+    /// Give events their row IDs at commit, so that order holds even if an ORM inserts the event before it updates the
+    /// row. Stays on until --no-order-at-commit
+    #[arg(long, conflicts_with = "no_order_at_commit")]
+    order_at_commit: bool,
+    /// Give events their row IDs at insert again, which is the default
+    #[arg(long)]
+    no_order_at_commit: bool,
+}
+
+impl OrderArgs {
+    /// Returns the choice for one outbox. Queues are left out, because only relays write to them.
+    fn choice_for(&self, outbox: &Outbox) -> Option<bool> {
+        if outbox.has_producers() { choice(self.order_at_commit, self.no_order_at_commit) } else { None }
+    }
+
+    /// Refuses an option that would have no effect.
+    fn validate(&self, selection: &Selection<'_>) -> Result<(), CommandError> {
+        if self.order_at_commit && !selection.configured().iter().any(Outbox::has_producers) {
+            let text = "--order-at-commit applies only to an outbox that a service writes to, not to a queue";
+            return Err(CommandError::Usage(text.to_owned()));
+        }
+        Ok(())
+    }
+}
+
+/// Combines a flag and its opposite. Without either, the schema keeps an earlier choice.
+fn choice(on: bool, off: bool) -> Option<bool> {
+    (on || off).then_some(on)
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct SqlArgs {
     /// Print only the upgrade from VERSION, the latest applied migration in `migrate status`
     #[arg(long, value_name = "VERSION")]
@@ -28,6 +73,8 @@ pub(crate) struct SqlArgs {
     /// Omit the doorbell, the trigger that notifies idle relays
     #[arg(long)]
     no_doorbell: bool,
+    #[command(flatten)]
+    order: OrderArgs,
     /// Omit BEGIN and COMMIT, for a tool that manages the transaction, such as Liquibase
     #[arg(long)]
     no_transaction: bool,
@@ -46,38 +93,49 @@ struct Migration {
 struct Migrated {
     /// The versions that this run applied.
     applied: Vec<i64>,
+    /// The triggers that this run added or removed, as the end of a sentence.
+    #[serde(skip)]
+    switched: String,
     #[serde(skip)]
     summary: String,
 }
 
-/// Applies pending migrations. If `doorbell` is `None`, the doorbell trigger is left as it is, so running this at every
-/// start keeps an earlier choice.
-pub(crate) async fn up(selection: &Selection<'_>, doorbell: Option<bool>, output: Output) -> Result<(), CommandError> {
+/// Applies pending migrations. A trigger that no flag names is left as it is, so running this at every start keeps an
+/// earlier choice.
+pub(crate) async fn up(selection: &Selection<'_>, args: &UpArgs, output: Output) -> Result<(), CommandError> {
+    args.order.validate(selection)?;
     if selection.has_tenants() {
-        return print_each(selection, async |outbox| apply(outbox, doorbell).await, output).await;
+        return print_each(selection, async |outbox| apply(outbox, args).await, output).await;
     }
     // One at a time, because a queue needs its outbox.
     let outboxes = selection.configured();
-    let Migrated { applied, summary: mut text } = Box::pin(apply(&outboxes[0], doorbell)).await?;
+    let Migrated { applied, summary: mut text, .. } = Box::pin(apply(&outboxes[0], args)).await?;
     for outbox in &outboxes[1..] {
-        let migrated =
-            Box::pin(apply(outbox, doorbell)).await.map_err(|error| error.context(&text.replace('\n', "; ")))?;
+        let migrated = Box::pin(apply(outbox, args)).await.map_err(|error| error.context(&text.replace('\n', "; ")))?;
         text = format!("{text}\n{}", migrated.summary);
     }
     let items = applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
     print(output, &text, &Items { items })
 }
 
-async fn apply(outbox: &Outbox, doorbell: Option<bool>) -> Result<Migrated, CommandError> {
+async fn apply(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, CommandError> {
     let mut admin = for_admin::service(outbox);
     let applied = admin.migrate().await?;
-    let separator = if applied.is_empty() { " is" } else { ":" };
-    let mut summary = format!("schema {}{separator} {}", outbox.schema(), progress(&applied));
-    if let Some(enabled) = doorbell
+
+    let mut switched = String::new();
+    if let Some(enabled) = choice(args.doorbell, args.no_doorbell)
         && admin.set_doorbell(enabled).await?
     {
-        summary.push_str(if enabled { "; doorbell trigger restored" } else { "; doorbell trigger removed" });
+        switched.push_str(if enabled { "; doorbell trigger restored" } else { "; doorbell trigger removed" });
     }
+    if let Some(enabled) = args.order.choice_for(outbox)
+        && admin.set_order_at_commit(enabled).await?
+    {
+        switched.push_str(if enabled { "; order at commit turned on" } else { "; order at commit turned off" });
+    }
+
+    let separator = if applied.is_empty() { " is" } else { ":" };
+    let mut summary = format!("schema {}{separator} {}{switched}", outbox.schema(), progress(&applied));
     match &outbox.kind {
         OutboxKind::Queue(queue) => admin.set_up_queue(queue).await?,
         OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
@@ -89,6 +147,7 @@ async fn apply(outbox: &Outbox, doorbell: Option<bool>) -> Result<Migrated, Comm
         }
         _ => {}
     }
+
     let layout = admin.layout().await?;
     if layout.one_phase_commit().is_some() {
         return Err(CommandError::Failed(format!("{summary}, but {NO_TWO_PHASE_COMMIT}")));
@@ -96,7 +155,7 @@ async fn apply(outbox: &Outbox, doorbell: Option<bool>) -> Result<Migrated, Comm
     if let Some(problem) = layout.problem() {
         tracing::warn!(target: "outbox_relay::cli::migrate", "{problem}");
     }
-    Ok(Migrated { applied, summary })
+    Ok(Migrated { applied, switched, summary })
 }
 
 fn progress(applied: &[i64]) -> String {
@@ -115,7 +174,7 @@ async fn print_each(
 ) -> Result<(), CommandError> {
     let line = |Item { outbox, result, error }: &Item<Migrated>| {
         let text = match result {
-            Some(migrated) => progress(&migrated.applied),
+            Some(migrated) => progress(&migrated.applied) + &migrated.switched,
             None => format!("error: {}", error.as_deref().unwrap_or_default()),
         };
         if output == Output::Text { print(output, &one_line(&format!("{outbox}: {text}")), &()) } else { Ok(()) }
@@ -190,8 +249,9 @@ pub(crate) fn roles_sql(outbox: &Outbox) -> String {
 }
 
 pub(crate) fn sql(selection: &Selection<'_>, args: &SqlArgs, output: Output) -> Result<(), CommandError> {
+    args.order.validate(selection)?;
     let of_outbox = |outbox: &Outbox| {
-        let sql = script(outbox.schema(), args)?;
+        let sql = script(outbox, args)?;
         Ok(match &outbox.kind {
             OutboxKind::Queue(queue) => format!("{sql}\n{}", queue.setup_sql()),
             OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
@@ -229,7 +289,8 @@ fn scripts(
     Ok(selection.configured().iter().map(script).collect::<Result<Vec<_>, _>>()?.join("\n"))
 }
 
-fn script(schema: &SchemaName, args: &SqlArgs) -> Result<String, CommandError> {
+fn script(outbox: &Outbox, args: &SqlArgs) -> Result<String, CommandError> {
+    let schema = outbox.schema();
     let unknown =
         |version: i64| CommandError::Usage(format!("--from: unknown migration {version}; see `migrate status`"));
     let mut sql = match (args.from, args.no_transaction || args.single_statement) {
@@ -238,9 +299,14 @@ fn script(schema: &SchemaName, args: &SqlArgs) -> Result<String, CommandError> {
         (Some(version), false) => migrate::sql_from(schema, version).ok_or_else(|| unknown(version))?,
         (Some(version), true) => migrate::sql_from_no_transaction(schema, version).ok_or_else(|| unknown(version))?,
     };
+
     if args.no_doorbell {
         sql.push('\n');
         sql.push_str(&migrate::no_doorbell_sql(schema));
+    }
+    if let Some(enabled) = args.order.choice_for(outbox) {
+        sql.push('\n');
+        sql += &if enabled { migrate::order_at_commit_sql(schema) } else { migrate::no_order_at_commit_sql(schema) };
     }
     Ok(sql)
 }

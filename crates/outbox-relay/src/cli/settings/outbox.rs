@@ -88,6 +88,11 @@ impl Outbox {
         matches!(self.kind, OutboxKind::Tenant)
     }
 
+    /// Whether services write to it. Only relays write to a queue.
+    pub(crate) fn has_producers(&self) -> bool {
+        !self.is_queue() && !self.is_local_queue()
+    }
+
     /// What messages call it.
     pub(crate) const fn noun(&self) -> &'static str {
         match self.kind {

@@ -14,6 +14,9 @@ pub(super) fn text(report: &Report, takes_turns: bool) -> String {
     let mut line = |name: &str, value: String| text += &format!("{name:<16}{}\n", one_line(&value));
     let oldest = status.oldest_pending_age_seconds.map(|age| format!(", oldest {age:.1} s")).unwrap_or_default();
     line("schema", status.schema.clone());
+    if status.order_at_commit {
+        line("order", "at commit".to_owned());
+    }
     line("pending", format!("{}{oldest}", count(&status.pending)));
     line("scheduled", count(&status.scheduled));
     line("retrying", count(&status.retrying));

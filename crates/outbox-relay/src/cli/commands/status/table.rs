@@ -60,6 +60,7 @@ pub(super) fn text(items: &[Item<Report>], problems: &[Problem]) -> String {
             ),
         };
     }
+    text += &order_at_commit(items);
     for Group { problem, outboxes } in &common {
         let mut problem = problem.clone();
         problem.scope.outbox = None;
@@ -69,4 +70,23 @@ pub(super) fn text(items: &[Item<Report>], problems: &[Problem]) -> String {
         text += &format!("\n{}: {}", code.as_str(), code.remedy());
     }
     text
+}
+
+/// Says which outboxes lack order at commit, if any has it.
+fn order_at_commit(items: &[Item<Report>]) -> String {
+    let mut enabled = 0;
+    let mut disabled = Vec::new();
+    for item in items {
+        match &item.result {
+            Some(report) if report.status.order_at_commit => enabled += 1,
+            Some(_) => disabled.push(item.outbox.clone()),
+            None => {}
+        }
+    }
+
+    if enabled == 0 {
+        return String::new();
+    }
+    let exceptions = if disabled.is_empty() { String::new() } else { format!(", except in {}", counted(&disabled)) };
+    format!("\n{}", one_line(&format!("order at commit is on{exceptions}")))
 }
