@@ -29,6 +29,9 @@ pub struct Facts {
     pub encoding: String,
     /// The setting `fsync`.
     pub fsync: bool,
+    /// Producers may use `PREPARE TRANSACTION`, because `max_prepared_transactions` is above 0. That does not count on
+    /// Citus, which needs the setting for itself.
+    pub allows_prepare: bool,
     /// The current role, quoted where needed.
     pub role: String,
     /// The database name.
@@ -161,9 +164,9 @@ impl fmt::Display for Finding {
 pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts, sqlx::Error> {
     let mut tx = session::begin_query(conn).await?;
     let conn = &mut *tx;
-    let server = sqlx::query_as(include_str!("sql/check_server.sql")).persistent(false);
-    let (version, in_recovery, read_only, synchronous_commit, fsync, role, database, encoding): ServerRow =
-        server.fetch_one(&mut *conn).await?;
+    let server = sqlx::query(include_str!("sql/check_server.sql")).persistent(false).fetch_one(&mut *conn).await?;
+    let role: String = server.try_get("role")?;
+    let in_recovery: bool = server.try_get("in_recovery")?;
     let table = sqlx::query(include_str!("sql/check_table.sql")).persistent(false).bind(schema.as_str());
     let table = table.fetch_optional(&mut *conn).await?.as_ref().map(TableFacts::read).transpose()?;
     let rights = sqlx::query_as(include_str!("sql/check_rights.sql")).persistent(false).bind(schema.as_str());
@@ -193,17 +196,18 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
     let layout = layout::read(conn, schema).await?;
     tx.commit().await?;
     Ok(Facts {
+        allows_prepare: server.try_get::<i32, _>("max_prepared_transactions")? > 0 && !layout.is_citus(),
         layout,
         data_problems,
         lacks_config_row,
-        server_major: u32::try_from(version / 10_000).unwrap_or(0),
+        server_major: u32::try_from(server.try_get::<i32, _>("version")? / 10_000).unwrap_or(0),
         in_recovery,
-        read_only,
-        synchronous_commit,
-        encoding,
-        fsync,
+        read_only: server.try_get("read_only")?,
+        synchronous_commit: server.try_get("synchronous_commit")?,
+        encoding: server.try_get("encoding")?,
+        fsync: server.try_get("fsync")?,
         role,
-        database,
+        database: server.try_get("database")?,
         schema: schema.quoted().to_owned(),
         migrations,
         table,
@@ -246,8 +250,6 @@ pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) 
     marking.rollback().await?;
     Ok(is_marked)
 }
-
-type ServerRow = (i32, bool, bool, String, bool, String, String, String);
 
 fn empty_config_problem(schema: &str) -> String {
     format!("{schema}.config_in_force is empty, so no relay can start: run `migrate up`")

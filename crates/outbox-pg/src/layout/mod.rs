@@ -101,7 +101,6 @@ impl Layout {
         self.citus.as_ref().is_some_and(|citus| citus.lacks_trigger && !citus.is_worker && citus.managed.is_empty())
     }
 
-    #[cfg(feature = "wal")]
     pub(crate) fn is_citus(&self) -> bool {
         self.citus.is_some()
     }

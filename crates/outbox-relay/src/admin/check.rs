@@ -16,9 +16,14 @@ use crate::admin::failure::with_causes;
 /// The findings shown for each of several outboxes. A missing role causes about 30.
 const MAX_FINDINGS: usize = 4;
 
+const PREPARE_WITH_DOORBELL: &str = "max_prepared_transactions is above 0, but PREPARE TRANSACTION fails if the \
+    transaction writes an event while a relay is idle; if producers use two-phase commit (XA), run `migrate up \
+    --no-doorbell` and set relay.wakeup = \"poll\"";
+
 /// What a relay's configuration requires of the database.
 #[derive(Debug)]
 pub(crate) struct Requirements<'a> {
+    pub(crate) has_producers: bool,
     pub(crate) keeps_history: bool,
     pub(crate) expires_dead_letters: bool,
     pub(crate) captures: bool,
@@ -95,6 +100,9 @@ pub(super) async fn database(database: &mut Database, needs: &Requirements<'_>, 
     }
     let has_doorbell = facts.table.as_ref().map(|table| table.has_doorbell);
     findings.extend(doorbell(needs.doorbell_fallback.is_some(), has_doorbell));
+    if needs.has_producers && needs.doorbell_fallback.is_some() && has_doorbell == Some(true) && facts.allows_prepare {
+        findings.push(warning(PREPARE_WITH_DOORBELL));
+    }
     findings.extend(retention(needs, connection, name).await.unwrap_or_else(|error| vec![error.into()]));
     if let Some(config) = config.filter(|_| listens) {
         findings.extend(api_login(needs, &config, connection).await);

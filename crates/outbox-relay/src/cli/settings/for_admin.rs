@@ -31,6 +31,7 @@ pub(crate) fn operator(outbox: &Outbox) -> AdminService {
 
 pub(crate) fn requirements<'a>(settings: &'a Settings, outbox: &Outbox) -> Requirements<'a> {
     Requirements {
+        has_producers: outbox.has_producers(),
         keeps_history: outbox.history.is_some(),
         expires_dead_letters: settings.dead_letters.is_some(),
         captures: settings.capture.is_some(),
