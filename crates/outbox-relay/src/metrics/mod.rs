@@ -289,6 +289,7 @@ fn counters(text: &mut Text, routes: &[RouteHealth]) {
             text.count(&families::LATE, &[route.name(), found_by], count.load(Relaxed));
         }
     }
+    plain(text, &families::OUT_OF_ORDER, |route| &route.counters().committed_out_of_order);
     plain(text, &families::HISTORY_LOST, |route| &route.counters().history_lost);
     plain(text, &families::LEASE_LOSSES, |route| &route.counters().lease_losses);
     plain(text, &families::SPILLS, |route| &route.counters().spilled);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use outbox_core::{Buckets, StoreError, StoreErrorKind};
+use outbox_core::{Buckets, Envelope, StoreError, StoreErrorKind};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -41,6 +41,9 @@ const READ_OVERDUE: Duration = Duration::from_secs(5);
 
 /// The interval between log messages about locked events.
 const LOCKED_LOG_INTERVAL: Duration = Duration::from_secs(60);
+
+/// Producers that only append commit out of order all the time, and harmlessly, so the warning is rare.
+const OUT_OF_ORDER_LOG_INTERVAL: Duration = Duration::from_secs(60 * 60);
 
 /// Kinds of rate-limited log messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -86,6 +89,7 @@ pub(crate) struct Reporter {
     limits: [LogLimit; Lines::ALL.len()],
     /// Set while locked events are being reported.
     locked_log: Option<LogLimit>,
+    out_of_order_log: LogLimit,
 }
 
 impl Reporter {
@@ -106,6 +110,7 @@ impl Reporter {
             failing: BTreeMap::from([(StoreCall::Own, unreached)]),
             limits: std::array::from_fn(|_| LogLimit::new(LINES)),
             locked_log: None,
+            out_of_order_log: LogLimit::once_per(OUT_OF_ORDER_LOG_INTERVAL),
         }
     }
 
@@ -225,6 +230,24 @@ impl Reporter {
     pub(crate) fn store_succeeded(&mut self, call: StoreCall) {
         if self.failing.remove(&call).is_some() {
             self.update_store_status();
+        }
+    }
+
+    /// Reports an event that committed after a later event of its aggregate.
+    pub(crate) fn committed_out_of_order(&mut self, event: &Envelope, now: Instant) {
+        Counters::add(&self.counters.committed_out_of_order, 1);
+
+        if self.out_of_order_log.permit(now) {
+            let Envelope { event_id, event_type, aggregate_type, aggregate_id, .. } = event;
+            tracing::warn!(
+                route = self.route,
+                %event_id,
+                event_type,
+                aggregate_type,
+                aggregate_id,
+                "an aggregate's events committed out of row ID order; this is harmless if its producers only append, \
+                 but if they update its row, flush that before the event or run `migrate up --order-at-commit`"
+            );
         }
     }
 

@@ -1,21 +1,24 @@
 //! The fetch stage: fills the queue. One lane serves reads of new events (*forward reads*), reads that reload spilled
 //! events (*refills*) and the full sweep.
 
+mod recent;
 mod refresh;
 mod size;
 mod stall;
 
 use std::time::Duration;
 
-use outbox_core::{Buckets, Lane, ReadBatch, ReadRequest, ReadScope, StoreError, StoreErrorKind, SweepPage};
+use outbox_core::{Buckets, Claimed, Lane, ReadBatch, ReadRequest, ReadScope, StoreError, StoreErrorKind, SweepPage};
 use tokio::time::Instant;
 
+use self::recent::RecentEvents;
 pub(super) use self::refresh::Refresh;
 use self::size::FetchSize;
 use self::stall::Stall;
 use super::command::{Command, Grant, Stop, StoreResult};
 use super::context::Context;
 use super::queue::Refill;
+use crate::Ordering;
 use crate::telemetry::{BatchTimer, Counters, Lines, StoreCall};
 
 /// After a read that found events, the next read waits twice that read's duration, within these bounds. Events that
@@ -64,6 +67,7 @@ pub(super) struct Fetch {
     sweep_after: i64,
     sweep_started: Option<Instant>,
     doubt: Doubt,
+    recent: RecentEvents,
 }
 
 impl Fetch {
@@ -86,6 +90,7 @@ impl Fetch {
             sweep_after: 0,
             sweep_started: None,
             doubt: Doubt::None,
+            recent: RecentEvents::default(),
         }
     }
 
@@ -140,6 +145,7 @@ impl Fetch {
         let gained = std::mem::take(&mut self.gained).difference(Buckets::ALL.difference(grant.buckets));
         if !gained.is_empty() {
             cx.queue.rewind();
+            self.recent.clear();
             self.next_read = Some(cx.now);
         }
         if !gained.is_empty() || grant.buckets != self.lane_buckets {
@@ -240,6 +246,9 @@ impl Fetch {
         Counters::add(&cx.reporter.counters.late_look_back, late);
         let found = events.len();
         tracing::debug!(route = cx.config.name, events = found, late, complete, "read");
+        if refill.is_none() {
+            self.report_out_of_order(cx, &events, late);
+        }
         // Discard the events of buckets that were released during the read. Their next owner, even if it is this relay,
         // scans them again from the start.
         let stale = Buckets::ALL.difference(grant.buckets).union(self.gained);
@@ -267,6 +276,21 @@ impl Fetch {
             (true, _) => Some(cx.now + (2 * (cx.now - self.read_started)).clamp(LINGER.0, LINGER.1)),
         };
         Ok(())
+    }
+
+    /// Reports events that committed after a later one of their aggregate. They are among the first `late` of a read.
+    fn report_out_of_order(&mut self, cx: &mut Context<'_>, events: &[Claimed], late: usize) {
+        if cx.config.ordering != Ordering::Aggregate {
+            return;
+        }
+
+        for event in events.iter().take(late) {
+            // The look-back after a long transaction can return a spilled event again.
+            if self.recent.have_overtaken(event) && !cx.queue.is_spilled(event) {
+                cx.reporter.committed_out_of_order(&event.envelope, cx.now);
+            }
+        }
+        self.recent.record(events);
     }
 
     pub(super) fn on_swept(

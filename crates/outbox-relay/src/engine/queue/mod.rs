@@ -178,6 +178,10 @@ impl Queue {
         self.spill.len()
     }
 
+    pub(super) fn is_spilled(&self, event: &Claimed) -> bool {
+        self.spill.covers(event.key, event.envelope.id)
+    }
+
     pub(super) fn is_empty(&self) -> bool {
         self.active().events + self.stuck().events + self.spill.len() == 0
     }
