@@ -10,6 +10,7 @@ mod schedule;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use outbox_pg::{SchemaName, migrate};
 use outbox_testkit::kafka_gateway::Gateway;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::nats::Version;
@@ -23,7 +24,7 @@ use self::schedule::{Fault, Schedule, Side};
 use crate::fixtures::database::{Database, authority, run as run_sql};
 use crate::fixtures::deadline::{is_full, pass, seconds, until};
 use crate::fixtures::destination::{Destination as _, KafkaTopic, NatsStream, Proxyable, RabbitMqQueue};
-use crate::fixtures::load::{self, Background, Load};
+use crate::fixtures::load::{self, Background, FirstStep, Load};
 use crate::fixtures::relay::{Relay, RelayConfig, binary};
 
 /// The default seed. Its schedule contains every kind of fault within about 30 seconds.
@@ -66,19 +67,25 @@ impl Params {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delivery_guarantees_hold_under_random_faults_on_nats() {
-    Box::pin(run(NatsStream::own(Version::New).await.batching())).await;
+    Box::pin(run(NatsStream::own(Version::New).await.batching(), FirstStep::Lock)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn delivery_guarantees_hold_under_random_faults_on_rabbitmq() {
-    Box::pin(run(RabbitMqQueue::own().await)).await;
+    Box::pin(run(RabbitMqQueue::own().await, FirstStep::Lock)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn delivery_guarantees_hold_under_random_faults_on_kafka() {
-    Box::pin(run(KafkaTopic::own())).await;
+    Box::pin(run(KafkaTopic::own(), FirstStep::Lock)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn order_at_commit_holds_for_writers_that_insert_first_under_random_faults_on_nats() {
+    Box::pin(run(NatsStream::own(Version::New).await.batching(), FirstStep::Insert)).await;
 }
 
 /// A relay with its own fault proxies for the database and the broker.
@@ -146,18 +153,22 @@ struct Scenario<D> {
     members: Vec<Member>,
 }
 
-async fn run<D: Proxyable>(destination: D) {
+/// Writers that insert first get an outbox with order at commit.
+async fn run<D: Proxyable>(destination: D, first_step: FirstStep) {
     let Params { seed, length, is_heavy } = Params::from_env();
     let broker = destination.kind();
     let schedule = Schedule::new(seed, length, RELAYS);
     println!("seed {seed}, {length:?}, {broker}, {RELAYS} relays:\n{schedule}");
     let db = Database::own_with(postgres::Options::default().durable()).await;
+    if first_step == FirstStep::Insert {
+        migrate::enable_order_at_commit(&mut db.connect().await, &SchemaName::default()).await.unwrap();
+    }
     let start_pooler =
         |_| block_in_place(|| postgres::Pooler::start(&db.authority(), &|line| println!("{line}"))).unwrap();
     let pooler = std::env::var_os("OUTBOX_CHAOS_PGBOUNCER").map(start_pooler);
     let relay_url = |url| pooler.as_ref().map_or(url, |pooler| pooler.url_of("postgres"));
     let mut scenario = Scenario::new(db, destination, relay_url).await;
-    scenario.play(&schedule, is_heavy).await;
+    scenario.play(&schedule, is_heavy, first_step).await;
     scenario.judge(&schedule).await;
 }
 
@@ -197,10 +208,10 @@ async fn checker_detects_relays_that_miss_late_commits() {
 struct Loads([Background; 2]);
 
 impl Loads {
-    fn start(db: &Database, is_heavy: bool) -> Self {
-        let small = Load { events: usize::MAX, writers: 2, aggregates: 20, batch: 1, pause_ms: 0..120 };
+    fn start(db: &Database, is_heavy: bool, first_step: FirstStep) -> Self {
+        let small = Load { events: usize::MAX, writers: 2, aggregates: 20, batch: 1, pause_ms: 0..120, first_step };
         let (writers, pause_ms) = if is_heavy { (10, 0..25) } else { (4, 0..100) };
-        let big = Load { events: usize::MAX, writers, aggregates: 40, batch: 2, pause_ms };
+        let big = Load { events: usize::MAX, writers, aggregates: 40, batch: 2, pause_ms, first_step };
         Self([small, big].map(|load| Background::with_load(&db.url(), &load)))
     }
 
@@ -225,8 +236,8 @@ impl<D: Proxyable> Scenario<D> {
         Self { db, destination, members }
     }
 
-    async fn play(&mut self, schedule: &Schedule, is_heavy: bool) {
-        let (mut loads, begun) = (Loads::start(&self.db, is_heavy), Instant::now());
+    async fn play(&mut self, schedule: &Schedule, is_heavy: bool, first_step: FirstStep) {
+        let (mut loads, begun) = (Loads::start(&self.db, is_heavy, first_step), Instant::now());
         for (number, (pause, fault)) in schedule.steps().iter().enumerate() {
             pass(*pause).await;
             let waiting = self.db.count("events").await;
@@ -234,7 +245,7 @@ impl<D: Proxyable> Scenario<D> {
             if matches!(fault, Fault::Quiet(_)) {
                 loads.stop().await;
                 self.inject(*fault).await;
-                loads = Loads::start(&self.db, is_heavy);
+                loads = Loads::start(&self.db, is_heavy, first_step);
             } else {
                 self.inject(*fault).await;
             }
