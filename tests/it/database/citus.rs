@@ -17,6 +17,7 @@ use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::{Database, number, run};
 use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::pages::shell;
+use crate::fixtures::race::{drain, overtake};
 use crate::fixtures::relay::RelayConfig;
 
 const ACCOUNTS: i32 = 8;
@@ -118,11 +119,16 @@ impl Cluster {
 
     /// Runs `sql` in a transaction that also changes one worker, and returns whether it committed in two phases.
     async fn is_atomic(&self, login: &str, sql: &str) -> bool {
-        let prepared = "SELECT count(*) FROM pg_dist_transaction WHERE xmin::text::bigint = ";
         let mut conn = PgConnection::connect(&self.url(login)).await.unwrap();
         run(&mut conn, &format!("BEGIN; UPDATE accounts SET version = version WHERE account = 1; {sql}")).await;
-        let transaction = number(&mut conn, "SELECT pg_current_xact_id()::text::bigint").await;
-        run(&mut conn, "COMMIT").await;
+        self.commits_in_two_phases(&mut conn).await
+    }
+
+    /// Commits the open transaction, and returns whether that took two phases.
+    async fn commits_in_two_phases(&self, conn: &mut PgConnection) -> bool {
+        let prepared = "SELECT count(*) FROM pg_dist_transaction WHERE xmin::text::bigint = ";
+        let transaction = number(conn, "SELECT pg_current_xact_id()::text::bigint").await;
+        run(conn, "COMMIT").await;
         self.db.number(&format!("{prepared}{transaction}")).await > 0
     }
 }
@@ -198,6 +204,33 @@ async fn inbox_is_set_up_and_other_layouts_are_reported() {
     expect(call(&admin, "check --connect"), 1, &["Citus manages outbox.retries"]);
     cluster.db.psql("SELECT outbox.enqueue('account', '1', 'changed', '{}')");
     expect(call(&admin, "run --until-idle"), 0, &["changed"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn order_at_commit_follows_the_locks_of_a_distributed_table_and_commits_in_two_phases() {
+    const LOCK: &str = "UPDATE accounts SET version = version + 1 WHERE account = 1";
+    let mut cluster = Cluster::start(NO_RECOVERY).await;
+    expect(call(&cluster.config("postgres"), "migrate up --order-at-commit"), 0, &[]);
+    cluster.add_citus();
+    cluster.apply_roles();
+    cluster.db.psql(LOGINS);
+    let [deploy, relay] = ["deploy", "relay"].map(|login| cluster.config(login));
+    let mut slow = PgConnection::connect(&cluster.url("app")).await.unwrap();
+    let mut fast = PgConnection::connect(&cluster.url("app")).await.unwrap();
+
+    // The option is turned on once before Citus is added, and once after.
+    for (command, is_on) in
+        [("migrate up", true), ("migrate up --no-order-at-commit", false), ("migrate up --order-at-commit", true)]
+    {
+        expect(call(&deploy, command), 0, &[]);
+        let (code, report) = call(&relay, "check --connect");
+        assert!(code == 0 && !report.contains("max_prepared_transactions"), "{command}: {report}");
+
+        let [first, second] = overtake(&mut slow, &mut fast, LOCK).await;
+        assert!(cluster.commits_in_two_phases(&mut slow).await, "{command}");
+        assert_eq!(drain(&relay), if is_on { [first, second] } else { [second, first] }, "{command}");
+    }
+    expect(call(&deploy, "migrate up --no-order-at-commit"), 0, &["order at commit turned off"]);
 }
 
 /// Gives an account its next version, and writes the event.

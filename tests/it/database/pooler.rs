@@ -13,9 +13,11 @@ use sqlx::{ConnectOptions as _, Connection as _, Executor as _, PgConnection};
 use tokio::task::{JoinSet, block_in_place};
 use uuid::Uuid;
 
+use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::{Database, run};
 use crate::fixtures::deadline::{is_full, seconds, until};
 use crate::fixtures::load::event;
+use crate::fixtures::race::{drain, race};
 use crate::fixtures::relay::{Relay, RelayConfig};
 use crate::fixtures::tap::Tap;
 
@@ -169,6 +171,22 @@ async fn relay_and_commands_work_through_transaction_pooler() {
         delivered(&[], &relay, &events).await;
     }
     assert_eq!(relay.stop().await, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn order_at_commit_works_through_transaction_pooler() {
+    let pooled = Pooled::start("pooler_order");
+    let config = RelayConfig::new(&pooled.url).with("route.0.stdout", "{}");
+    expect(call(&config, "migrate up --order-at-commit"), 0, &["order at commit turned on"]);
+    let mut slow = pooled.connect().await;
+    let mut fast = pooled.connect().await;
+
+    // Producers get the server sessions of earlier producers, and of a command whose inserts keep their row IDs.
+    for _ in 0..2 {
+        expect(call(&config, "dead-letters redrive --all"), 0, &[]);
+        let in_lock_order = race(&mut slow, &mut fast).await;
+        assert_eq!(drain(&config), in_lock_order);
+    }
 }
 
 /// Delivers ten events one at a time, and returns the statements that the relay sent meanwhile.
