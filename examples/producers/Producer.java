@@ -1,12 +1,13 @@
 // Writes events with JDBC.
 import java.sql.*;
+import java.util.UUID;
 import java.util.stream.IntStream;
 import org.postgresql.util.PSQLException;
 
 class Producer {
     static final String ENQUEUE = """
-        SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => ?::text,
-                              event_type => ?, payload => ?::json, headers => ?::json)""";
+        INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload, headers)
+        VALUES (?, 'order', ?, ?, ?::json, ?::json)""";
     static final String SCHEDULE = """
         INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
         VALUES ('order', ?, ?, ?::json, now() + ?::interval)""";
@@ -15,14 +16,11 @@ class Producer {
         SELECT 'order', event ->> 'order', 'order.imported', event
           FROM json_array_elements(?::json) WITH ORDINALITY AS many (event, place) ORDER BY place""";
 
-    /** Runs a statement in the connection's open transaction and returns the event ID, if any. */
-    static String write(Connection conn, String sql, String... values) throws SQLException {
+    /** Runs a statement in the connection's open transaction. */
+    static void write(Connection conn, String sql, Object... values) throws SQLException {
         try (PreparedStatement statement = conn.prepareStatement(sql)) {
-            for (int i = 0; i < values.length; i++) statement.setString(i + 1, values[i]);
-            if (!statement.execute()) return null;
-            ResultSet row = statement.getResultSet();
-            row.next();
-            return row.getString(1);
+            for (int i = 0; i < values.length; i++) statement.setObject(i + 1, values[i]);
+            statement.executeUpdate();
         }
     }
 
@@ -32,7 +30,8 @@ class Producer {
             conn.setAutoCommit(false); // otherwise each statement commits separately
             statement.execute("INSERT INTO orders (id, total_cents) VALUES (17, 4200)");
             String paid = "{\"order\": 17, \"customer\": \"Zo\u00eb\"}"; // from a JSON library
-            String eventId = write(conn, ENQUEUE, "17", "order.paid", paid, "{\"tenant\": \"acme\"}");
+            UUID eventId = UUID.randomUUID();
+            write(conn, ENQUEUE, eventId, "17", "order.paid", paid, "{\"tenant\": \"acme\"}");
             write(conn, SCHEDULE, "17", "order.review", "{\"order\": 17}", "7 days");
 
             // Bind one value: statements allow only 65,535 parameters.
@@ -44,7 +43,7 @@ class Producer {
             // Recover from an invalid event.
             Savepoint savepoint = conn.setSavepoint();
             try {
-                write(conn, ENQUEUE, "17", "", "{}", null);
+                write(conn, ENQUEUE, UUID.randomUUID(), "17", "", "{}", null);
             } catch (PSQLException error) {
                 conn.rollback(savepoint);
                 // events_event_type
@@ -53,7 +52,7 @@ class Producer {
             conn.commit();
 
             statement.execute("INSERT INTO orders (id, total_cents) VALUES (18, 4200)");
-            write(conn, ENQUEUE, "18", "order.paid", "{\"order\": 18}", null);
+            write(conn, ENQUEUE, UUID.randomUUID(), "18", "order.paid", "{\"order\": 18}", null);
             conn.rollback(); // discards the order and the event
             System.out.println("enqueued: " + eventId);
         }

@@ -11,42 +11,42 @@ import (
 	"github.com/lib/pq"
 )
 
-const enqueue = `SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => $1::text,
-                                       event_type => $2, payload => $3, headers => $4)`
+const enqueue = `INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+                 VALUES ('order', $1, $2, $3, $4)`
 const schedule = `INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
                   VALUES ('order', $1, $2, $3, now() + $4::interval)`
 
-// pay writes an order and its events atomically, and returns the first event ID.
-func pay(db *sql.DB) (eventID string, err error) {
+// pay writes an order and its events atomically.
+func pay(db *sql.DB) error {
 	tx, err := db.Begin()
 	if err != nil {
-		return "", err
+		return err
 	}
 	defer tx.Rollback() // a no-op after Commit
 
 	if _, err = tx.Exec(`INSERT INTO orders (id, total_cents) VALUES (17, 4200)`); err != nil {
-		return "", err
+		return err
 	}
 	paid := `{"order": 17, "customer": "Zoë"}` // from json.Marshal, as a string
-	if err = tx.QueryRow(enqueue, "17", "order.paid", paid, `{"tenant": "acme"}`).Scan(&eventID); err != nil {
-		return "", err
+	if _, err = tx.Exec(enqueue, "17", "order.paid", paid, `{"tenant": "acme"}`); err != nil {
+		return err
 	}
 	if _, err = tx.Exec(schedule, "17", "order.review", `{"order": 17}`, "7 days"); err != nil {
-		return "", err
+		return err
 	}
 
 	// Recover from an invalid event.
 	if _, err = tx.Exec(`SAVEPOINT event`); err != nil {
-		return "", err
+		return err
 	}
 	var refused *pq.Error
 	if _, err = tx.Exec(enqueue, "17", "", `{}`, nil); errors.As(err, &refused) {
 		fmt.Println("refused:", refused.Constraint) // events_event_type
 		if _, err = tx.Exec(`ROLLBACK TO SAVEPOINT event`); err != nil {
-			return "", err
+			return err
 		}
 	}
-	return eventID, tx.Commit()
+	return tx.Commit()
 }
 
 func main() {
@@ -54,9 +54,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	eventID, err := pay(db)
-	if err != nil {
+	if err = pay(db); err != nil {
 		log.Fatal(err)
 	}
-	fmt.Println("enqueued:", eventID)
 }

@@ -1,8 +1,9 @@
 // Writes events with pg.
+const { randomUUID } = require("node:crypto");
 const { Client } = require("pg");
 
-const ENQUEUE = `SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => $1::text,
-                                       event_type => $2, payload => $3, headers => $4) AS event_id`;
+const ENQUEUE = `INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload, headers)
+                 VALUES ($1, 'order', $2, $3, $4, $5)`;
 const SCHEDULE = `INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
                   VALUES ('order', $1, $2, $3, now() + $4::interval)`;
 const IMPORT = `INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
@@ -13,9 +14,8 @@ const IMPORT = `INSERT INTO outbox.events (aggregate_type, aggregate_id, event_t
 async function transaction(client, work) {
   await client.query("BEGIN");
   try {
-    const result = await work();
+    await work();
     await client.query("COMMIT");
-    return result;
   } catch (error) {
     await client.query("ROLLBACK");
     throw error;
@@ -26,10 +26,11 @@ async function main() {
   const client = new Client({ connectionString: process.env.DATABASE_URL });
   await client.connect();
 
-  const eventId = await transaction(client, async () => {
+  const eventId = randomUUID();
+  await transaction(client, async () => {
     await client.query("INSERT INTO orders (id, total_cents) VALUES (17, 4200)");
     const paid = { order: 17, customer: "Zoë" };
-    const { rows } = await client.query(ENQUEUE, ["17", "order.paid", paid, { tenant: "acme" }]);
+    await client.query(ENQUEUE, [eventId, "17", "order.paid", paid, { tenant: "acme" }]);
     await client.query(SCHEDULE, ["17", "order.review", { order: 17 }, "7 days"]);
 
     // Bind one value: statements allow only 65,535 parameters.
@@ -40,17 +41,16 @@ async function main() {
     // Recover from an invalid event.
     await client.query("SAVEPOINT event");
     try {
-      await client.query(ENQUEUE, ["17", "", {}, null]);
+      await client.query(ENQUEUE, [randomUUID(), "17", "", {}, null]);
     } catch (error) {
       await client.query("ROLLBACK TO SAVEPOINT event");
       console.log("refused:", error.constraint); // events_event_type
     }
-    return rows[0].event_id;
   });
 
   await transaction(client, async () => {
     await client.query("INSERT INTO orders (id, total_cents) VALUES (18, 4200)");
-    await client.query(ENQUEUE, ["18", "order.paid", { order: 18 }, null]);
+    await client.query(ENQUEUE, [randomUUID(), "18", "order.paid", { order: 18 }, null]);
     throw new Error("the card was refused"); // discards the order and the event
   }).catch((error) => console.log("rolled back:", error.message));
 

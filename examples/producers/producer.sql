@@ -2,8 +2,9 @@
 \set ON_ERROR_STOP on
 BEGIN;
 INSERT INTO orders (id, total_cents) VALUES (17, 4200);
-SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => 17::text, event_type => 'order.paid',
-                      payload => '{"order": 17, "customer": "Zoë"}', headers => '{"tenant": "acme"}') AS event_id \gset
+SELECT gen_random_uuid() AS event_id \gset
+INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload, headers)
+VALUES (:'event_id', 'order', '17', 'order.paid', '{"order": 17, "customer": "Zoë"}', '{"tenant": "acme"}');
 INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
 VALUES ('order', '17', 'order.review', '{"order": 17}', now() + interval '7 days');
 
@@ -14,7 +15,7 @@ SELECT 'order', n, 'order.imported', json_build_object('order', n) FROM generate
 -- Recover from an invalid event.
 SAVEPOINT event;
 \set ON_ERROR_STOP off
-SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => 17::text, event_type => '', payload => '{}');
+INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '17', '', '{}');
 \set ON_ERROR_STOP on
 \echo refused: :LAST_ERROR_MESSAGE
 ROLLBACK TO SAVEPOINT event;
@@ -22,6 +23,6 @@ COMMIT;
 
 BEGIN;
 INSERT INTO orders (id, total_cents) VALUES (18, 4200);
-SELECT outbox.enqueue(aggregate_type => 'order', aggregate_id => 18::text, event_type => 'order.paid', payload => '{}');
+INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '18', 'order.paid', '{}');
 ROLLBACK; -- discards the order and the event
 \echo enqueued: :event_id
