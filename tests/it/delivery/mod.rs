@@ -6,6 +6,8 @@ mod large_events;
 mod late_commits;
 mod names_and_ids;
 mod order;
+mod order_at_commit;
+mod orms;
 mod retries;
 mod routes;
 mod run_until_idle;

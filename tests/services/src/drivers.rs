@@ -48,9 +48,14 @@ pub fn pika(progress: &dyn Fn(&str)) -> Result<PathBuf> {
 /// # Errors
 /// Fails if the tools cannot be downloaded, or report a problem.
 pub fn check_python(source: &Path, progress: &dyn Fn(&str)) -> Result<()> {
-    let ruff = python(RUFF, "about 15 MB", progress)?.join("bin/ruff");
-    run(Command::new(ruff).args(["check", "--no-cache"]).arg(source))?;
+    lint_python(source, progress)?;
     check_python_types(source, psycopg(progress)?, progress)
+}
+
+/// Runs Ruff on a program.
+pub(crate) fn lint_python(source: &Path, progress: &dyn Fn(&str)) -> Result<()> {
+    let ruff = python(RUFF, "about 15 MB", progress)?.join("bin/ruff");
+    run(Command::new(ruff).args(["check", "--no-cache"]).arg(source)).map(drop)
 }
 
 /// Runs `mypy --strict` on a program that imports the packages in `imports`.

@@ -79,7 +79,11 @@ fn lint() -> Outcome {
 fn lint_orm_writers() -> outbox_services::Result<()> {
     let writers = root().join("tests/it/adopt/writers");
     orms::compile_with_hibernate(&writers.join("HibernateWriter.java"), &bin_dir().join("classes"), &progress)?;
-    orms::check_django_types(&writers.join("django_writer.py"), &progress)
+    orms::check_django_types(&writers.join("django_writer.py"), &progress)?;
+
+    let writers = root().join("tests/it/delivery/writers");
+    orms::compile_with_hibernate(&writers.join("OrderWriter.java"), &bin_dir().join("classes"), &progress)?;
+    orms::check_sqlalchemy(&writers.join("order_writer.py"), &progress)
 }
 
 fn tests(pg_major: u32, arguments: &str) -> Outcome {

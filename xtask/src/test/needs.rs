@@ -214,6 +214,12 @@ pub(super) static NEEDS: &[Need] = &[
         tests: Scope::named(&["django"]),
     },
     Need {
+        key: "sqlalchemy",
+        source: Source::Tool(&["python3"], || orms::sqlalchemy(&progress).map(drop)),
+        prerequisite: PYTHON,
+        tests: Scope::named(&["sqlalchemy"]),
+    },
+    Need {
         key: "nestjs",
         source: Source::Tool(&["node"], || frameworks::nestjs(&progress).map(drop)),
         prerequisite: NODE,

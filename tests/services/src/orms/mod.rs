@@ -1,4 +1,4 @@
-//! Hibernate and Django, for test programs that write to an outbox table as applications do.
+//! Hibernate, Django and SQLAlchemy, for test programs that write to an outbox table as applications do.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -11,6 +11,9 @@ use crate::{Result, ServiceError, drivers, java};
 const HIBERNATE: &str = "6.6.29.Final";
 const DJANGO: &str = "django==5.2.20";
 const DJANGO_STUBS: &str = "django-stubs==5.2.7";
+
+/// Release 2.1 needs Python 3.11.
+const SQLALCHEMY: &str = "sqlalchemy==2.0.59";
 
 /// Downloads Hibernate and the JDBC driver unless they are cached, and returns the directory of their JAR files.
 ///
@@ -56,4 +59,25 @@ pub fn django(progress: &dyn Fn(&str)) -> Result<Command> {
 /// Fails if the tools cannot be downloaded, or mypy reports an error.
 pub fn check_django_types(source: &Path, progress: &dyn Fn(&str)) -> Result<()> {
     drivers::check_python_types(source, python(DJANGO_STUBS, "about 10 MB", progress)?, progress)
+}
+
+/// Downloads SQLAlchemy and psycopg unless they are cached, and returns a `python3` command that can import them.
+///
+/// # Errors
+/// Fails if Python 3.10 or newer with pip is not installed, or the download fails.
+pub fn sqlalchemy(progress: &dyn Fn(&str)) -> Result<Command> {
+    drivers::python_with(&[sqlalchemy_package(progress)?, drivers::psycopg(progress)?])
+}
+
+/// Lints a SQLAlchemy program with Ruff, and type-checks it with `mypy --strict`.
+///
+/// # Errors
+/// Fails if the tools cannot be downloaded, or report a problem.
+pub fn check_sqlalchemy(source: &Path, progress: &dyn Fn(&str)) -> Result<()> {
+    drivers::lint_python(source, progress)?;
+    drivers::check_python_types(source, sqlalchemy_package(progress)?, progress)
+}
+
+fn sqlalchemy_package(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    python(SQLALCHEMY, "about 4 MB", progress)
 }
