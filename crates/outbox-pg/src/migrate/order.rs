@@ -16,7 +16,7 @@
 
 use sqlx::{AssertSqlSafe, PgConnection};
 
-use super::{MigrateError, begin, finish};
+use super::{MigrateError, begin, finish, script};
 use crate::SchemaName;
 
 const ENABLED: &str = include_str!("sql/order_at_commit_enabled.sql");
@@ -51,16 +51,16 @@ pub async fn disable_order_at_commit(conn: &mut PgConnection, schema: &SchemaNam
     finish(conn, schema, changed).await
 }
 
-/// Returns the statements that [`enable_order_at_commit`] runs, for use after [`sql`](super::sql).
+/// Returns the statements that [`enable_order_at_commit`] runs, for use after [`sql`](super::sql) or on their own.
 #[must_use]
 pub fn order_at_commit_sql(schema: &SchemaName) -> String {
-    schema.sql(ON).trim_start().to_owned()
+    script::standalone(schema, &schema.sql(ON))
 }
 
 /// Returns the statements that [`disable_order_at_commit`] runs.
 #[must_use]
 pub fn no_order_at_commit_sql(schema: &SchemaName) -> String {
-    schema.sql(OFF).trim_start().to_owned()
+    script::standalone(schema, &schema.sql(OFF))
 }
 
 /// Whether the trigger exists and fires in ordinary sessions.

@@ -69,9 +69,20 @@ fn install(schema: &SchemaName, transaction: Transaction) -> String {
 
 fn upgrade(schema: &SchemaName, version: i64, transaction: Transaction) -> Option<String> {
     let applied = STEPS.iter().position(|step| step.version == version)?;
-    let (set, path, wait) = (transaction.set(), search_path(schema), TABLE_LOCK_TIMEOUT.as_millis());
-    let preamble = format!("{set} search_path TO {path};\n{set} lock_timeout TO '{wait}ms';\n");
-    Some(transaction.enclose(schema, &(preamble + &migrations(&STEPS[applied + 1..]))))
+    Some(transaction.enclose(schema, &(settings(schema, transaction) + &migrations(&STEPS[applied + 1..]))))
+}
+
+/// Returns `statements` with a migration's `search_path` and `lock_timeout`, for use inside or outside a transaction.
+pub(super) fn standalone(schema: &SchemaName, statements: &str) -> String {
+    let transaction = Transaction::Caller;
+    transaction.enclose(schema, &(settings(schema, transaction) + statements))
+}
+
+fn settings(schema: &SchemaName, transaction: Transaction) -> String {
+    let set = transaction.set();
+    let path = search_path(schema);
+    let wait = TABLE_LOCK_TIMEOUT.as_millis();
+    format!("{set} search_path TO {path};\n{set} lock_timeout TO '{wait}ms';\n")
 }
 
 fn migrations(steps: &[Step]) -> String {

@@ -86,6 +86,23 @@ async fn option_is_off_by_default_and_stays_as_it_was_set() {
 }
 
 #[tokio::test]
+async fn scripts_give_up_on_an_open_producer_instead_of_blocking_the_others() {
+    let database = Database::migrated("order_scripts");
+    let schema = SchemaName::default();
+    let mut open = database.connect().await;
+    let mut admin = database.connect().await;
+
+    for script in [migrate::order_at_commit_sql(&schema), migrate::no_order_at_commit_sql(&schema)] {
+        run(&mut open, &format!("BEGIN; {}", insert("open"))).await.unwrap();
+        assert_eq!(code(&run(&mut admin, &script).await.unwrap_err()), "55P03");
+
+        run(&mut open, "COMMIT").await.unwrap();
+        run(&mut admin, &script).await.unwrap();
+        assert_eq!(number(&mut admin, "SELECT setting::bigint FROM pg_settings WHERE name = 'lock_timeout'").await, 0);
+    }
+}
+
+#[tokio::test]
 async fn events_follow_those_that_committed_first_and_keep_their_own_order() {
     let (database, mut owner) = ordered("order_savepoints").await;
     let mut slow = producer(&database).await;

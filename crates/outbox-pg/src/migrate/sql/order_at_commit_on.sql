@@ -1,11 +1,11 @@
--- Called by: migrate::enable_order_at_commit and migrate::order_at_commit_sql. Installs the trigger that gives an event
--- a new row ID when its transaction commits: see the module `order`. Idempotent.
+-- Called by: migrate::enable_order_at_commit and migrate::order_at_commit_sql, with the schema as the search_path.
+-- Installs the trigger that gives an event a new row ID when its transaction commits: see the module `order`. Idempotent.
 -- Index: a TID scan, or events_pkey. Locks: ShareRowExclusiveLock on events; waits for writers up to lock_timeout.
 
 -- The trigger's condition, which is evaluated at each insert. It records the transaction's latest run of consecutive
 -- row IDs in two settings, which a rollback to a savepoint resets together with the rows. Written inline, the condition
 -- would be parsed again for each statement, which costs more than this call.
-CREATE OR REPLACE FUNCTION {schema}.track_row_id(events oid, id bigint) RETURNS boolean LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION track_row_id(events oid, id bigint) RETURNS boolean LANGUAGE plpgsql AS $$
 DECLARE
   ignored text;
 BEGIN
@@ -20,11 +20,11 @@ BEGIN
   RETURN true;
 END
 $$;
-GRANT EXECUTE ON FUNCTION {schema}.track_row_id(oid, bigint) TO PUBLIC;
+GRANT EXECUTE ON FUNCTION track_row_id(oid, bigint) TO PUBLIC;
 
 -- Runs at commit for each event, in insert order. Producers may neither read the sequence nor update rows, so it runs
 -- as the table's owner. The schema's name comes from the trigger, so that the schema can be renamed.
-CREATE OR REPLACE FUNCTION {schema}.order_at_commit() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+CREATE OR REPLACE FUNCTION order_at_commit() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
 DECLARE
   newest constant bigint := pg_sequence_last_value((quote_ident(TG_TABLE_SCHEMA) || '.events_id_seq')::regclass);
@@ -51,29 +51,23 @@ BEGIN
   RETURN NULL;
 END
 $$;
-REVOKE ALL ON FUNCTION {schema}.order_at_commit() FROM PUBLIC;
+REVOKE ALL ON FUNCTION order_at_commit() FROM PUBLIC;
 
--- A constraint trigger cannot be replaced, and dropping it would block readers too. The block finds the table through
--- a setting, because the schema's name could contain the block's delimiter.
-SET outbox.schema TO {schema};
+-- A constraint trigger cannot be replaced, and dropping it would block readers too.
 DO $$
 DECLARE
-  home constant text := pg_catalog.quote_ident(pg_catalog.current_setting('outbox.schema'));
-  events constant regclass := home || '.events';
-  owner constant regrole := (SELECT relowner FROM pg_catalog.pg_class WHERE oid = events);
-  state constant "char" := (SELECT tgenabled FROM pg_catalog.pg_trigger
-                             WHERE tgrelid = events AND tgname = 'outbox_order_at_commit');
+  owner constant regrole := (SELECT relowner FROM pg_class WHERE oid = 'events'::regclass);
+  state constant "char" := (SELECT tgenabled FROM pg_trigger
+                             WHERE tgrelid = 'events'::regclass AND tgname = 'outbox_order_at_commit');
 BEGIN
-  EXECUTE pg_catalog.format('ALTER FUNCTION %s.track_row_id(oid, bigint) OWNER TO %s', home, owner);
-  EXECUTE pg_catalog.format('ALTER FUNCTION %s.order_at_commit() OWNER TO %s', home, owner);
+  EXECUTE format('ALTER FUNCTION track_row_id(oid, bigint) OWNER TO %s', owner);
+  EXECUTE format('ALTER FUNCTION order_at_commit() OWNER TO %s', owner);
 
   IF state IS NULL THEN
-    EXECUTE pg_catalog.format(
-      'CREATE CONSTRAINT TRIGGER outbox_order_at_commit AFTER INSERT ON %1$s.events DEFERRABLE INITIALLY DEFERRED
-         FOR EACH ROW WHEN (%1$s.track_row_id(NEW.tableoid, NEW.id)) EXECUTE FUNCTION %1$s.order_at_commit()', home);
+    CREATE CONSTRAINT TRIGGER outbox_order_at_commit AFTER INSERT ON events DEFERRABLE INITIALLY DEFERRED
+      FOR EACH ROW WHEN (track_row_id(NEW.tableoid, NEW.id)) EXECUTE FUNCTION order_at_commit();
   ELSIF state NOT IN ('O', 'A') THEN
-    EXECUTE pg_catalog.format('ALTER TABLE %s.events ENABLE TRIGGER outbox_order_at_commit', home);
+    ALTER TABLE events ENABLE TRIGGER outbox_order_at_commit;
   END IF;
 END
 $$;
-RESET outbox.schema;
