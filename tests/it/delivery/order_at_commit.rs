@@ -155,7 +155,7 @@ async fn queued_destination_and_history_keep_lock_order_and_the_queue_has_no_tri
     expect(call(&config, TURN_ON), 0, &["schema outbox_queue_partner: "]);
     assert_eq!(ordered_schemas(&db), "outbox");
     for command in ["up", "sql"] {
-        expect(call(&config, &format!("migrate {command} --order-at-commit --outbox partner")), 2, &["not to a queue"]);
+        expect(call(&config, &format!("migrate {command} --order-at-commit --outbox partner")), 2, &["or a queue"]);
     }
     let script = stdout(&config, "migrate sql --order-at-commit");
     assert_eq!(script.matches("CREATE CONSTRAINT TRIGGER outbox_order_at_commit").count(), 1);

@@ -53,7 +53,8 @@ impl OrderArgs {
     /// Refuses an option that would have no effect.
     fn validate(&self, selection: &Selection<'_>) -> Result<(), CommandError> {
         if self.order_at_commit && !selection.configured().iter().any(Outbox::has_producers) {
-            let text = "--order-at-commit applies only to an outbox that a service writes to, not to a queue";
+            let text =
+                "--order-at-commit applies only to an outbox that a service writes to, not to a consumer or a queue";
             return Err(CommandError::Usage(text.to_owned()));
         }
         Ok(())
