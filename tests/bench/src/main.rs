@@ -69,7 +69,7 @@ const SCENARIOS: &[Scenario] = &[
     },
     Scenario {
         name: "producers",
-        about: "producer overhead of commit notifications",
+        about: "producer overhead of commit notifications, enqueue() and order at commit",
         run: |settings, servers| Box::pin(producers::run(settings, servers)),
     },
     Scenario {

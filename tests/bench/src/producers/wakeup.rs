@@ -1,4 +1,4 @@
-//! Producer overhead: the commit rate of single inserts with no trigger, with the doorbell, and with a trigger that
+//! The commit rate of single inserts with no trigger, with the doorbell, and with a trigger that
 //! notifies for each row. Relays deliver the events during each measurement.
 
 use std::sync::Arc;
@@ -15,28 +15,21 @@ use tokio_util::sync::CancellationToken;
 use crate::Outcome;
 use crate::backlog::reset_database;
 use crate::machine::Meter;
-use crate::report::{Contestant, Figures, Report};
-use crate::servers::{Servers, record_postgres_version};
-use crate::settings::Settings;
+use crate::report::{Contestant, Figures};
+use crate::servers::Servers;
 use crate::store::NoOpPublisher;
-
-/// The duration of one run.
-const DURATION: Duration = Duration::from_secs(5);
-
-/// The duration of one run with `--quick`.
-const QUICK_DURATION: Duration = Duration::from_secs(1);
 
 /// The fallback poll interval of a relay that receives no notification.
 const FALLBACK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-const ABOUT: &str = "\
+pub(super) const ABOUT: &str = "\
 Producers commit single inserts as fast as possible, each on its own connection, while relays deliver the events.
 The variants differ in wake-up mechanism and number of relays.
 All relays run in one process and share CPUs with the producers and the database.";
 
 /// `_3` in a name means three relays. With `_one_busy`, all events have the same aggregate, so one relay does all the
 /// work.
-const CONTESTANTS: [Contestant; 7] = [
+pub(super) const CONTESTANTS: [Contestant; 7] = [
     Contestant::new("doorbell", "a trigger that notifies only while relays sleep, the default")
         .against(&["no_trigger"]),
     Contestant::new("doorbell_3", "the same with three relays").against(&["no_trigger_3"]),
@@ -56,19 +49,13 @@ const NOTIFY_EACH_ROW: &str = "
 const INSERT: &str = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
                       VALUES ('order', $1, 'order.placed', '{\"total_cents\":4200}')";
 
-pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Report> {
-    let mut report = Report::new("Producer overhead", ABOUT);
-    let url = servers.postgres()?;
-    let (writers, duration) = (settings.writers(), if settings.quick { QUICK_DURATION } else { DURATION });
-    report.record_setting("writers", writers);
-    report.record_setting("seconds", duration.as_secs());
-    record_postgres_version(&mut report, &url).await?;
-    let run_one = async |name| commits(&url, name, writers, duration, servers).await;
-    report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
-    Ok(report)
-}
-
-async fn commits(url: &str, design: &str, writers: usize, duration: Duration, servers: &Servers) -> Outcome<Figures> {
+pub(super) async fn commits(
+    url: &str,
+    design: &str,
+    writers: usize,
+    duration: Duration,
+    servers: &Servers,
+) -> Outcome<Figures> {
     let mut connection = reset_database(url).await?;
     let schema = SchemaName::default();
     migrate::up(&mut connection, &schema).await?;
