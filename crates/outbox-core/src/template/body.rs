@@ -45,10 +45,9 @@ impl Body {
                 Piece::String(text) => {
                     let _ = serde_json::to_writer(&mut json, &text.render(event)?); // writing to a Vec can't fail
                 }
-                Piece::Payload { .. } if is_json(&event.payload) => json.extend_from_slice(event.payload.data()),
                 Piece::Payload { key } => {
-                    let problem = format!("`{key}` needs a JSON payload, which the event does not have");
-                    return Err(PublishError::new(ErrorKind::Rejected, problem));
+                    require_json(key, &event.payload)?;
+                    json.extend_from_slice(event.payload.data());
                 }
             }
         }
@@ -93,8 +92,17 @@ impl Body {
 }
 
 /// A JSON payload was validated when it was stored. Bytes were not, and could otherwise add members to the wrapper.
-fn is_json(payload: &Payload) -> bool {
-    let Payload::Bytes { data, .. } = payload else { return true };
+fn require_json(key: &str, payload: &Payload) -> Result<(), PublishError> {
+    let Payload::Bytes { data, .. } = payload else { return Ok(()) };
     let essence = payload.content_type().split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
-    (essence.ends_with("/json") || essence.ends_with("+json")) && serde_json::from_slice::<&RawValue>(data).is_ok()
+    let has_json_type = essence.ends_with("/json") || essence.ends_with("+json");
+    let is_valid = serde_json::from_slice::<&RawValue>(data).is_ok();
+
+    let content_type = payload.content_type().escape_debug();
+    let cause = match (has_json_type, is_valid) {
+        (true, true) => return Ok(()),
+        (false, true) => format!("the event's content type is `{content_type}`; write it as `application/json`"),
+        (_, false) => format!("the event's payload of type `{content_type}` is not valid JSON"),
+    };
+    Err(PublishError::new(ErrorKind::Rejected, format!("`{key}` needs a JSON payload, but {cause}")))
 }

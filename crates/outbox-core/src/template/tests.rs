@@ -84,9 +84,14 @@ fn invalid_template_names_its_key() {
 fn event_that_cannot_be_rendered_is_rejected_with_the_key() {
     let template = MessageTemplate::default().with_body(&json!({ "data": PAYLOAD })).unwrap();
     let template = template.with_content_type("application/a+json").unwrap();
-    for payload in [Payload::bytes("1", "image/png"), Payload::bytes(r#"1,"admin":true"#, "application/json")] {
+    for (payload, cause) in [
+        (Payload::bytes("1", "text/plain"), "content type is `text/plain`; write it as `application/json`"),
+        (Payload::bytes("PNG", "image/png"), "of type `image/png` is not valid JSON"),
+        (Payload::bytes(r#"1,"admin":true"#, "application/json"), "of type `application/json` is not valid JSON"),
+    ] {
         let error = render(&template, &event("a", payload)).unwrap_err();
         assert!(error.kind() == ErrorKind::Rejected && error.report().contains("`body.data`"), "{error}");
+        assert!(error.report().contains(cause), "{error}");
     }
     let valid = event("a", Payload::bytes("1", "application/json; charset=utf-8"));
     assert_eq!(render(&template, &valid).unwrap().payload, Payload::bytes(r#"{"data":1}"#, "application/a+json"));
