@@ -38,13 +38,25 @@ pub struct Envelope {
     pub created_at: SystemTime,
     /// The number of this attempt, from 1. A failure that uses no attempt, such as an outage, does not raise it.
     pub attempt: u32,
+    /// The names of the headers that a message template has set. Empty in a stored event.
+    pub(crate) route_headers: Vec<String>,
 }
 
 /// Ignores [`attempt`](Envelope::attempt), so all deliveries of an event are equal.
 impl PartialEq for Envelope {
     fn eq(&self, other: &Self) -> bool {
-        let Self { id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, created_at, attempt: _ } =
-            self;
+        let Self {
+            id,
+            event_id,
+            aggregate_type,
+            aggregate_id,
+            event_type,
+            payload,
+            headers,
+            created_at,
+            attempt: _,
+            route_headers: _,
+        } = self;
         (id, event_id, created_at) == (&other.id, &other.event_id, &other.created_at)
             && (aggregate_type, aggregate_id) == (&other.aggregate_type, &other.aggregate_id)
             && (event_type, payload, headers) == (&other.event_type, &other.payload, &other.headers)
@@ -58,7 +70,18 @@ impl Envelope {
     pub fn new(id: i64, event_id: EventId, event: NewEvent) -> Self {
         let NewEvent { aggregate_type, aggregate_id, event_type, payload, headers, event_id: _ } = event;
         let created_at = SystemTime::UNIX_EPOCH;
-        Self { id, event_id, aggregate_type, aggregate_id, event_type, payload, headers, created_at, attempt: 1 }
+        Self {
+            id,
+            event_id,
+            aggregate_type,
+            aggregate_id,
+            event_type,
+            payload,
+            headers,
+            created_at,
+            attempt: 1,
+            route_headers: Vec::new(),
+        }
     }
 
     /// Replaces the payload.
@@ -133,6 +156,7 @@ mod tests {
             headers: [(text.to_owned(), text.to_owned())].into(),
             created_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
+            route_headers: Vec::new(),
         };
         let empty = envelope("", Payload::bytes("", "")).bytes();
         assert_eq!(envelope("x", Payload::bytes("y", "z")).bytes(), empty + 7);

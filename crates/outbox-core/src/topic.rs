@@ -279,6 +279,7 @@ mod tests {
             headers: Headers::from([("tenant".into(), "a b".into())]),
             created_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
+            route_headers: Vec::new(),
         }
     }
 

@@ -5,6 +5,7 @@ mod body;
 
 use std::fmt::Write as _;
 
+use outbox_core::unstable::route_headers;
 use outbox_core::wire::{self, Format};
 use outbox_core::{Envelope, Payload, PublishError};
 use sha2::{Digest, Sha256};
@@ -59,6 +60,7 @@ pub struct Message {
 /// Returns `Rejected` if the payload is empty or the message exceeds `max_message_bytes`.
 pub fn encode(event: &Envelope, encoding: &Encoding<'_>) -> Result<Message, PublishError> {
     let rendered = encoding.format.render(event, CLOUDEVENTS_PREFIX);
+    let of_route = route_headers(event);
     let max = encoding.max_message_bytes;
     if rendered.body.is_empty() {
         let service = encoding.service.name.to_ascii_uppercase();
@@ -66,14 +68,14 @@ pub fn encode(event: &Envelope, encoding: &Encoding<'_>) -> Result<Message, Publ
     }
     if rendered.body.len() > max {
         // Reject the event before encoding its body, which would copy a potentially huge payload.
-        let attributes = attributes::bytes(&attributes::attributes(&rendered, false, encoding.is_filtered)?);
+        let attributes = attributes::bytes(&attributes::attributes(&rendered, of_route, false, encoding.is_filtered)?);
         return Err(too_large(rendered.body.len(), attributes, max));
     }
     let (text, base64) = match body(&rendered.body, content(event, &rendered, encoding.format)) {
         Body::Text(text) => (text, false),
         Body::Base64(text) => (text, true),
     };
-    let attributes = attributes::attributes(&rendered, base64, encoding.is_filtered)?;
+    let attributes = attributes::attributes(&rendered, of_route, base64, encoding.is_filtered)?;
     let bytes = text.len() + attributes::bytes(&attributes);
     if bytes > max {
         return Err(too_large(text.len(), bytes - text.len(), max));

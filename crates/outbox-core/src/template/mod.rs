@@ -112,6 +112,17 @@ impl MessageTemplate {
     }
 }
 
+/// Records that an event's headers include those of a template, for a publisher that has room for only some headers.
+pub fn mark_route_headers(event: &mut Envelope, template: &MessageTemplate) {
+    event.route_headers.extend(template.headers.iter().map(|(name, _)| name.clone()));
+}
+
+/// Returns the names that [`mark_route_headers`] has recorded.
+#[must_use]
+pub fn route_headers(event: &Envelope) -> &[String] {
+    &event.route_headers
+}
+
 /// Omits the values, which may contain secrets.
 impl fmt::Debug for MessageTemplate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

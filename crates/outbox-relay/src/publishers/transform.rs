@@ -6,6 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use outbox_core::unstable::mark_route_headers;
 use outbox_core::{
     BrokerObject, Capabilities, DestinationStats, Envelope, Headers, IntoPublisher, MessageTemplate, Outcome, Payload,
     Provision, ProvisionError, PublishError, PublishReport, Publisher,
@@ -13,7 +14,8 @@ use outbox_core::{
 
 use super::handler::{HandlerError, classify};
 
-type Change = dyn Fn(&Envelope, &mut Payload, &mut Headers) -> Result<(), HandlerError> + Send + Sync;
+/// Receives the stored event and the copy that is sent.
+type Change = dyn Fn(&Envelope, &mut Envelope) -> Result<(), HandlerError> + Send + Sync;
 
 /// Passes each event's payload and headers through a function, and publishes the result. The inner publisher keeps its
 /// ordered batches, topics, health check and statistics. Its size limit applies to the stored event and the result.
@@ -52,7 +54,11 @@ impl Transform {
         inner: Arc<dyn Publisher>,
         change: impl Fn(&Envelope, &mut Payload, &mut Headers) -> Result<(), HandlerError> + Send + Sync + 'static,
     ) -> Self {
-        Self { inner, change: Box::new(change), shrinks: false }
+        Self {
+            inner,
+            change: Box::new(move |event, sent| change(event, &mut sent.payload, &mut sent.headers)),
+            shrinks: false,
+        }
     }
 
     /// Wraps a publisher, and gives each message the template's headers and body. An event that cannot be rendered fails
@@ -61,7 +67,11 @@ impl Transform {
         Self {
             inner: inner.into_publisher(),
             shrinks: !template.has_payload(),
-            change: Box::new(move |event, payload, headers| Ok(template.apply(event, payload, headers)?)),
+            change: Box::new(move |event, sent| {
+                template.apply(event, &mut sent.payload, &mut sent.headers)?;
+                mark_route_headers(sent, &template);
+                Ok(())
+            }),
         }
     }
 
@@ -75,8 +85,7 @@ impl Transform {
 
     fn apply(&self, event: &Envelope) -> Result<Envelope, PublishError> {
         let mut changed = event.clone();
-        (self.change)(event, &mut changed.payload, &mut changed.headers)
-            .map_err(|error| classify("transform", error))?;
+        (self.change)(event, &mut changed).map_err(|error| classify("transform", error))?;
         Ok(changed)
     }
 
@@ -153,5 +162,25 @@ impl Publisher for Transform {
 
     async fn close(&self) {
         self.inner.close().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::NewEvent;
+    use outbox_core::unstable::route_headers;
+
+    use super::*;
+    use crate::StdoutPublisher;
+
+    #[tokio::test]
+    async fn publisher_learns_which_headers_are_the_routes() {
+        let template = MessageTemplate::default().with_header("type", "{event_type}").unwrap();
+        let transform = Transform::from_template(StdoutPublisher::new().unwrap(), template);
+        let event = NewEvent::new("order", "7", "placed", Payload::raw_json("1")).with_header("tenant", "blue");
+
+        let sent = transform.apply(&Envelope::new(1, uuid::Uuid::nil().into(), event)).unwrap();
+
+        assert_eq!(route_headers(&sent), ["type"]);
     }
 }

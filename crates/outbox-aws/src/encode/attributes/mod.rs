@@ -30,11 +30,30 @@ pub(crate) const BASE64: &str = "base64";
 const TRACE_CONTEXT: [&str; 2] = ["traceparent", "tracestate"];
 /// Repeats `ce-subject`, so filter policies do not need it.
 const PARTITION_KEY: &str = "ce-partitionkey";
+/// The system headers that identify an event, which consumers and filter policies depend on.
+const IDENTIFYING: [&str; 12] = [
+    "event-id",
+    "event-type",
+    "aggregate-type",
+    "aggregate-id",
+    "id",
+    "eventType",
+    "ce-specversion",
+    "ce-id",
+    "ce-source",
+    "ce-type",
+    "ce-subject",
+    "ce-aggregatetype",
+];
 
 /// An attribute name and value that are valid in SQS and SNS.
 pub type Attribute = (String, String);
 
-/// Returns a message's attributes, with the format's system headers first.
+/// A header's name and its value before encoding.
+type Header<'a> = (&'a str, &'a str);
+
+/// Returns a message's attributes, with the format's system headers first. `of_route` names the custom headers that
+/// the route has set.
 ///
 /// If any custom header does not fit, the custom headers move together into [`HEADERS`]. If the system headers alone
 /// exceed the limit, the last of them move there too. The content type and encoding always remain attributes.
@@ -42,57 +61,114 @@ pub type Attribute = (String, String);
 /// A filter policy cannot see into [`HEADERS`], so with `filtered` only the custom headers that do not fit move there,
 /// starting with the trace context.
 ///
+/// The route's headers exist for a consumer that does not read [`HEADERS`], so they are also attributes. They take the
+/// room of any header that is not [`IDENTIFYING`].
+///
 /// # Errors
 /// Returns `Rejected` if the headers cannot be serialized as JSON, which does not happen for strings.
-pub(crate) fn attributes(message: &Message<'_>, base64: bool, filtered: bool) -> Result<Vec<Attribute>, PublishError> {
-    let carries: fn(char) -> bool = if filtered { is_filterable } else { is_xml };
-    let attribute = |(name, value): (&str, &str)| (name.to_owned(), encode_header(name, value, carries).into_owned());
-    let encoding = base64.then_some((CONTENT_ENCODING, BASE64));
+pub(crate) fn attributes(
+    message: &Message<'_>,
+    of_route: &[String],
+    base64: bool,
+    filtered: bool,
+) -> Result<Vec<Attribute>, PublishError> {
+    let rules = Rules { base64, filtered };
+
     // SQS rejects empty values, so an empty system header is represented by omitting its attribute.
-    let present = |(_, value): &(&str, &str)| !value.is_empty();
-    let body = [(CONTENT_TYPE, &*message.content_type)].into_iter().filter(present).chain(encoding);
-    let body: Vec<Attribute> = body.map(attribute).collect();
-    let system = message.system.iter().map(|(name, value)| (&**name, &**value)).filter(present);
-    let mut system: Vec<(&str, &str)> = system.collect();
-    let fits = |name: &str, value: &str| {
-        // A custom `content-encoding` header must not clash with, or be mistaken for, the attribute of that name that
-        // marks a base64 body.
-        let is_coding = name.eq_ignore_ascii_case(CONTENT_ENCODING) && (base64 || value.eq_ignore_ascii_case(BASE64));
-        let reserved = name.eq_ignore_ascii_case(HEADERS) || is_coding;
-        // W3C headers are not percent-encoded, so they can contain characters that would break a filter policy.
-        let is_carried = !filtered || encode_header(name, value, carries).chars().all(carries);
-        !reserved && !value.is_empty() && is_legal_name(name) && is_carried
-    };
-    let all_fit = message.own.iter().all(|(name, value)| fits(name, value));
-    if all_fit && system.len() + body.len() + message.own.len() <= MAX_ATTRIBUTES {
-        let own = message.own.iter().copied().map(attribute);
-        return Ok(system.into_iter().map(attribute).chain(body).chain(own).collect());
-    }
-    let is_trace = |name: &str| TRACE_CONTEXT.iter().any(|trace| name.eq_ignore_ascii_case(trace));
+    let is_present = |(_, value): &Header<'_>| !value.is_empty();
+    let encoding = base64.then_some((CONTENT_ENCODING, BASE64));
+    let body: Vec<_> =
+        [(CONTENT_TYPE, &*message.content_type)].into_iter().filter(is_present).chain(encoding).collect();
+    let mut system: Vec<_> =
+        message.system.iter().map(|(name, value)| (&**name, &**value)).filter(is_present).collect();
     let mut own = message.own.clone();
+
+    let all_fit = own.iter().all(|header| rules.fits(*header));
+    if all_fit && system.len() + body.len() + own.len() <= MAX_ATTRIBUTES {
+        return Ok(system.into_iter().chain(body).chain(own).map(|header| rules.attribute(header)).collect());
+    }
+
     if filtered {
         system.sort_by_key(|(name, _)| *name == PARTITION_KEY);
         own.sort_by_key(|(name, _)| is_trace(name));
     }
     // Reserve one attribute for the `headers` JSON object.
     let room = MAX_ATTRIBUTES - 1 - body.len();
-    let mut rest: BTreeMap<&str, &str> = system.split_off(room.min(system.len())).into_iter().collect();
-    let mut attributes: Vec<Attribute> = system.into_iter().map(attribute).chain(body).collect();
-    for (name, value) in own {
-        let has_room = attributes.len() + 1 < MAX_ATTRIBUTES;
-        if has_room && fits(name, value) && (filtered || is_trace(name)) {
-            attributes.push(attribute((name, value)));
+    let mut packed: BTreeMap<&str, &str> = system.split_off(room.min(system.len())).into_iter().collect();
+
+    let (mut separate, of_event): (Vec<_>, Vec<_>) =
+        own.into_iter().partition(|(name, _)| of_route.iter().any(|route| route == name));
+    packed.extend(separate.iter().copied());
+    separate.retain(|header| rules.fits(*header));
+    while system.len() + separate.len() > room
+        && let Some(last) = system.iter().rposition(|(name, _)| !IDENTIFYING.contains(name))
+    {
+        let (name, value) = system.remove(last);
+        packed.insert(name, value);
+    }
+    separate.truncate(room - system.len());
+
+    for (name, value) in of_event {
+        let has_room = system.len() + separate.len() < room;
+        if has_room && rules.fits((name, value)) && (filtered || is_trace(name)) {
+            separate.push((name, value));
         } else {
-            rest.insert(name, value);
+            packed.insert(name, value);
         }
     }
-    let json = serde_json::to_string(&rest)
-        .map_err(|error| rejected("the headers could not be written as JSON".to_owned()).with_source(error))?;
-    let json = escape_json(&json);
-    // The encoded `{` tells the decoder that the object is percent-encoded.
-    let json = if filtered { encode_header(HEADERS, &json, |c| c != '{' && carries(c)).into_owned() } else { json };
-    attributes.push((HEADERS.to_owned(), json));
+
+    let headers = system.into_iter().chain(body).chain(separate);
+    let mut attributes: Vec<Attribute> = headers.map(|header| rules.attribute(header)).collect();
+    attributes.push(rules.pack(&packed)?);
     Ok(attributes)
+}
+
+/// Decides whether and how one message's headers become attributes.
+#[derive(Clone, Copy)]
+struct Rules {
+    base64: bool,
+    filtered: bool,
+}
+
+impl Rules {
+    fn carries(self, c: char) -> bool {
+        if self.filtered { is_filterable(c) } else { is_xml(c) }
+    }
+
+    fn attribute(self, (name, value): Header<'_>) -> Attribute {
+        (name.to_owned(), encode_header(name, value, |c| self.carries(c)).into_owned())
+    }
+
+    /// Whether a custom header can be an attribute of its own.
+    fn fits(self, (name, value): Header<'_>) -> bool {
+        // A custom `content-encoding` header must not clash with, or be mistaken for, the attribute of that name that
+        // marks a base64 body.
+        let is_coding =
+            name.eq_ignore_ascii_case(CONTENT_ENCODING) && (self.base64 || value.eq_ignore_ascii_case(BASE64));
+        let reserved = name.eq_ignore_ascii_case(HEADERS) || is_coding;
+
+        // W3C headers are not percent-encoded, so they can contain characters that would break a filter policy.
+        let is_carried = !self.filtered || encode_header(name, value, is_filterable).chars().all(is_filterable);
+
+        !reserved && !value.is_empty() && is_legal_name(name) && is_carried
+    }
+
+    /// Returns the attribute [`HEADERS`].
+    fn pack(self, headers: &BTreeMap<&str, &str>) -> Result<Attribute, PublishError> {
+        let json = serde_json::to_string(headers)
+            .map_err(|error| rejected("the headers could not be written as JSON".to_owned()).with_source(error))?;
+        let mut json = escape_json(&json);
+
+        if self.filtered {
+            // The encoded `{` tells the decoder that the object is percent-encoded.
+            json = encode_header(HEADERS, &json, |c| c != '{' && is_filterable(c)).into_owned();
+        }
+        Ok((HEADERS.to_owned(), json))
+    }
+}
+
+fn is_trace(name: &str) -> bool {
+    TRACE_CONTEXT.iter().any(|trace| name.eq_ignore_ascii_case(trace))
 }
 
 /// Whether a JSON string can contain the character unescaped. SNS requires that of the attribute values of a message

@@ -1,6 +1,11 @@
 use std::borrow::Cow;
 
+use outbox_core::wire::Format;
+use outbox_core::{Envelope, NewEvent, Payload};
+
 use super::*;
+use crate::decode::decode;
+use crate::encode::CLOUDEVENTS_PREFIX;
 
 fn message<'a>(system: usize, own: &[(&'a str, &'a str)]) -> Message<'a> {
     let mut message = Message::new("x", "t");
@@ -32,7 +37,7 @@ fn attribute_names_follow_aws_rules() {
 #[test]
 fn custom_headers_are_packed_into_one_json_attribute_unless_each_can_be_its_own_attribute() {
     let check = |system: usize, base64: bool, own: &[(&str, &str)], expected: &[(&str, &str)]| {
-        let attributes = attributes(&message(system, own), base64, false).unwrap();
+        let attributes = attributes(&message(system, own), &[], base64, false).unwrap();
         assert!(attributes.len() <= MAX_ATTRIBUTES);
         assert_eq!(own_of(&attributes), expected, "{own:?}");
     };
@@ -65,7 +70,7 @@ fn custom_headers_are_packed_into_one_json_attribute_unless_each_can_be_its_own_
 fn trace_headers_stay_separate_message_attributes_while_the_attribute_limit_allows() {
     let own = [("a", ""), ("traceparent", "00-1"), ("tracestate", "x=1")];
     let check = |system: usize, expected: &[(&str, &str)]| {
-        assert_eq!(own_of(&attributes(&message(system, &own), false, false).unwrap()), expected);
+        assert_eq!(own_of(&attributes(&message(system, &own), &[], false, false).unwrap()), expected);
     };
     check(6, &[("traceparent", "00-1"), ("tracestate", "x=1"), ("headers", r#"{"a":""}"#)]);
     check(7, &[("traceparent", "00-1"), ("headers", r#"{"a":"","tracestate":"x=1"}"#)]);
@@ -78,13 +83,13 @@ fn system_headers_come_first_and_empty_ones_are_omitted() {
     message.system[0].1 = "".into();
     message.system[1].1 = "a\u{0}b".into();
     let pairs = |base64| {
-        let found = attributes(&message, base64, false).unwrap();
+        let found = attributes(&message, &[], base64, false).unwrap();
         found.into_iter().map(|(name, value)| format!("{name}={value}")).collect::<Vec<_>>()
     };
     assert_eq!(pairs(false), ["s1=a%00b", "content-type=t", "own=50%25%07%EF%BF%BF"]);
     assert_eq!(pairs(true), ["s1=a%00b", "content-type=t", "content-encoding=base64", "own=50%25%07%EF%BF%BF"]);
     message.content_type = "".into();
-    let found = attributes(&message, false, false).unwrap();
+    let found = attributes(&message, &[], false, false).unwrap();
     assert_eq!(found.len(), 2);
     assert_eq!(bytes(&found), "s1a%00bown50%25%07%EF%BF%BF".len() + 2 * "String".len());
 }
@@ -93,7 +98,7 @@ fn system_headers_come_first_and_empty_ones_are_omitted() {
 #[test]
 fn system_headers_beyond_the_attribute_limit_are_packed_into_one_json_attribute() {
     let check = |system: usize, base64: bool, own: &[(&str, &str)], last: (&str, &str), rest: Option<&str>| {
-        let attributes = attributes(&message(system, own), base64, false).unwrap();
+        let attributes = attributes(&message(system, own), &[], base64, false).unwrap();
         assert!(attributes.len() <= MAX_ATTRIBUTES);
         let found = |name: &str| attributes.iter().find(|attribute| attribute.0 == name).map(|(_, value)| &**value);
         assert_eq!(found("headers"), rest);
@@ -118,7 +123,7 @@ fn system_headers_beyond_the_attribute_limit_are_packed_into_one_json_attribute(
 #[test]
 fn filtered_messages_keep_as_many_custom_headers_as_fit() {
     let check = |own: &[(&str, &str)], expected: &[(&str, &str)]| {
-        let attributes = attributes(&message(5, own), false, true).unwrap();
+        let attributes = attributes(&message(5, own), &[], false, true).unwrap();
         assert!(attributes.len() <= MAX_ATTRIBUTES);
         assert_eq!(own_of(&attributes), expected);
     };
@@ -129,4 +134,76 @@ fn filtered_messages_keep_as_many_custom_headers_as_fit() {
     );
     check(&[("a", "\"\\\n% \u{fc}")], &[("a", "%22%5C%0A%25 \u{fc}")]);
     check(&[("tracestate", "a=\"")], &[("headers", "%7B%22tracestate%22:%22a=%5C%22%22}")]);
+}
+
+fn event(headers: &[Header<'_>]) -> Envelope {
+    let id = "0190a6e4-0000-7000-8000-000000000001".parse().unwrap();
+    let headers = headers.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+    Envelope::new(1, id, NewEvent::new("order", "7", "placed", Payload::raw_json("1"))).with_headers(headers.collect())
+}
+
+fn by_name(attributes: &[Attribute]) -> BTreeMap<&str, &str> {
+    attributes.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
+}
+
+fn packed(attributes: &[Attribute]) -> BTreeMap<String, String> {
+    let json = by_name(attributes).remove(HEADERS).unwrap_or("{}");
+    serde_json::from_slice(&outbox_core::wire::percent_decode(json.as_bytes())).unwrap()
+}
+
+#[test]
+fn route_headers_stay_attributes_whatever_headers_the_event_has() {
+    let of_events: [&[Header<'_>]; 4] = [
+        &[("a", "1"), ("b", "2"), ("c", "3"), ("d", "4")],
+        &[("a", "")],
+        &[("app:version", "1")],
+        &[("a", ""), ("traceparent", "00-1"), ("tracestate", "x=1")],
+    ];
+    let of_route = [("type", "Placed"), ("version", "2"), ("x", "3"), ("y", "4")];
+    for (format, count) in [("plain", 1), ("plain", 4), ("cloudevents", 2), ("cloudevents-structured", 4)] {
+        for of_event in of_events {
+            for filtered in [false, true] {
+                assert_route_headers_are_attributes(&format.parse().unwrap(), &of_route[..count], of_event, filtered);
+            }
+        }
+    }
+}
+
+fn assert_route_headers_are_attributes(
+    format: &Format,
+    of_route: &[Header<'_>],
+    of_event: &[Header<'_>],
+    filtered: bool,
+) {
+    let event = event(&[of_route, of_event].concat());
+    let message = format.render(&event, CLOUDEVENTS_PREFIX);
+    let names: Vec<String> = of_route.iter().map(|&(name, _)| name.to_owned()).collect();
+    let unmarked = attributes(&message, &[], false, filtered).unwrap();
+
+    let sent = attributes(&message, &names, false, filtered).unwrap();
+
+    assert!(sent.len() <= MAX_ATTRIBUTES, "{sent:?}");
+    for (name, value) in of_route {
+        assert_eq!(by_name(&sent).get(name), Some(value), "{sent:?}");
+    }
+    for (name, value) in packed(&unmarked) {
+        assert_eq!(packed(&sent).get(&name), Some(&value), "{sent:?}");
+    }
+    let body = str::from_utf8(&message.body).unwrap();
+    assert_eq!(decode(format, by_name(&sent), body).unwrap(), decode(format, by_name(&unmarked), body).unwrap());
+}
+
+#[test]
+fn route_headers_never_displace_those_that_identify_the_event() {
+    let of_route = ["a", "b", "c", "d", "e", "f"];
+    let event = event(&of_route.map(|name| (name, "1")));
+    for (format, expected) in [
+        ("plain", "event-id event-type aggregate-type aggregate-id content-type a b c d headers"),
+        ("cloudevents", "ce-specversion ce-id ce-source ce-type ce-subject ce-aggregatetype content-type a b headers"),
+    ] {
+        let message = format.parse::<Format>().unwrap().render(&event, CLOUDEVENTS_PREFIX);
+        let sent = attributes(&message, &of_route.map(str::to_owned), false, true).unwrap();
+        let names: Vec<&str> = sent.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(names.join(" "), expected);
+    }
 }
