@@ -2,4 +2,4 @@
 
 pub use crate::causes::{causes, join_causes};
 pub use crate::lease_state::LeaseState;
-pub use crate::template::{mark_route_headers, route_headers};
+pub use crate::template::{TemplateSample, find_placeholder, mark_route_headers, route_headers, template_samples};

@@ -25,6 +25,7 @@ pub use config::{
     DEFAULT_CONFIRM_TIMEOUT, DEFAULT_CONNECT_TIMEOUT, DEFAULT_MAX_IN_FLIGHT, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_TOPIC,
     DEFAULT_URL, NatsConfig,
 };
+pub use encode::is_sent_unchanged;
 pub use outbox_core::{ConfigError, Errors};
 pub use publisher::NatsPublisher;
 pub use receive::receive;

@@ -21,6 +21,7 @@ pub use aws_sdk_sqs;
 pub use config::{
     DEFAULT_CONNECT_TIMEOUT, DEFAULT_MAX_IN_FLIGHT, DEFAULT_MAX_MESSAGE_BYTES, DEFAULT_REQUEST_TIMEOUT, SqsConfig,
 };
+pub use encode::attributes;
 pub use outbox_core::{ConfigError, Errors};
 pub use publisher::SqsPublisher;
 pub use receive::receive;

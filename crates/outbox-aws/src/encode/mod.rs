@@ -89,6 +89,13 @@ pub fn encode(event: &Envelope, encoding: &Encoding<'_>) -> Result<Message, Publ
     Ok(Message { body: text, attributes, group_id: group, deduplication_id, bytes })
 }
 
+/// Returns the attributes of an event whose body is text.
+#[must_use]
+pub fn attributes_of(event: &Envelope, format: &Format, is_filtered: bool) -> Vec<Attribute> {
+    let rendered = format.render(event, CLOUDEVENTS_PREFIX);
+    attributes::attributes(&rendered, route_headers(event), false, is_filtered).unwrap_or_default()
+}
+
 /// Determines whether the body may be escaped as JSON. JSON that the event stores as raw bytes is preserved exactly,
 /// because it may be signed.
 fn content(event: &Envelope, rendered: &wire::Message<'_>, format: &Format) -> Content {

@@ -37,6 +37,13 @@ impl Body {
         self.0.iter().any(|piece| matches!(piece, Piece::Payload { .. }))
     }
 
+    pub(super) fn texts(&self) -> impl Iterator<Item = &Text> {
+        self.0.iter().filter_map(|piece| match piece {
+            Piece::String(text) => Some(text),
+            _ => None,
+        })
+    }
+
     pub(super) fn render(&self, event: &Envelope) -> Result<Vec<u8>, PublishError> {
         let mut json = Vec::with_capacity(event.payload.data().len() + USUAL_OVERHEAD);
         for piece in &self.0 {

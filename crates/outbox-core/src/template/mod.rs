@@ -11,6 +11,7 @@ use serde_json::Value;
 
 use self::body::{Body, PAYLOAD};
 use self::text::Text;
+pub use self::text::{TemplateSample, find_placeholder};
 use crate::{ConfigError, Envelope, Headers, MAX_CONTENT_TYPE_BYTES, Payload, PublishError};
 
 /// The limit of AMQP, which is the lowest.
@@ -110,6 +111,14 @@ impl MessageTemplate {
         }
         Ok(())
     }
+}
+
+/// Returns a sample of each header, and of each string in the body.
+#[must_use]
+pub fn template_samples(template: &MessageTemplate) -> Vec<TemplateSample> {
+    let headers = template.headers.iter().map(|(name, text)| text.sample(Some(name)));
+    let body = template.body.iter().flat_map(Body::texts).map(|text| text.sample(None));
+    headers.chain(body).collect()
 }
 
 /// Records that an event's headers include those of a template, for a publisher that has room for only some headers.

@@ -22,6 +22,17 @@ enum Part {
     CreatedAt,
 }
 
+/// A text of a template, with one letter for each placeholder.
+#[expect(missing_debug_implementations, reason = "the text may be a secret")]
+pub struct TemplateSample {
+    /// The configuration key.
+    pub key: String,
+    /// The name of the header, unless the text is in the body.
+    pub header: Option<String>,
+    /// The rendered text.
+    pub text: String,
+}
+
 impl Text {
     pub(super) fn parse(key: String, template: &str) -> Result<Self, ConfigError> {
         match parts(template) {
@@ -43,12 +54,31 @@ impl Text {
         Ok(text)
     }
 
+    /// Renders the text with one letter for each placeholder.
+    pub(super) fn sample(&self, header: Option<&str>) -> TemplateSample {
+        let mut text = String::new();
+        for part in &self.parts {
+            match part {
+                Part::Literal(literal) => text.push_str(literal),
+                _ => text.push('a'),
+            }
+        }
+        TemplateSample { key: self.key.clone(), header: header.map(str::to_owned), text }
+    }
+
     fn lacks_header(&self, name: &str) -> PublishError {
         PublishError::new(
             ErrorKind::Rejected,
             format!("`{}` needs header `{name}`, which is missing or empty", self.key),
         )
     }
+}
+
+/// Returns the name of the first placeholder in a text that is sent literally.
+#[must_use]
+pub fn find_placeholder(text: &str) -> Option<&str> {
+    let braced = text.split('{').skip(1).filter_map(|rest| rest.split_once('}'));
+    braced.map(|(name, _)| name.trim()).find(|name| *name == "payload" || placeholder(name).is_ok())
 }
 
 fn parts(mut rest: &str) -> Result<Vec<Part>, String> {

@@ -141,9 +141,7 @@ impl Default for Headers {
 
 impl Headers {
     fn add(&mut self, name: &str, value: &str) -> Result<(), PublishError> {
-        // Parsers trim leading and trailing spaces, so a value that has any gets all of its spaces encoded.
-        let at_ends = value.starts_with(' ') || value.ends_with(' ');
-        self.add_encoded(name, &encode_header(name, value, |c| c.is_ascii_graphic() || (c == ' ' && !at_ends)))
+        self.add_encoded(name, &encode_value(name, value))
     }
 
     /// Adds a header whose value is already encoded. Uses `parse`, because the client's other conversions panic on
@@ -155,6 +153,19 @@ impl Headers {
         self.map.insert(key, value);
         Ok(())
     }
+}
+
+/// Whether a custom header is sent without percent-encoding, for the relay's warnings.
+#[doc(hidden)]
+#[must_use]
+pub fn is_sent_unchanged(name: &str, value: &str) -> bool {
+    encode_name(name) == name && encode_value(name, value) == value
+}
+
+fn encode_value<'v>(name: &str, value: &'v str) -> Cow<'v, str> {
+    // Parsers trim leading and trailing spaces, so a value that has any gets all of its spaces encoded.
+    let at_ends = value.starts_with(' ') || value.ends_with(' ');
+    encode_header(name, value, |c| c.is_ascii_graphic() || (c == ' ' && !at_ends))
 }
 
 /// Percent-encodes a name that NATS forbids. Any other is unchanged, even if it contains `%`.

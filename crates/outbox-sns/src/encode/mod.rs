@@ -1,6 +1,7 @@
 //! Encodes an event as an SNS message. Performs no I/O and does not read the clock.
 
 use outbox_aws::encode::{Encoding, Message};
+use outbox_core::wire::Format;
 use outbox_core::{Envelope, PublishError};
 
 use crate::config::SnsConfig;
@@ -20,6 +21,13 @@ pub(crate) fn encode(event: &Envelope, config: &SnsConfig) -> Result<Message, Pu
         is_filtered: true,
     };
     outbox_aws::encode::encode(event, &encoding)
+}
+
+/// Returns the attributes of an event whose body is text, for the relay's warnings.
+#[doc(hidden)]
+#[must_use]
+pub fn attributes(event: &Envelope, format: &Format) -> Vec<(String, String)> {
+    outbox_aws::encode::attributes_of(event, format, true)
 }
 
 #[cfg(test)]

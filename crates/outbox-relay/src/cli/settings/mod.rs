@@ -28,6 +28,7 @@ mod source_address;
 mod source_keys;
 pub(crate) mod table;
 mod template;
+mod template_warnings;
 pub(crate) mod text_file;
 pub(crate) mod traces;
 pub(crate) mod warnings;

@@ -2,19 +2,14 @@
 
 use outbox_pg::PgConfig;
 
-use crate::cli::settings::{DestinationSettings, RouteSettings, Settings};
+use crate::cli::settings::{DestinationSettings, RouteSettings, Settings, template_warnings};
 
 pub(crate) fn all(settings: &Settings) -> Vec<String> {
     let mut warnings: Vec<_> = settings.with_routes().flat_map(|outbox| of_routes(&outbox.routes)).collect();
     warnings.extend(of_database_tls(settings));
     warnings.extend_from_slice(&settings.trace_warnings);
     warnings.extend(settings.outboxes.iter().flat_map(|outboxes| outboxes.warnings.clone()));
-    for destination in settings.destinations() {
-        if destination.template.as_ref().is_some_and(|template| !template.has_payload()) {
-            warnings
-                .push(format!("{}: no value of `body` is \"{{payload}}\", so no payload is sent", destination.label()));
-        }
-    }
+    warnings.extend(settings.destinations().flat_map(template_warnings::all));
     let marks_nulls = settings
         .capture
         .iter()

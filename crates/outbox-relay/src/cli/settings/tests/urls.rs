@@ -5,7 +5,12 @@ use super::*;
 const DATABASE: &str = "[database]\nurl = 'postgres://localhost/app'\n";
 
 fn load(text: &str, env: &[(&str, &str)]) -> Result<Settings, Vec<String>> {
-    load_text_for(&format!("{DATABASE}{text}"), env, &[], &["stdout", "kafka", "rabbitmq", "webhook"])
+    load_text_for(
+        &format!("{DATABASE}{text}"),
+        env,
+        &[],
+        &["stdout", "kafka", "nats", "rabbitmq", "sns", "sqs", "webhook"],
+    )
 }
 
 fn table(settings: &Settings) -> &Table {
@@ -90,4 +95,50 @@ async fn body_is_masked_and_warns_if_it_lacks_the_payload() {
     let settings = load("[[route]]\nurl = 'stdout:'\nbody = { key = 'geheim', data = '{{payload}}' }", &[]).unwrap();
     assert!(settings.shown.iter().all(|line| !line.value.contains("geheim")));
     assert!(crate::cli::settings::warnings::all(&settings).concat().contains("no payload is sent"));
+}
+
+const WEBHOOK: &str = "http://localhost#signing=none";
+const NATS: &str = "nats://localhost";
+const SQS: &str = "sqs+http://127.0.0.1:1/1/a?region=eu-west-1&access_key_id=a&secret_access_key=b";
+const SNS: &str =
+    "sns+arn:aws:sns:eu-west-1:123456789012:a?endpoint_url=http://127.0.0.1:1&access_key_id=a&secret_access_key=b";
+
+fn warnings_of(url: &str, keys: &str) -> Vec<String> {
+    let settings = load(&format!("[[route]]\nurl = '{url}'\n{keys}"), &[]).unwrap();
+    crate::cli::settings::warnings::all(&settings)
+}
+
+#[tokio::test]
+async fn text_that_is_not_sent_as_meant_gets_a_warning_without_its_value() {
+    for (url, keys, expected) in [
+        (WEBHOOK, "webhook.headers.x-type = 'geheim {event_type}'", "use placeholders in `route[0].headers`"),
+        (WEBHOOK, "webhook.authorization = 'geheim {header:token}'", "webhook.authorization is not a template"),
+        (WEBHOOK, "headers.x-key = 'Token geheim'", "the webhook's own `headers` are sent unchanged"),
+        (WEBHOOK, "headers.x-key = 'geheim {header:key}'", "`headers.x-key` is sent percent-encoded"),
+        (NATS, "headers.share = 'geheim%'", "`headers.share` is sent percent-encoded"),
+        (NATS, "headers.'app:version' = 'geheim'", "`headers.app:version` is sent percent-encoded"),
+        (SNS, r"headers.type = 'geheim\Order'", "`headers.type` is sent percent-encoded"),
+        (SQS, "headers.share = 'geheim%'", "`headers.share` is sent percent-encoded"),
+        (SQS, "headers.'app:version' = 'geheim'", "`headers.app:version` can end up only in the JSON attribute"),
+        (SNS, "headers = { a = '1', b = '2', c = '3', d = '4', e = 'geheim' }", "`headers.e` can end up only in"),
+        ("stdout:", "headers.type = 'geheim{{event_type}}'", "`headers.type` has double braces"),
+        ("stdout:", "body = ['{payload}', { a = '{{ aggregate_id }}' }]", "write `{aggregate_id}` for the value"),
+    ] {
+        let found = warnings_of(url, keys);
+        assert!(found.len() == 1 && found[0].contains(expected) && !found[0].contains("geheim"), "{keys}: {found:?}");
+    }
+}
+
+#[tokio::test]
+async fn text_that_is_sent_as_meant_gets_no_warning() {
+    for (url, keys) in [
+        (WEBHOOK, r#"webhook.headers = { x-key = 'Token ab', x-json = '{"a": 1}' }"#),
+        (WEBHOOK, "headers = { x-type = '{event_type}', baggage = 'a=1, b={aggregate_id}' }"),
+        (NATS, "headers.key = 'Token ab'"),
+        (SQS, r"headers = { type = 'App\Order', b = '2', c = '3', d = '{event_id}' }"),
+        ("kafka://localhost:1", r"headers.'app:type' = 'App\Order 100%'"),
+        ("stdout:", "headers = { a = '{{{event_id}}}', b = '{{literal}}' }"),
+    ] {
+        assert_eq!(warnings_of(url, keys), [""; 0], "{keys}");
+    }
 }
