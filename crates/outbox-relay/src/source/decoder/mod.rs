@@ -116,6 +116,8 @@ impl Decoder {
         match delivery {
             Delivery::Event(event) if self.reads_own_messages() => {
                 let mut message = Undecodable::new("", event.headers.clone(), event.payload.clone());
+                // A mapping finds the ID where a broker's message has it.
+                message.headers.insert("event-id".to_owned(), event.event_id.to_string());
                 message.origin.position = Some(event.event_id.to_string());
                 message.event = Some(Box::new(event));
                 Delivery::Undecodable(message)

@@ -1,8 +1,10 @@
 //! Runs the manual's recipes on messages in each producer's layout.
 
+use std::collections::BTreeMap;
+
 use outbox_core::mapping::MessageMapping;
-use outbox_core::wire::Received;
-use outbox_core::{Decoding, Origin, Undecodable};
+use outbox_core::wire::{Format, Received};
+use outbox_core::{Decoding, Delivery, Envelope, MessageTemplate, NewEvent, Origin, Payload, Undecodable};
 use serde::Deserialize;
 
 use super::super::Decoder;
@@ -29,26 +31,76 @@ struct Source {
     mapping: Option<Box<MessageMapping>>,
 }
 
+#[derive(Deserialize)]
+struct Routes {
+    route: Vec<Route>,
+}
+
+#[derive(Deserialize)]
+struct Route {
+    #[serde(default)]
+    headers: BTreeMap<String, String>,
+    body: Option<serde_json::Value>,
+}
+
 fn message(topic: &str, key: &[u8], headers: &[(&str, &str)], body: impl Into<Vec<u8>>) -> Undecodable {
     let mut message = raw(headers, body);
     message.origin = Origin::new(topic, "1").with_key((!key.is_empty()).then(|| key.to_vec().into()));
     message
 }
 
-/// Decodes a message with the first TOML block below `heading`.
-fn follow(heading: &str, message: Undecodable) -> Received {
+/// Returns a TOML block below `heading`, counting from 0.
+fn block(heading: &str, index: usize) -> String {
     let page = std::fs::read_to_string(PAGE).unwrap();
     let (_, section) = page.split_once(&format!("# {heading}\n")).unwrap();
-    let block = section.split_once("```toml\n").unwrap().1.split_once("```").unwrap().0;
+    let (block, _) = section.split("```toml\n").nth(index + 1).unwrap().split_once("```").unwrap();
+    block.to_owned()
+}
+
+fn source(heading: &str) -> Source {
+    let block = block(heading, 0);
     let start = if block.starts_with("[[consumer.source]]") { "" } else { "[[consumer.source]]\n" };
-    let source = toml::from_str::<Recipe>(&format!("{start}{block}")).unwrap().consumer.source.remove(0);
+    toml::from_str::<Recipe>(&format!("{start}{block}")).unwrap().consumer.source.remove(0)
+}
+
+fn route(heading: &str) -> Route {
+    toml::from_str::<Routes>(&block(heading, 1)).unwrap().route.remove(0)
+}
+
+fn decoder(heading: &str) -> Decoder {
+    let source = source(heading);
     let format = source.url.split_once("format=").map_or("plain", |(_, name)| name);
     if let Some(mapping) = &source.mapping {
         mapping.validate().unwrap();
     }
     let mut decoding = Decoding::new(format.parse().unwrap());
     decoding.mapping = source.mapping;
-    decode(&Decoder::new(None, Some(decoding), None), message).unwrap()
+    Decoder::new(None, Some(decoding), None)
+}
+
+/// Decodes a message with the first TOML block below `heading`.
+fn follow(heading: &str, message: Undecodable) -> Received {
+    decode(&decoder(heading), message).unwrap()
+}
+
+/// Returns the message that the route below `heading` publishes for an order.
+fn published(heading: &str) -> Undecodable {
+    let route = route(heading);
+    let mut template = MessageTemplate::default().with_body(&route.body.unwrap()).unwrap();
+    for (name, text) in &route.headers {
+        template = template.with_header(name, text).unwrap();
+    }
+
+    let event = NewEvent::new("order", "7", "order.placed", Payload::raw_json(ORDER));
+    let stored = Envelope::new(1, ID.parse().unwrap(), event);
+    let mut sent = stored.clone();
+    template.apply(&stored, &mut sent.payload, &mut sent.headers).unwrap();
+
+    let rendered = Format::Plain.render(&sent, "");
+    let mut headers = vec![("content-type", &*rendered.content_type)];
+    headers.extend(rendered.system.iter().map(|(name, value)| (&**name, &**value)));
+    headers.extend(rendered.own.iter().copied());
+    message("order.placed", b"", &headers, rendered.body.to_vec())
 }
 
 #[track_caller]
@@ -56,6 +108,27 @@ fn assert_order(event: &Received, event_type: &str) {
     let names = [&event.aggregate_type, &event.aggregate_id, &event.event_type, &event.content_type];
     assert_eq!(names, ["order", "7", event_type, "application/json"]);
     assert_eq!(event.payload, ORDER);
+}
+
+#[test]
+fn mapping_unwraps_what_the_route_of_its_recipe_has_wrapped() {
+    for (heading, event_type) in
+        [("NestJS", "order.placed"), ("Celery", "order.placed"), ("MassTransit", "urn:message:Shop:OrderPlaced")]
+    {
+        let decoder = decoder(heading);
+        let original = published(heading);
+        // A subscriber such as that of `memory:` keeps no original.
+        let read = Format::Plain.read(original.headers.clone(), original.body.clone(), "").unwrap();
+        let Delivery::Undecodable(rebuilt) = decoder.with_original(Delivery::Event(read)) else {
+            panic!("{heading} does not map the relay's own messages");
+        };
+
+        for message in [original, rebuilt] {
+            let event = decode(&decoder, message).unwrap();
+            assert_order(&event, event_type);
+            assert_eq!(event.event_id.to_string(), ID, "{heading}");
+        }
+    }
 }
 
 #[test]
