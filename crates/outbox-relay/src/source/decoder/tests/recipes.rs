@@ -38,9 +38,16 @@ struct Routes {
 
 #[derive(Deserialize)]
 struct Route {
+    #[serde(rename = "match", default)]
+    filter: Match,
     #[serde(default)]
     headers: BTreeMap<String, String>,
     body: Option<serde_json::Value>,
+}
+
+#[derive(Deserialize, Default)]
+struct Match {
+    event_type: Vec<String>,
 }
 
 fn message(topic: &str, key: &[u8], headers: &[(&str, &str)], body: impl Into<Vec<u8>>) -> Undecodable {
@@ -128,6 +135,14 @@ fn mapping_unwraps_what_the_route_of_its_recipe_has_wrapped() {
             assert_order(&event, event_type);
             assert_eq!(event.event_id.to_string(), ID, "{heading}");
         }
+    }
+}
+
+/// These frameworks bind a queue for each type. An event of another type would hold its aggregate.
+#[test]
+fn route_matches_only_the_type_that_the_framework_binds() {
+    for heading in ["NestJS", "Celery", "MassTransit", "CAP"] {
+        assert_eq!(route(heading).filter.event_type, ["order.placed"], "{heading}");
     }
 }
 
