@@ -202,6 +202,7 @@ fn cap() {
     let event = follow("CAP", message("order.placed", b"", &headers, r#"{"OrderId":7}"#));
     assert_eq!([&event.aggregate_id, &event.event_type], ["7", "order.placed"]);
     assert_eq!(event.header("outbox-id"), Some("1763352051234567168"));
+    assert!(source("CAP").url.ends_with("&binding_keys=order.placed"), "all services share the exchange");
 }
 
 #[test]
