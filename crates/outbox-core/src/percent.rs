@@ -8,6 +8,12 @@ pub fn is_percent_encoded(text: &str) -> bool {
     text.split('%').skip(1).all(|after| is_hex(after.as_bytes().first()) && is_hex(after.as_bytes().get(1)))
 }
 
+/// Whether a URL of a list has a `/` before its first `@`. That `/` ends the host, but is probably part of a password.
+#[must_use]
+pub fn has_slash_in_login(urls: &str) -> bool {
+    urls.split("://").skip(1).filter_map(|url| url.split_once('@')).any(|(login, _)| login.contains('/'))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,4 +2,5 @@
 
 pub use crate::causes::{causes, join_causes};
 pub use crate::lease_state::LeaseState;
+pub use crate::percent::has_slash_in_login;
 pub use crate::template::{TemplateSample, find_placeholder, mark_route_headers, route_headers, template_samples};

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use lapin::uri::{AMQPScheme, AMQPUri};
+use outbox_core::unstable::has_slash_in_login;
 use outbox_core::wire::Format;
 use outbox_core::{ConfigError, TopicSyntax, TopicTemplate, units};
 use serde::Deserialize;
@@ -317,7 +318,9 @@ impl RabbitMqConfig {
             reject("url", "has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`");
         }
         let uris = parse_urls(&self.url);
-        if uris.is_none() {
+        if uris.is_none() && has_slash_in_login(&self.url) {
+            reject("url", "has a `/` before its `@`; write `%2F` for a `/` in the user or password");
+        } else if uris.is_none() {
             reject(
                 "url",
                 "must look like amqp://user:password@host:port/vhost; separate several complete URLs with commas",
@@ -355,6 +358,12 @@ impl RabbitMqConfig {
         let mut uris = uris.filter(|_| errors.is_empty()).ok_or(errors)?;
         uris.iter_mut().for_each(|uri| uri.query.heartbeat = heartbeat);
         ignored_options(&self.url).iter().for_each(|warning| tracing::warn!("{warning}"));
+        // A password that starts with `/`, or with digits and `/`, reads as a port and a virtual host.
+        if has_slash_in_login(&self.url) {
+            tracing::warn!(
+                "the RabbitMQ URL has a `/` before its `@`, so it has no login; write `%2F` for a `/` in the password, or `%40` for an `@` in the virtual host"
+            );
+        }
         Ok(uris)
     }
 }
@@ -425,6 +434,11 @@ mod tests {
             RabbitMqConfig::new("not a url hunter2", "x"),
             &["url: must look like amqp://user:password@host:port/vhost; separate several complete URLs with commas"],
         );
+        check(
+            RabbitMqConfig::new("amqp://relay:hunter2/hunter2@broker:5672/%2f", "x"),
+            &["url: has a `/` before its `@`; write `%2F` for a `/` in the user or password"],
+        );
+        check(RabbitMqConfig::new("amqp://broker:5672/team@shop", "x"), &[]);
         check(
             RabbitMqConfig::new("amqp://relay:hunter2@[::1]:5672/%2f", "x"),
             &["url: must name the host or its IPv4 address, an IPv6 literal is not supported"],

@@ -24,6 +24,7 @@ impl Servers {
 
 /// The error text for a malformed URL. It does not quote the URL, which may contain a password.
 const EXPECTED: &str = "must look like nats://user:password@host:4222 or tls://host:4222, several separated by commas";
+const SLASH_IN_LOGIN: &str = "has a `/` before its `@`; write `%2F` for a `/` in the user, password or token";
 
 /// Parses a comma-separated list of `nats://user:password@host:port` or `tls://…` URLs.
 ///
@@ -35,6 +36,9 @@ pub(crate) fn parse(urls: &str) -> Result<(Servers, Option<Credentials>), String
         if !outbox_core::is_percent_encoded(url) {
             let problem = "has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`";
             return Err(problem.to_owned());
+        }
+        if outbox_core::unstable::has_slash_in_login(url) {
+            return Err(SLASH_IN_LOGIN.to_owned());
         }
         let (scheme, _) = url.split_once("://").ok_or(EXPECTED)?;
         let address: ServerAddr = url.parse().map_err(|_| EXPECTED)?;
@@ -110,6 +114,9 @@ mod tests {
         }
         check("nats://a,tls://b", "must be tls:// for all servers or for none");
         check("nats://u:p@a,nats://u:q@b", "must name the same user and password for all servers");
+        for urls in ["nats://u:p/q@a", "nats://u:12/q@a", "nats://a,nats://to/ken@b"] {
+            check(urls, SLASH_IN_LOGIN);
+        }
         check("nats://:p@a", "has a password without a user");
         check("nats://u:%ff@a", "user and password must be UTF-8, percent-encoded");
     }

@@ -33,6 +33,7 @@
 pub(crate) mod aws;
 #[cfg(feature = "subscriber")]
 mod memory;
+mod mistakes;
 pub(crate) mod options;
 #[allow(dead_code, reason = "which parts are used depends on the enabled brokers")]
 pub(crate) mod parse;

@@ -6,7 +6,7 @@ use outbox_core::wire::{Format, percent_decode};
 use outbox_core::{ConfigError, Errors, Redactor, is_percent_encoded};
 use serde::de::DeserializeOwned;
 
-use crate::url::options;
+use crate::url::{mistakes, options};
 
 const MAX_BYTES: usize = 64 * 1024;
 
@@ -70,6 +70,9 @@ impl Url {
         if text.len() > MAX_BYTES {
             return Err(invalid("url", format!("exceeds {MAX_BYTES} bytes")));
         }
+        if let Some(problem) = mistakes::aws_address(text) {
+            return Err(invalid("url", problem));
+        }
         let Some((start, broker, key, keeps_start)) = SCHEMES.into_iter().find(|(start, ..)| text.starts_with(start))
         else {
             return Err(invalid(
@@ -95,6 +98,11 @@ impl Url {
         let address = if keeps_start { address } else { address.trim_end_matches('/') };
         let mut options = BTreeMap::from_iter((!address.is_empty()).then(|| (key.to_owned(), address.to_owned())));
         for pair in pairs.split('&').filter(|pair| !pair.is_empty()) {
+            if broker == "kafka"
+                && let Some(problem) = mistakes::kafka_property(pair)
+            {
+                return Err(invalid("url", problem));
+            }
             let is_name = |name: &str| name.bytes().all(|byte| byte.is_ascii_lowercase() || b"_-".contains(&byte));
             let is_new = |(name, _): &(&str, &str)| is_name(name) && !options.contains_key(*name);
             let (name, value) = pair.split_once('=').filter(is_new).ok_or_else(|| invalid("url", MALFORMED))?;

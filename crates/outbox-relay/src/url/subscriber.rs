@@ -105,7 +105,8 @@ fn build(mut url: Url) -> parse::Result<Box<dyn Subscriber>> {
             }))
         }
         "memory" => Ok(Box::new(super::memory::MemorySubscriber::new(&url.memory_name(&format)?))),
-        "sns" | "webhook" | "stdout" => Err(invalid("url", format!("{} has no subscriber", url.broker))),
+        "webhook" => Err(invalid("url", "webhook has no subscriber; for an SQS queue, put `sqs+` before its URL")),
+        "sns" | "stdout" => Err(invalid("url", format!("{} has no subscriber", url.broker))),
         _ => Err(url.not_compiled_in()),
     }
 }

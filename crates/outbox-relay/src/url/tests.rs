@@ -82,6 +82,37 @@ fn errors_name_the_option() {
     assert!(error("stdout:").contains("no subscriber"));
 }
 
+#[cfg(all(feature = "rabbitmq", feature = "webhook", feature = "subscriber"))]
+#[test]
+fn common_mistake_gets_its_own_remedy() {
+    for (url, expected) in [
+        ("https://sqs.eu-west-1.amazonaws.com/123456789012/orders.fifo", "put `sqs+` before it"),
+        ("https://sqs.cn-north-1.amazonaws.com.cn/123456789012/a?secret_access_key=SECRET", "put `sqs+` before it"),
+        ("https://queue.amazonaws.com/123456789012/orders#signing=none", "put `sqs+` before it"),
+        ("arn:aws:sqs:eu-west-1:123456789012:orders", "`sqs+` and the queue's URL"),
+        ("arn:aws:sns:eu-west-1:123456789012:orders", "put `sns+` before it"),
+        ("http://localhost/in?signing=none", "write options after `#` instead of `?`"),
+        ("http://localhost/in?a=b&secret=whsec_SECRET", "write options after `#` instead of `?`"),
+        ("amqp://u:SECRET/SECRET@localhost?exchange=a", "write `%2F`"),
+        ("kafka://localhost:1?password=SECRET&security.protocol=SASL_SSL", "set `tls=true`"),
+        ("kafka://localhost:1?sasl_password=SECRET", "`sasl.password` is not an option; set `password`"),
+    ] {
+        let error = publisher(&url.replace("SECRET", SECRET)).unwrap_err().to_string();
+        assert!(error.contains(expected) && !error.contains(SECRET), "{url}: {error}");
+    }
+
+    let of_emulator = super::subscriber("http://localhost:1/000000000000/orders").unwrap_err().to_string();
+    assert!(of_emulator.contains("put `sqs+` before its URL"), "{of_emulator}");
+
+    for webhook in [
+        "https://sqs.execute-api.example/123456789012/orders",
+        "https://abc.execute-api.eu-west-1.amazonaws.com/123456789012/orders",
+        "https://sqs.eu-west-1.amazonaws.com/123456789012/orders?Action=SendMessage&MessageBody=1",
+    ] {
+        assert_eq!(super::parse::Url::parse(webhook).unwrap().broker, "webhook");
+    }
+}
+
 #[tokio::test]
 async fn secret_with_unescaped_characters_never_appears_in_an_error() {
     let (mut rng, pieces) =

@@ -472,6 +472,9 @@ impl WebhookConfig {
         match (self.signing, self.secret.is_empty()) {
             (Signing::None, true) => Ok(None),
             (Signing::None, false) => Err("is not used with signing = \"none\"".to_owned()),
+            (Signing::Standard, true) if has_signing_in_query(&self.url) => Err(
+                "is missing, because the URL's query is sent to the endpoint; in a route's `url`, write options after `#` instead of `?`, as in `#signing=none` or `#secret=whsec_…`".to_owned(),
+            ),
             (Signing::Standard, true) => {
                 Err("is missing; set it, or signing = \"none\" for an endpoint that needs no signature".to_owned())
             }
@@ -503,6 +506,13 @@ impl WebhookConfig {
         }
         Ok(headers)
     }
+}
+
+fn has_signing_in_query(url: &str) -> bool {
+    let Some((_, query)) = url.split_once('?') else { return false };
+    query
+        .split('&')
+        .any(|pair| ["signing=", "secret=whsec_", "secret_file="].iter().any(|start| pair.starts_with(start)))
 }
 
 fn is_set_by_publisher(name: &str) -> bool {

@@ -40,6 +40,7 @@ impl Endpoint {
     /// Parses a URL template. Errors never quote the URL, whose path and query may be secret.
     pub(crate) fn parse(url: &str) -> Result<Self, String> {
         const SHAPE: &str = "must look like https://host/path";
+        const HAS_LOGIN: &str = "must not contain a user or password; set `authorization`";
         let (scheme, rest) = url.split_once("://").ok_or(SHAPE)?;
         let scheme = match scheme {
             "https" => Scheme::HTTPS,
@@ -52,7 +53,7 @@ impl Endpoint {
             return Err("must name one host: placeholders are allowed in the path only".to_owned());
         }
         if authority.contains('@') {
-            return Err("must not contain a user or password; set `authorization`".to_owned());
+            return Err(HAS_LOGIN.to_owned());
         }
         let authority = authority.parse::<Authority>().map_err(|_| SHAPE)?;
         let endpoint = Self { scheme, authority, path: Vec::new(), query: String::new() };
@@ -62,7 +63,9 @@ impl Endpoint {
         // The authority parser accepts any text as a port and reports a non-numeric port as absent.
         let port = endpoint.authority.as_str().strip_prefix(endpoint.authority.host()).unwrap_or_default();
         if !port.is_empty() && endpoint.authority.port_u16().is_none_or(|port| port == 0) {
-            return Err("must have a port of 1 to 65535, or none".to_owned());
+            // The start of a password with a `/` reads as the port.
+            let problem = if rest.contains('@') { HAS_LOGIN } else { "must have a port of 1 to 65535, or none" };
+            return Err(problem.to_owned());
         }
         if rest.contains('#') {
             return Err("must not have a fragment (`#`): it is never sent".to_owned());

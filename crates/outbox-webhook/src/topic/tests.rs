@@ -61,6 +61,7 @@ fn invalid_urls_are_rejected_without_quoting_them() {
     }
     check("https://[::1]:x/", "must have a port of 1 to 65535, or none");
     check("https://-h_/", "must name a host or its address");
+    check("https://user:hunter2/x@h/", "must not contain a user or password; set `authorization`");
     check("https://user:hunter2@h/", "must not contain a user or password; set `authorization`");
     check("https://{aggregate_id}.h/", "must name one host: placeholders are allowed in the path only");
     check("https://h/#x", "must not have a fragment (`#`): it is never sent");

@@ -1,0 +1,54 @@
+//! Recognizes addresses and options that were copied from another tool. No problem quotes the URL.
+
+/// Properties of Kafka's own clients, and what replaces them.
+const KAFKA_PROPERTIES: [(&str, &str); 15] = [
+    ("security.protocol", "set `tls=true` for SSL or SASL_SSL, and `sasl` to the SASL mechanism"),
+    ("sasl.mechanism", "set `sasl`, in lowercase"),
+    ("sasl.mechanisms", "set `sasl`, in lowercase"),
+    ("sasl.username", "set `username`"),
+    ("sasl.password", "set `password`"),
+    ("sasl.jaas.config", "set `username` and `password`"),
+    ("ssl.ca.location", "set `ca_file`"),
+    ("ssl.truststore.location", "set `ca_file` to a PEM file"),
+    ("ssl.certificate.location", "set `cert_file`"),
+    ("ssl.key.location", "set `key_file`"),
+    ("bootstrap.servers", "list the servers after `kafka://`"),
+    ("compression.type", "set `compression`"),
+    ("group.id", "set `group`"),
+    ("auto.offset.reset", "set `start_from_now=true` for `latest`"),
+    ("session.timeout.ms", "set `session_timeout`, with a unit"),
+];
+
+/// Returns the problem with a `name=value` pair that sets a property of Kafka's own clients.
+pub(super) fn kafka_property(pair: &str) -> Option<String> {
+    let (name, _) = pair.split_once('=')?;
+    let dotted = name.replace('_', ".");
+    let (property, remedy) = KAFKA_PROPERTIES.into_iter().find(|(property, _)| *property == dotted)?;
+    Some(format!("Kafka's client property `{property}` is not an option; {remedy}"))
+}
+
+/// Returns the problem with an address as the AWS console shows it.
+pub(super) fn aws_address(text: &str) -> Option<&'static str> {
+    if is_queue_url(text) {
+        return Some("is the URL of an SQS queue; put `sqs+` before it");
+    }
+    match text.strip_prefix("arn:")?.split(':').nth(1)? {
+        "sns" => Some("is the ARN of an SNS topic; put `sns+` before it"),
+        "sqs" => Some("is the ARN of an SQS queue; write `sqs+` and the queue's URL"),
+        _ => None,
+    }
+}
+
+fn is_queue_url(text: &str) -> bool {
+    let Some(rest) = text.strip_prefix("https://") else { return false };
+    let Some((host, path)) = rest.split_once('/') else { return false };
+    let Some((account, _)) = path.split_once('/') else { return false };
+
+    let Some(service) = host.trim_end_matches(".cn").strip_suffix(".amazonaws.com") else { return false };
+    let is_sqs =
+        service.starts_with("sqs.") || service.starts_with("sqs-fips.") || service.rsplit('.').next() == Some("queue");
+    let is_account = account.len() == 12 && account.bytes().all(|byte| byte.is_ascii_digit());
+
+    // With an action, the URL is a request that a webhook can make.
+    is_sqs && is_account && !path.contains("Action=")
+}
