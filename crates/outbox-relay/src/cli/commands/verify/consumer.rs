@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::mapping::MessageMapping;
+use outbox_core::mapping::{MessageMapping, Part};
 use outbox_core::{SourceReport, StoreErrorKind};
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::verify::{Publication, Receipts};
@@ -86,7 +86,7 @@ impl<'a> Consumer<'a> {
         if self.outbox.consumer().is_none() {
             return has_only_others;
         }
-        mappings(self.outbox).any(|mapping| mapping.always || has_only_others)
+        mappings(self.outbox).any(|mapping| replaces_own_ids(mapping) || has_only_others)
     }
 
     /// Returns why older events may still be at the broker, where `recent` ones are expected.
@@ -110,4 +110,27 @@ impl<'a> Consumer<'a> {
 
 fn mappings(outbox: &Outbox) -> impl Iterator<Item = &MessageMapping> {
     outbox.consumer().into_iter().flat_map(|consumer| &consumer.sources).filter_map(|source| source.mapping.as_deref())
+}
+
+/// Whether a mapping may give the relay's own messages other IDs.
+fn replaces_own_ids(mapping: &MessageMapping) -> bool {
+    let Some(field) = &mapping.event_id else { return mapping.always };
+    let reads_header = matches!(&field.part, Part::Header(name) if name.eq_ignore_ascii_case("event-id"));
+    let keeps_id = reads_header && field.path.is_empty() && field.until.is_none();
+    mapping.always && !keeps_id
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mapping_that_always_reads_the_event_id_header_keeps_ids() {
+        let replaces = |json| replaces_own_ids(&serde_json::from_str(json).unwrap());
+
+        assert!(replaces(r#"{"always": true}"#));
+        assert!(replaces(r#"{"always": true, "event_id": {"path": ["id"]}}"#));
+        assert!(!replaces(r#"{"event_id": {"path": ["id"]}}"#));
+        assert!(!replaces(r#"{"always": true, "event_id": {"header": "event-id", "fallback": {"from": "position"}}}"#));
+    }
 }
