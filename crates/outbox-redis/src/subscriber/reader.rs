@@ -32,6 +32,9 @@ pub(super) struct Reader {
     /// The next entry of a rewind, which reads the stream up to the group's position and leaves the group as it is.
     pub(super) rewind: Option<EntryId>,
     trimming: Trimming,
+    /// The group's latest known state without pending entries. Whoever reads new entries moves the group past trimmed
+    /// ones, so only an earlier state shows what a pending entry follows.
+    settled: Option<GroupInfo>,
     drained_at: Option<Instant>,
 }
 
@@ -43,6 +46,8 @@ impl Reader {
             // The group has only just been created.
             before = group.info().await?;
         }
+        self.note(before);
+
         if let Some(from) = self.rewind {
             let through = before.ok_or_else(|| group.cannot_rewind())?.last_delivered;
             if from <= through {
@@ -50,18 +55,21 @@ impl Reader {
             }
             self.rewind = None;
         }
+
+        let was_drained = self.has_kept_up();
         if oldest.is_none() {
             let entries = group.read_new(max).await?;
-            let has_kept_up = entries.len() < max && self.has_kept_up();
+            let has_kept_up = entries.len() < max && was_drained;
             self.drained_at = (entries.len() < max).then(Instant::now);
             let Some(first) = entries.first().map(|first| first.id) else { return Ok(Batch::default()) };
             // Check again after the read; otherwise a delivery to another subscriber before or between its pages is missed.
             let (pending, previous) = try_join!(group.oldest_pending(), group.entry_before(first))?;
             if pending == Some((first, entries.len())) {
-                return self.of_new(group, entries, previous, before, has_kept_up).await;
+                return self.describe(group, entries, previous, before, has_kept_up).await;
             }
             oldest = pending;
         }
+
         let Some((expected, _)) = oldest else { return Ok(Batch::default()) };
         let (entries, mut previous) = try_join!(group.read_pending(max), group.entry_before(expected))?;
         let Some(first) = entries.first().map(|first| first.id) else { return Ok(Batch::default()) };
@@ -71,12 +79,24 @@ impl Reader {
         if previous.is_none() && group.stream_info().await?.is_some_and(|stream| stream.removed() == Some(0)) {
             previous = Some(EntryId::default());
         }
-        let from = group.is_tracked().then(|| previous.map_or(first, EntryId::next));
-        Ok(Batch { entries, from, ..Batch::default() })
+        if !group.is_tracked() {
+            return Ok(Batch { entries, ..Batch::default() });
+        }
+
+        let before = self.settled.filter(|settled| settled.last_delivered < first);
+        let has_kept_up = entries.len() < max && was_drained;
+        self.describe(group, entries, previous, before, has_kept_up).await
     }
 
-    /// Describes new entries. `previous` is the one that the stream has before them, and `before` the group's earlier state.
-    async fn of_new(
+    fn note(&mut self, group: Option<GroupInfo>) {
+        if group.is_some_and(|group| group.pending == 0) {
+            self.settled = group;
+        }
+    }
+
+    /// Describes entries. `previous` is the one that the stream has before them, and `before` the group's state before
+    /// they were delivered.
+    async fn describe(
         &mut self,
         group: &Group<'_>,
         entries: Vec<Entry>,
@@ -114,6 +134,7 @@ impl Reader {
                 progress.coverage.deletions.extend(deletion);
             }
         }
+        self.note(info);
         let (Some(stream), Some(info)) = (stream, info) else { return Ok(progress) };
         progress.lag = info.lag(stream);
         if self.rewind.is_none() && group.is_tracked() {

@@ -1,6 +1,6 @@
 //! The subscriber's paging, starting position and checks, and other producers' entries.
 
-use outbox_core::{Origin, Subscriber};
+use outbox_core::{Origin, Position, Subscriber};
 use outbox_fixtures::publishing::LONG_TIMEOUT;
 use outbox_fixtures::redis::{command, shared_url, unique_name};
 use outbox_redis::{RedisSubscriber, RedisSubscriberConfig};
@@ -63,4 +63,28 @@ async fn foreign_entry_keeps_every_field() {
     assert_eq!(message.binary_headers["metadata"], b"\x81\0".as_slice());
     assert!(message.body.is_empty());
     assert_eq!(message.origin, Origin::new(stream, "7-1"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn entries_that_a_peer_has_read_show_whether_unread_ones_were_trimmed_before_them() {
+    for (added, is_lost) in [(&["2-0"][..], false), (&["2-0", "3-0"], true)] {
+        let (url, stream) = (shared_url(), unique_name());
+        let mut subscriber = RedisSubscriber::connect(config(&url, &stream)).unwrap();
+        let mut peer = RedisSubscriber::connect(config(&url, &stream)).unwrap();
+        command::<()>(&url, &["XADD", &stream, "1-0", "payload", "1"]).await;
+        assert_eq!(peer.receive(9).await.unwrap().len(), 1);
+        peer.acknowledge().await.unwrap();
+        subscriber.progress().await.unwrap();
+
+        for id in added {
+            command::<()>(&url, &["XADD", &stream, "MAXLEN", "1", id, "payload", "1"]).await;
+        }
+        assert_eq!(peer.receive(9).await.unwrap().len(), 1);
+        assert_eq!(subscriber.receive(9).await.unwrap().len(), 1);
+
+        let coverage = subscriber.coverage();
+        assert_eq!(coverage, peer.coverage());
+        assert_eq!(coverage.spans[0].from, Position::timed(1, 1));
+        assert_eq!(coverage.deletions.iter().any(|deletion| deletion.is_certain), is_lost);
+    }
 }
