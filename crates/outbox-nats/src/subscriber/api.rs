@@ -35,6 +35,8 @@ const MAX_ACK_PENDING_EXCEEDED: u64 = 10121;
 const WORK_QUEUE_NEEDS_EXPLICIT_ACK: u64 = 10098;
 /// The description of a consumer that got its filters from the subscriber. The server stores it, so it must not change.
 const FILTERED: &str = "Filtered by an outbox subscriber's filter_subject";
+/// The key in a consumer's metadata for the identity of its stream. The server stores it, so it must not change.
+const STREAM_IDENTITY: &str = "outbox-stream-created";
 
 /// The JetStream error code for a stream that has no further message.
 const MESSAGE_NOT_FOUND: u64 = 10037;
@@ -75,6 +77,15 @@ impl ConsumerInfo {
         let mut filters: Vec<&str> = filters.filter(|filter| !filter.is_empty()).collect();
         filters.sort_unstable();
         if filters.is_empty() { vec![">"] } else { filters }
+    }
+
+    /// Returns the identity of the consumer's stream, which a consumer does not outlive.
+    ///
+    /// After a stream is updated, a restart of nats-server 2.10 to 2.14.4 can change its creation time. The time that
+    /// was recorded with the consumer therefore comes first.
+    pub(super) fn stream_identity(&self, stream: Retention) -> Option<String> {
+        let recorded = self.config["metadata"][STREAM_IDENTITY].as_str().map(str::to_owned);
+        recorded.or_else(|| stream.identity(&self.created))
     }
 
     pub(super) fn is_filtered(&self) -> bool {
@@ -189,6 +200,11 @@ impl Api<'_> {
                 // Unlike the policy `new`, this records the start, which a replay needs as its lower bound.
                 settings["opt_start_seq"] = Value::from(self.first_sequence().await?);
                 settings["deliver_policy"] = json!("by_start_sequence");
+            }
+            if self.session.client().is_server_compatible(2, 10, 0)
+                && let Some(created) = self.retention().await?.and_then(|stream| stream.created)
+            {
+                settings["metadata"] = json!({ STREAM_IDENTITY: rfc3339_micros(created) });
             }
             let subject = format!("$JS.API.CONSUMER.DURABLE.CREATE.{stream}.{consumer}");
             info = self.create(subject.clone(), settings.clone()).await?;

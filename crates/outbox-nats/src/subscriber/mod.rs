@@ -168,7 +168,8 @@ impl Subscriber for NatsSubscriber {
         let session = self.open_session().await?;
         let api = Api { session: &session, config: &self.config, start: &self.start };
         self.reader.verify_soon();
-        let mut progress = Box::pin(self.positions.progress(&api, self.standby.is_some())).await?;
+        let mut progress =
+            Box::pin(self.positions.progress(&api, self.standby.is_some(), self.reader.acknowledged())).await?;
         if self.reader.is_rewinding() {
             progress.coverage = Coverage::default();
         }

@@ -6,7 +6,7 @@ use outbox_core::{Coverage, Cursor, Position, Progress, Span, SubscribeError};
 use tokio::time::Instant;
 
 use super::api::{Api, ConsumerInfo};
-use super::reader::Batch;
+use super::reader::{Acknowledged, Batch};
 use super::retention::Retention;
 
 /// A consumer that had no message this recently has kept up, whatever other subjects the stream has deleted since.
@@ -29,6 +29,8 @@ pub(super) struct Positions {
     /// The creation time of the consumer whose stream has `identity`.
     consumer_created: String,
     identity: Option<String>,
+    /// As of the previous survey.
+    acknowledged: Option<Acknowledged>,
 }
 
 impl Positions {
@@ -42,7 +44,7 @@ impl Positions {
         self.drained_at = batch.is_last.then(Instant::now);
         let Some((after, last)) = batch.range else { return Ok(()) };
         if batch.created != self.consumer_created {
-            self.identity = self.stream(api).await?.and_then(|stream| stream.identity(&batch.created));
+            self.identity = self.identity_of(api, &batch.created).await?;
             self.consumer_created.clone_from(&batch.created);
         }
         self.coverage.identities.extend(self.identity.clone().map(|identity| (String::new(), identity)));
@@ -74,7 +76,13 @@ impl Positions {
         self.coverage = Coverage::default();
     }
 
-    pub(super) async fn progress(&mut self, api: &Api<'_>, is_standby: bool) -> Result<Progress, SubscribeError> {
+    /// `own` is the last message that this subscriber has acknowledged.
+    pub(super) async fn progress(
+        &mut self,
+        api: &Api<'_>,
+        is_standby: bool,
+        own: Option<Acknowledged>,
+    ) -> Result<Progress, SubscribeError> {
         // Read the consumer first. Otherwise a deletion in between would move its floor without a visible cause.
         let info = api.existing_consumer().await?;
         let stream = self.stream(api).await?;
@@ -96,17 +104,19 @@ impl Positions {
         self.is_filtered = info.is_filtered();
         progress.lag = Some(info.num_pending + info.num_ack_pending as u64);
         let floor = info.ack_floor.stream_seq;
-        self.identity = stream.and_then(|stream| stream.identity(&info.created));
+        self.identity = stream.and_then(|stream| info.stream_identity(stream));
         self.consumer_created.clone_from(&info.created);
         for log in &mut progress.logs {
             log.cursor = Cursor::At(Position::new(floor + 1).max(log.start));
             log.identity.clone_from(&self.identity);
         }
+        let acknowledged = self.last_acknowledged(&info, own);
         // The active subscriber knows better whether it has kept up.
         if is_standby {
             return Ok(progress);
         }
-        let mut span = Span::new("", Position::new(floor + 1), Position::new(floor + 1));
+        let from = if self.is_filtered { acknowledged } else { floor };
+        let mut span = Span::new("", Position::new(from + 1), Position::new(floor + 1));
         if let Some(stream) = stream {
             let deletion = stream.deletion(self.is_filtered, self.next, floor, u64::MAX);
             progress.coverage.deletions.extend(deletion.filter(|_| !self.has_kept_up()));
@@ -116,6 +126,30 @@ impl Positions {
         }
         progress.coverage.spans.push(span);
         Ok(progress)
+    }
+
+    /// Returns the identity of the stream of the consumer that was created at this time.
+    async fn identity_of(&mut self, api: &Api<'_>, created: &str) -> Result<Option<String>, SubscribeError> {
+        let Some(stream) = self.stream(api).await? else { return Ok(None) };
+        Ok(match api.existing_consumer().await? {
+            Some(info) if info.created == created => info.stream_identity(stream),
+            _ => stream.identity(created),
+        })
+    }
+
+    /// Returns the stream sequence of the last acknowledged message, as far as it is known, or else the floor.
+    ///
+    /// A purge or a limit also moves the floor, past other subjects too. That leaves the number of deliveries as it is.
+    fn last_acknowledged(&mut self, info: &ConsumerInfo, own: Option<Acknowledged>) -> u64 {
+        let floor = Acknowledged {
+            stream_seq: info.ack_floor.stream_seq,
+            consumer_seq: info.ack_floor.consumer_seq,
+            created: info.created.clone(),
+        };
+        let is_same = |known: &Acknowledged| known.consumer_seq == floor.consumer_seq && known.created == floor.created;
+
+        let known = self.acknowledged.take().into_iter().chain(own).find(is_same).unwrap_or(floor);
+        self.acknowledged.insert(known).stream_seq.min(info.ack_floor.stream_seq)
     }
 
     /// Returns a sequence up to which the stream has only other subjects beyond the floor, or zero.

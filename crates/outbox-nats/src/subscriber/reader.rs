@@ -51,6 +51,13 @@ struct Mark {
     unconfirmed: Option<Subject>,
 }
 
+/// The place of an acknowledged message in the stream, and among the deliveries of the consumer with this creation time.
+pub(super) struct Acknowledged {
+    pub(super) stream_seq: u64,
+    pub(super) consumer_seq: u64,
+    pub(super) created: String,
+}
+
 /// A rewind in progress. It reads the stream below the acknowledgement floor, and leaves the consumer as it is.
 #[derive(Clone, Copy)]
 struct Rewind {
@@ -88,6 +95,12 @@ impl Reader {
     /// Whether the next batch continues the last one.
     pub(super) const fn is_busy(&self) -> bool {
         self.claim.is_some() || self.rewind.is_some()
+    }
+
+    /// Returns the last message that this subscriber has acknowledged, if that was a first delivery.
+    pub(super) fn acknowledged(&self) -> Option<Acknowledged> {
+        let Mark { stream_seq, consumer_seq, created, .. } = self.mark.as_ref()?;
+        Some(Acknowledged { stream_seq: *stream_seq, consumer_seq: *consumer_seq, created: created.clone() })
     }
 
     /// Forgets what is only known to hold within a session.

@@ -2,7 +2,7 @@
 
 use async_nats::ConnectOptions;
 use async_nats::jetstream::Context;
-use outbox_core::{MAX_RECEIVE_BYTES, Origin, Subscriber};
+use outbox_core::{MAX_RECEIVE_BYTES, Origin, Position, Subscriber};
 use outbox_fixtures::nats::{context, private_server_with, set_stream, shared_url};
 use outbox_fixtures::wait::guarded;
 use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
@@ -157,8 +157,60 @@ async fn work_queue_and_filter_outside_the_stream_are_reported(version: Version)
     assert!(error.to_string().contains("`misspelled.>` matches none"), "{error}");
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn purge_that_moves_the_floor_past_other_subjects_leaves_no_hole() {
+    let [wanted, other, _] = unique_subjects();
+    let stream = Stream::create(&shared_url(Version::New), json!({ "subjects": [wanted, other] })).await;
+    for subject in [&wanted, &other, &other] {
+        stream.context.publish(subject.clone(), "1".into()).await.unwrap().await.unwrap();
+    }
+    let mut subscriber = stream.filtered(&wanted);
+    receive_raw(&mut subscriber, 1).await;
+    subscriber.acknowledge().await.unwrap();
+    assert!(subscriber.receive(9).await.unwrap().is_empty());
+
+    let purge = format!("STREAM.PURGE.{}", stream.config.stream);
+    let _: Value = stream.context.request(purge, &json!({ "seq": 2 })).await.unwrap();
+    let coverage = subscriber.progress().await.unwrap().coverage;
+    assert_eq!(coverage.spans[0].from, Position::new(2));
+    assert_eq!(coverage.deletions, []);
+}
+
 mod slow {
+    use outbox_testkit::services::nats::{Binary, Nats, Options};
+    use outbox_testkit::services::require;
+
     use super::*;
+
+    /// Returns the stream's creation time as the server reports it, and its identity as the subscriber does.
+    async fn creation_time_and_identity(stream: &Stream) -> (Value, Option<String>) {
+        let context = context(&stream.config.connection.url, ConnectOptions::new()).await;
+        let info: Value = context.request(format!("STREAM.INFO.{}", stream.config.stream), &json!({})).await.unwrap();
+        let progress = stream.subscriber().progress().await.unwrap();
+        (info["created"].clone(), progress.logs[0].identity.clone())
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    #[ignore = "runs with --full"]
+    async fn stream_keeps_its_identity_through_an_update_and_restarts_on_nats_2_11() {
+        let start = Binary::pinned("2.11.11").and_then(|binary| Nats::launch(binary, Options::default()));
+        let mut server = require("nats-2.11", start);
+        let stream = Stream::create(&server.url(), json!({})).await;
+        server.stop().unwrap();
+        server.start_again().unwrap();
+        stream.subscriber().receive(1).await.unwrap();
+        let (created, identity) = creation_time_and_identity(&stream).await;
+
+        let admin = context(&server.url(), ConnectOptions::new()).await;
+        set_stream(&admin, "UPDATE", &json!({ "name": stream.config.stream, "max_msgs": 1_000 })).await;
+        server.stop().unwrap();
+        server.start_again().unwrap();
+
+        let (created_now, identity_now) = creation_time_and_identity(&stream).await;
+        assert_ne!(created_now, created, "this server has the fault");
+        assert!(identity.is_some());
+        assert_eq!(identity_now, identity);
+    }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn message_larger_than_a_batch_is_received_and_replayed() {

@@ -75,7 +75,11 @@ impl Nats {
         ports.into_iter().map(node).collect()
     }
 
-    fn launch(binary: Binary, options: Options) -> Result<Self> {
+    /// Starts a server of one particular version.
+    ///
+    /// # Errors
+    /// As [`Nats::start`].
+    pub fn launch(binary: Binary, options: Options) -> Result<Self> {
         let mut nats = Self { binary, options, server: Server::new(&SPEC)?, port: free_port()? };
         nats.write_config()?;
         nats.start_again()?;
