@@ -1,4 +1,4 @@
-//! Messages that a broker deleted before a consumer received them.
+//! Messages that a subscription has passed without a consumer storing them.
 
 use std::fmt;
 use std::time::SystemTime;
@@ -39,8 +39,8 @@ impl Gap {
 
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let verb = if self.is_certain { "deleted" } else { "may have deleted" };
-        write!(f, "the broker {verb} unread messages {}", self.range())?;
+        let what = if self.is_certain { "the broker deleted unread" } else { "the consumer may have missed" };
+        write!(f, "{what} messages {}", self.range())?;
         if !self.partition.is_empty() {
             write!(f, " in partition {}", self.partition)?;
         }

@@ -42,8 +42,7 @@ pub struct Jump {
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum JumpKind {
-    /// Another client has moved the broker's position.
-    Skip,
+    /// The range may have held no unread message, or an operator may have skipped it on purpose.
     PossibleGap,
     Gap,
 }

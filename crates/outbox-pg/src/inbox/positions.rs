@@ -159,12 +159,10 @@ impl Positions {
 
     async fn record(&self, tx: &mut PgConnection, subscription: &SubscriptionKey, jump: &Jump) -> sqlx::Result<()> {
         let Jump { partition, from, until, kind } = jump;
-        if *kind != JumpKind::Skip {
-            let gap = self.query(include_str!("sql/gaps_record.sql")).bind(subscription.id).bind(partition);
-            tx.execute(gap.bind(array(*from)).bind(array(*until)).bind(*kind == JumpKind::Gap)).await?;
-        }
+        let gap = self.query(include_str!("sql/gaps_record.sql")).bind(subscription.id).bind(partition);
+        tx.execute(gap.bind(array(*from)).bind(array(*until)).bind(*kind == JumpKind::Gap)).await?;
+
         let action = match kind {
-            JumpKind::Skip => "skip-messages",
             JumpKind::PossibleGap => "possible-gap",
             JumpKind::Gap => "gap",
         };

@@ -264,6 +264,18 @@ impl LocalQueue {
         Ok(found == Some((true,)))
     }
 
+    /// Whether a replica of a release without positions has recently received from `subscription`.
+    ///
+    /// # Errors
+    /// Returns the database error. A missing table is none.
+    #[doc(hidden)]
+    pub async fn has_untracked_replica(&self, conn: &mut PgConnection, subscription: &str) -> Result<bool, StoreError> {
+        let query = sqlx::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/replicas_untracked.sql"))));
+        let query = query.bind(&self.consumer).bind(subscription).bind(self.schema.as_str());
+        let found = if_accessible("reading the replicas", session::fetch_one(conn, query).await)?;
+        Ok(found == Some((true,)))
+    }
+
     /// Records `ids` as received, without queueing events.
     ///
     /// # Errors

@@ -217,7 +217,7 @@ impl Intake {
     }
 
     /// Returns the number of new events, or `None` if the subscriber has been rewound instead. A span is stored even
-    /// without an event, because acknowledging it would otherwise look like a skip.
+    /// without an event, because acknowledging it would otherwise look like a gap.
     async fn store(&mut self, batch: &Batch, coverage: &Coverage) -> Result<Option<u64>, String> {
         let Some(coverage) = &self.tracker.attribute(coverage) else { return Err(self.discard(coverage).await) };
         let mut was_refused = false;

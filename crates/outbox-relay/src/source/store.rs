@@ -39,6 +39,8 @@ pub(super) struct Store {
     subscription: SubscriptionKey,
     /// `false` while the table of positions is missing or the role may not use it.
     has_positions: bool,
+    /// `true` until no replica of a release without positions has run for some time.
+    is_upgrading: bool,
     connected: Option<Connected>,
     /// When the connection was last used for anything but a checkpoint.
     last_used: Instant,
@@ -58,6 +60,7 @@ impl Store {
             queue,
             subscription,
             has_positions: true,
+            is_upgrading: true,
             connected: None,
             last_used: Instant::now(),
             is_new: true,
@@ -76,10 +79,15 @@ impl Store {
         if !self.has_positions {
             return Ok(None);
         }
+
+        if self.is_upgrading {
+            self.is_upgrading = self.queue.has_untracked_replica(connection, &self.subscription.name).await?;
+        }
+
         let mut proposal = None;
-        positions
-            .revise(connection, &self.subscription, |marks| proposal.insert(tracker.propose(marks)).revision())
-            .await?;
+        let decide = |marks| proposal.insert(tracker.propose(marks, self.is_upgrading)).revision();
+        positions.revise(connection, &self.subscription, decide).await?;
+
         let gaps = positions.gaps(connection).await?;
         Ok(proposal.map(|proposal| (proposal, gaps)))
     }

@@ -163,9 +163,6 @@ impl Subscription {
             let partition = (!partition.is_empty()).then_some(partition);
             let until = (from < until).then(|| until.to_string());
             match kind {
-                JumpKind::Skip => {
-                    tracing::warn!(consumer, source, partition, %from, until, "the subscription was moved past messages")
-                }
                 JumpKind::PossibleGap => {
                     tracing::warn!(consumer, source, partition, %from, until, "messages may be lost; receiving continues")
                 }

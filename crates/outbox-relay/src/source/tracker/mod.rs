@@ -144,7 +144,8 @@ impl Tracker {
         }
     }
 
-    pub(super) fn propose(&self, marks: Marks) -> Proposal {
+    /// `is_upgrading` is whether a replica that stores no positions has recently had the subscription.
+    pub(super) fn propose(&self, marks: Marks, is_upgrading: bool) -> Proposal {
         let facts = Facts {
             names: &self.names,
             logs: &self.logs,
@@ -152,6 +153,7 @@ impl Tracker {
             has_surveyed: self.has_surveyed,
             coverage: &self.unsaved,
             keeps_messages: self.keeps_messages,
+            is_upgrading,
         };
         Proposal { verdict: rule::judge(&facts, &marks), marks }
     }

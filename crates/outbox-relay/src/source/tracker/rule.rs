@@ -1,9 +1,9 @@
 //! Compares what a subscriber reports with the stored marks. Pure.
 //!
-//! **A position never jumps without a record.** The broker is ahead of a mark either because the database has lost
-//! commits, or because another client has moved the subscription. Lost commits can only cover messages that existed when
-//! the database server changed. The first survey on a new server therefore stores the log's end as `missing_until`. Below
-//! that, the subscriber rewinds. Beyond it, the jump is recorded as a skip.
+//! **A position never jumps without a record.** If the broker is ahead of a mark, the database may have lost commits.
+//! The first survey on a new server therefore stores the log's end as `missing_until`, and below that, the subscriber
+//! rewinds. Beyond it, the cause may be an operator, a former primary or a deletion that the subscriber could not see.
+//! They look alike, so each is recorded as a possible gap.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,6 +25,8 @@ pub(super) struct Facts<'a> {
     pub(super) coverage: &'a Coverage,
     /// If the broker drops acknowledged messages, it also moves the subscription by itself.
     pub(super) keeps_messages: bool,
+    /// A release that stores messages without their positions has recently had the subscription.
+    pub(super) is_upgrading: bool,
 }
 
 #[derive(Debug, Default)]
@@ -59,7 +61,7 @@ pub(super) fn judge(facts: &Facts<'_>, marks: &Marks) -> Option<Verdict> {
             continue;
         }
         let mut partition = match stored {
-            Some(mark) => Partition::new(Mark { subscription: facts.names.own.clone(), ..mark.clone() }, marks),
+            Some(mark) => Partition::new(Mark { subscription: facts.names.own.clone(), ..mark.clone() }, marks, facts),
             None => match Partition::first_seen(facts, marks, &known, name, span) {
                 Some(partition) => partition,
                 None => continue,
@@ -90,8 +92,7 @@ pub(super) fn judge(facts: &Facts<'_>, marks: &Marks) -> Option<Verdict> {
                 verdict.revision.marks.push(Mark { subscription: former.subscription.clone(), ..mark.clone() });
             }
         }
-        let is_recorded = |jump: &Jump| facts.keeps_messages || jump.kind != JumpKind::Skip;
-        verdict.revision.jumps.extend(jumps.into_iter().filter(is_recorded));
+        verdict.revision.jumps.extend(jumps);
         verdict.revision.marks.extend(Some(mark).filter(|mark| Some(mark) != stored));
     }
     Some(verdict)
@@ -106,11 +107,13 @@ struct Partition<'a> {
     mark: Mark,
     jumps: Vec<Jump>,
     table: &'a Marks,
+    /// Whether the subscription moves without the mark in normal operation.
+    moves_alone: bool,
 }
 
 impl<'a> Partition<'a> {
-    const fn new(mark: Mark, table: &'a Marks) -> Self {
-        Self { mark, jumps: Vec::new(), table }
+    const fn new(mark: Mark, table: &'a Marks, facts: &Facts<'_>) -> Self {
+        Self { mark, jumps: Vec::new(), table, moves_alone: !facts.keeps_messages || facts.is_upgrading }
     }
 
     /// Starts a partition that has no mark. Returns `None` while the subscription's place in it is unknown.
@@ -136,7 +139,7 @@ impl<'a> Partition<'a> {
             server: table.server.clone(),
             missing_until: None,
         };
-        let mut partition = Self::new(mark, table);
+        let mut partition = Self::new(mark, table, facts);
         if !siblings.is_empty() {
             // It was added to the subscription, so all its messages are due, and a restore can have lost its mark.
             if siblings.values().all(|sibling| sibling.server != table.server) {
@@ -148,15 +151,13 @@ impl<'a> Partition<'a> {
                 partition.mark.stored_until = Position::new(0);
                 partition.jump(start, JumpKind::PossibleGap);
             }
-        } else if matches!(cursor, Cursor::Missing(_)) {
+        } else if matches!(cursor, Cursor::Missing(_)) || facts.is_upgrading {
             partition.mark.stored_until = next;
         } else {
             let expired = facts.coverage.deletions.iter().filter(|each| each.partition == name && each.from.is_none());
             partition.mark.stored_until = expired.map(|deletion| deletion.until).fold(start, Position::max);
             // Either another client has read up to here, or the database has lost the whole subscription.
-            let was_replaced =
-                table.rows.iter().any(|mark| mark.server != table.server || mark.missing_until.is_some());
-            partition.jump(next, if was_replaced { JumpKind::PossibleGap } else { JumpKind::Skip });
+            partition.jump(next, JumpKind::PossibleGap);
         }
         Some(partition)
     }
@@ -207,7 +208,7 @@ impl<'a> Partition<'a> {
 
     fn delete(&mut self, deletion: &Deletion) {
         let Some(unread) = deletion.first_lost(Some(self.mark.stored_until)) else { return };
-        self.jump(unread, if self.may_lack_messages() { JumpKind::PossibleGap } else { JumpKind::Skip });
+        self.catch_up(unread);
         self.jump(deletion.until, if deletion.is_certain { JumpKind::Gap } else { JumpKind::PossibleGap });
     }
 
@@ -216,9 +217,18 @@ impl<'a> Partition<'a> {
         if span.from > self.mark.stored_until && self.may_lack_messages() {
             return false;
         }
-        self.jump(span.from, JumpKind::Skip);
+        self.catch_up(span.from);
         self.mark.stored_until = self.mark.stored_until.max(span.until);
         true
+    }
+
+    /// Moves the mark to where the broker has the subscription.
+    fn catch_up(&mut self, position: Position) {
+        if self.moves_alone && !self.may_lack_messages() {
+            self.mark.stored_until = self.mark.stored_until.max(position);
+        } else {
+            self.jump(position, JumpKind::PossibleGap);
+        }
     }
 
     fn may_lack_messages(&self) -> bool {
