@@ -62,6 +62,10 @@ impl<S: Subscriber> Subscriber for Mapped<S> {
         self.inner.release().await
     }
 
+    async fn withdraw(&mut self) -> bool {
+        self.inner.withdraw().await
+    }
+
     fn keep_originals(&mut self) {
         self.inner.keep_originals();
     }

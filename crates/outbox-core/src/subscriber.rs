@@ -268,6 +268,13 @@ pub trait Subscriber: fmt::Debug + Send + 'static {
         false
     }
 
+    /// Leaves the subscription until the next [`receive`](Self::receive), if this subscriber holds a part of it that
+    /// others cannot take. Returns whether it did, which also discards the last batch unless it was acknowledged.
+    #[doc(hidden)]
+    async fn withdraw(&mut self) -> bool {
+        false
+    }
+
     /// Returns how this subscriber decodes messages. With `None`, the default, only a consumer's mapping can read its
     /// undecodable messages.
     fn decoding(&self) -> Option<Decoding> {
@@ -348,6 +355,10 @@ impl<S: Subscriber + ?Sized> Subscriber for Box<S> {
 
     async fn release(&mut self) -> bool {
         S::release(self).await
+    }
+
+    async fn withdraw(&mut self) -> bool {
+        S::withdraw(self).await
     }
 
     fn decoding(&self) -> Option<Decoding> {

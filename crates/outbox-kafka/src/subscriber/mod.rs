@@ -129,6 +129,12 @@ impl Subscriber for KafkaSubscriber {
         self.leave().await;
     }
 
+    async fn withdraw(&mut self) -> bool {
+        let is_member = self.member.is_some();
+        self.leave().await;
+        is_member
+    }
+
     fn coverage(&self) -> Coverage {
         self.member.as_ref().map(Member::coverage).unwrap_or_default()
     }

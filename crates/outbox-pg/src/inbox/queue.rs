@@ -180,6 +180,16 @@ impl LocalQueue {
         ended.map(|()| is_complete).map_err(failed)
     }
 
+    /// Runs the statement of [`store`](Self::store) without messages, to find out whether this connection can store.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn probe(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
+        let stored = self.insert(conn, &[], Intent::Received(None)).await;
+        stored.map(drop).map_err(|error| store_error("storing received events", error))
+    }
+
     /// Returns the record of the broker's positions.
     #[doc(hidden)]
     #[must_use]
@@ -465,14 +475,15 @@ impl LocalQueue {
             Intent::Received(advance) => advance,
             Intent::Redriven => None,
         };
+        let only_advances = advance.is_some() && rows.is_empty();
         let sql = match advance {
-            Some(_) if rows.is_empty() => &self.pass,
+            Some(_) if only_advances => &self.pass,
             Some(_) => &self.store_and_advance,
             None => &self.store,
         };
         let text = |name: &str| -> Vec<Option<&str>> { rows.iter().map(|row| row.fields[name].as_str()).collect() };
         let mut query = sqlx::query(AssertSqlSafe(Arc::clone(sql))).persistent(is_named).bind(self.schema.as_str());
-        if !rows.is_empty() {
+        if !only_advances {
             query = query
                 .bind(rows.iter().map(|row| row.event_id).collect::<Vec<_>>())
                 .bind(text("aggregate_type"))

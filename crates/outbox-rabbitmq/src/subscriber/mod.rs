@@ -134,6 +134,10 @@ impl Subscriber for RabbitMqSubscriber {
         is_consuming
     }
 
+    async fn withdraw(&mut self) -> bool {
+        self.release().await
+    }
+
     fn keep_originals(&mut self) {
         self.keeps_originals = true;
     }

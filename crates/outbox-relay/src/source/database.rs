@@ -62,5 +62,8 @@ pub(super) trait Database: std::fmt::Debug + Send {
     /// each span continues its mark in the same log.
     async fn insert(&mut self, batch: &Batch, coverage: &Coverage, misfits: &Misfits) -> Result<Option<u64>, String>;
 
+    /// Fails if this replica could not store any batch now.
+    async fn probe(&mut self) -> Result<(), String>;
+
     async fn close_if_idle(&mut self);
 }

@@ -24,6 +24,9 @@ const FULL_INTERVAL: Duration = Duration::from_millis(250);
 /// A queue that has had no room for this long is reported as a problem. Shorter waits are ordinary backpressure.
 const FULL_TOO_LONG: Duration = Duration::from_secs(30);
 
+/// A replica that cannot store for this long leaves its share of the subscription to the others.
+const OUTAGE_TOO_LONG: Duration = Duration::from_secs(30);
+
 /// How long shutdown waits for a receive call, which takes a second if there is no message. The broker would otherwise
 /// give messages to the abandoned request, and withhold them from the other replicas until a timeout.
 const RECEIVE_GRACE: Duration = Duration::from_secs(2);
@@ -40,6 +43,10 @@ pub(super) struct Intake {
     room: u64,
     /// The subscriber has given back its prefetched messages while the queue was full.
     has_released: bool,
+    /// When the first database call began that has failed since the last success.
+    failing_since: Option<Instant>,
+    /// The subscriber has left the subscription, and stays away until this replica can store.
+    has_withdrawn: bool,
     store: Box<dyn Database>,
     tracker: Tracker,
     schedule: Schedule,
@@ -62,6 +69,8 @@ impl Intake {
             room: 0,
             store,
             has_released: false,
+            failing_since: None,
+            has_withdrawn: false,
             tracker: Tracker::new(names),
             schedule: Schedule::default(),
             health,
@@ -114,11 +123,16 @@ impl Intake {
         if let Some(conflict) = self.health.conflict() {
             return Err(conflict);
         }
+        if self.has_withdrawn {
+            self.store.probe().await?;
+            self.has_withdrawn = false;
+        }
+
         let started = Instant::now();
         self.survey().await?;
         while self.room == 0 {
             let limit = self.max_backlog;
-            self.room = limit - self.store.count(limit).await?;
+            self.room = limit - self.count().await?;
             // Count less often by waiting for more than a few free places, unless they are all there is.
             if self.room < BATCH.min(limit.div_ceil(2)) {
                 sleep(FULL_INTERVAL).await;
@@ -137,6 +151,46 @@ impl Intake {
         }
         self.store.close_if_idle().await;
         Ok(usize::try_from(self.room.min(BATCH)).unwrap_or(1))
+    }
+
+    async fn count(&mut self) -> Result<u64, String> {
+        let started = Instant::now();
+        let counted = self.store.count(self.max_backlog).await;
+        match counted {
+            Ok(_) => self.failing_since = None,
+            Err(_) => self.on_database_failure(started).await,
+        }
+        counted
+    }
+
+    /// Records that a call which began at `started` has failed, and leaves the subscription if the outage lasts.
+    async fn on_database_failure(&mut self, started: Instant) {
+        if self.failing_since.get_or_insert(started).elapsed() < OUTAGE_TOO_LONG {
+            return;
+        }
+        self.failing_since = None;
+
+        // If only this batch fails, it would fail elsewhere too, and each return counts against its delivery limit.
+        if self.store.probe().await.is_err() && self.subscriber.withdraw().await {
+            self.has_withdrawn = true;
+            self.health.on_withdrawal();
+        }
+    }
+
+    /// Waits until a failed call for the current batch may be repeated. Fails if the batch was given back instead.
+    async fn back_off(&mut self, started: Instant, failures: &mut u32, problem: String) -> Result<(), String> {
+        // The first failure is usually a connection that was closed while idle.
+        if *failures > 0 {
+            self.health.report(Some(problem.clone()));
+        }
+        *failures += 1;
+
+        self.on_database_failure(started).await;
+        if self.has_withdrawn {
+            return Err(problem);
+        }
+        sleep(RETRY_BACKOFF.jittered(*failures, fastrand::f64())).await;
+        Ok(())
     }
 
     /// If that is due, reads the subscription's state and compares it with the stored positions. This finds lost and
@@ -184,8 +238,8 @@ impl Intake {
         self.subscriber.rewind(positions).await.map_err(|error| format!("broker: {error}"))
     }
 
-    /// Stores a batch, however long that takes, and then acknowledges it. Receiving anything else first could store an
-    /// aggregate's later events before these.
+    /// Stores a batch and then acknowledges it. It is retried until it is stored or given back, because receiving anything
+    /// else first could store an aggregate's later events before these.
     async fn accept(&mut self, batch: Vec<Delivery>) -> Result<(), String> {
         let received = batch.len() as u64;
         let coverage = self.subscriber.coverage();
@@ -194,17 +248,22 @@ impl Intake {
         let mut recorded = Vec::new();
         if batch.iter().any(|delivery| self.gate.needs_record(delivery)) {
             recorded = loop {
+                let started = Instant::now();
                 match self.store.recorded(&self.gate).await {
                     Ok(types) => break types,
-                    Err(problem) => back_off(&self.health, &mut failures, problem).await,
+                    Err(problem) => self.back_off(started, &mut failures, problem).await?,
                 }
             };
         }
         let batch = Batch::new(batch.into_iter().filter_map(|delivery| self.admit(delivery, &recorded)).collect());
         let admitted = batch.len();
-        let Some(stored) = self.store(&batch, &coverage).await? else { return Ok(()) };
+
+        let stored = self.store(&batch, &coverage).await;
+        self.failing_since = None;
+        let Some(stored) = stored? else { return Ok(()) };
+
         if received > 0 {
-            self.schedule.on_received();
+            self.schedule.on_received(&coverage.spans, Instant::now());
         }
         self.room = self.room.saturating_sub(admitted);
         let counts = Counts { received, duplicates: admitted - stored, skipped: received - admitted };
@@ -223,6 +282,7 @@ impl Intake {
         let mut was_refused = false;
         let mut failures = 0;
         loop {
+            let started = Instant::now();
             let needs_checkpoint = self.tracker.on_batch(coverage) || was_refused;
             let next = if needs_checkpoint { self.checkpoint().await } else { Ok(Next::Continue) };
             let inserted = match next {
@@ -238,7 +298,7 @@ impl Intake {
                     return Ok(Some(count));
                 }
                 Ok(None) => was_refused = true,
-                Err(problem) => back_off(&self.health, &mut failures, problem).await,
+                Err(problem) => self.back_off(started, &mut failures, problem).await?,
             }
         }
     }
@@ -282,13 +342,4 @@ async fn with_grace<T>(stop: &CancellationToken, grace: Duration, call: impl Fut
         output = call => Some(output),
         () = async { stop.cancelled().await; sleep(grace).await } => None,
     }
-}
-
-async fn back_off(health: &Subscription, failures: &mut u32, problem: String) {
-    // The first failure is usually a connection that was closed while idle.
-    if *failures > 0 {
-        health.report(Some(problem));
-    }
-    *failures += 1;
-    sleep(RETRY_BACKOFF.jittered(*failures, fastrand::f64())).await;
 }

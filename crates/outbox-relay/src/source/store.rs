@@ -224,6 +224,11 @@ impl Database for Store {
         Ok(stored)
     }
 
+    async fn probe(&mut self) -> Result<(), String> {
+        self.last_used = Instant::now();
+        self.call(async |store, connection| store.queue.probe(connection).await).await
+    }
+
     async fn close_if_idle(&mut self) {
         if let Some(Connected { connection, .. }) = self.connected.take_if(|_| self.last_used.elapsed() > IDLE_TIMEOUT)
         {

@@ -152,6 +152,12 @@ impl Subscription {
         lock(&self.standing).lag = None;
     }
 
+    pub(super) fn on_withdrawal(&self) {
+        let Self { consumer, name: source, .. } = self;
+        tracing::warn!(consumer, source, "cannot store events; leaving the subscription to other replicas meanwhile");
+        self.forget_lag();
+    }
+
     pub(super) fn warn_of_failover(&self) {
         tracing::warn!(consumer = self.consumer, source = self.name, "{FAILOVER_CAN_LOSE}");
     }

@@ -114,6 +114,10 @@ impl Subscriber for Reloading {
         self.inner.release().await
     }
 
+    async fn withdraw(&mut self) -> bool {
+        self.inner.withdraw().await
+    }
+
     fn keep_originals(&mut self) {
         self.keeps_originals = true;
         self.inner.keep_originals();
