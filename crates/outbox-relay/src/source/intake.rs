@@ -13,7 +13,7 @@ use super::admission::{Counts, Gate};
 use super::database::{Batch, Database};
 use super::decoder::Decoded;
 use super::subscription::Subscription;
-use super::tracker::{Names, Next, STALL, Schedule, Tracker};
+use super::tracker::{Names, Next, STALL, Schedule, Stall, Tracker};
 
 const BATCH: u64 = 500;
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
@@ -86,7 +86,12 @@ impl Intake {
         let mut failures = 0;
         while let Some(result) = Box::pin(self.step(stop)).await {
             failures = if result.is_err() { failures + 1 } else { 0 };
-            self.health.report(result.err());
+            // A stalled partition is no reason to slow the others down.
+            let problem = match result {
+                Ok(()) => stop.run_until_cancelled(self.check_stall()).await.and_then(Result::err),
+                Err(problem) => Some(problem),
+            };
+            self.health.report(problem);
             if failures > 0 {
                 stop.run_until_cancelled(sleep(RETRY_BACKOFF.jittered(failures, fastrand::f64()))).await;
             }
@@ -226,7 +231,7 @@ impl Intake {
         };
         self.health.on_checkpoint(&proposal, gaps);
         let next = self.tracker.on_checkpoint(proposal);
-        self.schedule.on_positions(self.tracker.positions());
+        self.schedule.on_positions(self.tracker.positions(), Instant::now());
         if next == Next::Survey {
             self.schedule.survey_soon();
         }
@@ -271,8 +276,7 @@ impl Intake {
             admission.on_stored(counts);
         }
         self.health.count(counts, is_drained);
-        self.subscriber.acknowledge().await.map_err(|error| format!("broker: {error}"))?;
-        self.check_stall().await
+        self.subscriber.acknowledge().await.map_err(|error| format!("broker: {error}"))
     }
 
     /// Returns the number of new events, or `None` if the subscriber has been rewound instead. A span is stored even
@@ -315,14 +319,29 @@ impl Intake {
 
     /// Fails if messages wait although every call succeeds.
     async fn check_stall(&mut self) -> Result<(), String> {
-        if !self.schedule.is_stalled(Instant::now()) {
-            return Ok(());
+        let Some(stall) = self.schedule.stall(Instant::now()) else { return Ok(()) };
+
+        if self.schedule.take_doubt(Instant::now()) {
+            let is_explained = match &stall {
+                // Without positions, only the inbox shows that another replica receives.
+                Stall::Subscription => self.schedule.is_blind() && self.store.has_received(STALL).await?,
+                // A consumer whose handlers are behind may take that long to reach a partition again.
+                Stall::Partition(_) => self.store.count(self.max_backlog).await? > self.max_backlog / 2,
+            };
+            if is_explained {
+                self.schedule.on_received(&[], Instant::now());
+                return Ok(());
+            }
         }
-        if self.schedule.is_blind() && self.store.has_received(STALL).await? {
-            self.schedule.on_received();
-            return Ok(());
-        }
-        Err(format!("messages wait at the broker, but none has been received for {} minutes", STALL.as_secs() / 60))
+
+        let place = match stall {
+            Stall::Subscription => String::new(),
+            Stall::Partition(name) => format!(" from partition {name}"),
+        };
+        Err(format!(
+            "messages wait at the broker, but none has been received{place} for {} minutes",
+            STALL.as_secs() / 60
+        ))
     }
 
     fn admit(&self, mut delivery: Delivery, recorded: &[HandledType]) -> Option<Decoded> {

@@ -14,7 +14,7 @@ use outbox_pg::inbox::{Jump, Marks, Revision};
 
 pub(super) use self::lineage::Names;
 use self::rule::{Facts, Verdict};
-pub(super) use self::schedule::{STALL, Schedule};
+pub(super) use self::schedule::{STALL, Schedule, Stall};
 
 /// What the intake does after a checkpoint.
 #[derive(Debug, PartialEq, Eq)]
@@ -88,9 +88,10 @@ impl Tracker {
         &self.logs
     }
 
-    /// Returns the subscription's positions, which change whenever any replica receives.
-    pub(super) fn positions(&self) -> Vec<Position> {
-        lineage::marks(&self.names, &self.marks, &self.logs).values().map(|mark| mark.stored_until).collect()
+    /// Returns the position of each partition, which changes whenever any replica receives from it.
+    pub(super) fn positions(&self) -> BTreeMap<String, Position> {
+        let marks = lineage::marks(&self.names, &self.marks, &self.logs);
+        marks.values().map(|mark| (mark.partition.clone(), mark.stored_until)).collect()
     }
 
     /// Returns what the next receive call does about a missing subscription. Positions are valid for one call.

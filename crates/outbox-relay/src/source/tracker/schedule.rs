@@ -1,8 +1,9 @@
 //! Times surveys and checkpoints, and notices a subscription that stands still. No I/O.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outbox_core::{Cursor, Log, Position, Progress};
+use outbox_core::{Cursor, Log, Position, Progress, Span};
 use tokio::time::Instant;
 
 /// How often the subscription's state is read, and compared with the database.
@@ -21,9 +22,26 @@ pub(in crate::source) struct Schedule {
     lag: Option<u64>,
     is_standby: bool,
     activity: Activity,
-    positions: Vec<Position>,
-    /// Since when messages have waited, with no sign that any replica receives.
-    waiting_since: Option<Instant>,
+    positions: BTreeMap<String, Position>,
+    /// The partitions in which messages wait, with no sign that any replica receives them.
+    waiting: BTreeMap<String, Waiting>,
+    /// The last sign that a replica receives from any partition.
+    received_at: Option<Instant>,
+    doubted_at: Option<Instant>,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Waiting {
+    since: Instant,
+    cursor: Cursor,
+}
+
+/// Where messages have waited for [`STALL`].
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::source) enum Stall {
+    Subscription,
+    /// Other partitions are being received.
+    Partition(String),
 }
 
 /// What has happened since the last survey.
@@ -56,9 +74,8 @@ impl Schedule {
         let was_standby = std::mem::replace(&mut self.is_standby, progress.is_some_and(|progress| progress.is_standby));
         self.lag = progress.and_then(|progress| progress.lag);
         let Some(progress) = progress else { return false };
-        let is_behind = |log: &Log| matches!(log.cursor, Cursor::At(next) if next < log.end);
-        let has_messages = self.lag.map_or_else(|| progress.logs.iter().any(is_behind), |lag| lag > 0);
-        self.waiting_since = has_messages.then(|| self.waiting_since.unwrap_or(now));
+        self.note_waiting(&progress.logs, now);
+
         // A standby is surveyed too often to involve the database each time.
         let is_due = !(was_standby && self.is_standby) || self.checked_at.is_none_or(|at| now - at >= INTERVAL);
         if is_due {
@@ -77,30 +94,80 @@ impl Schedule {
         messages == 0 && !(self.is_standby && self.has_lag())
     }
 
-    pub(in crate::source) fn on_positions(&mut self, positions: Vec<Position>) {
-        if positions != self.positions {
-            self.positions = positions;
-            self.on_received();
+    pub(in crate::source) fn on_positions(&mut self, positions: BTreeMap<String, Position>, now: Instant) {
+        for (partition, position) in &positions {
+            if self.positions.get(partition) != Some(position) {
+                self.on_moved(partition, now);
+            }
+        }
+        self.positions = positions;
+    }
+
+    /// Records that messages were stored from these spans, or without any, from somewhere in the subscription.
+    pub(in crate::source) fn on_received(&mut self, spans: &[Span], now: Instant) {
+        if spans.is_empty() {
+            self.waiting.clear();
+            self.received_at = Some(now);
+        }
+        for span in spans {
+            self.on_moved(&span.partition, now);
         }
     }
 
-    /// Records that this replica or another has stored messages.
-    pub(in crate::source) const fn on_received(&mut self) {
-        self.waiting_since = None;
+    pub(in crate::source) fn stall(&self, now: Instant) -> Option<Stall> {
+        let (partition, _) = self.waiting.iter().find(|(_, waiting)| now - waiting.since >= STALL)?;
+        let others_move = self.received_at.is_some_and(|at| now - at < STALL);
+        Some(if others_move { Stall::Partition(partition.clone()) } else { Stall::Subscription })
     }
 
-    pub(in crate::source) fn is_stalled(&self, now: Instant) -> bool {
-        self.waiting_since.is_some_and(|since| now - since >= STALL)
+    /// Whether it is time to ask the database again if a stall has a harmless cause.
+    pub(in crate::source) fn take_doubt(&mut self, now: Instant) -> bool {
+        let is_due = self.doubted_at.is_none_or(|at| now - at >= INTERVAL);
+        if is_due {
+            self.doubted_at = Some(now);
+        }
+        is_due
     }
 
     /// Whether another replica could be receiving without a position that shows it.
-    pub(in crate::source) const fn is_blind(&self) -> bool {
+    pub(in crate::source) fn is_blind(&self) -> bool {
         self.positions.is_empty()
+    }
+
+    fn note_waiting(&mut self, logs: &[Log], now: Instant) {
+        let earlier = std::mem::take(&mut self.waiting);
+        if !self.has_lag() {
+            return;
+        }
+
+        // With one partition, the lag says more than the cursor, which a filter or a deletion can leave behind.
+        let partitions = match logs {
+            [] => vec![("", Cursor::Unknown)],
+            [log] => vec![(log.partition.as_str(), log.cursor)],
+            _ => logs.iter().filter(|log| is_behind(log)).map(|log| (log.partition.as_str(), log.cursor)).collect(),
+        };
+        for (partition, cursor) in partitions {
+            let since = match earlier.get(partition) {
+                Some(waiting) if waiting.cursor == cursor => waiting.since,
+                _ => now,
+            };
+            self.waiting.insert(partition.to_owned(), Waiting { since, cursor });
+        }
+    }
+
+    fn on_moved(&mut self, partition: &str, now: Instant) {
+        // The empty name stands for the whole subscription.
+        self.waiting.retain(|name, _| !name.is_empty() && name != partition);
+        self.received_at = Some(now);
     }
 
     fn has_lag(&self) -> bool {
         self.lag.is_some_and(|lag| lag > 0)
     }
+}
+
+fn is_behind(log: &Log) -> bool {
+    matches!(log.cursor, Cursor::At(next) if next.max(log.start) < log.end)
 }
 
 #[cfg(test)]
@@ -130,17 +197,60 @@ mod tests {
     fn waiting_messages_are_a_stall_until_any_replica_receives_or_they_are_gone() {
         let start = Instant::now();
         let endings: [fn(&mut Schedule); 3] = [
-            Schedule::on_received,
-            |schedule| schedule.on_positions(vec![Position::new(4)]),
+            |schedule| schedule.on_received(&[], Instant::now()),
+            |schedule| schedule.on_positions([(String::new(), Position::new(4))].into(), Instant::now()),
             |schedule| assert!(schedule.on_survey(Some(&standby(0)), Instant::now() + STALL)),
         ];
         for end in endings {
             let mut schedule = Schedule::default();
             schedule.on_survey(Some(&standby(3)), start);
             schedule.on_survey(None, start + INTERVAL);
-            assert!(!schedule.is_stalled(start + STALL / 2) && schedule.is_stalled(start + STALL));
+            assert_eq!(schedule.stall(start + STALL / 2), None);
+            assert_eq!(schedule.stall(start + STALL), Some(Stall::Subscription));
             end(&mut schedule);
-            assert!(!schedule.is_stalled(start + STALL));
+            assert_eq!(schedule.stall(start + STALL), None);
+        }
+    }
+
+    /// Returns a survey of partitions that end at position 100.
+    fn survey(lag: Option<u64>, cursors: &[u64]) -> Progress {
+        let mut progress = Progress::default();
+        progress.lag = lag;
+        for (index, next) in cursors.iter().enumerate() {
+            progress.logs.push(Log {
+                partition: index.to_string(),
+                identity: None,
+                start: Position::new(0),
+                end: Position::new(100),
+                cursor: Cursor::At(Position::new(*next)),
+            });
+        }
+        progress
+    }
+
+    #[test]
+    fn partition_that_stands_still_is_a_stall_while_the_others_move() {
+        let start = Instant::now();
+        let mut schedule = Schedule::default();
+        schedule.on_survey(Some(&survey(Some(9), &[100, 10, 10, 10])), start);
+
+        // This replica receives from partition 1, and only the broker shows that another receives from partition 2.
+        let now = start + STALL;
+        schedule.on_received(&[Span::new("1", Position::new(10), Position::new(11))], now);
+        schedule.on_survey(Some(&survey(Some(9), &[100, 10, 11, 10])), now);
+        assert_eq!(schedule.stall(now), Some(Stall::Partition("3".to_owned())));
+
+        schedule.on_positions([("3".to_owned(), Position::new(11))].into(), now);
+        assert_eq!(schedule.stall(now), None);
+    }
+
+    #[test]
+    fn cursor_before_a_deleted_last_message_is_no_stall() {
+        let start = Instant::now();
+        for lag in [None, Some(0)] {
+            let mut schedule = Schedule::default();
+            schedule.on_survey(Some(&survey(lag, &[99])), start);
+            assert_eq!(schedule.stall(start + STALL), None);
         }
     }
 }
