@@ -59,6 +59,8 @@ struct Run {
     partitions: usize,
     log: usize,
     has_deleted: bool,
+    /// The database has lost commits that no rewind can find.
+    has_lost_positions: bool,
     messages: Vec<Message>,
 }
 
@@ -73,6 +75,7 @@ impl Run {
             partitions: 1,
             log: 0,
             has_deleted: false,
+            has_lost_positions: false,
             messages: Vec::new(),
         }
     }
@@ -81,15 +84,15 @@ impl Run {
         self.network.0.lock().unwrap()
     }
 
-    fn replica(&self, is_stuck: bool) -> Replica {
+    fn replica(&self, replica: usize, is_stuck: bool) -> Replica {
         let name = format!("group `test` of topic `{}` at {}", self.partitions, self.address);
         let inner = self.broker.subscriber(self.starts_from_now);
         let health = Arc::new(Subscription::new("test", None));
         let intake = Intake::new(
-            Box::new(RemoteSubscriber { network: self.network.clone(), inner, is_stuck }),
+            Box::new(RemoteSubscriber { network: self.network.clone(), replica, inner, is_stuck, is_rewound: false }),
             Arc::new(Gate { decoder: Decoder::new(None, None, None), admission: None }),
             fastrand::u64(1..6),
-            Box::new(SimulatedDatabase { network: self.network.clone(), subscription: name.clone() }),
+            Box::new(SimulatedDatabase { network: self.network.clone(), replica, subscription: name.clone() }),
             Names { own: name, configured: Vec::new() },
             Arc::clone(&health),
         );
@@ -132,7 +135,23 @@ impl Run {
 
     fn inject(&mut self, fault: Fault, replicas: &mut [Replica; 2]) {
         match fault {
-            Fault::Crash => replicas[fastrand::usize(..2)] = self.replica(false),
+            Fault::Crash => {
+                let replica = fastrand::usize(..2);
+                self.world().holder.take_if(|holder| *holder == replica);
+                replicas[replica] = self.replica(replica, false);
+            }
+            Fault::RestoreEmpty => {
+                self.has_lost_positions = true;
+                self.world().restore_empty();
+            }
+            Fault::TwoPrimaries => {
+                self.has_lost_positions = true;
+                let mut world = self.world();
+                if world.former.take().is_none() {
+                    world.split(fastrand::usize(..2));
+                }
+            }
+            Fault::LockOut => self.world().locked_out = Some(0),
             Fault::Failover => self.world().fail_over(6),
             Fault::Restore => self.world().fail_over(usize::MAX),
             Fault::FullQueue => self.world().is_full ^= true,
@@ -184,9 +203,7 @@ impl Run {
         let place = |message: &Message| tables.events.iter().position(|id| *id == message.id);
         let mut last_places = BTreeMap::new();
         for message in &self.messages {
-            let excuses =
-                |record: &Record| message.lies_in(record) && (record.jump.kind != JumpKind::Skip || message.is_skipped);
-            if tables.records.iter().any(excuses) {
+            if tables.records.iter().any(|record| message.lies_in(record)) {
                 continue;
             }
             let place = place(message).ok_or_else(|| format!("lost {message:?}"))?;
@@ -200,8 +217,9 @@ impl Run {
                 JumpKind::Gap => {
                     self.has_deleted && within.any(|each| place(each).is_none_or(|at| at >= record.stored))
                 }
-                JumpKind::PossibleGap => self.has_deleted || self.log > 0,
-                JumpKind::Skip => within.any(|message| message.is_skipped),
+                JumpKind::PossibleGap => {
+                    self.has_deleted || self.log > 0 || self.has_lost_positions || within.any(|each| each.is_skipped)
+                }
             };
             if !is_true {
                 return Err(format!("false {record:?}"));
@@ -223,18 +241,48 @@ enum Fault {
     AddPartition,
     Respell,
     Recreate,
+    /// A restore to before the first position.
+    RestoreEmpty,
+    /// Starts or ends a time in which the replicas write to different servers.
+    TwoPrimaries,
+    /// The first replica loses its login for good.
+    LockOut,
+}
+
+/// Chooses the kinds of faults of one run.
+fn choose_faults(has_handlers: bool) -> Vec<Fault> {
+    use Fault::*;
+
+    let mut faults =
+        vec![Failover, Restore, FullQueue, Forget, Retention, Skip, AddPartition, Respell, Recreate, LockOut];
+    faults.retain(|_| fastrand::bool());
+    faults.push(Crash);
+
+    // Each server would need a queue and handlers of its own for these.
+    match fastrand::u8(..4) {
+        _ if has_handlers => {}
+        0 => faults.push(TwoPrimaries),
+        1 => {
+            // If the broker loses its record of the progress too, the consumer cannot be told from a new one.
+            faults.retain(|fault| !matches!(fault, Forget | Retention | Recreate));
+            faults.push(RestoreEmpty);
+        }
+        _ => {}
+    }
+    faults
 }
 
 async fn simulate(seed: u64) -> Result<(), String> {
-    use Fault::*;
     fastrand::seed(seed);
-    let mut faults = vec![Failover, Restore, FullQueue, Forget, Retention, Skip, AddPartition, Respell, Recreate];
-    faults.retain(|_| fastrand::bool());
-    faults.push(Crash);
-    let mut run = Run::new(fastrand::bool());
     // The engines make a seed several times slower.
-    run.world().has_handlers = seed.is_multiple_of(10);
-    let mut replicas = [run.replica(false), run.replica(false)];
+    let has_handlers = seed.is_multiple_of(10);
+    let faults = choose_faults(has_handlers);
+
+    let mut run = Run::new(fastrand::bool());
+    run.world().has_handlers = has_handlers;
+    run.world().is_exclusive = fastrand::u8(..3) == 0;
+    run.world().hides_deletions = fastrand::u8(..3) == 0;
+    let mut replicas = [run.replica(0, false), run.replica(1, false)];
     elapse(Duration::from_millis(100)).await;
     run.world().back_up();
 
@@ -252,16 +300,19 @@ async fn simulate(seed: u64) -> Result<(), String> {
     }
     run.world().has_faults = false;
     run.world().is_full = false;
-    elapse(Duration::from_secs(30)).await;
+    run.world().former = None;
+    // A replica that is locked out keeps its share for 30 s.
+    let is_locked_out = run.world().locked_out.is_some();
+    elapse(Duration::from_secs(if is_locked_out { 70 } else { 30 })).await;
 
     let explain = |problem: String, run: &Run| {
         format!("seed {seed}: {problem} after {history:?}: {:?}", run.world().tables.records)
     };
     run.judge().and_then(|()| run.judge_handlers()).map_err(|problem| explain(problem, &run))?;
     let last: Vec<EventId> = (0..run.partitions).map(|partition| run.publish(partition)).collect();
-    elapse(Duration::from_secs(2)).await;
+    elapse(Duration::from_secs(if is_locked_out { 40 } else { 2 })).await;
     let has_resumed = last.iter().all(|id| run.world().tables.events.contains(id));
-    if !has_resumed || replicas.iter().any(|replica| replica.health.problem().is_some()) {
+    if !has_resumed || replicas[usize::from(is_locked_out)..].iter().any(|replica| replica.health.problem().is_some()) {
         return Err(explain("receiving did not resume".to_owned(), &run));
     }
     Ok(())
@@ -318,13 +369,41 @@ mod slow {
 #[tokio::test(start_paused = true)]
 async fn subscriber_that_silently_receives_nothing_is_an_error_unless_a_peer_receives() {
     let mut run = Run::new(false);
-    let stuck = run.replica(true);
+    let stuck = run.replica(0, true);
     elapse(2 * STALL).await;
     assert_eq!(stuck.health.problem(), None);
     run.publish(0);
     elapse(2 * STALL).await;
     assert!(stuck.health.problem().unwrap().contains("messages wait at the broker"));
-    let _peer = run.replica(false);
+    let _peer = run.replica(1, false);
     elapse(Duration::from_secs(20)).await;
     assert_eq!(stuck.health.problem(), None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn replica_that_cannot_store_gives_up_its_share_until_it_can() {
+    let mut run = Run::new(false);
+    run.world().is_exclusive = true;
+    let first = run.replica(0, false);
+    elapse(Duration::from_secs(1)).await;
+    let second = run.replica(1, false);
+
+    run.world().locked_out = Some(0);
+    let id = run.publish(0);
+    elapse(Duration::from_secs(25)).await;
+    assert_eq!(run.world().tables.events, []);
+    elapse(Duration::from_secs(10)).await;
+    assert_eq!(run.world().tables.events, [id]);
+
+    drop(second);
+    run.world().holder = None;
+    elapse(Duration::from_secs(60)).await;
+    assert_eq!(run.world().holder, None);
+    assert_eq!(first.health.problem().as_deref(), Some("login refused"));
+
+    run.world().locked_out = None;
+    let next = run.publish(0);
+    elapse(Duration::from_secs(5)).await;
+    assert_eq!(run.world().tables.events, [id, next]);
+    assert_eq!(first.health.problem(), None);
 }

@@ -68,7 +68,8 @@ async fn simulated_database_agrees_with_postgres() {
     let real =
         transcript(&mut Store::new(pool, queue, SubscriptionKey { id: Uuid::nil(), name: NAME.to_owned() })).await;
 
-    let mut simulated = SimulatedDatabase { network: Network(Arc::default()), subscription: NAME.to_owned() };
+    let mut simulated =
+        SimulatedDatabase { network: Network(Arc::default()), replica: 0, subscription: NAME.to_owned() };
     assert_eq!(transcript(&mut simulated).await, real);
     for outcome in ["stored None", "stored Some(2)", "Rewind", "kind: Gap", "PossibleGap"] {
         assert!(real.iter().any(|result| result.contains(outcome)), "no call gave {outcome}");

@@ -52,6 +52,23 @@ pub(super) struct World {
     pub(super) current_log: usize,
     pub(super) is_full: bool,
     pub(super) has_faults: bool,
+    /// A former primary that still accepts one replica's writes, which are lost with it.
+    pub(super) former: Option<FormerPrimary>,
+    /// The replica that can no longer reach the database.
+    pub(super) locked_out: Option<usize>,
+    /// Whether the broker delivers to one replica only, until that one leaves.
+    pub(super) is_exclusive: bool,
+    /// The replica that has the subscription of such a broker.
+    pub(super) holder: Option<usize>,
+    /// Whether subscribers pass deleted messages without noticing.
+    pub(super) hides_deletions: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct FormerPrimary {
+    pub(super) replica: usize,
+    pub(super) server: u32,
+    pub(super) tables: Tables,
 }
 
 impl World {
@@ -67,6 +84,31 @@ impl World {
         self.tables = tables;
         self.queue.restore(queue);
         self.server += 1;
+    }
+
+    /// Moves to a new server, from a backup that is older than the consumer.
+    pub(super) fn restore_empty(&mut self) {
+        self.tables = Tables::default();
+        self.commits.clear();
+        self.back_up();
+        self.server += 1;
+    }
+
+    /// Moves to a new server, while `replica` keeps its connections to the old one.
+    pub(super) fn split(&mut self, replica: usize) {
+        self.former = Some(FormerPrimary { replica, server: self.server, tables: self.tables.clone() });
+        self.fail_over(3);
+    }
+
+    /// Returns the tables that a replica's connections lead to, and the name of their server.
+    fn reached_by(&mut self, replica: usize) -> Result<(&mut Tables, u32), String> {
+        if self.locked_out == Some(replica) {
+            return Err("login refused".to_owned());
+        }
+        Ok(match &mut self.former {
+            Some(former) if former.replica == replica => (&mut former.tables, former.server),
+            _ => (&mut self.tables, self.server),
+        })
     }
 }
 
@@ -123,13 +165,16 @@ impl Network {
 #[derive(Debug)]
 pub(super) struct SimulatedDatabase {
     pub(super) network: Network,
+    pub(super) replica: usize,
     pub(super) subscription: String,
 }
 
 #[async_trait]
 impl Database for SimulatedDatabase {
     async fn count(&mut self, limit: u64) -> Result<u64, String> {
-        Ok(if self.network.0.lock().unwrap().is_full { limit } else { 0 })
+        let mut world = self.network.0.lock().unwrap();
+        world.reached_by(self.replica)?;
+        Ok(if world.is_full { limit } else { 0 })
     }
 
     async fn recorded(&mut self, _: &Gate) -> Result<Vec<HandledType>, String> {
@@ -145,12 +190,14 @@ impl Database for SimulatedDatabase {
     }
 
     async fn checkpoint(&mut self, tracker: &Tracker) -> Result<Option<Checkpoint>, String> {
-        let revise = |World { tables, server, current_log, .. }: &mut World| {
-            let proposal =
-                tracker.propose(Marks { rows: tables.marks.clone(), server: server.to_string(), stores_logs: true });
+        let revise = |world: &mut World| {
+            let current_log = world.current_log;
+            let (tables, server) = world.reached_by(self.replica)?;
+            let marks = Marks { rows: tables.marks.clone(), server: server.to_string(), stores_logs: true };
+            let proposal = tracker.propose(marks, false);
             let revision = proposal.revision();
             for mark in revision.marks {
-                let log = mark.log.as_ref().map_or(*current_log, |log| log.parse().unwrap());
+                let log = mark.log.as_ref().map_or(current_log, |log| log.parse().unwrap());
                 for jump in revision
                     .jumps
                     .iter()
@@ -162,9 +209,9 @@ impl Database for SimulatedDatabase {
                 tables.marks.retain(|old| (&old.subscription, &old.partition) != (&mark.subscription, &mark.partition));
                 tables.marks.push(mark);
             }
-            Some((proposal, Vec::new()))
+            Ok(Some((proposal, Vec::new())))
         };
-        self.network.commit(revise).await
+        self.network.commit(revise).await.flatten()
     }
 
     /// Follows `queue_store.sql` and `positions_advance.sql`.
@@ -177,9 +224,12 @@ impl Database for SimulatedDatabase {
                 && span.from <= mark.stored_until
                 && mark.log.as_ref().zip(log).is_none_or(|(stored, known)| stored == known)
         };
-        let store = |World { tables, queue, has_handlers, .. }: &mut World| {
+        let store = |world: &mut World| {
+            let queue = world.has_handlers.then(|| world.queue.clone());
+            let (tables, _) = world.reached_by(self.replica)?;
             let rows = spans.iter().map(|span| tables.marks.iter().position(|mark| continues(span, mark)));
-            for (row, span) in rows.collect::<Option<Vec<_>>>()?.into_iter().zip(spans) {
+            let Some(rows) = rows.collect::<Option<Vec<_>>>() else { return Ok(None) };
+            for (row, span) in rows.into_iter().zip(spans) {
                 tables.marks[row].stored_until = tables.marks[row].stored_until.max(span.until);
             }
             let before = tables.events.len();
@@ -188,15 +238,20 @@ impl Database for SimulatedDatabase {
                     && !tables.events.contains(&event.event_id)
                 {
                     tables.events.push(event.event_id);
-                    if *has_handlers {
+                    if let Some(queue) = &queue {
                         let copy = NewEvent::new("order", &event.aggregate_id, "placed", Payload::raw_json("1"));
                         queue.insert(&copy.with_event_id(event.event_id));
                     }
                 }
             }
-            Some((tables.events.len() - before) as u64)
+            Ok(Some((tables.events.len() - before) as u64))
         };
-        self.network.commit(store).await
+        self.network.commit(store).await.flatten()
+    }
+
+    async fn probe(&mut self) -> Result<(), String> {
+        self.network.carry().await?;
+        self.network.0.lock().unwrap().reached_by(self.replica).map(drop)
     }
 
     async fn close_if_idle(&mut self) {}
@@ -205,33 +260,64 @@ impl Database for SimulatedDatabase {
 #[derive(Debug)]
 pub(super) struct RemoteSubscriber {
     pub(super) network: Network,
+    pub(super) replica: usize,
     pub(super) inner: Box<dyn Subscriber>,
     /// It receives nothing, and reports no error.
     pub(super) is_stuck: bool,
+    /// It was told where to continue, so it notices a deletion there.
+    pub(super) is_rewound: bool,
+}
+
+impl RemoteSubscriber {
+    /// Takes the subscription if it is free, and returns whether this replica may receive.
+    fn claim(&self) -> bool {
+        let mut world = self.network.0.lock().unwrap();
+        !world.is_exclusive || *world.holder.get_or_insert(self.replica) == self.replica
+    }
+
+    /// Returns what the subscriber can tell of a coverage.
+    fn observed(&self, mut coverage: Coverage) -> Coverage {
+        if self.network.0.lock().unwrap().hides_deletions && !self.is_rewound {
+            for deletion in std::mem::take(&mut coverage.deletions) {
+                let spans = coverage.spans.iter_mut().filter(|span| span.partition == deletion.partition);
+                spans.for_each(|span| span.from = deletion.until);
+            }
+        }
+        coverage
+    }
 }
 
 #[async_trait]
 impl Subscriber for RemoteSubscriber {
     async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
-        self.network.request(self.inner.receive(if self.is_stuck { 0 } else { max })).await
+        let max = if self.claim() && !self.is_stuck { max } else { 0 };
+        self.network.request(self.inner.receive(max)).await
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
+        self.is_rewound = false;
         self.network.request(self.inner.acknowledge()).await
     }
 
     async fn close(&mut self) {}
 
+    async fn withdraw(&mut self) -> bool {
+        self.network.0.lock().unwrap().holder.take_if(|holder| *holder == self.replica).is_some()
+    }
+
     fn coverage(&self) -> Coverage {
-        self.inner.coverage()
+        self.observed(self.inner.coverage())
     }
 
     async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), SubscribeError> {
+        self.is_rewound = true;
         self.network.request(self.inner.rewind(positions)).await
     }
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
-        self.network.request(self.inner.progress()).await
+        let mut progress = self.network.request(self.inner.progress()).await?;
+        progress.coverage = self.observed(progress.coverage);
+        Ok(progress)
     }
 
     fn set_start(&mut self, start: Start) {
