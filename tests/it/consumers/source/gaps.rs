@@ -84,7 +84,7 @@ async fn on_redis() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn lag_on_redis_is_shown_and_a_position_that_an_operator_has_moved_is_kept() {
+async fn lag_on_redis_is_shown_and_an_operators_skip_is_kept_as_a_possible_gap() {
     let (subscription, db) = (Subscription::provision("redis").await, Database::shared("lag"));
     let config = printing(&db, &subscription);
     // Nothing listens on port 1, so the local queue stays full.
@@ -96,15 +96,19 @@ async fn lag_on_redis_is_shown_and_a_position_that_an_operator_has_moved_is_kept
     assert!(relay.scrape().await.contains(r#"outbox_consumer_lag_messages{route="billing"} 5"#));
     assert_eq!(relay.stop().await, Some(0));
 
-    assert!(!call(&config, &["audit", "list"], 0).contains("skip-messages"), "a new group has skipped nothing");
+    assert!(!call(&config, &["audit", "list"], 0).contains("possible-gap"), "a new group has skipped nothing");
     let skip = ["XGROUP", "SETID", &subscription.name, "example", "$"];
     outbox_fixtures::redis::command::<()>(&subscription.url, &skip).await;
     publish(&subscription, &orders(7..8)).await;
     let _relay = config.start_with(&[]).await;
     wait_for_status(&config, "0 at the broker").await;
     wait_for(&db, RECEIVED, "3").await;
-    assert!(call(&config, &["audit", "list"], 0).contains("skip-messages"));
-    assert_eq!(db.psql("SELECT count(gap_from) FROM consumer_billing.positions"), "0");
+    assert!(wait_for_status(&config, "possible_gap").await.contains("the consumer may have missed messages"));
+
+    // Release 0.1.6 recorded such a move under this name.
+    db.psql("INSERT INTO consumer_billing.audit (action, filter, affected) VALUES ('skip-messages', '{}', 0)");
+    let audit = call(&config, &["audit", "list"], 0);
+    assert!(audit.contains("possible-gap") && audit.contains("skip-messages"), "{audit}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -10,6 +10,7 @@ mod mappings;
 mod one_file;
 mod recreated;
 mod released;
+mod replicas;
 mod schemas;
 
 use outbox_core::{Envelope, NewEvent, Payload};

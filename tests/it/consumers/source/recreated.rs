@@ -10,7 +10,7 @@ use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
-const JUMPS: &str = "SELECT string_agg(DISTINCT action, ' ') FROM consumer_billing.audit WHERE action ~ 'gap$|skip'";
+const JUMPS: &str = "SELECT string_agg(DISTINCT action, ' ') FROM consumer_billing.audit WHERE action ~ 'gap$'";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {

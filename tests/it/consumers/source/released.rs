@@ -8,6 +8,7 @@ use outbox_testkit::history::History;
 use outbox_testkit::subscriber_suite::Subscription as _;
 use uuid::Uuid;
 
+use super::replicas::JUMPS;
 use super::{call, event, placed, publish, unmigrated_source, wait_for};
 use crate::fixtures::database::Database;
 use crate::fixtures::destination::{Destination as _, Restartable as _, WebhookEndpoint};
@@ -106,6 +107,7 @@ async fn released_nats_source_keeps_its_order_and_inbox_through_an_upgrade_and_a
     call(&current, &["dead-letters", "redrive", "--all"], 0);
     wait_for(&db, QUEUED, "0").await;
     assert_eq!(db.number(DEAD).await, 0);
+    assert_eq!(db.psql(JUMPS), "", "an upgrade is no gap");
 
     // A rollback keeps the schema. The release continues with the backlog and the inbox of the current version.
     handler.kill_server().await;

@@ -1,0 +1,214 @@
+//! Several replicas on one subscription: ordinary operation raises no gap, and a broken replica holds nothing back.
+
+use std::time::Duration;
+
+use outbox_core::Delivery;
+use outbox_fixtures::subscription::{Connected, Subscription};
+use outbox_testkit::proxy::{FaultProxy, Mode};
+use outbox_testkit::subscriber_suite::Subscription as _;
+
+use super::{call, event, placed, publish, source, subscriber_url, wait_for};
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{pass, until};
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+const RECEIVED: &str = "SELECT count(*) FROM inbox.processed_events";
+pub(super) const JUMPS: &str =
+    "SELECT string_agg(action || ' ' || filter, ', ') FROM consumer_billing.audit WHERE action ~ 'gap$'";
+
+/// Longer than the interval at which a replica compares its positions with the broker's.
+const SURVEY: Duration = Duration::from_secs(11);
+
+struct Service {
+    subscription: Subscription,
+    db: Database,
+    config: RelayConfig,
+    url: String,
+    sent: u32,
+}
+
+impl Service {
+    /// `options` extend the source's URL. `NAME` stands for the stream.
+    async fn new(broker: &str, options: &str) -> Self {
+        let subscription = Subscription::provision(broker).await;
+        let db = Database::shared("replicas");
+        let url = subscriber_url(&subscription) + &options.replace("NAME", &subscription.name);
+        let config = source(&db, &subscription).with("source.url", &url).with("route.0.stdout", "{}");
+        Self { subscription, db, config, url, sent: 0 }
+    }
+
+    async fn start(&self) -> Relay {
+        start(&self.config).await
+    }
+
+    /// Publishes an event for each of `count` aggregates, between events that a filter excludes.
+    async fn send(&mut self, count: u32) {
+        for aggregate in 0..count {
+            publish(&self.subscription, &[placed(aggregate, 1)]).await;
+            if self.url.contains("filter_subject") {
+                publish(&self.subscription, &[event(aggregate, "other", "1")]).await;
+            }
+            pass(Duration::from_millis(10)).await;
+        }
+        self.sent += count;
+    }
+
+    async fn expect_all(&self) {
+        wait_for(&self.db, RECEIVED, &self.sent.to_string()).await;
+    }
+
+    /// Receives events, and lets the broker delete them once they are acknowledged.
+    async fn work_and_expire(&mut self) {
+        self.send(20).await;
+        self.expect_all().await;
+
+        let mut observer = outbox_relay::url::subscriber(&self.url).unwrap();
+        until("all are acknowledged", async || observer.progress().await.unwrap().lag == Some(0)).await;
+        assert!(Connected(self.subscription.clone(), self.subscription.publisher()).delete_all().await);
+    }
+}
+
+async fn start(config: &RelayConfig) -> Relay {
+    let relay = config.start_with(&[]).await;
+    until("the replica is ready", async || relay.probe("/readyz").await.0 == 200).await;
+    relay
+}
+
+async fn ordinary_operation_raises_no_gap(broker: &str, options: &str) {
+    let mut service = Service::new(broker, options).await;
+    let mut replicas = vec![service.start().await];
+    service.work_and_expire().await;
+
+    // Scale out, and deploy each replica twice.
+    for _ in 0..2 {
+        replicas.push(service.start().await);
+        service.work_and_expire().await;
+    }
+    for round in 0..6 {
+        service.send(10).await;
+        replicas.push(service.start().await);
+        let (code, ()) = tokio::join!(replicas.remove(0).stop(), service.send(10));
+        assert_eq!(code, Some(0));
+        service.work_and_expire().await;
+        if round == 2 {
+            pass(SURVEY).await;
+        }
+    }
+
+    // Scale in, once by a crash.
+    tokio::join!(replicas.remove(0).kill9(), service.send(10));
+    service.work_and_expire().await;
+    assert_eq!(replicas.remove(0).stop().await, Some(0));
+    service.work_and_expire().await;
+
+    pass(SURVEY).await;
+    service.work_and_expire().await;
+    assert_eq!(service.db.psql(JUMPS), "");
+}
+
+/// A bare subscriber stands in for a replica of 0.1.4, which claims its subscription and stores no positions.
+async fn upgrade_from_a_release_without_positions_raises_no_gap(broker: &str) {
+    let mut service = Service::new(broker, "").await;
+    let mut former = outbox_relay::url::subscriber(&service.url).unwrap();
+    let name = former.subscription().unwrap();
+    service.db.psql(&format!("INSERT INTO inbox.replicas VALUES (gen_random_uuid(), 'billing', '{name}')"));
+    let raw = Connected(service.subscription.clone(), service.subscription.publisher());
+
+    // The second round finds a position that the former release has left behind.
+    for _ in 0..2 {
+        raw.publish_raw("former").await;
+        until("the former release has acknowledged it", async || {
+            let batch = former.receive(100).await.unwrap_or_default();
+            let is_acknowledged = former.acknowledge().await.is_ok();
+            is_acknowledged && batch.iter().any(|message| matches!(message, Delivery::Undecodable(_)))
+        })
+        .await;
+        former.close().await;
+
+        let replica = service.start().await;
+        service.send(10).await;
+        service.expect_all().await;
+        assert_eq!(replica.stop().await, Some(0));
+        former = outbox_relay::url::subscriber(&service.url).unwrap();
+    }
+    assert_eq!(service.db.psql(JUMPS), "");
+}
+
+async fn replica_without_a_database_gives_up_its_share(broker: &str) {
+    let mut service = Service::new(broker, "").await;
+    let network = FaultProxy::start(service.db.authority()).await.unwrap();
+    let broken = start(&service.config.clone().with("database.url", &network.url_for(&service.db.url()))).await;
+    service.send(1).await;
+    service.expect_all().await;
+
+    network.set_mode(Mode::Refuse);
+    service.send(10).await;
+    let healthy = service.config.start_with(&[]).await;
+    until("it withdraws", async || broken.logged("leaving the subscription to other replicas") > 0).await;
+    service.expect_all().await;
+    assert_eq!(healthy.stop().await, Some(0));
+
+    network.set_mode(Mode::Pass);
+    service.send(10).await;
+    service.expect_all().await;
+    assert_eq!(service.db.psql(JUMPS), "");
+}
+
+macro_rules! long_tests {
+    ($($name:ident: $scenario:expr;)*) => {$(
+        #[tokio::test(flavor = "multi_thread")]
+        #[ignore = "runs with --full"]
+        async fn $name() {
+            Box::pin($scenario).await;
+        }
+    )*};
+}
+
+long_tests! {
+    ordinary_operation_on_kafka: ordinary_operation_raises_no_gap("kafka", "");
+    ordinary_operation_on_nats: ordinary_operation_raises_no_gap("nats", "&start_from_now=true");
+    ordinary_operation_on_nats_with_a_filter: ordinary_operation_raises_no_gap("nats", "&filter_subject=NAME.*.order.placed");
+    ordinary_operation_on_redis: ordinary_operation_raises_no_gap("redis", "&start_from_now=true");
+    upgrade_on_kafka: upgrade_from_a_release_without_positions_raises_no_gap("kafka");
+    upgrade_on_redis: upgrade_from_a_release_without_positions_raises_no_gap("redis");
+    lasting_outage_on_kafka: replica_without_a_database_gives_up_its_share("kafka");
+    lasting_outage_on_rabbitmq: replica_without_a_database_gives_up_its_share("rabbitmq");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn upgrade_on_nats() {
+    Box::pin(upgrade_from_a_release_without_positions_raises_no_gap("nats")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn restore_from_before_the_first_start_is_a_possible_gap_on_redis() {
+    let mut service = Service::new("redis", "").await;
+    let replica = service.start().await;
+    service.send(3).await;
+    service.expect_all().await;
+    assert_eq!(replica.stop().await, Some(0));
+
+    service.db.psql("DROP SCHEMA consumer_billing CASCADE");
+    call(&service.config, &["migrate", "up"], 0);
+    let _replica = service.start().await;
+    wait_for(&service.db, "SELECT action FROM consumer_billing.audit", "possible-gap").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn burst_beyond_the_length_limit_is_a_gap_with_two_replicas_on_redis() {
+    let mut service = Service::new("redis", "").await;
+    let _replicas = [service.start().await, service.start().await];
+    let burst = "for i = 1, 900 do redis.call('XADD', KEYS[1], 'MAXLEN', 300, '*', 'payload', i) end";
+
+    for _ in 0..3 {
+        service.send(1).await;
+        service.expect_all().await;
+        let Subscription { url, name, .. } = &service.subscription;
+        outbox_fixtures::redis::command::<()>(url, &["EVAL", burst, "1", name]).await;
+        service.sent += 300;
+        service.expect_all().await;
+        assert!(call(&service.config, &["gaps", "acknowledge"], 0).contains("gaps acknowledged: 1"));
+    }
+    assert_ne!(service.db.number("SELECT count(*) FROM consumer_billing.audit WHERE action = 'gap'").await, 0);
+}
