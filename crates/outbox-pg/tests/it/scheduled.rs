@@ -3,12 +3,14 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use outbox_core::{Promotion, Store as _, StoreErrorKind};
+use outbox_core::{EventId, Promotion, Store as _, StoreErrorKind};
 use outbox_fixtures::tier::is_full;
+use outbox_pg::inbox::{Arrival, Inbox};
 use outbox_pg::operator::Selector;
 use outbox_pg::{Cancellation, Outbox, PgConfig, PgStore, SchemaName, scheduled};
 use outbox_testkit::proxy::FaultProxy;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
+use uuid::Uuid;
 
 use crate::database::{Database, event, event_types, number, run};
 use crate::lane::ROUTE;
@@ -100,6 +102,44 @@ async fn uncommitted_cancellation_delays_the_promotion_of_only_the_cancelled_eve
     assert_eq!(outbox.cancel(&mut conn, fourth).await.unwrap(), Cancellation::Cancelled);
     assert_eq!(outbox.cancel(&mut conn, fourth).await.unwrap(), Cancellation::NotScheduled);
     assert_eq!(promote(&store).await, 0);
+}
+
+/// Passes the outbox's events through a consumer's inbox, and returns the types of those that are not duplicates.
+async fn handled_types(conn: &mut PgConnection) -> Vec<String> {
+    let inbox = Inbox::default();
+    inbox.create(conn).await.unwrap();
+    let sql = "SELECT event_id, event_type FROM outbox.events ORDER BY id";
+    let events: Vec<(Uuid, String)> = sqlx::query_as(sql).fetch_all(&mut *conn).await.unwrap();
+
+    let mut tx = conn.begin().await.unwrap();
+    let mut handled = Vec::new();
+    for (id, event_type) in events {
+        if inbox.accept(&mut tx, "reminders", EventId::from_uuid(id)).await.unwrap() == Arrival::First {
+            handled.push(event_type);
+        }
+    }
+    tx.commit().await.unwrap();
+    handled
+}
+
+/// The manual's way to move a timer, when the relay has just released the old event.
+#[tokio::test]
+async fn timer_moved_after_its_release_is_handled_only_under_a_new_id() {
+    let database = Database::migrated("scheduled_moved");
+    let mut conn = database.connect().await;
+    let outbox = Outbox::default();
+    let store = store(&database);
+    let old = outbox.enqueue_in(&mut conn, Duration::ZERO, &event("old")).await.unwrap();
+    assert_eq!(promote(&store).await, 1);
+
+    let mut tx = conn.begin().await.unwrap();
+    assert_eq!(outbox.cancel(&mut tx, old).await.unwrap(), Cancellation::NotScheduled);
+    outbox.enqueue_in(&mut tx, Duration::ZERO, &event("same ID").with_event_id(old)).await.unwrap();
+    outbox.enqueue_in(&mut tx, Duration::ZERO, &event("new ID")).await.unwrap();
+    tx.commit().await.unwrap();
+    assert_eq!(promote(&store).await, 2);
+
+    assert_eq!(handled_types(&mut conn).await, ["old", "new ID"]);
 }
 
 #[tokio::test]
