@@ -7,7 +7,7 @@ use outbox_fixtures::subscription::{Connected, Subscription};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::subscriber_suite::Subscription as _;
 
-use super::{call, event, placed, publish, source, subscriber_url, wait_for};
+use super::{call, event, publish, source, subscriber_url, wait_for};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::relay::{Relay, RelayConfig};
@@ -18,6 +18,9 @@ pub(super) const JUMPS: &str =
 
 /// Longer than the interval at which a replica compares its positions with the broker's.
 const SURVEY: Duration = Duration::from_secs(11);
+
+/// Longer than a read waits for a message. A Redis replica learns of its peers' progress only between reads.
+const READ: Duration = Duration::from_secs(2);
 
 struct Service {
     subscription: Subscription,
@@ -44,7 +47,7 @@ impl Service {
     /// Publishes an event for each of `count` aggregates, between events that a filter excludes.
     async fn send(&mut self, count: u32) {
         for aggregate in 0..count {
-            publish(&self.subscription, &[placed(aggregate, 1)]).await;
+            publish(&self.subscription, &[event(aggregate, "placed", "1")]).await;
             if self.url.contains("filter_subject") {
                 publish(&self.subscription, &[event(aggregate, "other", "1")]).await;
             }
@@ -64,6 +67,7 @@ impl Service {
 
         let mut observer = outbox_relay::url::subscriber(&self.url).unwrap();
         until("all are acknowledged", async || observer.progress().await.unwrap().lag == Some(0)).await;
+        pass(READ).await;
         assert!(Connected(self.subscription.clone(), self.subscription.publisher()).delete_all().await);
     }
 }
@@ -111,7 +115,9 @@ async fn upgrade_from_a_release_without_positions_raises_no_gap(broker: &str) {
     let mut service = Service::new(broker, "").await;
     let mut former = outbox_relay::url::subscriber(&service.url).unwrap();
     let name = former.subscription().unwrap();
-    service.db.psql(&format!("INSERT INTO inbox.replicas VALUES (gen_random_uuid(), 'billing', '{name}')"));
+    service
+        .db
+        .psql(&format!("INSERT INTO inbox.replicas VALUES (gen_random_uuid(), 'source:consumer_billing', '{name}')"));
     let raw = Connected(service.subscription.clone(), service.subscription.publisher());
 
     // The second round finds a position that the former release has left behind.
@@ -167,7 +173,7 @@ macro_rules! long_tests {
 long_tests! {
     ordinary_operation_on_kafka: ordinary_operation_raises_no_gap("kafka", "");
     ordinary_operation_on_nats: ordinary_operation_raises_no_gap("nats", "&start_from_now=true");
-    ordinary_operation_on_nats_with_a_filter: ordinary_operation_raises_no_gap("nats", "&filter_subject=NAME.*.order.placed");
+    ordinary_operation_on_nats_with_a_filter: ordinary_operation_raises_no_gap("nats", "&filter_subject=NAME.*.placed");
     ordinary_operation_on_redis: ordinary_operation_raises_no_gap("redis", "&start_from_now=true");
     upgrade_on_kafka: upgrade_from_a_release_without_positions_raises_no_gap("kafka");
     upgrade_on_redis: upgrade_from_a_release_without_positions_raises_no_gap("redis");
@@ -204,6 +210,7 @@ async fn burst_beyond_the_length_limit_is_a_gap_with_two_replicas_on_redis() {
     for _ in 0..3 {
         service.send(1).await;
         service.expect_all().await;
+        pass(READ).await;
         let Subscription { url, name, .. } = &service.subscription;
         outbox_fixtures::redis::command::<()>(url, &["EVAL", burst, "1", name]).await;
         service.sent += 300;
