@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{Envelope, Event, EventId, Headers, Payload, PayloadError};
+use outbox_core::{AsEvent, Envelope, Event, EventId, Headers, Payload, PayloadError};
 use outbox_pg::{Cancellation, EnqueueError, EventTrace, Writer};
 
 use crate::span::shared_header;
@@ -27,7 +27,29 @@ impl HandlerOutbox<'_> {
     /// # Errors
     /// Fails if the event is invalid, the outbox is not migrated or the database fails.
     pub async fn enqueue<E: Event + ?Sized>(&mut self, event: &E) -> Result<EventId, EnqueueError> {
-        self.writer.enqueue(&Traced { event, causes: self.causes }).await
+        self.writer.enqueue(&Traced { event, inherited: &inherited(self.causes) }).await
+    }
+
+    /// Writes owned, borrowed or boxed events in as few statements as possible, and returns their IDs in the same
+    /// order.
+    ///
+    /// # Errors
+    /// See [`Writer::enqueue_many`].
+    pub fn enqueue_many<E: AsEvent<Via>, Via>(
+        &mut self,
+        events: impl IntoIterator<Item = E>,
+    ) -> impl Future<Output = Result<Vec<EventId>, EnqueueError>> {
+        // If the future held an iterator with a closure, the compiler could not prove that a handler is `Send`.
+        let events: Vec<E> = events.into_iter().collect();
+
+        async move {
+            let inherited = inherited(self.causes);
+            let mut traced = Vec::with_capacity(events.len());
+            for event in &events {
+                traced.push(Traced { event: E::as_event(event), inherited: &inherited });
+            }
+            self.writer.enqueue_many::<()>(traced).await
+        }
     }
 
     /// Schedules an event for `delay` after the current database time.
@@ -35,7 +57,7 @@ impl HandlerOutbox<'_> {
     /// # Errors
     /// See [`Writer::enqueue_in`].
     pub async fn enqueue_in<E: Event + ?Sized>(&mut self, delay: Duration, event: &E) -> Result<EventId, EnqueueError> {
-        self.writer.enqueue_in(delay, &Traced { event, causes: self.causes }).await
+        self.writer.enqueue_in(delay, &Traced { event, inherited: &inherited(self.causes) }).await
     }
 
     /// Schedules an event for `due`.
@@ -43,7 +65,7 @@ impl HandlerOutbox<'_> {
     /// # Errors
     /// See [`Writer::enqueue_at`].
     pub async fn enqueue_at<E: Event + ?Sized>(&mut self, due: SystemTime, event: &E) -> Result<EventId, EnqueueError> {
-        self.writer.enqueue_at(due, &Traced { event, causes: self.causes }).await
+        self.writer.enqueue_at(due, &Traced { event, inherited: &inherited(self.causes) }).await
     }
 
     /// Cancels a scheduled event.
@@ -55,10 +77,24 @@ impl HandlerOutbox<'_> {
     }
 }
 
+/// Returns the trace headers that new events inherit from their causes.
+fn inherited(causes: &[Envelope]) -> Headers {
+    // The writer adds the context of an active span, which makes the handler the new event's parent.
+    let names: &[&str] = if EventTrace::has_local_span() { &["baggage"] } else { &TRACE_HEADERS };
+
+    let mut headers = Headers::default();
+    for &name in names {
+        if let Some(value) = shared_header(causes, name) {
+            headers.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    headers
+}
+
 /// An event with the trace headers that its causes share.
 struct Traced<'a, E: ?Sized> {
     event: &'a E,
-    causes: &'a [Envelope],
+    inherited: &'a Headers,
 }
 
 #[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner event's")]
@@ -84,13 +120,7 @@ impl<E: Event + ?Sized> Event for Traced<'_, E> {
         if headers.keys().any(|name| name.eq_ignore_ascii_case(TRACE_HEADERS[0])) {
             return headers;
         }
-        // The writer adds the context of an active span, which makes the handler the new event's parent.
-        let inherited: &[&str] = if EventTrace::has_local_span() { &["baggage"] } else { &TRACE_HEADERS };
-        for &name in inherited {
-            if let Some(value) = shared_header(self.causes, name) {
-                headers.insert(name.to_owned(), value.to_owned());
-            }
-        }
+        headers.extend(self.inherited.clone());
         headers
     }
 
