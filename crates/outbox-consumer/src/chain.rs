@@ -9,13 +9,12 @@ use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
 use outbox_core::{Envelope, ErrorKind, PublishError};
 use outbox_relay::HandlerError;
-use outbox_relay::metrics::handlers::Calls;
+use outbox_relay::metrics::handlers::{Calls, Fallback};
 use sqlx::Connection as _;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
 use crate::context::Context;
-use crate::cover::Overreach;
 use crate::failure::unreadable;
 use crate::handler::{Erased, HandlerResult};
 use crate::options::HandlerOptions;
@@ -27,21 +26,26 @@ const WRAPPER_GRACE: Duration = Duration::from_secs(1);
 
 type WrapperFn<S> = dyn for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync;
 
-/// Returns a number for each event, which is the same for events with equal keys.
-pub(crate) type Keys = dyn Fn(&[Envelope]) -> Vec<usize> + Send + Sync;
+/// Returns whether a wrapper has equal keys for two events.
+pub(crate) type SameKey = dyn Fn(&Envelope, &Envelope) -> bool + Send + Sync;
 
 pub(crate) struct Wrapper<S> {
     pub(crate) call: Box<WrapperFn<S>>,
-    /// Without keys, a call covers one event.
-    pub(crate) keys: Option<Box<Keys>>,
+    /// Without keys, each event has its own transaction.
+    pub(crate) same_key: Option<Box<SameKey>>,
 }
+
+/// Why a slice must roll back although its wrappers have succeeded.
+#[derive(Debug, thiserror::Error)]
+#[error("a wrapper ignored the failure of a whole slice")]
+pub(crate) struct IgnoredFailure;
 
 /// Everything that runs in the transaction of one event type.
 pub(crate) struct Chain<S> {
     /// The outermost first.
     pub(crate) wrappers: Vec<Arc<Wrapper<S>>>,
     pub(crate) handlers: Vec<Box<Erased<S>>>,
-    /// Identifies the type's batch handler, which is then its only one. Its events may be of several types.
+    /// Identifies the type's batch handler, if that may get several events per call. They may be of several types.
     pub(crate) batch_handler: Option<usize>,
     pub(crate) sharing: Sharing,
     pub(crate) consumer: Arc<str>,
@@ -55,25 +59,34 @@ pub(crate) struct Chain<S> {
 }
 
 impl<S: Send + Sync + 'static> Chain<S> {
+    /// Whether an event may share its transaction now, in a slice or a group.
+    pub(crate) fn shares_transactions(&self) -> bool {
+        self.batch_handler.is_some() || self.sharing.joins_groups()
+    }
+
     /// Runs the chain on the context's events. After an error, the transaction must roll back.
     pub(crate) async fn run(self: &Arc<Self>, cx: &mut Context<S>) -> HandlerResult {
         let started = Instant::now();
         let deadline = started + self.timeout;
-        cx.cover.on_call();
         let first = Next { chain: Arc::clone(self), position: 0, deadline };
         let result = self.guarded(deadline + WRAPPER_GRACE, first.call(cx)).await;
-        self.sharing.on_call(started.elapsed());
+        self.on_call(started.elapsed());
+
         if result.is_err() && Instant::now() >= deadline {
             // A statement may still be running. Keeping the slot until the server ends it prevents this type's next
             // events from taking the connections of other types.
             drop(timeout(self.timeout, cx.tx.ping()).await);
         }
-        match cx.cover.check() {
-            Err(Overreach::StaleSettings) => {
-                self.sharing.leave_groups();
-                Err(Overreach::StaleSettings.into())
-            }
-            verdict => result.and(verdict.map_err(Into::into)),
+
+        result?;
+        if cx.has_failed_slice { Err(IgnoredFailure.into()) } else { Ok(()) }
+    }
+
+    fn on_call(&self, duration: Duration) {
+        let is_too_slow = self.sharing.on_call(duration);
+        // A batch handler loses nothing outside groups, because it keeps its slices.
+        if is_too_slow && self.batch_handler.is_none() {
+            self.sharing.report(Fallback::Slow, &format_args!("a call took {} ms", duration.as_millis()));
         }
     }
 
@@ -88,7 +101,6 @@ impl<S: Send + Sync + 'static> Chain<S> {
     }
 
     async fn call_handlers(&self, cx: &mut Context<S>) -> HandlerResult {
-        cx.cover.before_handlers()?;
         let attempt = cx.attempt();
         for handler in &self.handlers {
             handler(&mut *cx).map_err(|error| unreadable(&error, attempt, self.handler_wait))?.await?;
@@ -128,7 +140,7 @@ impl<S: Send + Sync + 'static> Next<S> {
         Box::pin(async move {
             let result = self.call(cx).await;
             if result.is_err() && cx.events.len() > 1 {
-                cx.cover.on_failed_slice();
+                cx.has_failed_slice = true;
             }
             result.map_err(HandlerFailure)
         })

@@ -8,7 +8,6 @@ use outbox_pg::Outbox;
 use outbox_relay::HandlerError;
 use sqlx::{PgConnection, PgTransaction};
 
-use crate::cover::Cover;
 use crate::outbox::HandlerOutbox;
 
 /// An event's metadata, the open transaction that handles it, and the application's state.
@@ -31,7 +30,8 @@ pub struct Context<S = ()> {
     pub(crate) events: Vec<Envelope>,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) state: Arc<S>,
-    pub(crate) cover: Cover,
+    /// A call for several events has failed, so the transaction must roll back whatever the wrappers return.
+    pub(crate) has_failed_slice: bool,
 }
 
 impl<S> Context<S> {
@@ -57,13 +57,11 @@ impl<S> Context<S> {
 
     /// Returns the transaction's connection, for `execute` and `fetch`.
     pub fn db(&mut self) -> &mut PgConnection {
-        self.cover.on_use();
         &mut self.tx
     }
 
     /// Returns the transaction, for savepoints and for [`Outbox::in_transaction`].
     pub const fn tx(&mut self) -> &mut PgTransaction<'static> {
-        self.cover.on_use();
         &mut self.tx
     }
 
@@ -75,7 +73,6 @@ impl<S> Context<S> {
 
     /// Returns [`db`](Self::db) and [`state`](Self::state) together, for a query that borrows from the state.
     pub fn db_and_state(&mut self) -> (&mut PgConnection, &Arc<S>) {
-        self.cover.on_use();
         (&mut self.tx, &self.state)
     }
 

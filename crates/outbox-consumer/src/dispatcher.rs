@@ -1,4 +1,4 @@
-//! The [`Publisher`] through which the relay calls the handlers, in a transaction per event or group.
+//! The [`Publisher`] through which the relay calls the handlers, in a transaction per event, slice or group.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -12,7 +12,7 @@ use outbox_core::{
 use outbox_pg::Outbox;
 use outbox_pg::inbox::LocalQueue;
 use outbox_relay::source::Admission as _;
-use outbox_relay::{HandlerError, WAITING_FOR_HANDLER};
+use outbox_relay::{GroupRules as _, HandlerError, WAITING_FOR_HANDLER};
 use sqlx::PgTransaction;
 use tokio::time::{Instant, sleep};
 use tracing::Instrument as _;
@@ -20,9 +20,8 @@ use tracing::Instrument as _;
 use crate::admission::TypeRecord;
 use crate::chain::Chain;
 use crate::context::Context;
-use crate::cover::Cover;
 use crate::failure::{classify, incomplete, is_conflict, outage, unavailable};
-use crate::group::{GroupFailure, Groups, Handled};
+use crate::group::{Group, GroupFailure, Groups, Handled};
 use crate::registry::Chains;
 use crate::span;
 use crate::transactions::{Ticket, Transactions};
@@ -42,7 +41,7 @@ pub(crate) struct Statements {
 
 pub(crate) struct Dispatcher<S> {
     pub(crate) name: String,
-    pub(crate) chains: Chains<S>,
+    pub(crate) chains: Arc<Chains<S>>,
     pub(crate) state: Arc<S>,
     pub(crate) transactions: Transactions,
     pub(crate) groups: Groups,
@@ -63,7 +62,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
     }
 
     async fn handle(&self, event: &Envelope) -> Outcome {
-        let Some(chain) = self.chains.get(&event.aggregate_type, &event.event_type) else {
+        let Some(chain) = self.chains.of(event) else {
             return Box::pin(self.wait_for_handler(event)).await;
         };
         let started = Instant::now();
@@ -122,9 +121,23 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             events: vec![event.clone()],
             outbox: Arc::clone(outbox),
             state: Arc::clone(&self.state),
-            cover: Cover::default(),
+            has_failed_slice: false,
         };
         (cx, queue)
+    }
+
+    /// Returns the chain of each of the first events that may share a transaction. The relay has applied the same
+    /// rules, but a handler may since have become slow, and a redriven message is decoded only on its way here.
+    fn sharing_chains(&self, events: &[Envelope]) -> Vec<&Arc<Chain<S>>> {
+        let mut chains = Vec::new();
+        for event in &events[..self.groups.fit(events)] {
+            let Some(chain) = self.chains.of(event) else { break };
+            if !chains.is_empty() && !self.chains.may_share(&events[0], event) {
+                break;
+            }
+            chains.push(chain);
+        }
+        chains
     }
 
     /// Handles events in one transaction, and returns those that have an outcome. Only an outage is an error.
@@ -134,11 +147,12 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         chains: &[&Arc<Chain<S>>],
     ) -> Result<Vec<(usize, Outcome)>, PublishError> {
         let started = Instant::now();
+        let group = Group::new(events, chains);
         let longest = chains.iter().map(|chain| chain.timeout).max().unwrap_or_default();
         let (tx, ticket) = self.transactions.begin(2 * longest).await.map_err(unavailable)?;
         let call = async {
             let (mut cx, queue) = self.context(&events[0], tx, &ticket);
-            let handled = self.groups.run(events, chains, &mut cx, queue, ticket.host.locks()).await?;
+            let handled = self.groups.run(&group, &mut cx, queue, ticket.host.locks()).await?;
             if !handled.receipt.duplicate
                 && let Err(error) = self.transactions.commit(cx.tx, &ticket).await
             {
@@ -155,7 +169,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             }
             Err(failure) => {
                 // An event that ends its own session looks like an outage, so there are suspects in that case too.
-                self.groups.on_failure(events, &failure);
+                self.groups.on_failure(&group, &failure);
                 let Some(cause) = outage(&failure.error) else {
                     failure.report(chains);
                     return Ok(Vec::new());
@@ -193,8 +207,8 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
         "Event handlers".to_owned()
     }
 
-    /// The relay passes one event or one group per call, so a slow handler delays no other aggregate. No type gets every
-    /// connection, unless it is the only one.
+    /// The relay passes one event, slice or group per call, so a slow handler delays no other aggregate. No type gets
+    /// every connection, unless it is the only one.
     fn capabilities(&self) -> Capabilities {
         let total = self.concurrency;
         let per_type = if self.types.handled().len() == 1 { total } else { (total * 3 / 4).max(1) };
@@ -202,7 +216,7 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
-        match self.chains.get(&event.aggregate_type, &event.event_type) {
+        match self.chains.of(event) {
             Some(chain) => Cow::Borrowed(&chain.topic),
             // Waiting for a handler must not hold back the same event type of other aggregate types.
             None => Cow::Owned(format!("{}/{}", event.aggregate_type, event.event_type)),
@@ -211,8 +225,7 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
 
     /// Runs one transaction, and defers the events that it does not decide.
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let chain = |event: &Envelope| self.chains.get(&event.aggregate_type, &event.event_type);
-        let chains: Vec<_> = events[..self.groups.fit(events)].iter().map_while(chain).collect();
+        let chains = self.sharing_chains(events);
         let outcomes = match events.first() {
             None => Vec::new(),
             Some(first) if chains.len() < 2 => vec![(0, self.handle_alone(first).await)],
@@ -235,8 +248,7 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
     }
 
     fn can_batch_in_order(&self, event: &Envelope) -> bool {
-        let chain = self.chains.get(&event.aggregate_type, &event.event_type);
-        chain.is_some_and(|chain| chain.sharing.joins_groups())
+        self.chains.of(event).is_some_and(|chain| chain.shares_transactions())
     }
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {

@@ -51,7 +51,6 @@ mod admission;
 mod chain;
 mod consumer;
 mod context;
-mod cover;
 mod dispatcher;
 mod failure;
 mod group;

@@ -20,9 +20,9 @@ pub struct HandlerOptions {
     pub timeout: Option<Duration>,
     /// The attempts per event, at least 1. Default: [the consumer's](crate::ConsumerBuilder::with_route).
     pub max_attempts: Option<u32>,
-    /// Whether events may share a transaction with others. Turn it off for a handler that needs its own `now()`,
-    /// settings or isolation level. Default: on for a batch handler, and for every handler with a
-    /// [group size](crate::ConsumerBuilder::with_group_size).
+    /// Whether calls may share a transaction with others. Turn it off for a handler that needs its own `now()`,
+    /// settings or isolation level for each event; a batch handler then gets one event per call. Default: on only with
+    /// a [group size](crate::ConsumerBuilder::with_group_size), and a batch handler gets whole slices either way.
     pub grouping: Option<bool>,
 }
 

@@ -6,8 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use outbox_core::{ConfigError, Decode, Envelope, TypeNames};
+use outbox_relay::metrics::handlers::Fallback;
 
-use crate::chain::{Chain, Keys, Next, Wrapper};
+use crate::chain::{Chain, Next, SameKey, Wrapper};
 use crate::context::Context;
 use crate::handler::{Erased, HandlerResult};
 use crate::options::{HandlerOptions, TIMEOUTS};
@@ -79,10 +80,10 @@ impl<S: 'static> Registry<S> {
 
     pub(crate) fn wrap(
         &mut self,
-        keys: Option<Box<Keys>>,
+        same_key: Option<Box<SameKey>>,
         wrapper: impl for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> + Send + Sync + 'static,
     ) {
-        self.wrappers.push(Arc::new(Wrapper { call: Box::new(wrapper), keys }));
+        self.wrappers.push(Arc::new(Wrapper { call: Box::new(wrapper), same_key }));
     }
 
     pub(crate) fn names(&self) -> Vec<TypeNames> {
@@ -116,7 +117,7 @@ impl<S: 'static> Registry<S> {
         problems
     }
 
-    /// `groups_all` is the default of [`HandlerOptions::grouping`] for handlers of single events.
+    /// `groups_all` is the default of [`HandlerOptions::grouping`].
     pub(crate) fn into_chains(
         self,
         consumer: &str,
@@ -125,20 +126,25 @@ impl<S: 'static> Registry<S> {
         groups_all: bool,
     ) -> Chains<S> {
         let names = self.names();
+        let has_keys = self.wrappers.iter().all(|wrapper| wrapper.same_key.is_some());
         let mut chains = Chains(BTreeMap::new());
         for ((aggregate_type, event_type), Registered { handlers, batch_handler, options, .. }) in self.by_names {
             let is_unique = names.iter().filter(|other| other.1 == event_type).count() == 1;
-            let mode = match batch_handler {
-                Some(_) if options.grouping.unwrap_or(true) => Mode::Batched,
-                None if options.grouping.unwrap_or(groups_all) => Mode::Grouped,
-                _ => Mode::Alone,
-            };
+            let wants_slices = batch_handler.is_some() && options.grouping != Some(false);
+            let wants_groups = options.grouping.unwrap_or(groups_all);
+
             let calls = Arc::default();
+            let mode = if wants_groups && has_keys { Mode::Grouped } else { Mode::Alone };
+            let sharing = Sharing::new(consumer, event_type, mode, Arc::clone(&calls));
+            if (wants_slices || wants_groups) && !has_keys {
+                sharing.report(Fallback::Wrapper, &"`wrap` gives each event its own transaction; use `wrap_by_key`");
+            }
+
             let chain = Chain {
                 wrappers: self.wrappers.clone(),
                 handlers,
-                batch_handler,
-                sharing: Sharing::new(consumer, event_type, mode, Arc::clone(&calls)),
+                batch_handler: if wants_slices && has_keys { batch_handler } else { None },
+                sharing,
                 consumer: consumer.into(),
                 topic: if is_unique { event_type.to_owned() } else { format!("{aggregate_type}/{event_type}") },
                 options,
@@ -166,8 +172,8 @@ type ByEventType<S> = BTreeMap<&'static str, Arc<Chain<S>>>;
 pub(crate) struct Chains<S>(BTreeMap<&'static str, ByEventType<S>>);
 
 impl<S> Chains<S> {
-    pub(crate) fn get(&self, aggregate_type: &str, event_type: &str) -> Option<&Arc<Chain<S>>> {
-        self.0.get(aggregate_type)?.get(event_type)
+    pub(crate) fn of(&self, event: &Envelope) -> Option<&Arc<Chain<S>>> {
+        self.0.get(&*event.aggregate_type)?.get(&*event.event_type)
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (TypeNames, &Arc<Chain<S>>)> {

@@ -1,4 +1,4 @@
-//! Whether the events of one type share transactions, and the reports when they cannot.
+//! Whether the calls for one event type share transactions with other calls, and the reports of its fallbacks.
 
 use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,8 +19,6 @@ pub(crate) enum Mode {
     Grouped,
     /// Alone until a call is quick again.
     Slow,
-    /// A batch handler, which gains from groups however long it takes.
-    Batched,
 }
 
 struct State {
@@ -42,25 +40,16 @@ impl Sharing {
     }
 
     pub(crate) fn joins_groups(&self) -> bool {
-        matches!(self.state().mode, Mode::Grouped | Mode::Batched)
+        self.state().mode == Mode::Grouped
     }
 
-    /// Gives each event its own transaction from now on.
-    pub(crate) fn leave_groups(&self) {
-        self.state().mode = Mode::Alone;
-    }
-
-    pub(crate) fn on_call(&self, duration: Duration) {
+    /// Returns whether the call was too slow for the groups that its handler may join.
+    pub(crate) fn on_call(&self, duration: Duration) -> bool {
         let mut state = self.state();
-        match state.mode {
-            Mode::Alone | Mode::Batched => {}
-            Mode::Grouped | Mode::Slow if duration < SLOW => state.mode = Mode::Grouped,
-            Mode::Grouped | Mode::Slow => {
-                state.mode = Mode::Slow;
-                drop(state);
-                self.report(Fallback::Slow, &format_args!("a call took {} ms", duration.as_millis()));
-            }
+        if state.mode != Mode::Alone {
+            state.mode = if duration < SLOW { Mode::Grouped } else { Mode::Slow };
         }
+        state.mode == Mode::Slow
     }
 
     /// Counts a fallback, and logs it unless that was done recently.
@@ -74,8 +63,8 @@ impl Sharing {
         *logged_at = Some(Instant::now());
         drop(state);
         let effect = match reason {
-            Fallback::Error => "a group rolled back; retrying with fewer events per transaction",
-            Fallback::Contention => "a group rolled back; running one group at a time",
+            Fallback::Error => "a slice or group rolled back; retrying with fewer events per transaction",
+            Fallback::Contention => "a slice or group conflicted with another transaction; retrying with fewer locks",
             Fallback::Slow => "a handler is too slow for groups; using a transaction per event",
             Fallback::Wrapper => "a wrapper cannot cover several events; handling them separately",
         };

@@ -1,10 +1,13 @@
 //! Route configuration.
 
 use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::panic::RefUnwindSafe;
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::units::format_duration;
-use outbox_core::{ConfigError, Errors, Filter};
+use outbox_core::{ConfigError, Envelope, Errors, Filter};
 
 /// Whether events of one aggregate wait for each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -27,6 +30,33 @@ pub enum OnDead {
     /// Keep the event and block its aggregate until an operator retries or skips it.
     Block,
 }
+
+/// Tells a route with groups which events a consumer handles in one transaction. The methods must be cheap.
+#[doc(hidden)]
+pub trait GroupRules: Debug + Send + Sync + RefUnwindSafe {
+    /// Whether `other` may be in the request that `first` starts.
+    fn may_share(&self, first: &Envelope, other: &Envelope) -> bool;
+
+    /// Whether the event starts a *slice*: a request whose events share one call, and which is therefore filled before
+    /// the next one starts.
+    fn starts_slice(&self, first: &Envelope) -> bool;
+}
+
+/// How events share a request, if the publisher has `max_requests` and can batch them in order.
+#[derive(Debug, Clone)]
+pub(crate) struct Grouping {
+    /// At least 2.
+    pub(crate) size: usize,
+    pub(crate) rules: Arc<dyn GroupRules>,
+}
+
+impl PartialEq for Grouping {
+    fn eq(&self, other: &Self) -> bool {
+        self.size == other.size && Arc::ptr_eq(&self.rules, &other.rules)
+    }
+}
+
+impl Eq for Grouping {}
 
 /// Read, publish and retry settings of one route. The defaults suit a relay with two CPU cores.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -80,8 +110,7 @@ pub struct RouteConfig {
     pub shutdown_grace: Duration,
     /// The topics whose limit on concurrent requests replaces the publisher's `max_requests_per_topic`.
     pub(crate) topic_concurrency: BTreeMap<String, usize>,
-    /// How many events may share a request, if the publisher has `max_requests` and can batch them in order.
-    pub(crate) group_size: usize,
+    pub(crate) grouping: Option<Grouping>,
     /// Whether a failure holds publishing until a read has ruled out a failover. A consumer's handlers may write to the
     /// same database, and would otherwise get the successors of events whose effects the failover has lost.
     pub(crate) reads_after_failure: bool,
@@ -139,7 +168,7 @@ impl RouteConfig {
             full_sweep_interval: Duration::from_secs(60),
             shutdown_grace: Duration::from_secs(20),
             topic_concurrency: BTreeMap::new(),
-            group_size: 1,
+            grouping: None,
             reads_after_failure: false,
         }
     }
@@ -162,8 +191,8 @@ impl RouteConfig {
     /// Lets up to this many events share a request, as a consumer does for its groups. The publisher may defer any.
     #[doc(hidden)]
     #[must_use]
-    pub fn with_group_size(mut self, events: usize) -> Self {
-        self.group_size = events.max(1);
+    pub fn with_groups(mut self, size: usize, rules: Arc<dyn GroupRules>) -> Self {
+        self.grouping = (size > 1).then_some(Grouping { size, rules });
         self
     }
 

@@ -118,7 +118,7 @@ pub mod cli;
 #[cfg(feature = "admin")]
 pub mod http;
 
-pub use config::{OnDead, Ordering, RouteConfig};
+pub use config::{GroupRules, OnDead, Ordering, RouteConfig};
 pub use engine::{Relay, RelayBuilder, RelayHealth, Rest, Route, RouteError, RunError};
 pub use observer::{Became, Failure, Observed, Observer};
 pub use outbox_core::{ConfigError, Errors, Filter, InvalidPattern, MessageTemplate, Pattern};

@@ -18,7 +18,7 @@ use crate::admission::TypeRecord;
 use crate::chain::Next;
 use crate::context::Context;
 use crate::dispatcher::{Dispatcher, Statements};
-use crate::group::{Groups, numbered};
+use crate::group::Groups;
 use crate::handler::{Handler, HandlerFn};
 use crate::health::{ConsumerHealth, HandlerMetrics};
 use crate::message::{MappingResult, Message};
@@ -42,8 +42,10 @@ const DEFAULT_CONCURRENCY: u32 = 8;
 /// The connections that the default concurrency leaves to other types, beside the handler with the highest of its own.
 const RESERVED_CONNECTIONS: u32 = 2;
 
-/// Eight groups of this size fill the route's window.
 const DEFAULT_GROUP_SIZE: u32 = 250;
+
+/// The largest window that a route accepts.
+const MAX_WINDOW: usize = 100_000;
 
 const GROUP_SIZES: RangeInclusive<u32> = 1..=1_000;
 
@@ -149,8 +151,9 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Registers a *batch handler*, which receives the waiting events of `E` together, in one transaction. It is never
-    /// called with none, and never waits for more. Its types can have no other handler.
+    /// Registers a *batch handler*, which receives the waiting events of `E` together. It is never called with none,
+    /// and never waits for more. Each call has its own transaction, unless [groups](Self::with_group_size) are on. Its
+    /// types can have no other handler.
     ///
     /// The slice has up to 250 events, or the [group size](Self::with_group_size), and about 1 MiB. An aggregate's events
     /// are in order, also among those of other handlers. If the call fails, it is repeated with smaller slices, and only
@@ -199,8 +202,9 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Lets up to this many waiting events share a transaction, from 1 to 1,000. By default only those of a
-    /// [batch handler](Self::handle_batch) do. A *group* never waits for more events, and ends at about 1 MiB or 100 ms.
+    /// Lets the calls for up to this many waiting events share a transaction, from 1 to 1,000. By default each call has
+    /// its own. A *group* never waits for more events, and ends at about 1 MiB or 100 ms. It needs a
+    /// [key](Self::wrap_by_key) for every wrapper.
     ///
     /// Its handlers share their locks, `now()` and `SET LOCAL` settings, and cannot choose an isolation level.
     /// [`HandlerOptions::with_grouping`] leaves one out. If one fails, the others run again, without using an attempt.
@@ -223,7 +227,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     ///
     /// The wrapper's result replaces the handlers'. `Ok` commits, even if they failed halfway or did not run.
     ///
-    /// Each call covers one event, also for a batch handler. [`wrap_by_key`](Self::wrap_by_key) allows larger slices.
+    /// Each event then has its own transaction, so that the wrapper's settings reach no other.
+    /// [`wrap_by_key`](Self::wrap_by_key) allows slices and groups.
     ///
     /// ```
     /// # use outbox_consumer::{ConsumerBuilder, Context, Next};
@@ -251,11 +256,12 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Like [`wrap`](Self::wrap), but one call covers a [batch handler's](Self::handle_batch) slice, whose events all have
-    /// the same `key`. The key must contain everything that the wrapper reads from [`Context::event`]. If it reads
-    /// nothing, pass `|_| ()`.
+    /// Like [`wrap`](Self::wrap), but events with the same `key` may share a transaction. The key must contain
+    /// everything that the wrapper reads from [`Context::event`]. If it reads nothing, pass `|_| ()`. `key` runs
+    /// several times per event, so keep it cheap.
     ///
-    /// A slice that fails is split, even if the wrapper returns `Ok`.
+    /// One call covers a [batch handler's](Self::handle_batch) whole slice. A slice that fails is split, even if the
+    /// wrapper returns `Ok`.
     ///
     /// ```
     /// # use outbox_consumer::{ConsumerBuilder, Context, Next};
@@ -272,8 +278,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         F: AsyncFnOnce(Next<S>, &mut Context<S>) -> Result<(), Error>,
         F: for<'a> HandlerFn<'a, Next<S>, S, Error> + Clone + Send + Sync + 'static,
     {
-        let keys = Box::new(move |events: &[Envelope]| numbered(events.iter().map(&key)));
-        self.handlers.wrap(Some(keys), move |next, cx| HandlerFn::start(wrapper.clone(), next, cx));
+        let same_key = Box::new(move |one: &Envelope, other: &Envelope| key(one) == key(other));
+        self.handlers.wrap(Some(same_key), move |next, cx| HandlerFn::start(wrapper.clone(), next, cx));
         self
     }
 
@@ -407,12 +413,13 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let queue = if self.history.is_some() { queue.with_history() } else { queue };
         let types = Arc::new(TypeRecord::new(self.handlers.names(), self.retired, schema, self.handler_wait));
         let groups_all = self.group_size.is_some_and(|size| size > 1);
-        let chains = self.handlers.into_chains(&name, self.timeout, self.handler_wait, groups_all);
-        let has_groups = chains.iter().any(|(_, chain)| chain.sharing.joins_groups());
-        let group_size = self.group_size.unwrap_or(if has_groups { DEFAULT_GROUP_SIZE } else { 1 });
+        let chains = Arc::new(self.handlers.into_chains(&name, self.timeout, self.handler_wait, groups_all));
+        let has_groups = chains.iter().any(|(_, chain)| chain.shares_transactions());
+        let group_size = if has_groups { self.group_size.unwrap_or(DEFAULT_GROUP_SIZE) as usize } else { 1 };
         let concurrency = self.concurrency.unwrap_or_else(|| default_concurrency(&chains));
         let pool = HandlerPool::new(&database, self.pool, concurrency, 2 * self.timeout);
-        let route = fit_route(self.route, &chains).with_group_size(group_size as usize);
+        let route = fit_window(fit_route(self.route, &chains), concurrency as usize * group_size);
+        let route = route.with_groups(group_size, Arc::<Chains<S>>::clone(&chains));
         let calls = chains.iter().map(|(names, chain)| (names, Arc::clone(&chain.calls))).collect();
         let metrics = Arc::new(HandlerMetrics { consumer: name.clone(), calls });
         let dispatcher = Dispatcher {
@@ -481,6 +488,15 @@ fn fit_route<S>(mut route: RouteConfig, chains: &Chains<S>) -> RouteConfig {
     route.with_filter(outbox_core::Filter::default()).with_publish_timeout(2 * longest + TRANSACTION_MARGIN)
 }
 
+/// Makes room for the events of all concurrent calls, so that slow slices leave some for other handlers. A `window`
+/// that the user has changed is kept.
+fn fit_window(mut route: RouteConfig, events: usize) -> RouteConfig {
+    if route.window == RouteConfig::new(&route.name).window {
+        route.window = events.clamp(route.window, MAX_WINDOW);
+    }
+    route
+}
+
 /// Lets [`ServiceBuilder::consumer`](outbox_relay::service::ServiceBuilder::consumer) run the consumer.
 impl<S: Send + Sync + 'static> TryFrom<ConsumerBuilder<S>> for PgRelayBuilder {
     type Error = Errors<ConfigError>;
@@ -529,6 +545,14 @@ mod tests {
         let route = fit_route(consumer.route, &chains);
         assert!(route.shutdown_grace > minute && route.publish_timeout > 2 * minute);
         assert_eq!(fit_route(route.with_shutdown_grace(minute / 6), &chains).shutdown_grace, minute / 6);
+    }
+
+    #[test]
+    fn window_holds_every_concurrent_slice_unless_it_is_set() {
+        let windows = [8, 5_000, 1_000_000].map(|events| fit_window(RouteConfig::new("test"), events));
+        assert_eq!(windows.each_ref().map(|route| route.window), [2_000, 5_000, 100_000]);
+        assert!(windows.iter().all(|route| route.validate().is_ok()));
+        assert_eq!(fit_window(RouteConfig::new("test").with_window(100), 5_000).window, 100);
     }
 
     #[test]

@@ -2,8 +2,12 @@
 //!
 //! A group never fails an event. It rolls back and defers its events, and the relay offers them again. The suspects
 //! then get smaller groups, until the one at fault is handled alone and uses an attempt.
+//!
+//! Only a group of several calls watches for lock waits and takes turns, so that no call sees an error that it would
+//! not see alone. A batch handler's single call needs neither.
 
 mod plan;
+mod rules;
 mod suspects;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,19 +19,37 @@ use outbox_relay::HandlerError;
 use outbox_relay::metrics::handlers::Fallback;
 use tokio::time::Instant;
 
-pub(crate) use self::plan::numbered;
 use self::suspects::Suspects;
-use crate::chain::Chain;
+use crate::chain::{Chain, IgnoredFailure};
 use crate::context::Context;
-use crate::cover::Overreach;
 use crate::failure::{is_aborted, is_contention, with_causes};
 
 /// No call starts later than this in a group, because all its events and locks wait for the commit.
 const MAX_DURATION: Duration = Duration::from_millis(100);
 
 /// After groups have waited for each other's locks, only one runs at a time for this long. The other connections handle
-/// single events meanwhile.
+/// single calls meanwhile.
 const SERIAL_PERIOD: Duration = Duration::from_secs(10);
+
+/// The events of one transaction.
+pub(crate) struct Group<'a, S> {
+    events: &'a [Envelope],
+    /// One per event.
+    chains: &'a [&'a Arc<Chain<S>>],
+    /// The indexes of each call's events.
+    calls: Vec<Vec<usize>>,
+}
+
+impl<'a, S> Group<'a, S> {
+    pub(crate) fn new(events: &'a [Envelope], chains: &'a [&'a Arc<Chain<S>>]) -> Self {
+        let calls = plan::calls(events, |index| chains[index].batch_handler);
+        Self { events, chains, calls }
+    }
+
+    fn is_one_call(&self) -> bool {
+        self.calls.len() == 1
+    }
+}
 
 /// Why a group must roll back.
 pub(crate) struct GroupFailure {
@@ -39,7 +61,7 @@ pub(crate) struct GroupFailure {
 impl GroupFailure {
     /// Reports the rollback for the type of the last suspect. `chains` has one entry per event.
     pub(crate) fn report<S>(&self, chains: &[&Arc<Chain<S>>]) {
-        let reason = if self.error.is::<Overreach>() {
+        let reason = if self.error.is::<IgnoredFailure>() {
             Fallback::Wrapper
         } else if is_contention(&self.error) {
             Fallback::Contention
@@ -74,41 +96,45 @@ impl Groups {
         self.state().suspects.fit(events.iter().map(|event| event.id))
     }
 
-    /// Calls the handlers of as many events as there is time for, and removes those from the queue. `chains` has one
-    /// entry per event.
+    /// Calls the handlers of as many events as there is time for, and removes those from the queue.
     pub(crate) async fn run<S: Send + Sync + 'static>(
         &self,
-        events: &[Envelope],
-        chains: &[&Arc<Chain<S>>],
+        group: &Group<'_, S>,
         cx: &mut Context<S>,
         queue: &LocalQueue,
         locks: &LockMonitor,
     ) -> Result<Handled, GroupFailure> {
+        if group.is_one_call() {
+            return handle(group, &group.calls, cx, queue).await;
+        }
+
         let turn = queue.begin_group(&mut cx.tx, self.is_serial()).await;
-        let Some(process) = turn.map_err(|error| GroupFailure { error: error.into(), suspects: vec![0] })? else {
-            return handle(&events[..1], chains, cx, queue).await;
+        let Some(transaction) = turn.map_err(|error| GroupFailure { error: error.into(), suspects: vec![0] })? else {
+            return handle(group, &group.calls[..1], cx, queue).await;
         };
         let wait = tokio::select! {
             biased;
-            wait = locks.until_blocked(process) => wait,
-            handled = handle(events, chains, cx, queue) => return handled,
+            wait = locks.until_blocked(&transaction) => wait,
+            handled = handle(group, &group.calls, cx, queue) => return handled,
         };
-        locks.cancel(process).await;
-        let is_in_call = |index: &usize| cx.events.iter().any(|event| event.id == events[*index].id);
-        Err(GroupFailure { error: wait.into(), suspects: (0..events.len()).filter(is_in_call).collect() })
+
+        locks.terminate(&transaction).await;
+        let is_in_call = |index: &usize| cx.events.iter().any(|event| event.id == group.events[*index].id);
+        Err(GroupFailure { error: wait.into(), suspects: (0..group.events.len()).filter(is_in_call).collect() })
     }
 
     /// Decides how the events of a failed group are tried again.
-    pub(crate) fn on_failure(&self, events: &[Envelope], failure: &GroupFailure) {
+    pub(crate) fn on_failure<S>(&self, group: &Group<'_, S>, failure: &GroupFailure) {
         let was_serial = self.is_serial();
         let mut state = self.state();
-        if is_contention(&failure.error) {
+        if is_contention(&failure.error) && !group.is_one_call() {
             state.serial_until = Some(Instant::now() + SERIAL_PERIOD);
             if !was_serial {
                 return;
             }
         }
-        let ids: Vec<i64> = failure.suspects.iter().map(|index| events[*index].id).collect();
+
+        let ids: Vec<i64> = failure.suspects.iter().map(|index| group.events[*index].id).collect();
         state.suspects.blame(&ids);
     }
 
@@ -127,19 +153,21 @@ impl Groups {
     }
 }
 
+/// Makes as many of `calls` as there is time for.
 async fn handle<S: Send + Sync + 'static>(
-    events: &[Envelope],
-    chains: &[&Arc<Chain<S>>],
+    group: &Group<'_, S>,
+    calls: &[Vec<usize>],
     cx: &mut Context<S>,
     queue: &LocalQueue,
 ) -> Result<Handled, GroupFailure> {
+    let Group { events, chains, .. } = group;
     let started = Instant::now();
-    let mut indexes = Vec::new();
-    for call in calls(events, chains) {
+    let mut indexes: Vec<usize> = Vec::new();
+    for call in calls {
         cx.events = call.iter().map(|index| events[*index].clone()).collect();
         if let Err(error) = chains[call[0]].run_traced(cx).await {
             // An earlier handler has ignored an error of its own.
-            let suspects = if is_aborted(&error) && !indexes.is_empty() { indexes } else { call };
+            let suspects = if is_aborted(&error) && !indexes.is_empty() { indexes } else { call.clone() };
             return Err(GroupFailure { error, suspects });
         }
         indexes.extend(call);
@@ -147,6 +175,7 @@ async fn handle<S: Send + Sync + 'static>(
             break;
         }
     }
+
     let handled: Vec<&Envelope> = indexes.iter().map(|index| &events[*index]).collect();
     match queue.complete_all(&mut cx.tx, &handled).await {
         Ok(0) => Ok(Handled { indexes, receipt: Receipt::duplicate() }),
@@ -154,21 +183,4 @@ async fn handle<S: Send + Sync + 'static>(
         Ok(_) => Err(GroupFailure { error: "an event is no longer queued".into(), suspects: indexes }),
         Err(error) => Err(GroupFailure { error: error.into(), suspects: indexes }),
     }
-}
-
-/// Divides events into calls. Those of a slice have the same batch handler, and the same key for every wrapper.
-fn calls<S>(events: &[Envelope], chains: &[&Arc<Chain<S>>]) -> Vec<Vec<usize>> {
-    let Some(batched) = chains.iter().find(|chain| chain.batch_handler.is_some()) else {
-        return plan::calls(events, |_| None);
-    };
-    let mut slices: Vec<usize> = chains.iter().map(|chain| chain.batch_handler.unwrap_or_default()).collect();
-    // All chains have the same wrappers.
-    for wrapper in &batched.wrappers {
-        let Some(keys) = &wrapper.keys else {
-            batched.sharing.report(Fallback::Wrapper, &"`wrap` limits a slice to one event; use `wrap_by_key`");
-            return plan::calls(events, |_| None);
-        };
-        slices = numbered(slices.into_iter().zip(keys(events)));
-    }
-    plan::calls(events, |index| chains[index].batch_handler.map(|_| slices[index]))
 }

@@ -1,15 +1,8 @@
 //! Orders the calls of a group. Pure.
 
-use std::collections::{HashMap, HashSet};
-use std::hash::Hash;
+use std::collections::HashSet;
 
 use outbox_core::Envelope;
-
-/// Replaces each key with the index at which it first occurs.
-pub(crate) fn numbered<K: Eq + Hash>(keys: impl Iterator<Item = K>) -> Vec<usize> {
-    let mut first = HashMap::new();
-    keys.enumerate().map(|(index, key)| *first.entry(key).or_insert(index)).collect()
-}
 
 /// Divides events into calls, each a list of indexes. Events may share a call if `slice_of` gives them the same number.
 ///

@@ -1,6 +1,6 @@
 //! Several events per transaction, with ordinary handlers and with batch handlers.
 
-use outbox_consumer::{ConsumerBuilder, Context, HandlerOptions, HandlerResult};
+use outbox_consumer::{ConsumerBuilder, Context, HandlerOptions, HandlerResult, Next, Service};
 use outbox_fixtures::tier::workload;
 
 use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, event_of, placed, sequence, write};
@@ -87,6 +87,57 @@ async fn event_that_is_discarded_during_its_group_commits_nothing() {
     let _replica = Replica::start(case.builder().handle_batch(handler));
     case.wait_for(ENTRIES, "0 1 2 3 5 6 7 8 9");
     assert_eq!(number(&case, DEAD), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_call_of_a_batch_handler_has_its_own_transaction_and_may_choose_its_isolation() {
+    let case = Case::new();
+    for number in 0..24 {
+        case.queue.send(&event_of(number % 2, if number % 8 < 4 { "placed" } else { "paid" }, number));
+    }
+    let record_placed = async |events: &[Placed], cx: &mut Context| record_call(cx, events.len()).await;
+    let record_paid = async |events: &[Paid], cx: &mut Context| record_call(cx, events.len()).await;
+    let one_at_a_time = case.builder().handle_batch(record_placed).handle_batch(record_paid).with_concurrency(1);
+    let replica = Replica::start(one_at_a_time);
+
+    case.wait_for("SELECT sum(entry::int) FROM ledger", "24");
+    assert_eq!(number(&case, TRANSACTIONS), number(&case, "SELECT count(*) FROM ledger"));
+    assert_eq!(fallbacks(&replica, "error"), 0);
+}
+
+/// Writes one row with the number of a call's events.
+async fn record_call(cx: &mut Context, events: usize) -> HandlerResult {
+    sqlx::query("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ").execute(cx.db()).await?;
+    write(cx, &events.to_string()).await
+}
+
+/// Adds up the counters of all event types.
+fn fallbacks(replica: &Replica, reason: &str) -> u32 {
+    let metrics = replica.health.metrics();
+    let samples = metrics.lines().filter(|line| line.starts_with("outbox_consumer_handler_fallbacks_total"));
+    let samples = samples.filter(|line| line.contains(reason));
+    let counts = samples.map(|line| line.rsplit(' ').next().unwrap().parse::<u32>().unwrap());
+    counts.reduce(|sum, count| sum + count).unwrap()
+}
+
+#[tokio::test]
+async fn batch_handler_enqueues_an_event_for_each_of_its_own() {
+    let case = Case::new();
+    for number in 0..5 {
+        case.queue.send(&event("placed", number).with_header("baggage", "request=1"));
+    }
+    let bill = async |events: &[Placed], cx: &mut Context| -> HandlerResult {
+        let billed: Vec<_> = events.iter().map(|placed| event("billed", placed.0)).collect();
+        let ids = cx.outbox().enqueue_many(&billed).await?;
+        assert_eq!(ids.len(), events.len());
+        cx.outbox().enqueue_many(events.iter().map(|placed| event("noted", placed.0))).await?;
+        Ok(())
+    };
+    Service::builder().consumer(case.builder().handle_batch(bill)).build().unwrap().run_until_idle().await.unwrap();
+
+    let written = "SELECT string_agg(payload::text, ' ' ORDER BY event_type, id) FROM outbox.events
+                    WHERE headers ->> 'baggage' = 'request=1'";
+    assert_eq!(case.query(written), "0 1 2 3 4 0 1 2 3 4");
 }
 
 #[tokio::test]
@@ -231,12 +282,6 @@ mod slow {
         }
     }
 
-    fn fallbacks(replica: &Replica, reason: &str) -> u32 {
-        let metrics = replica.health.metrics();
-        let mut samples = metrics.lines().filter(|line| line.starts_with("outbox_consumer_handler_fallbacks_total"));
-        samples.find(|line| line.contains(reason)).unwrap().rsplit(' ').next().unwrap().parse().unwrap()
-    }
-
     #[tokio::test(flavor = "multi_thread")]
     async fn slices_that_roll_back_or_that_a_wrapper_splits_are_counted() {
         let upsert = async |events: &[Placed], cx: &mut Context| -> HandlerResult {
@@ -249,13 +294,81 @@ mod slow {
         for is_wrapped in [false, true] {
             let case = Case::new();
             let builder = case.builder().handle_batch(upsert);
-            let wrapper = async |next: outbox_consumer::Next, cx: &mut Context| next.run(cx).await;
+            let wrapper = async |next: Next, cx: &mut Context| next.run(cx).await;
             let replica = Replica::start(if is_wrapped { builder.wrap(wrapper) } else { builder });
             let [reason, other_reason] = if is_wrapped { ["wrapper", "error"] } else { ["error", "wrapper"] };
             let sent = case.send_backlogs(6, |number| event("placed", number), |_| fallbacks(&replica, reason) > 0);
             assert_eq!(case.query(ENTRIES), sequence(sent));
             assert_eq!(fallbacks(&replica, other_reason), 0);
         }
+    }
+
+    /// Uses the transaction equally often for every event, but sets nothing for one without a tenant.
+    async fn as_tenant(next: Next, cx: &mut Context) -> HandlerResult {
+        let set = sqlx::query("SELECT set_config('app.tenant', $1, true) WHERE $1 IS NOT NULL");
+        set.bind(cx.event().header("tenant").map(str::to_owned)).execute(cx.db()).await?;
+        Ok(next.run(cx).await?)
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn event_without_a_tenant_never_gets_that_of_another() {
+        let tenant = |event: &outbox_consumer::Envelope| event.header("tenant").map(str::to_owned);
+        for way in ["slices", "slices in groups", "groups", "groups without a key"] {
+            let case = Case::new();
+            case.query("ALTER TABLE ledger ADD tenant text DEFAULT nullif(current_setting('app.tenant', true), '')");
+            let builder = case.builder();
+            let _replica = Replica::start(match way {
+                "slices" => builder.handle_batch(all_placed).wrap_by_key(tenant, as_tenant),
+                "slices in groups" => {
+                    builder.handle_batch(all_placed).with_group_size(50).wrap_by_key(tenant, as_tenant)
+                }
+                "groups" => builder.handle(placed).with_group_size(50).wrap_by_key(tenant, as_tenant),
+                _ => builder.handle(placed).with_group_size(50).wrap(as_tenant),
+            });
+
+            let in_pairs = |number: u32| match number % 4 {
+                0 | 1 => event("placed", number).with_header("tenant", "red"),
+                _ => event("placed", number),
+            };
+            let has_key = way != "groups without a key";
+            let sent = case.send_backlogs(20, in_pairs, |sent| !has_key || number(&case, TRANSACTIONS) < sent);
+            assert_eq!(case.query(ENTRIES), sequence(sent), "{way}");
+            let misplaced = "SELECT count(*) FROM ledger WHERE (tenant IS NULL) = (entry::int % 4 < 2)";
+            assert_eq!(number(&case, misplaced), 0, "{way}");
+        }
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn batch_handler_that_blocks_its_thread_is_not_rolled_back() {
+        static EVENTS_SEEN: AtomicUsize = AtomicUsize::new(0);
+        async fn blocking(events: &[Placed], cx: &mut Context) -> HandlerResult {
+            EVENTS_SEEN.fetch_add(events.len(), SeqCst);
+            // tidy: the thread must be blocked for longer than a group may go unchecked
+            tokio::task::block_in_place(|| std::thread::sleep(std::time::Duration::from_secs(1)));
+            all_placed(events, cx).await
+        }
+        let case = Case::new();
+        (0..20).for_each(|number| drop(case.queue.send(&event("placed", number))));
+        let replica = Replica::start(case.builder().handle_batch(blocking));
+
+        case.wait_for(ENTRIES, &sequence(20));
+        assert_eq!(EVENTS_SEEN.load(SeqCst), 20);
+        assert_eq!(fallbacks(&replica, "contention"), 0);
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn slice_that_deadlocks_is_split_and_uses_no_attempt() {
+        let case = Case::new();
+        let deadlocking = async |events: &[Placed], cx: &mut Context| -> HandlerResult {
+            if events.len() > 1 {
+                sqlx::query("DO $$ BEGIN RAISE deadlock_detected; END $$").execute(cx.db()).await?;
+            }
+            all_placed(events, cx).await
+        };
+        let replica = Replica::start(case.builder().handle_batch(deadlocking));
+
+        let sent = case.send_backlogs(6, |number| event("placed", number), |_| fallbacks(&replica, "contention") > 0);
+        assert_eq!(case.query(ENTRIES), sequence(sent));
     }
 
     #[tokio::test(flavor = "multi_thread")]

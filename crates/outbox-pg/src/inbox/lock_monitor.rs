@@ -5,9 +5,12 @@
 
 use std::time::Duration;
 
-use sqlx::PgPool;
-use sqlx::postgres::PgPoolOptions;
-use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
+use sqlx::postgres::{PgArguments, PgPoolOptions};
+use sqlx::query::Query;
+use sqlx::{PgPool, Postgres};
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::db::session;
 
@@ -30,9 +33,17 @@ pub enum LockWait {
     Unknown(String),
 }
 
-/// Has one connection, and only while a group is slow.
+/// A group's transaction on its server.
 #[doc(hidden)]
 #[derive(Debug)]
+pub struct GroupTransaction {
+    pub(super) process: i32,
+    pub(super) id: String,
+}
+
+/// Has one connection, and only while a group is slow.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
 pub struct LockMonitor {
     own: PgPool,
     handlers: PgPool,
@@ -46,55 +57,75 @@ impl LockMonitor {
         Self { own, handlers: handlers.clone() }
     }
 
-    /// Returns once the server process waits for a lock, or that cannot be ruled out. Cancel safe.
-    pub async fn until_blocked(&self, process: i32) -> LockWait {
-        let mut checked = Instant::now();
+    /// Returns once the transaction waits for a lock, or that cannot be ruled out. Cancel safe.
+    pub async fn until_blocked(&self, transaction: &GroupTransaction) -> LockWait {
+        // The checks have their own task, so that they continue while a handler blocks the caller's.
+        let (checked, last_check) = watch::channel(Instant::now());
+        let mut checks = JoinSet::new();
+        checks.spawn(self.clone().check_until_blocked(transaction.process, checked));
+
         loop {
-            let check = async {
-                sleep(INTERVAL).await;
-                (Instant::now(), self.ask(include_str!("sql/group_waiting.sql"), process).await)
-            };
-            let (asked, answer) = tokio::select! {
-                // After this process has stalled, the handler may already have the error.
-                biased;
-                () = sleep_until(checked + VALIDITY) => return LockWait::Unknown(format!("no check for {VALIDITY:?}")),
-                result = check => result,
-            };
-            match answer {
-                Ok(false) => checked = asked,
-                Ok(true) => return LockWait::Seen,
-                Err(error) => return LockWait::Unknown(error),
+            // After this process has stalled, the handler may already have the error.
+            let valid_until = *last_check.borrow() + VALIDITY;
+            if Instant::now() >= valid_until {
+                return unchecked();
+            }
+            match timeout_at(valid_until, checks.join_next()).await {
+                Ok(Some(Ok(wait))) => return wait,
+                Ok(_) => return unchecked(),
+                Err(_elapsed) => {}
             }
         }
     }
 
-    /// Cancels the waiting statement, so that its transaction can roll back. Drop the handler first.
-    pub async fn cancel(&self, process: i32) {
-        if let Err(error) = self.ask(include_str!("sql/group_cancel.sql"), process).await {
-            tracing::debug!(error, "failed to cancel a group's statement; it rolls back when that ends");
+    /// Advances `checked` for as long as the checks leave no gap.
+    async fn check_until_blocked(self, process: i32, checked: watch::Sender<Instant>) -> LockWait {
+        loop {
+            sleep(INTERVAL).await;
+            let asked = Instant::now();
+            match self.ask(sqlx::query(include_str!("sql/group_waiting.sql")).bind(process)).await {
+                Ok(false) => {}
+                Ok(true) => return LockWait::Seen,
+                Err(error) => return LockWait::Unknown(error),
+            }
+
+            if checked.borrow().elapsed() >= VALIDITY {
+                return unchecked();
+            }
+            checked.send_replace(asked);
+        }
+    }
+
+    /// Ends the transaction with its session, unless it has ended already. Drop the handler first.
+    ///
+    /// A cancellation would keep the connection. If it came late, it would fail a statement of the next transaction,
+    /// with an error that a handler can catch.
+    pub async fn terminate(&self, transaction: &GroupTransaction) {
+        let query = sqlx::query(include_str!("sql/group_terminate.sql"));
+        if let Err(error) = self.ask(query.bind(transaction.process).bind(transaction.id.clone())).await {
+            tracing::debug!(error, "failed to end a group's session; it rolls back when its statement ends");
         }
     }
 
     /// The error is text, so that a refusal of this extra connection is not taken for an outage.
-    async fn ask(&self, sql: &'static str, process: i32) -> Result<bool, String> {
+    async fn ask(&self, query: Query<'static, Postgres, PgArguments>) -> Result<bool, String> {
         // The application may have given its pool a new password.
         self.own.set_connect_options((*self.handlers.connect_options()).clone());
         let pool = self.own.clone();
-        let deadline = Instant::now() + TIMEOUT;
         // A connection that opens too slowly for this check still serves the next one.
         let call = tokio::spawn(timeout(IDLE_TIMEOUT, async move {
             let mut conn = pool.acquire().await?;
-            // A late cancellation could hit the process's next transaction.
-            if Instant::now() >= deadline {
-                return Err(sqlx::Error::PoolTimedOut);
-            }
-            session::fetch_one(&mut conn, sqlx::query(sql).bind(process)).await
+            session::fetch_one(&mut conn, query).await
         }));
-        match timeout_at(deadline, call).await {
+        match timeout(TIMEOUT, call).await {
             Ok(Ok(Ok(answer))) => answer.map(|(is_true,)| is_true).map_err(|error: sqlx::Error| error.to_string()),
             _ => Err(format!("one more connection did not respond within {TIMEOUT:?}")),
         }
     }
+}
+
+fn unchecked() -> LockWait {
+    LockWait::Unknown(format!("no check for {VALIDITY:?}"))
 }
 
 #[cfg(test)]
@@ -108,9 +139,73 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn group_gives_up_at_once_after_a_stall() {
         let monitor = LockMonitor::beside(&PgPool::connect_lazy("postgres://127.0.0.1:1/unused").unwrap());
-        let mut blocked = pin!(monitor.until_blocked(1));
+        let transaction = GroupTransaction { process: 1, id: "1".to_owned() };
+        let mut blocked = pin!(monitor.until_blocked(&transaction));
         assert!(blocked.as_mut().now_or_never().is_none());
         tokio::time::advance(Duration::from_millis(900)).await;
         assert!(matches!(blocked.now_or_never(), Some(LockWait::Unknown(_))));
+    }
+}
+
+#[cfg(test)]
+mod on_postgres {
+    use std::pin::pin;
+
+    use futures_util::FutureExt as _;
+    use outbox_fixtures::wait::until;
+    use outbox_testkit::services::postgres::require_database;
+    use sqlx::{Connection as _, Executor as _, PgConnection};
+
+    use super::*;
+    use crate::inbox::{Inbox, LocalQueue};
+    use crate::{PgConfig, SchemaName};
+
+    fn monitor(config: &PgConfig) -> LockMonitor {
+        LockMonitor::beside(&PgPool::connect_lazy_with(config.connect_options().unwrap()))
+    }
+
+    async fn begin_group(connection: &mut PgConnection) -> GroupTransaction {
+        connection.execute("BEGIN").await.unwrap();
+        let queue = LocalQueue::new(&Inbox::default(), "test", SchemaName::default());
+        queue.begin_group(connection, false).await.unwrap().unwrap()
+    }
+
+    #[tokio::test]
+    async fn termination_closes_the_connection_and_a_late_one_spares_the_next_transaction() {
+        let database = require_database("group_termination");
+        let config = PgConfig::new(&database.url);
+        let monitor = monitor(&config);
+        let mut connection = config.connect().await.unwrap();
+
+        let earlier = begin_group(&mut connection).await;
+        connection.execute("ROLLBACK").await.unwrap();
+        let current = begin_group(&mut connection).await;
+        monitor.terminate(&earlier).await;
+        connection.execute("SELECT").await.unwrap();
+
+        until("the session has ended", async || {
+            monitor.terminate(&current).await;
+            connection.ping().await.is_err()
+        })
+        .await;
+    }
+
+    /// A slow machine can still leave a gap between checks, so this tries until there is none.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn checks_continue_while_a_handler_blocks_its_thread() {
+        let database = require_database("group_blocking");
+        let config = PgConfig::new(&database.url);
+        let monitor = monitor(&config);
+        let mut connection = config.connect().await.unwrap();
+        let transaction = begin_group(&mut connection).await;
+
+        until("the checks have left no gap", async || {
+            let mut blocked = pin!(monitor.until_blocked(&transaction));
+            let first = blocked.as_mut().now_or_never();
+            // tidy: the thread must be blocked for longer than a check is valid
+            std::thread::sleep(VALIDITY + INTERVAL);
+            first.is_none() && blocked.now_or_never().is_none()
+        })
+        .await;
     }
 }

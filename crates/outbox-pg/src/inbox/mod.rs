@@ -44,7 +44,7 @@ use thiserror::Error;
 
 pub use self::gap::Gap;
 pub use self::handled::{HandledType, HandledTypes};
-pub use self::lock_monitor::{LockMonitor, LockWait};
+pub use self::lock_monitor::{GroupTransaction, LockMonitor, LockWait};
 pub use self::marks::{Jump, JumpKind, Mark, Marks, Revision};
 pub use self::migrations::ConsumerMigrations;
 pub use self::pool::{HandlerHost, HandlerPool};

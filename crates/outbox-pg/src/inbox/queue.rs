@@ -12,7 +12,7 @@ use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransa
 use uuid::Uuid;
 
 use super::access::{if_accessible, lock};
-use super::{Advance, Inbox, Positions, undecodable};
+use super::{Advance, GroupTransaction, Inbox, Positions, undecodable};
 use crate::SchemaName;
 use crate::admin::operator::micros;
 use crate::db::error::store_error;
@@ -443,15 +443,16 @@ impl LocalQueue {
         Ok(count.unsigned_abs())
     }
 
-    /// Returns the server process of a transaction for several events. With `is_serial`, returns `None` if another
-    /// such transaction is running.
+    /// Identifies a transaction for several calls. With `is_serial`, returns `None` if another such transaction is
+    /// running.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
-    pub async fn begin_group(&self, tx: &mut PgConnection, is_serial: bool) -> Result<Option<i32>, sqlx::Error> {
+    pub async fn begin_group(&self, tx: &mut PgConnection, is_serial: bool) -> sqlx::Result<Option<GroupTransaction>> {
         let turn = sqlx::query(include_str!("sql/group_begin.sql")).bind(self.schema.as_str()).bind(is_serial);
-        tx.fetch_one(turn.persistent(self.named)).await?.try_get(0)
+        let Some(row) = tx.fetch_optional(turn.persistent(self.named)).await? else { return Ok(None) };
+        Ok(Some(GroupTransaction { process: row.try_get(0)?, id: row.try_get(1)? }))
     }
 
     async fn insert(&self, conn: &mut PgConnection, rows: &[Row<'_>], intent: Intent<'_>) -> sqlx::Result<Option<u64>> {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_consumer::{Consumer, ConsumerBuilder, Context, HandlerResult, Next};
+use outbox_consumer::{Consumer, ConsumerBuilder, Context, HandlerOptions, HandlerResult, Next};
 use outbox_fixtures::tier::is_full;
 use sqlx::{Connection as _, Executor as _};
 
@@ -44,6 +44,7 @@ enum Way {
     Alone,
     Group,
     Batch,
+    BatchInGroups,
 }
 
 #[derive(Debug)]
@@ -127,10 +128,13 @@ async fn handle_all(events: &[Placed], cx: &mut Cx) -> HandlerResult {
 
 fn consumer(case: &Case, program: &Arc<Program>, way: Way) -> ConsumerBuilder<Arc<Program>> {
     let builder = Consumer::builder_with_state("test", case.database(), case.queue.subscriber(), Arc::clone(program));
+    // Concurrent slices can deadlock like any two transactions, and the handler would ignore that error.
+    let in_turn = HandlerOptions::default().with_concurrency(1);
     let builder = match way {
         Way::Alone => builder.handle(handle),
         Way::Group => builder.handle(handle).with_group_size(10),
-        Way::Batch => builder.handle_batch(handle_all),
+        Way::Batch => builder.handle_batch_with(in_turn, handle_all),
+        Way::BatchInGroups => builder.handle_batch_with(in_turn, handle_all).with_group_size(10),
     };
     if program.is_keyed {
         builder.wrap_by_key(|event| event.header("tenant").map(str::to_owned), wrapper)
@@ -177,10 +181,10 @@ async fn handlers_give_the_same_rows_alone_in_groups_and_in_batches() {
         let alone = tables(&program, Way::Alone).await;
         assert!(alone[..3].iter().all(|table| !table.is_empty()));
 
-        // Without a key, a batch handler's slices have one event, as the calls of a group do.
+        // Without a key, every way has a transaction per event.
         let ways = match (is_full(), program.is_keyed) {
-            (true, _) => vec![Way::Group, Way::Batch],
-            (false, true) => vec![Way::Batch],
+            (true, _) => vec![Way::Group, Way::Batch, Way::BatchInGroups],
+            (false, true) => vec![Way::Group, Way::Batch],
             (false, false) => vec![Way::Group],
         };
         for way in ways {

@@ -241,7 +241,7 @@ impl Isolation {
 
 /// Counts an event that was sent in a crash test, and resumes normal publishing for what the search has covered.
 pub(super) fn count_test(cx: &mut Context<'_>, event: &Event, publisher: &dyn Publisher, capabilities: Capabilities) {
-    let per_request = Leader::of(event, publisher, cx.config).map_or(1, |_| cx.config.group_size);
+    let per_request = Leader::of(event, publisher, cx.config).map_or(1, |leader| leader.grouping.size);
     let running = capabilities.max_requests.map_or(usize::MAX, |requests| requests.saturating_mul(per_request));
     let event_type = event.envelope.event_type.as_str();
     match cx.recovery.survived(running, capabilities.topics_are_handlers.then_some(event_type)) {

@@ -49,7 +49,7 @@ use self::trace::trace;
 use super::command::{Command, Grant, Pause, Published, Purpose, Record};
 use super::context::Context;
 use super::event::{Event, Pending, due_at};
-use super::queue::{Hold, Room};
+use super::queue::{Group, Hold, Room};
 use super::task::panic_text;
 use super::window::InFlight;
 use super::yielding::{Ability, Fault};
@@ -96,12 +96,16 @@ pub(super) struct Dispatch<'a> {
     evidence: Evidence,
     /// Present if the publisher limits the requests per topic.
     slots: Option<Slots>,
+    /// On a route with groups, the topics that have offered a free slot since the last request started.
+    offered: HashSet<Arc<str>>,
     /// Present if each event is a request.
     capacity: Option<Capacity>,
     /// No request starts before this, because the last one came too soon.
     rests_until: Option<Instant>,
     isolation: Isolation,
     publishing: usize,
+    /// The number of events in those publish calls.
+    publishing_events: usize,
     /// When a publish call last started while none was in flight.
     publishing_since: Instant,
     /// The last batch was full and held several events per aggregate, so splitting the next one still gives large
@@ -123,10 +127,12 @@ impl<'a> Dispatch<'a> {
             topics: Topics::new(cx.config.probe_max, capabilities.topics_are_handlers),
             evidence: Evidence::new(cx.config, cx.share.acks(), cx.now),
             slots: Slots::new(capabilities, cx.config),
+            offered: HashSet::new(),
             capacity: capabilities.max_requests.map(Capacity::new),
             rests_until: None,
             isolation: Isolation::new(cx.config.window),
             publishing: 0,
+            publishing_events: 0,
             publishing_since: cx.now,
             has_full_runs: false,
             commands: Vec::new(),
@@ -258,9 +264,9 @@ impl<'a> Dispatch<'a> {
                 bytes: cx.window.free_bytes().min(cx.config.max_batch_bytes),
                 first_may_exceed: cx.window.unlocked() == 0,
             };
-            let batch = self.take_group(cx, room).unwrap_or_else(|| {
-                cx.queue.take(room, cx.now, |head| self.hold(head), |head| self.takes_run(head), |_| true)
-            });
+            let batch = self
+                .take_group(cx, room)
+                .unwrap_or_else(|| cx.queue.take(room, cx.now, |head| self.hold(head), |head| self.takes_run(head)));
             if batch.is_empty() {
                 // The key that was offered a free request slot may have been set aside for a paused topic. Try again,
                 // so that the slot goes to the next key.
@@ -273,20 +279,32 @@ impl<'a> Dispatch<'a> {
         true
     }
 
-    /// Takes several events for one request, if the route has groups and the next event may start one. The ready keys are
-    /// divided among the free requests.
+    /// Takes several events for one request, if the route has groups and the next event may start one. An empty batch
+    /// means that the request must wait.
     fn take_group(&self, cx: &mut Context<'_>, room: Room) -> Option<Vec<Pending>> {
-        let size = Some(cx.config.group_size).filter(|size| *size > 1)?;
-        let free = self.capabilities.max_requests?.saturating_sub(self.publishing).max(1);
+        let size = cx.config.grouping.as_ref()?.size;
+        let free_requests = self.capabilities.max_requests?.saturating_sub(self.publishing).max(1);
         let leader = Leader::of(cx.queue.peek(cx.now, |head| self.hold(head))?, self.publisher, cx.config)?;
-        let keys = cx.queue.ready_keys().div_ceil(free);
-        // Keys that wait for this topic have no other free request.
-        let keys = if cx.queue.awaits_slot(&leader.topic) { size } else { keys };
-        cx.queue.share_slot(&leader.topic, size, cx.now);
-        let room =
-            Room { events: cx.window.free_events().min(size), keys, bytes: room.bytes.min(MAX_GROUP_BYTES), ..room };
+
+        // A slice waits for room that a settle is about to free, but never for another call.
+        let events = cx.window.free_events().min(size);
+        let is_settling = cx.window.is_half_full() && cx.window.unlocked() > self.publishing_events;
+        if leader.starts_slice && events < size.min(cx.config.window / 2) && is_settling {
+            return Some(Vec::new());
+        }
+
+        // Other groups divide the ready keys among the free requests. Keys that wait for the topic have only this one.
+        let takes_all = leader.starts_slice || cx.queue.waiting_for_slot(&leader.topic) > 0;
+        let keys = if takes_all { size } else { cx.queue.ready_keys().div_ceil(free_requests) };
+        let group = Group {
+            topic: &leader.topic,
+            room: Room { events, keys, bytes: room.bytes.min(MAX_GROUP_BYTES), ..room },
+            is_slice: leader.starts_slice,
+        };
+
         let admits = |event: &Event| leader.admits(event) && self.paused_topic(event).is_none();
-        Some(cx.queue.take(room, cx.now, |head| self.hold(head), |_| true, admits)).filter(|batch| !batch.is_empty())
+        let batch = cx.queue.take_group(group, cx.now, |head| self.hold(head), admits);
+        if batch.is_empty() { None } else { Some(batch) }
     }
 
     fn call_size(&self, cx: &Context<'_>, max: usize) -> usize {
@@ -319,7 +337,11 @@ impl<'a> Dispatch<'a> {
         }
         // Offer the slot before the aggregate that had it is ready again, or a few busy aggregates would keep a handler.
         if self.capabilities.topics_are_handlers && slots.hold(topic).is_none() {
-            cx.queue.offer_slot(topic, cx.now);
+            // A group takes keys from the front of the line, and may leave none there for a second key that was woken.
+            let has_leader = cx.config.grouping.is_some() && !self.offered.insert(Arc::clone(topic));
+            if !has_leader {
+                cx.queue.offer_slot(topic, cx.now);
+            }
         }
     }
 
@@ -387,7 +409,9 @@ impl<'a> Dispatch<'a> {
         if self.publishing == 0 {
             self.publishing_since = cx.now;
         }
+        self.offered.clear();
         self.publishing += 1;
+        self.publishing_events += batch.len();
         self.commands.push(Command::Publish(batch, purpose, grant.expires));
     }
 
@@ -443,6 +467,7 @@ impl<'a> Dispatch<'a> {
         result: Published,
     ) {
         self.publishing -= 1;
+        self.publishing_events -= batch.len();
         let slot = batch.first_mut().and_then(|flight| flight.event.call.slot.take());
         let reply = Reply::of(&result);
         let events = slots::events_served(&result);
@@ -473,7 +498,7 @@ impl<'a> Dispatch<'a> {
         let by_aggregate = self.capabilities.keeps_order_in_batch;
         let keys = batch.iter().map(|InFlight { event, .. }| if by_aggregate { event.store_key } else { event.key });
         let actions =
-            classify(keys.zip(outcomes), purpose, self.capabilities.topics_are_handlers, cx.config.group_size > 1);
+            classify(keys.zip(outcomes), purpose, self.capabilities.topics_are_handlers, cx.config.grouping.is_some());
         let mut acks = Vec::with_capacity(batch.len());
         let mut ambiguous = Vec::new();
         let mut failed_topics = HashSet::new();

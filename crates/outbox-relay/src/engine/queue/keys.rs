@@ -217,9 +217,15 @@ impl Keys {
         }
     }
 
-    /// Returns a ready key to the front of its list.
-    pub(super) fn unpop_ready(&mut self, key: u64) {
-        self.ready.push_front(key);
+    /// Returns a key to the front of the list from which [`pop`](Self::pop) took it. It must be ready or wait for a
+    /// slot.
+    pub(super) fn unpop(&mut self, key: u64, state: &State) {
+        let list = match state {
+            State::Saturated(topic) => self.saturated.entry(Arc::clone(topic)).or_default(),
+            State::Backlogged(topic) => self.backlogged.entry(Arc::clone(topic)).or_default(),
+            _ => &mut self.ready,
+        };
+        list.push_front(key);
     }
 
     pub(super) fn pop_due(&mut self, now: Instant) -> Option<u64> {

@@ -55,6 +55,9 @@ const RUN_PREFETCH_KEYS: usize = 8;
 /// A key may always add this many events to an order-preserving batch, however many other keys are ready.
 const MIN_BATCH_SHARE: usize = 16;
 
+/// A group leaves a line after this many keys in a row that may not join it, which bounds the search for each event.
+const MAX_PASSED_KEYS: usize = 128;
+
 /// The limits of one batch.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Room {
@@ -63,6 +66,45 @@ pub(super) struct Room {
     pub(super) bytes: usize,
     /// The first event may exceed `bytes`, because nothing else is in flight.
     pub(super) first_may_exceed: bool,
+}
+
+impl Room {
+    /// Taking equally many events from each key keeps a batch's IDs close together, so the store can delete them as a
+    /// range.
+    fn events_per_key(self, keys: usize) -> usize {
+        self.events.div_ceil(keys.min(self.keys).max(1)).max(MIN_BATCH_SHARE)
+    }
+}
+
+/// One request for several events.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Group<'a> {
+    /// The topic whose request slot it takes.
+    pub(super) topic: &'a Arc<str>,
+    pub(super) room: Room,
+    pub(super) is_slice: bool,
+}
+
+/// A batch that is being taken.
+struct Batch {
+    room: Room,
+    events: Vec<Pending>,
+    keys: usize,
+    bytes: usize,
+}
+
+impl Batch {
+    const fn new(room: Room) -> Self {
+        Self { room, events: Vec::new(), keys: 0, bytes: 0 }
+    }
+
+    fn has_room(&self) -> bool {
+        self.events.len() < self.room.events && self.keys < self.room.keys
+    }
+
+    fn fits(&self, event: &Event) -> bool {
+        self.bytes + event.bytes <= self.room.bytes || self.events.is_empty() && self.room.first_may_exceed
+    }
 }
 
 /// Why an event cannot be sent to its topic now.
@@ -105,6 +147,8 @@ pub(super) struct Queue {
     has_runs: bool,
     /// The memory limit for the events of stuck keys.
     budget: Load,
+    /// How many keys a slow handler needs in memory to fill its next groups. Zero on a route without groups.
+    backlog_reserve: usize,
     /// The byte limit for the queued events of one key.
     refill_bytes: usize,
     /// For each paused topic, the ordering keys that were spilled while waiting for it. A refill reloads their events
@@ -135,6 +179,7 @@ impl Queue {
             spill: Spill::new(config.ordering, config.batch_size).with_run_budget(config.queue_events / 2),
             has_runs: false,
             budget: Load { events: config.queue_events, bytes: config.queue_bytes },
+            backlog_reserve: if config.grouping.is_some() { config.window } else { 0 },
             refill_bytes: (config.max_batch_bytes / 4).max(1),
             spilled_parked: HashMap::new(),
             spilled_backlog: BTreeMap::new(),
@@ -283,73 +328,143 @@ impl Queue {
     }
 
     /// Takes a batch from the ready keys, round robin. If `takes_run` holds for a key's first event, the key contributes a
-    /// *run* of several events. The batch or a run ends at an event that `admits` refuses.
+    /// *run* of several events.
     pub(super) fn take(
         &mut self,
         room: Room,
         now: Instant,
         hold: impl Fn(&Event) -> Option<Hold>,
         takes_run: impl Fn(&Event) -> bool,
-        admits: impl Fn(&Event) -> bool,
     ) -> Vec<Pending> {
-        let (mut batch, mut bytes, mut keys) = (Vec::new(), 0, 0);
-        // Taking equally many events from each key keeps a batch's IDs close together, so the store can delete them as
-        // a range.
-        let per_key = room.events.div_ceil(self.ready_keys().min(room.keys).max(1)).max(MIN_BATCH_SHARE);
-        while batch.len() < room.events
-            && keys < room.keys
+        let mut batch = Batch::new(room);
+        let per_key = room.events_per_key(self.ready_keys());
+
+        while batch.has_room()
             && let Some(key) = self.pop_sendable(&State::Ready, now, &hold)
         {
             let Some(queue) = self.keys.get(key) else { continue };
             let Some((head, rest)) = queue.events.split_first() else { continue };
             let alone = head.suspicion.has_panicked();
-            bytes += head.bytes;
-            let fits = bytes <= room.bytes || batch.is_empty() && room.first_may_exceed;
-            if !fits || (alone || !admits(head)) && !batch.is_empty() {
-                self.keys.unpop_ready(key);
+            if !batch.fits(head) || alone && !batch.events.is_empty() {
+                self.keys.unpop(key, &State::Ready);
                 break;
             }
-            let mut count = 1;
+
             // An event with an invalid row is taken without its successors, which must wait until it is dead-lettered
             // or blocked.
-            if !rest.is_empty() && !alone && head.defect.is_none() && takes_run(head) {
-                for next in rest.iter().take(per_key.min(queue.max_run).min(room.events - batch.len()) - 1) {
-                    if !next.may_follow()
-                        || self.needs_crash_test(next)
-                        || bytes + next.bytes > room.bytes
-                        || !admits(next)
-                    {
-                        break;
-                    }
-                    (count, bytes) = (count + 1, bytes + next.bytes);
-                }
-            }
-            self.keys.take(key, count, &mut batch);
-            if self.is_ordered {
-                self.spill.took(key, count);
-            }
-            keys += 1;
+            let has_run = !rest.is_empty() && !alone && head.defect.is_none() && takes_run(head);
+            self.take_run(key, if has_run { per_key } else { 1 }, &mut batch, |_| true);
             self.refill_if_low(key);
             if alone {
                 break;
             }
         }
-        if keys > 0 {
-            self.has_runs = batch.len() > keys;
-        }
-        batch
+
+        self.end_batch(batch)
     }
 
-    /// Returns the event with which [`take`](Self::take) would start.
+    /// Returns the event with which [`take_group`](Self::take_group) would start.
     pub(super) fn peek(&mut self, now: Instant, hold: impl Fn(&Event) -> Option<Hold>) -> Option<&Event> {
         let key = self.pop_sendable(&State::Ready, now, hold)?;
-        self.keys.unpop_ready(key);
+        self.keys.unpop(key, &State::Ready);
         self.keys.head(key)
     }
 
-    /// Wakes up to `keys` more keys that wait for one of the topic's request slots, so that they can share it.
-    pub(super) fn share_slot(&mut self, topic: &Arc<str>, keys: usize, now: Instant) {
-        self.release(&State::Saturated(Arc::clone(topic)), keys, now);
+    /// Takes the event that [`peek`](Self::peek) has just returned, and others that `admits` accepts. A key's run ends
+    /// at an event that it refuses. If that is the key's first, the key keeps its place in line.
+    pub(super) fn take_group(
+        &mut self,
+        group: Group<'_>,
+        now: Instant,
+        hold: impl Fn(&Event) -> Option<Hold>,
+        admits: impl Fn(&Event) -> bool,
+    ) -> Vec<Pending> {
+        let Group { topic, room, is_slice } = group;
+        let mut batch = Batch::new(room);
+        // A slice takes as few keys as it can, which leaves the others for concurrent slices.
+        let per_key =
+            if is_slice { room.events } else { room.events_per_key(self.ready_keys() + self.waiting_for_slot(topic)) };
+
+        // After the first event come the keys that have waited longest.
+        let backlogged = State::Backlogged(Arc::clone(topic));
+        let saturated = State::Saturated(Arc::clone(topic));
+        let mut lines = [&backlogged, &saturated, &State::Ready].into_iter();
+        let mut line = &State::Ready;
+        let mut passed = Vec::new();
+        let mut passed_in_a_row = 0;
+
+        while batch.has_room() {
+            let key = if passed_in_a_row < MAX_PASSED_KEYS { self.pop_sendable(line, now, &hold) } else { None };
+            let Some(key) = key else {
+                let Some(next) = lines.next() else { break };
+                line = next;
+                passed_in_a_row = 0;
+                continue;
+            };
+            let Some(head) = self.keys.head(key) else { continue };
+            let is_first = batch.events.is_empty();
+            if !batch.fits(head) {
+                passed.push((key, line));
+                break;
+            }
+            if !is_first && (self.needs_crash_test(head) || !admits(head)) {
+                passed.push((key, line));
+                passed_in_a_row += 1;
+                continue;
+            }
+
+            passed_in_a_row = 0;
+            self.take_run(key, per_key, &mut batch, &admits);
+            if is_slice && self.is_ordered {
+                self.spill.fills_slices(key, room.events);
+            }
+            self.refill_if_low(key);
+            if is_first {
+                line = lines.next().unwrap_or(line);
+            }
+        }
+
+        for (key, line) in passed.into_iter().rev() {
+            self.keys.unpop(key, line);
+        }
+        // Reloading more keys than have left lets a reserve that has run low grow again.
+        if self.keys.waiting(&backlogged) <= self.backlog_reserve {
+            for _ in 0..2 * batch.keys {
+                self.reload_backlogged(topic, now);
+            }
+        }
+        self.end_batch(batch)
+    }
+
+    /// Moves a key's first event to the batch, and as many of its successors as fit, up to `limit` events in all.
+    fn take_run(&mut self, key: u64, limit: usize, batch: &mut Batch, admits: impl Fn(&Event) -> bool) {
+        let Some(queue) = self.keys.get(key) else { return };
+        let Some((head, rest)) = queue.events.split_first() else { return };
+        let limit = limit.min(queue.max_run).min(batch.room.events - batch.events.len());
+
+        let mut count = 1;
+        batch.bytes += head.bytes;
+        for next in rest.iter().take(limit - 1) {
+            let fits = batch.bytes + next.bytes <= batch.room.bytes;
+            if !fits || !next.may_follow() || self.needs_crash_test(next) || !admits(next) {
+                break;
+            }
+            count += 1;
+            batch.bytes += next.bytes;
+        }
+
+        self.keys.take(key, count, &mut batch.events);
+        batch.keys += 1;
+        if self.is_ordered {
+            self.spill.took(key, count);
+        }
+    }
+
+    fn end_batch(&mut self, batch: Batch) -> Vec<Pending> {
+        if batch.keys > 0 {
+            self.has_runs = batch.events.len() > batch.keys;
+        }
+        batch.events
     }
 
     /// Takes an event that is suspected of breaking the connection. If its topic is paused, the topic may be the cause,
@@ -405,6 +520,12 @@ impl Queue {
 
     pub(super) fn awaits_slot(&self, topic: &Arc<str>) -> bool {
         self.keys.waiting(&State::Saturated(Arc::clone(topic))) > 0
+    }
+
+    /// Like [`awaits_slot`](Self::awaits_slot), but counts the keys, including those of a slow handler.
+    pub(super) fn waiting_for_slot(&self, topic: &Arc<str>) -> usize {
+        self.keys.waiting(&State::Saturated(Arc::clone(topic)))
+            + self.keys.waiting(&State::Backlogged(Arc::clone(topic)))
     }
 
     /// Wakes the next key that waits for one of the topic's request slots. Returns whether there was one.
@@ -559,7 +680,7 @@ impl Queue {
                 self.spilled_parked.entry(Arc::clone(topic)).or_default().insert(store_key);
                 now + MAX_REFILL_DELAY
             }
-            State::Backlogged(topic) if self.keys.waiting(&queue.state) > MIN_BACKLOGGED_KEYS => {
+            State::Backlogged(topic) if !self.keeps_backlogged(self.keys.waiting(&queue.state)) => {
                 let spilled = self.spilled_backlog.entry(Arc::clone(topic)).or_default();
                 // Entries outlive a refill that the delay starts. A key without one is still read after its delay.
                 if spilled.len() >= MAX_SPILLED_KEYS {
@@ -574,6 +695,14 @@ impl Queue {
         self.spill_after(key, 0);
         self.keys.remove(key);
         self.spill.gate(store_key, until);
+    }
+
+    /// Whether this many keys of a slow handler stay in memory beyond the limit. Its reserve may use the limit once
+    /// more, because the events of a paused topic can take all of it.
+    fn keeps_backlogged(&self, keys: usize) -> bool {
+        let stuck = self.stuck();
+        let reserve_fits = stuck.events / 2 < self.budget.events && stuck.bytes / 2 < self.budget.bytes;
+        keys <= MIN_BACKLOGGED_KEYS || keys <= self.backlog_reserve && reserve_fits
     }
 
     /// Spills a key's events while its write-back is rejected or waits for a row lock, to free memory for other keys.
@@ -669,7 +798,9 @@ impl Queue {
     fn is_low(&self, queue: &KeyQueue) -> bool {
         let limit = if self.is_large(queue) { EVENTS_PER_KEY } else { self.spill.share(queue.store_key) };
         let low = if self.is_large(queue) { 0 } else { self.spill.reserve(queue.store_key) };
-        let has_room = queue.events.len() <= low.max(limit / 4) && queue.bytes <= self.refill_bytes / 4;
+        let lacks_slice = !self.is_large(queue) && queue.events.len() < self.spill.slice(queue.store_key);
+        let has_room =
+            (queue.events.len() <= low.max(limit / 4) || lacks_slice) && queue.bytes <= self.refill_bytes / 4;
         has_room && !queue.state.is_stuck() && !queue.is_held
     }
 

@@ -33,6 +33,7 @@ mod retries;
 mod routes;
 mod row_locks;
 mod shutdown;
+mod slices;
 mod transform;
 mod unconfirmed;
 mod unresponsive_topics;

@@ -41,6 +41,8 @@ struct SpilledKey {
     reads: u32,
     /// How many of the key's events the last batch took, or 0 if it took only one.
     run: usize,
+    /// The size of the slice that last took its events, or 0. The key keeps enough events queued for the next one.
+    slice: usize,
     is_heavy: bool,
     /// A second range of spilled IDs, used on unordered routes for events that are spilled before `range` has been
     /// reloaded. Refills finish `range` before they start on this one. Otherwise delayed events, which are spilled
@@ -153,6 +155,7 @@ impl Spill {
             count: 0,
             reads: 0,
             run: 0,
+            slice: 0,
             is_heavy: false,
             next: None,
             next_from: None,
@@ -186,7 +189,7 @@ impl Spill {
         let (reads, run) = self.keys.get(&key).map_or((0, 0), |spilled| (spilled.reads, spilled.run));
         let keys = self.keys.len().max(1);
         let fair = (self.batch / keys).max(EVENTS_PER_KEY).max((QUEUED_RUNS * run).min(self.run_budget / keys));
-        EVENTS_PER_KEY.saturating_mul(1 << reads).min(fair)
+        EVENTS_PER_KEY.saturating_mul(1 << reads).min(fair).max(self.slice(key))
     }
 
     /// How many queued events a key has left when its refill starts, to keep the publisher busy meanwhile. Zero unless
@@ -199,7 +202,20 @@ impl Spill {
     pub(super) fn took(&mut self, key: u64, events: usize) {
         if let Some(spilled) = self.keys.get_mut(&key) {
             spilled.run = if events > 1 { events } else { 0 };
+            spilled.slice = 0;
         }
+    }
+
+    /// Records that the batch was a slice with room for `size` events.
+    pub(super) fn fills_slices(&mut self, key: u64, size: usize) {
+        if let Some(spilled) = self.keys.get_mut(&key) {
+            spilled.slice = size;
+        }
+    }
+
+    /// How many events the key needs for its next slice, or 0.
+    pub(super) fn slice(&self, key: u64) -> usize {
+        self.keys.get(&key).map_or(0, |spilled| spilled.slice)
     }
 
     /// Lowers the queue limit of keys that publish several events per batch to that of other spilled keys.
@@ -269,6 +285,7 @@ impl Spill {
     pub(super) fn stalled(&mut self, key: u64) {
         if let Some(spilled) = self.keys.get_mut(&key) {
             spilled.reads = 0;
+            spilled.slice = 0;
         }
     }
 

@@ -202,7 +202,7 @@ impl Model {
         let idle = self.out.is_empty();
         let room = Room { events, keys: usize::MAX, bytes, first_may_exceed: idle };
         let paused = |head: &Event| Some(topic(head.store_key)).filter(|t| self.paused.contains(t)).map(name);
-        let batch = self.queue.take(room, self.now, |head| paused(head).map(Hold::Park), |_| self.several, |_| true);
+        let batch = self.queue.take(room, self.now, |head| paused(head).map(Hold::Park), |_| self.several);
         let load: usize = batch.iter().map(|pending| pending.bytes).sum();
         assert!(batch.len() <= events && (load <= bytes || (idle && batch.len() == 1)));
         self.hand_over(batch);

@@ -1,0 +1,37 @@
+//! Decides which events may share a transaction.
+
+use std::fmt;
+use std::panic::RefUnwindSafe;
+
+use outbox_core::Envelope;
+use outbox_relay::GroupRules;
+
+use crate::registry::Chains;
+
+impl<S> GroupRules for Chains<S> {
+    /// PostgreSQL cannot undo a wrapper's `SET LOCAL` alone, so events with different keys never share a transaction.
+    fn may_share(&self, first: &Envelope, other: &Envelope) -> bool {
+        let (Some(first_chain), Some(other_chain)) = (self.of(first), self.of(other)) else { return false };
+        let is_slice = first_chain.batch_handler.is_some() && first_chain.batch_handler == other_chain.batch_handler;
+        if !is_slice && !(first_chain.sharing.joins_groups() && other_chain.sharing.joins_groups()) {
+            return false;
+        }
+
+        // All chains have the same wrappers.
+        let mut wrappers = first_chain.wrappers.iter();
+        wrappers.all(|wrapper| wrapper.same_key.as_ref().is_some_and(|same_key| same_key(first, other)))
+    }
+
+    fn starts_slice(&self, first: &Envelope) -> bool {
+        self.of(first).is_some_and(|chain| chain.batch_handler.is_some())
+    }
+}
+
+/// The rules change no state, so a key function that panics leaves none broken.
+impl<S> RefUnwindSafe for Chains<S> {}
+
+impl<S> fmt::Debug for Chains<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter().map(|(names, _)| names)).finish()
+    }
+}
