@@ -161,15 +161,16 @@ impl Intake {
     async fn count(&mut self) -> Result<u64, String> {
         let started = Instant::now();
         let counted = self.store.count(self.max_backlog).await;
-        match counted {
-            Ok(_) => self.failing_since = None,
-            Err(_) => self.on_database_failure(started).await,
-        }
+        self.note_outcome(counted.is_ok(), started).await;
         counted
     }
 
-    /// Records that a call which began at `started` has failed, and leaves the subscription if the outage lasts.
-    async fn on_database_failure(&mut self, started: Instant) {
+    /// Records the outcome of a database call that began at `started`, and leaves the subscription if an outage lasts.
+    async fn note_outcome(&mut self, has_succeeded: bool, started: Instant) {
+        if has_succeeded {
+            self.failing_since = None;
+            return;
+        }
         if self.failing_since.get_or_insert(started).elapsed() < OUTAGE_TOO_LONG {
             return;
         }
@@ -190,7 +191,7 @@ impl Intake {
         }
         *failures += 1;
 
-        self.on_database_failure(started).await;
+        self.note_outcome(false, started).await;
         if self.has_withdrawn {
             return Err(problem);
         }
@@ -211,10 +212,14 @@ impl Intake {
                 self.health.warn_of_failover();
             }
             if is_checkpoint_due && self.tracker.has_positions() {
-                match self.checkpoint().await {
+                let started = Instant::now();
+                let next = self.checkpoint().await;
+                self.note_outcome(next.is_ok(), started).await;
+                match next {
                     Ok(Next::Survey) => continue,
                     Ok(Next::Rewind(positions)) => self.rewind(&positions).await?,
                     Ok(Next::Continue) => {}
+                    Err(error) if self.has_withdrawn => return Err(error),
                     // Each batch is checked when it is stored, so receiving can go on. The relay reports a database outage.
                     Err(error) => tracing::debug!(error, "failed to check the positions"),
                 }
@@ -263,9 +268,7 @@ impl Intake {
         let batch = Batch::new(batch.into_iter().filter_map(|delivery| self.admit(delivery, &recorded)).collect());
         let admitted = batch.len();
 
-        let stored = self.store(&batch, &coverage).await;
-        self.failing_since = None;
-        let Some(stored) = stored? else { return Ok(()) };
+        let Some(stored) = self.store(&batch, &coverage).await? else { return Ok(()) };
 
         if received > 0 {
             self.schedule.on_received(&coverage.spans, Instant::now());
@@ -298,6 +301,7 @@ impl Intake {
             };
             match inserted {
                 Ok(Some(count)) => {
+                    self.note_outcome(true, started).await;
                     self.tracker.on_stored(&coverage.spans);
                     return Ok(Some(count));
                 }

@@ -334,6 +334,11 @@ fn batch_from_a_recreated_log_does_not_move_the_old_position() {
     run_seeds([45_726, 71_281, 79_518, 80_288, 94_902, 98_846].into_iter());
 }
 
+#[test]
+fn idle_replica_without_a_database_does_not_hold_up_a_rewind() {
+    run_seeds([3_895].into_iter());
+}
+
 mod slow {
     #[test]
     #[ignore = "runs with --full"]
