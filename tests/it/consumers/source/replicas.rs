@@ -44,16 +44,28 @@ impl Service {
         start(&self.config).await
     }
 
-    /// Publishes an event for each of `count` aggregates, between events that a filter excludes.
+    /// Publishes an event for each of `count` aggregates, each after one that a filter excludes.
     async fn send(&mut self, count: u32) {
         for aggregate in 0..count {
-            publish(&self.subscription, &[event(aggregate, "placed", "1")]).await;
-            if self.url.contains("filter_subject") {
+            if self.is_filtered() {
                 publish(&self.subscription, &[event(aggregate, "other", "1")]).await;
             }
+            publish(&self.subscription, &[event(aggregate, "placed", "1")]).await;
             pass(Duration::from_millis(10)).await;
         }
         self.sent += count;
+    }
+
+    fn is_filtered(&self) -> bool {
+        self.url.contains("filter_subject")
+    }
+
+    /// Lets the broker delete a last message that the filter excludes, once the position has passed it.
+    async fn expire_excluded(&self) {
+        publish(&self.subscription, &[event(0, "other", "1")]).await;
+        let end = 2 * self.sent + 2;
+        wait_for(&self.db, "SELECT stored_until[1] FROM consumer_billing.positions", &end.to_string()).await;
+        assert!(Connected(self.subscription.clone(), self.subscription.publisher()).delete_all().await);
     }
 
     async fn expect_all(&self) {
@@ -104,6 +116,11 @@ async fn ordinary_operation_raises_no_gap(broker: &str, options: &str) {
     service.work_and_expire().await;
     assert_eq!(replicas.remove(0).stop().await, Some(0));
     service.work_and_expire().await;
+
+    if service.is_filtered() {
+        service.expire_excluded().await;
+        replicas.push(service.start().await);
+    }
 
     pass(SURVEY).await;
     service.work_and_expire().await;
