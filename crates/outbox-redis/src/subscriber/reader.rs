@@ -107,11 +107,19 @@ impl Reader {
         let ids: Vec<EntryId> = entries.iter().map(|entry| entry.id).collect();
         let mut batch = Batch { entries, from: previous.map(EntryId::next), ..Batch::default() };
         // Trimming removes the oldest entries first, so only a batch without a predecessor can follow a gap.
-        if previous.is_none() && group.is_tracked() {
-            batch.from = before.map(|before| before.last_delivered.next()).or(ids.first().copied());
-            if let (Some(before), Some(stream)) = (before, group.stream_info().await?) {
+        if previous.is_some() || !group.is_tracked() {
+            return Ok(batch);
+        }
+
+        if let Some(before) = before {
+            batch.from = Some(before.last_delivered.next());
+            if let Some(stream) = group.stream_info().await? {
                 batch.deletion = self.trimming.deletion(before, stream, &ids, has_kept_up);
             }
+        } else if let Some(&first) = ids.first() {
+            // Only the stored position can tell whether the trimmed entries matter. A new group has none.
+            batch.from = Some(first);
+            batch.deletion = Some(Deletion::new("", None, first.into(), false));
         }
         Ok(batch)
     }

@@ -236,3 +236,19 @@ async fn burst_beyond_the_length_limit_is_a_gap_with_two_replicas_on_redis() {
     }
     assert_ne!(service.db.number("SELECT count(*) FROM consumer_billing.audit WHERE action = 'gap'").await, 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn first_batch_that_a_peer_has_read_from_a_trimmed_stream_is_no_gap_on_redis() {
+    let mut service = Service::new("redis", "").await;
+    let raw = Connected(service.subscription.clone(), service.subscription.publisher());
+    raw.publish_raw("expired").await;
+    assert!(raw.delete_all().await);
+    service.send(3).await;
+
+    let mut peer = outbox_relay::url::subscriber(&service.url).unwrap();
+    until("the peer has read", async || !peer.receive(9).await.unwrap_or_default().is_empty()).await;
+
+    let _replica = service.start().await;
+    service.expect_all().await;
+    assert_eq!(service.db.psql(JUMPS), "");
+}
