@@ -239,16 +239,22 @@ async fn burst_beyond_the_length_limit_is_a_gap_with_two_replicas_on_redis() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn first_batch_that_a_peer_has_read_from_a_trimmed_stream_is_no_gap_on_redis() {
-    let mut service = Service::new("redis", "").await;
-    let raw = Connected(service.subscription.clone(), service.subscription.publisher());
-    raw.publish_raw("expired").await;
-    assert!(raw.delete_all().await);
-    service.send(3).await;
+    for has_position in [false, true] {
+        let mut service = Service::new("redis", "").await;
+        let mut peer = outbox_relay::url::subscriber(&service.url).unwrap();
+        until("the group exists", async || peer.receive(9).await.is_ok()).await;
+        if has_position {
+            let replica = service.start().await;
+            wait_for(&service.db, "SELECT stored_until FROM consumer_billing.positions", "{0,1}").await;
+            assert_eq!(replica.stop().await, Some(0));
+        }
 
-    let mut peer = outbox_relay::url::subscriber(&service.url).unwrap();
-    until("the peer has read", async || !peer.receive(9).await.unwrap_or_default().is_empty()).await;
+        // The fixture creates a stream by adding an entry and trimming it.
+        service.send(3).await;
+        until("the peer has read", async || !peer.receive(9).await.unwrap_or_default().is_empty()).await;
 
-    let _replica = service.start().await;
-    service.expect_all().await;
-    assert_eq!(service.db.psql(JUMPS), "");
+        let _replica = service.start().await;
+        service.expect_all().await;
+        assert_eq!(service.db.psql(JUMPS), "");
+    }
 }

@@ -207,7 +207,14 @@ impl<'a> Partition<'a> {
     }
 
     fn delete(&mut self, deletion: &Deletion) {
-        let Some(unread) = deletion.first_lost(Some(self.mark.stored_until)) else { return };
+        let Some(unread) = deletion.first_lost(Some(self.mark.stored_until)) else {
+            // As without a mark, messages that have expired before the subscription's first batch are no gap.
+            if deletion.from.is_none() && !self.may_lack_messages() {
+                self.mark.stored_until = self.mark.stored_until.max(deletion.until);
+            }
+            return;
+        };
+
         self.catch_up(unread);
         self.jump(deletion.until, if deletion.is_certain { JumpKind::Gap } else { JumpKind::PossibleGap });
     }
