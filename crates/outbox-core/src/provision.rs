@@ -64,13 +64,15 @@ pub struct BrokerObject {
     pub differences: Vec<String>,
     /// Its settings that can lose or reorder events.
     pub risks: Vec<String>,
+    /// Whether this call raised its size limit, for [`Provision::Grow`].
+    pub has_grown: bool,
 }
 
 impl BrokerObject {
     /// Describes an object without details, differences or risks.
     pub fn new(kind: &'static str, name: impl Into<String>, state: ObjectState) -> Self {
         let name = printable(name);
-        Self { kind, name, state, detail: String::new(), differences: Vec::new(), risks: Vec::new() }
+        Self { kind, name, state, detail: String::new(), differences: Vec::new(), risks: Vec::new(), has_grown: false }
     }
 
     /// Sets [`detail`](Self::detail).

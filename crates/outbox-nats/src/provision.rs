@@ -33,6 +33,14 @@ pub(crate) struct Provisioner<'a> {
     pub(crate) session: &'a Session,
     pub(crate) config: &'a NatsConfig,
     pub(crate) mode: Provision,
+    pub(crate) side: Side,
+}
+
+/// For whom a stream is described. A subscriber's stream may be another team's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Side {
+    Publisher,
+    Subscriber,
 }
 
 impl Provisioner<'_> {
@@ -88,7 +96,11 @@ impl Provisioner<'_> {
         let name = settings["name"].as_str().unwrap_or_default();
         let response = self.call(&format!("$JS.API.STREAM.UPDATE.{name}"), &settings).await?;
         match error_code(&response) {
-            None => Ok(self.describe(&response, ObjectState::Exists)),
+            None => {
+                let mut object = self.describe(&response, ObjectState::Exists);
+                object.has_grown = true;
+                Ok(object)
+            }
             Some(_) => Err(refusal(&format!("raise max_bytes of stream `{name}`"), &response, "")),
         }
     }
@@ -234,9 +246,6 @@ impl Provisioner<'_> {
             object.add_risk("max_msgs_per_subject deletes unread events");
         }
         self.compare_limits(&mut object, found);
-        if let Some(fullness) = fullness(stream) {
-            object.add_difference(format!("it {fullness}"));
-        }
         if found["retention"] == "interest" && stream["state"]["consumer_count"] == 0 {
             object.add_risk("it has interest retention and no consumer, so it discards events; add a durable consumer");
         }
@@ -246,6 +255,19 @@ impl Provisioner<'_> {
         } else if replicas != wanted && self.config.replicas.is_some() {
             object.add_difference(format!("it has {replicas} replicas instead of {wanted}"));
         }
+        if self.side == Side::Publisher {
+            self.compare_publishing(&mut object, stream);
+        }
+        object
+    }
+
+    /// Adds the differences that do not affect receiving.
+    fn compare_publishing(&self, object: &mut BrokerObject, stream: &Value) {
+        let found = &stream["config"];
+        if let Some(fullness) = fullness(stream) {
+            object.add_difference(format!("it {fullness}"));
+        }
+
         if window(found) < self.duplicate_window() {
             let wanted = units::format_duration(self.duplicate_window());
             object.add_difference(format!("its duplicate window is shorter than {wanted}"));
@@ -253,7 +275,6 @@ impl Provisioner<'_> {
         if found["allow_batched"] != true && self.session.client().is_server_compatible(2, 14, 0) {
             object.add_difference("it lacks allow_batched, so an aggregate gets one event per round trip");
         }
-        object
     }
 
     fn compare_limits(&self, object: &mut BrokerObject, found: &Value) {

@@ -19,7 +19,7 @@ use crate::encode::Encoder;
 use crate::error::closed;
 use crate::ordered::{BatchState, OrderedCall, safety};
 use crate::probe;
-use crate::provision::Provisioner;
+use crate::provision::{Provisioner, Side};
 use crate::transmit::Transmitter;
 
 /// Publishes to NATS JetStream. See the [crate's documentation](crate) for its guarantees.
@@ -201,13 +201,17 @@ impl Publisher for NatsPublisher {
         }
         let session = self.session().await.ok()?;
         let shortage =
-            Provisioner { session: &session, config: &self.config, mode: Provision::Inspect }.shortage().await;
+            Provisioner { session: &session, config: &self.config, mode: Provision::Inspect, side: Side::Publisher }
+                .shortage()
+                .await;
         *failed_at = shortage.is_err().then(Instant::now);
         shortage.ok()?
     }
 
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        Provisioner { session: &*self.session().await?, config: &self.config, mode }.for_publisher().await
+        Provisioner { session: &*self.session().await?, config: &self.config, mode, side: Side::Publisher }
+            .for_publisher()
+            .await
     }
 
     async fn close(&self) {

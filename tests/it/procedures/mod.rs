@@ -2,7 +2,7 @@
 
 mod consumers;
 mod erase;
-mod full_stream;
+mod nats_streams;
 mod runbooks;
 mod service;
 mod verify;

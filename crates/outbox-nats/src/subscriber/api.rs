@@ -17,7 +17,7 @@ use super::stored::{Stored, StoredResponse};
 use super::stream::{self, WORK_QUEUE};
 use crate::connection::{Reply, Session};
 use crate::probe;
-use crate::provision::Provisioner;
+use crate::provision::{Provisioner, Side};
 use crate::response::ApiError;
 
 const INVALID_RESPONSE: &str = "the JetStream API response is invalid";
@@ -141,8 +141,12 @@ impl Api<'_> {
     /// Checks the stream, and the durable consumer's settings if that exists too.
     pub(super) async fn check(&self) -> Result<(), SubscribeError> {
         let is_missing = self.info().await?.is_missing();
-        let provisioner =
-            Provisioner { session: self.session, config: &self.config.connection, mode: Provision::Inspect };
+        let provisioner = Provisioner {
+            session: self.session,
+            config: &self.config.connection,
+            mode: Provision::Inspect,
+            side: Side::Subscriber,
+        };
         match Box::pin(provisioner.find(&self.config.stream)).await {
             Ok(found) => {
                 if let Some(problem) = found.and_then(|found| stream::problem(&found["config"], &self.config.filters()))

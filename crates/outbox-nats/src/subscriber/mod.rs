@@ -27,7 +27,7 @@ use self::positions::Positions;
 use self::reader::Reader;
 use self::standby::Standby;
 use crate::connection::{ConnectionManager, Session};
-use crate::provision::Provisioner;
+use crate::provision::{Provisioner, Side};
 use crate::receive::{header_value, receive};
 
 /// Receives events from a JetStream durable pull consumer, which several processes may share. Needs nats-server 2.9.
@@ -196,7 +196,7 @@ impl Subscriber for NatsSubscriber {
     async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         let config = &self.config.connection;
         let session = Box::pin(self.connection.session(config)).await?;
-        let provisioner = Provisioner { session: &session, config, mode };
+        let provisioner = Provisioner { session: &session, config, mode, side: Side::Subscriber };
         Ok(vec![provisioner.stream(&self.config.stream, &config.stream_subjects).await?])
     }
 

@@ -90,6 +90,7 @@ async fn compare(deployment: Deployment) {
                 continue;
             }
             correct_history_of_queue(&mut old.json);
+            correct_warnings_of_source(&mut old.json);
             compared += 1;
             let new = current.outcome(&command).await;
             if new.code != old.code {
@@ -110,6 +111,24 @@ fn correct_history_of_queue(result: &mut Value) {
     let items = result.get_mut("items").and_then(Value::as_array_mut).into_iter().flatten();
     for item in items.filter(|item| item["outbox"] == "partner" && item["has_history"] == true) {
         item["has_history"] = false.into();
+    }
+}
+
+/// Releases before 0.1.7 warned a source of a stream's settings that concern only its publisher.
+fn correct_warnings_of_source(result: &mut Value) {
+    let is_about_publishing = |text: &Value| {
+        text.as_str().is_some_and(|text| text.contains("duplicate window is") || text.contains("lacks allow_batched"))
+    };
+
+    if let Some(findings) = result.get_mut("findings").and_then(Value::as_array_mut) {
+        findings.retain(|finding| finding["about"] != "source" || !is_about_publishing(&finding["text"]));
+    }
+
+    let targets = result.get_mut("targets").and_then(Value::as_array_mut).into_iter().flatten();
+    for source in targets.filter(|target| target["route"].is_null()) {
+        for object in source["objects"].as_array_mut().unwrap() {
+            object["differences"].as_array_mut().unwrap().retain(|text| !is_about_publishing(text));
+        }
     }
 }
 

@@ -38,6 +38,9 @@ struct Object {
     kind: &'static str,
     name: String,
     state: &'static str,
+    /// `--grow` has raised its limit. Its `state` is `exists`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    grown: bool,
     detail: String,
     differences: Vec<String>,
     risks: Vec<String>,
@@ -82,8 +85,8 @@ impl Target {
 }
 
 impl From<BrokerObject> for Object {
-    fn from(BrokerObject { kind, name, state, detail, differences, risks, .. }: BrokerObject) -> Self {
-        Self { kind, name, state: state.as_str(), detail, differences, risks }
+    fn from(BrokerObject { kind, name, state, detail, differences, risks, has_grown, .. }: BrokerObject) -> Self {
+        Self { kind, name, state: state.as_str(), grown: has_grown, detail, differences, risks }
     }
 }
 
@@ -97,7 +100,8 @@ impl Report {
                 None if target.objects.is_empty() => lines.push("  nothing to create".to_owned()),
                 None => {}
             }
-            for Object { kind, name, state, detail, differences, risks } in &target.objects {
+            for Object { kind, name, state, grown, detail, differences, risks } in &target.objects {
+                let state = if *grown { "grown" } else { state };
                 let separator = if detail.is_empty() { "" } else { ": " };
                 lines.push(format!("  {state:<8} {kind} `{name}`{separator}{detail}"));
                 lines.extend(differences.iter().map(|difference| format!("           differs: {difference}")));

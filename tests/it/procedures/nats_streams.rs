@@ -1,4 +1,4 @@
-//! A NATS stream that fills up.
+//! A NATS stream that fills up, or that another team owns.
 
 use outbox_fixtures::nats::private_server_with;
 use outbox_testkit::services::nats::Version;
@@ -28,8 +28,30 @@ async fn nearly_full_nats_stream_is_a_warning_and_can_be_enlarged() {
     assert_eq!(relay.probe("/readyz").await.0, 200);
 
     expect(call(&with_limit("4MiB"), "provision --apply"), 0, &["max_bytes 1MiB", "provision --grow"]);
-    expect(call(&with_limit("4MiB"), "provision --grow"), 0, &["max_bytes 4MiB"]);
-    expect(call(&config, "provision --grow"), 0, &["max_bytes 4MiB"]);
+    expect(call(&with_limit("4MiB"), "provision --grow"), 0, &["grown ", "max_bytes 4MiB"]);
+    expect(call(&config, "provision --grow"), 0, &["exists ", "max_bytes 4MiB"]);
     fill();
     until("all events fit", async || db.count("events").await == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn source_on_another_teams_nats_stream_gets_only_warnings_about_receiving() {
+    let server = private_server_with(Version::New, "");
+    let db = Database::shared("foreign_stream");
+    let route = |options: &str| {
+        RelayConfig::new(&db.url())
+            .with("route.0.url", &format!("{}?topic=events.{{event_type}}{options}", server.url()))
+    };
+    expect(call(&route("&duplicate_window=1m&max_age=1h"), "provision --apply"), 0, &[]);
+    expect(call(&route(""), "check --connect"), 0, &["its duplicate window is shorter"]);
+
+    let source = RelayConfig::new(&db.url())
+        .with("consumer.0.name", "billing")
+        .with("consumer.0.source.0.url", &format!("{}?stream=EVENTS&consumer=billing", server.url()))
+        .with("consumer.0.route.0.url", "stdout:");
+    expect(call(&source, "migrate up"), 0, &[]);
+    let (code, text) = call(&source, "check --connect");
+
+    assert!(!text.contains("duplicate window"), "{text}");
+    expect((code, text), 0, &["max_age deletes unread events after only 1h"]);
 }
