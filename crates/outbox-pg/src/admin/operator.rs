@@ -49,6 +49,14 @@ pub struct Selector {
     /// Matches this event type.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub event_type: Option<String>,
+    /// Aggregate types that match too.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub more_aggregate_types: Vec<String>,
+    /// Event types that match too.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub more_event_types: Vec<String>,
     /// Matches this error kind, such as `failed`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kind: Option<String>,
@@ -254,9 +262,10 @@ impl Selector {
             arguments.add(after)?;
             arguments.add(i64::from(most))?;
             arguments.add((!event_ids.is_empty()).then_some(event_ids))?;
-            for text in [&self.aggregate_type, &self.aggregate_id, &self.event_type, &self.kind] {
-                arguments.add(text.as_deref())?;
-            }
+            arguments.add(alternatives(self.aggregate_type.as_ref(), &self.more_aggregate_types))?;
+            arguments.add(self.aggregate_id.as_deref())?;
+            arguments.add(alternatives(self.event_type.as_ref(), &self.more_event_types))?;
+            arguments.add(self.kind.as_deref())?;
             for time in [self.since, self.before] {
                 arguments.add(time.map(micros))?;
             }
@@ -286,6 +295,12 @@ impl Selector {
         let query = sqlx::query_with(AssertSqlSafe(Self::sql(schema, sql)), self.arguments(after, most)?);
         Ok(session::fetch_all(conn, query).await?.into_iter().map(read).collect())
     }
+}
+
+/// Returns the values that a filter accepts, or `None` if it accepts all.
+fn alternatives(first: Option<&String>, more: &[String]) -> Option<Vec<String>> {
+    let values: Vec<String> = first.into_iter().chain(more).cloned().collect();
+    if values.is_empty() { None } else { Some(values) }
 }
 
 /// An audited change to the selected events, made of one statement that selects them and one that changes them.

@@ -10,10 +10,10 @@ SELECT r.id, r.event_id,
   FROM {schema}.retries AS r
  WHERE r.blocked AND r.id > $1
    AND ($3::uuid[] IS NULL OR r.event_id = ANY ($3::uuid[]))
-   AND ($4::text IS NULL OR r.aggregate_type = $4)
+   AND ($4::text[] IS NULL OR r.aggregate_type = ANY ($4))
    AND ($5::text IS NULL OR r.aggregate_id = $5)
-   AND ($6::text IS NULL
-        OR $6 = (SELECT e.event_type FROM {schema}.events AS e WHERE e.id = r.id AND e.event_id = r.event_id))
+   AND ($6::text[] IS NULL
+        OR (SELECT e.event_type FROM {schema}.events AS e WHERE e.id = r.id AND e.event_id = r.event_id) = ANY ($6))
    AND ($7::text IS NULL OR r.last_error_kind = $7)
    AND ($8::bigint IS NULL OR r.updated_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR r.updated_at < timestamptz 'epoch' + $9 * interval '1 microsecond')

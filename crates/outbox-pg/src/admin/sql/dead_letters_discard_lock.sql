@@ -6,9 +6,9 @@ SELECT d.id, d.event_id, 0::bigint
   FROM {schema}.dead_letters AS d
  WHERE d.id > $1
    AND ($3::uuid[] IS NULL OR d.event_id = ANY ($3::uuid[]))
-   AND ($4::text IS NULL OR d.aggregate_type = $4)
+   AND ($4::text[] IS NULL OR d.aggregate_type = ANY ($4))
    AND ($5::text IS NULL OR d.aggregate_id = $5)
-   AND ($6::text IS NULL OR d.event_type = $6)
+   AND ($6::text[] IS NULL OR d.event_type = ANY ($6))
    AND ($7::text IS NULL OR d.reason_kind = $7)
    AND ($8::bigint IS NULL OR d.died_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR d.died_at < timestamptz 'epoch' + $9 * interval '1 microsecond')

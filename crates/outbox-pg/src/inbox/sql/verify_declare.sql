@@ -14,9 +14,9 @@ SELECT event_id, aggregate_type, aggregate_id, event_type, (extract(epoch FROM p
         SELECT event_id, aggregate_type, aggregate_id, event_type, clock_timestamp(), created_at
           FROM {schema}.dead_letters JOIN {schema}.replay_order USING (event_id, created_at)) AS sent
  WHERE ($3::uuid[] IS NULL OR event_id = ANY ($3::uuid[]))
-   AND ($4::text IS NULL OR aggregate_type = $4)
+   AND ($4::text[] IS NULL OR aggregate_type = ANY ($4))
    AND ($5::text IS NULL OR aggregate_id = $5)
-   AND ($6::text IS NULL OR event_type = $6)
+   AND ($6::text[] IS NULL OR event_type = ANY ($6))
    AND {in_route}
    AND ($8::bigint IS NULL OR published_at >= timestamptz 'epoch' + $8 * interval '1 microsecond')
    AND ($9::bigint IS NULL OR coalesce(first_at, published_at) < timestamptz 'epoch' + $9 * interval '1 microsecond')
