@@ -88,6 +88,7 @@
 //! The manual is in the repository's `docs` directory. Start with `guides/service.md`, and see
 //! `concepts/guarantees.md` for the exact delivery guarantees.
 
+mod command_line;
 mod config;
 mod engine;
 pub mod metrics;

@@ -58,7 +58,7 @@ async fn delivers_from_nothing(broker: &str, edits: &[(&str, &str)], source_edit
     // Neither looking nor checking creates anything.
     for config in [&producer, &consumer] {
         let checked = String::from_utf8(config.call(&["check", "--connect"]).stdout).unwrap();
-        assert!(checked.contains("is missing; run `outbox-relay provision --apply`"), "{checked}");
+        assert!(checked.contains("is missing; run `outbox-relay provision --apply --config "), "{checked}");
         let planned = states(config, &[]);
         assert!(!planned.is_empty() && planned.iter().all(|state| state == "missing"), "{planned:?}");
     }

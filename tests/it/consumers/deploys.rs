@@ -147,7 +147,7 @@ async fn operator_ends_the_wait_after_a_rollback() {
     };
     until_command("status names the wait", async || call(&["status"]).contains("handler_missing")).await;
     let status = call(&["status"]);
-    assert!(status.contains("handlers expire") && !status.contains("topic_paused"), "{status}");
+    assert!(status.contains("`outbox-relay handlers list`") && !status.contains("topic_paused"), "{status}");
     assert!(call(&["handlers", "list"]).contains("account new: "));
     assert!(call(&["handlers", "expire", "account", "newer"]).contains("no version of the consumer has this handler"));
     assert!(call(&["handlers", "list", "--set", "database.schema=outbox"]).contains("add --outbox NAME"));

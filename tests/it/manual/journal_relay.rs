@@ -21,7 +21,11 @@ async fn custom_binary_checks_runs_and_reports_its_publisher() {
         assert!(output.status.code() == Some(code) && text.contains(part), "{text}");
     };
     let file = directory.path().join("outbox.toml");
-    expect(&["init", "--broker", "journal", "--config", file.to_str().unwrap()], 0, "`journal-relay migrate up`");
+    expect(
+        &["init", "--broker", "journal", "--config", file.to_str().unwrap()],
+        0,
+        "`journal-relay migrate up --config ",
+    );
     expect(&["--version"], 0, "journal-relay 0.");
     expect(&["routes", "--help"], 0, "  journal-relay routes ");
     expect(&["handlers", "list", "--help"], 0, "Usage: journal-relay handlers list");

@@ -3,6 +3,7 @@
 mod consumers;
 mod erase;
 mod nats_streams;
+mod remedies;
 mod runbooks;
 mod service;
 mod verify;

@@ -20,7 +20,7 @@ pub(super) struct Service {
     pub(super) config: RelayConfig,
     pub(super) billing: WebhookEndpoint,
     pub(super) mail: WebhookEndpoint,
-    _partner: WebhookEndpoint,
+    pub(super) partner: WebhookEndpoint,
 }
 
 impl Service {
@@ -51,7 +51,7 @@ impl Service {
                 .with(&format!("consumer.{index}.source.0.url"), &urls[1])
                 .with(&format!("consumer.{index}.route.0.url"), &hook(handler));
         }
-        let service = Self { db, producer, config, billing, mail, _partner: partner };
+        let service = Self { db, producer, config, billing, mail, partner };
         service.migrate(&service.config);
         service.db.psql(LOGINS);
         service

@@ -14,17 +14,17 @@ use crate::fixtures::polling::until_command;
 const VERIFY: &str = "inbox verify --outbox billing --since 2h --grace 0s";
 
 /// Expects exactly these of all `events` to be missing, and the printed command to bring them to `billing` alone.
-async fn repair(service: &Service, lost: &[String], events: usize) {
+async fn repair(service: &Service, verify: &str, lost: &[String], events: usize) {
     let config = &service.config;
-    until_command("events are missing", async || call(config, VERIFY).1.contains("missing events: ")).await;
-    let output = config.call(&VERIFY.split(' ').chain(["--output", "json"]).collect::<Vec<_>>());
+    until_command("events are missing", async || call(config, verify).1.contains("missing events: ")).await;
+    let output = config.call(&verify.split(' ').chain(["--output", "json"]).collect::<Vec<_>>());
     assert_eq!(output.status.code(), Some(1));
     let report = &serde_json::from_slice::<Value>(&output.stdout).unwrap()["items"][0];
     let listed = report["events"].as_array().unwrap().iter().map(|event| event["event_id"].as_str().unwrap());
     assert_eq!(listed.collect::<BTreeSet<_>>(), lost.iter().map(String::as_str).collect());
 
     expect(run(config, report["command"].as_str().unwrap()), 0, &[&format!("{} will be sent", lost.len())]);
-    until_command("nothing is missing", async || call(config, VERIFY).0 == 0).await;
+    until_command("nothing is missing", async || call(config, verify).0 == 0).await;
     service.until_handled(events).await;
     // This follows the copies through the other consumer's queue.
     place(&service.db, 0);
@@ -57,7 +57,7 @@ async fn names_the_events_of_a_removed_rabbitmq_binding_and_of_a_restore() {
     let lost = [place(db, 10), place(db, 11)];
     until_history(db, "outbox", 12).await;
     topology.bind("#").await;
-    repair(&service, &lost, 12).await;
+    repair(&service, VERIFY, &lost, 12).await;
 
     db.psql("CREATE TABLE ids AS TABLE inbox.processed_events; CREATE TABLE kept AS TABLE consumer_billing.history");
     let lost = [place(db, 12)];
@@ -66,7 +66,7 @@ async fn names_the_events_of_a_removed_rabbitmq_binding_and_of_a_restore() {
         "DELETE FROM inbox.processed_events WHERE consumer ~ 'billing' AND event_id NOT IN (SELECT event_id FROM ids);
          DELETE FROM consumer_billing.history WHERE id NOT IN (SELECT id FROM kept)",
     );
-    repair(&service, &lost, 14).await;
+    repair(&service, VERIFY, &lost, 14).await;
 }
 
 /// A FIFO queue would drop the replay for five minutes.
@@ -86,7 +86,9 @@ async fn names_the_events_of_a_purged_sqs_queue_beside_rabbitmq() {
     Box::pin(client.purge_queue().queue_url(queue).send()).await.unwrap();
     assert_eq!(producer.stop().await, Some(0));
     let _relay = service.config.start_with(&[]).await;
-    repair(&service, &lost, 2).await;
+    let is_apart = async || call(&service.config, VERIFY).1.contains("never received  order  order.placed  2 events");
+    until_command("nothing shows that the consumer wants the type", is_apart).await;
+    repair(&service, &format!("{VERIFY} --event-type order.placed"), &lost, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -137,4 +139,86 @@ async fn offers_no_replay_of_events_handled_under_an_earlier_name_on_rabbitmq() 
     until_command("it names the earlier consumer", async || verify().1.contains(cause)).await;
     assert!(!verify().1.contains("outbox-relay replay"));
     expect(verify(), 1, &["0 missing", "1 unknown"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sends_no_type_again_that_a_filtered_rabbitmq_subscription_leaves_out() {
+    let subscription = Subscription::provision("rabbitmq").await;
+    let name = subscription.name.as_str();
+    let [publisher, subscriber] = subscription.urls();
+    let service = Service::new([publisher + "&on_unroutable=drop&topic={event_type:tokens}", subscriber]).await;
+    let Service { db, config, .. } = &service;
+    let topology = Topology::connect(&subscription.url, name, name).await;
+    let unbind = async |key: &str| {
+        topology.channel.queue_unbind(name.into(), name.into(), key.into(), Default::default()).await.unwrap();
+    };
+    let write = |aggregate_type: &str, event_type: &str, count: usize| {
+        db.psql(&format!(
+            "SELECT outbox.enqueue('{aggregate_type}', n::text, '{event_type}', '1') FROM generate_series(1, {count}) AS n"
+        ))
+    };
+    unbind("#").await;
+    topology.bind("order.#").await;
+    let _relay = config.start_with(&[]).await;
+
+    // Both wanted types have arrived before the period, and none arrives in it.
+    write("order", "order.placed", 1);
+    write("order", "order.paid", 1);
+    until_history(db, "consumer_billing", 2).await;
+    until_history(db, "outbox", 2).await;
+    db.psql("UPDATE outbox.history SET published_at = published_at - interval '3 hours'");
+    unbind("order.#").await;
+    write("order", "order.placed", 60);
+    write("user", "user.joined", 5);
+    write("order", "order.paid", 60);
+    until_history(db, "outbox", 127).await;
+    until_history(db, "consumer_mail", 127).await;
+    topology.bind("order.#").await;
+
+    until_command("events are missing", async || call(config, VERIFY).1.contains("missing events: ")).await;
+    let (code, text) = call(config, VERIFY);
+    let command = text.lines().find(|line| line.starts_with("  outbox-relay replay")).unwrap().to_owned();
+    let parts = [
+        "120 missing, 5 unknown",
+        "never received  user  user.joined  5 events",
+        "go to partner (webhook), first (rabbitmq)",
+    ];
+    expect((code, text), 1, &parts);
+    expect(run(config, &command), 0, &["go to partner (webhook), first (rabbitmq)", "120 will be sent again"]);
+    until_history(db, "consumer_billing", 122).await;
+
+    // This follows the copies through the other consumer's queue.
+    place(db, 0);
+    until_history(db, "consumer_mail", 128).await;
+    assert_eq!(service.mail.received().len(), 128);
+    until_history(db, "outbox", 128).await;
+    until_history(db, "consumer_billing", 123).await;
+    expect(call(config, VERIFY), 1, &["0 missing, 5 unknown"]);
+    expect(call(config, &format!("{VERIFY} --event-type order.*")), 0, &["121 published, 121 arrived"]);
+    expect(call(config, &format!("{VERIFY} --event-type order.paid --event-type user.joined")), 1, &["5 missing"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn says_what_the_producer_holds_and_what_came_from_elsewhere_on_rabbitmq() {
+    let service = Service::on_rabbitmq().await;
+    let Service { db, config, .. } = &service;
+    let _relay = config.start_with(&[]).await;
+    place(db, 1);
+    service.until_handled(1).await;
+    let (_, complete) = call(config, VERIFY);
+    assert!(complete.contains("1 arrived") && !complete.contains("note"), "{complete}");
+
+    expect(call(config, "routes pause default --reason test"), 0, &[]);
+    place(db, 2);
+    db.psql(
+        "INSERT INTO outbox.dead_letters
+                (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts, reason_kind, reason)
+         SELECT n, gen_random_uuid(), 'order', '3', 'order.placed', '3', now(), 1, 'failed', ''
+           FROM generate_series(100, 101) AS n;
+         INSERT INTO inbox.processed_events (consumer, event_id) VALUES ('source:consumer_billing', gen_random_uuid())",
+    );
+
+    let held = "the producer still holds 3 events that it has not sent (1 pending, 2 dead)";
+    expect(call(config, VERIFY), 0, &["1 published, 1 arrived", held, "the inbox has 1 more events"]);
+    expect(call(config, "replay --all --new-id --dry-run"), 0, &["warning: with new ids, every consumer"]);
 }

@@ -15,7 +15,7 @@ const LAYERS: [&[&str]; 5] = [
     &["http", "admin"],
     &["url", "traces"],
     &["service", "outboxes", "pg_relay", "source", "metrics", "problems"],
-    &["publishers", "engine", "telemetry", "config", "observer", "wakeup"],
+    &["publishers", "engine", "telemetry", "config", "observer", "wakeup", "command_line"],
 ];
 
 /// For each module, the siblings that it or its descendants import, each with a file that does so.

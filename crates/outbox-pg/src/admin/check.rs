@@ -252,7 +252,7 @@ pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) 
 }
 
 fn empty_config_problem(schema: &str) -> String {
-    format!("{schema}.config_in_force is empty, so no relay can start: run `migrate up`")
+    format!("{schema}.config_in_force is empty, so no relay can start: run `outbox-relay migrate up`")
 }
 
 impl Facts {
@@ -292,7 +292,13 @@ impl Facts {
                 add(error, MigrateError::Foreign { schema: self.schema.clone() }.to_string());
             }
             Some(status) if !status.is_current() => {
-                add(error, format!("schema {} lacks migrations {:?}: run `migrate up`", self.schema, status.pending));
+                add(
+                    error,
+                    format!(
+                        "schema {} lacks migrations {:?}: run `outbox-relay migrate up`",
+                        self.schema, status.pending
+                    ),
+                );
             }
             Some(status) if !status.unknown.is_empty() => {
                 let unknown = &status.unknown;
@@ -314,8 +320,9 @@ impl Facts {
             let events = ["events".to_owned()];
             for name in self.table.as_ref().map_or(&events[..], |table| &table.missing) {
                 let schema = &self.schema;
-                let text =
-                    format!("the table {schema}.{name} is missing: restore it, or recreate it from `migrate sql`");
+                let text = format!(
+                    "the table {schema}.{name} is missing: restore it, or recreate it from `outbox-relay migrate sql`"
+                );
                 add(error, text);
             }
         }
@@ -384,7 +391,7 @@ impl Facts {
         if !table.public_functions.is_empty() {
             let text = format!(
                 "every role with access to {schema} can call SECURITY DEFINER functions that delete events or change \
-                 the history: apply `migrate roles`, or REVOKE ALL ON FUNCTION {} FROM PUBLIC;",
+                 the history: apply the SQL from `outbox-relay migrate roles`, or REVOKE ALL ON FUNCTION {} FROM PUBLIC;",
                 table.public_functions.join(", ")
             );
             add(Severity::Warning, text);

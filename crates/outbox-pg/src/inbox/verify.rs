@@ -1,6 +1,7 @@
 //! Reads a producer's history and a consumer's inbox, which may be in different databases.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::EventId;
@@ -10,7 +11,7 @@ use uuid::Uuid;
 use super::{Inbox, MIN_RETENTION};
 use crate::SchemaName;
 use crate::admin::events;
-use crate::admin::operator::{self, Selector, system_time};
+use crate::admin::operator::{self, Selector, micros, system_time};
 use crate::db::schema::filled;
 use crate::db::{session, sqlstate};
 
@@ -140,20 +141,89 @@ impl Receipts {
         }
     }
 
-    /// Returns the events that the inbox lacks.
+    /// Looks events up in the inbox.
     ///
     /// # Errors
     /// Returns the database error.
-    pub async fn absent(
+    pub async fn look_up(
         &self,
         conn: &mut PgConnection,
-        mut events: Vec<Publication>,
-    ) -> sqlx::Result<Vec<Publication>> {
+        events: &[Publication],
+        period: &Range<SystemTime>,
+    ) -> sqlx::Result<Lookup> {
         let ids: Vec<Uuid> = events.iter().map(|event| event.event_id.as_uuid()).collect();
         let query = sqlx::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/verify_absent.sql"))));
-        let rows: Vec<(Uuid,)> = session::fetch_all(conn, query.bind(&self.consumer).bind(ids)).await?;
-        let absent: HashSet<Uuid> = rows.into_iter().map(|(id,)| id).collect();
-        events.retain(|event| absent.contains(&event.event_id.as_uuid()));
-        Ok(events)
+        let query = query.bind(&self.consumer).bind(micros(period.start)).bind(micros(period.end)).bind(ids);
+        let (absent, within): (Option<Vec<Uuid>>, i64) = session::fetch_one(conn, query).await?;
+
+        let absent = absent.into_iter().flatten().map(EventId::from_uuid).collect();
+        Ok(Lookup { absent, received_in_period: within.unsigned_abs() })
     }
+
+    /// Counts the events that the consumer received in a period, from any producer.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn count(
+        &self,
+        conn: &mut PgConnection,
+        period: &Range<SystemTime>,
+        limit: Duration,
+    ) -> sqlx::Result<u64> {
+        let mut tx = operator::begin_looking(conn, limit).await?;
+        let query = sqlx::query_scalar(AssertSqlSafe(self.inbox.sql(include_str!("sql/verify_count.sql"))));
+        let query = query.bind(&self.consumer).bind(micros(period.start)).bind(micros(period.end));
+        let count: i64 = query.persistent(false).fetch_one(&mut *tx).await?;
+        tx.commit().await?;
+        Ok(count.unsigned_abs())
+    }
+}
+
+/// The result of [`Receipts::look_up`].
+#[derive(Debug)]
+pub struct Lookup {
+    pub absent: HashSet<EventId>,
+    /// How many of the others the consumer received in the period.
+    pub received_in_period: u64,
+}
+
+/// Events of one type that an outbox has not published.
+#[derive(Debug)]
+pub struct Unpublished {
+    pub aggregate_type: String,
+    pub event_type: String,
+    pub is_dead: bool,
+    pub events: u64,
+}
+
+/// Counts the selected events that are pending, or have become dead letters in the selector's period. It leaves out
+/// those that were written after `horizon`, and replayed ones.
+///
+/// # Errors
+/// Returns the database error.
+pub async fn unpublished(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    selector: &Selector,
+    horizon: SystemTime,
+    limit: Duration,
+) -> sqlx::Result<Vec<Unpublished>> {
+    let mut selector = selector.clone();
+    selector.before = Some(selector.before.map_or(horizon, |before| before.min(horizon)));
+
+    let mut tx = operator::begin_looking(conn, limit).await?;
+    let sql = AssertSqlSafe(Selector::sql(schema, include_str!("sql/verify_unpublished.sql")));
+    let rows = tx.fetch_all(sqlx::query_with(sql, selector.arguments(0, 0)?).persistent(false)).await?;
+    tx.commit().await?;
+
+    let mut groups = Vec::new();
+    for row in rows {
+        groups.push(Unpublished {
+            aggregate_type: String::from_utf8_lossy(row.try_get("aggregate_type")?).into_owned(),
+            event_type: String::from_utf8_lossy(row.try_get("event_type")?).into_owned(),
+            is_dead: row.try_get("is_dead")?,
+            events: row.try_get::<i64, _>("events")?.unsigned_abs(),
+        });
+    }
+    Ok(groups)
 }

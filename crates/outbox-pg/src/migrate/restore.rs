@@ -41,7 +41,9 @@ pub(super) async fn existing_steps(
     let Some((index, expected)) = closest else { return Ok(&[]) };
     match expected.difference(&actual).next() {
         None => Ok(&STEPS[..=index]),
-        Some(object) => Err(unverified(format!("{object} is missing or altered; restore it from `migrate sql`"))),
+        Some(object) => {
+            Err(unverified(format!("{object} is missing or altered; restore it from `outbox-relay migrate sql`")))
+        }
     }
 }
 

@@ -356,7 +356,7 @@ async fn activate_config(
 fn transferred(pauses: &str, old: &Routes, new: &Routes) -> Result<String, serde_json::Error> {
     let mut pauses: StoredPauses = serde_json::from_str(pauses)?;
     for route in pause_transfer::transfer(&mut pauses, old, new) {
-        tracing::warn!(route, "the route takes events of a paused route, so it is paused until `routes resume`");
+        tracing::warn!(route, "the route takes events of a paused route, so it is paused until an operator resumes it");
     }
     serde_json::to_string(&pauses)
 }

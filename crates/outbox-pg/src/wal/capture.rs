@@ -240,7 +240,7 @@ impl Capture {
 
 fn with_remedy(error: CaptureError) -> CaptureError {
     if is_decoding_error(&error) {
-        error.with_hint("if the server cannot send a row, `outbox-relay wal skip` discards the rest of its transaction")
+        error.with_hint("if the server cannot send a row, `outbox-relay wal skip --reason unsendable` discards the rest of its transaction")
     } else {
         error
     }

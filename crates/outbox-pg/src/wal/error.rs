@@ -61,7 +61,7 @@ impl CaptureError {
 
     pub(super) fn gap(reason: &str) -> Self {
         let force = if Gap::named_in(reason).is_some_and(Gap::is_loss) { " --force" } else { "" };
-        let fix = format!("recover them, then run `outbox-relay wal accept{force} --reason <text>`");
+        let fix = format!("recover them, then run `outbox-relay wal accept{force} --reason recovered`");
         Self::new(CaptureErrorKind::Gap, &format!("capture gap: {reason}. Events may be missing; {fix}"))
     }
 

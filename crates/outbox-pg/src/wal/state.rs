@@ -174,7 +174,7 @@ impl Stored {
         }
         let stored = self.prefix.as_ref().map_or_else(|| "none".to_owned(), |prefix| format!("{prefix:?}"));
         Err(CaptureError::refused(format!(
-            "capture.message_prefix differs from the stored one ({stored}); to change it, run `outbox-relay wal accept`"
+            "capture.message_prefix differs from the stored one ({stored}); to change it, run `outbox-relay wal accept --reason prefix`"
         )))
     }
 }

@@ -96,8 +96,11 @@ impl CaptureService {
             // Ignore errors: the database checks already report a failed connection, and a role created before capture
             // existed may lack the privilege to read its state.
             let slot = self.status().await.ok().and_then(|status| status.slot);
-            let text =
-                |slot| format!("slot {slot:?} retains WAL, but [capture] is not set; run `wal drop` if it is unused");
+            let text = |slot| {
+                format!(
+                    "slot {slot:?} retains WAL, but [capture] is not set; if it is unused, run `outbox-relay wal drop --reason unused`"
+                )
+            };
             return Vec::from_iter(slot.map(|slot| finding(Grade::Warning, text(slot))));
         }
         let found = match self.admin.check().await {

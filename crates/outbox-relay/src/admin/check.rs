@@ -17,7 +17,7 @@ use crate::admin::failure::with_causes;
 const MAX_FINDINGS: usize = 4;
 
 const PREPARE_WITH_DOORBELL: &str = "max_prepared_transactions is above 0, but PREPARE TRANSACTION fails if the \
-    transaction writes an event while a relay is idle; if producers use two-phase commit (XA), run `migrate up \
+    transaction writes an event while a relay is idle; if producers use two-phase commit (XA), run `outbox-relay migrate up \
     --no-doorbell` and set relay.wakeup = \"poll\"";
 
 /// What a relay's configuration requires of the database.
@@ -121,10 +121,10 @@ fn doorbell(is_used: bool, has_trigger: Option<bool>) -> Option<Finding> {
     match (is_used, has_trigger?) {
         (true, false) => Some(warning(
             "relay.wakeup is \"doorbell\", but the doorbell trigger is missing or disabled, so an idle relay polls: \
-             run `migrate up --doorbell`, or set relay.wakeup = \"poll\"",
+             if it was removed on purpose, set relay.wakeup = \"poll\"; otherwise run `outbox-relay migrate up --doorbell`",
         )),
         (false, true) => Some(warning(
-            "relay.wakeup is \"poll\", but producers still run the doorbell trigger: run `migrate up \
+            "relay.wakeup is \"poll\", but producers still run the doorbell trigger: run `outbox-relay migrate up \
              --no-doorbell` if no other relay uses it",
         )),
         _ => None,

@@ -1,5 +1,6 @@
 //! Explains why an event has not been delivered. Pure.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::EventId;
@@ -9,7 +10,8 @@ use serde::Serialize;
 use utoipa::ToSchema;
 
 use super::local::LocalConfig;
-use crate::problems::{Code, Problem, rules};
+use crate::command_line::complete;
+use crate::problems::{Code, Problem, Subject, rules};
 
 /// An event younger than this is more likely to be in flight than held by a paused topic.
 const NORMAL_DELAY: Duration = Duration::from_secs(2);
@@ -41,12 +43,31 @@ pub(crate) enum Cause {
 pub(crate) struct Diagnosis {
     pub(crate) cause: Cause,
     pub(crate) summary: &'static str,
+    /// Replaces the summary in text for people, where a consumer's handler is not a destination.
+    #[serde(skip)]
+    pub(crate) title: &'static str,
     /// The underlying error, or the operator's reason for a pause.
     pub(crate) detail: Option<String>,
-    pub(crate) remedy: &'static str,
+    pub(crate) remedy: String,
     /// The failing event that holds this one back.
     #[schema(value_type = Option<Uuid>)]
     pub(crate) behind: Option<EventId>,
+}
+
+impl Cause {
+    /// Returns the problem of the same name, if that gives the advice.
+    const fn code(self) -> Option<Code> {
+        match self {
+            Self::RoutePaused => Some(Code::RoutePaused),
+            Self::NoRelay => Some(Code::NoRelay),
+            Self::Rebalancing => Some(Code::Rebalancing),
+            Self::RelayLate => Some(Code::RelayLate),
+            Self::DatabaseError => Some(Code::DatabaseError),
+            Self::BrokerUnavailable => Some(Code::BrokerUnavailable),
+            Self::Stalled => Some(Code::Stalled),
+            _ => None,
+        }
+    }
 }
 
 impl Diagnosis {
@@ -82,7 +103,7 @@ impl Diagnosis {
             Cause::TopicPaused => (
                 Code::TopicPaused.summary(),
                 "If this event or an earlier one of its aggregate goes to a paused topic, endpoint or handler, fix that. \
-                 If the destination refuses only that event, remove it with `events discard` or wait for \
+                 If the destination refuses only that event, discard it or wait for \
                  `blame_after`. Otherwise the event is only queued.",
             ),
             Cause::BetweenTurns => (
@@ -92,14 +113,45 @@ impl Diagnosis {
             ),
             Cause::Queued => ("Queued", "Its relay reports no problem. It is in flight or behind the backlog."),
         };
-        Self { cause, summary, detail: detail.cloned(), remedy, behind: None }
+        Self { cause, summary, title: summary, detail: detail.cloned(), remedy: remedy.to_owned(), behind: None }
+    }
+
+    /// Fits the advice to the outbox and the route.
+    fn addressed_to(mut self, subject: Option<&Arc<Subject>>, route: Option<&str>) -> Self {
+        let Some(code) = self.cause.code() else { return self };
+
+        let mut problem = Problem::new(code, "");
+        problem.scope.route = route.map(str::to_owned);
+        problem.subject = subject.cloned();
+
+        self.title = problem.title();
+        self.remedy = problem.remedy();
+        self
+    }
+
+    /// Adds the command that acts on one event.
+    fn with_command(mut self, id: EventId, subject: &Subject) -> Self {
+        let advice = match (self.cause, self.behind) {
+            (Cause::DeadLetter, _) => {
+                format!(" To redrive it, run `outbox-relay dead-letters redrive --event-id {id}`.")
+            }
+            (Cause::Blocked, _) => format!(
+                " To retry it, run `outbox-relay blocked retry --event-id {id}`. \
+                 To skip it, run `outbox-relay blocked skip --event-id {id}`."
+            ),
+            (Cause::Backoff, _) => format!(" To do so, run `outbox-relay retries now --event-id {id}`."),
+            (Cause::BehindEvent, Some(earlier)) => format!(" See `outbox-relay events show {earlier}`."),
+            _ => return self,
+        };
+        self.remedy += &complete(&advice, subject.outbox.as_deref());
+        self
     }
 
     /// Converts a problem of a route's relays.
     pub(super) fn of(problem: &Problem) -> Option<Self> {
         let cause = match problem.code {
-            Code::NoRelay => return Some(Self::new(Cause::NoRelay, None)),
-            Code::Rebalancing => return Some(Self::new(Cause::Rebalancing, None)),
+            Code::NoRelay => Cause::NoRelay,
+            Code::Rebalancing => Cause::Rebalancing,
             Code::BrokerUnavailable => Cause::BrokerUnavailable,
             Code::DatabaseError => Cause::DatabaseError,
             Code::RelayLate => Cause::RelayLate,
@@ -108,7 +160,8 @@ impl Diagnosis {
             Code::Stalled => Cause::Stalled,
             _ => return None,
         };
-        Some(Self::new(cause, Some(&problem.cause)))
+        let detail = if matches!(cause, Cause::NoRelay | Cause::Rebalancing) { None } else { Some(&problem.cause) };
+        Some(Self::new(cause, detail).addressed_to(problem.subject.as_ref(), problem.scope.route.as_deref()))
     }
 
     /// Why some of a route's buckets have no owner.
@@ -135,6 +188,12 @@ impl OutboxFacts<'_> {
 
     /// Returns why the event has not been delivered, or `None` if it has been published.
     pub(super) fn diagnose(&self, event: &Record) -> Option<Diagnosis> {
+        let subject = &self.local.subject;
+        let diagnosis = self.find_cause(event)?.addressed_to(Some(subject), self.route(event));
+        Some(diagnosis.with_command(event.event_id, subject))
+    }
+
+    fn find_cause(&self, event: &Record) -> Option<Diagnosis> {
         let cause = match event.state {
             State::Published => return None,
             State::Dead => Cause::DeadLetter,

@@ -49,7 +49,8 @@ impl AdminError {
         let is_migration = error.is::<MigrateError>();
         let role = if is_migration { Role::Migrator } else { Role::Operator }.of(schema);
         let login = if is_migration { "this role" } else { "an operator's login, and use that as admin.database_url" };
-        let grant = format!("; GRANT {role} to {login} (`migrate roles` prints it; reapply it after an upgrade)");
+        let grant =
+            format!("; GRANT {role} to {login} (`outbox-relay migrate roles` prints it; reapply it after an upgrade)");
         let (code, fix) = match state.as_deref() {
             Some("42501") => (ErrorCode::Denied, grant.as_str()),
             Some("42P01" | "42703" | "42883" | "3F000") => (ErrorCode::Unavailable, "; run `outbox-relay migrate up`"),

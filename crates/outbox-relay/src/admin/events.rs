@@ -17,6 +17,8 @@ use super::diagnosis::{Diagnosis, OutboxFacts};
 use super::error::{AdminError, ErrorCode, Result};
 use super::local::LocalConfig;
 use super::response::EventSummary;
+use crate::command_line::complete;
+use crate::problems::Subject;
 
 const TIMELINE_EVENTS: u32 = 50;
 
@@ -105,7 +107,7 @@ pub(super) async fn show(
         let mut page = query(schema, events::search(&mut tx, schema, &search)).await?;
         let Some(record) = page.records.pop() else {
             let routing = query(schema, routes::list(&mut tx, schema)).await?;
-            return Err(absent(id, &page, schema, local.keeps_history(&routing)));
+            return Err(absent(id, &page, schema, &local.subject, local.keeps_history(&routing)));
         };
         record
     };
@@ -149,10 +151,12 @@ async fn evidence<'a>(
 }
 
 /// Returns the error for an event that a search did not find. It is `NotFound` only if the search was complete.
-fn absent(id: EventId, page: &events::Page, schema: &SchemaName, has_history: bool) -> AdminError {
+fn absent(id: EventId, page: &events::Page, schema: &SchemaName, subject: &Subject, has_history: bool) -> AdminError {
     if let Some(next) = page.next {
-        let resume = format!("outbox-relay events list --event-id {id} --cursor {next}");
-        return AdminError::new(ErrorCode::Busy, format!("the search was cut short; continue it with `{resume}`"));
+        let text = format!(
+            "the search was cut short; continue it with `outbox-relay events list --event-id {id} --cursor {next}`"
+        );
+        return AdminError::new(ErrorCode::Busy, complete(&text, subject.outbox.as_deref()));
     }
     if let Some(warning) = unreadable(page, schema) {
         return AdminError::new(
@@ -177,6 +181,11 @@ fn state_name<S: Serializer>(state: &State, serializer: S) -> std::result::Resul
 }
 
 impl Event {
+    /// An event that failed permanently at once, as a rejected one does, has used no attempt.
+    pub(crate) fn has_attempt_count(&self) -> bool {
+        self.attempts > 0 || !matches!(self.state, State::Dead | State::Blocked)
+    }
+
     fn new(record: Record, evidence: &OutboxFacts<'_>) -> Self {
         let (route, waiting) = (evidence.route(&record).map(str::to_owned), evidence.diagnose(&record));
         let Record { id, event_id, aggregate_type, aggregate_id, event_type, .. } = record;

@@ -1,7 +1,12 @@
 //! Combines what the running relays report with the caller's own configuration.
 
+use std::collections::HashMap;
+use std::sync::Arc;
+
 use outbox_core::RouteReport;
 use outbox_pg::routes::Routing;
+
+use crate::problems::Subject;
 
 /// The caller's configuration, which may differ from the relays'. It applies only where no relay has reported: none is
 /// running, or they are of a release before 0.1.2.
@@ -9,9 +14,20 @@ use outbox_pg::routes::Routing;
 pub(crate) struct LocalConfig {
     /// Each route's name, and whether it is ordered.
     pub(crate) routes: Vec<(String, bool)>,
+    /// By the name of their route.
+    pub(crate) destinations: HashMap<String, Vec<LocalDestination>>,
+    pub(crate) subject: Arc<Subject>,
     pub(crate) keeps_history: bool,
     /// The outbox is one of many, so it has a relay only while it has work.
     pub(crate) takes_turns: bool,
+}
+
+/// A configured destination. It has no address, because the path of a URL may contain a secret.
+#[derive(Debug, Clone)]
+pub(crate) struct LocalDestination {
+    /// `None` for a route's own broker table.
+    pub(crate) name: Option<String>,
+    pub(crate) broker: String,
 }
 
 impl LocalConfig {

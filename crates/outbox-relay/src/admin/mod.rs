@@ -1,5 +1,6 @@
 //! Operator actions shared by the CLI, the HTTP API and the console. Nothing here uses clap, axum or stdout.
 
+mod audience;
 #[cfg(feature = "cli")]
 mod capture;
 #[cfg(feature = "cli")]
@@ -19,6 +20,7 @@ mod service;
 pub(crate) mod subscription;
 pub(crate) mod token;
 
+pub(crate) use self::audience::Audience;
 #[cfg(feature = "cli")]
 pub(crate) use self::capture::CaptureService;
 pub(crate) use self::database::Limits;
@@ -29,6 +31,8 @@ pub(crate) use self::error::{AdminError, ErrorCode};
 #[cfg(feature = "cli")]
 pub(crate) use self::job::Job;
 pub(crate) use self::local::LocalConfig;
+#[cfg(feature = "cli")]
+pub(crate) use self::local::LocalDestination;
 pub(crate) use self::request::{
     Action, Change, ERROR_KINDS, EventQuery, Filter, Page, RECOMMENDED_REASON_CHARS, RouteChange,
 };

@@ -32,6 +32,9 @@ pub(crate) struct Filter {
     pub(crate) aggregate_type: Option<String>,
     pub(crate) aggregate_id: Option<String>,
     pub(crate) event_type: Option<String>,
+    /// Types that match too. Only the command line gives several.
+    pub(crate) more_aggregate_types: Vec<String>,
+    pub(crate) more_event_types: Vec<String>,
     pub(crate) kind: Option<String>,
     /// The exact text of the last error.
     pub(crate) error: Option<String>,
@@ -68,6 +71,13 @@ pub(crate) enum Action {
     CancelScheduled,
     Replay,
     PurgeHistory,
+}
+
+impl Action {
+    /// Whether a destination may get events that it has had before.
+    pub(crate) const fn sends_again(self) -> bool {
+        matches!(self, Self::Redrive | Self::Replay)
+    }
 }
 
 /// The parameters of an [`Action`].
@@ -115,6 +125,26 @@ pub(crate) enum Due {
 }
 
 impl Filter {
+    pub(crate) fn aggregate_types(&self) -> Vec<&str> {
+        self.aggregate_type.iter().chain(&self.more_aggregate_types).map(String::as_str).collect()
+    }
+
+    pub(crate) fn event_types(&self) -> Vec<&str> {
+        self.event_type.iter().chain(&self.more_event_types).map(String::as_str).collect()
+    }
+
+    /// Replaces the conditions on types. An empty list accepts all.
+    pub(crate) fn with_types(mut self, aggregate_types: Vec<String>, event_types: Vec<String>) -> Self {
+        let mut aggregate_types = aggregate_types.into_iter();
+        self.aggregate_type = aggregate_types.next();
+        self.more_aggregate_types = aggregate_types.collect();
+
+        let mut event_types = event_types.into_iter();
+        self.event_type = event_types.next();
+        self.more_event_types = event_types.collect();
+        self
+    }
+
     pub(crate) fn has_conditions(&self) -> bool {
         let texts = [
             &self.aggregate_type,
@@ -177,6 +207,8 @@ impl Filter {
         (selector.aggregate_type, selector.aggregate_id) = (self.aggregate_type, self.aggregate_id);
         (selector.event_type, selector.kind, selector.error) = (self.event_type, self.kind, self.error);
         (selector.since, selector.before, selector.route) = (since, before, route);
+        selector.more_aggregate_types = self.more_aggregate_types;
+        selector.more_event_types = self.more_event_types;
         selector.error_pattern = self.error_pattern;
         selector.event_id_suffix = self.short_id.map(|id| id.trim_start_matches('…').to_ascii_lowercase());
         Ok(selector)

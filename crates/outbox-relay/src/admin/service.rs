@@ -18,6 +18,7 @@ use outbox_pg::{
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::{Instant, sleep};
 
+use super::audience::Audience;
 use super::database::{Database, Limits, query, read, scan};
 use super::error::{AdminError, ErrorCode, Result};
 use super::events::{self, Event, EventDetail, EventList};
@@ -33,6 +34,7 @@ use super::response::{
 };
 use super::routes::{RouteChanged, RouteList, ensure_known, outdated_relays, unaware_relays};
 use crate::admin::failure::with_causes;
+use crate::command_line::complete;
 use crate::problems::rules::{self, Local, Stored};
 use crate::problems::{Code, Problem};
 
@@ -53,7 +55,7 @@ pub(crate) struct AdminService {
 
 impl AdminService {
     pub(crate) fn new(config: Option<PgConfig>, limits: Limits, local: Arc<LocalConfig>) -> Self {
-        Self { database: Database::new(config, limits), local, relay: Local::default() }
+        Self { database: Database::new(config, limits), local, relay: Local::default() }.with_relay(Local::default())
     }
 
     pub(crate) fn with_operator_login(mut self, login: Option<Arc<PgConfig>>) -> Self {
@@ -61,7 +63,8 @@ impl AdminService {
         self
     }
 
-    pub(crate) fn with_relay(self, relay: Local) -> Self {
+    pub(crate) fn with_relay(self, mut relay: Local) -> Self {
+        relay.subject = Some(Arc::clone(&self.local.subject));
         Self { relay, ..self }
     }
 
@@ -114,7 +117,11 @@ impl AdminService {
         let paused =
             routes.items.iter().filter(|route| route.pause.is_some()).map(|route| route.name.clone()).collect();
         let schema = self.database.open().await?.1;
-        Ok((Status::new(schema, status, routes.unrouted, paused, problems, stored), routes))
+        let mut status = Status::new(schema, status, routes.unrouted, paused, problems, stored);
+        for problem in status.owners.iter_mut().filter_map(|owner| owner.problem.as_mut()) {
+            problem.subject.clone_from(&self.relay.subject);
+        }
+        Ok((status, routes))
     }
 
     /// Returns the counts alone, which costs less than [`status`](Self::status).
@@ -303,7 +310,7 @@ impl AdminService {
             let message = format!(
                 "event_id: {id} is {bytes} bytes, over the API limit of {limit}; use `outbox-relay dead-letters show {id}`"
             );
-            return Err(AdminError::new(ErrorCode::TooLarge, message));
+            return Err(AdminError::new(ErrorCode::TooLarge, complete(&message, self.local.subject.outbox.as_deref())));
         }
         let rows = read!(self.database, dead_letters::show, id);
         if rows.is_empty() {
@@ -316,6 +323,11 @@ impl AdminService {
     pub(crate) async fn preview(self, action: Action, filter: Filter) -> Result<Preview> {
         let filter = Filter { all: !filter.has_conditions(), ..filter };
         Box::pin(self.start(action, Change { filter, dry_run: true, ..Change::default() }).await?.preview()).await
+    }
+
+    /// Says who would get the selected events if they were sent again.
+    pub(crate) async fn audience(&mut self, filter: &Filter) -> Result<Audience> {
+        Ok(Audience::new(&self.routing().await?, &self.local, filter))
     }
 
     /// Validates a change and determines which events it selects. Nothing changes until [`Job::step`] is called.

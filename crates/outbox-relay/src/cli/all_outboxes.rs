@@ -4,7 +4,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::args::{Command, Migrate};
-use super::bulk::change::{execute, os_user};
+use super::bulk::change::{announce, execute, os_user};
 use super::commands::blocked::{self, BlockedCommand};
 use super::commands::dead_letters::{self, DeadLettersCommand};
 use super::commands::events::{self, EventsCommand};
@@ -42,9 +42,15 @@ pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Out
         Command::Routes(RoutesCommand::Resume { name, reason }) if selection.has_tenants() => {
             change_route(selection, name, false, reason).await
         }
-        Command::DeadLetters(DeadLettersCommand::Redrive(args)) => apply(selection, Action::Redrive, args.into()).await,
-        Command::DeadLetters(DeadLettersCommand::Discard(args)) => apply(selection, Action::Discard, args.into()).await,
-        Command::Events(EventsCommand::Discard(args)) => apply(selection, Action::DiscardEvents, (*args).into()).await,
+        Command::DeadLetters(DeadLettersCommand::Redrive(args)) => {
+            apply(selection, Action::Redrive, args.into(), output).await
+        }
+        Command::DeadLetters(DeadLettersCommand::Discard(args)) => {
+            apply(selection, Action::Discard, args.into(), output).await
+        }
+        Command::Events(EventsCommand::Discard(args)) => {
+            apply(selection, Action::DiscardEvents, (*args).into(), output).await
+        }
         Command::Events(EventsCommand::Erase(args)) => {
             return Box::pin(super::commands::erase::run(selection, args, output)).await;
         }
@@ -113,13 +119,22 @@ async fn change_route(
     Ok(results)
 }
 
-async fn apply(selection: &Selection<'_>, action: Action, change: Change) -> Result<Results<Printed>, CommandError> {
+async fn apply(
+    selection: &Selection<'_>,
+    action: Action,
+    change: Change,
+    output: Output,
+) -> Result<Results<Printed>, CommandError> {
     change.validate(action)?;
     // `--rate` limits all outboxes together, so they then take turns.
     let turn = tokio::sync::Mutex::new(());
     let call = async |outbox: &Outbox| {
         let _turn = if change.batch_size.is_some() { Some(turn.lock().await) } else { None };
-        let (text, affected) = Box::pin(execute(for_admin::operator(outbox), action, change.clone(), false)).await?;
+        let mut admin = for_admin::operator(outbox);
+        if action == Action::Redrive && admin.counts().await?.dead_letters.rows > 0 {
+            announce(&mut admin, action, &change, &format!("{}: ", one_line(&outbox.name)), output).await?;
+        }
+        let (text, affected) = Box::pin(execute(admin, action, change.clone(), false)).await?;
         Ok(Printed { text, json: json!({ "affected": affected }) })
     };
     for_all(&discover(selection).await?, call, |_| Ok(())).await

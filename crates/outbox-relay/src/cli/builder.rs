@@ -20,6 +20,7 @@ use crate::admin::failure::CommandError;
 use crate::cli::brokers::{self, Transforms, custom};
 use crate::cli::settings::InvalidInput;
 use crate::cli::settings::table::Broker;
+use crate::command_line::{self, STOCK_NAME};
 use crate::{HandlerError, Transform};
 
 /// Builds a relay binary that has every command of `outbox-relay`, and your own publishers and transforms.
@@ -168,16 +169,16 @@ impl Cli {
         };
         let Err(failure) = done else { return ExitCode::SUCCESS };
         // If stderr is closed too, only the exit code reports the failure.
-        let _ = std::io::stderr().write_all(program::in_hints(&render_failure(&failure, output)).as_bytes());
+        let _ = std::io::stderr().write_all(render_failure(&failure, output).as_bytes());
         ExitCode::from(failure.exit_code())
     }
 
     fn command(&self) -> clap::Command {
-        let name = self.name.or_else(program::executable).unwrap_or(program::STOCK_NAME);
-        program::set_name(name);
+        let name = self.name.or_else(program::executable).unwrap_or(STOCK_NAME);
+        command_line::set_name(name);
         let command = help::group_commands(program::in_help(Args::command())).name(name);
         let Some(version) = self.version else { return command };
-        let long = format!("{version}\n{}: {}", program::STOCK_NAME, generate::version());
+        let long = format!("{version}\n{}: {}", STOCK_NAME, generate::version());
         command.version(version).long_version(&*long.leak())
     }
 }

@@ -13,12 +13,14 @@ use super::commands::{
     provision, purge, replay, retries, routes, scheduled, status, wal,
 };
 use super::print::output::Output;
+use super::print::program;
 use super::selection::Selection;
 use super::{all_outboxes, daemon, logging};
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::table::Broker;
 use crate::cli::settings::{self, Inputs, Needs, Settings, for_admin};
+use crate::command_line;
 
 /// Returns the number of worker threads: one per two CPUs, unless `TOKIO_WORKER_THREADS` is set. Publishing an event
 /// costs a third less CPU on one thread than on two that wake each other, and one thread handles about 50,000 events
@@ -35,14 +37,17 @@ pub(super) fn dispatch(
     brokers: &'static [Broker],
     transforms: Transforms,
 ) -> Result<(), CommandError> {
+    let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), flags: args.set };
+    command_line::set_config_flags(inputs.selecting_flags());
+
     let command = match args.invocation {
         Invocation::Command(command) => *command,
         Invocation::Generate(artifact) => return generate::run(artifact, definition),
-        Invocation::Init { .. } if !args.set.is_empty() => {
+        Invocation::Init { .. } if !inputs.flags.is_empty() => {
             return Err(CommandError::Usage("init does not accept --set; edit the file that it creates".to_owned()));
         }
         Invocation::Init(wanted) => {
-            return init::init(brokers, &wanted, transforms.first_route(), args.config.as_deref(), args.output);
+            return init::init(brokers, &wanted, transforms.first_route(), inputs.file.as_deref(), args.output);
         }
     };
     let needs = match &command {
@@ -54,7 +59,6 @@ pub(super) fn dispatch(
         Command::Inbox(InboxCommand::Sql { .. }) => Needs { database: false, route: false },
         _ => Needs { database: true, route: false },
     };
-    let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), flags: args.set };
     let hints = settings::near_miss::variables(&inputs.env, brokers);
     let settings = settings::load(&inputs, needs, brokers)
         .map_err(|problems| CommandError::Config(problems.into_iter().chain(hints.iter().cloned()).collect()))?;
@@ -72,6 +76,9 @@ pub(super) fn dispatch(
             return Box::pin(all_outboxes::run(&Selection::all(&settings), command, args.output)).await;
         }
         let selection = select(&settings, args.outbox.as_deref(), &command).await?;
+        if selection.is_named() {
+            program::set_outbox(&selection.one()?.name);
+        }
         Box::pin(run(&selection, command, &transforms, args.output)).await
     });
     // A write to a pipe without a reader cannot be cancelled, so do not wait for blocking tasks.
@@ -131,11 +138,11 @@ async fn run(
         Command::Handlers(command) => handlers::run(selection.one()?, command, output).await,
         Command::Gaps(command) => gaps::run(selection, command, output).await,
         Command::Routes(command) => routes::run(admin()?, selection, command, output).await,
-        Command::Audit(command) => audit::run(admin()?, command, output).await,
+        Command::Audit(command) => audit::run(admin()?, selection, command, output).await,
         Command::DeadLetters(command) => dead_letters::run(admin()?, selection, command, output).await,
         Command::Blocked(command) => blocked::run(admin()?, selection, command, output).await,
         Command::Retries(command) => retries::run(admin()?, selection, command, output).await,
-        Command::Scheduled(command) => scheduled::run(admin()?, command, output).await,
+        Command::Scheduled(command) => scheduled::run(admin()?, selection, command, output).await,
         Command::Replay(args) => replay::run(admin()?, selection.one()?, args, output).await,
         Command::Purge(args) => purge::run(admin()?, selection.one()?, args, output).await,
         Command::Wal(command) => {

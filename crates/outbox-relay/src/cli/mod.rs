@@ -30,5 +30,5 @@ pub use self::builder::Cli;
 /// Runs the command-line interface without additions. This is the binary's `main`; see [`Cli::run`].
 #[must_use]
 pub fn main() -> ExitCode {
-    Cli::new().with_name(print::program::STOCK_NAME).run()
+    Cli::new().with_name(crate::command_line::STOCK_NAME).run()
 }

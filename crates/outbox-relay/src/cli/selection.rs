@@ -69,8 +69,10 @@ impl<'a> Selection<'a> {
         let names: Vec<&str> = outboxes.iter().chain(&recorded).map(|outbox| outbox.name.as_str()).collect();
         let hint = match (all.has_tenants(), errors.first()) {
             (true, Some(error)) => return Err(CommandError::Failed(format!("discovery failed: {error}"))),
-            (true, None) => nearest(name, names)
-                .map_or_else(|| "`status` lists them".to_owned(), |near| format!("did you mean `{}`?", one_line(near))),
+            (true, None) => nearest(name, names).map_or_else(
+                || "`outbox-relay status` lists them".to_owned(),
+                |near| format!("did you mean `{}`?", one_line(near)),
+            ),
             (false, _) if names.len() == 1 => {
                 return Err(CommandError::Usage(format!("--outbox: {NO_OTHER_OUTBOXES}, and no consumer was found")));
             }
@@ -149,7 +151,9 @@ impl<'a> Selection<'a> {
         } else {
             return Ok(first);
         };
-        Err(CommandError::Usage(format!("--outbox NAME is required with {reason}; `status` lists the names")))
+        Err(CommandError::Usage(format!(
+            "--outbox NAME is required with {reason}; `outbox-relay status` lists the names"
+        )))
     }
 
     /// Returns the database's consumers that the configuration lacks. They may be another service's, so a command acts on

@@ -9,6 +9,7 @@ use outbox_pg::queues::Queue;
 
 use crate::admin::{AdminService, Limits, LocalConfig};
 use crate::outboxes::PgOutboxesHealth;
+use crate::problems::Subject;
 use crate::service::{Member, ServiceHealth};
 
 type Login = Arc<dyn Fn(PgConfig) -> PgConfig + Send + Sync>;
@@ -143,17 +144,31 @@ impl Directory {
             Some(login) => login(part.database.clone()),
             None => part.database.clone(),
         };
-        let local = match self.local_by_name.get(&part.name) {
-            Some(local) => Arc::clone(local),
-            // The process's routes and history are not those of a queue.
-            None if part.is_queue() => Arc::default(),
-            None => Arc::clone(&self.local),
-        };
         let relay = match self.tenants() {
             Some(tenants) => tenants.local(&part.name),
             None => self.member(part).map(|member| member.health.local()).unwrap_or_default(),
         };
-        AdminService::new(Some(database), Limits::HTTP, local).with_relay(relay)
+        AdminService::new(Some(database), Limits::HTTP, self.local_config(part)).with_relay(relay)
+    }
+
+    pub(super) fn local_config(&self, part: &Part) -> Arc<LocalConfig> {
+        let is_tenant = self.tenants().is_some();
+        if !is_tenant && let Some(local) = self.local_by_name.get(&part.name) {
+            return Arc::clone(local);
+        }
+
+        let named = Subject { outbox: Some(part.name.clone()), consumer: None };
+        let subject = if is_tenant || part.is_queue() {
+            named
+        } else {
+            // A router for one outbox is not told whether a consumer fills it.
+            let consumer = Subject::of_consumer_schema(part.database.schema.as_str());
+            consumer.unwrap_or_else(|| if self.default_part().is_some() { Subject::default() } else { named })
+        };
+
+        // The process's routes and history are not those of a queue.
+        let local = if part.is_queue() { LocalConfig::default() } else { LocalConfig::clone(&self.local) };
+        Arc::new(LocalConfig { subject: Arc::new(subject), ..local })
     }
 
     fn position(&self, part: &Part) -> Option<usize> {

@@ -252,6 +252,7 @@ mod tests {
         let sampler = outbox_pg::Sampler::new(&database).expect("valid");
         let (doorbell, figures, retention) = (None, sampler.latest(), None);
         let probes = PgRelayHealth {
+            subject: None,
             name: "relay".into(),
             is_sampled: false,
             components: Arc::default(),

@@ -20,7 +20,7 @@ use super::health::PgRelayHealth;
 use super::leftovers::{BuildRelay, Leftovers};
 use super::spans::with_spans;
 use crate::problems::room::Room;
-use crate::problems::{Component, Components};
+use crate::problems::{Component, Components, Subject};
 #[cfg(feature = "source")]
 use crate::source::Source;
 use crate::{Relay, RouteConfig, RouteError};
@@ -59,6 +59,7 @@ pub struct PgRelayBuilder {
     shared: Option<SharedConnections>,
     /// Set if the relay calls the handlers of a Rust consumer, which share this fence with their route.
     handlers_fence: Option<ServerFence>,
+    subject: Option<Subject>,
     #[cfg(feature = "wal")]
     capture: Option<CaptureConfig>,
     #[cfg(feature = "source")]
@@ -85,11 +86,19 @@ impl PgRelayBuilder {
             components: Components::default(),
             shared: None,
             handlers_fence: None,
+            subject: None,
             #[cfg(feature = "wal")]
             capture: None,
             #[cfg(feature = "source")]
             source: None,
         }
+    }
+
+    /// Sets how problems name the outbox.
+    #[cfg(feature = "cli")]
+    pub(crate) fn with_subject(mut self, subject: Subject) -> Self {
+        self.subject = Some(subject);
+        self
     }
 
     /// Appends a route. Each event goes to the first route whose filter matches.
@@ -350,8 +359,13 @@ impl PgRelayBuilder {
         self.components.add(Arc::<Room>::clone(&room));
         let components = Arc::new(std::mem::take(&mut self.components));
         relay.report_problems(Arc::<Components>::clone(&components));
+        let subject = match self.handlers_fence {
+            Some(_) => Subject::of_consumer_schema(self.database.schema.as_str()),
+            None => self.subject.take(),
+        };
         let health = PgRelayHealth {
             name: self.options.name.into(),
+            subject: subject.map(Arc::new),
             is_sampled: self.options.database_metrics,
             components,
             relay: relay.health(),

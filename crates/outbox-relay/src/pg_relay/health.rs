@@ -10,7 +10,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::metrics::{self, DatabaseFigures, Outside, RetentionFigures};
 use crate::problems::rules::{self, Local, Stored};
-use crate::problems::{Code, Components, Problem};
+use crate::problems::{Code, Components, Problem, Subject};
 use crate::{RelayHealth, RouteHealth};
 
 /// A route is stuck if its loop has not run for this long. Exceeds the 20 s limit on database calls during a takeover.
@@ -20,6 +20,7 @@ pub(crate) const STUCK_AFTER: Duration = Duration::from_secs(30);
 #[derive(Debug, Clone)]
 pub struct PgRelayHealth {
     pub(crate) name: Arc<str>,
+    pub(crate) subject: Option<Arc<Subject>>,
     pub(crate) relay: RelayHealth,
     pub(crate) shutdown: CancellationToken,
     /// `None` when polling.
@@ -90,6 +91,7 @@ impl PgRelayHealth {
 
     pub(crate) fn local(&self) -> Local {
         let mut local = Local::of(&self.name, &self.relay);
+        local.subject.clone_from(&self.subject);
         local.problems.extend(self.components.problems().into_iter().map(|problem| problem.on_relay(&self.name)));
         #[cfg(feature = "wal")]
         {

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::health::PgRelayHealth;
+use crate::command_line::with_outbox;
 use crate::problems::rules::events;
 use crate::problems::{Code, Component, Problem};
 
@@ -93,6 +94,7 @@ impl Leftovers {
 
     fn problem(&self, Leftover { queue, contents, held_routes, is_filled, .. }: &Leftover) -> Option<Problem> {
         let name = queue.name();
+        let see = with_outbox("see `outbox-relay events list`", name);
         let waiting = if *is_filled {
             format!("`{name}` stays queued until its queue is empty, and it has {}", events(contents.events))
         } else if let Some(route) = held_routes.first() {
@@ -100,19 +102,20 @@ impl Leftovers {
         } else {
             let Contents { events, dead_letters, .. } = contents;
             let counts = format!("pending: {events}, dead letters: {dead_letters}");
-            let cause = format!("`{name}` is no longer queued, but schema {} is not empty ({counts})", queue.schema());
+            let cause =
+                format!("`{name}` is no longer queued, but schema {} is not empty ({counts}); {see}", queue.schema());
             return (*contents != Contents::default()).then(|| Problem::new(Code::QueueStranded, cause));
         };
         if !self.builders.contains_key(name) {
             return Some(Problem::new(
                 Code::QueueStuck,
-                format!("{waiting}, and has no destination of that name to send them to"),
+                format!("{waiting}, and has no destination of that name to send them to; {see}"),
             ));
         }
         let problems = self.drains().get(name).map(|drain| drain.health.problems()).unwrap_or_default();
         Some(match problems.iter().find(|problem| problem.is_error() || problem.code == Code::RoutePaused) {
-            Some(obstacle) => Problem::new(Code::QueueStuck, format!("{waiting}: {obstacle}")),
-            None => Problem::new(Code::QueueDraining, waiting),
+            Some(obstacle) => Problem::new(Code::QueueStuck, format!("{waiting} ({see}): {obstacle}")),
+            None => Problem::new(Code::QueueDraining, format!("{waiting}; {see}")),
         })
     }
 

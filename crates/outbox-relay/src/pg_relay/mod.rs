@@ -186,7 +186,7 @@ impl PgRelay {
             if let Some(mut retention) = self.retention
                 && stop.run_until_cancelled(retention.run_once()).await == Some(false)
             {
-                tracing::warn!("retention did not complete; `check --connect` reports missing privileges");
+                tracing::warn!("retention did not complete; `outbox-relay check --connect` reports missing privileges");
             }
         };
         let publish = async {

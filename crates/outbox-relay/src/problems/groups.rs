@@ -24,10 +24,13 @@ pub(crate) fn by_cause(problems: &[Problem]) -> Vec<Group> {
         if outbox.is_some() && !seen.insert((code, route, outbox)) {
             continue;
         }
-        let place = *places.entry((code, route, is_told_by_text.then(|| pattern(problem)))).or_insert_with(|| {
-            groups.push(Group { problem: problem.clone(), outboxes: Vec::new() });
-            groups.len() - 1
-        });
+        // Each consumer has its own handlers and sources, whatever its routes are called.
+        let consumer = if is_told_by_text { None } else { problem.consumer().map(|consumer| &consumer.name) };
+        let place =
+            *places.entry((code, consumer, route, is_told_by_text.then(|| pattern(problem)))).or_insert_with(|| {
+                groups.push(Group { problem: problem.clone(), outboxes: Vec::new() });
+                groups.len() - 1
+            });
         groups[place].outboxes.extend(outbox.cloned());
     }
     groups

@@ -3,7 +3,7 @@
 //! ```
 //! # fn example(relay: &outbox_relay::PgRelay) {
 //! for problem in relay.health().problems() {
-//!     eprintln!("{problem}. {}", problem.code.remedy());
+//!     eprintln!("{problem}. {}", problem.remedy());
 //! }
 //! # }
 //! ```
@@ -15,6 +15,9 @@ pub(crate) mod rules;
 
 pub use self::component::Component;
 pub(crate) use self::component::Components;
+#[cfg(feature = "cli")]
+pub(crate) use crate::telemetry::problem::ConsumerSubject;
 #[cfg(feature = "admin")]
 pub(crate) use crate::telemetry::problem::ProblemJson;
+pub(crate) use crate::telemetry::problem::Subject;
 pub use crate::telemetry::problem::{Code, Problem, Scope, Severity};

@@ -1,5 +1,6 @@
 //! Derives an outbox's problems from stored and local state. Pure.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::Buckets;
@@ -7,7 +8,7 @@ use outbox_pg::layout::Layout;
 use outbox_pg::routes::{Backlog, Member, Routing};
 use outbox_pg::status::COUNT_LIMIT;
 
-use crate::telemetry::problem::{Code, Problem, WAITING_FOR_HANDLER};
+use crate::telemetry::problem::{Code, Problem, Subject, WAITING_FOR_HANDLER, describe_relay};
 use crate::{RelayHealth, RouteStatus};
 
 /// An event that has waited this long is a problem, even if no cause is known.
@@ -44,6 +45,7 @@ pub(crate) struct Local {
     relay: String,
     routes: Vec<(String, RouteStatus)>,
     pub(crate) problems: Vec<Problem>,
+    pub(crate) subject: Option<Arc<Subject>>,
     #[cfg(feature = "wal")]
     pub(crate) captures: bool,
 }
@@ -89,6 +91,10 @@ pub(crate) fn derive(stored: &Stored, local: &Local, now: SystemTime) -> Vec<Pro
     #[cfg(feature = "wal")]
     problems.extend(of_capture(stored, local, &problems));
     problems.extend(of_waiting(stored, &problems, now));
+
+    for problem in &mut problems {
+        problem.subject.clone_from(&local.subject);
+    }
     sort(&mut problems);
     without_repeats(problems)
 }
@@ -228,7 +234,7 @@ pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
     if member.is_standby {
         problems.push(standby(name, condition.difference.as_deref().unwrap_or_default()));
     } else if member.is_late {
-        let late = Problem::new(Code::RelayLate, format!("relay {name} has missed a lease renewal"));
+        let late = Problem::new(Code::RelayLate, format!("{} has missed a lease renewal", describe_relay(name)));
         problems.push(late.on_route(route).on_relay(name).starting(ago(0)));
     }
     for reported in report.problems {
@@ -248,12 +254,13 @@ fn of_status(relay: &str, route: &str, status: &RouteStatus) -> Vec<Problem> {
 }
 
 fn of_locks(relay: &str, locked: u64) -> Option<Problem> {
-    let cause = || format!("relay {relay} cannot delete {locked} of the events that it has sent");
+    let cause = || format!("{} cannot delete {locked} of the events that it has sent", describe_relay(relay));
     (locked > 0).then(|| Problem::new(Code::RowsLocked, cause()))
 }
 
 fn crash_isolation(relay: &str) -> Problem {
-    Problem::new(Code::CrashIsolation, format!("after repeated crashes, relay {relay} delivers one event at a time"))
+    let cause = format!("after repeated crashes, {} delivers one event at a time", describe_relay(relay));
+    Problem::new(Code::CrashIsolation, cause)
 }
 
 fn standby(relay: &str, difference: &str) -> Problem {

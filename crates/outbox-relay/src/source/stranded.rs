@@ -7,6 +7,7 @@ use outbox_pg::inbox::directory::stranded_events;
 use outbox_pg::operator::begin_looking;
 use sqlx::PgConnection;
 
+use crate::command_line::with_outbox;
 use crate::problems::rules::events;
 use crate::problems::{Code, Problem};
 
@@ -19,10 +20,11 @@ pub(crate) async fn find_stranded(conn: &mut PgConnection, queues: &[SchemaName]
         let mut tx = begin_looking(conn, TIMEOUT).await.ok()?;
         if let Ok(count @ 1..) = stranded_events(&mut tx, queue).await {
             let cause = format!(
-                "schema {queue} has {}, but no running consumer; a renamed consumer must keep its schema",
+                "schema {queue} has {}, but no running consumer; a renamed consumer must keep its schema; see \
+                 `outbox-relay events list`",
                 events(count)
             );
-            return Some(Problem::new(Code::OutboxStranded, cause));
+            return Some(Problem::new(Code::OutboxStranded, with_outbox(&cause, queue.as_str())));
         }
     }
     None

@@ -20,7 +20,7 @@ const POSITIONS_OUTDATED: &str = "the table `positions` lacks a migration, so a 
 
 pub(crate) const FAILOVER_CAN_LOSE: &str = "a database failover can lose received events, because the standby is \
                                             asynchronous and this subscription cannot rewind; set \
-                                            `synchronous_standby_names`, or keep the producers' history for `replay`";
+                                            `synchronous_standby_names`, or keep the producers' history for a replay";
 
 /// What the last survey and checkpoint have shown.
 #[derive(Debug, Clone, Default)]

@@ -246,7 +246,7 @@ impl Reporter {
                 aggregate_type,
                 aggregate_id,
                 "an aggregate's events committed out of row ID order; this is harmless if its producers only append, \
-                 but if they update its row, flush that before the event or run `migrate up --order-at-commit`"
+                 but if they update its row, flush that before the event or run `outbox-relay migrate up --order-at-commit`"
             );
         }
     }

@@ -108,7 +108,7 @@ async fn python_bug_on_a_quiet_route_is_a_retry_at_once_on_nats() {
     let (relay, _process) = (config.start_with(&[]).await, handler.start(&db.url()));
     publish(&subscription, &[placed(1, 1)]).await;
     wait_for(&db, "SELECT attempts FROM consumer_billing.retries", "1").await;
-    assert!(call(&config, &["status"], 0).contains("retrying: 1 event"));
+    assert!(call(&config, &["status"], 0).contains("retrying (consumer billing): 1 event"));
     assert!(call(&config, &["retries", "list"], 0).contains("500"));
     until("the route is ready", async || relay.reason().await.is_empty()).await;
 }

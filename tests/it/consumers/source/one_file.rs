@@ -70,7 +70,7 @@ async fn file_from_init_takes_an_insert_to_a_handler_through_empty_nats() {
     db.psql(INSERT);
     receives(&mut handler, 1).await;
     assert_eq!(handler.received()[0].body, "4711");
-    for list in ["retries", "blocked", "dead-letters"] {
+    for list in ["events", "audit", "routes"] {
         let text = call(&config, &[list, "list"], 0);
         assert!(text.contains("note: this list leaves out consumer `"), "{list}: {text}");
     }

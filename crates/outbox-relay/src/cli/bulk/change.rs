@@ -52,13 +52,38 @@ impl From<RepublishArgs> for Change {
     }
 }
 
+/// Before events are sent again, says who gets them and who repeats their effects. `prefix` starts each line.
+pub(crate) async fn announce(
+    admin: &mut AdminService,
+    action: Action,
+    change: &Change,
+    prefix: &str,
+    output: Output,
+) -> Result<(), CommandError> {
+    if !action.sends_again() || output != Output::Text {
+        return Ok(());
+    }
+    change.validate(action)?;
+
+    let audience = admin.audience(&change.filter).await?;
+    let level = if change.new_id { "warning" } else { "note" };
+    eprintln!(
+        "{prefix}note: {}\n{prefix}{level}: {}",
+        one_line(&audience.recipients()),
+        audience.effects(change.new_id)
+    );
+    Ok(())
+}
+
 /// Runs a bulk change and prints the result.
 pub(crate) async fn apply(
-    admin: AdminService,
+    mut admin: AdminService,
     action: Action,
     change: Change,
     output: Output,
 ) -> Result<(), CommandError> {
+    announce(&mut admin, action, &change, "", output).await?;
+
     let dry_run = change.dry_run;
     let (summary, affected) = execute(admin, action, change, true).await?;
     print_result(output, &summary, affected, dry_run)

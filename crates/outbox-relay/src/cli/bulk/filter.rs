@@ -11,15 +11,15 @@ pub(crate) struct FilterArgs {
     /// Filter by event id (repeatable)
     #[arg(long = "event-id", value_name = "UUID")]
     event_ids: Vec<Uuid>,
-    /// Filter by aggregate type
+    /// Filter by aggregate type (repeatable; verify also takes a route's patterns)
     #[arg(long, value_name = "NAME")]
-    aggregate_type: Option<String>,
+    aggregate_type: Vec<String>,
     /// Filter by aggregate id
     #[arg(long, value_name = "ID")]
     aggregate_id: Option<String>,
-    /// Filter by event type
+    /// Filter by event type (repeatable; verify also takes a route's patterns, such as 'order.*')
     #[arg(long, value_name = "NAME")]
-    event_type: Option<String>,
+    event_type: Vec<String>,
     /// Filter by the active route that matches
     #[arg(long, value_name = "NAME", conflicts_with = "all")]
     route: Option<String>,
@@ -71,18 +71,8 @@ impl From<FilterArgs> for Filter {
         let FilterArgs { event_ids, aggregate_type, aggregate_id, event_type, route, unrouted, since, before, all } =
             args;
         let event_ids = event_ids.into_iter().map(EventId::from_uuid).collect();
-        Self {
-            event_ids,
-            aggregate_type,
-            aggregate_id,
-            event_type,
-            route,
-            unrouted,
-            since,
-            before,
-            all,
-            ..Self::default()
-        }
+        let filter = Self { event_ids, aggregate_id, route, unrouted, since, before, all, ..Self::default() };
+        filter.with_types(aggregate_type, event_type)
     }
 }
 

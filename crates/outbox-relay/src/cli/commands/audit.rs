@@ -6,7 +6,9 @@ use crate::admin::AdminService;
 use crate::admin::failure::CommandError;
 use crate::admin::response::AuditEntry;
 use crate::cli::print::columns::Columns;
+use crate::cli::print::notes::mention_others;
 use crate::cli::print::output::Output;
+use crate::cli::selection::Selection;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum AuditCommand {
@@ -22,7 +24,12 @@ pub(crate) enum AuditCommand {
     },
 }
 
-pub(crate) async fn run(mut admin: AdminService, command: AuditCommand, output: Output) -> Result<(), CommandError> {
+pub(crate) async fn run(
+    mut admin: AdminService,
+    selection: &Selection<'_>,
+    command: AuditCommand,
+    output: Output,
+) -> Result<(), CommandError> {
     let AuditCommand::List { limit, after } = command;
     let found = admin.audit(after, limit).await?;
     let mut list = Columns::new(["ID", "TIME", "ACTOR (LOGIN)", "ACTION", "EVENTS", "FILTER", "REASON"]);
@@ -34,5 +41,7 @@ pub(crate) async fn run(mut admin: AdminService, command: AuditCommand, output: 
     if let Some(last) = found.items.get(limit as usize - 1) {
         list.note(&format!("there may be more: --after {}", last.id));
     }
-    list.print(output, &found)
+    list.print(output, &found)?;
+    mention_others(selection, output);
+    Ok(())
 }

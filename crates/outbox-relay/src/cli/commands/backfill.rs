@@ -14,6 +14,7 @@ use crate::admin::{Action, AdminService, BACKFILL_REASON, Change, RouteChange};
 use crate::cli::bulk::change::{execute, os_user};
 use crate::cli::print::output::{Output, print};
 use crate::cli::settings::{Outbox, for_admin};
+use crate::command_line::complete;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -38,6 +39,9 @@ pub(crate) async fn run(
     change.filter.all = false;
     change.into = Some(queue.schema().clone());
     change.validate(Action::Replay)?;
+    if output == Output::Text {
+        eprintln!("note: only `{name}` gets these events; it repeats the effects of any that it has had");
+    }
     if change.dry_run {
         let (_, affected) = execute(outbox, Action::Replay, change, false).await?;
         return report(output, &format!("{affected} would be sent to {name}"), affected);
@@ -67,7 +71,8 @@ pub(crate) async fn run(
         backfill.admin.store_route_change(backfill.route_change(false)).await?;
         report(output, &format!("{affected} will be sent to {name}"), affected)
     } else {
-        report(output, &format!("{affected} will be sent to {name} after `routes resume {name}`"), affected)
+        let resume = complete(&format!("`outbox-relay routes resume {name}`"), Some(name));
+        report(output, &format!("{affected} will be sent to {name} after {resume}"), affected)
     }
 }
 

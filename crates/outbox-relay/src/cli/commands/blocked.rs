@@ -7,8 +7,8 @@ use crate::admin::response::{BlockedEvent, EventSummary};
 use crate::admin::{Action, AdminService};
 use crate::cli::bulk::change::{ChangeArgs, apply};
 use crate::cli::bulk::filter::ListArgs;
-use crate::cli::print::list::print_page;
-use crate::cli::print::notes::mention_others;
+use crate::cli::print::list::{failure, print_page};
+use crate::cli::print::notes::{Held, mention_unchanged, mention_unlisted};
 use crate::cli::print::output::Output;
 use crate::cli::selection::Selection;
 
@@ -51,18 +51,23 @@ pub(crate) async fn run(
     command: BlockedCommand,
     output: Output,
 ) -> Result<(), CommandError> {
-    match command {
+    let (action, args) = match command {
         BlockedCommand::List(args) => {
             let (filter, page) = args.split();
-            mention_others(selection, output);
-            print_page(output, page, &admin.blocked(filter, page).await?, describe)
+            print_page(output, page, &admin.blocked(filter, page).await?, describe)?;
+            mention_unlisted(selection, Held::Blocked, output).await;
+            return Ok(());
         }
-        BlockedCommand::Retry(args) => apply(admin, Action::RetryBlocked, args.into(), output).await,
-        BlockedCommand::Skip(args) => apply(admin, Action::SkipBlocked, args.into(), output).await,
-    }
+        BlockedCommand::Retry(args) => (Action::RetryBlocked, args),
+        BlockedCommand::Skip(args) => (Action::SkipBlocked, args),
+    };
+
+    apply(admin, action, args.into(), output).await?;
+    mention_unchanged(selection, Held::Blocked, output).await;
+    Ok(())
 }
 
 pub(crate) fn describe(item: &BlockedEvent) -> (&EventSummary, String) {
     let BlockedEvent { event, attempts, crashes, kind, error, blocked_seconds: age } = item;
-    (event, format!("{kind} after {attempts} attempts and {crashes} crashes, {} s ago: {error}", age.trunc()))
+    (event, format!("{}, {} s ago: {error}", failure(kind, *attempts, Some(*crashes)), age.trunc()))
 }

@@ -11,10 +11,11 @@ use crate::admin::{Action, AdminService};
 use crate::cli::bulk::change::{ChangeArgs, RepublishArgs, apply};
 use crate::cli::bulk::filter::{FailedFilterArgs, ListArgs};
 use crate::cli::print::columns::Columns;
-use crate::cli::print::list::print_page;
-use crate::cli::print::notes::{mention_copies, mention_dead_letters, mention_others};
+use crate::cli::print::list::{failure, print_page};
+use crate::cli::print::notes::{Held, mention_copies, mention_unchanged, mention_unlisted};
 use crate::cli::print::output::{Output, print};
 use crate::cli::selection::Selection;
+use crate::command_line::quoted;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -81,8 +82,9 @@ pub(crate) async fn run(
     match command {
         DeadLettersCommand::List(args) => {
             let (filter, page) = args.split();
-            mention_others(selection, output);
-            print_page(output, page, &admin.dead_letters(filter, page).await?, describe)
+            print_page(output, page, &admin.dead_letters(filter, page).await?, describe)?;
+            mention_unlisted(selection, Held::DeadLetters, output).await;
+            Ok(())
         }
         DeadLettersCommand::Reasons { filter, normalized } => {
             let found = admin.reasons(filter.into(), normalized).await?;
@@ -92,19 +94,21 @@ pub(crate) async fn run(
             }
             let total = if found.total.exact { "in total" } else { "counted; there may be more" };
             list.note(&format!("{:>7}  {total}", found.total.rows));
-            list.print(output, &found)
+            list.print(output, &found)?;
+            mention_unlisted(selection, Held::DeadLetters, output).await;
+            Ok(())
         }
         DeadLettersCommand::Show { event_id } => {
             let found = admin.dead_letter(EventId::from_uuid(event_id)).await?;
             let name = &selection.one()?.name;
             if output == Output::Text && *name != selection.settings.served[0].name {
-                eprintln!("note: to change this dead letter, add --outbox {}", one_line(name));
+                eprintln!("note: to change this dead letter, add --outbox {}", one_line(&quoted(name)));
             }
             print(output, &found.items.iter().map(details).collect::<Vec<_>>().join("\n"), &found)
         }
         DeadLettersCommand::Redrive(args) => {
             apply(admin, Action::Redrive, args.into(), output).await?;
-            mention_dead_letters(selection, output).await;
+            mention_unchanged(selection, Held::DeadLetters, output).await;
             Ok(())
         }
         DeadLettersCommand::Discard(args) => {
@@ -117,7 +121,7 @@ pub(crate) async fn run(
 
 pub(crate) fn describe(item: &DeadLetter) -> (&EventSummary, String) {
     let DeadLetter { event, attempts, kind, reason, dead_seconds } = item;
-    (event, format!("{kind} after {attempts} attempts, {} s ago: {reason}", dead_seconds.trunc()))
+    (event, format!("{}, {} s ago: {reason}", failure(kind, *attempts, None), dead_seconds.trunc()))
 }
 
 fn details(item: &WholeDeadLetter) -> String {
@@ -129,7 +133,7 @@ fn details(item: &WholeDeadLetter) -> String {
         ("aggregate", Some(one_line(&format!("{} {}", event.aggregate_type, event.aggregate_id)))),
         ("event type", Some(one_line(&event.event_type))),
         ("created at", Some(item.created_at.clone())),
-        ("dead-lettered", Some(one_line(&format!("{dead_seconds:.0} s ago, {kind} after {attempts} attempts")))),
+        ("dead-lettered", Some(one_line(&format!("{dead_seconds:.0} s ago, {}", failure(kind, *attempts, None))))),
         ("reason", Some(one_line(reason))),
         ("headers", Some(one_line(item.headers.as_deref().unwrap_or("none")))),
         ("content type", item.content_type.as_deref().map(one_line)),

@@ -13,10 +13,12 @@ use crate::admin::{Action, EventQuery};
 use crate::cli::bulk::change::{ChangeArgs, apply};
 use crate::cli::bulk::filter::{FailedFilterArgs, FilterArgs};
 use crate::cli::print::columns::Columns;
-use crate::cli::print::notes::{mention_copies, mention_event};
+use crate::cli::print::notes::{mention_copies, mention_event, mention_others};
 use crate::cli::print::output::{Output, print};
+use crate::cli::print::program;
 use crate::cli::selection::Selection;
 use crate::cli::settings::for_admin;
+use crate::command_line::Flag;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -50,7 +52,7 @@ pub(crate) enum EventsCommand {
     Discard(Box<ChangeArgs<FilterArgs>>),
     /// Permanently delete an aggregate's events in every state, from every outbox, queue and consumer of the file
     ///
-    /// Safe beside running relays, and safe to repeat. Changes are recorded in the `audit` table. Requires the
+    /// Safe to repeat. If it deletes undelivered events, running relays pause for a few seconds and drop them. Changes are recorded in the `audit` table. Requires the
     /// outbox_operator role.
     #[command(after_help = erase::EXAMPLE)]
     Erase(EraseArgs),
@@ -90,7 +92,9 @@ pub(crate) async fn run(selection: &Selection<'_>, command: EventsCommand, outpu
             if !found.has_history {
                 eprintln!("history is off (history.keep), so an event that is not listed may have been delivered");
             }
-            with_cursor(&found).print(output, &found)
+            with_cursor(&found).print(output, &found)?;
+            mention_others(selection, output);
+            Ok(())
         }
         EventsCommand::Show { event_id } => {
             let mut admin = admin()?;
@@ -125,10 +129,13 @@ fn columns(found: &EventList) -> Columns<6> {
         let EventSummary { event_id, aggregate_type, aggregate_id, event_type, .. } = &event.summary;
         let state = format!("{:<9}", event.state.as_str());
         let aggregate = format!("{aggregate_type} {aggregate_id}");
-        let delivery = format!("route {}, {} attempts", event.route.as_deref().unwrap_or("none"), event.attempts);
+        let mut delivery = format!("route {}", event.route.as_deref().unwrap_or("none"));
+        if event.has_attempt_count() {
+            delivery += &format!(", {} attempts", event.attempts);
+        }
         let details = match &event.waiting {
             Some(waiting) => {
-                let mut text = waiting.summary.to_owned();
+                let mut text = waiting.title.to_owned();
                 text.extend(waiting.behind.map(|id| format!(" ({id})")));
                 text.extend(waiting.detail.as_ref().map(|detail| format!(": {detail}")));
                 text
@@ -152,13 +159,13 @@ fn details(found: &EventDetail) -> String {
         ("event type", Some(event_type.clone())),
         ("aggregate", Some(format!("{aggregate_type} {aggregate_id}"))),
         ("state", Some(format!("{} since {}", event.state.as_str(), event.changed_at))),
-        ("why", waiting.map(|waiting| waiting.summary.to_owned())),
+        ("why", waiting.map(|waiting| waiting.title.to_owned())),
         ("behind", waiting.and_then(|waiting| waiting.behind).map(|id| id.to_string())),
         ("detail", waiting.filter(|waiting| waiting.detail != event.error).and_then(|waiting| waiting.detail.clone())),
         ("last error", event.error.clone()),
-        ("what to do", waiting.map(|waiting| waiting.remedy.to_owned())),
+        ("what to do", waiting.map(|waiting| waiting.remedy.clone())),
         ("route", event.route.clone()),
-        ("attempts", Some(event.attempts.to_string())),
+        ("attempts", event.has_attempt_count().then(|| event.attempts.to_string())),
         ("due", event.due_at.clone()),
         ("created", Some(event.created_at.clone())),
         ("content type", found.content_type.clone()),
@@ -166,7 +173,12 @@ fn details(found: &EventDetail) -> String {
     ];
     let mut text: String =
         fields.into_iter().filter_map(|(name, value)| Some(format!("{name:<14}{}\n", one_line(&value?)))).collect();
-    let scope = if timeline.next.is_some() { " (incomplete; use `events list --aggregate-id`)" } else { "" };
+    let mut scope = String::new();
+    if timeline.next.is_some() {
+        let filter =
+            format!("{} {}", Flag::new("aggregate-type", aggregate_type), Flag::new("aggregate-id", aggregate_id));
+        scope = one_line(&program::in_hints(&format!(" (incomplete; see `outbox-relay events list {filter}`)")));
+    }
     text += &format!("\ntimeline{scope}\n{}", columns(timeline).plain());
     text.extend(found.payload.as_ref().map(|payload| format!("\npayload\n{}", multiline(payload))));
     text.extend(found.payload_base64.as_ref().map(|payload| format!("\npayload (base64)\n{payload}")));

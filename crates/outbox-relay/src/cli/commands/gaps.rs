@@ -43,7 +43,7 @@ pub(crate) async fn run(selection: &Selection<'_>, command: GapsCommand, output:
         (GapsCommand::List, _) => list(&consumers, output).await,
         (GapsCommand::Acknowledge { reason }, [consumer]) => acknowledge(consumer, reason, output).await,
         (GapsCommand::Acknowledge { .. }, _) => Err(CommandError::Usage(
-            "--outbox NAME is required with several consumers; `gaps list` shows the names".to_owned(),
+            "--outbox NAME is required with several consumers; `outbox-relay gaps list` shows the names".to_owned(),
         )),
     }
 }

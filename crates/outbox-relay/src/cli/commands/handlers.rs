@@ -9,8 +9,10 @@ use serde_json::{Value, json};
 
 use crate::admin::failure::CommandError;
 use crate::cli::print::columns::Columns;
+use crate::cli::print::notes::say;
 use crate::cli::print::output::{Output, print};
 use crate::cli::settings::Outbox;
+use crate::command_line::quoted;
 
 /// A running replica records its handlers at least every 30 s.
 const RUNNING_WITHIN: Duration = Duration::from_secs(60);
@@ -53,7 +55,17 @@ pub(crate) async fn run(outbox: &Outbox, command: HandlersCommand, output: Outpu
         HandlersCommand::List => {
             let mut types = table.list(&mut connection).await.map_err(failed)?;
             types.sort_by_key(|known| (known.aggregate_type.clone(), known.event_type.clone()));
-            columns(&types).print(output, &json!({ "items": types.iter().map(item).collect::<Value>() }))
+            columns(&types).print(output, &json!({ "items": types.iter().map(item).collect::<Value>() }))?;
+
+            for missing in types.iter().filter(|known| !known.is_live && output == Output::Text) {
+                let aggregate_type = quoted(&missing.aggregate_type);
+                let event_type = quoted(&missing.event_type);
+                say(&format!(
+                    "note: if the handler of {event_type} was rolled back, `outbox-relay handlers expire {aggregate_type} {event_type}` \
+                     turns its waiting events into dead letters"
+                ));
+            }
+            Ok(())
         }
         HandlersCommand::Expire { aggregate_type, event_type } => {
             let types = table.list(&mut connection).await.map_err(failed)?;

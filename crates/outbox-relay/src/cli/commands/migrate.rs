@@ -10,7 +10,7 @@ use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
 use crate::cli::each::{Item, for_all};
-use crate::cli::print::output::{Output, print};
+use crate::cli::print::output::{Output, print, print_report};
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, OutboxKind, for_admin};
 use crate::cli::source;
@@ -116,7 +116,7 @@ pub(crate) async fn up(selection: &Selection<'_>, args: &UpArgs, output: Output)
         text = format!("{text}\n{}", migrated.summary);
     }
     let items = applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
-    print(output, &text, &Items { items })
+    print_report(output, &text, &Items { items })
 }
 
 async fn apply(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, CommandError> {
@@ -142,7 +142,9 @@ async fn apply(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, CommandError>
         OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
             source::migrate(outbox.pg()?).await.map_err(|error| error.context(&summary))?;
             summary += &match source::pending(outbox.pg()?).await? {
-                Some(pending) => format!("; {pending}: run this as their owner, or apply the SQL from `migrate roles`"),
+                Some(pending) => {
+                    format!("; {pending}: run this as their owner, or apply the SQL from `outbox-relay migrate roles`")
+                }
                 None => "; the inbox is up to date".to_owned(),
             };
         }
@@ -178,7 +180,7 @@ async fn print_each(
             Some(migrated) => progress(&migrated.applied) + &migrated.switched,
             None => format!("error: {}", error.as_deref().unwrap_or_default()),
         };
-        if output == Output::Text { print(output, &one_line(&format!("{outbox}: {text}")), &()) } else { Ok(()) }
+        if output == Output::Text { print_report(output, &one_line(&format!("{outbox}: {text}")), &()) } else { Ok(()) }
     };
     for warning in selection.settings.outboxes.iter().flat_map(|outboxes| &outboxes.warnings) {
         tracing::warn!(target: "outbox_relay::cli::migrate", "{warning}");
@@ -194,7 +196,7 @@ pub(crate) async fn status(selection: &Selection<'_>, output: Output) -> Result<
     }
     let items = list(&for_admin::service(&selection.configured()[0]).migrations().await?);
     let text: String = items.iter().map(|item| format!("{} {}\n", item.version, item.state)).collect();
-    print(output, &text, &Items { items })?;
+    print_report(output, &text, &Items { items })?;
     for outbox in selection.configured() {
         Box::pin(verify(outbox)).await?;
     }
@@ -212,16 +214,20 @@ async fn verify(outbox: &Outbox) -> Result<(), CommandError> {
     if let OutboxKind::Queue(queue) = &outbox.kind
         && !(status.is_current() && admin.is_queue_set_up(queue).await?)
     {
-        return Err(CommandError::Failed(format!("schema {schema} is missing or out of date: run `migrate up`")));
+        return Err(CommandError::Failed(format!(
+            "schema {schema} is missing or out of date: run `outbox-relay migrate up`"
+        )));
     }
     if !status.is_current() {
         let pending = status.pending.len();
-        return Err(CommandError::Failed(format!("schema {schema} lacks {pending} migrations: run `migrate up`")));
+        return Err(CommandError::Failed(format!(
+            "schema {schema} lacks {pending} migrations: run `outbox-relay migrate up`"
+        )));
     }
     if outbox.consumer().is_some()
         && let Some(pending) = source::pending(outbox.pg()?).await?
     {
-        return Err(CommandError::Failed(format!("{pending}: run `migrate up`")));
+        return Err(CommandError::Failed(format!("{pending}: run `outbox-relay migrate up`")));
     }
     Ok(())
 }
@@ -292,8 +298,9 @@ fn scripts(
 
 fn script(outbox: &Outbox, args: &SqlArgs) -> Result<String, CommandError> {
     let schema = outbox.schema();
-    let unknown =
-        |version: i64| CommandError::Usage(format!("--from: unknown migration {version}; see `migrate status`"));
+    let unknown = |version: i64| {
+        CommandError::Usage(format!("--from: unknown migration {version}; see `outbox-relay migrate status`"))
+    };
     let mut sql = match (args.from, args.no_transaction || args.single_statement) {
         (None, false) => migrate::sql(schema),
         (None, true) => migrate::sql_no_transaction(schema),

@@ -5,7 +5,7 @@ use clap::Args;
 use super::backfill;
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Change};
-use crate::cli::bulk::change::{RepublishArgs, execute, print_result};
+use crate::cli::bulk::change::{RepublishArgs, announce, execute, print_result};
 use crate::cli::print::output::Output;
 use crate::cli::settings::Outbox;
 
@@ -31,7 +31,7 @@ pub(crate) struct ReplayArgs {
 }
 
 pub(crate) async fn run(
-    admin: AdminService,
+    mut admin: AdminService,
     outbox: &Outbox,
     args: ReplayArgs,
     output: Output,
@@ -42,10 +42,17 @@ pub(crate) async fn run(
         return Box::pin(backfill::run(admin, outbox, &name, change, late, output)).await;
     }
     let Change { dry_run, new_id, .. } = change;
+    announce(&mut admin, Action::Replay, &change, "", output).await?;
     if new_id && !outbox.is_local_queue() && output == Output::Text {
-        eprintln!("note: every consumer repeats its effects for a new id; --outbox CONSUMER replays to only one");
+        eprintln!("note: to have only one consumer handle events again, add --outbox CONSUMER");
     }
+
+    let has_pattern =
+        change.filter.aggregate_types().into_iter().chain(change.filter.event_types()).any(|name| name.contains('*'));
     let (summary, affected) = execute(admin, Action::Replay, change, true).await?;
+    if has_pattern && affected == 0 && output == Output::Text {
+        eprintln!("note: this command compares types exactly; repeat the flag for each type");
+    }
     if let Some(hint) = hint(outbox, affected, new_id).filter(|_| output == Output::Text) {
         eprintln!("note: {hint}");
     }
@@ -59,10 +66,10 @@ fn hint(outbox: &Outbox, affected: u64, new_id: bool) -> Option<&'static str> {
     }
     match (outbox.is_local_queue(), new_id) {
         (_, true) => None,
-        (true, false) => Some("a handler that records event ids ignores these; use --new-id to avoid that"),
+        (true, false) => Some("to get them past a handler that records event ids, use --new-id"),
         (false, false) => Some(
-            "inboxes, and NATS, Redis or FIFO queues and topics within their deduplication window, drop a known event \
-             id; to have one consumer handle events again, use --outbox CONSUMER --new-id",
+            "NATS, Redis and FIFO queues and topics drop a known event id within their deduplication window; \
+             to have one consumer handle events again, use --outbox CONSUMER --new-id",
         ),
     }
 }

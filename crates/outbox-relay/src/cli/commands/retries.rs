@@ -7,8 +7,8 @@ use crate::admin::response::{EventSummary, WaitingEvent};
 use crate::admin::{Action, AdminService};
 use crate::cli::bulk::change::{ChangeArgs, apply};
 use crate::cli::bulk::filter::ListArgs;
-use crate::cli::print::list::print_page;
-use crate::cli::print::notes::mention_others;
+use crate::cli::print::list::{failure, print_page};
+use crate::cli::print::notes::{Held, mention_unchanged, mention_unlisted};
 use crate::cli::print::output::Output;
 use crate::cli::selection::Selection;
 
@@ -36,11 +36,15 @@ pub(crate) async fn run(
     match command {
         RetriesCommand::List(args) => {
             let (filter, page) = args.split();
-            mention_others(selection, output);
-            print_page(output, page, &admin.retries(filter, page).await?, describe)
+            print_page(output, page, &admin.retries(filter, page).await?, describe)?;
+            mention_unlisted(selection, Held::Retrying, output).await;
         }
-        RetriesCommand::Now(args) => apply(admin, Action::RetryNow, args.into(), output).await,
+        RetriesCommand::Now(args) => {
+            apply(admin, Action::RetryNow, args.into(), output).await?;
+            mention_unchanged(selection, Held::Retrying, output).await;
+        }
     }
+    Ok(())
 }
 
 pub(crate) fn describe(item: &WaitingEvent) -> (&EventSummary, String) {
@@ -50,5 +54,5 @@ pub(crate) fn describe(item: &WaitingEvent) -> (&EventSummary, String) {
         Some(seconds) => format!("due in {} s", seconds.trunc()),
         None => "postponed indefinitely".to_owned(),
     };
-    (event, format!("{kind} after {attempts} attempts and {crashes} crashes, {due}: {error}"))
+    (event, format!("{}, {due}: {error}", failure(kind, *attempts, Some(*crashes))))
 }

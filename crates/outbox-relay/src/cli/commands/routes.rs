@@ -96,7 +96,7 @@ fn text(routes: &RouteList) -> String {
             line("  paused", &format!("by {actor} at {since}: {reason}"));
         }
         if let Some(problem) = &route.problem {
-            line("  problem", &format!("{}: {}", problem.summary, problem.detail.as_deref().unwrap_or(problem.remedy)));
+            line("  problem", &format!("{}: {}", problem.title, problem.detail.as_deref().unwrap_or(&problem.remedy)));
         }
         for warning in &route.warnings {
             line("  warning", warning);

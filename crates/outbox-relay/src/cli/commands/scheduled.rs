@@ -8,7 +8,9 @@ use crate::admin::{Action, AdminService};
 use crate::cli::bulk::change::{ChangeArgs, apply};
 use crate::cli::bulk::filter::{FilterArgs, ListArgs};
 use crate::cli::print::list::print_page;
+use crate::cli::print::notes::{Held, mention_unchanged, mention_unlisted};
 use crate::cli::print::output::Output;
+use crate::cli::selection::Selection;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -37,16 +39,22 @@ pub(crate) enum ScheduledCommand {
 
 pub(crate) async fn run(
     mut admin: AdminService,
+    selection: &Selection<'_>,
     command: ScheduledCommand,
     output: Output,
 ) -> Result<(), CommandError> {
     match command {
         ScheduledCommand::List(args) => {
             let (filter, page) = args.split();
-            print_page(output, page, &admin.scheduled(filter, page).await?, describe)
+            print_page(output, page, &admin.scheduled(filter, page).await?, describe)?;
+            mention_unlisted(selection, Held::Scheduled, output).await;
         }
-        ScheduledCommand::Cancel(args) => apply(admin, Action::CancelScheduled, args.into(), output).await,
+        ScheduledCommand::Cancel(args) => {
+            apply(admin, Action::CancelScheduled, args.into(), output).await?;
+            mention_unchanged(selection, Held::Scheduled, output).await;
+        }
     }
+    Ok(())
 }
 
 pub(crate) fn describe(item: &ScheduledEvent) -> (&EventSummary, String) {

@@ -14,7 +14,7 @@ use self::server::Server;
 use self::traces::Tracer;
 use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::brokers::{self, Transforms};
-use crate::cli::settings::{InvalidInput, Outbox, OutboxKind, Settings, Wakeup};
+use crate::cli::settings::{InvalidInput, Outbox, OutboxKind, Settings, Wakeup, for_admin};
 use crate::http::AdminRouter;
 use crate::outboxes::PgOutboxes;
 use crate::pg_relay::destination::Target;
@@ -140,6 +140,7 @@ fn relay_builder(settings: &Settings, outbox: &Outbox, targets: Vec<Target>) -> 
     let database = outbox.pg()?;
     let mut relay = PgRelay::builder(database.clone())
         .with_name(&settings.name)
+        .with_subject(for_admin::subject(outbox))
         .with_crash_detection(settings.crash_detection)
         .with_database_metrics(settings.admin.listen.is_some());
     relay = match settings.wakeup {

@@ -18,6 +18,15 @@ pub(crate) fn print_page<T: Serialize>(
     columns(page, found, describe).print(output, found)
 }
 
+/// Says how an event failed. One that was rejected at once has used no attempt, so it gets no count.
+pub(crate) fn failure(kind: &str, attempts: u32, crashes: Option<u32>) -> String {
+    match (attempts, crashes) {
+        (0, None | Some(0)) => kind.to_owned(),
+        (_, None) => format!("{kind} after {attempts} attempts"),
+        (_, Some(crashes)) => format!("{kind} after {attempts} attempts and {crashes} crashes"),
+    }
+}
+
 pub(crate) fn columns<T>(page: Page, found: &Items<T>, describe: fn(&T) -> (&EventSummary, String)) -> Columns<5> {
     let mut list = Columns::new(["ID", "EVENT ID", "AGGREGATE", "TYPE", "DETAILS"]);
     let mut last = 0;

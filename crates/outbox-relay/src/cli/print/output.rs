@@ -5,6 +5,7 @@ use std::io::Write as _;
 use clap::ValueEnum;
 use serde::Serialize;
 
+use super::program;
 use crate::admin::escape;
 use crate::admin::failure::CommandError;
 
@@ -32,7 +33,7 @@ pub(crate) fn print(output: Output, text: &str, json: &impl Serialize) -> Result
 
 /// Like [`print`], for a report whose hints name commands.
 pub(crate) fn print_report(output: Output, text: &str, json: &impl Serialize) -> Result<(), CommandError> {
-    print(output, &super::program::in_hints(text), json)
+    print(output, &program::in_hints(text), json)
 }
 
 /// Writes bytes to stdout unchanged.
@@ -44,16 +45,24 @@ pub(crate) fn write(bytes: &[u8]) -> Result<(), CommandError> {
 
 /// Formats a failure for stderr.
 pub(crate) fn render_failure(failure: &CommandError, output: Output) -> String {
-    if output == Output::Json {
-        let value = match failure {
-            CommandError::Config(problems) => serde_json::json!({ "error": "config", "problems": problems }),
-            CommandError::Usage(text) => serde_json::json!({ "error": "usage", "message": text }),
-            CommandError::Failed(text) => serde_json::json!({ "error": "failed", "message": text }),
-            CommandError::NotIdle(text) => serde_json::json!({ "error": "not_idle", "message": text }),
-            CommandError::Unhealthy(_, text) => serde_json::json!({ "error": "unhealthy", "message": text }),
-        };
-        return escape::json(&value.to_string()) + "\n";
+    match output {
+        Output::Text => program::in_hints(&failure_text(failure)),
+        Output::Json => escape::json(&failure_json(failure).to_string()) + "\n",
     }
+}
+
+fn failure_json(failure: &CommandError) -> serde_json::Value {
+    let (error, message) = match failure {
+        CommandError::Config(problems) => return serde_json::json!({ "error": "config", "problems": problems }),
+        CommandError::Usage(text) => ("usage", text),
+        CommandError::Failed(text) => ("failed", text),
+        CommandError::NotIdle(text) => ("not_idle", text),
+        CommandError::Unhealthy(_, text) => ("unhealthy", text),
+    };
+    serde_json::json!({ "error": error, "message": program::in_hints(message) })
+}
+
+fn failure_text(failure: &CommandError) -> String {
     match failure {
         CommandError::Config(problems) => {
             let count = problems.len();

@@ -1,17 +1,19 @@
-//! The name under which the command line runs. A custom binary's help and hints must name that binary.
+//! The running command, as help and hints must repeat it.
 
-use std::borrow::Cow;
 use std::sync::OnceLock;
 
 use clap::builder::StyledStr;
 
-pub(crate) const STOCK_NAME: &str = "outbox-relay";
+use crate::command_line::{self, STOCK_NAME, quoted};
 
-static NAME: OnceLock<&'static str> = OnceLock::new();
+/// A repeated command leaves these out. They belong to one outbox or may hold a secret, or completion adds them.
+const NOT_REPEATED: [&str; 4] = ["--after", "--cursor", "--set", "--config"];
 
-/// Sets the name. Only the first call in a process has an effect.
-pub(crate) fn set_name(name: &'static str) {
-    NAME.get_or_init(|| name);
+static OUTBOX: OnceLock<String> = OnceLock::new();
+
+/// Sets the outbox that `--outbox` has selected.
+pub(crate) fn set_outbox(name: &str) {
+    OUTBOX.get_or_init(|| name.to_owned());
 }
 
 /// Returns the name of the running executable.
@@ -20,27 +22,87 @@ pub(crate) fn executable() -> Option<&'static str> {
     Some(path.file_stem()?.to_str()?.to_owned().leak())
 }
 
-/// Renames the commands that a hint quotes, such as `outbox-relay migrate up`.
-pub(crate) fn in_hints(text: &str) -> Cow<'_, str> {
-    replace(text, "`")
+/// Completes the commands that a hint quotes, for the selected outbox.
+pub(crate) fn in_hints(text: &str) -> String {
+    command_line::complete(text, OUTBOX.get().map(String::as_str))
 }
 
 /// Renames every command in a text of our own, such as help or a template.
-pub(crate) fn in_examples(text: &str) -> Cow<'_, str> {
-    replace(text, "")
-}
-
-fn replace<'a>(text: &'a str, before: &str) -> Cow<'a, str> {
-    match NAME.get().filter(|name| **name != STOCK_NAME) {
-        Some(name) => text.replace(&format!("{before}{STOCK_NAME} "), &format!("{before}{name} ")).into(),
-        None => text.into(),
-    }
+pub(crate) fn in_examples(text: &str) -> String {
+    text.replace(&format!("{STOCK_NAME} "), &format!("{} ", command_line::name()))
 }
 
 /// Renames the examples of a command and of all its subcommands.
 pub(crate) fn in_help(mut command: clap::Command) -> clap::Command {
     if let Some(examples) = command.get_after_help().map(StyledStr::to_string) {
-        command = command.after_help(in_examples(&examples).into_owned());
+        command = command.after_help(in_examples(&examples));
     }
     command.mut_subcommands(in_help)
+}
+
+/// Returns this process's arguments, for the same command on another outbox.
+pub(crate) fn own_arguments() -> String {
+    repeatable(std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()))
+}
+
+fn repeatable(mut arguments: impl Iterator<Item = String>) -> String {
+    let mut words = Vec::new();
+    while let Some(argument) = arguments.next() {
+        let flag = argument.split('=').next().unwrap_or_default();
+        if !NOT_REPEATED.contains(&flag) {
+            words.push(quoted(&argument).into_owned());
+        } else if flag == argument {
+            arguments.next();
+        }
+    }
+    words.join(" ")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use clap::Parser as _;
+
+    use super::*;
+    use crate::cli::args::Args;
+
+    #[test]
+    fn repeated_command_keeps_its_filters_and_no_setting() {
+        let arguments = ["--set", "database.url=secret", "retries", "list", "--error", "a b", "--after=7", "--set=a=b"];
+        assert_eq!(repeatable(arguments.into_iter().map(str::to_owned)), "retries list --error 'a b'");
+    }
+
+    /// Adds the commands that the code below `path` quotes, apart from those in comments and tests.
+    fn quoted_commands(path: &Path, commands: &mut Vec<String>) {
+        if path.is_dir() {
+            for entry in path.read_dir().unwrap() {
+                quoted_commands(&entry.unwrap().path(), commands);
+            }
+        } else if path.extension().is_some_and(|extension| extension == "rs") && !path.ends_with("tests.rs") {
+            let source = std::fs::read_to_string(path).unwrap();
+            let code = source.lines().map(str::trim).take_while(|line| *line != "mod tests {");
+            let code = code.filter(|line| !line.starts_with("//")).collect::<Vec<_>>().join("\n").replace("\\\n", "");
+            let quoted = code.split("`outbox-relay ").skip(1).filter_map(|rest| rest.split('`').next());
+            commands.extend(quoted.map(str::to_owned));
+        }
+    }
+
+    #[test]
+    fn every_command_that_a_message_quotes_is_valid() {
+        let mut commands = Vec::new();
+        for package in Path::new(env!("CARGO_MANIFEST_DIR")).join("..").read_dir().unwrap() {
+            quoted_commands(&package.unwrap().path().join("src"), &mut commands);
+        }
+        assert!(commands.len() > 60, "{commands:?}");
+
+        // A whole command that is inserted at run time cannot be judged here.
+        for command in commands.iter().filter(|command| !command.starts_with('{')) {
+            let words = command.replace("{force}", "").replace(" {filter}", "");
+            let words =
+                words.split(' ').map(|word| if word.contains('{') { "0191d1a200007000800000000000000a" } else { word });
+            let parsed = Args::try_parse_from(std::iter::once(STOCK_NAME).chain(words));
+            assert!(parsed.is_ok(), "{command}: {}", parsed.unwrap_err());
+        }
+    }
 }

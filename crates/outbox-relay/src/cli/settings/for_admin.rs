@@ -6,18 +6,50 @@ use std::sync::Arc;
 use outbox_core::wire::Format;
 use outbox_pg::wal::{CaptureAdmin, DebeziumOutput};
 
-use super::{Outbox, OutboxKind, Settings, Wakeup};
+use super::{DestinationSettings, Outbox, OutboxKind, RouteSettings, Settings, Wakeup};
 use crate::Ordering;
 use crate::admin::check::Requirements;
-use crate::admin::{AdminError, AdminService, CaptureService, ErrorCode, Limits, LocalConfig};
+use crate::admin::{AdminError, AdminService, CaptureService, ErrorCode, Limits, LocalConfig, LocalDestination};
+use crate::problems::{ConsumerSubject, Subject};
 
 pub(crate) fn local_config(outbox: &Outbox) -> LocalConfig {
     let routes = outbox.routes.iter().map(|route| &route.config);
     LocalConfig {
         routes: routes.map(|route| (route.name.clone(), route.ordering == Ordering::Aggregate)).collect(),
+        destinations: outbox.routes.iter().map(|route| (route.config.name.clone(), destinations(route))).collect(),
+        subject: Arc::new(subject(outbox)),
         keeps_history: outbox.history.is_some(),
         takes_turns: outbox.is_tenant(),
     }
+}
+
+fn destinations(route: &RouteSettings) -> Vec<LocalDestination> {
+    let local = |destination: &DestinationSettings| LocalDestination {
+        name: destination.name.clone(),
+        broker: destination.broker.name().to_owned(),
+    };
+    route.destinations.iter().map(local).collect()
+}
+
+pub(crate) fn subject(outbox: &Outbox) -> Subject {
+    let is_bridge = |route: &&RouteSettings| {
+        let mut brokers = route.destinations.iter().map(|destination| &destination.broker);
+        brokers.any(|broker| broker.name() != "webhook" && !broker.discards())
+    };
+    let consumer = match outbox.consumer() {
+        Some(consumer) => Some(ConsumerSubject {
+            name: consumer.name.clone(),
+            bridges: outbox.routes.iter().filter(is_bridge).map(|route| route.config.name.clone()).collect(),
+            is_configured: true,
+        }),
+        None if outbox.is_local_queue() => {
+            Subject::of_consumer_schema(&outbox.name).and_then(|subject| subject.consumer)
+        }
+        None => None,
+    };
+
+    let is_default = matches!(outbox.kind, OutboxKind::Main);
+    Subject { outbox: if is_default { None } else { Some(outbox.name.clone()) }, consumer }
 }
 
 pub(crate) fn service(outbox: &Outbox) -> AdminService {

@@ -65,6 +65,7 @@ use self::resolve::resolve;
 use self::table::Broker;
 use crate::RouteConfig;
 use crate::admin::failure::problem;
+use crate::command_line::Flag;
 
 /// The file that is read, if it exists, when `--config` is not given.
 pub(crate) const DEFAULT_FILE: &str = "outbox.toml";
@@ -78,6 +79,24 @@ pub(crate) struct Inputs {
     pub(crate) env: Vec<(OsString, OsString)>,
     /// The `KEY=VALUE` arguments given with `--set`.
     pub(crate) flags: Vec<String>,
+}
+
+impl Inputs {
+    /// Returns the flags that select the database, for a printed command.
+    pub(crate) fn selecting_flags(&self) -> Vec<Flag> {
+        let mut flags = Vec::from_iter(self.file.iter().map(|file| Flag::new("config", file.display().to_string())));
+        for setting in &self.flags {
+            if setting.starts_with("database.schema=") || setting.starts_with("database.url_file=") {
+                flags.push(Flag::new("set", setting));
+            }
+        }
+
+        // The URL may hold a password, but a command without the flag would act on another database.
+        if self.flags.iter().any(|setting| setting.starts_with("database.url=")) {
+            flags.push(Flag::new("set", "database.url=URL"));
+        }
+        flags
+    }
 }
 
 /// The sections that a command requires.
@@ -114,7 +133,7 @@ pub(crate) struct Settings {
     /// Every key with its effective value and origin. Secrets are redacted.
     pub(crate) shown: Vec<Shown>,
     /// The flags that have selected the database, for a printed command.
-    pub(crate) flags: Vec<(&'static str, String)>,
+    pub(crate) flags: Vec<Flag>,
     brokers: &'static [Broker],
 }
 
@@ -317,14 +336,7 @@ fn complete(mut layers: Layers, has_file: bool, inputs: &Inputs, needs: Needs) -
     });
     match settings {
         Some(mut settings) if problems.is_empty() => {
-            settings.flags.extend(inputs.file.iter().map(|file| ("config", file.display().to_string())));
-            let selects =
-                |flag: &&String| flag.starts_with("database.schema=") || flag.starts_with("database.url_file=");
-            settings.flags.extend(inputs.flags.iter().filter(selects).map(|flag| ("set", flag.clone())));
-            // The URL may hold a password, but a command without the flag would act on another database.
-            if inputs.flags.iter().any(|flag| flag.starts_with("database.url=")) {
-                settings.flags.push(("set", "database.url=URL".to_owned()));
-            }
+            settings.flags = inputs.selecting_flags();
             Ok(settings)
         }
         _ => Err(problems),

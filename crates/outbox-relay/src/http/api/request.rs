@@ -60,7 +60,7 @@ macro_rules! filtered {
                 let (error_pattern, short_id) = (None$(.or(request.$pattern))?, None);
                 Self {
                     event_ids, aggregate_type, aggregate_id, event_type, kind, error, error_pattern, short_id, route,
-                    unrouted, since, before, all,
+                    unrouted, since, before, all, ..Self::default()
                 }
             }
         }

@@ -10,10 +10,10 @@ use super::format;
 use super::layout::{Page, Reply};
 use super::params::{FILTERS, Params, SELECTED};
 use super::session::User;
-use super::widgets::{Icon, Tone, notice, outcome, reason_field, text};
+use super::widgets::{Icon, Tone, message, notice, outcome, reason_field, text};
 use crate::admin::failure::problem::InvalidInput;
 use crate::admin::response::Count;
-use crate::admin::{Action, Change};
+use crate::admin::{Action, Audience, Change};
 use crate::http::api::Call;
 
 struct Operation {
@@ -163,7 +163,12 @@ pub(super) fn buttons(state: State, selection: &Params, user: &User) -> Markup {
 pub(super) async fn confirm(call: Call, Extension(user): Extension<User>, params: Params) -> Reply {
     user.role.require_write()?;
     let (operation, filter) = (Operation::requested(&params)?, params.filter()?);
-    let Json(preview) = call.run(call.admin().preview(operation.action, filter)).await?;
+    let load = async {
+        let mut admin = call.admin();
+        let audience = if operation.action.sends_again() { Some(admin.audience(&filter).await?) } else { None };
+        Ok((admin.preview(operation.action, filter).await?, audience))
+    };
+    let Json((preview, audience)) = call.run(Box::pin(load)).await?;
     let back = html! { a.button href=(operation.origin(&params)) { "Back" } };
     if preview.count.rows == 0 && preview.count.exact {
         let body = html! { p { "No " (operation.state.as_str()) " event matches any more." } (back) };
@@ -199,17 +204,33 @@ pub(super) async fn confirm(call: Call, Extension(user): Extension<User>, params
                     @if let Some(value) = fixed.get(key) { dt { (label) } dd { (text(value)) } }
                 }
             }
+            @if let Some(audience) = &audience { (recipients(audience)) }
             (reason_field(true))
-            @if matches!(operation.action, Action::Redrive | Action::Replay) {
+            @if let Some(audience) = &audience {
                 label {
                     input type="checkbox" name="new_id" value="true"; "Assign new event ids"
-                    small { "Bypasses deduplication by brokers and consumers." }
+                    small { "Bypasses deduplication: " strong { (audience.effects(true)) "." } }
                 }
             }
             .actions { button class=(if operation.deletes() { "danger" } else { "primary" }) { (label) } (back) }
         }
     };
     Ok(Page::new(operation.verb, body))
+}
+
+fn recipients(audience: &Audience) -> Markup {
+    let body = html! {
+        strong { "Who gets them" }
+        p { (message(&sentence(&audience.recipients()))) }
+        p { "With their own ids, " (audience.effects(false)) "." }
+    };
+    notice(Tone::Warn, body)
+}
+
+fn sentence(text: &str) -> String {
+    let mut characters = text.chars();
+    let first = characters.next().unwrap_or_default().to_ascii_uppercase();
+    format!("{first}{}.", characters.as_str())
 }
 
 pub(super) async fn apply(call: Call, Extension(user): Extension<User>, mut params: Params) -> Reply {

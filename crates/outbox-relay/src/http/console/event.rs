@@ -17,6 +17,7 @@ use crate::admin::escape::multiline;
 use crate::admin::events::{Event, EventDetail};
 use crate::admin::response::undecodable_text;
 use crate::admin::{Cause, ErrorCode};
+use crate::command_line::complete;
 use crate::http::api::{ApiError, Call};
 use crate::http::survey::Survey;
 
@@ -49,13 +50,15 @@ pub(super) async fn page(call: Call, Extension(user): Extension<User>, params: P
     if event.waiting.as_ref().is_some_and(|waiting| waiting.cause == Cause::NoRoute) {
         selection = selection.with("unrouted", true);
     }
+    let outbox = call.directory().local_config(&call.part).subject.outbox.clone();
+    let show = complete(&format!("`outbox-relay events show {id}`"), outbox.as_deref());
     let title = html! { (text(&event.summary.event_type)) " " (state_badge(event.state)) };
     let body = html! {
         (heading(title, html! { code { (id) } }, change::buttons(event.state, &selection, &user)))
         @if places.are_several() && event.waiting.is_none() { (places.verdict()) } @else { (diagnosis(event)) }
         @if places.are_several() { (places.card("../../")) }
         .columns {
-            .stack { (card("Details", "", facts(event))) (content(&found)) }
+            .stack { (card("Details", "", facts(event))) (content(&found, &show)) }
             (timeline(&found))
         }
     };
@@ -93,10 +96,10 @@ fn diagnosis(event: &Event) -> Markup {
         _ => tone(event.state).max(Tone::Warn),
     };
     let body = html! {
-        strong { (waiting.summary) }
+        strong { (waiting.title) }
         @if let Some(detail) = &waiting.detail { p { (message(detail)) } }
         p {
-            (message(waiting.remedy)) " "
+            (message(&waiting.remedy)) " "
             @if let Some(id) = waiting.behind { a href=(Params::of("event_id", id).url("event")) { "Open the failing event" } }
             @if matches!(waiting.cause, Cause::RoutePaused | Cause::NoRoute) { a href="routes" { "Open routes" } }
         }
@@ -112,7 +115,7 @@ fn facts(event: &Event) -> Markup {
             dt { "Route" } dd { (route_link(event, "None")) }
             dt { "Created" } dd { (time(&event.created_at)) small { (event.created_at) } }
             @if let Some(due_at) = &event.due_at { dt { "Due" } dd { (time(due_at)) small { (due_at) } } }
-            dt { "Attempts" } dd { (event.attempts) }
+            @if event.has_attempt_count() { dt { "Attempts" } dd { (event.attempts) } }
             @if let Some(error) = &event.error {
                 dt { "Last error" }
                 dd { (text(error)) small { (text(event.kind.as_deref().unwrap_or_default())) ", " (time(&event.changed_at)) } }
@@ -121,7 +124,8 @@ fn facts(event: &Event) -> Markup {
     }
 }
 
-fn content(found: &EventDetail) -> Markup {
+/// `show` is the command that prints the whole event.
+fn content(found: &EventDetail, show: &str) -> Markup {
     let json = |source: &str| html! { pre tabindex="0" { (multiline(&format::json(source))) } };
     let body = undecodable_text(&found.event.summary.event_type, found.payload_base64.as_deref());
     let (encoding, payload) = match (body, &found.payload_base64) {
@@ -136,7 +140,7 @@ fn content(found: &EventDetail) -> Markup {
     html! {
         @if found.truncated {
             (notice(Tone::Info, html! {
-                p { "Truncated. For the full content, run " code { "outbox-relay events show " (found.event.summary.event_id) } }
+                p { "Truncated. For the full content, run " (message(show)) }
             }))
         }
         (card("Payload", note, payload))
@@ -152,7 +156,7 @@ fn timeline(found: &EventDetail) -> Markup {
                     div {
                         (link(event))
                         small {
-                            (event.waiting.as_ref().map_or(PUBLISHED, |waiting| waiting.summary)) " · "
+                            (event.waiting.as_ref().map_or(PUBLISHED, |waiting| waiting.title)) " · "
                             (time(event.due_at.as_ref().unwrap_or(&event.changed_at)))
                         }
                     }

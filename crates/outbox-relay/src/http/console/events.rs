@@ -180,7 +180,7 @@ pub(super) fn short_id(id: &str) -> &str {
 pub(super) fn delivery(event: &Event, previous: Option<&str>) -> Markup {
     html! {
         @if let Some(waiting) = &event.waiting {
-            (waiting.summary)
+            (waiting.title)
             @if event.attempts > 0 { " · attempt " (event.attempts) }
             @if let Some(due_at) = event.due_at.as_ref().filter(|_| matches!(event.state, State::Scheduled | State::Retrying)) {
                 small { "Due " (time(due_at)) }

@@ -159,7 +159,7 @@ impl Params {
             error: self.owned("error"),
             since: self.owned("since"),
             before: self.owned("before"),
-            all: false,
+            ..Filter::default()
         })
     }
 

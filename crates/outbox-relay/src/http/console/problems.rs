@@ -5,34 +5,51 @@ use outbox_core::rfc3339_micros;
 
 use super::widgets::{Tone, badge, message, notice, text, time};
 use crate::problems::groups::{self, Group};
-use crate::problems::{Code, Problem, Scope, Severity};
+use crate::problems::{Code, Problem, Severity};
 
 /// How many causes with one code are shown.
 const MAX_PER_CODE: usize = 3;
 
 /// One notice per code, or `healthy` if there is no problem. `link` returns the page with a problem's details.
 pub(super) fn list(problems: &[Problem], healthy: &str, link: impl Fn(&Problem) -> Option<String>) -> Markup {
-    let of_code = |code: Code, alike: &[Group]| {
-        let body = html! {
-            div { strong { (code.summary()) } " " code.problem { (code.as_str()) } }
-            @for Group { problem, outboxes } in alike.iter().take(MAX_PER_CODE) {
-                p {
-                    @if outboxes.len() > 1 { strong { (outboxes.len()) " outboxes" } @if problem.scope.outbox.is_some() { ", such as " } @else { ", " } }
-                    @if problem.scope != Scope::default() { (text(&problem.scope.to_string())) ": " }
-                    (message(&problem.cause))
-                    @if let Some(since) = problem.since { " · began " (time(&rfc3339_micros(since))) }
-                    @if let Some(link) = link(problem) { " · " a href=(link) { "Details" } }
-                }
-            }
-            @if alike.len() > MAX_PER_CODE { p { "and " (alike.len() - MAX_PER_CODE) " more" } }
-            small { (message(code.remedy())) }
-        };
-        notice(tone(code), body)
-    };
     let groups = groups::by_cause(problems);
     html! {
         @if groups.is_empty() { (notice(Tone::Good, html! { strong { (healthy) } })) }
-        @for alike in groups.chunk_by(|one, other| one.problem.code == other.problem.code) { (of_code(alike[0].problem.code, alike)) }
+        @for alike in groups.chunk_by(|one, other| one.problem.code == other.problem.code) { (of_one_code(alike, &link)) }
+    }
+}
+
+/// A remedy follows the causes that share it. Those of different outboxes differ in their commands.
+fn of_one_code(groups: &[Group], link: &impl Fn(&Problem) -> Option<String>) -> Markup {
+    let first = &groups[0].problem;
+    let has_one_title = groups.iter().all(|group| group.problem.title() == first.title());
+    let title = if has_one_title { first.title() } else { first.code.summary() };
+    let shown = &groups[..groups.len().min(MAX_PER_CODE)];
+
+    let body = html! {
+        div { strong { (title) } " " code.problem { (first.code.as_str()) } }
+        @for alike in shown.chunk_by(|one, other| one.problem.remedy() == other.problem.remedy()) {
+            @for group in alike { (cause(group, link(&group.problem))) }
+            small { (message(&alike[0].problem.remedy())) }
+        }
+        @if groups.len() > MAX_PER_CODE { p { "and " (groups.len() - MAX_PER_CODE) " more" } }
+    };
+    notice(tone(first.code), body)
+}
+
+fn cause(Group { problem, outboxes }: &Group, link: Option<String>) -> Markup {
+    let place = problem.place();
+    html! {
+        p {
+            @if outboxes.len() > 1 {
+                strong { (outboxes.len()) " outboxes" }
+                @if problem.scope.outbox.is_some() { ", such as " } @else if place.is_empty() { ": " } @else { ", " }
+            }
+            @if !place.is_empty() { (text(&place)) ": " }
+            (message(&problem.description()))
+            @if let Some(since) = problem.since { " · began " (time(&rfc3339_micros(since))) }
+            @if let Some(link) = link { " · " a href=(link) { "Details" } }
+        }
     }
 }
 
@@ -42,7 +59,7 @@ pub(super) fn cell(problem: &Problem) -> Markup {
 }
 
 pub(super) fn label(problem: &Problem) -> Markup {
-    badge(tone(problem.code), problem.code.summary())
+    badge(tone(problem.code), problem.title())
 }
 
 const fn tone(code: Code) -> Tone {

@@ -85,8 +85,8 @@ pub(super) fn state(route: &Route) -> Markup {
             small { (text(&pause.reason)) " · " (text(&pause.actor)) ", " (time(&pause.since)) }
         }
         @if let Some(problem) = &route.problem {
-            (badge(tone(problem.cause), problem.summary))
-            small { (message(problem.detail.as_deref().unwrap_or(problem.remedy))) }
+            (badge(tone(problem.cause), problem.title))
+            small { (message(problem.detail.as_deref().unwrap_or(&problem.remedy))) }
         } @else if route.pause.is_none() {
             @if route.fan_out.iter().any(is_queueing) { (badge(Tone::Warn, "Queueing")) }
             @else { (badge(Tone::Good, "Delivering")) }

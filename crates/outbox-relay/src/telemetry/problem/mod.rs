@@ -1,14 +1,21 @@
 //! One problem, and its text and JSON forms.
 
 mod code;
+mod subject;
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use outbox_core::rfc3339_micros;
 use serde::{Serialize, Serializer};
 
 pub use self::code::{Code, Severity};
+pub(crate) use self::subject::{ConsumerSubject, Subject};
+use crate::command_line::{self, STOCK_NAME, quoted};
+
+/// The name of a route whose configuration gives none.
+const DEFAULT_ROUTE: &str = "default";
 
 /// A route's database error until the first response.
 pub(crate) const UNREACHED: &str = "not connected yet";
@@ -32,6 +39,8 @@ pub struct Problem {
     pub cause: String,
     /// It says only that the process has just started. That makes it unready, but is not listed as a failure.
     pub(crate) is_start_up: bool,
+    /// `None` if nothing is known about the outbox beyond `scope`.
+    pub(crate) subject: Option<Arc<Subject>>,
 }
 
 /// What a problem affects. An absent field means all of them.
@@ -53,7 +62,101 @@ pub struct Scope {
 impl Problem {
     /// Creates a problem of the whole outbox. The cause is stored and shown to operators, so it must contain no secret.
     pub fn new(code: Code, cause: impl Into<String>) -> Self {
-        Self { code, scope: Scope::default(), since: None, cause: cause.into(), is_start_up: false }
+        Self { code, scope: Scope::default(), since: None, cause: cause.into(), is_start_up: false, subject: None }
+    }
+
+    /// Returns what an operator should do. Its commands select the problem's outbox.
+    #[must_use]
+    pub fn remedy(&self) -> String {
+        let route = self.scope.route.as_deref();
+        let text = match route {
+            Some(route) if self.code == Code::RoutePaused => format!(
+                "Waiting uses no attempts. Once the pause is no longer needed, run `outbox-relay routes resume {}`.",
+                quoted(route)
+            ),
+            _ => {
+                let of_consumer = self.consumer().and_then(|consumer| consumer.remedy(self.code, route));
+                of_consumer.unwrap_or(self.code.remedy()).to_owned()
+            }
+        };
+
+        command_line::complete(&text, self.outbox())
+    }
+
+    /// Returns the value of `--outbox` for its commands.
+    fn outbox(&self) -> Option<&str> {
+        match &self.subject {
+            Some(subject) => subject.outbox.as_deref(),
+            None => self.scope.outbox.as_deref(),
+        }
+    }
+
+    /// Like the summary of its code, but calls a handler a handler.
+    #[cfg(feature = "admin")]
+    pub(crate) fn title(&self) -> &'static str {
+        match self.handler_state() {
+            Some(_) if self.code == Code::BrokerUnavailable => "Handler is down",
+            Some(_) => "A handler is failing",
+            None => self.code.summary(),
+        }
+    }
+
+    pub(crate) fn consumer(&self) -> Option<&ConsumerSubject> {
+        // A running consumer reports this about another one.
+        if self.code == Code::OutboxStranded {
+            return None;
+        }
+        self.subject.as_ref()?.consumer.as_ref()
+    }
+
+    /// Says which consumer's handler has the problem, if a handler has it.
+    fn handler_state(&self) -> Option<String> {
+        let consumer = self.consumer().filter(|consumer| consumer.calls_handler(self.scope.route.as_deref()))?;
+        match self.code {
+            Code::BrokerUnavailable => Some(format!("the handler of consumer `{}` is down", consumer.name)),
+            Code::TopicPaused => Some(format!("a handler of consumer `{}` is failing", consumer.name)),
+            _ => None,
+        }
+    }
+
+    /// Returns the route, unless its name is a default or only repeats that of its consumer.
+    pub(crate) fn chosen_route(&self) -> Option<&str> {
+        self.scope.route.as_deref().filter(|route| *route != DEFAULT_ROUTE && !self.is_consumer_name(route))
+    }
+
+    fn is_consumer_name(&self, name: &str) -> bool {
+        self.consumer().is_some_and(|consumer| consumer.name == name)
+    }
+
+    /// Says what it affects, with only the names that the user has chosen. May be empty.
+    pub(crate) fn place(&self) -> String {
+        let mut parts = Vec::new();
+        match (self.consumer(), &self.scope.outbox) {
+            // The description names the consumer.
+            (Some(_), _) if self.handler_state().is_some() => {}
+            (Some(consumer), _) => parts.push(format!("consumer {}", consumer.name)),
+            (None, Some(outbox)) => parts.push(format!("outbox {outbox}")),
+            (None, None) => {}
+        }
+        if let Some(route) = self.chosen_route() {
+            parts.push(format!("route {route}"));
+        }
+        if let Some(relay) = &self.scope.relay
+            && relay != STOCK_NAME
+            && !self.is_consumer_name(relay)
+        {
+            parts.push(format!("relay {relay}"));
+        }
+        parts.join(", ")
+    }
+
+    /// Returns the cause, after the handler that has the problem.
+    pub(crate) fn description(&self) -> String {
+        let cause = command_line::complete(&self.cause, self.outbox());
+        match self.handler_state() {
+            Some(state) => format!("{state}: {cause}"),
+            None => cause,
+        }
     }
 
     /// `first` is the name of one of the topics, with the reason.
@@ -92,6 +195,12 @@ impl Problem {
     }
 }
 
+/// Names a relay, unless it has the default name.
+#[cfg(feature = "postgres")]
+pub(crate) fn describe_relay(name: &str) -> String {
+    if name == STOCK_NAME { "a relay".to_owned() } else { format!("relay {name}") }
+}
+
 /// Names a paused topic, with the reason. The topic of a webhook or an HTTP handler is its URL.
 pub(crate) fn describe_pause(topic: &str, reason: &str) -> String {
     let noun = if topic.starts_with("http://") || topic.starts_with("https://") { "endpoint" } else { "topic" };
@@ -109,10 +218,11 @@ impl fmt::Display for Scope {
 impl fmt::Display for Problem {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.code.as_str())?;
-        if self.scope != Scope::default() {
-            write!(f, " ({})", self.scope)?;
+        let place = self.place();
+        if !place.is_empty() {
+            write!(f, " ({place})")?;
         }
-        write!(f, ": {}", self.cause)
+        write!(f, ": {}", self.description())
     }
 }
 
@@ -129,14 +239,49 @@ pub(crate) struct ProblemJson {
     since: Option<String>,
     summary: &'static str,
     cause: String,
-    remedy: &'static str,
+    remedy: String,
 }
 
 impl Serialize for Problem {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let Self { code, scope, since, cause, .. } = self.clone();
-        let (severity, summary, remedy) = (code.severity().as_str(), code.summary(), code.remedy());
-        let since = since.map(rfc3339_micros);
-        ProblemJson { code: code.as_str(), severity, scope, since, summary, cause, remedy }.serialize(serializer)
+        let json = ProblemJson {
+            code: self.code.as_str(),
+            severity: self.code.severity().as_str(),
+            scope: self.scope.clone(),
+            since: self.since.map(rfc3339_micros),
+            summary: self.code.summary(),
+            cause: self.cause.clone(),
+            remedy: self.remedy(),
+        };
+        json.serialize(serializer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of_consumer(code: Code, route: &str, relay: &str) -> Problem {
+        let consumer = ConsumerSubject { name: "crm".to_owned(), bridges: vec!["out".to_owned()], is_configured: true };
+        let subject = Subject { outbox: Some("consumer_crm".to_owned()), consumer: Some(consumer) };
+        Problem { subject: Some(subject.into()), ..Problem::new(code, "503").on_route(route).on_relay(relay) }
+    }
+
+    #[test]
+    fn outage_of_a_handler_names_its_consumer_and_no_default() {
+        let problem = of_consumer(Code::BrokerUnavailable, "default", "outbox-relay");
+
+        assert_eq!(problem.to_string(), "broker_unavailable: the handler of consumer `crm` is down: 503");
+        assert!(
+            problem.remedy().ends_with("`outbox-relay events list --state pending --outbox consumer_crm` shows them.")
+        );
+    }
+
+    #[test]
+    fn outage_of_a_bridge_is_a_brokers() {
+        let problem = of_consumer(Code::BrokerUnavailable, "out", "pod-1");
+
+        assert_eq!(problem.to_string(), "broker_unavailable (consumer crm, route out, relay pod-1): 503");
+        assert!(problem.remedy().contains("`outbox-relay provision --apply --outbox consumer_crm`"));
     }
 }

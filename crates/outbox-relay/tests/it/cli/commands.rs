@@ -167,7 +167,7 @@ fn blocked_events_are_listed_retried_and_skipped() {
     assert_eq!(run(&["blocked", "retry", "--all"]).stdout, "2 will be sent again\n");
     assert_eq!(run(&["blocked", "list", "--all"]).stdout, "");
     let waiting = run(&["retries", "list", "--aggregate-type", "order"]).stdout;
-    let message = "order 1  placed  failed after 0 attempts and 0 crashes, due now: no\\nroute\n";
+    let message = "order 1  placed  failed, due now: no\\nroute\n";
     assert!(waiting.lines().count() == 2 && waiting.contains(message), "{waiting}");
     let audit = db.psql("SELECT os_user = 'ewa', action, affected, reason FROM outbox.audit ORDER BY id").unwrap();
     assert_eq!(audit, "t|blocked skip|1|sent by hand\nt|blocked retry|2|");

@@ -28,7 +28,7 @@ pub(super) async fn check(selection: &Selection<'_>) -> Result<Vec<Finding>, Com
     }
     for outbox in &outboxes[1..] {
         let mut own = Box::pin(check_outbox(selection.settings, outbox, false)).await?;
-        let mut hint = format!("after adding a {}, apply the output of `migrate roles`", outbox.noun());
+        let mut hint = format!("after adding a {}, apply the output of `outbox-relay migrate roles`", outbox.noun());
         if outbox.consumer().is_some() && outboxes[0].consumer().is_some() {
             hint += &format!(", and grant {} to this login", Role::Relay.of(outbox.schema()));
         }
@@ -56,7 +56,7 @@ async fn check_tenants(selection: &Selection<'_>) -> Result<Vec<Finding>, Comman
         let mut own = result.unwrap_or_default();
         shorten(
             &mut own,
-            "`check --connect --outbox NAME` lists them, and `migrate roles --outbox NAME` prints the grants",
+            "add --outbox NAME to list them; `outbox-relay migrate roles --all-outboxes` prints the grants",
         );
         let own = own.into_iter().chain(error.map(|error| Finding::new("database", Grade::Error, error)));
         findings.extend(own.map(|finding| about("outbox", &outbox, finding)));

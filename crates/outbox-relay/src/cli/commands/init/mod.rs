@@ -101,6 +101,9 @@ pub(crate) fn init(
     let parts = parts.join(" and ");
     let mut text =
         format!("{verb} {path:?} with {parts}\nedit the addresses in it, then run `outbox-relay migrate up`");
+    if existing.is_none() {
+        text += "\nconsider turning on [history] in it: without one, no event can be verified or sent again after an incident";
+    }
     if args.source.as_deref() == Some("sqs") && existing.is_some_and(|existing| !existing.consumers().is_empty()) {
         text += &format!(
             "\nan SQS queue serves one consumer, and nothing feeds {name}.fifo yet; make it another \

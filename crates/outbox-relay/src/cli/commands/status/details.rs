@@ -6,9 +6,11 @@ use super::report::Report;
 use crate::admin::escape::one_line;
 use crate::admin::response::{Count, Owner};
 use crate::admin::subscription::SubscriptionState;
+use crate::cli::settings::{Outbox, for_admin};
+use crate::command_line::complete;
 use crate::problems::Code;
 
-pub(super) fn text(report: &Report, takes_turns: bool) -> String {
+pub(super) fn text(report: &Report, outbox: &Outbox) -> String {
     let status = &report.status;
     let mut text = String::new();
     let mut line = |name: &str, value: String| text += &format!("{name:<16}{}\n", one_line(&value));
@@ -57,7 +59,7 @@ pub(super) fn text(report: &Report, takes_turns: bool) -> String {
     if let Some(config) = &status.config_in_force {
         line("config", format!("{} is active", short(config)));
     }
-    let is_asleep = takes_turns && status.owners.iter().all(|owner| owner.relay_id.is_none());
+    let is_asleep = outbox.is_tenant() && status.owners.iter().all(|owner| owner.relay_id.is_none());
     if is_asleep {
         line("routes", "asleep; a relay takes this outbox when it has work".to_owned());
     } else if status.owners.is_empty() {
@@ -74,9 +76,9 @@ pub(super) fn text(report: &Report, takes_turns: bool) -> String {
         if let Some(since) = problem.since {
             line("  since", rfc3339_micros(since));
         }
-        line("  remedy", problem.code.remedy().to_owned());
+        line("  remedy", problem.remedy());
     }
-    text
+    complete(&text, for_admin::subject(outbox).outbox.as_deref())
 }
 
 fn count(count: &Count) -> String {
@@ -105,7 +107,13 @@ fn details(owner: &Owner) -> Vec<(&'static str, String)> {
         details.push(("standby", format!("until relays with other routes have stopped{difference}")));
     } else if owner.condition.is_some() {
         details.extend(condition.database_error.as_ref().map(|error| ("database", error.clone())));
-        details.push(("destination", destination(&condition)));
+        match &owner.problem {
+            // It sends nothing, so it has no current error.
+            Some(problem) if problem.code == Code::RelayYielded && condition.destination_error.is_none() => {
+                details.push(("destination", format!("left to other relays: {}", problem.cause)));
+            }
+            _ => details.push(("destination", destination(&condition))),
+        }
         let (count, first) = (condition.paused_topics, condition.paused_topic);
         details.extend(first.map(|first| ("topics", format!("{count} paused, including {first}"))));
         let wakeup = match condition.listener_up {

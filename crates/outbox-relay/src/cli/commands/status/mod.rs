@@ -52,7 +52,7 @@ async fn print_service(selection: &Selection<'_>, output: Output) -> Result<Opti
     let read = async |outbox: &Outbox| Box::pin(read(for_admin::service(outbox), selection.settings, outbox)).await;
     let first = &selection.configured()[0];
     let mut service = Service { first: read(first).await?, queues: Vec::new(), consumers: Vec::new() };
-    let mut text = details::text(&service.first, first.is_tenant());
+    let mut text = details::text(&service.first, first);
     let discovered = selection.discover().await;
     let unlisted = |error| Problem::new(Code::Stale, format!("cannot list the queues: {error}"));
     service.first.status.problems.extend(discovered.errors.iter().map(unlisted));
@@ -69,7 +69,7 @@ async fn print_service(selection: &Selection<'_>, output: Output) -> Result<Opti
         text +=
             &format!("\n{:<16}{name}; commands act on it with --outbox {name}\n", outbox.noun(), name = outbox.name);
         text += &match &result {
-            Ok(report) => details::text(report, false),
+            Ok(report) => details::text(report, outbox),
             Err(error) => format!("{:<16}{}\n", "error", one_line(error)),
         };
         let item = Item { outbox: outbox.name.clone(), error: result.as_ref().err().cloned(), result: result.ok() };
@@ -80,13 +80,8 @@ async fn print_service(selection: &Selection<'_>, output: Output) -> Result<Opti
         && service.first.status.problems.iter().all(|problem| problem.code != Code::OutboxStranded)
         && let Some(problem) = Box::pin(stranded(selection)).await
     {
-        text += &format!(
-            "\n{:<16}{}\n{:<16}{}\n",
-            "warning",
-            one_line(&problem.to_string()),
-            "  remedy",
-            problem.code.remedy()
-        );
+        text +=
+            &format!("\n{:<16}{}\n{:<16}{}\n", "warning", one_line(&problem.to_string()), "  remedy", problem.remedy());
         service.first.status.problems.push(problem);
     }
     rules::sort(&mut service.first.status.problems);
@@ -143,11 +138,15 @@ fn verdict(problems: &[Problem]) -> String {
     // The problems of a service's first outbox do not name it.
     let affects_first = problems.iter().any(|problem| {
         let Problem { code, scope, .. } = &worst.problem;
-        problem.scope.outbox.is_none() && problem.code == *code && problem.scope.route == scope.route
+        let is_same_cause = *code == Code::DatabaseError || problem.consumer() == worst.problem.consumer();
+        problem.scope.outbox.is_none() && problem.code == *code && problem.scope.route == scope.route && is_same_cause
     });
-    let place = match (&worst.outboxes[..], &worst.problem.scope.route) {
-        ([], None) => String::new(),
-        ([], Some(route)) => format!(" on route {route}"),
+    let consumer = worst.problem.consumer();
+    let place = match (&worst.outboxes[..], consumer) {
+        ([] | [_], Some(consumer)) if worst.outboxes.is_empty() || !affects_first => {
+            format!(" in consumer {}", consumer.name)
+        }
+        ([], _) => worst.problem.chosen_route().map(|route| format!(" on route {route}")).unwrap_or_default(),
         ([outbox], _) if !affects_first => format!(" in {outbox}"),
         (outboxes, _) => format!(" in {} outboxes", outboxes.len() + usize::from(affects_first)),
     };

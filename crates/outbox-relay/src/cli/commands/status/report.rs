@@ -1,5 +1,7 @@
 //! Reads the status of one outbox.
 
+use std::sync::Arc;
+
 use outbox_pg::inbox::Positions;
 use serde::Serialize;
 
@@ -8,7 +10,7 @@ use crate::admin::failure::CommandError;
 use crate::admin::response::Status;
 use crate::cli::settings::{Outbox, OutboxKind, Settings, for_admin};
 use crate::cli::source;
-use crate::problems::{Code, Problem};
+use crate::problems::{Code, Problem, rules};
 use crate::publishers::fan_out::DESCRIPTION_PREFIX;
 use crate::source::gap_problem;
 
@@ -37,16 +39,20 @@ pub(super) async fn read(
     };
     let capture_error = capture.as_ref().and_then(|capture| capture.as_ref().err()).map(ToString::to_string);
     let (mut status, routes) = Box::pin(admin.overview_with(capture)).await?;
+
+    let subject = Some(Arc::new(for_admin::subject(outbox)));
     if let Some(refusal) = Box::pin(refusal(outbox)).await {
         // These are the schema's owners, which the problem does not concern.
         status.sources.clear();
         status.subscriptions.clear();
-        status.problems.insert(0, Problem::new(Code::IntakeFailing, refusal));
+        status.problems.insert(0, Problem { subject: subject.clone(), ..Problem::new(Code::IntakeFailing, refusal) });
     }
     let has = |code| status.problems.iter().any(|problem| problem.code == code);
-    if has(Code::NoRelay) && !has(Code::MessagesLost) && !has(Code::PossibleGap) && outbox.is_local_queue() {
-        status.problems.extend(Box::pin(gap(outbox)).await);
+    if !has(Code::MessagesLost) && !has(Code::PossibleGap) && outbox.is_local_queue() {
+        status.problems.extend(Box::pin(gap(outbox)).await.map(|problem| Problem { subject, ..problem }));
+        rules::sort(&mut status.problems);
     }
+
     let mut fan_outs = Vec::new();
     for route in &routes.items {
         let lists = route.destinations.iter().filter_map(|description| description.strip_prefix(DESCRIPTION_PREFIX));
@@ -62,7 +68,7 @@ async fn refusal(outbox: &Outbox) -> Option<String> {
     source.refusal().await.ok().flatten()
 }
 
-/// Returns a consumer's oldest gap, which only a running relay reports.
+/// Returns a consumer's oldest gap, which a relay reports only once it has run for some seconds.
 async fn gap(outbox: &Outbox) -> Option<Problem> {
     let mut connection = outbox.pg().ok()?.connect().await.ok()?;
     gap_problem(&Positions::new(outbox.schema().clone()).gaps(&mut connection).await.ok()?)

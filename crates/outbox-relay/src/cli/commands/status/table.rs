@@ -66,8 +66,9 @@ pub(super) fn text(items: &[Item<Report>], problems: &[Problem]) -> String {
         problem.scope.outbox = None;
         text += &format!("\n{}", one_line(&format!("{}: {problem}", counted(outboxes))));
     }
-    for code in Code::ALL.iter().filter(|code| problems.iter().any(|problem| problem.code == **code)) {
-        text += &format!("\n{}: {}", code.as_str(), code.remedy());
+    // The commands select the first outbox that has the problem.
+    for alike in problems.chunk_by(|one, other| one.code == other.code) {
+        text += &format!("\n{}: {}", alike[0].code.as_str(), one_line(&alike[0].remedy()));
     }
     text
 }

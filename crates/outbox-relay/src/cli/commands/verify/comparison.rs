@@ -1,19 +1,22 @@
 //! Compares the history of one outbox with a consumer's inbox.
 
+use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
+use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
 
 use outbox_core::rfc3339_micros;
-use outbox_pg::inbox::verify::{Publication, Publications, history_start};
 use outbox_pg::operator::Selector;
 
 use super::consumer::Consumer;
-use super::report::{Event, Report};
+use super::producer::{Producer, is_broker};
+use super::report::{Event, NeverReceived, Report};
 use super::resend;
-use super::tally::{Bounds, Tally};
+use super::tally::{Bounds, Tally, Type};
+use crate::admin::Filter;
 use crate::admin::failure::CommandError;
-use crate::admin::{AdminService, Filter, Limits, scan};
-use crate::cli::settings::{DestinationSettings, Outbox, for_admin};
+use crate::cli::settings::{Outbox, for_admin};
+use crate::command_line::{self, Flag};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -26,188 +29,299 @@ const DEDUPLICATED: &str = "some brokers drop an event that is sent again too so
 const BEFORE_FIRST: &str = "some were published before this consumer received its first event; if it handled them under \
                             another name or schema, do not send them again, because that repeats their effects";
 
-const WHOLE_PERIOD: &str = "the command sends every event of their period again, to all of its destinations; those \
-                            without an inbox get duplicates, so narrow the filters if that matters";
+const WHOLE_PERIOD: &str =
+    "the command sends every event of their period and types again, also those that have arrived";
+
+const NEVER_RECEIVED: &str = "the consumer has never received some types, so its subscription probably leaves them out; \
+                              name the types that it selects with --event-type, or add --producer FILE if another \
+                              service publishes them";
 
 pub(super) struct Comparison<'a> {
     pub(super) producer: &'a Outbox,
     pub(super) consumer: &'a Outbox,
+    /// Has no condition on types that `types` gives as a pattern.
     pub(super) filter: &'a Filter,
+    pub(super) types: &'a outbox_core::Filter,
+    /// The period in which the inbox's events are counted.
+    pub(super) receiving: &'a Range<SystemTime>,
     pub(super) grace: Duration,
     pub(super) limit: usize,
     /// The flags with which a command selects the producer.
-    pub(super) flags: Vec<(&'static str, String)>,
+    pub(super) flags: Vec<Flag>,
+}
+
+/// Both sides of a comparison that has begun.
+struct Sides<'a> {
+    producer: Producer<'a>,
+    consumer: Consumer<'a>,
+    selector: Selector,
+    bounds: Bounds,
 }
 
 impl Comparison<'_> {
     pub(super) async fn run(&self) -> Result<Report, CommandError> {
-        let mut admin = for_admin::operator(self.producer);
-        let selector = admin.selector(self.filter.clone()).await?;
-        let now = admin.now().await?;
-        let mut consumer = Consumer::read(self.consumer).await?;
+        let mut producer = Producer::new(self.producer);
+        let selector = producer.admin.selector(self.filter.clone()).await?;
+        let now = producer.admin.now().await?;
+        let consumer = Consumer::read(self.consumer).await?;
         let bounds = Bounds {
             inbox_start: consumer.receipts.complete_from(now),
             horizon: now.checked_sub(self.grace).unwrap_or(SystemTime::UNIX_EPOCH),
             limit: self.limit.max(resend::MAX_IDS),
         };
-        let mut incomplete = Vec::from_iter(self.history_gap(&mut admin, &selector).await?);
-        let mut tally = self.count(&mut admin, &selector, &mut consumer, bounds).await?;
-        tally.listed.sort_by_key(|event| event.published_at);
-        let Tally { published, arrived, skipped, on_their_way, replaying, too_old, overdue, .. } = tally;
-        if too_old > 0 {
-            let start = rfc3339_micros(bounds.inbox_start);
-            incomplete.push(format!("the inbox may have forgotten {too_old} events from before {start}"));
+        let mut sides = Sides { producer, consumer, selector, bounds };
+
+        let history_gap = sides.producer.history_gap(&sides.selector).await?;
+        let mut tally = self.count(&mut sides, Tally::default()).await?;
+        let doubt = if tally.overdue > 0 { self.doubt(&mut sides, &tally).await? } else { None };
+        if doubt.is_none() {
+            let never_received = self.never_received(&mut sides, &tally).await?;
+            if !never_received.is_empty() {
+                tally = self.count(&mut sides, Tally::setting_apart(never_received)).await?;
+            }
         }
-        if replaying > 0 {
-            incomplete.push(format!("{replaying} replayed events have not arrived yet; see `status`"));
-        }
-        if on_their_way > replaying {
-            // Only the consumer's state matters here, not its lag.
-            incomplete.extend(consumer.delay(u64::MAX));
-        }
-        if skipped > 0 && consumer.may_change_types {
-            incomplete
-                .push("a mapping may change the types of skipped events; select one with --event-type".to_owned());
-        }
-        let skipped = skipped + tally.elsewhere;
-        let mut report =
-            Report { published, arrived, skipped, on_their_way, unknown: too_old, incomplete, ..Report::default() };
-        let Some((first, last)) = tally.period else { return Ok(report) };
-        if overdue > self.limit as u64 {
+
+        let mut report = Self::totals(&sides, &tally);
+        report.incomplete.splice(0..0, history_gap);
+        self.add_unpublished(&mut sides, &mut report).await?;
+        if tally.overdue > self.limit as u64 {
             report.notes.push(format!("only {} are listed; raise --limit for more", self.limit));
         }
-        let list = |state| tally.listed.iter().take(self.limit).map(|event| Event::new(state, event.clone())).collect();
-        let recent = self.count_since(&mut admin, bounds.horizon).await?;
-        if let Some(doubt) = self.doubt(&mut consumer, &tally, recent).await? {
-            report.unknown += overdue;
+
+        let listed = tally.listed.iter().take(self.limit).cloned();
+        if let Some(doubt) = doubt {
+            report.unknown += tally.overdue;
             report.incomplete.push(doubt);
-            report.events = list("unknown");
-            return Ok(report);
+            report.events = listed.map(|event| Event::new("unknown", event)).collect();
+        } else {
+            report.missing = tally.overdue;
+            report.events = listed.map(|event| Event::new("missing", event)).collect();
+            self.add_command(&mut sides, &tally, now, &mut report).await?;
         }
-        if consumer.receipts.first_at.is_none_or(|at| first < at) {
-            report.notes.push(BEFORE_FIRST.to_owned());
-        }
-        if now < last + DEDUPLICATION {
-            report.notes.push(DEDUPLICATED.to_owned());
-        }
-        if resend::selects_period(&tally) {
-            report.notes.push(WHOLE_PERIOD.to_owned());
-        }
-        if self.producer.routes.len() > 1 && self.filter.route.is_none() {
-            report.notes.push("if the consumer does not subscribe to every route, add --route".to_owned());
-        }
-        report.missing = overdue;
-        report.command = resend::command(&self.flags, self.filter, &tally, &self.consumer.name);
-        report.events = list("missing");
         Ok(report)
     }
 
-    async fn count(
-        &self,
-        admin: &mut AdminService,
-        selector: &Selector,
-        consumer: &mut Consumer<'_>,
-        bounds: Bounds,
-    ) -> Result<Tally, CommandError> {
-        let schema = self.producer.schema();
-        let open = Publications::open(admin.connect().await?, schema, selector, Limits::CLI.scan_timeout);
-        let mut history = scan(schema, open).await?;
-        let mut tally = Tally::default();
+    async fn count(&self, sides: &mut Sides<'_>, mut tally: Tally) -> Result<Tally, CommandError> {
+        let mut history = sides.producer.history(&sides.selector).await?;
         let mut reported = Instant::now();
-        loop {
-            let page = scan(schema, history.next_page()).await?;
-            if page.is_empty() {
-                return Ok(tally);
-            }
-            let size = page.len();
-            tally.published += size as u64;
-            let absent = consumer.absent(page).await?;
-            tally.arrived += (size - absent.len()) as u64;
-            for event in absent {
-                if self.goes_elsewhere(&event) {
+
+        while let Some(mut page) = history.next_page().await? {
+            page.retain(|event| self.types.matches(&event.aggregate_type, &event.event_type));
+            let lookup = sides.consumer.look_up(&page, self.receiving).await?;
+            tally.published += page.len() as u64;
+            tally.received_in_period += lookup.received_in_period;
+
+            for event in page {
+                if !lookup.absent.contains(&event.event_id) {
+                    tally.add_arrived(event);
+                } else if self.goes_elsewhere(&event.aggregate_type, &event.event_type) {
                     tally.elsewhere += 1;
-                } else if consumer.skips(&event) {
+                } else if sides.consumer.skips(&event.aggregate_type, &event.event_type) {
                     tally.skipped += 1;
                 } else {
-                    tally.add_absent(event, bounds);
+                    tally.add_absent(event, sides.bounds);
                 }
             }
+
             if reported.elapsed() >= PROGRESS_INTERVAL && std::io::stderr().is_terminal() {
                 reported = Instant::now();
                 eprintln!("{} events compared so far", tally.published);
             }
         }
+
+        tally.listed.sort_by_key(|event| event.published_at);
+        Ok(tally)
     }
 
-    fn goes_elsewhere(&self, Publication { aggregate_type, event_type, .. }: &Publication) -> bool {
+    fn goes_elsewhere(&self, aggregate_type: &str, event_type: &str) -> bool {
         let route = self.producer.routes.iter().find(|route| route.config.filter.matches(aggregate_type, event_type));
         // Without any broker, a webhook must be the way to the consumer.
         self.producer.destinations().any(is_broker)
             && route.is_some_and(|route| !route.destinations.iter().any(is_broker))
     }
 
-    /// Ignores the filters, as the broker's lag does.
-    async fn count_since(&self, admin: &mut AdminService, since: SystemTime) -> Result<u64, CommandError> {
-        let selector = admin.selector(Filter { since: Some(rfc3339_micros(since)), ..Filter::default() }).await?;
-        let schema = self.producer.schema();
-        let open = Publications::open(admin.connect().await?, schema, &selector, Limits::CLI.scan_timeout);
-        let mut history = scan(schema, open).await?;
-        let mut count = 0;
-        while let size @ 1.. = scan(schema, history.next_page()).await?.len() {
-            count += size as u64;
+    /// Returns the overdue types of which no event in the whole history has arrived, and that nothing says the consumer
+    /// wants.
+    async fn never_received(&self, sides: &mut Sides<'_>, tally: &Tally) -> Result<BTreeSet<Type>, CommandError> {
+        let are_named = !self.types.event_type.is_empty() || !self.filter.event_ids.is_empty();
+        if are_named || sides.consumer.lists_its_types() {
+            return Ok(BTreeSet::new());
         }
-        Ok(count)
+        let mut types: BTreeSet<Type> = tally.overdue_types.difference(&tally.arrived_types).cloned().collect();
+        if types.is_empty() {
+            return Ok(types);
+        }
+
+        let event_types = types.iter().map(|kind| kind.event_type.clone()).collect();
+        let selector = sides.producer.admin.selector(Filter::default().with_types(Vec::new(), event_types)).await?;
+        let mut history = sides.producer.history(&selector).await?;
+        while !types.is_empty()
+            && let Some(page) = history.next_page().await?
+        {
+            let lookup = sides.consumer.look_up(&page, self.receiving).await?;
+            for event in page.iter().filter(|event| !lookup.absent.contains(&event.event_id)) {
+                types.remove(&Type::of(event));
+            }
+        }
+        Ok(types)
     }
 
-    /// Returns why the history may lack events of the period.
-    async fn history_gap(&self, admin: &mut AdminService, selector: &Selector) -> Result<Option<String>, CommandError> {
-        let reports: Vec<_> = admin.routing().await?.members.into_iter().filter_map(|member| member.report).collect();
-        if reports.iter().any(|report| !report.keeps_history) || (reports.is_empty() && self.producer.history.is_none())
-        {
-            return Ok(Some("not every relay of the producer keeps a history; set `history.keep`".to_owned()));
+    /// Reports everything but the overdue events.
+    fn totals(sides: &Sides<'_>, tally: &Tally) -> Report {
+        let mut report = Report {
+            published: tally.published,
+            arrived: tally.arrived,
+            received_in_period: tally.received_in_period,
+            skipped: tally.skipped + tally.elsewhere,
+            on_their_way: tally.on_their_way,
+            unknown: tally.too_old + tally.apart.values().sum::<u64>(),
+            ..Report::default()
+        };
+        for (kind, events) in &tally.apart {
+            report.never_received.push(NeverReceived { kind: kind.clone(), events: *events });
         }
-        let schema = self.producer.schema();
-        let start = scan(schema, history_start(admin.connect().await?, schema, Limits::CLI.scan_timeout)).await?;
-        Ok(match start {
-            None => Some("the history is empty".to_owned()),
-            Some(start) if selector.since.unwrap_or(SystemTime::UNIX_EPOCH) < start => {
-                Some(format!("the history is complete only from {}; use that as --since", rfc3339_micros(start)))
+
+        let incomplete = &mut report.incomplete;
+        if tally.too_old > 0 {
+            let start = rfc3339_micros(sides.bounds.inbox_start);
+            incomplete.push(format!("the inbox may have forgotten {} events from before {start}", tally.too_old));
+        }
+        if tally.replaying > 0 {
+            incomplete.push(format!("{} replayed events have not arrived yet", tally.replaying));
+        }
+        if tally.on_their_way > tally.replaying {
+            // Only the consumer's state matters here, not its lag.
+            incomplete.extend(sides.consumer.delay(u64::MAX));
+        }
+        if tally.skipped > 0 && sides.consumer.may_change_types {
+            incomplete
+                .push("a mapping may change the types of skipped events; select one with --event-type".to_owned());
+        }
+        if !tally.apart.is_empty() {
+            incomplete.push(NEVER_RECEIVED.to_owned());
+        }
+        report
+    }
+
+    /// Adds the events that the producer and its queues to brokers still hold. The history does not show them.
+    async fn add_unpublished(&self, sides: &mut Sides<'_>, report: &mut Report) -> Result<(), CommandError> {
+        let mut outboxes = vec![self.producer.clone()];
+        outboxes.extend(sides.producer.queues_to_brokers());
+
+        for outbox in &outboxes {
+            let mut pending = 0;
+            let mut dead = 0;
+            for group in Producer::new(outbox).unpublished(&sides.selector, sides.bounds.horizon).await? {
+                let is_expected = self.types.matches(&group.aggregate_type, &group.event_type)
+                    && !self.goes_elsewhere(&group.aggregate_type, &group.event_type)
+                    && !sides.consumer.skips(&group.aggregate_type, &group.event_type);
+                if is_expected && group.is_dead {
+                    dead += group.events;
+                } else if is_expected {
+                    pending += group.events;
+                }
             }
-            Some(_) => None,
-        })
+            if pending + dead == 0 {
+                continue;
+            }
+
+            let holder =
+                if outbox.is_queue() { format!("the queue of `{}`", outbox.name) } else { "the producer".to_owned() };
+            let status = command_line::with_flags("status", &self.flags);
+            report.unpublished += pending + dead;
+            report.notes.push(format!(
+                "{holder} still holds {} events that it has not sent ({pending} pending, {dead} dead); to see why, run \
+                 `{status}` in the producer's environment",
+                pending + dead
+            ));
+        }
+        Ok(())
+    }
+
+    /// Adds the command that sends the missing events again, if there are any, and what to know before running it.
+    async fn add_command(
+        &self,
+        sides: &mut Sides<'_>,
+        tally: &Tally,
+        now: SystemTime,
+        report: &mut Report,
+    ) -> Result<(), CommandError> {
+        let Some((first, last)) = tally.period else { return Ok(()) };
+        if sides.consumer.receipts.first_at.is_none_or(|at| first < at) {
+            report.notes.push(BEFORE_FIRST.to_owned());
+        }
+        let mut brokers = self.producer.destinations().filter(|destination| is_broker(destination)).peekable();
+        let is_only_rabbitmq = brokers.peek().is_some() && brokers.all(|each| each.broker.name() == "rabbitmq");
+        if now < last + DEDUPLICATION && !is_only_rabbitmq {
+            report.notes.push(DEDUPLICATED.to_owned());
+        }
+        if resend::selects_period(tally) {
+            report.notes.push(WHOLE_PERIOD.to_owned());
+        }
+        if self.producer.routes.len() > 1 && self.filter.route.is_none() {
+            report.notes.push("if the consumer does not subscribe to every route, add --route".to_owned());
+        }
+
+        let filter = resend::narrowed(self.filter, tally);
+        for Type { aggregate_type, event_type } in tally.apart.keys() {
+            // The command selects every combination of its aggregate types and its event types.
+            let is_selected = filter.aggregate_types().contains(&aggregate_type.as_str())
+                && filter.event_types().contains(&event_type.as_str());
+            if is_selected && resend::selects_period(tally) {
+                report.notes.push(format!(
+                    "the command also selects {event_type} of {aggregate_type}; to avoid that, verify one \
+                     --aggregate-type at a time"
+                ));
+            }
+        }
+
+        let audience = sides.producer.admin.audience(&filter).await?;
+        report.notes.push(format!("when they are sent again, {}", audience.recipients()));
+        report.notes.push(audience.effects(false).to_owned());
+        report.notes.push("they arrive after any newer events of their aggregates".to_owned());
+        report.notes.push(self.fix_first());
+        report.destinations = audience.destinations;
+        report.command = resend::command(&self.flags, &filter, tally, &self.consumer.name);
+        Ok(())
+    }
+
+    fn fix_first(&self) -> String {
+        let advice = "fix the cause first, or they are lost again";
+        if self.consumer.consumer().is_none() {
+            return advice.to_owned();
+        }
+        let text = format!("{advice}; `outbox-relay provision --apply` restores a missing binding or queue");
+        command_line::complete(&text, Some(&self.consumer.name))
     }
 
     /// Returns why the overdue events may not be lost.
-    async fn doubt(
-        &self,
-        consumer: &mut Consumer<'_>,
-        tally: &Tally,
-        recent: u64,
-    ) -> Result<Option<String>, CommandError> {
-        let mut delay = consumer.delay(recent);
-        for queue in self.producer.queues.iter().map(|queue| self.producer.queue(queue)) {
-            let feeds_broker = queue.destinations().any(is_broker);
-            if feeds_broker && for_admin::operator(&queue).counts().await?.pending.oldest_age > Some(self.grace) {
+    async fn doubt(&self, sides: &mut Sides<'_>, tally: &Tally) -> Result<Option<String>, CommandError> {
+        let recent = sides.producer.count_since(sides.bounds.horizon).await?;
+        let mut delay = sides.consumer.delay(recent);
+        for queue in sides.producer.queues_to_brokers() {
+            if for_admin::operator(&queue).counts().await?.pending.oldest_age > Some(self.grace) {
                 delay = Some(format!("events wait in the queue of `{}`", queue.name));
             }
         }
-        if delay.is_none()
-            && let Some(other) = consumer.predecessor(&tally.listed).await?
-        {
+        if let Some(delay) = delay {
+            return Ok(Some(format!("{delay}, so these events may still arrive")));
+        }
+
+        if let Some(other) = sides.consumer.predecessor(&tally.listed).await? {
             return Ok(Some(format!(
                 "the stopped consumer in schema {other} has received some of these events; if it is this one under \
                  another name, sending them again repeats their effects; otherwise start or remove it"
             )));
         }
-        Ok(match delay {
-            Some(delay) => Some(format!("{delay}, so these events may still arrive")),
-            None if !consumer.may_change_ids(tally.arrived > 0) => None,
-            None if tally.arrived > 0 => Some("a mapping with `always` may have changed these event IDs".to_owned()),
-            None => Some("the inbox has none of these IDs, so a mapping may change them; if not, include an event that has arrived".to_owned()),
-        })
-    }
-}
 
-fn is_broker(destination: &DestinationSettings) -> bool {
-    destination.broker.name() != "webhook" && !destination.broker.discards()
+        if !sides.consumer.may_change_ids(tally.arrived > 0) {
+            return Ok(None);
+        }
+        let doubt = if tally.arrived > 0 {
+            "a mapping with `always` may have changed these event IDs"
+        } else {
+            "the inbox has none of these IDs, so a mapping may change them; if not, include an event that has arrived"
+        };
+        Ok(Some(doubt.to_owned()))
+    }
 }

@@ -1,15 +1,16 @@
 //! The consumer's side of a comparison: which events it expects, which it has, and whether it has caught up.
 
-use std::time::Duration;
+use std::ops::Range;
+use std::time::{Duration, SystemTime};
 
 use outbox_core::mapping::{MessageMapping, Part};
 use outbox_core::{SourceReport, StoreErrorKind};
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::verify::{Publication, Receipts};
+use outbox_pg::inbox::verify::{Lookup, Publication, Receipts};
 use outbox_pg::inbox::{HandledType, HandledTypes};
 
 use crate::admin::failure::CommandError;
-use crate::admin::{AdminService, scan};
+use crate::admin::{AdminService, Filter, Limits, scan};
 use crate::cli::settings::{Outbox, for_admin};
 
 pub(super) struct Consumer<'a> {
@@ -34,7 +35,7 @@ impl<'a> Consumer<'a> {
         let handled = match HandledTypes::new(schema.clone(), Duration::ZERO).list(conn).await {
             _ if outbox.consumer().is_some() => Vec::new(),
             Err(error) if error.kind() == StoreErrorKind::Unprepared => {
-                let remedy = "run `outbox-relay migrate up` and apply `migrate roles`, both with this --outbox";
+                let remedy = "run `outbox-relay migrate up`, and apply the SQL from `outbox-relay migrate roles`";
                 return Err(CommandError::Failed(format!("cannot read which types the consumer handles; {remedy}")));
             }
             types => types.map_err(|error| CommandError::failed(&error))?,
@@ -50,20 +51,54 @@ impl<'a> Consumer<'a> {
         Ok(Self { outbox, admin, receipts, handled, sources, may_change_types })
     }
 
-    pub(super) fn skips(&self, Publication { aggregate_type, event_type, .. }: &Publication) -> bool {
-        let handles = |known: &HandledType| known.aggregate_type == *aggregate_type && known.event_type == *event_type;
+    pub(super) fn skips(&self, aggregate_type: &str, event_type: &str) -> bool {
+        let handles = |known: &HandledType| known.aggregate_type == aggregate_type && known.event_type == event_type;
         match self.outbox.routes.iter().find(|route| route.config.filter.matches(aggregate_type, event_type)) {
             Some(route) if self.handled.is_empty() => route.destinations.iter().all(|each| each.broker.discards()),
             _ => !self.handled.is_empty() && !self.handled.iter().any(handles),
         }
     }
 
-    pub(super) async fn absent(&mut self, events: Vec<Publication>) -> Result<Vec<Publication>, CommandError> {
-        let unwanted = self.count_skipped(&events);
-        let absent = scan(self.outbox.schema(), self.receipts.absent(self.admin.connect().await?, events)).await?;
+    /// Whether it wants every type that it does not skip, as a Rust consumer's handlers show.
+    pub(super) const fn lists_its_types(&self) -> bool {
+        !self.handled.is_empty()
+    }
+
+    pub(super) async fn look_up(
+        &mut self,
+        events: &[Publication],
+        period: &Range<SystemTime>,
+    ) -> Result<Lookup, CommandError> {
+        let lookup = self.receipts.look_up(self.admin.connect().await?, events, period);
+        let lookup = scan(self.outbox.schema(), lookup).await?;
+
         // A Rust consumer's mapping is not recorded. It shows in events that have arrived although they seem to be skipped.
-        self.may_change_types |= !self.handled.is_empty() && self.count_skipped(&absent) < unwanted;
-        Ok(absent)
+        let mut arrived = events.iter().filter(|event| !lookup.absent.contains(&event.event_id));
+        if self.lists_its_types() && arrived.any(|event| self.skips(&event.aggregate_type, &event.event_type)) {
+            self.may_change_types = true;
+        }
+        Ok(lookup)
+    }
+
+    /// Returns the part of the filter's period in which an event that was published in it, and no other, arrives.
+    pub(super) async fn receiving_period(
+        &mut self,
+        filter: &Filter,
+        grace: Duration,
+    ) -> Result<Range<SystemTime>, CommandError> {
+        let times = Filter { since: filter.since.clone(), before: filter.before.clone(), ..Filter::default() };
+        let selector = self.admin.selector(times).await?;
+        let now = self.admin.now().await?;
+
+        let start =
+            selector.since.unwrap_or(SystemTime::UNIX_EPOCH).checked_add(grace).map_or(now, |start| start.min(now));
+        let horizon = now.checked_sub(grace).unwrap_or(SystemTime::UNIX_EPOCH);
+        Ok(start..selector.before.map_or(horizon, |before| before.min(horizon)))
+    }
+
+    pub(super) async fn count_received(&mut self, period: &Range<SystemTime>) -> Result<u64, CommandError> {
+        let count = self.receipts.count(self.admin.connect().await?, period, Limits::CLI.scan_timeout);
+        Ok(scan(self.outbox.schema(), count).await?)
     }
 
     /// Finds a stopped consumer that has received one of these events. It may be this one under another name.
@@ -74,10 +109,6 @@ impl<'a> Consumer<'a> {
             }
         }
         Ok(None)
-    }
-
-    fn count_skipped(&self, events: &[Publication]) -> usize {
-        events.iter().filter(|event| self.skips(event)).count()
     }
 
     /// Whether the consumer may store events under other IDs. `shares_ids` is whether any published ID was found.

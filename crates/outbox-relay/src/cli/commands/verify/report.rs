@@ -4,6 +4,7 @@ use outbox_core::{EventId, rfc3339_micros};
 use outbox_pg::inbox::verify::Publication;
 use serde::Serialize;
 
+use super::tally::Type;
 use crate::admin::escape::one_line;
 
 #[derive(Debug, Default, Serialize)]
@@ -20,6 +21,22 @@ pub(super) struct Report {
     pub(super) incomplete: Vec<String>,
     pub(super) command: Option<String>,
     pub(super) notes: Vec<String>,
+    /// Where `command` sends the events.
+    pub(super) destinations: Vec<String>,
+    /// These count as unknown, and `command` leaves them out.
+    pub(super) never_received: Vec<NeverReceived>,
+    /// Pending or dead at the producer, or in its queues to brokers.
+    pub(super) unpublished: u64,
+    #[serde(skip)]
+    pub(super) received_in_period: u64,
+}
+
+/// The events of a type that the consumer has never received.
+#[derive(Debug, Serialize)]
+pub(super) struct NeverReceived {
+    #[serde(flatten)]
+    pub(super) kind: Type,
+    pub(super) events: u64,
 }
 
 #[derive(Debug, Serialize)]
@@ -56,6 +73,10 @@ impl Report {
         for Event { state, id, aggregate_type, aggregate_id, kind, published_at } in &self.events {
             lines.push(format!("{state}  {id}  {published_at}  {aggregate_type} {aggregate_id}  {kind}"));
         }
+        for NeverReceived { kind, events } in &self.never_received {
+            lines.push(format!("never received  {}  {}  {events} events", kind.aggregate_type, kind.event_type));
+        }
+
         lines.push(format!(
             "{outbox}: {published} published, {arrived} arrived, {missing} missing, {unknown} unknown, {skipped} \
              skipped, {on_their_way} on their way"

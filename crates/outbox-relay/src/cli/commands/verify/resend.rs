@@ -1,64 +1,67 @@
 //! Writes the command that sends missing events again. Pure.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use outbox_core::rfc3339_micros;
 
 use super::tally::Tally;
 use crate::admin::Filter;
-use crate::cli::print::program;
+use crate::command_line::{self, Flag};
 
-/// Beyond this, the command selects the events' period instead. Inboxes drop its other events.
+/// Beyond this, the command selects the events' period and types instead. Inboxes drop its other events.
 pub(super) const MAX_IDS: usize = 100;
 
 pub(super) const fn selects_period(tally: &Tally) -> bool {
     tally.overdue > MAX_IDS as u64
 }
 
-/// `flags` select the producer's outbox.
-pub(super) fn command(flags: &[(&str, String)], filter: &Filter, tally: &Tally, consumer: &str) -> Option<String> {
-    let (first, last) = tally.period?;
-    let mut flags = flags.to_vec();
-    flags.push(("since", rfc3339_micros(first)));
-    if selects_period(tally) {
-        flags.push(("before", rfc3339_micros(last + Duration::from_micros(1))));
-        flags.extend(filter.event_ids.iter().map(|id| ("event-id", id.to_string())));
-        for (name, value) in [
-            ("aggregate-type", &filter.aggregate_type),
-            ("aggregate-id", &filter.aggregate_id),
-            ("event-type", &filter.event_type),
-            ("route", &filter.route),
-        ] {
-            flags.extend(value.clone().map(|value| (name, value)));
-        }
-    } else {
-        flags.extend(tally.listed.iter().map(|event| ("event-id", event.event_id.to_string())));
-    }
-    flags.push(("reason", format!("missing in {consumer}")));
-    let words: Vec<String> = flags.iter().map(|(name, value)| format!("--{name}={}", quoted(value))).collect();
-    Some(format!("{}{}", program::in_examples("outbox-relay replay "), words.join(" ")))
+/// Narrows a filter to the types of the missing events.
+pub(super) fn narrowed(filter: &Filter, tally: &Tally) -> Filter {
+    let aggregate_types: BTreeSet<_> = tally.overdue_types.iter().map(|kind| kind.aggregate_type.clone()).collect();
+    let event_types: BTreeSet<_> = tally.overdue_types.iter().map(|kind| kind.event_type.clone()).collect();
+    filter.clone().with_types(Vec::from_iter(aggregate_types), Vec::from_iter(event_types))
 }
 
-/// Quotes a word for a POSIX shell.
-fn quoted(word: &str) -> String {
-    if word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:=".contains(c)) {
-        return word.to_owned();
+/// `flags` select the producer's outbox, and `filter` is [`narrowed`].
+pub(super) fn command(flags: &[Flag], filter: &Filter, tally: &Tally, consumer: &str) -> Option<String> {
+    let (first, last) = tally.period?;
+    let mut flags = flags.to_vec();
+    flags.push(Flag::new("since", rfc3339_micros(first)));
+
+    if selects_period(tally) {
+        flags.push(Flag::new("before", rfc3339_micros(last + Duration::from_micros(1))));
+        flags.extend(filter.event_ids.iter().map(|id| Flag::new("event-id", id.to_string())));
+        flags.extend(filter.aggregate_types().into_iter().map(|name| Flag::new("aggregate-type", name)));
+        flags.extend(filter.aggregate_id.iter().map(|id| Flag::new("aggregate-id", id)));
+        flags.extend(filter.event_types().into_iter().map(|name| Flag::new("event-type", name)));
+        flags.extend(filter.route.iter().map(|route| Flag::new("route", route)));
+    } else {
+        flags.extend(tally.listed.iter().map(|event| Flag::new("event-id", event.event_id.to_string())));
     }
-    format!("'{}'", word.replace('\'', r"'\''"))
+
+    flags.push(Flag::new("reason", format!("missing in {consumer}")));
+    Some(command_line::with_flags("replay", &flags))
 }
 
 #[cfg(test)]
 mod tests {
     use std::time::UNIX_EPOCH;
 
+    use super::super::tally::Type;
     use super::*;
 
     #[test]
-    fn many_events_are_selected_by_their_period_and_the_quoted_filter() {
-        let tally = Tally { overdue: 101, period: Some((UNIX_EPOCH, UNIX_EPOCH)), ..Tally::default() };
+    fn many_events_are_selected_by_their_period_their_types_and_the_quoted_filter() {
+        let kind = |event_type: &str| Type { aggregate_type: "order".to_owned(), event_type: event_type.to_owned() };
+        let overdue_types = [kind("paid"), kind("placed")].into();
+        let tally = Tally { overdue: 101, overdue_types, period: Some((UNIX_EPOCH, UNIX_EPOCH)), ..Tally::default() };
         let filter = Filter { aggregate_id: Some("-a'; $(b)".to_owned()), ..Filter::default() };
-        let command = command(&[], &filter, &tally, "c").unwrap();
-        let expected = r"--before=1970-01-01T00:00:00.000001Z --aggregate-id='-a'\''; $(b)' --reason='missing in c'";
+
+        let command = command(&[], &narrowed(&filter, &tally), &tally, "c").unwrap();
+
+        let expected = "--before=1970-01-01T00:00:00.000001Z --aggregate-type=order --aggregate-id='-a'\\''; $(b)' \
+                        --event-type=paid --event-type=placed --reason='missing in c'";
         assert!(command.ends_with(expected), "{command}");
     }
 }

@@ -1,0 +1,140 @@
+//! Who gets the events that a replay or a redrive sends again, and who repeats their effects. Pure.
+
+use std::collections::BTreeSet;
+
+use outbox_core::Pattern;
+use outbox_pg::routes::Routing;
+
+use super::local::{LocalConfig, LocalDestination, reports};
+use super::request::Filter;
+use crate::publishers::fan_out::DESCRIPTION_PREFIX;
+
+#[derive(Debug)]
+pub(crate) struct Audience {
+    /// The destinations of each route that can take one of the events.
+    pub(crate) destinations: Vec<String>,
+    /// Set if only this consumer's handlers get them.
+    consumer: Option<String>,
+}
+
+impl Audience {
+    pub(super) fn new(routing: &Routing, local: &LocalConfig, filter: &Filter) -> Self {
+        let routes: Vec<&str> = match &routing.routes {
+            Some(routes) => routes.iter().map(|(name, _)| name).collect(),
+            None => local.routes.iter().map(|(name, _)| name.as_str()).collect(),
+        };
+
+        let mut destinations = Vec::new();
+        for route in routes.iter().filter(|route| can_take(routing, route, filter)) {
+            let described = describe(routing, local, route);
+            destinations.push(if routes.len() > 1 { format!("{described} on route `{route}`") } else { described });
+        }
+
+        let consumer = local.subject.consumer.as_ref().filter(|consumer| consumer.bridges.is_empty());
+        Self { destinations, consumer: consumer.map(|consumer| consumer.name.clone()) }
+    }
+
+    pub(crate) fn recipients(&self) -> String {
+        match (&self.consumer, &self.destinations[..]) {
+            (Some(name), _) => format!("only consumer `{name}` gets these events"),
+            (None, []) => "these events wait in the outbox until a route takes them".to_owned(),
+            (None, destinations) => format!("these events go to {}", destinations.join("; ")),
+        }
+    }
+
+    /// Says who repeats the effects of an event that it has had before.
+    pub(crate) const fn effects(&self, has_new_ids: bool) -> &'static str {
+        match (self.consumer.is_some(), has_new_ids) {
+            (true, true) => "with new ids, its handler repeats its effects",
+            (true, false) => "its handler repeats the effects of those that it has had, unless it records event ids",
+            (false, true) => "with new ids, every consumer and endpoint that gets them repeats its effects",
+            (false, false) => {
+                "a consumer's inbox drops those that it has had; a receiver without one, such as a webhook, repeats \
+                 their effects"
+            }
+        }
+    }
+}
+
+/// Judges by the filter alone, so a route may get none of the events after all.
+fn can_take(routing: &Routing, route: &str, filter: &Filter) -> bool {
+    if filter.unrouted || filter.route.as_ref().is_some_and(|selected| selected != route) {
+        return false;
+    }
+    let Some(routes) = &routing.routes else { return true };
+
+    let aggregate_types = filter.aggregate_types();
+    let event_types = filter.event_types();
+    if !aggregate_types.is_empty() && !event_types.is_empty() {
+        return aggregate_types.iter().any(|aggregate_type| {
+            event_types.iter().any(|event_type| routing.route_of(aggregate_type, event_type) == Some(route))
+        });
+    }
+
+    routes.iter().any(|(name, own)| {
+        name == route
+            && accepts_any(&own.aggregate_type, &aggregate_types)
+            && accepts_any(&own.event_type, &event_types)
+    })
+}
+
+/// An empty list stands for everything, on either side.
+fn accepts_any(patterns: &[Pattern], names: &[&str]) -> bool {
+    patterns.is_empty()
+        || names.is_empty()
+        || names.iter().any(|name| patterns.iter().any(|pattern| pattern.matches(name)))
+}
+
+fn describe(routing: &Routing, local: &LocalConfig, route: &str) -> String {
+    let configured = local.destinations.get(route).map(Vec::as_slice).unwrap_or_default();
+    let is_configured = |name: &String| configured.iter().any(|destination| destination.name.as_ref() == Some(name));
+
+    // A relay describes a queued destination only by its queue, so the configuration says more about a fan-out.
+    let mut reported = BTreeSet::new();
+    for report in reports(routing, route) {
+        if report.destinations.is_empty() || !report.destinations.iter().all(|each| is_configured(&each.name)) {
+            reported.insert(report.destination.strip_prefix(DESCRIPTION_PREFIX).unwrap_or(&report.destination));
+        }
+    }
+    if !reported.is_empty() {
+        return Vec::from_iter(reported).join(", ");
+    }
+    if configured.is_empty() {
+        return "the destinations of a relay that is not running".to_owned();
+    }
+
+    let describe = |LocalDestination { name, broker }: &LocalDestination| match name {
+        Some(name) => format!("{name} ({broker})"),
+        None => broker.clone(),
+    };
+    configured.iter().map(describe).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use outbox_core::Routes;
+
+    use super::*;
+
+    #[test]
+    fn names_only_the_routes_that_can_take_the_events() {
+        let orders = outbox_core::Filter::default().event_types(["order.*"]).unwrap();
+        let mut routing = Routing::default();
+        routing.routes = Routes::new([("orders", orders), ("rest", outbox_core::Filter::default())]).ok();
+        let destinations = [("orders", "nats"), ("rest", "webhook")]
+            .map(|(route, to)| (route.to_owned(), vec![LocalDestination { name: None, broker: to.to_owned() }]));
+        let local = LocalConfig { destinations: destinations.into(), ..LocalConfig::default() };
+        let reached = |aggregate_type: Option<&str>, event_type: Option<&str>| {
+            let filter = Filter {
+                aggregate_type: aggregate_type.map(str::to_owned),
+                event_type: event_type.map(str::to_owned),
+                ..Filter::default()
+            };
+            Audience::new(&routing, &local, &filter).destinations
+        };
+
+        assert_eq!(reached(None, None), ["nats on route `orders`", "webhook on route `rest`"]);
+        assert_eq!(reached(None, Some("user.joined")), ["webhook on route `rest`"]);
+        assert_eq!(reached(Some("order"), Some("order.placed")), ["nats on route `orders`"]);
+    }
+}

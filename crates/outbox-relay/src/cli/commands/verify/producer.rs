@@ -1,0 +1,92 @@
+//! The producer's side of a comparison: what it has published, and what it still holds.
+
+use std::time::SystemTime;
+
+use outbox_core::rfc3339_micros;
+use outbox_pg::SchemaName;
+use outbox_pg::inbox::verify::{Publication, Publications, Unpublished, history_start, unpublished};
+use outbox_pg::operator::Selector;
+
+use crate::admin::failure::CommandError;
+use crate::admin::{AdminService, Filter, Limits, scan};
+use crate::cli::settings::{DestinationSettings, Outbox, for_admin};
+
+pub(super) struct Producer<'a> {
+    outbox: &'a Outbox,
+    pub(super) admin: AdminService,
+}
+
+/// One pass over the history.
+pub(super) struct History<'a> {
+    schema: &'a SchemaName,
+    publications: Publications<'a>,
+}
+
+impl History<'_> {
+    pub(super) async fn next_page(&mut self) -> Result<Option<Vec<Publication>>, CommandError> {
+        let page = scan(self.schema, self.publications.next_page()).await?;
+        Ok(if page.is_empty() { None } else { Some(page) })
+    }
+}
+
+impl<'a> Producer<'a> {
+    pub(super) fn new(outbox: &'a Outbox) -> Self {
+        Self { outbox, admin: for_admin::operator(outbox) }
+    }
+
+    pub(super) async fn history(&mut self, selector: &Selector) -> Result<History<'_>, CommandError> {
+        let schema = self.outbox.schema();
+        let open = Publications::open(self.admin.connect().await?, schema, selector, Limits::CLI.scan_timeout);
+        Ok(History { schema, publications: scan(schema, open).await? })
+    }
+
+    /// Ignores the filters, as the broker's lag does.
+    pub(super) async fn count_since(&mut self, since: SystemTime) -> Result<u64, CommandError> {
+        let selector = self.admin.selector(Filter { since: Some(rfc3339_micros(since)), ..Filter::default() }).await?;
+        let mut history = self.history(&selector).await?;
+
+        let mut count = 0;
+        while let Some(page) = history.next_page().await? {
+            count += page.len() as u64;
+        }
+        Ok(count)
+    }
+
+    /// Returns why the history may lack events of the period.
+    pub(super) async fn history_gap(&mut self, selector: &Selector) -> Result<Option<String>, CommandError> {
+        let members = self.admin.routing().await?.members;
+        let reports: Vec<_> = members.into_iter().filter_map(|member| member.report).collect();
+        if reports.iter().any(|report| !report.keeps_history) || (reports.is_empty() && self.outbox.history.is_none()) {
+            return Ok(Some("not every relay of the producer keeps a history; set `history.keep`".to_owned()));
+        }
+
+        let schema = self.outbox.schema();
+        let start = scan(schema, history_start(self.admin.connect().await?, schema, Limits::CLI.scan_timeout)).await?;
+        Ok(match start {
+            None => Some("the history is empty".to_owned()),
+            Some(start) if selector.since.unwrap_or(SystemTime::UNIX_EPOCH) < start => {
+                Some(format!("the history is complete only from {}; use that as --since", rfc3339_micros(start)))
+            }
+            Some(_) => None,
+        })
+    }
+
+    pub(super) async fn unpublished(
+        &mut self,
+        selector: &Selector,
+        horizon: SystemTime,
+    ) -> Result<Vec<Unpublished>, CommandError> {
+        let schema = self.outbox.schema();
+        let count = unpublished(self.admin.connect().await?, schema, selector, horizon, Limits::CLI.scan_timeout);
+        Ok(scan(schema, count).await?)
+    }
+
+    pub(super) fn queues_to_brokers(&self) -> Vec<Outbox> {
+        let queues = self.outbox.queues.iter().map(|queue| self.outbox.queue(queue));
+        queues.filter(|queue| queue.destinations().any(is_broker)).collect()
+    }
+}
+
+pub(super) fn is_broker(destination: &DestinationSettings) -> bool {
+    destination.broker.name() != "webhook" && !destination.broker.discards()
+}
