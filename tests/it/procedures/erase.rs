@@ -1,8 +1,11 @@
 //! `events erase`.
 
-use super::service::{Service, place, recipe, run};
+use super::service::{Service, place, recipe, run, until_history};
 use crate::fixtures::commands::{call, expect};
+use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
+use crate::fixtures::polling::{until_command, until_rows};
+use crate::fixtures::relay::RelayConfig;
 
 const PERSONAL: &str = r#"'customer', '17', 'changed', '"lives in Zug"'"#;
 
@@ -46,4 +49,73 @@ async fn leaves_no_copy_beside_running_relays_on_rabbitmq() {
     service.until_handled(1).await;
     expect(call(config, "routes resume partner"), 0, &[]);
     until("the queue drains", async || db.number("SELECT count(*) FROM outbox_queue_partner.events").await == 0).await;
+}
+
+/// Writes three events about customer 17 while `billing` and the partner are down, and waits until relays have read them.
+async fn hold_three_events(service: &Service) {
+    service.billing.fail_with(Some(503));
+    service.partner.fail_with(Some(503));
+    service.db.psql(
+        "SELECT outbox.enqueue('customer', '17', type, '1')
+           FROM unnest(ARRAY['customer.changed', 'customer.changed', 'customer.deleted']) AS type",
+    );
+
+    until_history(&service.db, "consumer_mail", 3).await;
+    until_rows(&service.db.url(), "SELECT count(*) FROM consumer_billing.events", "3").await;
+    let is_down = |outbox| call(&service.config, &format!("status --outbox {outbox}")).1.contains("broker_unavailable");
+    until_command("both have refused an event", async || is_down("billing") && is_down("partner")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_erased_during_an_outage_are_not_delivered_afterwards_on_rabbitmq() {
+    let service = Service::on_rabbitmq().await;
+    let _relay = service.config.start_with(&[]).await;
+    hold_three_events(&service).await;
+
+    let erased = run(&service.config, &recipe("## Erasing personal data", "sh"));
+    assert!(!erased.1.contains("the memory of relay"), "{}", erased.1);
+    expect(erased, 0, &["not delivered: 1 customer.deleted in consumer_billing", "2 customer.changed in partner"]);
+
+    // The aggregate's next event would follow any erased one that a relay still had.
+    service.billing.fail_with(None);
+    service.partner.fail_with(None);
+    let next = service.db.psql("SELECT outbox.enqueue('customer', '17', 'customer.deleted', '1')");
+    for endpoint in [&service.billing, &service.partner] {
+        until("the next event arrives", async || endpoint.request_count() > 0).await;
+        assert_eq!(endpoint.received()[0].headers["event-id"], next);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn killed_command_leaves_nothing_paused_on_rabbitmq() {
+    let service = Service::on_rabbitmq().await;
+    let config = service.config.clone().with("relay.lease", "10m");
+    let relay = config.start_with(&[]).await;
+    hold_three_events(&service).await;
+
+    // The command waits for the relay to notice it.
+    relay.signal("STOP");
+    let erase = "events erase --outbox billing --aggregate-type customer --aggregate-id 17 --reason test";
+    let mut command = config.command(&erase.split(' ').collect::<Vec<_>>(), &std::env::temp_dir()).spawn().unwrap();
+    let is_holding = "SELECT count(*) > 0 FROM pg_locks WHERE classid = 1869968488 AND mode = 'ExclusiveLock'";
+    until_rows(&service.db.url(), is_holding, "t").await;
+    command.kill().unwrap();
+    command.wait().unwrap();
+    relay.signal("CONT");
+
+    service.billing.fail_with(None);
+    let next = place(&service.db, 1);
+    let has_arrived = || service.billing.received().iter().any(|request| request.headers["event-id"] == next);
+    until("the consumer continues", async || has_arrived()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn names_a_captured_table() {
+    let db = Database::shared("erase_captured");
+    let config = RelayConfig::new(&db.url()).with("capture.slot", "app");
+    let config = config.with("capture.table", r#"[{"name": "public.outboxevent"}]"#);
+
+    let erased = run(&config, &recipe("## Erasing personal data", "sh"));
+
+    expect(erased, 0, &["not reached: the rows of the captured table public.outboxevent"]);
 }

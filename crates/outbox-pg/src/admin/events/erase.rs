@@ -1,49 +1,83 @@
 //! Deletes events in every state.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use serde::Serialize;
-use sqlx::postgres::PgArguments;
-use sqlx::query::Query;
-use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, Postgres, Row as _};
+use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use uuid::Uuid;
 
+use super::hold::{UnawareRelay, hold_relays, older_relays};
 use crate::SchemaName;
 use crate::admin::operator::{self, Operator, Selector};
+use crate::admin::routes;
 use crate::db::lock_wait::LockWait;
 use crate::db::schema::filled;
 use crate::db::session::Begin;
 use crate::db::sqlstate;
 
-/// Numbers of events, by the table that holds them.
+/// In the order in which relays move events, so that one that moves meanwhile is found in a later table.
+const TABLES: [Table; 4] = [Table::Scheduled, Table::Events, Table::DeadLetters, Table::History];
+
+/// What an erasure has found in one outbox.
 #[doc(hidden)]
-#[derive(Debug, Clone, Copy, Default, Serialize)]
+#[derive(Debug, Clone, Default, Serialize)]
 pub struct Copies {
     pub scheduled: u64,
     pub undelivered: u64,
     pub dead: u64,
     pub published: u64,
+    /// The scheduled, undelivered and dead events by type.
+    pub unpublished_types: BTreeMap<String, u64>,
+    #[serde(skip)]
+    pub unaware_relays: BTreeSet<UnawareRelay>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Table {
+    Scheduled,
+    Events,
+    DeadLetters,
+    History,
+}
+
+impl Table {
+    const fn name(self) -> &'static str {
+        match self {
+            Self::Scheduled => "scheduled",
+            Self::Events => "events",
+            Self::DeadLetters => "dead_letters",
+            Self::History => "history",
+        }
+    }
 }
 
 impl Copies {
     #[must_use]
-    pub const fn total(self) -> u64 {
+    pub const fn total(&self) -> u64 {
         self.scheduled + self.undelivered + self.dead + self.published
     }
 
-    /// In the order in which relays move events, so that one that moves meanwhile is found in a later table.
-    const fn by_table(&mut self) -> [(&'static str, &mut u64); 4] {
-        [
-            ("scheduled", &mut self.scheduled),
-            ("events", &mut self.undelivered),
-            ("dead_letters", &mut self.dead),
-            ("history", &mut self.published),
-        ]
+    fn add(&mut self, table: Table, by_type: BTreeMap<String, u64>) {
+        let count = match table {
+            Table::Scheduled => &mut self.scheduled,
+            Table::Events => &mut self.undelivered,
+            Table::DeadLetters => &mut self.dead,
+            Table::History => &mut self.published,
+        };
+        *count += by_type.values().sum::<u64>();
+
+        if table != Table::History {
+            for (event_type, events) in by_type {
+                *self.unpublished_types.entry(event_type).or_default() += events;
+            }
+        }
     }
 }
 
 /// Deletes the events with the selector's IDs and aggregate, and adds them to `erased`. Each table has its own audited
-/// transaction, with `limit` as the timeout of its scan.
+/// transaction, with `limit` as the timeout of its scan. If it deletes undelivered events, the relays pause until their
+/// next lease renewal, and then drop those that they have read.
 ///
 /// # Errors
 /// Returns the database error. It is safe to call again.
@@ -75,18 +109,29 @@ async fn try_erase(
     erased: &mut Copies,
 ) -> sqlx::Result<()> {
     let begin = || AssertSqlSafe(Begin::new(schema, LockWait::Unlimited).sql(limit));
-    for (table, count) in erased.by_table() {
+    for table in TABLES {
         let mut tx = conn.begin_with(begin()).await?;
-        let deleted = tx.execute(statement(schema, "DELETE", table, selector)).await?.rows_affected();
+        // tidy: this completes erase.sql
+        let by_type = run(&mut tx, schema, ["DELETE", table.name(), "RETURNING event_type"], selector).await?;
+
+        let deleted: u64 = by_type.values().sum();
         if deleted > 0 {
             operator::audit(&mut tx, schema, "events erase", selector, operator, deleted).await?;
         }
+        if deleted > 0 && table == Table::Events {
+            erased.unaware_relays.extend(hold_relays(&mut tx, schema).await?);
+        }
+
         tx.commit().await?;
-        *count += deleted;
+        erased.add(table, by_type);
     }
+
+    erased.unaware_relays.extend(older_relays(&routes::list(conn, schema).await?));
+
     // Last, because an event without its retry row would be sent at once.
     let mut tx = conn.begin_with(begin()).await?;
-    tx.execute(statement(schema, "DELETE", "retries", selector)).await?;
+    // tidy: this completes erase.sql
+    run(&mut tx, schema, ["DELETE", "retries", "RETURNING ''::text AS event_type"], selector).await?;
     tx.commit().await
 }
 
@@ -102,25 +147,34 @@ pub async fn count_copies(
 ) -> sqlx::Result<Copies> {
     let mut copies = Copies::default();
     let mut tx = operator::begin_looking(conn, limit).await?;
-    for (table, count) in copies.by_table() {
+    for table in TABLES {
         // tidy: this completes erase.sql
-        let row = tx.fetch_one(statement(schema, "SELECT count(*)", table, selector)).await?;
-        *count = row.try_get::<i64, _>(0)?.unsigned_abs();
+        copies.add(table, run(&mut tx, schema, ["SELECT event_type", table.name(), ""], selector).await?);
     }
-    tx.commit().await.map(|()| copies)
+    tx.commit().await?;
+    Ok(copies)
 }
 
-fn statement(
+/// Runs `erase.sql` with these values for its placeholders, and returns the number of events by type.
+async fn run(
+    tx: &mut PgConnection,
     schema: &SchemaName,
-    action: &str,
-    table: &str,
+    [action, table, returning]: [&str; 3],
     selector: &Selector,
-) -> Query<'static, Postgres, PgArguments> {
-    let sql = filled(&schema.sql(include_str!("sql/erase.sql")), &[("{action}", action), ("{table}", table)]);
+) -> sqlx::Result<BTreeMap<String, u64>> {
+    let parts = [("{action}", action), ("{table}", table), ("{returning}", returning)];
+    let sql = filled(&schema.sql(include_str!("sql/erase.sql")), &parts);
     let ids: Vec<Uuid> = selector.event_ids.iter().map(|id| id.as_uuid()).collect();
-    sqlx::query(AssertSqlSafe(sql))
+    let query = sqlx::query_as(AssertSqlSafe(sql))
         .persistent(false)
         .bind(ids)
         .bind(&selector.aggregate_type)
-        .bind(&selector.aggregate_id)
+        .bind(&selector.aggregate_id);
+    let rows: Vec<(Vec<u8>, i64)> = query.fetch_all(tx).await?;
+
+    let mut by_type = BTreeMap::new();
+    for (event_type, events) in rows {
+        *by_type.entry(String::from_utf8_lossy(&event_type).into_owned()).or_default() += events.unsigned_abs();
+    }
+    Ok(by_type)
 }

@@ -7,6 +7,7 @@
 mod chunk;
 mod cursor;
 mod erase;
+mod hold;
 mod receipt;
 mod record;
 mod undelivered;
@@ -21,6 +22,8 @@ use self::cursor::Table;
 pub use self::cursor::{Cursor, InvalidCursor};
 #[doc(hidden)]
 pub use self::erase::{Copies, count_copies, erase};
+#[doc(hidden)]
+pub use self::hold::UnawareRelay;
 #[doc(hidden)]
 pub use self::receipt::{Receipt, receipt};
 pub use self::record::{Content, Record, State};

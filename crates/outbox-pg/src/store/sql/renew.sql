@@ -10,9 +10,11 @@
 -- JSON operators fail on escapes that the database encoding cannot represent. A last row without a name follows, unless
 -- another relay has deleted the lease. `free` counts the buckets that take_buckets.sql could acquire.
 --
+-- The route also counts as paused while hold_relays.sql holds this relay.
+--
 -- The update runs when its row is needed. It comes last, so that a relay that stops reading cannot keep its row locked.
 --
--- Index: relays_pkey, buckets_pkey (64 rows). Locks: the relay's row.
+-- Index: relays_pkey, buckets_pkey (64 rows). Locks: the relay's row, and its advisory lock in shared mode.
 WITH renewed AS (
   UPDATE {schema}.relays AS r
      SET lease_end = clock_timestamp() + make_interval(secs => $2::float8), renewed_at = clock_timestamp(),
@@ -44,4 +46,6 @@ SELECT other.name, other.condition::text AS state,
     ON other.id <> own.id AND (other.route = own.route OR other.config_fingerprint <> own.config_fingerprint)
  WHERE own.id = $1::uuid AND other.lease_end >= clock_timestamp()
 UNION ALL
-SELECT NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, is_member, is_paused, free FROM renewed
+SELECT NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, is_member,
+       is_paused OR NOT pg_try_advisory_xact_lock_shared(1869968488, hashtext($1::uuid::text)), free
+  FROM renewed

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use clap::{ArgGroup, Args};
-use outbox_pg::events::Copies;
+use outbox_pg::events::{Copies, UnawareRelay};
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -15,6 +15,7 @@ use crate::cli::each::{Item, Results, for_all};
 use crate::cli::print::output::{Output, print};
 use crate::cli::selection::{Discovered, Selection};
 use crate::cli::settings::{Outbox, for_admin};
+use crate::command_line::{complete, quoted};
 
 pub(crate) const EXAMPLE: &str = "\
 Example:
@@ -30,8 +31,8 @@ const UNREACHABLE: [&str; 4] = [
     "backups, WAL and row versions that await vacuum; logs and the audit table keep the aggregate id",
 ];
 
-const BUFFERED: &str = "undelivered events in a running relay's memory, which it can still send; `routes pause` and \
-                        `routes resume` make it drop them";
+const NEVER_DELIVERED: &str = "a receiver may never get these; if it must learn of the deletion, write that event again \
+                               after the last erasure, without personal data";
 
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("subject").args(["aggregate_id", "event_ids"]).required(true).multiple(true))]
@@ -73,16 +74,26 @@ pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Outp
 
     let discovered = selection.discover().await;
     let recorded = selection.recorded_consumers().await?;
+    if !dry_run && output == Output::Text {
+        eprintln!("erasing; if interrupted, repeat this command, because some copies may remain");
+    }
     let mut report = erase_all(&discovered, &change).await?;
-    if report.results.items.iter().filter_map(|item| item.result).any(|copies| copies.undelivered > 0) {
-        report.not_reached.push(BUFFERED.to_owned());
+    report.not_reached.extend(unaware_relays(&report.results.items));
+    if let Some(capture) = &selection.settings.capture {
+        for table in &capture.tables {
+            report.not_reached.push(format!("the rows of the captured table {}; delete them yourself", table.name));
+        }
     }
     if !change.filter.event_ids.is_empty() {
         report.not_reached.push("copies that --new-id or a mapping gave another id; erase their aggregate".to_owned());
     }
     for other in selection.settings.served.iter().chain(&recorded).filter(|outbox| !outbox.is_tenant()) {
         if discovered.outboxes.iter().all(|outbox| outbox.name != other.name) {
-            report.not_reached.push(format!("another {}; repeat this with --outbox {}", other.noun(), other.name));
+            report.not_reached.push(format!(
+                "another {}; repeat this with --outbox {}",
+                other.noun(),
+                quoted(&other.name)
+            ));
         }
     }
     print(output, &report.text(dry_run), &report)?;
@@ -93,20 +104,36 @@ pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Outp
     Ok(())
 }
 
+/// Describes the relays that may still have erased events in memory, and how to make them drop those.
+fn unaware_relays(items: &[Item<Copies>]) -> Vec<String> {
+    let mut places = Vec::new();
+    for item in items {
+        for UnawareRelay { name, route } in item.result.iter().flat_map(|copies| &copies.unaware_relays) {
+            let route = quoted(route);
+            let text = format!(
+                "the memory of relay {name}, which can still send erased events; run \
+                 `outbox-relay routes pause {route} --reason erasure`, and then `outbox-relay routes resume {route}`"
+            );
+            places.push(complete(&text, Some(&item.outbox)));
+        }
+    }
+    places
+}
+
 async fn erase_all(outboxes: &Discovered, change: &Change) -> Result<Report, CommandError> {
     let mut erased: BTreeMap<String, Copies> = BTreeMap::new();
     let mut passes = 0;
     loop {
         let call = async |outbox: &Outbox| {
-            let mut copies = erased.get(&outbox.name).copied().unwrap_or_default();
+            let mut copies = erased.get(&outbox.name).cloned().unwrap_or_default();
             for_admin::operator(outbox).erase(change.clone(), &mut copies).await?;
             Ok(copies)
         };
         let results = for_all(outboxes, call, |_| Ok(())).await?;
         passes += 1;
-        let before: u64 = erased.values().map(|copies| copies.total()).sum();
-        erased.extend(results.items.iter().filter_map(|item| Some((item.outbox.clone(), item.result?))));
-        let affected = erased.values().map(|copies| copies.total()).sum();
+        let before: u64 = erased.values().map(Copies::total).sum();
+        erased.extend(results.items.iter().filter_map(|item| Some((item.outbox.clone(), item.result.clone()?))));
+        let affected = erased.values().map(Copies::total).sum();
         let is_unfinished = affected > before && !change.dry_run;
         if !is_unfinished || passes == MAX_PASSES {
             return Ok(Report { affected, results, not_reached: UNREACHABLE.map(str::to_owned).into(), is_unfinished });
@@ -120,13 +147,24 @@ impl Report {
         let mut lines = Vec::new();
         for Item { outbox, result, error } in &self.results.items {
             lines.push(match result {
-                Some(copies @ Copies { scheduled, undelivered, dead, published }) => format!(
+                Some(copies @ Copies { scheduled, undelivered, dead, published, .. }) => format!(
                     "{outbox}: {} {verb} ({scheduled} scheduled, {undelivered} undelivered, {dead} dead, {published} published)",
                     copies.total()
                 ),
                 None => format!("{outbox}: error: {}", error.as_deref().unwrap_or_default()),
             });
         }
+
+        let counted = lines.len();
+        for Item { outbox, result, .. } in &self.results.items {
+            for (event_type, events) in result.iter().flat_map(|copies| &copies.unpublished_types) {
+                lines.push(format!("not delivered: {events} {event_type} in {outbox}"));
+            }
+        }
+        if lines.len() > counted {
+            lines.push(format!("note: {NEVER_DELIVERED}"));
+        }
+
         lines.extend(self.not_reached.iter().map(|place| format!("not reached: {place}")));
         lines.iter().map(|line| one_line(line) + "\n").collect()
     }

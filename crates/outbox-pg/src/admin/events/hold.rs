@@ -1,0 +1,89 @@
+//! Makes the running relays forget the events that a transaction deletes.
+//!
+//! A relay keeps the events that it has read in memory, however long their destination is down. It drops them when a
+//! pause of its route ends. A *hold* is such a pause that lasts until the transaction ends.
+
+use std::collections::HashMap;
+use std::time::Duration;
+
+use sqlx::postgres::PgRow;
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
+use tokio::time::{Instant, sleep};
+use uuid::Uuid;
+
+use crate::SchemaName;
+use crate::admin::routes::Routing;
+
+/// Twice the default lease, within which a relay has either renewed it or lost it.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A relay that may keep deleted events in memory, and send them.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct UnawareRelay {
+    pub name: String,
+    pub route: String,
+}
+
+struct HeldRelay {
+    id: Uuid,
+    relay: UnawareRelay,
+    renewed_at: Option<i64>,
+    held_at: i64,
+}
+
+impl HeldRelay {
+    fn decode(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self {
+            id: row.try_get("id")?,
+            relay: UnawareRelay { name: row.try_get("name")?, route: row.try_get("route")? },
+            renewed_at: row.try_get("renewed_at")?,
+            held_at: row.try_get("held_at")?,
+        })
+    }
+}
+
+/// Holds the outbox's relays, and waits until each has noticed. Returns those that have not.
+///
+/// `tx` must be in a `READ COMMITTED` transaction.
+pub(super) async fn hold_relays(tx: &mut PgConnection, schema: &SchemaName) -> sqlx::Result<Vec<UnawareRelay>> {
+    let sql = schema.sql(include_str!("sql/hold_relays.sql"));
+    let deadline = Instant::now() + MAX_WAIT;
+    let mut held_since = HashMap::new();
+
+    // A relay that joins meanwhile still reads the events, so each round holds the new ones too.
+    loop {
+        let rows = tx.fetch_all(sqlx::query(AssertSqlSafe(&*sql)).persistent(false)).await?;
+
+        let mut unaware = Vec::new();
+        for row in &rows {
+            let held = HeldRelay::decode(row)?;
+            let since = *held_since.entry(held.id).or_insert(held.held_at);
+            if held.renewed_at.is_none_or(|renewed_at| renewed_at <= since) {
+                unaware.push(held.relay);
+            }
+        }
+
+        if unaware.is_empty() || Instant::now() >= deadline {
+            return Ok(unaware);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the relays before 0.1.7, which a hold does not stop, unless their routes are paused. They may still
+/// have the events of an earlier deletion.
+pub(super) fn older_relays(routing: &Routing) -> Vec<UnawareRelay> {
+    let mut older = Vec::new();
+    for member in &routing.members {
+        let patch = member.version.strip_prefix("0.1.").and_then(|patch| patch.parse::<u32>().ok());
+        let is_paused = member.supports_pause && routing.pause_of(&member.route).is_some();
+        if patch.is_some_and(|patch| patch < 7) && !is_paused && !member.is_standby {
+            let name = format!("{} (version {})", member.name, member.version);
+            older.push(UnawareRelay { name, route: member.route.clone() });
+        }
+    }
+    older
+}
