@@ -5,7 +5,7 @@
 # come first, because the rules of a group are evaluated in order.
 #
 # A process with queues or consumers gives each part's series the label `outbox`. The rules keep that label and match on
-# it, so that an alert for one part never silences another part.
+# it, so that an alert for one part never silences another part. A description's commands select that part with --outbox.
 groups:
   - name: outbox
     rules:
@@ -61,7 +61,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxNoRelay.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}No relay is running, or none serves a route"
-          description: Events wait in the outbox. Check that the relays are running and scraped, then run `outbox-relay status`.
+          description: Events wait in the outbox. Check that the relays are running and scraped, then run `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`.
 
       - alert: OutboxNoOwner
         # The second line covers a deploy that adds a part, during which only the new relays have the label `outbox`.
@@ -85,7 +85,7 @@ groups:
           runbook: docs/operations/OutboxBreakerOpen.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: destination unavailable"
           description: >-
-            Events remain in the outbox without consuming attempts. See /readyz for the error.
+            Events remain in the outbox without consuming attempts. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` gives the error.
             {{- with printf `job_code:outbox_affected_outboxes:max{job=%q,code="broker_unavailable"}` $labels.job | query }}
             Outboxes affected: {{ . | first | value }}.{{ end }}
 
@@ -113,7 +113,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxStalled.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Delivery has stalled (outboxes: {{ $value }})"
-          description: Events wait without a known cause. `outbox-relay status` names the route.
+          description: Events wait without a known cause. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` names the route.
 
       - alert: OutboxBlocked
         expr: |
@@ -123,7 +123,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxBlocked.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Events wait for an operator (outboxes: {{ $value }})"
-          description: Run `outbox-relay blocked list`, then retry or skip each event.
+          description: Run `outbox-relay blocked list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`, fix the cause, then retry the events.
 
       - alert: OutboxNotDiscovered
         expr: |
@@ -145,7 +145,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxFailing.md
           summary: "Outbox {{ $labels.outbox }} is failing"
-          description: The outbox cannot be read, or some of its events cannot be delivered. See /readyz for the error.
+          description: The outbox cannot be read, or some of its events cannot be delivered. Run `outbox-relay check --connect{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`.
 
       - alert: OutboxCaptureHalted
         expr: |
@@ -183,17 +183,17 @@ groups:
         annotations:
           runbook: docs/operations/OutboxNotReceiving.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer is not receiving events"
-          description: Messages wait at the broker. `outbox-relay status` gives the cause.
+          description: Messages wait at the broker. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` gives the cause.
 
       - alert: OutboxUndecodable
         expr: |
-          max by (job) (outbox_problems{code="messages_undecodable"}) > 0
+          max by (job, outbox) (outbox_problems{code="messages_undecodable"}) > 0
         for: 2m
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxUndecodable.md
-          summary: A consumer cannot decode its messages
-          description: They become dead letters. `outbox-relay status` on the consumer's schema names the setting to change.
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer cannot decode its messages"
+          description: They become dead letters. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` names the setting to change.
 
       - alert: OutboxMessagesLost
         # The gap is stored, so a restart must not end the alert and page again.
@@ -203,7 +203,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxMessagesLost.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The broker deleted messages before a consumer received them"
-          description: Receiving continues. `outbox-relay gaps list` gives the range, and `gaps acknowledge` ends the alert.
+          description: Receiving continues. `outbox-relay gaps list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` gives the range. Once any missing events have been sent again, `outbox-relay gaps acknowledge{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` ends the alert.
 
       - alert: OutboxUnsafeDatabase
         # A restarted relay reads the catalogs again, which must not end the alert and page again.
@@ -222,7 +222,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxPossibleGap.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer may have missed messages"
-          description: Receiving continues. `outbox-relay gaps list` gives the range, and `gaps acknowledge` ends the alert.
+          description: Receiving continues. `outbox-relay gaps list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` gives the range. Once any missing events have been sent again, `outbox-relay gaps acknowledge{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` ends the alert.
 
       - alert: OutboxNearlyFull
         expr: max by (job, outbox) (outbox_problems{code="nearly_full"}) > 0
@@ -241,7 +241,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxPositionsUntracked.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A consumer cannot track its position at the broker"
-          description: Lost events can go unnoticed. `outbox-relay status` names the missing table or permission.
+          description: Lost events can go unnoticed. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` names the missing table or permission.
 
       - alert: OutboxQueueStuck
         expr: |
@@ -268,7 +268,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxRejecting.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Route {{ $labels.route }}: many events are becoming dead letters"
-          description: Run `outbox-relay dead-letters reasons`. Pause the route to keep further events in order.
+          description: Run `outbox-relay dead-letters reasons{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`. Pause the route to keep further events in order.
 
       - alert: OutboxOldestPendingOld
         expr: |
@@ -281,7 +281,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxOldestPendingOld.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The oldest pending event is {{ $value | humanizeDuration }} old"
-          description: Delivery has stopped or an aggregate is stuck. Check outbox-relay status and outbox-relay retries list.
+          description: Delivery has stopped or an aggregate is stuck. Run `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` and `outbox-relay retries list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`.
 
       - alert: OutboxRelayYielded
         expr: |
@@ -292,7 +292,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxRelayYielded.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}A relay cannot deliver, and the others have its buckets"
-          description: Events still flow. `outbox-relay status` names the relay and the cause.
+          description: Events still flow. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` names the relay and the cause.
 
       - alert: OutboxPendingHigh
         expr: max by (job, outbox) (outbox_events_pending) > 1000
@@ -301,7 +301,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxPendingHigh.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}{{ $value }} events are pending"
-          description: The backlog has exceeded 1,000 events for two minutes. Check outbox-relay status and broker throughput.
+          description: The backlog has exceeded 1,000 events for two minutes. Check `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` and broker throughput.
 
       - alert: OutboxPendingGrowing
         # The threshold of 1,000 excludes normal fluctuation.
@@ -319,7 +319,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxDeadLetters.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}{{ $value }} dead letters"
-          description: Events failed permanently. Run outbox-relay dead-letters list, fix the cause, then redrive or discard them.
+          description: Events failed permanently. Run `outbox-relay dead-letters reasons{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`, fix the cause, then redrive them.
 
       - alert: OutboxBatchSlow
         expr: histogram_quantile(0.95, sum by (job, outbox, route, le) (rate(outbox_batch_duration_seconds_bucket[5m]))) > 5
@@ -336,7 +336,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxBlockedAggregates.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}{{ $value }} aggregates are blocked"
-          description: A permanently failed event is blocking its successors. Run outbox-relay blocked list, then retry or skip it.
+          description: A permanently failed event is blocking its successors. Run `outbox-relay blocked list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`, fix the cause, then retry it.
 
       - alert: OutboxLookBackMissed
         # Not increase(): it needs two samples, and a single missed event already indicates a bug.
@@ -354,7 +354,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxUnrouted.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}An event has matched no route for {{ $value | humanizeDuration }}"
-          description: The event remains in the outbox and is identified in /readyz. Add a route or delete the event.
+          description: The event remains in the outbox. `outbox-relay routes list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` shows its type. Add a route, or discard the event if it is not needed.
 
       - alert: OutboxListenerDown
         expr: |

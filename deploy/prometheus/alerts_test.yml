@@ -55,7 +55,7 @@ tests:
             exp_annotations:
               runbook: docs/operations/OutboxPendingHigh.md
               summary: 1001 events are pending
-              description: The backlog has exceeded 1,000 events for two minutes. Check outbox-relay status and broker throughput.
+              description: The backlog has exceeded 1,000 events for two minutes. Check `outbox-relay status` and broker throughput.
       - { eval_time: 20m, alertname: OutboxPendingGrowing }
       - { eval_time: 2m, alertname: OutboxOldestPendingOld }
     promql_expr_test:
@@ -272,7 +272,7 @@ tests:
             exp_annotations:
               runbook: docs/operations/OutboxBreakerOpen.md
               summary: "Route orders: destination unavailable"
-              description: "Events remain in the outbox without consuming attempts. See /readyz for the error. Outboxes affected: 30."
+              description: "Events remain in the outbox without consuming attempts. `outbox-relay status` gives the error. Outboxes affected: 30."
 
   - name: a full local queue pages only if its handler has not
     interval: 15s
@@ -406,6 +406,35 @@ tests:
               description: >-
                 A topic, endpoint or handler refuses events or does not respond. /readyz names it.
                 Delivery resumes automatically once it is fixed. Outboxes affected: 1.
+
+  - name: a command selects the alert's outbox, if the alert names one
+    interval: 15s
+    input_series:
+      - { series: 'outbox_dead_letters{job="service",instance="a",outbox="consumer_billing",route="*"}', values: '60x20' }
+      - { series: 'outbox_dead_letters{job="single",instance="a",route="*"}', values: '2x20' }
+      - { series: 'outbox_problems{job="service",instance="a",outbox="consumer_mail",route="*",code="messages_undecodable",severity="error"}', values: '1x20' }
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: OutboxDeadLetters
+        exp_alerts:
+          - exp_labels: { job: service, outbox: consumer_billing, severity: warning }
+            exp_annotations:
+              runbook: docs/operations/OutboxDeadLetters.md
+              summary: "consumer_billing: 60 dead letters"
+              description: Events failed permanently. Run `outbox-relay dead-letters reasons --outbox consumer_billing`, fix the cause, then redrive them.
+          - exp_labels: { job: single, severity: warning }
+            exp_annotations:
+              runbook: docs/operations/OutboxDeadLetters.md
+              summary: 2 dead letters
+              description: Events failed permanently. Run `outbox-relay dead-letters reasons`, fix the cause, then redrive them.
+      - eval_time: 3m
+        alertname: OutboxUndecodable
+        exp_alerts:
+          - exp_labels: { job: service, outbox: consumer_mail, severity: critical }
+            exp_annotations:
+              runbook: docs/operations/OutboxUndecodable.md
+              summary: "consumer_mail: A consumer cannot decode its messages"
+              description: They become dead letters. `outbox-relay status --outbox consumer_mail` names the setting to change.
 
   - name: an intermittent database error in one part does not delay the page for another
     interval: 15s

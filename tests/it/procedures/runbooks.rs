@@ -5,7 +5,11 @@ use std::collections::BTreeSet;
 use super::service::{Service, login, place, run};
 use crate::fixtures::pages::page;
 
-const PROCEDURES: [&str; 5] = ["backup.md", "checklist.md", "redrive.md", "roles.md", "troubleshooting.md"];
+const PROCEDURES: [&str; 6] =
+    ["README.md", "backup.md", "checklist.md", "redrive.md", "roles.md", "troubleshooting.md"];
+
+/// The service has no capture, so these get no further than saying so.
+const NEED_CAPTURE: [&str; 4] = [" wal accept", " wal init", " wal skip", " wal wait"];
 
 /// Gives the commands that name an event something to find.
 const BURY: &str = "INSERT INTO outbox.dead_letters
@@ -29,6 +33,16 @@ fn commands() -> BTreeSet<String> {
     commands
 }
 
+/// Fills in the placeholders for a consumer's alert, or for the main outbox's dead letter if the command names an event.
+fn filled(command: &str, event_id: &str) -> String {
+    let outbox = if command.contains("EVENT_ID") { "outbox" } else { "consumer_billing" };
+    command
+        .replace("EVENT_ID", event_id)
+        .replace("NAME", outbox)
+        .replace("QUEUE", "partner")
+        .replace("ROUTE", "default")
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn every_command_works_with_the_least_privileges_on_rabbitmq() {
     let service = Service::on_rabbitmq().await;
@@ -37,14 +51,22 @@ async fn every_command_works_with_the_least_privileges_on_rabbitmq() {
     service.until_handled(1).await;
     service.db.psql(&BURY.replace("EVENT_ID", &id));
     let migrator = service.config.clone().with("database.url", &login(&service.db, "migrator"));
+    let replicator = service.config.clone().with("database.url", &service.db.url());
     let commands = commands();
     assert!(commands.len() > 30, "{commands:?}");
     let mut failures = Vec::new();
     for command in commands {
-        let config = if command.contains(" migrate ") { &migrator } else { &service.config };
-        let (code, text) = run(config, &command.replace("EVENT_ID", &id).replace("NAME", "partner"));
-        // The service has no capture, which this command needs.
-        let works = if command.contains(" wal init") { text.contains("capture") } else { code == 0 };
+        let config = if command.contains(" migrate ") {
+            &migrator
+        } else if command.contains(" wal drop") {
+            // It opens a replication connection, which no group role allows.
+            &replicator
+        } else {
+            &service.config
+        };
+        let (code, text) = run(config, &filled(&command, &id));
+        let needs_capture = NEED_CAPTURE.iter().any(|words| command.contains(words));
+        let works = if needs_capture { text.contains("capture") } else { code == 0 };
         if !works || text.contains("permission denied") {
             failures.push(format!("{command}: exit {code}: {text}"));
         }
