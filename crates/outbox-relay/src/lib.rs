@@ -55,7 +55,8 @@
 //! | `wal` | Change data capture from the write-ahead log ([`PgRelayBuilder::with_capture`]); implies `postgres` | no |
 //! | `rabbitmq` | The RabbitMQ publisher, as [`rabbitmq`] | no |
 //! | `nats` | The NATS JetStream publisher, as [`nats`] | no |
-//! | `kafka` | The Apache Kafka publisher, as [`kafka`] | no |
+//! | `kafka-base` | The Apache Kafka publisher, as [`kafka`] | no |
+//! | `kafka` | The same, and the AWS crates for Amazon MSK IAM | no |
 //! | `sqs` | The Amazon SQS publisher, as [`sqs`] | no |
 //! | `sns` | The Amazon SNS publisher, as [`sns`] | no |
 //! | `redis` | The Redis Streams publisher, as [`redis`] | no |
@@ -133,7 +134,7 @@ pub use telemetry::problem::WAITING_FOR_HANDLER;
 pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub use wakeup::PollWakeup;
 
-#[cfg(feature = "kafka")]
+#[cfg(feature = "kafka-base")]
 pub use outbox_kafka as kafka;
 #[cfg(feature = "nats")]
 pub use outbox_nats as nats;

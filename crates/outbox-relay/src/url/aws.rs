@@ -99,7 +99,7 @@ type MskCredentials = futures_util::future::BoxFuture<'static, krafka::Result<kr
 
 /// Returns the function from which a Kafka client gets its credentials for a region.
 #[cfg(feature = "kafka")]
-pub(crate) fn msk(config: &outbox_kafka::KafkaConfig) -> impl Fn(String) -> MskCredentials + use<> {
+pub(super) fn msk(config: &outbox_kafka::KafkaConfig) -> impl Fn(String) -> MskCredentials + use<> {
     let chain = std::sync::Arc::new(AwsCredentials::new().with_region(config.aws_region.as_deref()));
     move |region| {
         let chain = std::sync::Arc::clone(&chain);

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | `rabbitmq` | `amqp[s]://host/vhost?exchange=events&topic={event_type:tokens}` | `…?queue=billing&exchange=events` |
 //! | `nats` | `nats://host?topic=events.{event_type:tokens}`, or `tls://…` | `…?stream=EVENTS&consumer=billing` |
-//! | `kafka` | `kafka://host:9092,other:9092?topic=events` | `…?topic=events&group=billing` |
+//! | `kafka` or `kafka-base` | `kafka://host:9092,other:9092?topic=events` | `…?topic=events&group=billing` |
 //! | `redis` | `redis[s]://host?stream=orders`, or `valkey[s]://…` | `…?stream=orders&group=billing` |
 //! | `sqs` | `sqs+` and the queue's URL | The same |
 //! | `sns` | `sns+` and the topic's ARN | None |
@@ -31,6 +31,8 @@
 
 #[cfg(any(feature = "kafka", feature = "sns", feature = "sqs"))]
 pub(crate) mod aws;
+#[cfg(feature = "kafka-base")]
+pub(crate) mod kafka;
 #[cfg(feature = "subscriber")]
 mod memory;
 mod mistakes;

@@ -38,12 +38,11 @@ pub(crate) fn build(mut url: Url, format: Format) -> parse::Result<Arc<dyn Publi
             config.format = format;
             Arc::new(outbox_nats::NatsPublisher::connect(config)?)
         }
-        #[cfg(feature = "kafka")]
+        #[cfg(feature = "kafka-base")]
         "kafka" => {
             let mut config: outbox_kafka::KafkaConfig = url.config()?;
             config.format = format;
-            let credentials = crate::url::aws::msk(&config);
-            Arc::new(outbox_kafka::KafkaPublisher::connect_with(config, credentials)?)
+            Arc::new(super::kafka::publisher(config)?)
         }
         #[cfg(feature = "redis")]
         "redis" => {

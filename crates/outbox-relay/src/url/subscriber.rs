@@ -73,15 +73,14 @@ fn build(mut url: Url) -> parse::Result<Box<dyn Subscriber>> {
             (config.format, config.connection) = (format, url.config()?);
             Ok(Box::new(outbox_nats::NatsSubscriber::connect(config).map_err(|error| vec![error])?))
         }
-        #[cfg(feature = "kafka")]
+        #[cfg(feature = "kafka-base")]
         "kafka" => {
             let mut config = outbox_kafka::KafkaSubscriberConfig::new("", "", url.require("group")?);
             config.topics = units::split(&url.require("topic")?);
             config.session_timeout = url.take("session_timeout")?.map_or(config.session_timeout, |Time(time)| time);
             config.start_from_now = url.take("start_from_now")?.unwrap_or_default();
             (config.format, config.connection) = (format, url.config()?);
-            let credentials = crate::url::aws::msk(&config.connection);
-            Ok(Box::new(outbox_kafka::KafkaSubscriber::connect_with(config, credentials).map_err(|error| vec![error])?))
+            Ok(Box::new(super::kafka::subscriber(config).map_err(|error| vec![error])?))
         }
         #[cfg(feature = "redis")]
         "redis" => {

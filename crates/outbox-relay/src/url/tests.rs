@@ -20,7 +20,7 @@ const URLS: [(&str, bool, &str, &str); 7] = [
     ),
     (
         "kafka",
-        cfg!(feature = "kafka"),
+        cfg!(feature = "kafka-base"),
         "kafka://127.0.0.1:1,[::1]:2/?format=debezium&tls=true&sasl=plain&username=1&password=SECRET",
         "outbox.event",
     ),
@@ -57,6 +57,21 @@ async fn url_selects_the_broker_or_names_its_missing_feature() {
             }
         }
     }
+}
+
+#[cfg(all(feature = "kafka-base", feature = "subscriber"))]
+#[tokio::test]
+async fn only_msk_iam_needs_the_aws_crates() {
+    let errors = |options: &str| {
+        let url = format!("kafka://127.0.0.1:1?topic=events&tls=true&{options}");
+        let errors = [publisher(&url).err(), super::subscriber(&format!("{url}&group=billing")).err()];
+        errors.into_iter().flatten().flatten().map(|error| error.to_string()).collect::<Vec<_>>()
+    };
+    assert_eq!(errors("sasl=scram-sha-512&username=a&password=b"), [""; 0]);
+
+    let missing = "sasl: `aws-msk-iam` is not compiled in; enable feature `kafka` of outbox-relay";
+    let expected = if cfg!(feature = "kafka") { Vec::new() } else { vec![missing; 2] };
+    assert_eq!(errors("sasl=aws-msk-iam&aws_region=eu-west-1"), expected);
 }
 
 #[cfg(all(feature = "rabbitmq", feature = "subscriber"))]

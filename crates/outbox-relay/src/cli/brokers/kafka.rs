@@ -7,7 +7,7 @@ const KAFKA: Place = Place::Table("route.kafka");
 
 pub(super) const BROKER: Broker = Broker {
     name: "kafka",
-    about: "Apache Kafka (feature `kafka`).",
+    about: "Apache Kafka (feature `kafka`, or `kafka-base` without MSK IAM).",
     keys: KEYS,
     destination_keys: &["", "brokers", "", "", "topic"],
     url_keys: &[],
@@ -26,13 +26,13 @@ brokers = "localhost:9092"
 topic = "events"
 "#;
 
-#[cfg(feature = "kafka")]
+#[cfg(feature = "kafka-base")]
 const STATE: State = State::Enabled {
     check: publisher::check,
     connect: crate::cli::settings::Table::connect,
     examine: Some(publisher::examine),
 };
-#[cfg(not(feature = "kafka"))]
+#[cfg(not(feature = "kafka-base"))]
 const STATE: State = State::Disabled;
 
 const CONVERTERS: &[&str] = &["string", "json", "json-with-schema"];
@@ -229,10 +229,10 @@ const KEYS: &[Key] = &[
     ),
 ];
 
-#[cfg(feature = "kafka")]
+#[cfg(feature = "kafka-base")]
 mod publisher {
     use outbox_core::Publisher;
-    use outbox_kafka::{KafkaConfig, KafkaPublisher};
+    use outbox_kafka::KafkaConfig;
 
     use crate::cli::settings::table::Diagnostics;
     use crate::cli::settings::{DestinationSettings, Table, format_duration};
@@ -255,8 +255,7 @@ mod publisher {
     pub(super) fn examine(table: &Table, destination: &DestinationSettings) -> Diagnostics {
         let built = table.url().config().and_then(|mut config: KafkaConfig| {
             config.format = destination.format.clone();
-            let credentials = crate::url::aws::msk(&config);
-            KafkaPublisher::connect_with(config, credentials)
+            crate::url::kafka::publisher(config)
         });
         Box::pin(async move {
             let Ok(publisher) = built else { return Ok(Vec::new()) }; // configuration loading reports this error

@@ -25,7 +25,7 @@ fn assert_same_defaults<Config: DeserializeOwned + Debug>(broker: &Broker) {
     assert_eq!(config(true), config(false));
 }
 
-#[cfg(feature = "kafka")]
+#[cfg(feature = "kafka-base")]
 #[test]
 fn kafka_keys_have_the_defaults_of_the_struct() {
     assert_same_defaults::<outbox_kafka::KafkaConfig>(&super::kafka::BROKER);

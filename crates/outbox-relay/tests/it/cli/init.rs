@@ -15,7 +15,7 @@ fn every_template_passes_the_offline_check() {
         ("stdout", true),
         ("rabbitmq", cfg!(feature = "rabbitmq")),
         ("nats", cfg!(feature = "nats")),
-        ("kafka", cfg!(feature = "kafka")),
+        ("kafka", cfg!(feature = "kafka-base")),
         ("sqs", cfg!(feature = "sqs")),
         ("sns", cfg!(feature = "sns")),
         ("redis", cfg!(feature = "redis")),

@@ -180,7 +180,7 @@ fn conflicting_keys_are_reported() {
 mod consumers;
 mod destinations;
 mod routes;
-#[cfg(all(feature = "kafka", feature = "rabbitmq", feature = "webhook"))]
+#[cfg(all(feature = "kafka-base", feature = "rabbitmq", feature = "webhook"))]
 mod urls;
 
 #[test]

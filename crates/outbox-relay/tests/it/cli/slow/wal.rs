@@ -210,7 +210,7 @@ mod released {
     }
 }
 
-#[cfg(feature = "kafka")]
+#[cfg(feature = "kafka-base")]
 #[test]
 fn check_warns_about_differences_from_the_connector_only_if_a_route_reproduces_it() {
     let (server, directory) = prepared("");
