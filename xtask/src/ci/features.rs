@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::cargo::{cargo, clippy, output};
+use crate::cargo::{cargo, clippy, execute, output};
 use crate::{Outcome, brokers};
 
 pub(super) fn check() -> Outcome {
@@ -18,9 +18,11 @@ pub(super) fn check() -> Outcome {
         }
     }
     // The binary has code of its own for each of these features.
-    for feature in brokers::names().into_iter().chain(["traces"]) {
+    for feature in brokers::names().into_iter().chain(["kafka-base", "traces"]) {
         clippy(&["-p", "outbox-relay", "--features", &format!("cli,{feature}")])?;
     }
+    // Every other run of the tests has `kafka`, so none sees the error for MSK IAM.
+    execute(&mut cargo(&["test", "-p", "outbox-relay", "--features", "kafka-base,subscriber", "--lib", "url::"]))?;
     // The engine's tests, as CONTRIBUTING.md runs them.
     clippy(&["-p", "outbox-relay", "--no-default-features", "--tests"])?;
     // What plain `cargo test` builds.

@@ -11,6 +11,7 @@ use crate::cargo::{cargo, output};
 struct Rule {
     package: &'static str,
     features: Vec<&'static str>,
+    /// Names of crates. A final `*` stands for any text.
     forbidden: Vec<&'static str>,
     remedy: &'static str,
 }
@@ -50,6 +51,12 @@ fn rules() -> Vec<Rule> {
             features: vec!["--features", "admin"],
             forbidden: vec!["clap", "mimalloc", "toml"],
             remedy: "the router is for applications with their own configuration: put the dependency behind `cli`",
+        },
+        Rule {
+            package: "outbox-relay",
+            features: vec!["--features", "cli,kafka-base"],
+            forbidden: vec!["aws-*", "outbox-aws"],
+            remedy: "Kafka needs the AWS crates only for MSK IAM: put the dependency behind `kafka`",
         },
         Rule {
             package: "outbox-relay",
@@ -136,13 +143,20 @@ fn check_features(findings: &mut Vec<Finding>) -> Outcome {
 
 fn violations(rule: &Rule, tree: &str) -> Vec<Finding> {
     let names: BTreeSet<&str> = tree.lines().skip(1).filter_map(|line| line.split_whitespace().next()).collect();
-    let found = rule.forbidden.iter().filter(|name| names.contains(**name));
+    let found = names.into_iter().filter(|name| rule.forbidden.iter().any(|pattern| matches(pattern, name)));
     found
         .map(|name| {
             let with = rule.features.join(" ");
             Finding::new(format!("{} ({with})", rule.package), format!("depends on `{name}`"), rule.remedy)
         })
         .collect()
+}
+
+fn matches(pattern: &str, name: &str) -> bool {
+    match pattern.strip_suffix('*') {
+        Some(prefix) => name.starts_with(prefix),
+        None => name == pattern,
+    }
 }
 
 #[cfg(test)]
@@ -154,5 +168,11 @@ mod tests {
         let rule = Rule { package: "a", features: vec![], forbidden: vec!["a", "tokio"], remedy: "" };
         assert_eq!(violations(&rule, "a v0.1.0 (/a)\ntokio-util v1.0.0\nserde v1.0.0\n"), []);
         assert_eq!(violations(&rule, "a v0.1.0 (/a)\ntokio v1.0.0 (*)\n").len(), 1);
+    }
+
+    #[test]
+    fn wildcard_forbids_every_dependency_with_its_prefix() {
+        let rule = Rule { package: "a", features: vec![], forbidden: vec!["aws-*"], remedy: "" };
+        assert_eq!(violations(&rule, "a v0.1.0 (/a)\naws-types v1.0.0\naws-sigv4 v1.0.0\nlaws-x v1.0.0\n").len(), 2);
     }
 }
