@@ -73,6 +73,7 @@ struct Parts {
     types: Arc<TypeRecord>,
 }
 
+// The comments after bounds are for users: the compiler quotes them in errors that `on_unimplemented` cannot change.
 impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     pub(crate) fn new(name: String, database: PgConfig, subscriber: Box<dyn Subscriber>, state: S) -> Self {
         Self {
@@ -127,12 +128,28 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// })
     /// # }
     /// ```
+    ///
+    /// Write `async move` before the arguments. An `async move` block after them cannot borrow the context, and the
+    /// compiler says "lifetime may not live long enough":
+    ///
+    /// ```compile_fail
+    /// # use outbox_consumer::{ConsumerBuilder, Context};
+    /// # #[derive(serde::Deserialize, outbox_core::Event)]
+    /// # #[event(aggregate_type = "order", event_type = "order.placed")]
+    /// # struct OrderPlaced { #[event(aggregate_id)] order: i64 }
+    /// # fn example(billing: ConsumerBuilder) -> ConsumerBuilder {
+    /// billing.handle(|event: OrderPlaced, cx: &mut Context| async move {
+    ///     sqlx::query("INSERT INTO invoices (order_id) VALUES ($1)").bind(event.order).execute(cx.db()).await?;
+    ///     anyhow::Ok(())
+    /// })
+    /// # }
+    /// ```
     #[must_use]
     pub fn handle<E, Error, F>(self, handler: F) -> Self
     where
         E: Decode,
-        Error: Into<HandlerError> + 'static,
-        F: AsyncFnOnce(E, &mut Context<S>) -> Result<(), Error>, // if unused, add `_: &mut Context`
+        Error: Into<HandlerError> + 'static, // a closure is `async move |…| -> anyhow::Result<()> { … }`
+        F: AsyncFnOnce(E, &mut Context<S>) -> Result<(), Error>, // the event first, then the context, even if unused
         F: for<'a> HandlerFn<'a, E, S, Error> + Clone + Send + Sync + 'static,
     {
         self.handle_with::<E, Error, F>(HandlerOptions::default(), handler)
@@ -143,8 +160,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     pub fn handle_with<E, Error, F>(mut self, options: HandlerOptions, handler: F) -> Self
     where
         E: Decode,
-        Error: Into<HandlerError> + 'static,
-        F: AsyncFnOnce(E, &mut Context<S>) -> Result<(), Error>, // if unused, add `_: &mut Context`
+        Error: Into<HandlerError> + 'static, // a closure is `async move |…| -> anyhow::Result<()> { … }`
+        F: AsyncFnOnce(E, &mut Context<S>) -> Result<(), Error>, // the event first, then the context, even if unused
         F: for<'a> HandlerFn<'a, E, S, Error> + Clone + Send + Sync + 'static,
     {
         self.handlers.add(options, move |event, cx| HandlerFn::start(handler.clone(), event, cx));
@@ -179,8 +196,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     pub fn handle_batch<E, Error, F>(self, handler: F) -> Self
     where
         E: Decode + Send + Sync + 'static,
-        Error: Into<HandlerError> + 'static,
-        F: AsyncFnOnce(&[E], &mut Context<S>) -> Result<(), Error>,
+        Error: Into<HandlerError> + 'static, // a closure is `async move |…| -> anyhow::Result<()> { … }`
+        F: AsyncFnOnce(&[E], &mut Context<S>) -> Result<(), Error>, // the slice first, then the context, even if unused
         F: for<'a> HandlerFn<'a, &'a [E], S, Error> + Clone + Send + Sync + 'static,
     {
         self.handle_batch_with::<E, Error, F>(HandlerOptions::default(), handler)
@@ -191,8 +208,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     pub fn handle_batch_with<E, Error, F>(mut self, options: HandlerOptions, handler: F) -> Self
     where
         E: Decode + Send + Sync + 'static,
-        Error: Into<HandlerError> + 'static,
-        F: AsyncFnOnce(&[E], &mut Context<S>) -> Result<(), Error>,
+        Error: Into<HandlerError> + 'static, // a closure is `async move |…| -> anyhow::Result<()> { … }`
+        F: AsyncFnOnce(&[E], &mut Context<S>) -> Result<(), Error>, // the slice first, then the context, even if unused
         F: for<'a> HandlerFn<'a, &'a [E], S, Error> + Clone + Send + Sync + 'static,
     {
         self.handlers.add_batch(options, move |events: Vec<E>, cx| {
@@ -248,8 +265,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     #[doc(alias = "middleware", alias = "layer")]
     pub fn wrap<Error, F>(mut self, wrapper: F) -> Self
     where
-        Error: Into<HandlerError> + 'static,
-        F: AsyncFnOnce(Next<S>, &mut Context<S>) -> Result<(), Error>,
+        Error: Into<HandlerError> + 'static, // a closure is `async move |…| -> anyhow::Result<()> { … }`
+        F: AsyncFnOnce(Next<S>, &mut Context<S>) -> Result<(), Error>, // `Next` first, then the context
         F: for<'a> HandlerFn<'a, Next<S>, S, Error> + Clone + Send + Sync + 'static,
     {
         self.handlers.wrap(None, move |next, cx| HandlerFn::start(wrapper.clone(), next, cx));
@@ -274,8 +291,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     pub fn wrap_by_key<K, Error, F>(mut self, key: impl Fn(&Envelope) -> K + Send + Sync + 'static, wrapper: F) -> Self
     where
         K: Eq + Hash,
-        Error: Into<HandlerError> + 'static,
-        F: AsyncFnOnce(Next<S>, &mut Context<S>) -> Result<(), Error>,
+        Error: Into<HandlerError> + 'static, // a closure is `async move |…| -> anyhow::Result<()> { … }`
+        F: AsyncFnOnce(Next<S>, &mut Context<S>) -> Result<(), Error>, // `Next` first, then the context
         F: for<'a> HandlerFn<'a, Next<S>, S, Error> + Clone + Send + Sync + 'static,
     {
         let same_key = Box::new(move |one: &Envelope, other: &Envelope| key(one) == key(other));

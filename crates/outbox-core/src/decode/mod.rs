@@ -31,7 +31,12 @@ pub type TypeNames = (&'static str, &'static str);
 ///     }
 /// }
 /// ```
-#[diagnostic::on_unimplemented(note = "add `#[derive(serde::Deserialize, outbox_core::Event)]` to `{Self}`")]
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not an event type that can be received",
+    note = "a handler takes the event first, by value: `async fn(event: E, cx: &mut Context) -> Result<(), Error>`",
+    note = "if the handler takes a slice, `&[E]`, register it with `handle_batch`",
+    note = "the event type `E` needs `#[derive(serde::Deserialize, outbox_core::Event)]`"
+)]
 pub trait Decode: Sized {
     /// Returns the kinds of events that this type represents: one for a struct, and one per variant for an enum.
     fn type_names() -> Vec<TypeNames>;

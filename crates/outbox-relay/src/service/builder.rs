@@ -8,6 +8,18 @@ use super::Service;
 use super::health::{Member, ServiceHealth};
 use crate::PgRelayBuilder;
 
+/// An `outbox_consumer::ConsumerBuilder`, which this crate cannot name. It is implemented automatically.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a `ConsumerBuilder`",
+    label = "expected a `ConsumerBuilder`",
+    note = "pass `Consumer::builder(…).handle(…)` without calling `build`; the service builds its consumers",
+    note = "for the consumer's health, use `Service::health`"
+)]
+pub trait UnbuiltConsumer: TryInto<PgRelayBuilder, Error = Errors<ConfigError>> {}
+
+#[diagnostic::do_not_recommend]
+impl<T: TryInto<PgRelayBuilder, Error = Errors<ConfigError>>> UnbuiltConsumer for T {}
+
 /// Builds a [`Service`].
 #[derive(Debug, Default)]
 pub struct ServiceBuilder {
@@ -45,7 +57,7 @@ impl ServiceBuilder {
 
     /// Adds a consumer. Pass an `outbox_consumer::ConsumerBuilder`, without calling `build`.
     #[must_use]
-    pub fn consumer(mut self, consumer: impl TryInto<PgRelayBuilder, Error = Errors<ConfigError>>) -> Self {
+    pub fn consumer(mut self, consumer: impl UnbuiltConsumer) -> Self {
         match consumer.try_into() {
             Ok(relay) => self.relay(relay),
             Err(errors) => {

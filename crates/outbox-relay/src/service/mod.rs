@@ -29,7 +29,7 @@ use std::sync::Arc;
 use outbox_core::{Provision, Publisher};
 use outbox_pg::SharedConnections;
 
-pub use self::builder::ServiceBuilder;
+pub use self::builder::{ServiceBuilder, UnbuiltConsumer};
 pub use self::error::{ServerResult, ServiceError};
 #[cfg(feature = "admin")]
 pub(crate) use self::health::Member;

@@ -6,3 +6,4 @@ mod differential;
 mod failover;
 mod isolation;
 mod messages;
+mod mistakes;
