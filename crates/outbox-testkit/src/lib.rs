@@ -36,12 +36,13 @@
 //!
 //! # Features
 //!
-//! The crate has no Cargo features; every module is always available.
+//! `scheduled` needs the Cargo feature `postgres`. Every other module is always available.
 //!
 //! | Module | Provides |
 //! |---|---|
 //! | [`expected`] | Assertions on enqueued and delivered events |
 //! | [`memory`] | An in-memory store and publisher with fault injection |
+//! | `scheduled` | A way to make scheduled events due without waiting |
 //! | [`publisher_suite`](mod@publisher_suite) | The conformance suite for publishers |
 //! | [`store_suite`](mod@store_suite) | The conformance suite for stores |
 //! | [`history`] | A checker that detects lost, phantom, duplicate and reordered events |
@@ -71,6 +72,8 @@ pub mod memory;
 pub mod proxy;
 pub mod publisher_suite;
 pub mod round_trip;
+#[cfg(feature = "postgres")]
+pub mod scheduled;
 pub mod store_suite;
 pub mod subscriber_suite;
 mod tier;

@@ -9,6 +9,7 @@ use outbox_consumer::{
 use outbox_core::Filter;
 use outbox_fixtures::wait::block_until;
 use outbox_relay::PgRelayBuilder;
+use outbox_testkit::scheduled;
 use tokio::sync::Notify;
 
 use crate::fixture::{Case, ENTRIES, Placed, event, event_of, placed, sequence, write};
@@ -55,6 +56,27 @@ async fn run_until_idle_follows_the_events_that_handlers_write_or_schedule() {
     service.run_until_idle().await.unwrap();
     assert_eq!(case.query(ENTRIES), sequence(7));
     assert_eq!(case.query("SELECT payload FROM outbox.scheduled"), "7");
+}
+
+#[tokio::test]
+async fn advanced_events_are_handled_in_the_order_of_their_due_times() {
+    const DAY: Duration = Duration::from_secs(86_400);
+    let case = Case::new();
+    let pool = sqlx::PgPool::connect(&case.db.url).await.unwrap();
+    let mut tx = pool.begin().await.unwrap();
+    for days in [7, 2, 30, 1] {
+        Outbox::default().in_transaction(&mut tx).enqueue_in(days * DAY, &event("placed", days)).await.unwrap();
+    }
+    tx.commit().await.unwrap();
+
+    assert_eq!(scheduled::advance(&pool, "outbox", 6 * DAY).await, 2);
+    assert_eq!(scheduled::advance(&pool, "outbox", DAY).await, 1);
+    assert_eq!(case.query("SELECT count(*) FROM outbox.scheduled WHERE due_at < created_at - interval '1 hour'"), "0");
+
+    let service = migrated(relay(&case), consumer(&case, "test").handle(placed)).await;
+    service.run_until_idle().await.unwrap();
+    assert_eq!(case.query(ENTRIES), "1 2 7");
+    assert_eq!(case.query("SELECT payload FROM outbox.scheduled"), "30");
 }
 
 #[tokio::test]

@@ -125,7 +125,8 @@ impl Service {
     }
 
     /// Runs until every event has been published and handled, including those that handlers write, and then stops. Use
-    /// it in tests, with `memory:` URLs. Events that are scheduled for later are left.
+    /// it in tests, with `memory:` URLs. Events that are scheduled for later are left, unless
+    /// `outbox_testkit::scheduled::advance` makes them due.
     ///
     /// A real broker counts as idle when it has had no message for about a second, as may happen while a subscriber
     /// joins.
