@@ -11,4 +11,5 @@ mod modular_monolith;
 mod producers;
 mod saga;
 mod scaling_out;
+mod service_unit;
 mod walkthrough;
