@@ -48,7 +48,7 @@ provision:
   podLabels: {}
 
 image:
-  # No image is published. Build one with deploy/docker/Dockerfile.
+  # A release's chart names that release's image. In a clone, build one with deploy/docker/Dockerfile.
   repository: outbox-relay
   # Defaults to the chart's appVersion.
   tag: ""

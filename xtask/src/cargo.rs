@@ -37,7 +37,8 @@ pub(crate) fn clippy(arguments: &[&str]) -> Outcome {
     execute(cargo(&["clippy"]).args(arguments).args(["--", "-D", "warnings"]))
 }
 
-fn in_workspace(mut command: Command, arguments: &[&str]) -> Command {
+/// Prepares a program that is Cargo or runs it.
+pub(crate) fn in_workspace(mut command: Command, arguments: &[&str]) -> Command {
     command.args(arguments).current_dir(root());
     // Remove the package variables that `cargo run` set for `xtask`. The build script of `ring` tracks them, so
     // alternating between `cargo xtask` and plain Cargo would rebuild `ring` and all its dependents.

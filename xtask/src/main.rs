@@ -85,7 +85,9 @@ cargo xtask <command>
   bench [SCENARIO...] [--quick] [--help]   benchmark the relay against baselines (docs/performance.md)
   chaos [--minutes N] [--seed S] [--seeds N] [--broker {chaos_brokers}]
                                            inject faults and verify the delivery history
-  dist [--broker NAME]                     build release archives in target/dist (docs/operations/deploying.md)
+  dist [--broker NAME]                     build the archive and the wheel in target/dist (docs/operations/deploying.md)
+       --tag vVERSION                      also check that they are fit for that release
+       --assemble IMAGE                    package the chart, and lay out the image from the archives
   install-check                            install the relay from its packages and from Git, and run it
   drivers                                  lint and test the diesel-async, SeaORM and sqlx 0.8 producers
   fuzz [--minutes N] [TARGET]              fuzz the input parsers

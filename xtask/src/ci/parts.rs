@@ -49,7 +49,7 @@ pub(super) static FULL: &[Part] = &[
     ("all-demos", all_demos),
     ("benchmarks", benchmarks),
     ("features", || features::check().and_then(|()| rustdoc(&[]))),
-    ("archives", || dist::run(&[])),
+    ("archives", || dist::run(&[]).and_then(|()| dist::run(&words("--assemble example.com/relay")))),
     // Building each crate from its package verifies that the package includes every file it needs.
     ("packages", || execute(cargo(&["package", "--allow-dirty", "--quiet"]).args(dist::package_arguments()))),
     ("install", || dist::install::run(&[])),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use super::components::{self, Component};
-use super::run_quietly;
+use super::{build_dir, files, output_dir, run_quietly};
 use crate::Outcome;
 use crate::cargo::{output, root};
 
@@ -13,46 +13,66 @@ use crate::cargo::{output, root};
 const SHELLS: [(&str, &str); 3] =
     [("bash", "outbox-relay.bash"), ("zsh", "_outbox-relay"), ("fish", "outbox-relay.fish")];
 
-/// Files that are copied into the archive unchanged.
-const FILES: [&str; 4] =
-    ["LICENSE-MIT", "LICENSE-APACHE", "deploy/systemd/outbox-relay.service", "deploy/systemd/outbox.toml"];
+/// Files that are copied to the top of the archive.
+const FILES: [&str; 2] = ["deploy/systemd/outbox-relay.service", "deploy/systemd/outbox.toml"];
+
+/// The programs that the guides run. They keep their paths.
+const EXAMPLES: [&str; 2] = ["examples/consumers", "examples/producers"];
+
+/// Options that keep the builder's account and extended attributes out of the archive. macOS has BSD tar.
+const ANONYMOUS: &[&str] = if cfg!(target_os = "macos") {
+    &["--uid=0", "--gid=0", "--numeric-owner", "--no-xattrs", "--no-mac-metadata"]
+} else {
+    &["--owner=0", "--group=0", "--numeric-owner"]
+};
 
 /// Writes `NAME.tar.gz`, its software bill of materials (SBOM) and their checksums. Returns the archive's path.
 pub(super) fn pack(binary: &Path, name: &str, components: &[Component]) -> Outcome<PathBuf> {
-    let dist = root().join("target/dist");
-    let dir = dist.join(name);
-    let failed = |error: std::io::Error| format!("can't write {}: {error}", dir.display());
-    // Remove files left over from an earlier run.
-    if dir.exists() {
-        fs::remove_dir_all(&dir).map_err(failed)?;
-    }
-    for part in ["completions", "man"] {
-        fs::create_dir_all(dir.join(part)).map_err(failed)?;
-    }
-    fs::copy(binary, dir.join("outbox-relay")).map_err(failed)?;
-    for (shell, file) in SHELLS {
-        let script = output(Command::new(binary).args(["completions", shell]))?;
-        fs::write(dir.join("completions").join(file), script).map_err(failed)?;
-    }
-    run_quietly(&dir, Command::new(binary).args(["man-pages", "man"]))?;
-    for file in FILES {
-        let from = root().join(file);
-        fs::copy(&from, dir.join(from.file_name().unwrap_or_default())).map_err(failed)?;
-    }
-    fs::write(dir.join("LICENSES-OF-OTHERS"), components::licences(components)).map_err(failed)?;
-    let (archive, bill) = (format!("{name}.tar.gz"), format!("{name}.cdx.json"));
-    fs::write(dist.join(&bill), format!("{:#}\n", components::bill_of_materials(components))).map_err(failed)?;
-    run_quietly(
-        &dist,
-        Command::new("tar").args(["--owner=0", "--group=0", "--numeric-owner", "-czf", &archive, name]),
-    )?;
-    let sums = output(Command::new("sha256sum").args([&archive, &bill]).current_dir(&dist))?;
-    fs::write(dist.join(format!("{name}.sha256")), sums).map_err(failed)?;
-    fs::remove_dir_all(&dir).map_err(failed)?;
-    let archive = dist.join(archive);
-    for file in [archive.as_path(), binary] {
+    let staging = build_dir().join("archive");
+    files::empty_dir(&staging)?;
+    lay_out(&staging.join(name), binary, components)?;
+
+    let archive = format!("{name}.tar.gz");
+    let path = output_dir().join(&archive);
+    fs::create_dir_all(output_dir()).map_err(|error| format!("can't create {}: {error}", output_dir().display()))?;
+    run_quietly(&staging, Command::new("tar").args(ANONYMOUS).arg("-czf").arg(&path).arg(name))?;
+
+    let bill = format!("{name}.cdx.json");
+    files::write(&output_dir().join(&bill), &format!("{:#}\n", components::bill_of_materials(components)))?;
+    files::write_checksums(&output_dir(), name, &[&archive, &bill])?;
+
+    for file in [path.as_path(), binary] {
         let bytes = fs::metadata(file).map_err(|error| format!("can't read {}: {error}", file.display()))?.len();
         println!("{}: {:.1} MB", file.strip_prefix(root()).unwrap_or(file).display(), bytes as f64 / 1e6);
     }
-    Ok(archive)
+    Ok(path)
+}
+
+/// Extracts an archive's contents, without their top directory.
+pub(super) fn unpack(archive: &Path, dir: &Path) -> Outcome {
+    run_quietly(dir, Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(archive))
+}
+
+fn lay_out(dir: &Path, binary: &Path, components: &[Component]) -> Outcome {
+    files::copy_into(dir, binary)?;
+    components::write_licences(dir, components)?;
+    for file in FILES {
+        files::copy_into(dir, &root().join(file))?;
+    }
+
+    for examples in EXAMPLES {
+        let source = root().join(examples);
+        for name in files::names_in(&source)? {
+            files::copy_into(&dir.join(examples), &source.join(name))?;
+        }
+    }
+
+    files::empty_dir(&dir.join("completions"))?;
+    for (shell, file) in SHELLS {
+        let script = output(Command::new(binary).args(["completions", shell]))?;
+        files::write(&dir.join("completions").join(file), &script)?;
+    }
+
+    files::empty_dir(&dir.join("man"))?;
+    run_quietly(dir, Command::new(binary).args(["man-pages", "man"]))
 }

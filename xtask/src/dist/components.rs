@@ -6,8 +6,12 @@ use std::path::Path;
 
 use serde_json::{Value, json};
 
+use super::files;
 use crate::Outcome;
-use crate::cargo::{cargo, output};
+use crate::cargo::{cargo, output, root};
+
+/// The files that accompany the binary in every format.
+pub(super) const LICENCES: [&str; 3] = ["LICENSE-MIT", "LICENSE-APACHE", "LICENSES-OF-OTHERS"];
 
 /// Upper-case prefixes of the names of licence files.
 const LICENCE_FILES: [&str; 5] = ["LICEN", "COPYING", "COPYRIGHT", "NOTICE", "UNLICENSE"];
@@ -68,8 +72,16 @@ fn texts(source: &Path) -> Outcome<Vec<String>> {
     files.iter().map(|file| fs::read_to_string(file).map_err(unreadable)).collect()
 }
 
+/// Writes the [`LICENCES`] to a directory.
+pub(super) fn write_licences(dir: &Path, components: &[Component]) -> Outcome {
+    let [mit, apache, others] = LICENCES;
+    files::copy_into(dir, &root().join(mit))?;
+    files::copy_into(dir, &root().join(apache))?;
+    files::write(&dir.join(others), &licences(components))
+}
+
 /// Renders each distinct licence text once, with the crates that use it.
-pub(super) fn licences(components: &[Component]) -> String {
+fn licences(components: &[Component]) -> String {
     let mut page = "The relay contains these packages. Their licences follow, each text once.\n\n".to_owned();
     let mut users: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for Component { name, version, licence, texts } in components {

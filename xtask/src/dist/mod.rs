@@ -1,17 +1,27 @@
-//! `cargo xtask dist`: builds a release archive in `target/dist` and smoke-tests it.
+//! `cargo xtask dist`: builds a release's files in `target/dist` and smoke-tests them.
 
 mod archive;
+mod build;
+mod changelog;
+mod chart;
 mod components;
+mod files;
+mod image;
 pub(crate) mod install;
 mod linked;
 mod trial;
+mod wheel;
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use self::build::Build;
+use self::changelog::Section;
 use crate::Outcome;
 use crate::brokers::{self, BROKERS};
-use crate::cargo::{cargo, execute, output, root};
+use crate::cargo::{output, root};
+
+const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The published crates other than the brokers' publishers.
 const BASE_PACKAGES: [&str; 8] = [
@@ -25,33 +35,84 @@ const BASE_PACKAGES: [&str; 8] = [
     "outbox-tls",
 ];
 
-/// A separate target directory. Cargo would otherwise build the `dist` profile in `target/dist`, next to the archives.
-const BUILD_DIR: &str = "target/dist-build";
-
 pub(crate) fn run(arguments: &[String]) -> Outcome {
-    let usage = || format!("usage: cargo xtask dist [--broker {}]", brokers::names().join("|"));
-    let broker = match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
-        [] => None,
-        ["--broker", name] => Some(brokers::names().into_iter().find(|broker| *broker == name).ok_or_else(usage)?),
-        _ => return Err(usage()),
-    };
-    let features = features(broker);
-    println!("== build (the first build takes about 15 minutes)");
-    let mut build = cargo(&["build", "--locked", "--profile", "dist", "--target-dir", BUILD_DIR, "-p", "outbox-relay"]);
-    build.args(["--bin", "outbox-relay", "--no-default-features", "--features", &features]);
-    build.env("CARGO_ENCODED_RUSTFLAGS", flags());
-    if let Some(commit) = commit() {
-        build.env("OUTBOX_COMMIT", commit);
+    match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
+        [] => pack_host(None).map(drop),
+        ["--broker", name] if brokers::names().contains(&name) => pack_host(Some(name)).map(drop),
+        ["--tag", tag] => pack_release(tag),
+        ["--assemble", image] => assemble(image),
+        _ => Err(format!(
+            "usage: cargo xtask dist [--broker {} | --tag vVERSION | --assemble IMAGE]",
+            brokers::names().join("|")
+        )),
     }
-    execute(&mut build)?;
-    let binary = root().join(BUILD_DIR).join("dist/outbox-relay");
+}
+
+/// Like [`pack_host`], but fails unless the files are fit to publish under this tag.
+fn pack_release(tag: &str) -> Outcome {
+    Section::newest()?.check_tag(tag)?;
+    if !wheel::has_pip() {
+        return Err("a release includes a wheel; install python3 with pip".to_owned());
+    }
+
+    match pack_host(None)? {
+        Some(glibc) => glibc.check_supported(),
+        None => Ok(()),
+    }
+}
+
+/// Builds the archive and the wheel for this platform. On Linux, returns the glibc that they require.
+fn pack_host(broker: Option<&str>) -> Outcome<Option<linked::Glibc>> {
+    println!("== build (the first build takes about 25 minutes on 2 cores)");
+    let build = Build::new(broker);
+    let binary = build.compile()?;
+    let components = components::of_relay(build.features())?;
+
+    let mut glibc = None;
+    if cfg!(target_os = "linux") {
+        let required = linked::required_glibc(&output(Command::new("objdump").arg("-p").arg(&binary))?)?;
+        println!("the binary requires {required}");
+        glibc = Some(required);
+    }
+
     println!("== archive");
-    let name = format!("outbox-relay-{}{}", broker.map(|name| format!("{name}-")).unwrap_or_default(), version()?);
-    let archive = archive::pack(&binary, &name, &components::of_relay(&features)?)?;
+    let variant = broker.map(|name| format!("{name}-")).unwrap_or_default();
+    let name = format!("outbox-relay-{variant}{VERSION}-{}", build::host()?);
+    let archive = archive::pack(&binary, &name, &components)?;
+
     println!("== smoke test");
-    let required_glibc = linked::required_glibc(&output(Command::new("objdump").arg("-p").arg(&binary))?)?;
-    println!("the binary requires {required_glibc}");
-    trial::run(&name, |dir| run_quietly(dir, Command::new("tar").args(["--strip-components=1", "-xzf"]).arg(archive)))
+    trial::run(&name, |dir| archive::unpack(&archive, dir))?;
+
+    println!("== wheel");
+    if broker.is_some() {
+        println!("not built: its name could not say which broker it has");
+    } else if wheel::has_pip() {
+        wheel::check(&wheel::pack(&build, &components)?, &archive)?;
+    } else {
+        println!("not built: it needs python3 with pip");
+    }
+    Ok(glibc)
+}
+
+/// Prepares what a release has only once, from the archives of all platforms. `image` is a name without a tag.
+fn assemble(image: &str) -> Outcome {
+    println!("== image");
+    image::lay_out(&build_dir().join("image"))?;
+
+    println!("== chart");
+    chart::pack(image, &build_dir().join("chart"), &output_dir())?;
+
+    files::write(&build_dir().join("notes.md"), &Section::newest()?.notes)
+}
+
+/// Holds only files to publish.
+fn output_dir() -> PathBuf {
+    root().join("target/dist")
+}
+
+/// Cargo's target directory, and intermediate files. Cargo would otherwise build the `dist` profile in [`output_dir`].
+fn build_dir() -> PathBuf {
+    root().join("target/dist-build")
 }
 
 /// The names of the published crates, sorted.
@@ -66,49 +127,7 @@ pub(crate) fn package_arguments() -> Vec<String> {
     packages().into_iter().map(|name| format!("--package={name}")).collect()
 }
 
-fn features(broker: Option<&str>) -> String {
-    let enabled = broker.map_or_else(|| brokers::names().join(","), str::to_owned);
-    format!("cli,traces,{enabled}")
-}
-
-/// Returns the workspace version followed by the host's target triple.
-fn version() -> Outcome<String> {
-    let printed = output(Command::new(std::env::var_os("RUSTC").unwrap_or_else(|| "rustc".into())).arg("-vV"))?;
-    let target = printed.lines().find_map(|line| line.strip_prefix("host: ")).ok_or("`rustc -vV` printed no host")?;
-    Ok(format!("{}-{target}", env!("CARGO_PKG_VERSION")))
-}
-
-/// Returns the commit hash, with `-dirty` if there are uncommitted changes, or `None` outside a Git checkout.
-fn commit() -> Option<String> {
-    let mut git = Command::new("git");
-    let printed =
-        output(git.args(["describe", "--always", "--abbrev=12", "--dirty", "--exclude=*"]).current_dir(root()));
-    printed.ok().map(|text| text.trim().to_owned())
-}
-
-/// Returns `RUSTFLAGS` in Cargo's encoded form, with path remapping that keeps local paths out of panic messages.
-fn flags() -> String {
-    let given = std::env::var("RUSTFLAGS").unwrap_or_default();
-    let mut flags: Vec<String> = given.split_whitespace().map(str::to_owned).collect();
-    let cargo_home =
-        std::env::var("CARGO_HOME").or_else(|_| std::env::var("HOME").map(|home| format!("{home}/.cargo")));
-    let prefixes = [(cargo_home.ok(), "/cargo"), (Some(root().display().to_string()), "/outbox")];
-    flags.extend(prefixes.into_iter().filter_map(|(from, to)| Some(format!("--remap-path-prefix={}={to}", from?))));
-    flags.join("\u{1f}")
-}
-
 /// Runs a command in `directory` and captures its output, which is reported only on failure.
 fn run_quietly(directory: &Path, command: &mut Command) -> Outcome {
     output(command.current_dir(directory)).map(drop)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::features;
-
-    #[test]
-    fn single_broker_build_enables_only_that_broker() {
-        assert_eq!(features(Some("nats")), "cli,traces,nats");
-        assert!(features(None).contains(",rabbitmq,") && features(None).contains(",sqs,"));
-    }
 }

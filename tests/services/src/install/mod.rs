@@ -73,6 +73,14 @@ pub fn kubernetes_schemas(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     python("kubernetes-validate==1.37.0", "about 23 MB", progress)
 }
 
+/// Downloads `maturin`, which packs a binary into a Python wheel, and returns its path.
+///
+/// # Errors
+/// Fails if Python with pip is not installed, or the download fails.
+pub fn maturin(progress: &dyn Fn(&str)) -> Result<PathBuf> {
+    Ok(python("maturin==1.17.3", "about 10 MB", progress)?.join("bin/maturin"))
+}
+
 /// Returns the paths of `helm` and `kubectl`. Downloads them from conda-forge unless both are on the `PATH`.
 ///
 /// # Errors
