@@ -13,7 +13,7 @@ runs:
     - uses: actions/setup-node@v7
       with:
         node-version: 24
-    - uses: actions/setup-java@v6
+    - uses: actions/setup-java@v5
       with:
         distribution: temurin
         java-version: 17
