@@ -12,6 +12,8 @@ const ASSETS: &str = "crates/outbox-relay/src/http/console/assets";
 
 const NODE_HANDLER: &str = "examples/consumers/handler.cjs";
 
+const TUTORIAL: &str = "docs/start/tutorial.md";
+
 /// The shell scripts that are older than their linter.
 const UNLINTED_SCRIPTS: [&str; 3] = [".ci/run", ".github/scripts/minimum-rust", "deploy/docker/secrets.sh"];
 
@@ -38,7 +40,20 @@ pub(crate) fn lint() -> Outcome {
     with_node_types.args(["--module", "commonjs", "--types", "node,pg", "--typeRoots"]).arg(modules.join("@types"));
     execute(with_node_types.args(options).arg(NODE_HANDLER))?;
     let handler = root().join("examples/consumers/handler.py");
-    outbox_services::drivers::check_python(&handler, &progress).map_err(|error| error.to_string())
+    outbox_services::drivers::check_python(&handler, &progress).map_err(|error| error.to_string())?;
+    lint_tutorial_handler()
+}
+
+/// Checks the Python program that the tutorial has its reader paste.
+fn lint_tutorial_handler() -> Outcome {
+    let page = fs::read_to_string(root().join(TUTORIAL)).map_err(|error| format!("can't read {TUTORIAL}: {error}"))?;
+    let missing = || format!("{TUTORIAL} does not write handler.py");
+    let (_, rest) = page.split_once("cat >handler.py <<'END'\n").ok_or_else(missing)?;
+    let (program, _) = rest.split_once("END\n").ok_or_else(missing)?;
+
+    let copy = install::make_base_dir().map_err(error_text)?.join("tutorial_handler.py");
+    fs::write(&copy, program).map_err(|error| format!("can't write {}: {error}", copy.display()))?;
+    outbox_services::drivers::check_python(&copy, &progress).map_err(error_text)
 }
 
 pub(crate) fn lint_shell_and_workflows() -> Outcome {

@@ -222,10 +222,10 @@ async fn tutorial_prints_documented_output(tutorial: &str, sequel: &str, python_
         .replace("8080", &port)
         .replace("sleep 0.2", "sleep 1")
         .replace("postgres://postgres@localhost/app", &server.url())
-        .replace("nats://localhost:4222", &nats.url())
-        .replace("~/outbox", concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+        .replace("nats://localhost:4222", &nats.url());
+    let sequel = sequel.replace("~/outbox", concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     let (_, page) = page.split_once("Work in an empty directory").unwrap();
-    let mut steps: Vec<_> = steps(page).into_iter().chain(steps(sequel)).collect();
+    let mut steps: Vec<_> = steps(page).into_iter().chain(steps(&sequel)).collect();
     steps.push(Step { shell: "kill $(cat ./*.pid)", prints: None });
     steps.insert(0, Step { shell: r#"PATH="$BUILT:$PATH""#, prints: None });
     let variables = [
@@ -233,7 +233,6 @@ async fn tutorial_prints_documented_output(tutorial: &str, sequel: &str, python_
         ("PSQLRC", "/dev/null"),
         ("OUTBOX__ADMIN__LISTEN", "127.0.0.1:0"),
         ("PYTHONPATH", python_path),
-        ("PORT", &port),
     ];
     let mut shell = Session::begin(&steps, &server, &variables);
     for (number, step) in steps.iter().enumerate() {
@@ -264,7 +263,8 @@ async fn tutorial_works_with_a_rust_handler() {
     let page = page("start/tutorial.md");
     let (before, rest) = page.split_once("[[consumer]]\n").unwrap();
     let (_, rest) = rest.split_once("END\n").unwrap();
-    let (between, after) = rest.split_once(r#"python3 "$CLONE/examples/consumers/handler.py" 2>"#).unwrap();
+    let (between, rest) = rest.split_once("cat >handler.py").unwrap();
+    let (_, after) = rest.split_once("python3 handler.py 2>").unwrap();
     let billing = r#"billing "$DATABASE_URL" "$NATS?stream=EVENTS&consumer=billing" >"#;
     tutorial_prints_documented_output(&format!("{before}END\n{between}{billing}{after}"), "", "").await;
 }

@@ -89,6 +89,25 @@ fn compose_file_is_valid_and_publishes_ports_only_on_loopback() {
 }
 
 #[test]
+fn compose_file_of_the_tutorial_is_valid_and_publishes_ports_only_on_loopback() {
+    let page = text("../docs/start/installing.md");
+    let (_, rest) = page.split_once("cat >compose.yaml <<'END'\n").unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("compose.yaml");
+    fs::write(&file, rest.split_once("END\n").unwrap().0).unwrap();
+
+    let mut config = Command::new(require("docker-compose", install::compose(&|line| println!("{line}"))));
+    config.arg("--file").arg(file).args(["config", "--format", "json"]).env("PGPASSWORD", "generated");
+    let config: serde_json::Value = serde_json::from_slice(&run(&mut config).unwrap().stdout).unwrap();
+
+    let services = &config["services"];
+    assert_eq!(services["postgres"]["environment"]["POSTGRES_PASSWORD"], "generated");
+    for service in ["postgres", "nats"] {
+        assert_eq!(services[service]["ports"][0]["host_ip"], "127.0.0.1", "{config:#}");
+    }
+}
+
+#[test]
 fn chart_version_matches_the_crate_version() {
     let version = env!("CARGO_PKG_VERSION");
     assert!(text("helm/Chart.yaml").contains(&format!("\nversion: {version}\nappVersion: {version}\n")));
