@@ -44,9 +44,6 @@ fn check_images(manifests: &str, expected: &str) -> Outcome {
 
 #[cfg(test)]
 mod tests {
-    use outbox_services::process::{Guard, private_dir};
-    use outbox_services::require;
-
     use super::*;
 
     #[test]
@@ -55,9 +52,17 @@ mod tests {
         assert!(check_images("  image: \"a:1\"\n  image: \"b:1\"\n", "a:1").is_err());
         assert!(check_images("kind: Job\n", "a:1").is_err());
     }
+}
+
+#[cfg(test)]
+mod on_helm {
+    use outbox_services::process::{Guard, private_dir};
+    use outbox_services::require;
+
+    use super::*;
 
     #[test]
-    fn helm_package_defaults_to_the_released_image() {
+    fn package_defaults_to_the_released_image() {
         let [helm, _] = require("helm", install::kubernetes_tools(&progress));
         let dir = private_dir("outbox-chart").unwrap();
         let _guard = Guard::new(&dir).unwrap();
