@@ -52,6 +52,11 @@ pub(crate) fn run(artifact: Generate, mut command: clap::Command) -> Result<(), 
 pub(crate) fn version() -> &'static str {
     static TEXT: LazyLock<String> = LazyLock::new(|| {
         let mut features = compiled_in(brokers::ALL);
+        if !cfg!(feature = "kafka")
+            && let Some(kafka) = features.iter_mut().find(|name| **name == "kafka")
+        {
+            *kafka = "kafka-base";
+        }
         features.extend(cfg!(feature = "traces").then_some("traces"));
         let (version, commit) = (env!("CARGO_PKG_VERSION"), COMMIT.unwrap_or("unknown"));
         format!("{version}\ncommit: {commit}\nfeatures: {}", features.join(", "))
