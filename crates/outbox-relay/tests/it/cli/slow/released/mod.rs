@@ -114,7 +114,8 @@ fn released_relay_shares_a_route_with_the_current_version_on_the_new_schema() {
         ("OUTBOX__HISTORY__KEEP", "1d"),
     ];
     let old = Running::start_released(directory.path(), &env);
-    let new = Running::start(directory.path(), &env);
+    // A relay gets its share only after a third of its lease, so this one has the default.
+    let new = Running::start_with_lease(directory.path(), &env, "15s");
     block_until_rows(&db.url, "SELECT count(DISTINCT owner) FROM outbox.buckets", "2");
     db.psql("SELECT outbox.enqueue('order', (i % 200)::text, 'x', to_json(i)) FROM generate_series(1, 2000) AS i")
         .unwrap();
