@@ -126,11 +126,10 @@ fn parse_offset(text: &str) -> Option<i128> {
         return Some(0);
     }
 
-    let (sign, rest) = text.split_at_checked(1)?;
-    let (hours, minutes) = rest.split_once(':')?;
+    let (hours, minutes) = text.strip_prefix(['+', '-'])?.split_once(':')?;
     let seconds = parse_two_digits(hours, 0..=23)? * 3600 + parse_two_digits(minutes, 0..=59)? * 60;
 
-    Some(if sign == "-" { -seconds } else { seconds })
+    Some(if text.starts_with('-') { -seconds } else { seconds })
 }
 
 fn parse_two_digits(text: &str, values: RangeInclusive<i128>) -> Option<i128> {
@@ -268,6 +267,7 @@ mod tests {
             "2024-01-01T00:00:00+1",
             "2024-01-01T00:00:00+ü:00",
             "2024-01-01T00:00:00Zz",
+            "2024-01-01T00:00:00Z01:00",
             "2024-01-01T00:00:00.Z",
             "2024-01-01T00:00:00.1234567890Z",
             "2024-01-01T0:00:00Z",
