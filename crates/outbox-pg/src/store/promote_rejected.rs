@@ -115,8 +115,8 @@ impl<'a> SkippingCall<'a> {
                         }
                         size_limit = self.batches.max_size();
                     } else {
-                        size_limit = batch_size / SIZE_FACTOR;
-                        batch_size = size_limit.max(1);
+                        size_limit = (batch_size / SIZE_FACTOR).max(1);
+                        batch_size = size_limit;
                     }
                 }
                 Err(error) => return Err(error),
