@@ -52,10 +52,12 @@ impl Removed {
             .collect()
     }
 
-    /// Reports the events that an outbox has left behind. An outbox that is empty or cannot be read is forgotten.
+    /// Reports the events that an outbox has left behind. An outbox that is empty, or has never been readable, is
+    /// forgotten.
     pub(in crate::outboxes) fn on_read(&mut self, id: OutboxId, result: Result<Remains, StoreError>, now: Instant) {
-        // The outbox is taken out here, and put back at the end only if it still has events.
+        // The outbox is taken out here, and put back only if it is known to have events.
         let Some(mut former) = self.outboxes.remove(&id) else { return };
+        former.next_read = now + READ_INTERVAL;
         let outbox = &*former.name;
 
         let remains = match result {
@@ -67,6 +69,9 @@ impl Removed {
                 if self.log.permit(now) {
                     tracing::warn!(outbox, %error, "a removed outbox cannot be read; it may still have events");
                 }
+                if former.problem.is_some() {
+                    self.outboxes.insert(id, former);
+                }
                 return;
             }
         };
@@ -77,7 +82,6 @@ impl Removed {
         }
 
         former.problem = Some(former.stranded_problem(remains, now));
-        former.next_read = now + READ_INTERVAL;
         self.outboxes.insert(id, former);
     }
 
@@ -119,5 +123,28 @@ impl Former {
 
         let removed_at = SystemTime::now().checked_sub(now - self.removed);
         problem.starting(removed_at)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::outboxes::id::Ids;
+
+    #[test]
+    fn stranded_events_are_reported_until_a_read_finds_none() {
+        let id = Ids::default().next_outbox();
+        let now = Instant::now();
+        let mut removed = Removed::new();
+        removed.add(id, "acme".into(), PgConfig::new("postgres://localhost/acme"), now);
+        removed.on_read(id, Ok(Remains { pending: 1, ..Remains::default() }), now);
+
+        removed.on_read(id, Err(StoreError::new(StoreErrorKind::Unavailable, "the server is restarting")), now);
+        assert_eq!(removed.problems().count(), 1);
+        assert_eq!(removed.due(now).len(), 0);
+        assert_eq!(removed.due(now + READ_INTERVAL).len(), 1);
+
+        removed.on_read(id, Ok(Remains::default()), now + READ_INTERVAL);
+        assert_eq!(removed.problems().count(), 0);
     }
 }
