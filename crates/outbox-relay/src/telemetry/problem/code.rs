@@ -64,7 +64,7 @@ codes! {
         "Run `outbox-relay check --connect` with the relay's configuration.";
     TopicPaused = "topic_paused", Error, "Some deliveries are paused",
         "Fix the topic, endpoint or handler that the cause names. `outbox-relay provision --apply` creates a missing \
-         topic. `outbox-relay events list --state pending` shows the events that wait.";
+         topic, or says how to. `outbox-relay events list --state pending` shows the events that wait.";
     CaptureHalted = "capture_halted", Error, "Capture halted",
         "Fix the cause; `outbox-relay wal status` shows the slot, which retains WAL meanwhile.";
     CaptureStopped = "capture_stopped", Error, "Capture not running",
