@@ -166,7 +166,7 @@ impl WebhookPublisher {
         let endpoint = &self.encoding.endpoint;
         let origin = endpoint.origin();
         match connector.connect().await {
-            Ok(socket) => verify_http(socket, &format!("{}:{}", endpoint.host(), endpoint.port()), &origin).await,
+            Ok(socket) => verify_http(socket, endpoint.authority(), &origin).await,
             // The health check above has just connected, so treat this connection failure as temporary.
             Err(error) => Err(RequestResult::connect_error(error).into_error(ErrorKind::Unavailable, &origin, None)),
         }

@@ -116,6 +116,11 @@ impl Endpoint {
         self.authority.port_u16().unwrap_or(if self.is_https() { 443 } else { 80 })
     }
 
+    /// Returns the host and any port as the URL has them, which is the value of a `Host` header.
+    pub(crate) fn authority(&self) -> &str {
+        self.authority.as_str()
+    }
+
     /// Returns the scheme, host and port, which are safe to log.
     pub(crate) fn origin(&self) -> String {
         format!("{}://{}", self.scheme, self.authority)
