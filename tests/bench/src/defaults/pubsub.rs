@@ -27,7 +27,8 @@ const ABOUT: &str = "\
 The binary drains a backlog with default settings. Times include process startup.
 The baseline is the HTTP client alone, publishing the same messages from memory. It has the relay's limit of 64 requests,
 and sends each aggregate's messages in order, up to 1,000 per request.
-The server is Google's emulator: the figures measure client overhead, not the performance of Google Cloud.";
+The server is Google's emulator: the figures measure client overhead, not the performance of Google Cloud. The topic has no
+subscription, because the emulator slows down with each ordering key that a subscription holds.";
 
 /// The number of concurrent requests, equal to the default of the relay's publisher.
 const REQUESTS: usize = 64;
@@ -51,8 +52,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     record_postgres_version(&mut report, &servers.postgres()?).await?;
 
     let emulator = block_in_place(PubSub::start_for_benchmarks)?;
-    let many = Backlog { aggregates: 10_000, ..drain::backlog(settings, 10_000) };
-    let one = Backlog { aggregates: 1, ..drain::backlog(settings, 100_000) };
+    let many = Backlog { aggregates: 10_000, ..drain::backlog(settings, 20_000) };
+    let one = Backlog { aggregates: 1, ..drain::backlog(settings, 200_000) };
     report.record_setting("events of 10,000 aggregates", many.events);
     report.record_setting("events of one aggregate", one.events);
     report.record_setting("payload bytes", many.payload);
@@ -79,7 +80,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     Ok(report)
 }
 
-/// An empty topic with an ordered subscription.
+/// A topic without a subscription. The emulator numbers its messages and drops them.
 struct EmulatedTopic {
     topic: Topic,
     broker: Option<Identity>,
@@ -89,7 +90,7 @@ struct EmulatedTopic {
 impl EmulatedTopic {
     async fn create(emulator: &PubSub) -> Outcome<Self> {
         let topic = Topic::named(&emulator.url());
-        topic.create().await;
+        topic.create_without_subscription().await;
 
         let first_id = next_id(&topic).await?;
         Ok(Self { topic, broker: emulator.process(), first_id })
@@ -127,7 +128,6 @@ impl Destination for EmulatedTopic {
 
     async fn finish(self, events: i64) -> Outcome {
         let arrived = next_id(&self.topic).await? - self.first_id - 1;
-        self.topic.delete().await;
         check_count(arrived, events)
     }
 }
