@@ -1,13 +1,17 @@
-//! The consuming process: `outbox-consumer` in one of its forms, or a hand-written loop.
+//! The consuming process: `outbox-consumer` in one of its forms, or hand-written loops.
+
+use std::hash::{BuildHasher as _, RandomState};
 
 use async_nats::jetstream::consumer::{PullConsumer, pull};
 use futures_util::StreamExt as _;
+use futures_util::future::try_join_all;
 use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, Service};
-use outbox_core::wire::{Format, Unreadable};
+use outbox_core::wire::{Format, Received, Unreadable};
 use outbox_core::{Decode, TypeNames};
 use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
 use outbox_pg::inbox::{Arrival, Inbox};
 use sqlx::{Connection as _, PgConnection};
+use tokio::sync::mpsc;
 
 use crate::Outcome;
 use crate::brokers::nats::NAME;
@@ -19,6 +23,11 @@ pub(crate) const CHILD: &str = "--consumer";
 pub(super) const POISON: i64 = -1;
 
 pub(super) const GROUP_SIZE: u32 = 50;
+
+/// The number of hand-written loops, equal to the consumer's default number of handlers.
+const LOOPS: u64 = 8;
+/// The number of messages that may wait for one loop.
+const QUEUE_LENGTH: usize = 100;
 
 const INSERT: &str = "INSERT INTO handled (order_id) VALUES ($1)";
 
@@ -71,19 +80,52 @@ async fn insert_all(events: &[Placed], cx: &mut Context) -> HandlerResult {
     Ok(())
 }
 
+/// Receives messages, and passes each aggregate's to the same loop.
 async fn hand_written(database: &str, nats: &str) -> Outcome {
-    let (mut connection, inbox) = (PgConnection::connect(database).await?, Inbox::default());
-    inbox.create(&mut connection).await?;
+    Inbox::default().create(&mut PgConnection::connect(database).await?).await?;
+
     let jetstream = async_nats::jetstream::new(async_nats::connect(nats).await?);
     let config = pull::Config { durable_name: Some("bench".to_owned()), ..pull::Config::default() };
     let consumer: PullConsumer = jetstream.create_consumer_on_stream(config, NAME).await?;
     let mut messages = consumer.messages().await?;
-    while let Some(message) = messages.next().await.transpose()? {
-        let (event, mut tx) = (outbox_nats::receive(&Format::Plain, &message.message)?, connection.begin().await?);
+
+    let mut queues = Vec::new();
+    let mut loops = Vec::new();
+    for _ in 0..LOOPS {
+        let (queue, deliveries) = mpsc::channel(QUEUE_LENGTH);
+        queues.push(queue);
+        loops.push(handle_in_turn(database, deliveries));
+    }
+
+    let distribute = async {
+        let hasher = RandomState::new();
+        while let Some(message) = messages.next().await.transpose()? {
+            let event = outbox_nats::receive(&Format::Plain, &message.message)?;
+            let index = usize::try_from(hasher.hash_one(&event.aggregate_id) % LOOPS)?;
+            queues[index].send(Delivery { event, message }).await.map_err(|_| "a loop has ended")?;
+        }
+        Outcome::<()>::Err("the subscription has ended".into())
+    };
+    tokio::try_join!(distribute, try_join_all(loops))?;
+    Ok(())
+}
+
+struct Delivery {
+    event: Received,
+    message: async_nats::jetstream::Message,
+}
+
+async fn handle_in_turn(database: &str, mut deliveries: mpsc::Receiver<Delivery>) -> Outcome {
+    let mut connection = PgConnection::connect(database).await?;
+    let inbox = Inbox::default();
+
+    while let Some(Delivery { event, message }) = deliveries.recv().await {
+        let mut tx = connection.begin().await?;
         if inbox.accept(&mut tx, "bench", event.event_id).await? == Arrival::First {
             sqlx::query(INSERT).bind(event.json::<Placed>()?.order).execute(&mut *tx).await?;
         }
         tx.commit().await?;
+
         message.ack().await.map_err(|error| error.to_string())?;
     }
     Ok(())

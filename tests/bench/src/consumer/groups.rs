@@ -1,6 +1,5 @@
 //! A transaction per event against groups and a batch handler.
 
-use std::path::PathBuf;
 use std::time::Duration;
 
 use outbox_core::{Envelope, Payload};
@@ -18,9 +17,6 @@ use crate::report::{Case, Contestant, Report};
 use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
-/// The environment variable with the path of an earlier release's `bench` executable, which adds that as a baseline.
-const RELEASED: &str = "OUTBOX_BENCH_RELEASED";
-
 const ABOUT: &str = "\
 A process consumes a backlog from NATS JetStream and inserts one row per event. The time runs from its first rows until the last
 is committed. A transaction per event gets a tenth of the backlog, and so does every contestant with a distant database. A poison
@@ -31,12 +27,11 @@ const ONE: Case = Case { name: "one", about: "one aggregate" };
 const DISTANT: Case =
     Case { name: "distant", about: "1,000 aggregates, and responses from the database delayed by 1 ms" };
 
-const BASELINES: &[&str] = &["consumer", "released"];
-const IN_EACH_CASE: [Contestant; 4] = [
-    Contestant::new("released", "the previous release, with a transaction per event"),
-    Contestant::new("consumer", "a transaction per event").against(&["released"]),
-    Contestant::new("groups", "the same handler in groups").against(BASELINES),
-    Contestant::new("batch", "a batch handler").against(BASELINES),
+const BASELINE: &str = "consumer";
+const IN_EACH_CASE: [Contestant; 3] = [
+    Contestant::new(BASELINE, "a transaction per event"),
+    Contestant::new("groups", "the same handler in groups").against(&[BASELINE]),
+    Contestant::new("batch", "a batch handler").against(&[BASELINE]),
 ];
 const UNDER_STRESS: [Contestant; 4] = [
     Contestant::new("groups-poison", "groups, with one poison event in 1,000").against(&["groups"]),
@@ -51,11 +46,9 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let full = Backlog { events: settings.events(30_000), aggregates: 1_000, payload: 100 };
     full.record_settings(&mut report);
     report.record_setting("group size", GROUP_SIZE);
-    let released = std::env::var_os(RELEASED).map(PathBuf::from);
     let in_case = |case: Case| move |contestant: Contestant| Contestant { case: Some(case), ..contestant };
     let contestants = IN_EACH_CASE.into_iter().chain(UNDER_STRESS).map(in_case(MANY));
     let contestants = contestants.chain([ONE, DISTANT].into_iter().flat_map(|case| IN_EACH_CASE.map(in_case(case))));
-    let contestants = contestants.filter(|contestant| contestant.name != "released" || released.is_some()).collect();
 
     let mut connection = PgConnection::connect(&url).await?;
     let port = url.parse::<PgConnectOptions>()?.get_port();
@@ -64,7 +57,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let run_one = async |Contestant { name, case, .. }: Contestant| {
         let events = match name {
             "groups-10x" | "batch-10x" => full.events * 10,
-            _ if BASELINES.contains(&name) || case == Some(DISTANT) => full.events / 10,
+            _ if name == BASELINE || case == Some(DISTANT) => full.events / 10,
             _ => full.events,
         };
         let aggregates = if case == Some(ONE) { 1 } else { full.aggregates };
@@ -77,20 +70,14 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         }
         drop(backlog);
         sqlx::raw_sql(RESET).execute(&mut connection).await?;
-        let program = released.clone().filter(|_| name == "released").map_or_else(std::env::current_exe, Ok)?;
         let database = if case == Some(DISTANT) { &distant_url } else { &url };
-        let figures = drain(
-            &program,
-            [name, database, &servers.nats()?.url()],
-            &mut connection,
-            events - poisoned,
-            Since::FirstRows,
-        )
-        .await?;
+        let figures =
+            drain([name, database, &servers.nats()?.url()], &mut connection, events - poisoned, Since::FirstRows)
+                .await?;
         stream.finish(events).await?;
         Ok(figures)
     };
-    report.run_rounds_by_case(settings, contestants, run_one).await?;
+    report.run_rounds_by_case(settings, contestants.collect(), run_one).await?;
     Ok(report)
 }
 

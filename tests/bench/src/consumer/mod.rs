@@ -1,9 +1,8 @@
-//! `outbox-consumer` against a hand-written loop, and the binary's `[source]` against both of its halves.
+//! `outbox-consumer` against hand-written loops, and the binary's `[source]` against both of its halves.
 
 pub(crate) mod child;
 pub(crate) mod groups;
 
-use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -25,14 +24,15 @@ use crate::settings::Settings;
 
 const ABOUT: &str = "\
 A process consumes a backlog from NATS JetStream and inserts one row per event. The time runs from its start until the last row
-is committed. The loop prefetches messages and, for each, commits the inbox record and the row and then acknowledges without
-waiting. The consumer has default settings, so it runs 8 handlers at once.
+is committed. The consumer has default settings, so it runs 8 handlers at once. The hand-written program prefetches messages
+and divides them among 8 loops by aggregate. For each message, a loop commits the inbox record and the row, and then
+acknowledges without waiting. It has no retries, and keeps no order across failures or replicas.
 
 The source is the binary with default settings. It receives the same backlog and posts each event to an HTTP handler that responds
 immediately. The webhook route alone posts a backlog that is already in the outbox.";
 
 const CONTESTANTS: [Contestant; 7] = [
-    Contestant::new("loop", "a hand-written loop"),
+    Contestant::new("loop", "8 hand-written loops"),
     Contestant::new("consumer", "`outbox-consumer`").against(&["loop"]),
     Contestant::new("consumer-10x", "`outbox-consumer` with ten times the backlog").against(&["loop"]),
     Contestant::new(LARGE, "`outbox-consumer` with 2,000 incompressible events of 256 KiB"),
@@ -124,14 +124,7 @@ async fn compare(
             stream.finish(events).await?;
             return Ok(figures);
         }
-        let figures = drain(
-            &std::env::current_exe()?,
-            [name, &url, &servers.nats()?.url()],
-            &mut connection,
-            events,
-            Since::Start,
-        )
-        .await?;
+        let figures = drain([name, &url, &servers.nats()?.url()], &mut connection, events, Since::Start).await?;
         stream.finish(events).await?;
         Ok(figures)
     };
@@ -154,14 +147,8 @@ enum Since {
 }
 
 /// Runs a consuming process with the arguments of [`child::consume`] until it has committed `rows`.
-async fn drain(
-    program: &Path,
-    arguments: [&str; 3],
-    connection: &mut PgConnection,
-    rows: i64,
-    since: Since,
-) -> Outcome<Figures> {
-    let (mut command, mut started, mut earlier) = (Command::new(program), Instant::now(), 0);
+async fn drain(arguments: [&str; 3], connection: &mut PgConnection, rows: i64, since: Since) -> Outcome<Figures> {
+    let (mut command, mut started, mut earlier) = (Command::new(std::env::current_exe()?), Instant::now(), 0);
     let mut child = command.arg(CHILD).args(arguments).stdin(Stdio::null()).kill_on_drop(true).spawn()?;
     // The sequence is cheap to poll, and only the last few rows can be uncommitted.
     for count in ["SELECT last_value FROM handled_place_seq", "SELECT count(*) FROM handled"] {
