@@ -12,6 +12,8 @@ use outbox_core::Publisher;
 use outbox_kafka::{KafkaConfig, KafkaPublisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_pg::PgConfig;
+use outbox_pubsub::google_cloud_auth::credentials::anonymous;
+use outbox_pubsub::{PubSubConfig, PubSubPublisher};
 use outbox_rabbitmq::{RabbitMqConfig, RabbitMqPublisher};
 use outbox_redis::{RedisConfig, RedisPublisher};
 use outbox_sns::{SnsConfig, SnsPublisher};
@@ -125,6 +127,14 @@ async fn sns() -> String {
     publish_error(SnsPublisher::connect(config).expect("valid config")).await
 }
 
+/// Uses credentials of its own, because loading the default ones installs a provider for Google's library.
+async fn pubsub() -> String {
+    let port = serve(Greeting::None).await;
+    let config = PubSubConfig::new("my-project", "orders").with_endpoint_url(format!("https://localhost:{port}"));
+    let credentials = anonymous::Builder::new().build();
+    publish_error(PubSubPublisher::connect_with(config, credentials).expect("valid config")).await
+}
+
 async fn redis() -> String {
     let port = serve(Greeting::None).await;
     let config = RedisConfig::new(format!("rediss://localhost:{port}"), "orders");
@@ -158,10 +168,10 @@ async fn main() {
         print(panic);
     }));
     assert!(has_no_default, "rustls selected a default provider, so this test would prove nothing");
-    let all = async { tokio::join!(postgres(), rabbitmq(), nats(), sqs(), sns(), redis(), kafka(), webhook()) };
-    let (postgres, rabbitmq, nats, sqs, sns, redis, kafka, webhook) =
-        tokio::time::timeout(TIMEOUT, all).await.expect("a client did not fail before the timeout");
-    let errors = [postgres, rabbitmq, nats, sqs, sns, redis, kafka, webhook];
+    let all =
+        async { tokio::join!(postgres(), rabbitmq(), nats(), sqs(), sns(), pubsub(), redis(), kafka(), webhook()) };
+    let errors: [String; 9] =
+        tokio::time::timeout(TIMEOUT, all).await.expect("a client did not fail before the timeout").into();
     for text in &errors {
         println!("{text}");
     }
