@@ -72,7 +72,7 @@ impl Event {
             has_crash_marker: false,
             blocked: retrying.is_some_and(|retrying| retrying.blocked),
             has_retry_row: retrying.is_some(),
-            not_before: retrying.and_then(|retrying| not_before(&retrying, now)),
+            not_before: retrying.and_then(|retrying| due_time_of(&retrying, now)),
             backoff_until: None,
             call: Call::default(),
             suspicion: Suspicion::default(),
@@ -88,7 +88,7 @@ impl Event {
     /// Adopts the event's retry row, which an operator may have changed. `None` means that the row was removed.
     pub(super) fn apply_retry_row(&mut self, retrying: Option<Retrying>, now: Instant) {
         let is_blocked = retrying.is_some_and(|retrying| retrying.blocked);
-        let due = retrying.and_then(|retrying| not_before(&retrying, now));
+        let due = retrying.and_then(|retrying| due_time_of(&retrying, now));
 
         // Keep the due time in memory unless it has really changed. For an event that stays blocked, it is only a
         // placeholder far in the future, so it is kept too.
@@ -125,13 +125,13 @@ impl Event {
     }
 
     /// Whether the event's latest delay is for a failure that used no attempt, so that the store still shows it as due.
-    pub(super) fn is_backing_off(&self) -> bool {
+    pub(super) fn has_unstored_delay(&self) -> bool {
         // `None` is less than any instant.
         self.backoff_until > self.not_before
     }
 
     /// Whether the event has had a failure that used no attempt, since it was read.
-    pub(super) fn has_backed_off(&self) -> bool {
+    pub(super) fn has_failed_without_attempt(&self) -> bool {
         self.backoff_until.is_some()
     }
 
@@ -197,7 +197,7 @@ fn never_due(now: Instant) -> Instant {
 
 /// Returns when an event with this retry row is due, or `None` if it is due now. For a blocked event this is far in the
 /// future, and is reset once the relay sees that an operator has unblocked it.
-fn not_before(retrying: &Retrying, now: Instant) -> Option<Instant> {
+fn due_time_of(retrying: &Retrying, now: Instant) -> Option<Instant> {
     if retrying.blocked {
         return Some(never_due(now));
     }

@@ -92,7 +92,7 @@ impl<'a> EventLoop<'a> {
 
             let deadline = self.next_deadline(idle_deadline, now);
             let first = self.wait(deadline, shutdown, is_stopping).await;
-            self.handle_finished(first)?;
+            self.handle_all_finished(first)?;
         }
     }
 
@@ -176,35 +176,36 @@ impl<'a> EventLoop<'a> {
     }
 
     /// Handles all available responses before the next poll, so that one DELETE covers all their acknowledged events.
-    fn handle_finished(&mut self, first: Option<Joined>) -> Result<(), RunError> {
+    fn handle_all_finished(&mut self, first: Option<Joined>) -> Result<(), RunError> {
         if let Some(joined) = first {
-            self.handle(joined)?;
+            self.handle_response(joined)?;
         }
         while let Some(joined) = self.tasks.try_join_next() {
-            self.handle(joined)?;
+            self.handle_response(joined)?;
         }
         Ok(())
     }
 
-    fn handle(&mut self, joined: Joined) -> Result<(), RunError> {
+    fn handle_response(&mut self, joined: Joined) -> Result<(), RunError> {
         // A publisher's panic is caught within its task, so a task that fails is one that called the store.
         let response =
             joined.map_err(|error| RunError::new(self.executor.config.name.clone(), "a store task", error))?;
 
-        if let Response::Published { .. } = response
-            && let Some(tracker) = &self.idle_tracker
-        {
-            tracker.record_publish();
-        }
-
-        let forward_read = match &response {
-            Response::Read { reload: None, result: Ok(read), .. } if self.has_buckets => Some(read),
-            _ => None,
-        };
-        let is_caught_up = forward_read.is_some_and(|read| self.has_caught_up(read));
-        if forward_read.is_some() && !is_caught_up {
-            // `Found` tells the wakeup source that the route goes on reading.
-            self.wakeup.note(Activity::Found);
+        let mut is_caught_up = false;
+        match &response {
+            Response::Published { .. } => {
+                if let Some(tracker) = &self.idle_tracker {
+                    tracker.record_publish();
+                }
+            }
+            // A forward read either lets the route sleep, or the wakeup source learns that the route goes on reading.
+            Response::Read { reload: None, result: Ok(read), .. } if self.has_buckets => {
+                is_caught_up = self.has_caught_up(read);
+                if !is_caught_up {
+                    self.wakeup.note(Activity::Found);
+                }
+            }
+            _ => {}
         }
 
         // Handling a read schedules the next one, so `sleep` must come afterwards to cancel that.

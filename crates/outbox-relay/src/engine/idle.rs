@@ -50,7 +50,8 @@ impl IdleTracker {
 
     /// Reports the pipeline's state and wakes it if it must read again. Returns when to call again.
     pub(super) fn update(&mut self, pipeline: &mut Pipeline<'_>, lease: Duration, now: Instant) -> Option<Instant> {
-        if !pipeline.poll_idle(now) {
+        pipeline.hurry_to_idle(now);
+        if !pipeline.is_idle() {
             self.report_busy();
             return None;
         }

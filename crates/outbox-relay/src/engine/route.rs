@@ -188,7 +188,7 @@ impl Route {
 
             match stop? {
                 Stop::LeaseLost => {}
-                Stop::Shutdown | Stop::OtherRoutes | Stop::Resumed => self.release(&ownership).await,
+                Stop::Shutdown | Stop::OtherRoutes | Stop::Resumed => self.release_once(&ownership).await,
                 Stop::DatabaseRestarted | Stop::Yielded => self.release_with_retries(&ownership, shutdown).await,
             }
         }
@@ -248,7 +248,8 @@ impl Route {
 
             // After a success this stays set, because the route goes on to wait for the store to open its cursor.
             self.reporter.set_awaits_store(true);
-            match self.try_acquire(shutdown).await? {
+            let Some(response) = self.request_buckets(shutdown).await else { break };
+            match response {
                 Ok(Acquisition::Owned(ownership)) => {
                     self.reporter.clear_standby();
                     return Some(Acquired { ownership, sent_at });
@@ -278,7 +279,7 @@ impl Route {
     }
 
     /// Asks the store for buckets once. Returns `None` if the call outlasts a shutdown.
-    async fn try_acquire(&mut self, shutdown: &CancellationToken) -> Option<StoreResult<Acquisition>> {
+    async fn request_buckets(&mut self, shutdown: &CancellationToken) -> Option<StoreResult<Acquisition>> {
         let mut acquiring = self.executor.store.acquire(&self.selection, self.executor.config.lease);
         let result = tokio::select! {
             result = &mut acquiring => result,
@@ -385,10 +386,10 @@ impl Route {
         }
 
         // On shutdown, make one last attempt.
-        self.release(ownership).await;
+        self.release_once(ownership).await;
     }
 
-    async fn release(&mut self, ownership: &Ownership) {
+    async fn release_once(&mut self, ownership: &Ownership) {
         let failure = "failed to release the route lease; leaving it to expire";
         best_effort(self.name(), CLOSE_TIMEOUT, self.executor.store.release(ownership), failure).await;
     }

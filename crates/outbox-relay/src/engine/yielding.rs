@@ -97,15 +97,15 @@ impl Yielding {
 
     /// Chooses the role after a lease renewal, by the table above.
     pub(super) fn update(&mut self, own: &Health, peers: &Peers, owns_buckets: bool, now: Instant) {
-        // Ask this first, because the next two steps replace what it compares with.
-        let has_delivered = self.has_delivered_despite_fault(own);
+        // This compares with `previous_deliveries` and `failed_handler`, so it comes before their update.
+        let has_delivered = self.has_delivered_since_last_update(own);
         self.previous_deliveries = own.deliveries;
         self.track_failed_handler(own, peers, now);
 
         self.has_failing_peer = peers.any_fails;
         self.substitute = find_substitute(own, peers);
 
-        // Update the shared faults before the role, because those are no reason to yield.
+        // A fault that other relays have too is no reason to yield, so find those before choosing the role.
         self.forget_shared_faults(peers, has_delivered);
         if let Some(cause) = self.topic_pause_shared_with(own, peers) {
             self.shared_topic_pause = Some(cause);
@@ -122,11 +122,11 @@ impl Yielding {
             (Role::Serving { .. }, _) => SERVING,
 
             (Role::Yielded { fault: earlier, .. }, Some(fault)) if self.can_others_take_buckets(peers) => {
-                Role::Yielded { fault: fault.following(&earlier), recovered_at: None }
+                Role::Yielded { fault: fault.following(&earlier), backoff_since: None }
             }
             // Either the fault has gone, or this relay must take the buckets back even with it.
-            (Role::Yielded { fault, recovered_at }, _) => {
-                self.wait_or_return(fault, recovered_at.unwrap_or(now), peers, now)
+            (Role::Yielded { fault, backoff_since }, _) => {
+                self.wait_or_return(fault, backoff_since.unwrap_or(now), peers, now)
             }
 
             (Role::OnTrial { .. }, Some(fault)) if would_yielding_help => self.yield_for(fault, owns_buckets, now),
@@ -148,7 +148,7 @@ impl Yielding {
 
     /// Whether this relay has delivered an event since the previous update. If a handler has failed, only an event of
     /// that handler counts, so that the successes of other handlers do not hide its outage.
-    fn has_delivered_despite_fault(&self, own: &Health) -> bool {
+    fn has_delivered_since_last_update(&self, own: &Health) -> bool {
         match &self.failed_handler {
             Some(failed) => !own.handler_outages.contains(&failed.outage),
             None => own.deliveries != self.previous_deliveries,
@@ -157,14 +157,15 @@ impl Yielding {
 
     /// Remembers a handler that is down, until its outage ends or no relay has had a fault for [`TRIAL`].
     fn track_failed_handler(&mut self, own: &Health, peers: &Peers, now: Instant) {
-        if let Some(mut failed) = self.failed_handler.take() {
-            if peers.any_fails || self.unresolved_fault(own).is_some() {
+        let has_any_relay_a_fault = peers.any_fails || self.unresolved_fault(own).is_some();
+        if let Some(failed) = &mut self.failed_handler {
+            if has_any_relay_a_fault {
                 failed.forget_at = now + TRIAL;
             }
 
-            let is_still_down = own.handler_outages.contains(&failed.outage);
-            if is_still_down && now < failed.forget_at {
-                self.failed_handler = Some(failed);
+            let has_recovered = !own.handler_outages.contains(&failed.outage);
+            if has_recovered || now >= failed.forget_at {
+                self.failed_handler = None;
             }
         }
 
@@ -269,20 +270,20 @@ impl Yielding {
 
     /// Decides for a yielded relay that has no current fault, or no relay to leave the buckets to. `fault` is why it
     /// yielded.
-    fn wait_or_return(&mut self, fault: Fault, recovered_at: Instant, peers: &Peers, now: Instant) -> Role {
+    fn wait_or_return(&mut self, fault: Fault, backoff_since: Instant, peers: &Peers, now: Instant) -> Role {
         let are_all_refused = fault.is_refusal() && self.substitute.is_none() && peers.any_is_refused;
 
         // Waiting makes sense only if another relay delivers meanwhile, or if this one would do no better.
         let may_wait = self.substitute.is_some() || are_all_refused;
-        if may_wait && self.is_backing_off(recovered_at, now) {
-            return Role::Yielded { fault, recovered_at: Some(recovered_at) };
+        if may_wait && self.is_backing_off(backoff_since, now) {
+            return Role::Yielded { fault, backoff_since: Some(backoff_since) };
         }
 
         self.take_buckets_back(fault, are_all_refused, now)
     }
 
-    fn is_backing_off(&self, recovered_at: Instant, now: Instant) -> bool {
-        self.yields_in_a_row > 0 && now - recovered_at < RETURN_BACKOFF.delay(self.yields_in_a_row)
+    fn is_backing_off(&self, backoff_since: Instant, now: Instant) -> bool {
+        self.yields_in_a_row > 0 && now - backoff_since < RETURN_BACKOFF.delay(self.yields_in_a_row)
     }
 
     /// Ends the yielding that began because of `fault`, and returns the new role.
@@ -313,7 +314,7 @@ impl Yielding {
         if owns_buckets {
             self.yields_in_a_row = self.yields_in_a_row.saturating_add(1);
         }
-        Role::Yielded { fault, recovered_at: None }
+        Role::Yielded { fault, backoff_since: None }
     }
 }
 
@@ -322,8 +323,8 @@ impl Yielding {
 enum Role {
     /// The relay takes buckets. `replaceable_since` is when it began to have both a fault and a substitute.
     Serving { replaceable_since: Option<Instant> },
-    /// The relay takes no buckets. `recovered_at` is when its backoff began, or `None` while the fault persists.
-    Yielded { fault: Fault, recovered_at: Option<Instant> },
+    /// The relay takes no buckets. Its backoff begins only once the fault has gone, or no relay can take over.
+    Yielded { fault: Fault, backoff_since: Option<Instant> },
     /// The relay takes buckets again, but `fault` is not known to be gone.
     OnTrial { fault: Fault, until: Instant },
 }

@@ -73,7 +73,7 @@ impl<'a> Batcher<'a> {
     fn take_group(&self, cx: &mut Context<'_>, calls: &Calls, holds: &Holds<'_>, limits: BatchLimits) -> GroupAttempt {
         let Some(grouping) = &cx.config.grouping else { return GroupAttempt::NoGroup };
         let Some(max_requests) = self.capabilities.max_requests else { return GroupAttempt::NoGroup };
-        let Some(first) = cx.queue.prepare_next(cx.now, |head| holds.wait_reason(head)) else {
+        let Some(first) = cx.queue.skip_to_sendable(cx.now, |head| holds.wait_reason(head)) else {
             return GroupAttempt::NoGroup;
         };
         let Some(leader) = Leader::of(first, self.publisher, cx.config) else { return GroupAttempt::NoGroup };

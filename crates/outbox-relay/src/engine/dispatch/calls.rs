@@ -64,7 +64,7 @@ impl Calls {
     }
 
     /// Whether each call is a batch for a broker, instead of one request to a webhook or a handler.
-    pub(super) fn go_to_broker(&self) -> bool {
+    pub(super) fn is_destination_a_broker(&self) -> bool {
         matches!(self.limits, Limits::Broker)
     }
 
@@ -81,30 +81,34 @@ impl Calls {
     /// How many events the next call may have: up to `batch_size` for a broker, and one for a request. `Batcher` raises
     /// this for requests whose events share a transaction.
     pub(super) fn max_events(&self, cx: &Context<'_>, batch_size: usize) -> usize {
-        let limit = if self.go_to_broker() { batch_size } else { 1 };
+        let limit = if self.is_destination_a_broker() { batch_size } else { 1 };
         cx.window.free_events().min(limit)
     }
 
-    /// Returns whether another call may start. To find out, it may tell the other outboxes how many requests this one
-    /// has in flight. The slots are not checked here, because the call's topic is not known yet.
-    pub(super) fn poll_ready(&self, cx: &mut Context<'_>) -> bool {
+    /// Whether the destination can take another call now. The slots are not checked here, because the call's topic is
+    /// not known yet.
+    pub(super) fn has_capacity(&self, now: Instant) -> bool {
         let Limits::Requests(limits) = &self.limits else {
             return self.in_flight < MAX_PUBLISHES;
         };
 
-        let is_full = self.in_flight >= limits.capacity.limit();
-        let is_too_soon = limits.not_before.is_some_and(|until| cx.now < until);
-        if is_full || is_too_soon {
-            return false;
-        }
+        let is_too_soon = limits.not_before.is_some_and(|until| now < until);
+        self.in_flight < limits.capacity.limit() && !is_too_soon
+    }
+
+    /// If the next call is subject to the limit that all outboxes of the process share, returns that limit.
+    pub(super) fn process_wide_limit(&self) -> Option<usize> {
+        let Limits::Requests(limits) = &self.limits else { return None };
 
         // Every outbox may have one request, however busy the other outboxes are.
         if self.in_flight == 0 {
-            return true;
+            return None;
         }
 
-        cx.quota.record_requests(self.in_flight);
-        cx.quota.requests_of_all_outboxes().is_none_or(|requests| requests < limits.for_all_outboxes())
+        // A publisher that limits each topic expects that some topics do not respond. So that their requests cannot
+        // occupy it completely, half of `max_requests` is left for the first request of each outbox.
+        let limits_each_topic = limits.slots.is_some();
+        Some(if limits_each_topic { limits.max_requests.div_ceil(2) } else { limits.max_requests })
     }
 
     /// Counts a call that starts now. If topics have slots, the call takes one from the topic of its first event.
@@ -124,8 +128,9 @@ impl Calls {
         self.events_in_flight += batch.len();
     }
 
-    /// Stops counting a call that has returned. The call keeps its slot while its outcomes are handled, because a
-    /// refusal is judged by the topic's requests in flight. Afterwards, pass the result to [`release`](Self::release).
+    /// Stops counting a call that has returned. If the topic has throttled the call, its new limit is computed from the
+    /// slots in use, so the call keeps its slot until the caller has handled the outcomes and calls
+    /// [`release`](Self::release).
     pub(super) fn end(&mut self, batch: &mut [InFlight], result: &Published) -> EndedCall {
         self.in_flight -= 1;
         self.events_in_flight -= batch.len();
@@ -173,12 +178,15 @@ impl Calls {
         let Some(topic) = &call.slot_topic else { return };
         let Some(slots) = &mut limits.slots else { return };
 
-        let were_all_hanging = slots.is_stalled(topic);
+        let was_stalled = slots.is_stalled(topic);
         let has_waiting_events = cx.queue.has_keys_for_busy_topic(topic);
         slots.release(topic, call.request, has_waiting_events, cx.now);
 
-        // While all requests of a topic hang, the queue treats it as paused. The end of one request ends that.
-        if were_all_hanging && paused_topics.find_paused(topic).is_none() {
+        // A topic is *stalled* if all its slots have been in use for a while without a response. The queue then keeps
+        // its events on the same list as those of a topic that an error has paused. This request has ended the stall,
+        // so they can go on, unless there is such an error too.
+        let is_paused_by_error = paused_topics.find_paused(topic).is_some();
+        if was_stalled && !is_paused_by_error {
             cx.queue.wake_paused(topic, cx.now);
         }
 
@@ -221,14 +229,6 @@ struct RequestLimits {
 }
 
 impl RequestLimits {
-    /// How many requests all outboxes together may have before each is limited to one.
-    fn for_all_outboxes(&self) -> usize {
-        // A publisher that limits each topic expects single topics to hang. Half of its requests are then left for the
-        // first request of each outbox.
-        let limits_each_topic = self.slots.is_some();
-        if limits_each_topic { self.max_requests.div_ceil(2) } else { self.max_requests }
-    }
-
     /// Takes a slot of the event's topic if topics have slots, and returns that topic.
     fn take_slot(&mut self, publisher: &dyn Publisher, event: &Envelope, now: Instant) -> Option<Arc<str>> {
         let slots = self.slots.as_mut()?;

@@ -37,8 +37,9 @@ pub(crate) struct Destination {
     /// The failures since the last acknowledgement.
     pub(super) failures: FailureStreak,
     check: HealthCheck,
-    /// Whether the latest health check that mattered has failed, and not because of backpressure.
-    has_failed_check: bool,
+    /// Whether the latest health check found the destination unreachable. Checks that
+    /// [`record_check`](Self::record_check) ignores do not change this.
+    is_unreachable: bool,
     /// When the latest acknowledgement or result of a health check arrived.
     last_response_at: Instant,
     /// Whether any health check or publish has completed.
@@ -46,7 +47,7 @@ pub(crate) struct Destination {
 
     outage: Option<Outage>,
     /// When the destination last changed between failing and healthy.
-    since: Instant,
+    state_since: Instant,
     /// Whether a health check ended an outage, and no event has been acknowledged since.
     is_recovery_unproven: bool,
     log: Arc<Mutex<OutageLog>>,
@@ -62,11 +63,11 @@ impl Destination {
             breaker,
             failures: FailureStreak::default(),
             check: HealthCheck::new(),
-            has_failed_check: false,
+            is_unreachable: false,
             last_response_at: now,
             is_known: false,
             outage: None,
-            since: now,
+            state_since: now,
             is_recovery_unproven: false,
             log: Arc::new(Mutex::new(OutageLog::new("the destination", &config.name))),
             counters: Arc::clone(counters),
@@ -92,7 +93,7 @@ impl Destination {
 
     /// How long the destination has been in its current state, failing or healthy.
     pub(super) fn time_in_state(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.since)
+        now.saturating_duration_since(self.state_since)
     }
 
     pub(super) fn is_known(&self) -> bool {
@@ -111,7 +112,7 @@ impl Destination {
     /// Returns whether this relay can deliver, judging by the destination as a whole.
     pub(in crate::engine) fn health(&self, now: Instant) -> Health {
         let is_check_overdue = self.check.is_overdue(now);
-        let kind = if self.has_failed_check || is_check_overdue { FaultKind::Unreachable } else { FaultKind::Refused };
+        let kind = if self.is_unreachable || is_check_overdue { FaultKind::Unreachable } else { FaultKind::Refused };
 
         // While the destination is reachable, an outage is a fault only if one bad event cannot explain it.
         let cause = match self.error() {
@@ -202,17 +203,17 @@ impl Destination {
         // A destination that throttles the check is reachable.
         let is_unreachable = result.as_ref().is_err_and(|error| error.kind() != ErrorKind::Throttled);
 
-        // The result of the breaker's own check always counts. Any other check has only looked at a silent destination.
-        // It counts if it found the destination unreachable, unless an event was acknowledged while it ran.
-        let counts = self.breaker_awaits_check() || (is_unreachable && had_no_ack_meanwhile);
-        if !counts {
+        // A check that the breaker did not ask for was sent only because the destination was silent. It is ignored
+        // unless it found the destination unreachable, and no event was acknowledged while it ran.
+        let has_revealed_outage = is_unreachable && had_no_ack_meanwhile;
+        if !self.breaker_awaits_check() && !has_revealed_outage {
             return;
         }
 
-        self.has_failed_check = is_unreachable;
+        self.is_unreachable = is_unreachable;
         match result {
             Ok(()) => self.on_check_passed(now),
-            Err(error) => self.on_check_error(error, now, jitter),
+            Err(error) => self.on_check_failed(error, now, jitter),
         }
     }
 
@@ -225,7 +226,7 @@ impl Destination {
         }
     }
 
-    fn on_check_error(&mut self, error: PublishError, now: Instant, jitter: f64) {
+    fn on_check_failed(&mut self, error: PublishError, now: Instant, jitter: f64) {
         if error.kind() == ErrorKind::Throttled {
             // The destination has asked for a wait. This must not count as a fault, because a relay that took over
             // would not know of the wait and would send at once.
@@ -254,7 +255,7 @@ impl Destination {
     pub(super) fn clear_outage(&mut self, now: Instant) {
         if self.breaker.is_closed() && self.outage.is_some() {
             self.outage = None;
-            self.since = now;
+            self.state_since = now;
             self.log().record_success(now);
         }
     }
@@ -269,7 +270,7 @@ impl Destination {
         }
 
         Counters::increment(&self.counters.outages, 1);
-        self.since = now;
+        self.state_since = now;
         self.outage = Some(Outage { error, ended_by });
     }
 }

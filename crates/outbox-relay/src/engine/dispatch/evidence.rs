@@ -91,7 +91,7 @@ impl Evidence {
         self.has_later_success(event) || now - event.first_failed_at >= self.blame_after
     }
 
-    /// Whether step 2 has happened since the event last failed.
+    /// Whether another event was sent after this one last failed, and was acknowledged where this one failed.
     fn has_later_success(&self, event: &FailingEvent) -> bool {
         let last_before_failure = event.latest_started_call;
 

@@ -115,7 +115,7 @@ impl Isolation {
         lock: OwnedMutexGuard<()>,
         CrashSuspect { in_flight, purpose }: CrashSuspect,
     ) -> Step {
-        if !allows(lease, &in_flight) {
+        if !may_publish(lease, &in_flight) {
             self.end_crash_isolation();
             cx.requeue(in_flight);
             return Step::Cancel(purpose);
@@ -137,7 +137,7 @@ impl Isolation {
         let step = match status {
             MarkerStatus::Stored => {
                 in_flight.event.mark_crash();
-                if allows(lease, &in_flight) {
+                if may_publish(lease, &in_flight) {
                     return Step::Publish(CrashSuspect { in_flight, purpose });
                 }
                 Step::StoreAndCancel(CrashSuspect { in_flight, purpose }, StoreAction::ClearCrashMarker)
@@ -244,6 +244,6 @@ pub(super) fn clear_suspects_after(
 }
 
 /// Whether the lease allows publishing this event now.
-fn allows(lease: LeaseGrant, in_flight: &InFlight) -> bool {
+fn may_publish(lease: LeaseGrant, in_flight: &InFlight) -> bool {
     lease.may_publish && lease.buckets.contains(in_flight.event.bucket)
 }

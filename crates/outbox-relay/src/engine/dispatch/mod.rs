@@ -180,7 +180,7 @@ impl<'a> Dispatch<'a> {
         } else {
             // Only a broker's calls count as hanging. Handlers and webhooks may be slow, and a check would wait behind
             // their requests.
-            let is_hanging = self.calls.go_to_broker() && now - self.calls.busy_since() >= SILENT_AFTER;
+            let is_hanging = self.calls.is_destination_a_broker() && now - self.calls.busy_since() >= SILENT_AFTER;
             extra.while_call_hangs && is_hanging
         };
 
@@ -226,12 +226,7 @@ impl<'a> Dispatch<'a> {
     /// A crash suspect waits until `are_acks_deleted`, which means that the rows of all acknowledged events are gone.
     /// Until then, the previous suspect still has its crash marker, so a crash would count against both events.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, are_acks_deleted: bool) {
-        while self.poll_ready(cx, grant) {
-            let next = self.start_next_call(cx, grant);
-            if next == Next::Wait {
-                break;
-            }
-        }
+        self.start_calls(cx, grant);
 
         if self.isolation.is_draining() && self.calls.in_flight() == 0 && are_acks_deleted {
             self.isolation.begin_locking();
@@ -239,9 +234,26 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// Returns whether another call may start.
-    fn poll_ready(&self, cx: &mut Context<'_>, grant: LeaseGrant) -> bool {
-        self.may_publish(grant) && self.calls.poll_ready(cx) && !self.is_isolating() && cx.window.free_events() > 0
+    /// Starts calls until a limit is reached, or nothing is left to send.
+    fn start_calls(&mut self, cx: &mut Context<'_>, grant: LeaseGrant) {
+        while self.may_publish(grant) && self.calls.has_capacity(cx.now) {
+            if let Some(limit) = self.calls.process_wide_limit() {
+                // The total must include the requests that this loop has started.
+                self.share_request_count(cx);
+                if cx.quota.requests_of_all_outboxes().is_some_and(|total| total >= limit) {
+                    return;
+                }
+            }
+
+            if self.is_isolating() || cx.window.free_events() == 0 {
+                return;
+            }
+
+            let next = self.start_next_call(cx, grant);
+            if next == Next::Wait {
+                return;
+            }
+        }
     }
 
     /// Tries to start one call: a suspect, a probe or an ordinary batch.
@@ -250,7 +262,8 @@ impl<'a> Dispatch<'a> {
         // another request, so that this call finds them.
         let offers = self.calls.offer_free_slots(cx);
 
-        if self.update_turn(cx) == Side::Suspects {
+        let side = self.take_turn(cx);
+        if side == Side::Suspects {
             return self.start_suspect(cx, grant);
         }
 
@@ -262,8 +275,8 @@ impl<'a> Dispatch<'a> {
         self.start_batch(cx, grant, offers)
     }
 
-    /// Decides whether suspects or other events go next.
-    fn update_turn(&mut self, cx: &Context<'_>) -> Side {
+    /// Lets suspects alternate with the other events, and returns whose turn it is.
+    fn take_turn(&mut self, cx: &Context<'_>) -> Side {
         if !cx.queue.has_connection_suspect() && !cx.queue.has_crash_suspect() {
             return self.isolation.turns.update(Waiting::NoSuspects, cx.now);
         }
@@ -295,6 +308,7 @@ impl<'a> Dispatch<'a> {
     /// in flight.
     fn start_suspect(&mut self, cx: &mut Context<'_>, grant: LeaseGrant) -> Next {
         if self.calls.in_flight() > 0 {
+            // A turn has a time limit, which the wait for those calls must not use up.
             self.isolation.turns.undo_turn_of_suspects();
             return Next::Wait;
         }

@@ -57,7 +57,7 @@ impl SlotOffers {
 
         let mut offers = Offers::Exhausted;
         for topic in cx.queue.busy_or_slow_topics() {
-            slots.detect_stall(&topic, cx.now);
+            slots.mark_if_stalled(&topic, cx.now);
 
             if must_postpone && slots.has_free_slot(&topic) {
                 offers = Offers::Remaining;

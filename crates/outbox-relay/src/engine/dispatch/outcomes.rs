@@ -74,31 +74,12 @@ impl OutcomeHandler<'_> {
         let has_groups = cx.config.grouping.is_some();
         let actions = classify(&batch, outcomes, purpose, self.capabilities, has_groups);
 
-        // Unambiguous failures come before the acknowledgements. They may pause a topic or the destination, and an
-        // acknowledgement in the same batch must not undo that.
-        let Remaining { acks, failures } = self.on_unambiguous_failures(cx, batch, actions, purpose);
-        self.on_acks(cx, acks, &failures.topics);
-
-        // Ambiguous failures come last, because an acknowledgement in the same batch shows that their topic works.
-        for failure in failures.ambiguous {
-            self.on_ambiguous(cx, failure);
-        }
-
-        self.apply_to_destination(cx, failures.destination);
-    }
-
-    /// Acts on the failures that need no other outcome to be judged, and returns what remains to be done.
-    fn on_unambiguous_failures(
-        &mut self,
-        cx: &mut Context<'_>,
-        batch: Vec<InFlight>,
-        actions: Vec<Action>,
-        purpose: &Purpose,
-    ) -> Remaining {
         let mut acks = Vec::with_capacity(batch.len());
         let mut failures = Failures::default();
 
-        // Requeued events return to the front of their aggregate's queue, so go from the last event to the first.
+        // Unambiguous failures come before the acknowledgements. They may pause a topic or the destination, and an
+        // acknowledgement in the same batch must not undo that. Requeued events return to the front of their
+        // aggregate's queue, so go from the last event to the first.
         for (in_flight, action) in batch.into_iter().zip(actions).rev() {
             match action {
                 Action::Ack(receipt) => acks.push((in_flight, receipt)),
@@ -111,17 +92,19 @@ impl OutcomeHandler<'_> {
             }
         }
 
-        Remaining { acks, failures }
-    }
+        self.on_acks(cx, acks, &failures.topics);
 
-    /// Acts on what the failures of one batch have shown about the destination as a whole.
-    fn apply_to_destination(&mut self, cx: &mut Context<'_>, signs: DestinationSigns) {
-        if signs.responds {
+        // Ambiguous failures come last, because an acknowledgement in the same batch shows that their topic works.
+        for failure in failures.ambiguous {
+            self.on_ambiguous(cx, failure);
+        }
+
+        if failures.has_destination_responded {
             self.destination.clear_outage(cx.now);
         }
 
         // A broker that throttles gets fewer events at a time. Other destinations already get fewer requests.
-        if signs.throttles && self.calls.go_to_broker() {
+        if failures.has_destination_throttled && self.calls.is_destination_a_broker() {
             cx.window.halve_limit();
         }
     }
@@ -197,11 +180,13 @@ impl OutcomeHandler<'_> {
             Remedy::PauseTopic(kind) => self.on_topic_failure(cx, in_flight, kind, &error),
             Remedy::PauseDestination => self.on_destination_failure(cx, in_flight, purpose, &error),
             Remedy::JudgeByHealthCheck => self.on_suspect_lost_ack(cx, in_flight, purpose, &error),
-            Remedy::JudgeByOtherEvents => {
-                let Some((in_flight, topic)) = self.with_topic_or_fail(in_flight) else { return };
-                self.evidence.record_topic_failure(&topic);
-                failures.ambiguous.push(Ambiguous { in_flight, topic, error });
-            }
+            Remedy::JudgeByOtherEvents => match self.render_topic(&in_flight.event) {
+                Ok(topic) => {
+                    self.evidence.record_topic_failure(&topic);
+                    failures.ambiguous.push(Ambiguous { in_flight, topic, error });
+                }
+                Err(panic) => self.blame_for_panic(in_flight, &panic),
+            },
         }
     }
 
@@ -233,7 +218,8 @@ impl OutcomeHandler<'_> {
     fn retry_excess_request(&mut self, cx: &mut Context<'_>, mut in_flight: InFlight) {
         // Each refusal lowers the concurrency limit. An event that is always refused must not keep the limit down, so
         // it waits longer from its second failure on.
-        let max_delay = if in_flight.event.has_backed_off() { MAX_DELAY_WITHOUT_ATTEMPT } else { FIRST_REFUSAL_DELAY };
+        let max_delay =
+            if in_flight.event.has_failed_without_attempt() { MAX_DELAY_WITHOUT_ATTEMPT } else { FIRST_REFUSAL_DELAY };
 
         back_off(cx, &mut in_flight.event, max_delay);
         self.requeue(cx, in_flight);
@@ -253,7 +239,10 @@ impl OutcomeHandler<'_> {
 
     /// Pauses all events of the topic that an error names.
     fn on_topic_failure(&mut self, cx: &mut Context<'_>, in_flight: InFlight, kind: PauseKind, error: &PublishError) {
-        let Some((in_flight, topic)) = self.with_topic_or_fail(in_flight) else { return };
+        let topic = match self.render_topic(&in_flight.event) {
+            Ok(topic) => topic,
+            Err(panic) => return self.blame_for_panic(in_flight, &panic),
+        };
 
         // An ambiguous error that gets here is a throttled topic. It pauses in any case, but it also counts among the
         // failing topics, because the whole destination may be overloaded.
@@ -362,11 +351,12 @@ impl OutcomeHandler<'_> {
         self.pause_destination_if_many_topics_fail(cx, &error);
 
         let is_ack_lost = error.kind() == ErrorKind::Unconfirmed;
-        let all_requests_hang = is_ack_lost && self.calls.slots().is_some_and(|slots| slots.is_stalled(&topic));
         let kind = if is_ack_lost { PauseKind::Unresponsive } else { PauseKind::Refused };
 
+        // A topic is stalled if none of its requests has had a response for a while.
+        let is_topic_stalled = is_ack_lost && self.calls.slots().is_some_and(|slots| slots.is_stalled(&topic));
         match verdict {
-            Verdict::RetryEvent if !all_requests_hang => self.retry_without_attempt(cx, in_flight, &error),
+            Verdict::RetryEvent if !is_topic_stalled => self.retry_without_attempt(cx, in_flight, &error),
             Verdict::RetryEvent | Verdict::PauseFailedEvents => {
                 self.pause_topic(cx, in_flight, &topic, kind, Affected::FailedEvents, &error);
             }
@@ -394,17 +384,17 @@ impl OutcomeHandler<'_> {
         }
     }
 
-    /// Returns a failed event with its topic. If the publisher panics while it renders the topic, the event uses an
-    /// attempt instead, and the caller has nothing left to do.
-    fn with_topic_or_fail(&mut self, mut in_flight: InFlight) -> Option<(InFlight, Arc<str>)> {
-        match hints::topic_or_panic(self.publisher, &in_flight.event.envelope).map(Arc::from) {
-            Ok(topic) => Some((in_flight, topic)),
-            Err(panic) => {
-                in_flight.event.suspicion.record_panic();
-                self.store_actions.push((in_flight, attempt_for_panic(&panic)));
-                None
-            }
-        }
+    /// Asks the publisher for the event's topic. If the publisher panics, the error is the panic's message.
+    fn render_topic(&self, event: &Event) -> Result<Arc<str>, String> {
+        hints::topic_or_panic(self.publisher, &event.envelope).map(Arc::from)
+    }
+
+    /// Counts a panic of the publisher as one of the event's attempts.
+    fn blame_for_panic(&mut self, mut in_flight: InFlight, panic: &str) {
+        in_flight.event.suspicion.record_panic();
+
+        let error = PublishError::new(ErrorKind::Failed, format!("the publisher panicked: {panic}"));
+        self.store_actions.push((in_flight, StoreAction::CountAttempt(error)));
     }
 
     /// Requeues the event and pauses its topic, or the whole destination if too many topics are paused.
@@ -466,11 +456,11 @@ impl OutcomeHandler<'_> {
         }
 
         for mut in_flight in batch {
-            in_flight.event.suspicion.record_panic();
             if events == 1 {
                 cx.reporter.counters.recorded.count_failure(&in_flight.event.envelope.event_type, ErrorKind::Failed);
-                self.store_actions.push((in_flight, attempt_for_panic(panic)));
+                self.blame_for_panic(in_flight, panic);
             } else {
+                in_flight.event.suspicion.record_panic();
                 self.requeue(cx, in_flight);
             }
         }
@@ -487,26 +477,22 @@ impl OutcomeHandler<'_> {
     }
 }
 
-/// What is left of a batch once its unambiguous failures have been handled.
-struct Remaining {
-    acks: Vec<(InFlight, Receipt)>,
-    failures: Failures,
-}
-
 /// What the failures of one batch leave to be done after its acknowledgements.
 #[derive(Default)]
 struct Failures {
     ambiguous: Vec<Ambiguous>,
     /// The topics that failed. An acknowledgement in the same batch does not resume them.
     topics: HashSet<String>,
-    destination: DestinationSigns,
+    has_destination_responded: bool,
+    /// Whether the destination as a whole has applied backpressure, and not just one topic.
+    has_destination_throttled: bool,
 }
 
 impl Failures {
     fn add(&mut self, remedy: Remedy, error: &PublishError, failed_handler: Option<&str>) {
         // A destination that fails a specific event or handler is available, even if it acknowledges nothing.
-        self.destination.responds |= remedy == Remedy::CountAttempt || failed_handler.is_some();
-        self.destination.throttles |= error.kind() == ErrorKind::Throttled && error.topic().is_none();
+        self.has_destination_responded |= remedy == Remedy::CountAttempt || failed_handler.is_some();
+        self.has_destination_throttled |= error.kind() == ErrorKind::Throttled && error.topic().is_none();
 
         if remedy != Remedy::JudgeByOtherEvents
             && let Some(topic) = error.topic()
@@ -514,15 +500,6 @@ impl Failures {
             self.topics.insert(topic.to_owned());
         }
     }
-}
-
-/// What failures have shown about the destination as a whole.
-#[derive(Default, Clone, Copy)]
-struct DestinationSigns {
-    /// It responds, which ends a reported outage.
-    responds: bool,
-    /// It applies backpressure, and not just for one topic.
-    throttles: bool,
 }
 
 /// A failure that is judged by the outcomes of other events.
@@ -561,9 +538,4 @@ fn as_fault_of_event(error: PublishError) -> PublishError {
 fn back_off(cx: &mut Context<'_>, event: &mut Event, max: Duration) {
     let delay = cx.config.retry_initial.min(max);
     event.backoff_until = Some(cx.now + delay.mul_f64(0.5 + cx.rng.f64() / 2.0));
-}
-
-/// The failed attempt of an event on which the publisher panicked.
-fn attempt_for_panic(panic: &str) -> StoreAction {
-    StoreAction::CountAttempt(PublishError::new(ErrorKind::Failed, format!("the publisher panicked: {panic}")))
 }

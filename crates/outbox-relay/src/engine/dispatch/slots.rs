@@ -49,7 +49,7 @@ pub(super) struct Slots {
     configured: BTreeMap<String, usize>,
     kind: TopicKind,
     /// Topics with requests in flight.
-    busy: HashMap<Arc<str>, Topic>,
+    active: HashMap<Arc<str>, Topic>,
     /// What is known about each idle topic, which applies again at its next request.
     idle: HashMap<Arc<str>, Topic>,
 }
@@ -62,7 +62,7 @@ impl Slots {
             per_topic: capabilities.max_requests_per_topic?.max(1),
             configured: config.topic_concurrency.clone(),
             kind: TopicKind::of(capabilities),
-            busy: HashMap::default(),
+            active: HashMap::default(),
             idle: HashMap::default(),
         })
     }
@@ -73,7 +73,7 @@ impl Slots {
 
     /// Returns why the topic cannot start another request now, or `None` if it has a free slot.
     pub(super) fn wait_reason(&self, name: &str) -> Option<WaitReason> {
-        let (name, topic) = self.busy.get_key_value(name)?;
+        let (name, topic) = self.active.get_key_value(name)?;
         if !self.is_full(name, topic) {
             return None;
         }
@@ -128,7 +128,7 @@ impl Slots {
     }
 
     fn possibly_slow_topics(&self) -> impl Iterator<Item = &Topic> {
-        self.busy.values().filter(|topic| topic.may_be_slow())
+        self.active.values().filter(|topic| topic.may_be_slow())
     }
 
     fn max_slots(&self, name: &str) -> usize {
@@ -144,7 +144,7 @@ impl Slots {
 
     /// Occupies one of the topic's request slots and returns the topic's name as a shared string.
     pub(super) fn take(&mut self, name: &str, now: Instant) -> Arc<str> {
-        let known = self.busy.remove_entry(name).or_else(|| self.idle.remove_entry(name));
+        let known = self.active.remove_entry(name).or_else(|| self.idle.remove_entry(name));
         let (name, mut topic) = match known {
             Some(entry) => entry,
             None => (name.into(), self.new_topic(name, now)),
@@ -155,14 +155,14 @@ impl Slots {
         }
         topic.in_flight.push_back(now);
 
-        self.busy.insert(Arc::clone(&name), topic);
+        self.active.insert(Arc::clone(&name), topic);
         name
     }
 
     fn new_topic(&self, name: &str, now: Instant) -> Topic {
         Topic {
             in_flight: VecDeque::new(),
-            slots: self.initial_slots(name),
+            earned_slots: self.initial_slots(name),
             capacity: Capacity::new(self.max_slots(name)),
             average_duration: None,
             last_progress: now,
@@ -174,10 +174,10 @@ impl Slots {
     /// the wait that the topic has asked for. The refused request must still hold its slot.
     pub(super) fn record_refusal(&mut self, name: &str, delay: Option<Duration>, now: Instant) -> Refusal {
         // Without a limit to lower, only pausing the topic helps.
-        let Some(topic) = self.busy.get_mut(name) else { return Refusal::Pause };
+        let Some(topic) = self.active.get_mut(name) else { return Refusal::Pause };
 
         // The capacity starts at the maximum. It must fall from the number of slots that the topic really has.
-        topic.capacity.lower_to(topic.slots);
+        topic.capacity.lower_to(topic.earned_slots);
 
         let other_requests = topic.in_flight.len() - 1;
         match topic.capacity.record_refusal(other_requests, delay, now) {
@@ -194,23 +194,23 @@ impl Slots {
 
     /// Frees the slot of a request, which also ends a stall, and adjusts the topic's number of slots.
     pub(super) fn release(&mut self, name: &str, request: EndedRequest, has_waiting_events: bool, now: Instant) {
-        let Some((name, mut topic)) = self.busy.remove_entry(name) else { return };
+        let Some((name, mut topic)) = self.active.remove_entry(name) else { return };
         let was_stalled = topic.is_stalled;
         topic.end_request(request, now);
 
         let needs_more_slots = has_waiting_events || was_stalled;
-        topic.slots = match request.reply {
+        topic.earned_slots = match request.reply {
             Reply::Acknowledged | Reply::Failed if needs_more_slots => {
-                topic.slots.saturating_add(1).min(self.max_slots(&name))
+                topic.earned_slots.saturating_add(1).min(self.max_slots(&name))
             }
             Reply::Missing if was_stalled => self.initial_slots(&name),
-            _ => topic.slots,
+            _ => topic.earned_slots,
         };
 
         if topic.in_flight.is_empty() {
             self.remember_idle(name, topic);
         } else {
-            self.busy.insert(name, topic);
+            self.active.insert(name, topic);
         }
     }
 
@@ -221,24 +221,23 @@ impl Slots {
         self.idle.insert(name, topic);
     }
 
-    /// Marks the topic as stalled if all its requests have hung for [`STALLED_AFTER`].
-    pub(super) fn detect_stall(&mut self, name: &str, now: Instant) {
-        let Some(topic) = self.busy.get(name) else { return };
-        let hangs = now >= topic.last_progress + STALLED_AFTER && self.is_full(name, topic);
+    /// Marks the topic as stalled if it has used all its slots for [`STALLED_AFTER`] without a response.
+    pub(super) fn mark_if_stalled(&mut self, name: &str, now: Instant) {
+        let Some(topic) = self.active.get(name) else { return };
+        let is_stalled = now >= topic.last_progress + STALLED_AFTER && self.is_full(name, topic);
 
-        if hangs && let Some(topic) = self.busy.get_mut(name) {
+        if is_stalled && let Some(topic) = self.active.get_mut(name) {
             topic.is_stalled = true;
         }
     }
 
-    /// Whether all the topic's requests hang.
     pub(super) fn is_stalled(&self, name: &str) -> bool {
-        self.busy.get(name).is_some_and(|topic| topic.is_stalled)
+        self.active.get(name).is_some_and(|topic| topic.is_stalled)
     }
 
     /// When the next topic stalls, unless one of its requests ends first.
     pub(super) fn next_stall(&self, now: Instant) -> Option<Instant> {
-        self.busy
+        self.active
             .iter()
             .filter(|(name, topic)| self.is_full(name, topic))
             .map(|(_, topic)| topic.last_progress + STALLED_AFTER)
@@ -254,7 +253,7 @@ struct Topic {
     /// the entry of another request, but the average duration comes out the same.
     in_flight: VecDeque<Instant>,
     /// The slots that the topic has gained through its responses.
-    slots: usize,
+    earned_slots: usize,
     /// How many requests the topic accepts, which falls when it throttles one.
     capacity: Capacity,
     average_duration: Option<Duration>,
@@ -265,7 +264,7 @@ struct Topic {
 
 impl Topic {
     fn limit(&self) -> usize {
-        self.slots.min(self.capacity.limit())
+        self.earned_slots.min(self.capacity.limit())
     }
 
     /// Ends the oldest request, and adds its duration per event to the average.
@@ -359,10 +358,10 @@ mod tests {
             (0..expected).for_each(|_| assert!(!release(&mut slots, "a", Reply::Acknowledged, true, now)));
         }
         assert_eq!(fill(&mut slots, "a", now), 6);
-        slots.detect_stall("a", now);
+        slots.mark_if_stalled("a", now);
         assert!(matches!(slots.wait_reason("a"), Some(WaitReason::TopicBusy(_))) && slots.wait_reason("b").is_none());
         assert_eq!(slots.next_stall(now), Some(now + STALLED_AFTER));
-        slots.detect_stall("a", now + STALLED_AFTER);
+        slots.mark_if_stalled("a", now + STALLED_AFTER);
         assert!(matches!(slots.wait_reason("a"), Some(WaitReason::TopicPaused(_))));
         assert_eq!((0..6).filter(|_| release(&mut slots, "a", Reply::Missing, false, now + STALLED_AFTER)).count(), 1);
         assert_eq!(fill(&mut slots, "a", now), 2);

@@ -143,11 +143,11 @@ impl PausedTopics {
         let due = paused.not_before.max(now + self.backoff.jittered(paused.failures, jitter));
         paused.probe = Probe::Scheduled(due);
 
-        self.probes(paused.kind).schedule.insert((due, Arc::clone(&name)));
+        self.probes_mut(paused.kind).schedule.insert((due, Arc::clone(&name)));
         self.paused.insert(name, paused);
     }
 
-    fn probes(&mut self, kind: PauseKind) -> &mut Probes {
+    fn probes_mut(&mut self, kind: PauseKind) -> &mut Probes {
         match kind {
             PauseKind::Refused => &mut self.refused,
             PauseKind::Unresponsive => &mut self.unresponsive,
@@ -158,7 +158,7 @@ impl PausedTopics {
     fn remove(&mut self, topic: &str) -> Option<(Arc<str>, PausedTopic)> {
         let (name, paused) = self.paused.remove_entry(topic)?;
         if let Probe::Scheduled(due) = paused.probe {
-            self.probes(paused.kind).schedule.remove(&(due, Arc::clone(&name)));
+            self.probes_mut(paused.kind).schedule.remove(&(due, Arc::clone(&name)));
         }
         Some((name, paused))
     }
@@ -215,7 +215,7 @@ impl PausedTopics {
 
     /// Returns a topic whose probe is due and marks it as being probed.
     pub(super) fn begin_probe(&mut self, kind: PauseKind, now: Instant) -> Option<Arc<str>> {
-        let name = self.probes(kind).pop_due(now)?;
+        let name = self.probes_mut(kind).pop_due(now)?;
         if let Some(paused) = self.paused.get_mut(&name) {
             paused.probe = Probe::InFlight;
         }
@@ -224,7 +224,7 @@ impl PausedTopics {
 
     /// Records the start of a probe call.
     pub(super) fn begin_call(&mut self, kind: PauseKind, now: Instant) {
-        self.probes(kind).calls += 1;
+        self.probes_mut(kind).calls += 1;
         if kind == PauseKind::Unresponsive {
             self.last_unresponsive_probe = Some(now);
         }
@@ -239,7 +239,7 @@ impl PausedTopics {
         now: Instant,
         mut jitter: impl FnMut() -> f64,
     ) {
-        let probes = self.probes(kind);
+        let probes = self.probes_mut(kind);
         probes.calls = probes.calls.saturating_sub(1);
 
         // If all probed topics have recovered, this call did not hang. That lifts the interval between probes of

@@ -175,7 +175,9 @@ impl Fetch {
 
     /// Decides what the lane does next.
     fn choose_call(&mut self, cx: &mut Context<'_>, can_publish: bool) -> Option<Call> {
-        let may_read_forward = self.space.check_spilled_aggregates(cx);
+        // Any forward read may spill the events of more aggregates, and the queue can track only so many.
+        self.space.log_if_too_many_spilled(cx);
+        let may_read_forward = !cx.queue.has_too_many_spilled_aggregates();
 
         if self.failover_check == FailoverCheck::Due {
             if may_read_forward {
@@ -183,8 +185,8 @@ impl Fetch {
                 self.turn = Turn::Sweep;
                 return Some(Call::FailoverCheck);
             }
-            // The check would wait until spilled events have been published, but publishing waits for the check. So the
-            // check is skipped.
+            // The check is a forward read, so it would wait until spilled events have been published. But publishing
+            // waits for the check. To avoid that deadlock, the check is skipped.
             self.failover_check = FailoverCheck::NotNeeded;
         }
 
@@ -473,7 +475,7 @@ fn read_if_missed(cx: &mut Context<'_>, id: i64, aggregate: u64) {
     if cx.queue.is_spilled(aggregate, id) {
         return;
     }
-    cx.queue.load_missed(aggregate, id);
+    cx.queue.reload_missed(aggregate, id);
 
     Counters::increment(&cx.reporter.counters.late_full_sweep, 1);
     if cx.reporter.take_log_permit(LogKind::Sweep, cx.now) {

@@ -44,7 +44,7 @@ impl Refresh {
 
         Gauges::set(&cx.reporter.gauges.blocked, cx.queue.blocked_events());
 
-        if self.offset >= cx.queue.delayed_or_blocked() {
+        if self.offset >= cx.queue.delayed_or_blocked_count() {
             self.offset = 0;
         }
         let waiting = cx.queue.begin_refresh(self.offset, PAGE);
@@ -56,7 +56,7 @@ impl Refresh {
         }
 
         // Use the shorter interval only if some event is delayed or blocked. Events of paused topics do not need it.
-        if waiting.len() <= SMALL_PAGE && cx.queue.delayed_or_blocked() > 0 {
+        if waiting.len() <= SMALL_PAGE && cx.queue.delayed_or_blocked_count() > 0 {
             self.due = cx.now + cx.config.poll_interval.min(INTERVAL);
         }
 

@@ -26,9 +26,8 @@ impl QueueSpace {
         self.stall.map(Stall::deadline)
     }
 
-    /// Returns whether the queue can track more spilled aggregates, which every read of new events may need. Logs when
-    /// that stops being so.
-    pub(super) fn check_spilled_aggregates(&mut self, cx: &Context<'_>) -> bool {
+    /// Logs when the queue reaches its limit on spilled aggregates, which stops the reads of new events.
+    pub(super) fn log_if_too_many_spilled(&mut self, cx: &Context<'_>) {
         let has_too_many = cx.queue.has_too_many_spilled_aggregates();
         if has_too_many && !self.had_too_many_spilled {
             tracing::warn!(
@@ -40,7 +39,6 @@ impl QueueSpace {
         }
 
         self.had_too_many_spilled = has_too_many;
-        !has_too_many
     }
 
     /// Makes space if reads have been blocked for too long, and returns how much there is now.

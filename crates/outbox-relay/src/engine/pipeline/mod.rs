@@ -96,9 +96,14 @@ impl<'a> Pipeline<'a> {
 
         self.poll_stages(commands);
         self.dispatch.share_request_count(&mut self.cx);
-        self.report();
+        self.update_status();
 
-        self.poll_stop()
+        let stop = self.stop?;
+        if !self.has_finished_stopping() {
+            return None;
+        }
+        self.report_stopped(stop);
+        Some(stop)
     }
 
     /// Renews the lease early if a fault has appeared, so that the other relays learn of it.
@@ -210,18 +215,17 @@ impl<'a> Pipeline<'a> {
         self.dispatch.is_isolating_crash() || self.cx.queue.has_crash_suspect()
     }
 
-    /// Returns the reason for stopping, once a stopping pipeline has finished its calls or its grace period is over.
-    fn poll_stop(&mut self) -> Option<Stop> {
-        let stop = self.stop?;
+    /// Whether a stopping pipeline has finished its calls, or its grace period is over.
+    fn has_finished_stopping(&self) -> bool {
         let now = self.cx.now;
+        let is_drained = self.dispatch.calls_in_flight() == 0
+            && self.completion.is_finished(now)
+            && !self.lease.has_rebalance_call_in_flight();
+        is_drained || self.grace_ends.is_some_and(|ends| now >= ends)
+    }
 
+    fn report_stopped(&mut self, stop: Stop) {
         let calls = self.dispatch.calls_in_flight();
-        let is_finished = calls == 0 && self.completion.is_finished(now) && !self.lease.has_rebalance_call_in_flight();
-        let is_grace_over = self.grace_ends.is_some_and(|ends| now >= ends);
-        if !is_finished && !is_grace_over {
-            return None;
-        }
-
         if calls > 0 && stop == Stop::Shutdown {
             tracing::warn!(
                 route = self.cx.config.name,
@@ -233,7 +237,6 @@ impl<'a> Pipeline<'a> {
 
         self.cx.reporter.set_isolates_crash(false);
         self.cx.reporter.on_pipeline_stopped(self.cx.window.stuck_events());
-        Some(stop)
     }
 
     /// Returns when to poll again if no response arrives first. Past deadlines are ignored: their work is blocked until
@@ -411,20 +414,21 @@ impl<'a> Pipeline<'a> {
         self.fetch.wake(now);
     }
 
-    /// Returns whether every event committed before the last read is published, or waits for a retry or an operator.
-    /// If only settles remain, this makes them start without their usual delay.
-    pub(super) fn poll_idle(&mut self, now: Instant) -> bool {
+    /// Brings the queue up to date. If nothing is left to send, the last settles then start without their usual delay.
+    pub(super) fn hurry_to_idle(&mut self, now: Instant) {
         self.cx.queue.update_states(now);
 
-        let has_nothing_to_send = self.has_read_everything() && self.has_sent_everything();
-        if has_nothing_to_send {
+        if self.has_read_everything() && self.has_sent_everything() {
             self.completion.stop_lingering();
         }
+    }
 
+    /// Whether every event committed before the last read is published, or waits for a retry or an operator.
+    pub(super) fn is_idle(&self) -> bool {
         self.is_running()
-            && (has_nothing_to_send || self.is_paused())
             && !self.lease.is_rebalancing()
             && self.has_stored_everything()
+            && (self.is_paused() || (self.has_read_everything() && self.has_sent_everything()))
     }
 
     fn has_read_everything(&self) -> bool {
@@ -442,8 +446,8 @@ impl<'a> Pipeline<'a> {
         self.cx.window.active_events() == 0 && self.completion.is_settled()
     }
 
-    /// Updates the route's status and gauges.
-    fn report(&mut self) {
+    /// Updates what operators see of the route.
+    fn update_status(&mut self) {
         self.cx.reporter.record_heartbeat(self.cx.now);
         self.cx.reporter.track_read(self.fetch.reading_since(), self.cx.now);
 

@@ -114,7 +114,7 @@ impl<'q> Batch<'q> {
         }
         search.restore_skipped(&mut self.queue.keys);
 
-        self.queue.memory.replenish_slow_handler(&self.queue.keys, group.topic, self.key_count, now);
+        self.queue.memory.refill_handler_reserve(&self.queue.keys, group.topic, self.key_count, now);
         self.finish()
     }
 

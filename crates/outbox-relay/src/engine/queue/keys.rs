@@ -32,7 +32,7 @@ pub(super) enum State {
     InFlight,
     /// The head waits for a retry at this time, or for an operator if the time is far ahead.
     Delayed(Instant),
-    /// The head's topic is paused, or is treated as paused because all its requests are hanging.
+    /// The head's topic is paused, or is treated as paused because it has stopped responding to its requests.
     TopicPaused(Arc<str>),
     /// The head's topic has reached its limit of concurrent requests, and one of them should end soon.
     TopicBusy(Arc<str>),
@@ -109,13 +109,13 @@ impl Keys {
     pub(super) fn update<T>(&mut self, key: Key, change: impl FnOnce(&mut KeyQueue) -> T) -> Option<T> {
         let queue = self.queues.get_mut(&key)?;
 
-        let total = self.totals.of(&queue.state);
+        let total = self.totals.for_state_mut(&queue.state);
         total.events -= queue.events.len();
         total.bytes -= queue.bytes;
 
         let result = change(queue);
 
-        let total = self.totals.of(&queue.state);
+        let total = self.totals.for_state_mut(&queue.state);
         total.events += queue.events.len();
         total.bytes += queue.bytes;
 
@@ -126,7 +126,7 @@ impl Keys {
     pub(super) fn insert(&mut self, event: BoxedEvent) {
         let queue = self.queues.entry(event.key).or_insert_with(|| KeyQueue::for_event(&event));
 
-        let total = self.totals.of(&queue.state);
+        let total = self.totals.for_state_mut(&queue.state);
         total.events += 1;
         total.bytes += event.bytes;
 
@@ -299,7 +299,7 @@ impl Keys {
     }
 
     /// The first `count` keys that wait for each paused topic.
-    pub(super) fn topic_paused(&self, count: usize) -> impl Iterator<Item = Listed> {
+    pub(super) fn first_of_paused_topics(&self, count: usize) -> impl Iterator<Item = Listed> {
         self.topic_paused.iter().flat_map(move |(topic, keys)| {
             keys.iter().take(count).map(|key| Listed { key: *key, state: State::TopicPaused(Arc::clone(topic)) })
         })
@@ -382,7 +382,7 @@ struct Totals {
 
 impl Totals {
     /// The total in which a key in this state is counted.
-    fn of(&mut self, state: &State) -> &mut Load {
+    fn for_state_mut(&mut self, state: &State) -> &mut Load {
         if state.is_stuck() { &mut self.stuck } else { &mut self.active }
     }
 }

@@ -199,14 +199,14 @@ impl Memory {
     }
 
     /// Reloads one spilled key of a slow handler, if few of its keys are left in memory.
-    pub(super) fn reload_for_slow_handler(&mut self, keys: &Keys, topic: &Arc<str>, now: Instant) {
+    pub(super) fn reload_one_if_handler_is_low(&mut self, keys: &Keys, topic: &Arc<str>, now: Instant) {
         if slow_handler_keys(keys, topic) <= MIN_SLOW_HANDLER_KEYS {
             self.reload_oldest_key_of(topic, now);
         }
     }
 
     /// Restores a slow handler's reserve of keys, after one of its requests has taken `taken_keys` of them.
-    pub(super) fn replenish_slow_handler(&mut self, keys: &Keys, topic: &Arc<str>, taken_keys: usize, now: Instant) {
+    pub(super) fn refill_handler_reserve(&mut self, keys: &Keys, topic: &Arc<str>, taken_keys: usize, now: Instant) {
         if slow_handler_keys(keys, topic) > self.slow_handler_reserve {
             return;
         }

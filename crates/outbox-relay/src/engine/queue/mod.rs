@@ -270,7 +270,7 @@ impl Queue {
     }
 
     /// Treats an event that reads have missed as spilled, so that it is reloaded.
-    pub(super) fn load_missed(&mut self, aggregate: u64, id: i64) {
+    pub(super) fn reload_missed(&mut self, aggregate: u64, id: i64) {
         self.memory.spill.add(aggregate, id);
         self.memory.spill.request(aggregate);
     }
@@ -289,9 +289,9 @@ impl Queue {
         Batch::new(self, limits).fill(now, wait_reason, keeps_order)
     }
 
-    /// Returns the head of the first ready key that can be sent. It stays queued, and is the next event to be taken.
-    /// The ready keys before it go on to wait for their topics.
-    pub(super) fn prepare_next(
+    /// Makes ready keys wait for their topics until one is found that can be sent, and returns its head. That event
+    /// stays queued, and is the next to be taken.
+    pub(super) fn skip_to_sendable(
         &mut self,
         now: Instant,
         wait_reason: impl Fn(&Event) -> Option<WaitReason>,
@@ -301,8 +301,8 @@ impl Queue {
         self.keys.head(key)
     }
 
-    /// Takes the events that a consumer handles in one transaction: the one that [`prepare_next`](Self::prepare_next)
-    /// has just returned, and others that `may_join` accepts.
+    /// Takes the events that a consumer handles in one transaction: the one that
+    /// [`skip_to_sendable`](Self::skip_to_sendable) has just returned, and others that `may_join` accepts.
     pub(super) fn take_group(
         &mut self,
         group: Group<'_>,
@@ -391,7 +391,7 @@ impl Queue {
 
     /// Wakes the next key that waits for one of the topic's requests to end. Returns the number of keys woken: 0 or 1.
     pub(super) fn wake_one(&mut self, topic: &Arc<str>, now: Instant) -> usize {
-        self.memory.reload_for_slow_handler(&self.keys, topic, now);
+        self.memory.reload_one_if_handler_is_low(&self.keys, topic, now);
 
         let woken = self.wake(&State::TopicSlow(Arc::clone(topic)), 1, now);
         if woken > 0 {
@@ -430,7 +430,7 @@ impl Queue {
 
         for &key in &keys {
             let Some(head) = self.keys.head(key) else { continue };
-            let next = self.state_when_due(head, now);
+            let next = self.ready_or_crash_state(head, now);
 
             // The key has left its list. It must enter one again, even if `next` is the state that it had.
             self.keys.set_state(key, State::Unlisted);
@@ -524,11 +524,11 @@ impl Queue {
             return State::ConnectionSuspect;
         }
 
-        self.state_when_due(head, now)
+        self.ready_or_crash_state(head, now)
     }
 
     /// The state of a key whose head waits neither for a retry nor for its topic.
-    fn state_when_due(&self, head: &Event, now: Instant) -> State {
+    fn ready_or_crash_state(&self, head: &Event, now: Instant) -> State {
         if let Some(until) = self.crash_suspects.delayed_until(head, now) {
             State::Delayed(until)
         } else if self.is_crash_suspect(head) {
@@ -614,7 +614,7 @@ impl Queue {
     }
 
     /// The number of delayed and blocked events, through which [`Queue::begin_refresh`] pages.
-    pub(super) fn delayed_or_blocked(&self) -> usize {
+    pub(super) fn delayed_or_blocked_count(&self) -> usize {
         self.keys.delayed().len() + self.memory.waiters.blocked().len()
     }
 
@@ -675,7 +675,7 @@ impl Queue {
 #[derive(Debug)]
 #[expect(clippy::enum_variant_names, reason = "the names are those of the states")]
 pub(super) enum WaitReason {
-    /// The topic is paused, or all its requests are hanging. [`Queue::wake_paused`] ends the wait.
+    /// The topic is paused, or has stopped responding to its requests. [`Queue::wake_paused`] ends the wait.
     TopicPaused(Arc<str>),
     /// The topic has reached its limit of concurrent requests. [`Queue::wake_one`] ends the wait.
     TopicBusy(Arc<str>),
@@ -696,7 +696,7 @@ pub(super) enum Refreshed {
 /// relay, or if its latest failure was not stored, so that the store still shows it as due.
 fn is_unfinished_work(head: &BoxedEvent) -> bool {
     let is_crash_suspect = head.crashes > 0 && !head.blocked;
-    is_crash_suspect || head.is_backing_off()
+    is_crash_suspect || head.has_unstored_delay()
 }
 
 #[cfg(test)]

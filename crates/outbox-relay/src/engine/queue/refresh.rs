@@ -34,7 +34,7 @@ pub(super) fn page(keys: &Keys, spilled: &SpilledWaiters, offset: usize, max: us
         queued: None,
     });
 
-    let topic_paused = keys.topic_paused(REFRESHED_PER_TOPIC).filter_map(|listed| waiting_head(keys, listed));
+    let topic_paused = keys.first_of_paused_topics(REFRESHED_PER_TOPIC).filter_map(|listed| waiting_head(keys, listed));
 
     delayed.chain(spilled_blocked).chain(topic_paused).take(max).collect()
 }

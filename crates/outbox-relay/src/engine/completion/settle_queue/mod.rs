@@ -35,8 +35,8 @@ pub(super) struct SettleQueue {
     /// front so that it does not delay the others.
     waiting: Vec<Acked>,
     /// The number of rows per DELETE of events from `waiting`. It is halved when the history table rejects one.
-    batch_size: Bisect,
-    history: HistoryRetry,
+    ordinary_batch_size: Bisect,
+    history_retry: HistoryRetry,
 
     stuck: StuckRows<Acked>,
     /// Events of a rejected DELETE, which are retried in smaller statements to find the offending row.
@@ -53,8 +53,8 @@ impl SettleQueue {
     pub(super) fn new() -> Self {
         Self {
             waiting: Vec::new(),
-            batch_size: Bisect::new(MAX_SETTLE),
-            history: HistoryRetry::default(),
+            ordinary_batch_size: Bisect::new(MAX_SETTLE),
+            history_retry: HistoryRetry::default(),
             stuck: StuckRows::new(),
             bisecting: VecDeque::new(),
             retry_batch_size: Bisect::new(MAX_SETTLE),
@@ -70,7 +70,7 @@ impl SettleQueue {
     /// Whether all events have been deleted, except those whose rows are stuck.
     pub(super) fn has_only_stuck_rows(&self) -> bool {
         let are_others_in_flight = matches!(self.in_flight, Some(Statement::Ordinary | Statement::Bisection));
-        self.waiting.is_empty() && self.history.is_empty() && self.bisecting.is_empty() && !are_others_in_flight
+        self.waiting.is_empty() && self.history_retry.is_empty() && self.bisecting.is_empty() && !are_others_in_flight
     }
 
     /// Whether the pipeline may stop: every remaining row has been stuck for too long to wait for it.
@@ -92,7 +92,7 @@ impl SettleQueue {
     }
 
     pub(super) fn next_due(&self) -> Option<Instant> {
-        earlier(self.history.next_due(), self.stuck.next_due())
+        earlier(self.history_retry.next_due(), self.stuck.next_due())
     }
 
     /// Returns the events of the next DELETE, unless one is already running.
@@ -147,19 +147,19 @@ impl SettleQueue {
         now: Instant,
         must_skip_history: impl Fn(Load) -> bool,
     ) -> Option<(Vec<Acked>, History)> {
-        if let Some(event) = self.history.take_due_retry(&mut self.waiting, now) {
+        if let Some(event) = self.history_retry.take_due_retry(&mut self.waiting, now) {
             return Some((vec![event], History::Keep));
         }
 
-        self.history.update_wait(&mut self.waiting, now, must_skip_history);
-        if let Some(events) = self.history.take_given_up(MAX_SETTLE) {
+        self.history_retry.update_wait(&mut self.waiting, now, must_skip_history);
+        if let Some(events) = self.history_retry.take_given_up(MAX_SETTLE) {
             return Some((events, History::Skip));
         }
 
-        if self.history.is_table_broken() || self.waiting.is_empty() {
+        if self.history_retry.is_table_broken() || self.waiting.is_empty() {
             return None;
         }
-        let first = self.waiting.len().saturating_sub(self.batch_size.size());
+        let first = self.waiting.len().saturating_sub(self.ordinary_batch_size.size());
         Some((self.waiting.split_off(first), History::Keep))
     }
 
@@ -171,8 +171,8 @@ impl SettleQueue {
         }
 
         if history == History::Keep && !events.is_empty() {
-            self.batch_size.succeeded();
-            self.history.on_copied(events);
+            self.ordinary_batch_size.succeeded();
+            self.history_retry.on_copied(events);
         }
     }
 
@@ -223,13 +223,13 @@ impl SettleQueue {
     /// Handles a DELETE that the history table rejected. Several events are bisected, and a single one is set aside.
     pub(super) fn on_history_rejected(&mut self, mut events: Vec<Acked>, now: Instant) {
         self.in_flight = None;
-        self.batch_size.failed(events.len());
+        self.ordinary_batch_size.failed(events.len());
 
         if events.len() > 1 {
             // Insert them at the front, which is taken last.
             self.waiting.splice(..0, events);
         } else if let Some(event) = events.pop() {
-            self.history.on_rejected(event, now);
+            self.history_retry.on_rejected(event, now);
         }
     }
 }
@@ -248,7 +248,7 @@ pub(super) enum Rejection {
 enum Statement {
     StuckRows,
     Bisection,
-    /// From `waiting`, or from `history`.
+    /// From `waiting`, or from `history_retry`.
     Ordinary,
 }
 

@@ -56,7 +56,7 @@ fn rejected_history_rows_do_not_affect_other_events() {
         let (count, refuses) = (refused.clone().count(), |id: i64| refused.contains(&id));
         (0..1_000).for_each(|id| queue.push(unsettled(id)));
         table.settle(&mut queue, begun, false, refuses);
-        assert_eq!((table.copied.len(), queue.history.rejected_count()), (1_000 - count, count));
+        assert_eq!((table.copied.len(), queue.history_retry.rejected_count()), (1_000 - count, count));
         assert!(table.statements < most, "{} statements", table.statements);
         // The rejected events are retried every second without delaying newer ones.
         for second in 1..30 {
@@ -85,7 +85,7 @@ fn failed_history_insert_is_retried_once_per_second() {
     // A later rejection starts a new timeout, so its event is retried instead of being deleted without a history row.
     queue.push(unsettled(0));
     table.settle(&mut queue, begun + 40 * SECOND, false, |_| true);
-    assert_eq!((queue.history.rejected_count(), table.lost.len()), (1, 0));
+    assert_eq!((queue.history_retry.rejected_count(), table.lost.len()), (1, 0));
 }
 
 #[test]

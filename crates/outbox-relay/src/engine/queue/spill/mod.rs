@@ -5,7 +5,8 @@
 //! many aggregates, and only one is in flight at a time. [`State`] lists these steps, and [`sizing`] decides how many
 //! events a reload brings.
 //!
-//! Aggregates are identified by the store's hash of them.
+//! Aggregates are identified by the store's hash of them. One that sends several of its events in each batch has
+//! *ordered batches*, and may keep more events in memory.
 
 mod sizing;
 
@@ -68,7 +69,7 @@ impl Spill {
         }
     }
 
-    /// Sets how many events may be queued by all spilled aggregates that send several events per batch.
+    /// Sets how many events may be queued by all spilled aggregates that have ordered batches.
     pub(super) fn with_ordered_batch_budget(mut self, events: usize) -> Self {
         self.sizing.ordered_batch_budget = events;
         self
@@ -104,14 +105,14 @@ impl Spill {
         let skip_threshold = self.sizing.skip_threshold(self.aggregates.len());
         let spilled = self.aggregates.entry(aggregate).or_insert(Spilled::new(event));
 
-        spilled.event_count += 1;
-        if spilled.event_count >= skip_threshold && !spilled.is_skippable && self.skippable.len() < MAX_SKIPPABLE {
+        spilled.recent_spills += 1;
+        if spilled.recent_spills >= skip_threshold && !spilled.is_skippable && self.skippable.len() < MAX_SKIPPABLE {
             spilled.is_skippable = true;
             self.skippable.push(aggregate);
         }
 
         match spilled.state {
-            State::Reading { .. } => spilled.during_reload = joined(spilled.during_reload, Some(event)),
+            State::Reloading { .. } => spilled.during_reload = joined(spilled.during_reload, Some(event)),
             State::Unrequested | State::Requested if uses_second_range => {
                 spilled.second_range = joined(spilled.second_range, Some(event));
             }
@@ -184,7 +185,7 @@ impl Spill {
         }
     }
 
-    /// Takes away the higher queue limit of all aggregates that send several events per batch.
+    /// Takes away the higher queue limit of all aggregates that have ordered batches.
     pub(super) fn forget_ordered_batches(&mut self) {
         for spilled in self.aggregates.values_mut() {
             spilled.demand.forget_ordered_batch();
@@ -217,10 +218,12 @@ impl Spill {
 
         // After the wait, the aggregate starts with a small reload, and counts its spilled events from zero.
         spilled.demand.restart_growth();
-        spilled.event_count = 0;
+        spilled.recent_spills = 0;
 
         match &mut spilled.state {
-            State::Reading { postpone_next_until } => *postpone_next_until = earlier(*postpone_next_until, Some(until)),
+            State::Reloading { postpone_next_until } => {
+                *postpone_next_until = earlier(*postpone_next_until, Some(until))
+            }
             // The waiting event is in the second range. The events in the first need not wait for it.
             State::Unrequested | State::Requested if spilled.second_range.is_some() => {
                 spilled.second_range_due = earlier(spilled.second_range_due, Some(until));
@@ -242,12 +245,13 @@ impl Spill {
                 self.requested.push_back(aggregate);
                 return;
             }
-            State::Reading { postpone_next_until } => *postpone_next_until = None,
+            State::Reloading { postpone_next_until } => *postpone_next_until = None,
             State::Unrequested | State::Requested => {}
         }
 
-        // On an unordered route, the event may be in the second range. The earliest deadline of a range applies, so
-        // with `now`, the delay of another event cannot postpone it again.
+        // On an unordered route, the event whose wait has ended may be in the second range, which has its own due time.
+        // `postpone` keeps the earlier of two times. Setting `now` instead of `None` therefore also keeps another event
+        // from postponing that range again.
         if !self.is_ordered {
             spilled.second_range_due = Some(now);
         }
@@ -278,7 +282,7 @@ impl Spill {
     /// Whether the aggregate has spilled events whose reload is not postponed, so that they return as soon as they fit.
     pub(super) fn will_reload(&self, aggregate: u64) -> bool {
         let Some(spilled) = self.aggregates.get(&aggregate) else { return false };
-        !matches!(spilled.state, State::Postponed(_) | State::Reading { postpone_next_until: Some(_) })
+        !matches!(spilled.state, State::Postponed(_) | State::Reloading { postpone_next_until: Some(_) })
     }
 
     pub(super) fn has_requests(&self) -> bool {
@@ -303,7 +307,7 @@ impl Spill {
                 continue;
             }
 
-            spilled.state = State::Reading { postpone_next_until: None };
+            spilled.state = State::Reloading { postpone_next_until: None };
             aggregates.push(aggregate);
             ids = joined(ids, Some(spilled.range));
             wanted_events = wanted_events.saturating_add(free_events);
@@ -366,7 +370,7 @@ struct Spilled {
     state: State,
 
     /// How many events were spilled since the reload was last postponed. Decides when the aggregate becomes skippable.
-    event_count: usize,
+    recent_spills: usize,
     is_skippable: bool,
     demand: Demand,
 }
@@ -379,7 +383,7 @@ impl Spilled {
             second_range: None,
             second_range_due: None,
             state: State::Unrequested,
-            event_count: 0,
+            recent_spills: 0,
             is_skippable: false,
             demand: Demand::default(),
         }
@@ -395,7 +399,7 @@ impl Spilled {
         // Events that were spilled during the read belong to a later reload, and so does any postponement made then.
         let later = joined(self.second_range.take(), self.during_reload.take());
         let mut later_due = self.second_range_due.take();
-        if let State::Reading { postpone_next_until } = self.state {
+        if let State::Reloading { postpone_next_until } = self.state {
             later_due = earlier(later_due, postpone_next_until);
         }
 
@@ -456,7 +460,7 @@ enum State {
     /// The reload is postponed until this time, because the first event waits for a retry or a paused topic.
     Postponed(Instant),
     /// A reload is in flight. A postponement that is made meanwhile applies to the following one.
-    Reading { postpone_next_until: Option<Instant> },
+    Reloading { postpone_next_until: Option<Instant> },
 }
 
 /// The smallest range that covers both, where `None` is empty.
