@@ -4,13 +4,11 @@
 //! them here. Each publish call runs one transaction, which calls the handlers and removes their events from the queue,
 //! so the handlers' effects commit exactly once.
 //!
-//! - A *chain* is the wrappers and handlers of one event type.
-//! - A *slice* is the `&[E]` of events that a batch handler gets in one call.
-//! - A *group* is a transaction for several events: one slice, or several handler calls.
-//! - To *defer* an event is to leave it unhandled without using one of its attempts. The relay offers it again.
+//! An event's *chain* is the wrappers and handlers of its type. The transaction takes one of two forms:
 //!
-//! A failure counts as one of an event's attempts only if the event had a transaction of its own. A group that fails is
-//! rolled back, and its events are deferred.
+//! - An event is handled *alone*. If that fails, it uses one of the event's limited attempts.
+//! - Several events are handled as a *group*. If that fails, it is unknown which is at fault, so all are *deferred*:
+//!   the relay offers them again, and no attempt is used.
 //!
 //! The futures of these steps are large. `Box::pin` keeps each on the heap, so that it does not inflate its caller's.
 
@@ -24,7 +22,7 @@ use outbox_core::{
     Backoff, Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt,
 };
 use outbox_pg::Outbox;
-use outbox_pg::inbox::{HandledType, LocalQueue};
+use outbox_pg::inbox::LocalQueue;
 use outbox_relay::source::Admission as _;
 use outbox_relay::{GroupRules as _, HandlerError, WAITING_FOR_HANDLER};
 use sqlx::PgTransaction;
@@ -64,12 +62,28 @@ pub(crate) struct Dispatcher<S> {
 }
 
 impl<S: Send + Sync + 'static> Dispatcher<S> {
-    /// Handles one event in a transaction of its own, and in a span of its own.
-    async fn handle_alone(&self, event: &Envelope) -> Outcome {
+    /// Returns a chain for each of the first events that may share a transaction, and stops at the first that may not.
+    ///
+    /// The relay has formed the batch by the same rules, but they must be checked again. A handler may have become too
+    /// slow for groups since, and the type of a redriven message is known only once it is decoded on its way here.
+    fn chains_of_group(&self, events: &[Envelope]) -> Vec<&Arc<Chain<S>>> {
+        let mut chains = Vec::new();
+        for (index, event) in events[..self.group_policy.max_size(events)].iter().enumerate() {
+            let Some(chain) = self.chains.of(event) else { break };
+            if index > 0 && !self.chains.may_share(&events[0], event) {
+                break;
+            }
+            chains.push(chain);
+        }
+        chains
+    }
+
+    /// Calls [`handle_alone`](Self::handle_alone) in the event's span.
+    async fn handle_alone_in_span(&self, event: &Envelope) -> Outcome {
         let (trace, span) = span::of_event(&self.name, event);
         // `around` makes the event's trace current, so that the handler's own spans continue it even if a log filter
         // disables `span`.
-        let outcome = trace.around(Box::pin(self.attempt_and_record(event)).instrument(span.clone())).await;
+        let outcome = trace.around(Box::pin(self.handle_alone(event)).instrument(span.clone())).await;
 
         if let Err(error) = &outcome {
             span::record_failure(&span, error.kind());
@@ -78,13 +92,13 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
     }
 
     /// Makes one attempt at an event, and records it in the metrics.
-    async fn attempt_and_record(&self, event: &Envelope) -> Outcome {
+    async fn handle_alone(&self, event: &Envelope) -> Outcome {
         let Some(chain) = self.chains.of(event) else {
             return Box::pin(self.fail_without_handler(event)).await;
         };
 
         let started = Instant::now();
-        let outcome = Box::pin(self.run_with_conflict_retries(chain, event)).await;
+        let outcome = Box::pin(self.repeat_while_conflicting(chain, event)).await;
         chain.metrics.record(&outcome, started.elapsed());
 
         // A limit that the error itself sets overrides the handler's option.
@@ -94,19 +108,19 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         })
     }
 
-    /// Runs the event's transaction, and repeats it after a conflict.
-    async fn run_with_conflict_retries(&self, chain: &Arc<Chain<S>>, event: &Envelope) -> Outcome {
+    /// Runs the event's transaction, and repeats it after a serialization failure or a deadlock.
+    async fn repeat_while_conflicting(&self, chain: &Arc<Chain<S>>, event: &Envelope) -> Outcome {
         let started = Instant::now();
         let mut conflicts = 0;
 
         loop {
-            let (tx, tx_info) =
-                self.transactions.begin(server_timeout_for(chain.timeout)).await.map_err(unavailable)?;
-            let call = Box::pin(self.run_and_commit(chain, event, tx, &tx_info));
+            let (tx, tx_info) = self.begin(chain.timeout).await?;
+            let work = Box::pin(self.call_chain_and_commit(chain, event, tx, &tx_info));
 
-            let error = match abort_on_failover(&tx_info, call).await? {
+            let error = match abort_on_failover(&tx_info, work).await {
                 Ok(receipt) => return Ok(receipt),
-                Err(error) => error,
+                Err(Abort::Failover(outage)) => return Err(outage),
+                Err(Abort::Failure(error)) => error,
             };
 
             if outage_cause(&error).is_some() {
@@ -123,8 +137,8 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         }
     }
 
-    /// Runs the chain, removes the event from the queue and commits. Any early return drops `tx`, which rolls it back.
-    async fn run_and_commit(
+    /// Calls the chain, removes the event from the queue and commits. Any early return drops `tx`, which rolls it back.
+    async fn call_chain_and_commit(
         &self,
         chain: &Arc<Chain<S>>,
         event: &Envelope,
@@ -143,9 +157,118 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             return Ok(Receipt::duplicate());
         }
 
-        // If the response is lost, the retry finds that the event is gone.
+        // If this commits but its response is lost, the retry finds the event gone, and rolls back above.
         self.transactions.commit(cx.tx, tx_info).await?;
         Ok(Receipt::confirmed())
+    }
+
+    /// Handles events in one transaction, and records that in the metrics. `chains` has one entry per event.
+    async fn handle_group(&self, events: &[Envelope], chains: &[&Arc<Chain<S>>]) -> GroupOutcome {
+        let started = Instant::now();
+        let group = Group::new(events, chains);
+
+        let longest_timeout = chains.iter().map(|chain| chain.timeout).max().unwrap_or_default();
+        let (tx, tx_info) = match self.begin(longest_timeout).await {
+            Ok(begun) => begun,
+            Err(outage) => return GroupOutcome::Outage(outage),
+        };
+        let work = Box::pin(self.call_group_and_commit(&group, &events[0], tx, &tx_info));
+
+        match abort_on_failover(&tx_info, work).await {
+            Ok(handled) => {
+                handled.record_metrics(chains, started.elapsed());
+                GroupOutcome::Handled(handled)
+            }
+            Err(Abort::Failover(outage)) => GroupOutcome::Outage(outage),
+            Err(Abort::Failure(failure)) => {
+                // Give the events that may be at fault smaller groups from now on. Do so even for an outage, because a
+                // handler that ends its own database session looks like one.
+                self.group_policy.on_failure(&group, &failure);
+
+                if let Some(cause) = outage_cause(&failure.error) {
+                    tx_info.host.report_outage();
+                    return GroupOutcome::Outage(unavailable(cause));
+                }
+
+                failure.report(chains);
+                GroupOutcome::RolledBack
+            }
+        }
+    }
+
+    /// Calls a group's chains, removes their events from the queue and commits. Any early return rolls `tx` back.
+    async fn call_group_and_commit(
+        &self,
+        group: &Group<'_, S>,
+        first: &Envelope,
+        tx: PgTransaction<'static>,
+        tx_info: &TxInfo,
+    ) -> Result<Handled, GroupFailure> {
+        let Tables { queue, outbox } = self.tables(tx_info);
+        let mut cx = self.context(first, tx, outbox);
+
+        let handled = self.group_policy.run_unless_blocked(group, &mut cx, queue, tx_info.host.locks()).await?;
+        if handled.removal == Removal::AlreadyGone {
+            return Ok(handled);
+        }
+
+        match self.transactions.commit(cx.tx, tx_info).await {
+            Ok(()) => Ok(handled),
+            Err(error) => Err(GroupFailure { error: error.into(), suspects: handled.indexes }),
+        }
+    }
+
+    /// Fails an event that has no handler in this version. The error depends on whether another version has one.
+    async fn fail_without_handler(&self, event: &Envelope) -> Outcome {
+        let mut conn = self.transactions.pool.acquire().await.map_err(unavailable)?;
+        let types_of_all_versions = self.type_record.recorded(&mut conn).await.map_err(unavailable)?;
+
+        let topic = self.topic(event);
+        if self.type_record.is_retired((&event.aggregate_type, &event.event_type)) {
+            return Err(PublishError::new(ErrorKind::Rejected, "the event's handler is retired").with_topic(topic));
+        }
+
+        let known = types_of_all_versions
+            .iter()
+            .find(|known| known.aggregate_type == event.aggregate_type && known.event_type == event.event_type);
+        let error = match known {
+            // Another version that is still running has the handler, so pause this type until that takes the event.
+            Some(known) if known.is_live => {
+                PublishError::new(ErrorKind::Misconfigured, WAITING_FOR_HANDLER).awaiting_handler()
+            }
+            // The last version with the handler has stopped, and the wait for it is over.
+            Some(_) => PublishError::new(
+                ErrorKind::Rejected,
+                "no running version of the consumer has the handler; restore it and redrive, or `retire` the type",
+            ),
+            // Nothing is known about other versions, so this is an ordinary failure, which is retried.
+            None => PublishError::new(ErrorKind::Failed, "this version of the consumer has no handler for the event"),
+        };
+        Err(error.with_topic(topic))
+    }
+
+    /// Reports the `decided` outcomes, each with its event's index, and defers all other events.
+    fn report(&self, events: &[Envelope], decided: Vec<(usize, Outcome)>) -> PublishReport {
+        let has_undecided = decided.len() != events.len();
+
+        let mut report = PublishReport::unfilled(events.len());
+        for (index, outcome) in decided {
+            self.group_policy.clear_suspect(&events[index]);
+            report.set(index, outcome);
+        }
+
+        if has_undecided {
+            let deferred = PublishError::deferred();
+            for index in 0..events.len() {
+                // `set` does not replace an existing outcome.
+                report.set(index, Err(deferred.clone()));
+            }
+        }
+        report
+    }
+
+    async fn begin(&self, handler_timeout: Duration) -> Result<(PgTransaction<'static>, TxInfo), PublishError> {
+        self.transactions.begin(server_timeout_for(handler_timeout)).await.map_err(unavailable)
     }
 
     /// Returns the handles that suit the transaction's connection.
@@ -160,143 +283,6 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             outbox: Arc::clone(outbox),
             state: Arc::clone(&self.state),
             has_failed_slice: false,
-        }
-    }
-
-    /// Runs one transaction, for as many of the first events as may share it. Returns the outcomes of the events that
-    /// it has decided, each with its index in `events`. The caller defers the others.
-    async fn run_transaction(&self, events: &[Envelope]) -> Vec<(usize, Outcome)> {
-        let Some(first) = events.first() else { return Vec::new() };
-
-        let chains = self.sharing_chains(events);
-        let group_size = chains.len();
-        if group_size < 2 {
-            return vec![(0, self.handle_alone(first).await)];
-        }
-
-        match Box::pin(self.handle_group(&events[..group_size], &chains)).await {
-            Ok(outcomes) => outcomes,
-            // One event is enough to report the outage, which pauses all handlers.
-            Err(outage) => vec![(0, Err(outage))],
-        }
-    }
-
-    /// Returns a chain for each of the first events that may share a transaction, and stops at the first that may not.
-    ///
-    /// The relay has formed the batch by the same rules, but they must be checked again: a handler may have become slow
-    /// since, and a redriven message is decoded only on its way here.
-    fn sharing_chains(&self, events: &[Envelope]) -> Vec<&Arc<Chain<S>>> {
-        let mut chains = Vec::new();
-        for (index, event) in events[..self.group_policy.max_size(events)].iter().enumerate() {
-            let Some(chain) = self.chains.of(event) else { break };
-            if index > 0 && !self.chains.may_share(&events[0], event) {
-                break;
-            }
-            chains.push(chain);
-        }
-        chains
-    }
-
-    /// Handles events in one transaction. `chains` has one entry per event.
-    ///
-    /// Returns the outcomes of the events that were handled, each with its index. A group can end early, and one that
-    /// rolls back has handled none. Only a database outage is an error.
-    async fn handle_group(
-        &self,
-        events: &[Envelope],
-        chains: &[&Arc<Chain<S>>],
-    ) -> Result<Vec<(usize, Outcome)>, PublishError> {
-        let started = Instant::now();
-        let group = Group::new(events, chains);
-
-        let longest = chains.iter().map(|chain| chain.timeout).max().unwrap_or_default();
-        let (tx, tx_info) = self.transactions.begin(server_timeout_for(longest)).await.map_err(unavailable)?;
-        let call = Box::pin(self.run_and_commit_group(&group, &events[0], tx, &tx_info));
-
-        match abort_on_failover(&tx_info, call).await? {
-            Ok(Handled { indexes, removal }) => {
-                let outcome = Ok(removal.receipt());
-
-                // A group that succeeds has made at least its first call, so `indexes` is not empty.
-                let time_per_event = started.elapsed() / u32::try_from(indexes.len()).unwrap_or(u32::MAX);
-                for &index in &indexes {
-                    chains[index].metrics.record(&outcome, time_per_event);
-                }
-
-                Ok(indexes.into_iter().map(|index| (index, outcome.clone())).collect())
-            }
-            Err(failure) => {
-                // Give the events that may be at fault smaller groups from now on. Do so even for an outage, because a
-                // handler that ends its own database session looks like one.
-                self.group_policy.on_failure(&group, &failure);
-
-                if let Some(cause) = outage_cause(&failure.error) {
-                    tx_info.host.report_outage();
-                    return Err(unavailable(cause));
-                }
-
-                failure.report(chains);
-                Ok(Vec::new())
-            }
-        }
-    }
-
-    async fn run_and_commit_group(
-        &self,
-        group: &Group<'_, S>,
-        first: &Envelope,
-        tx: PgTransaction<'static>,
-        tx_info: &TxInfo,
-    ) -> Result<Handled, GroupFailure> {
-        let Tables { queue, outbox } = self.tables(tx_info);
-        let mut cx = self.context(first, tx, outbox);
-
-        let handled = self.group_policy.run(group, &mut cx, queue, tx_info.host.locks()).await?;
-        if handled.removal == Removal::AlreadyGone {
-            // Dropping the transaction rolls it back.
-            return Ok(handled);
-        }
-
-        match self.transactions.commit(cx.tx, tx_info).await {
-            Ok(()) => Ok(handled),
-            Err(error) => Err(GroupFailure { error: error.into(), suspects: handled.indexes }),
-        }
-    }
-
-    /// Reads what the other versions handle, and fails an event that has no handler in this version accordingly.
-    async fn fail_without_handler(&self, event: &Envelope) -> Outcome {
-        let mut conn = self.transactions.pool.acquire().await.map_err(unavailable)?;
-        let recorded = self.type_record.recorded(&mut conn).await.map_err(unavailable)?;
-
-        Err(self.choose_error_by_other_versions(event, &recorded))
-    }
-
-    /// Returns the error for an event without a handler in this version. `recorded` has the types of all versions.
-    fn choose_error_by_other_versions(&self, event: &Envelope, recorded: &[HandledType]) -> PublishError {
-        let topic = self.topic(event);
-        if self.type_record.is_retired((&event.aggregate_type, &event.event_type)) {
-            return PublishError::new(ErrorKind::Rejected, "the event's handler is retired").with_topic(topic);
-        }
-
-        let known = recorded
-            .iter()
-            .find(|known| known.aggregate_type == event.aggregate_type && known.event_type == event.event_type);
-        match known {
-            // Another version that is still running has the handler, so pause this type until that takes the event.
-            Some(known) if known.is_live => {
-                PublishError::new(ErrorKind::Misconfigured, WAITING_FOR_HANDLER).with_topic(topic).awaiting_handler()
-            }
-            // The last version with the handler has stopped, and the wait for it is over.
-            Some(_) => {
-                let detail =
-                    "no running version of the consumer has the handler; restore it and redrive, or `retire` the type";
-                PublishError::new(ErrorKind::Rejected, detail).with_topic(topic)
-            }
-            // Nothing is known about other versions, so this is an ordinary failure, which is retried.
-            None => {
-                let detail = "this version of the consumer has no handler for the event";
-                PublishError::new(ErrorKind::Failed, detail).with_topic(topic)
-            }
         }
     }
 }
@@ -323,21 +309,25 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
         }
     }
 
-    /// Runs one transaction, and defers the events that it does not decide.
+    /// Runs one transaction, for as many of the first events as may share it, and defers the others.
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        let outcomes = self.run_transaction(events).await;
-        let has_undecided = outcomes.len() != events.len();
+        let Some(first) = events.first() else { return PublishReport::unfilled(0) };
 
-        let mut report = PublishReport::unfilled(events.len());
-        for (index, outcome) in outcomes {
-            self.group_policy.clear_suspect(&events[index]);
-            report.set(index, outcome);
+        let chains = self.chains_of_group(events);
+        if chains.len() < 2 {
+            let outcome = self.handle_alone_in_span(first).await;
+            return self.report(events, vec![(0, outcome)]);
         }
 
-        if has_undecided {
-            defer_remaining(&mut report, events.len());
+        match Box::pin(self.handle_group(&events[..chains.len()], &chains)).await {
+            GroupOutcome::Handled(Handled { indexes, removal }) => {
+                let outcomes = indexes.into_iter().map(|index| (index, Ok(removal.receipt()))).collect();
+                self.report(events, outcomes)
+            }
+            GroupOutcome::RolledBack => PublishReport::all_failed(events.len(), &PublishError::deferred()),
+            // One event is enough to report the outage, which pauses all handlers.
+            GroupOutcome::Outage(error) => self.report(events, vec![(0, Err(error))]),
         }
-        report
     }
 
     fn can_batch_in_order(&self, event: &Envelope) -> bool {
@@ -362,17 +352,28 @@ impl<S> fmt::Debug for Dispatcher<S> {
     }
 }
 
-/// Runs a call in a transaction, but gives it up if the database fails over meanwhile.
-async fn abort_on_failover<T>(tx_info: &TxInfo, call: impl Future<Output = T>) -> Result<T, PublishError> {
-    tx_info.host.unless_replaced(call).await.map_err(unavailable)
+/// How a group's transaction has ended.
+enum GroupOutcome {
+    /// At least the first event is done. The group may have run out of time before the last.
+    Handled(Handled),
+    RolledBack,
+    /// The database is unavailable.
+    Outage(PublishError),
 }
 
-/// Defers those of a report's events that have no outcome yet.
-fn defer_remaining(report: &mut PublishReport, event_count: usize) {
-    let deferred = PublishError::deferred();
-    for index in 0..event_count {
-        // `set` does not replace an existing outcome.
-        report.set(index, Err(deferred.clone()));
+/// Why the work in a transaction has not completed.
+enum Abort<E> {
+    /// Another database server has become the primary.
+    Failover(PublishError),
+    /// The work itself has failed.
+    Failure(E),
+}
+
+/// Runs the work of a transaction, but gives it up if the database fails over meanwhile.
+async fn abort_on_failover<T, E>(tx_info: &TxInfo, work: impl Future<Output = Result<T, E>>) -> Result<T, Abort<E>> {
+    match tx_info.host.unless_replaced(work).await {
+        Ok(result) => result.map_err(Abort::Failure),
+        Err(error) => Err(Abort::Failover(unavailable(error))),
     }
 }
 

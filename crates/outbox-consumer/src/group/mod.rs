@@ -47,8 +47,9 @@ impl GroupPolicy {
         self.state().suspects.longest_allowed_prefix(events.iter().map(|event| event.id))
     }
 
-    /// Calls the handlers of as many events as there is time for, and removes those from the queue.
-    pub(crate) async fn run<S: Send + Sync + 'static>(
+    /// Makes the group's calls and removes their events from the queue. Fails if several calls share the transaction,
+    /// and one of them waits for a lock.
+    pub(crate) async fn run_unless_blocked<S: Send + Sync + 'static>(
         &self,
         group: &Group<'_, S>,
         cx: &mut Context<S>,
@@ -56,15 +57,15 @@ impl GroupPolicy {
         locks: &LockMonitor,
     ) -> Result<Handled, GroupFailure> {
         if group.is_one_call() {
-            return run_calls(group, &group.calls, cx, queue).await;
+            return call_and_remove(group, &group.calls, cx, queue).await;
         }
 
         // The transaction has already begun. This registers it as a group, and returns its identity on the server.
         let transaction_id = match queue.begin_group(&mut cx.tx, self.is_serial()).await {
             Ok(Some(transaction_id)) => transaction_id,
             // Groups are serial and another one is running, so this one makes only its first call.
-            Ok(None) => return run_calls(group, &group.calls[..1], cx, queue).await,
-            // No handler has run. As the only suspect, the first event is next handled alone, without this statement.
+            Ok(None) => return call_and_remove(group, &group.calls[..1], cx, queue).await,
+            // No handler is at fault. Blaming the first event has it handled alone next, which needs no `begin_group`.
             Err(error) => return Err(GroupFailure { error: error.into(), suspects: vec![0] }),
         };
 
@@ -73,11 +74,11 @@ impl GroupPolicy {
             // The monitor is polled first, so that no handler goes on once it has seen a wait.
             biased;
             lock_wait = locks.until_blocked(&transaction_id) => lock_wait,
-            handled = run_calls(group, &group.calls, cx, queue) => return handled,
+            handled = call_and_remove(group, &group.calls, cx, queue) => return handled,
         };
         locks.terminate(&transaction_id).await;
 
-        // The call that was waiting is the suspect. `run_calls` has left its events in the context.
+        // The call that was waiting is the suspect, and the context still has its events.
         Err(GroupFailure { error: lock_wait.into(), suspects: group.indexes_of(&cx.events) })
     }
 
@@ -152,6 +153,17 @@ pub(crate) struct Handled {
     pub(crate) removal: Removal,
 }
 
+impl Handled {
+    /// Records each event with an equal part of the group's duration. `chains` has one entry per event of the group.
+    pub(crate) fn record_metrics<S>(&self, chains: &[&Arc<Chain<S>>], duration: Duration) {
+        // A group that succeeds has made at least its first call, so `indexes` is not empty.
+        let time_per_event = duration / u32::try_from(self.indexes.len()).unwrap_or(u32::MAX);
+        for &index in &self.indexes {
+            chains[index].metrics.record(&Ok(self.removal.receipt()), time_per_event);
+        }
+    }
+}
+
 /// The result of removing handled events from the local queue.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Removal {
@@ -197,7 +209,7 @@ impl GroupFailure {
 }
 
 /// Makes as many of `calls` as there is time for, and removes their events from the queue.
-async fn run_calls<S: Send + Sync + 'static>(
+async fn call_and_remove<S: Send + Sync + 'static>(
     group: &Group<'_, S>,
     calls: &[Vec<usize>],
     cx: &mut Context<S>,
@@ -213,7 +225,8 @@ async fn run_calls<S: Send + Sync + 'static>(
 
         // All events of a call have the same handler, so the chain of the first serves for them all.
         if let Err(error) = chains[call[0]].run_traced(cx).await {
-            // If the transaction had already failed, an earlier handler has ignored an error of its own.
+            // After one failed statement, PostgreSQL rejects all others in the transaction. If that is this call's
+            // error, an earlier handler has ignored an error of its own.
             let blames_earlier_calls = is_in_failed_transaction(&error) && !indexes.is_empty();
             let suspects = if blames_earlier_calls { indexes } else { call.clone() };
             return Err(GroupFailure { error, suspects });
