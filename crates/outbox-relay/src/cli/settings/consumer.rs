@@ -108,7 +108,7 @@ pub(super) fn read_consumer_table(
 /// Reads the consumer that `[source]` describes. Returns `None` if the section is invalid.
 ///
 /// `filters` are the `match` filters of the `[[route]]` tables, or `None` if there are no valid routes.
-pub(super) fn read_source_section(
+pub(super) fn read_top_level_consumer(
     lookup: &Lookup<'_>,
     filters: Option<&RouteFilters>,
     problems: &mut Vec<InvalidInput>,

@@ -71,7 +71,7 @@ pub(super) fn default_debezium_topics(values: &mut ParsedValues, merged: &Merged
         let Some(broker) = merged.registry.broker(&table.name) else { continue };
         let has_topic = broker.keys.iter().any(|key| key.name == "topic");
 
-        let format = values.get(&merged.inherited(table.scope, "format")).map(|format| &format.value);
+        let format = values.get(&merged.inherited_path(table.scope, "format")).map(|format| &format.value);
         let is_debezium = matches!(format, Some(Value::Text(text)) if text == Format::Debezium.as_str());
 
         if is_debezium && has_topic {
@@ -151,13 +151,13 @@ fn read_name(lookup: &Lookup<'_>, scope: Scope, earlier: &[String], problems: &m
 /// Reads the message format, together with the `source` attribute that a CloudEvents format needs.
 fn read_format(lookup: &Lookup<'_>, scope: Scope, problems: &mut Vec<InvalidInput>) -> Format {
     // An unknown format has already been reported.
-    let format_name = lookup.text(&lookup.merged.inherited(scope, "format"));
+    let format_name = lookup.text(&lookup.merged.inherited_path(scope, "format"));
     let format: Format = format_name.and_then(|text| text.parse().ok()).unwrap_or_default();
     if !matches!(format, Format::CloudEvents(_)) {
         refuse_cloudevents_source(lookup, scope, problems);
     }
 
-    let source_path = lookup.merged.inherited(scope, "cloudevents_source");
+    let source_path = lookup.merged.inherited_path(scope, "cloudevents_source");
     let source = lookup.text(&source_path).unwrap_or_default();
     match format.clone().with_source(&source) {
         Ok(with_source) => with_source,

@@ -34,8 +34,7 @@ pub(crate) struct MergedValues {
     pub(crate) list_items: BTreeMap<KeyPath, Origin>,
     /// Whether there is a configuration file, even an unreadable one.
     pub(crate) has_file: bool,
-    /// Whether one of the `problems` makes loading stop before the settings are built. `loading`, `toml_file` and
-    /// `route_urls` set it if a file or URL is unusable, because all of its keys would then be reported as missing.
+    /// Whether any of the `problems` came from [`report_fatal`](Self::report_fatal).
     pub(crate) has_fatal_error: bool,
     /// The errors that were found while values were added.
     pub(crate) problems: Vec<InvalidInput>,
@@ -97,21 +96,22 @@ impl MergedValues {
 
     /// Returns the path from which a scope takes the key `name`. A destination that does not set the key inherits it
     /// from its route.
-    pub(super) fn inherited(&self, scope: Scope, name: &str) -> KeyPath {
+    pub(super) fn inherited_path(&self, scope: Scope, name: &str) -> KeyPath {
         let own = scope.path(name);
         if self.values.contains_key(&own) { own } else { scope.whole_route().path(name) }
     }
 
     /// Merges values that were set in one place: a table of the file, the environment or `--set`.
     pub(super) fn add_layer(&mut self, layer: Vec<(KeyPath, RawEntry)>) {
-        let paths: Vec<KeyPath> = layer.iter().map(|(path, _)| path.clone()).collect();
+        let paths_in_layer: Vec<KeyPath> = layer.iter().map(|(path, _)| path.clone()).collect();
 
         for (path, mut entry) in layer {
             if self.is_empty_headers(&path, &entry.raw) {
                 entry.raw = Raw::Untyped("{}".to_owned());
             }
 
-            // Even a misplaced key shows that its consumer, source and route exist. It does not create a destination.
+            // A key in the wrong table is refused. Its consumer, source and route still count as existing, so they are
+            // recorded before that check. Its destination and broker table do not, so they are recorded after it.
             self.record_enclosing_items(&path, &entry.origin);
             if let Some(problem) = placement::check(&self.registry, &path, &entry.origin) {
                 self.problems.push(problem);
@@ -122,7 +122,7 @@ impl MergedValues {
                 self.record_broker_table(scope, &path, &entry);
             }
 
-            self.keep_one_form_of_secret(&path, &entry.origin, &paths);
+            self.keep_one_form_of_secret(&path, &entry.origin, &paths_in_layer);
 
             // A table has no value of its own. Its keys arrive as separate entries.
             if entry.raw != Raw::Table {
@@ -156,24 +156,28 @@ impl MergedValues {
         self.broker_tables.insert(BrokerTable { scope, name: broker.to_owned() }, origin.clone());
     }
 
-    /// Keeps a consumer's schema if a variable or flag is about to rename the consumer through the alias `source.name`.
-    /// Call it before the new name is added.
+    /// Reports an unusable file or URL. Loading then stops before the settings are built, which would report all the
+    /// keys in that file or URL as missing.
+    pub(super) fn report_fatal(&mut self, problem: InvalidInput) {
+        self.problems.push(problem);
+        self.has_fatal_error = true;
+    }
+
+    /// Returns the path that a variable or flag sets, and pins the consumer's schema if it renames the consumer through
+    /// the alias `source.name`.
     ///
     /// The schema defaults to `consumer_<name>`. If the file says `billing` and `OUTBOX__SOURCE__NAME` says `invoices`,
     /// the consumer would move to `consumer_invoices`. The real key `source.name` never changes the schema, so its
     /// alias must not either, and the schema is set to `consumer_billing`.
-    pub(super) fn keep_schema_if_renamed(&mut self, written: &KeyPath) {
-        let name_path = self.aliases.resolve(written.clone());
-        let is_alias_of_name = written.key == "source.name" && name_path != *written;
-        if !is_alias_of_name {
-            return;
-        }
-        let Some(RawEntry { raw: Raw::String(old_name), origin }) = self.values.get(&name_path).cloned() else {
-            return;
-        };
+    pub(super) fn resolve_alias_and_pin_schema(&mut self, written: &KeyPath) -> KeyPath {
+        let path = self.aliases.resolve(written.clone());
 
-        let schema = RawEntry { raw: Raw::String(format!("consumer_{old_name}")), origin };
-        self.values.entry(name_path.with_key("consumer.schema")).or_insert(schema);
+        let is_alias_of_name = written.key == "source.name" && path != *written;
+        if is_alias_of_name && let Some(RawEntry { raw: Raw::String(old_name), origin }) = self.values.get(&path) {
+            let schema = RawEntry { raw: Raw::String(format!("consumer_{old_name}")), origin: origin.clone() };
+            self.values.entry(path.with_key("consumer.schema")).or_insert(schema);
+        }
+        path
     }
 
     /// Records that the path's consumer, source and route exist. A variable can create them just by setting one of

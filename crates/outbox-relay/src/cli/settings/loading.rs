@@ -9,7 +9,6 @@ use std::io::ErrorKind;
 use super::layers::MergedValues;
 use super::lookup::Lookup;
 use super::registry::{Registry, compiled_in};
-use super::resolve::resolve;
 use super::table::Broker;
 #[cfg(feature = "traces")]
 use super::traces::otel::OtelVariables;
@@ -60,10 +59,7 @@ fn add_file(merged: &mut MergedValues, inputs: &Inputs) {
     let name = path.display().to_string();
     match file.and_then(text_file::read) {
         Ok(text) => toml_file::add(merged, &name, &text),
-        Err(error) => {
-            merged.problems.push(InvalidInput::new("--config", format!("`{name}` can't be read: {error}")));
-            merged.has_fatal_error = true;
-        }
+        Err(error) => merged.report_fatal(InvalidInput::new("--config", format!("`{name}` can't be read: {error}"))),
     }
 }
 
@@ -72,11 +68,7 @@ fn load_on_top_of(mut merged: MergedValues, inputs: &Inputs, needs: Needs) -> Re
     variables::add(&mut merged, &inputs.env);
     flags::add(&mut merged, &inputs.overrides);
     indexes::check(&mut merged);
-    let reloaded_credentials = route_urls::expand(&mut merged);
-
-    let (mut values, invalid_values) = resolve(&merged);
-    // The credentials of a `url_file` were parsed as fixed text. Replace them with values that reread the file.
-    values.extend(reloaded_credentials);
+    let (mut values, invalid_values) = route_urls::expand_and_resolve(&mut merged);
 
     // Add the defaults that depend on other keys.
     destinations::default_debezium_topics(&mut values, &merged);
@@ -99,10 +91,7 @@ fn load_on_top_of(mut merged: MergedValues, inputs: &Inputs, needs: Needs) -> Re
     }
 
     let lookup = Lookup { values: &values, merged: &merged };
-    let mut settings = match model::build(&lookup, needs, &mut problems) {
-        Some(settings) if problems.is_empty() => settings,
-        _ => return Err(problems),
-    };
+    let mut settings = model::build(&lookup, needs, problems)?;
 
     settings.config_flags = inputs.config_flags();
     #[cfg(feature = "traces")]

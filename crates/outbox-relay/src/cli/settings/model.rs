@@ -1,7 +1,7 @@
 //! Builds the typed settings from the parsed values, one section at a time.
 //!
-//! Each section's reader adds its errors to `problems`, so the order of the calls here is the order of the report. A
-//! value that is invalid by itself has already been reported by `resolve`, and reads as its default here.
+//! Each section's reader adds its errors to `problems` and returns what it can, so that one run reports all errors. A
+//! value that cannot be parsed has already been reported by `resolve`, and reads as its default here.
 //!
 //! The *main* outbox is the one in `database.schema`, which the top-level `[[route]]` tables publish. Each
 //! `[[consumer]]` has another outbox, and so has each destination with `queue = true` (its *queue*).
@@ -9,34 +9,54 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::Routes;
-use outbox_pg::queues::Queue;
+use outbox_core::{Routes as RouteFilters, SecretSource};
+use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PgConfig};
 
 use super::keys::Value;
 use super::layout::Layout;
 use super::lookup::Lookup;
 use super::section::Section;
-use super::{Consumer, Database, History, Log, LogFormat, Needs, Outbox, OutboxKind, RouteSettings};
-use super::{Settings, TenantDiscovery, Wakeup, format_duration};
+use super::{Admin, History, Log, LogFormat, Needs, Outbox, OutboxKind, RouteSettings};
+use super::{Settings, Wakeup, format_duration};
 use super::{admin, broker_table, capture, combination, consumer, database, outboxes, queues, routes, show, traces};
 use crate::admin::failure::problem::InvalidInput;
 use crate::pg_relay::builder::{DOORBELL_FALLBACK, RETENTION_PERIODS};
 
-/// Builds the settings and adds every error to `problems`. The result is usable only if `problems` is empty afterwards.
-/// It is `None` if an error left nothing to build the settings from.
-pub(super) fn build(lookup: &Lookup<'_>, needs: Needs, problems: &mut Vec<InvalidInput>) -> Option<Settings> {
-    let top_level = read_top_level(lookup, needs, problems);
+/// Builds the settings, or else returns all errors. `problems` has those that earlier steps of loading have found.
+pub(super) fn build(
+    lookup: &Lookup<'_>,
+    needs: Needs,
+    mut problems: Vec<InvalidInput>,
+) -> Result<Settings, Vec<InvalidInput>> {
+    let list = RouteList::read(lookup, RouteOwner::TopLevel, needs, &mut problems);
 
-    // These sections are validated even if `[database]` is unusable.
-    let relay_login = top_level.as_ref().and_then(TopLevel::relay_login);
-    let admin = admin::read(lookup, relay_login, problems);
-    let traces = traces::read(lookup, problems);
-    let wal_url = capture::read_wal_url(lookup, problems);
-    let capture = capture::read(lookup, wal_url.clone(), problems);
+    if needs.database && !outboxes::has_own_urls(lookup) {
+        database::require_url(lookup, &mut problems);
+    }
+    let Some(connection) = database::read(lookup, list.filters.as_ref(), &mut problems) else {
+        // `database.schema` is invalid, so no outbox can be built. Still report the errors of the other sections.
+        read_top_level_kind(lookup, &list, &mut problems);
+        ProcessSections::read(lookup, None, &mut problems);
+        return Err(problems);
+    };
 
-    // Everything below needs `[database]`.
-    let TopLevel { kind, mut database, routes, queues, tenant_discovery } = top_level?;
+    let tenant_discovery = outboxes::read(lookup, connection.config(), &mut problems);
+    let queues = if tenant_discovery.is_some() {
+        queues::refuse_with_outboxes(lookup, &list.routes, &mut problems);
+        Vec::new()
+    } else {
+        queues::read(lookup, &list.routes, &connection.config().schema, &mut problems)
+    };
+    let kind = match read_top_level_kind(lookup, &list, &mut problems) {
+        // With `[outboxes]`, the top-level routes are only a template, which every tenant uses.
+        OutboxKind::Main if tenant_discovery.is_some() => OutboxKind::Tenant,
+        kind => kind,
+    };
+
+    let mut database = connection.into_database();
+    let ProcessSections { admin, traces, wal_url, capture } =
+        ProcessSections::read(lookup, database.pg.as_ref(), &mut problems);
     if let Some(admin) = &admin
         && admin::has_own_login(lookup)
     {
@@ -44,17 +64,17 @@ pub(super) fn build(lookup: &Lookup<'_>, needs: Needs, problems: &mut Vec<Invali
     }
 
     let name = database.schema.as_str().to_owned();
-    let history = read_history(lookup, problems);
-    let main = Outbox { name, kind, database: database.clone(), routes, queues, history };
+    let history = read_history(lookup, &mut problems);
+    let main = Outbox { name, kind, database: database.clone(), routes: list.routes, queues, history };
+    let outboxes = read_outboxes(lookup, main, needs, &mut problems);
+    let dead_letter_retention = read_retention(&Section::new(lookup, "dead_letters"), &mut problems);
 
-    let outboxes = read_outboxes(lookup, main, needs, problems);
-    let dead_letter_retention = read_retention(&Section::new(lookup, "dead_letters"), problems);
-
-    // Every problem has now been reported, so nothing is lost by giving up.
-    let admin = admin?;
-
+    let admin = match admin {
+        Some(admin) if problems.is_empty() => admin,
+        _ => return Err(problems),
+    };
     let relay = Section::new(lookup, "relay");
-    Some(Settings {
+    Ok(Settings {
         database,
         outboxes,
         tenant_discovery,
@@ -75,71 +95,70 @@ pub(super) fn build(lookup: &Lookup<'_>, needs: Needs, problems: &mut Vec<Invali
     })
 }
 
-/// What `[[route]]`, `[database]`, `[outboxes]` and `[source]` say about the outbox in `database.schema`.
-struct TopLevel {
-    /// Usually `Main`. With `[source]`, the whole file describes one consumer, and this is its outbox. With
-    /// `[outboxes]`, it is only the template for the tenants.
-    kind: OutboxKind,
-    database: Database,
+/// The routes of one outbox.
+struct RouteList {
+    /// The routes that are valid.
     routes: Vec<RouteSettings>,
-    queues: Vec<Queue>,
-    tenant_discovery: Option<TenantDiscovery>,
+    /// The `match` filters of all routes together. `None` if there is no route, or if any is invalid.
+    filters: Option<RouteFilters>,
 }
 
-impl TopLevel {
-    /// The relay's connection settings, unless `database.url` is unset.
-    const fn relay_login(&self) -> Option<&PgConfig> {
-        self.database.pg.as_ref()
+#[derive(Clone, Copy)]
+enum RouteOwner {
+    /// The `[[route]]` tables.
+    TopLevel,
+    /// The `[[consumer.route]]` tables of the consumer with this index.
+    Consumer(usize),
+}
+
+impl RouteList {
+    fn read(lookup: &Lookup<'_>, owner: RouteOwner, needs: Needs, problems: &mut Vec<InvalidInput>) -> Self {
+        let (consumer_index, is_served) = match owner {
+            RouteOwner::TopLevel => (None, Layout::of(lookup.merged).serves_main()),
+            RouteOwner::Consumer(index) => (Some(index), true),
+        };
+
+        let routes = routes::read(lookup, consumer_index, problems);
+        if needs.route && is_served {
+            routes::require(lookup, consumer_index, problems);
+        }
+        let filters = routes::combine_filters(lookup, consumer_index, &routes, problems);
+        Self { routes, filters }
     }
 }
 
-/// Returns `None` if `[database]` is unusable.
-fn read_top_level(lookup: &Lookup<'_>, needs: Needs, problems: &mut Vec<InvalidInput>) -> Option<TopLevel> {
-    let no_consumer = None;
-    let routes = routes::read(lookup, no_consumer, problems);
-    if needs.route && Layout::of(lookup.merged).serves_main() {
-        routes::require(lookup, no_consumer, problems);
+/// The sections that configure the whole process, and can be validated without an outbox.
+struct ProcessSections {
+    /// `None` if the section is invalid.
+    admin: Option<Admin>,
+    traces: Option<traces::Config>,
+    wal_url: Option<SecretSource>,
+    capture: Option<CaptureConfig>,
+}
+
+impl ProcessSections {
+    /// `relay_login` is the connection that `[database]` describes, if any. The admin API uses it by default.
+    fn read(lookup: &Lookup<'_>, relay_login: Option<&PgConfig>, problems: &mut Vec<InvalidInput>) -> Self {
+        let admin = admin::read(lookup, relay_login, problems);
+        let traces = traces::read(lookup, problems);
+        let wal_url = capture::read_wal_url(lookup, problems);
+        let capture = capture::read(lookup, wal_url.clone(), problems);
+        Self { admin, traces, wal_url, capture }
     }
-    let filters = routes::combine_filters(lookup, no_consumer, &routes, problems);
+}
 
-    if needs.database && !outboxes::has_own_urls(lookup) {
-        database::require_url(lookup, problems);
+/// Finds out whose events the top-level routes publish. With `[source]`, the whole file describes one consumer.
+/// Otherwise they are the service's own events, which no route may discard.
+fn read_top_level_kind(lookup: &Lookup<'_>, list: &RouteList, problems: &mut Vec<InvalidInput>) -> OutboxKind {
+    if !lookup.merged.has_section("source") {
+        consumer::refuse_discard(&list.routes, problems);
+        return OutboxKind::Main;
     }
-    let Some(connection) = database::read(lookup, filters.as_ref(), problems) else {
-        // `[source]` does not depend on the database, so its problems can still be reported.
-        read_top_level_consumer(lookup, &routes, filters.as_ref(), problems);
-        return None;
-    };
 
-    let tenant_discovery = outboxes::read(lookup, connection.config(), problems);
-    let queues = if tenant_discovery.is_some() {
-        queues::refuse_with_outboxes(lookup, &routes, problems);
-        Vec::new()
-    } else {
-        queues::read(lookup, &routes, &connection.config().schema, problems)
-    };
-
-    let kind = match read_top_level_consumer(lookup, &routes, filters.as_ref(), problems) {
+    match consumer::read_top_level_consumer(lookup, list.filters.as_ref(), problems) {
         Some(consumer) => OutboxKind::Consumer(consumer),
-        None if tenant_discovery.is_some() => OutboxKind::Tenant,
+        // The errors of `[source]` have been reported. Validate the rest as if the section were not there.
         None => OutboxKind::Main,
-    };
-    Some(TopLevel { kind, database: connection.into_database(), routes, queues, tenant_discovery })
-}
-
-/// Returns the consumer that the top-level `routes` belong to, if there is a valid `[source]`. Without that section,
-/// they publish the service's own events, so none may discard them.
-fn read_top_level_consumer(
-    lookup: &Lookup<'_>,
-    routes: &[RouteSettings],
-    filters: Option<&Routes>,
-    problems: &mut Vec<InvalidInput>,
-) -> Option<Consumer> {
-    if lookup.merged.has_section("source") {
-        consumer::read_source_section(lookup, filters, problems)
-    } else {
-        consumer::refuse_discard(routes, problems);
-        None
     }
 }
 
@@ -174,12 +193,8 @@ fn read_consumer(
     needs: Needs,
     problems: &mut Vec<InvalidInput>,
 ) -> Option<Outbox> {
-    let routes = routes::read(lookup, Some(index), problems);
-    if needs.route {
-        routes::require(lookup, Some(index), problems);
-    }
+    let RouteList { routes, filters } = RouteList::read(lookup, RouteOwner::Consumer(index), needs, problems);
 
-    let filters = routes::combine_filters(lookup, Some(index), &routes, problems);
     // Each route needs connections, so `database.max_connections` must suffice for this consumer's routes too.
     if let Some(pg) = &main.database.pg
         && let Some(filters) = &filters

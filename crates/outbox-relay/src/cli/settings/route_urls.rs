@@ -1,7 +1,7 @@
 //! Turns the `url` of a route or destination into the broker table that it stands for.
 //!
 //! For example, `url = "kafka://localhost:9092?topic=events"` becomes a `[route.kafka]` table with the keys `brokers`
-//! and `topic`. `loading` does this while the configuration is still unparsed text in `MergedValues`, so both ways to
+//! and `topic`. This happens while the configuration is still unparsed text in `MergedValues`, so both ways to
 //! write a broker are parsed and validated alike.
 //!
 //! An option can also be set as a key outside the URL. The one with the higher *precedence* then applies: a flag
@@ -31,31 +31,29 @@ const ROUTE_OPTIONS: [&str; 2] = ["format", "cloudevents_source"];
 const LOGINS: [&str; 4] = ["user", "username", "access_key_id", "oauth_client_id"];
 
 /// The credentials of `url_file` keys, as values that read the file again on each use.
-pub(super) type ReloadableCredentials = ParsedValues;
+type ReloadableCredentials = ParsedValues;
 
-/// Replaces each URL in `merged` with one key for each of its options.
-///
-/// `merged` can hold only fixed text. So after the caller has parsed it, the caller must overwrite the fixed
-/// credentials with the returned ones.
-pub(super) fn expand(merged: &mut MergedValues) -> ReloadableCredentials {
+/// Replaces each URL in `merged` with one key for each of its options, and then parses all values with `resolve`.
+pub(super) fn expand_and_resolve(merged: &mut MergedValues) -> (ParsedValues, Vec<InvalidInput>) {
     let paths: Vec<KeyPath> = merged.values.keys().filter(|path| is_route_url(merged, path)).cloned().collect();
 
     let mut all_credentials = ReloadableCredentials::new();
     for path in paths {
-        // Both exist: the path was just listed, and every input gives the key of a route that route's index.
+        // Neither fails: the path was just taken from `values`, and a route's key is always stored with its index.
         let Some(entry) = merged.values.remove(&path) else { continue };
         let Some(scope) = path.scope() else { continue };
 
-        match expand_one(merged, scope, &path, &entry) {
+        match expand_url(merged, scope, &path, &entry) {
             Ok(credentials) => all_credentials.extend(credentials),
-            Err(problem) => {
-                // Stop loading, or every key that the URL should have set would be reported as missing.
-                merged.problems.push(problem.at(&entry.origin));
-                merged.has_fatal_error = true;
-            }
+            Err(problem) => merged.report_fatal(problem.at(&entry.origin)),
         }
     }
-    all_credentials
+
+    // `merged` can hold only fixed text, so the credentials of a `url_file` are parsed as constants. Replace those with
+    // the values that reload.
+    let (mut values, problems) = resolve::resolve(merged);
+    values.extend(all_credentials);
+    (values, problems)
 }
 
 /// Whether the path is the URL of a route or destination. A destination's keys have the same names as a route's.
@@ -65,7 +63,7 @@ fn is_route_url(merged: &MergedValues, path: &KeyPath) -> bool {
 }
 
 /// Expands the URL at `path`, which belongs to the route or destination `scope`.
-fn expand_one(
+fn expand_url(
     merged: &mut MergedValues,
     scope: Scope,
     path: &KeyPath,

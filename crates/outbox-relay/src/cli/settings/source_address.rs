@@ -29,8 +29,8 @@ const EXAMPLE_URL: &str = "nats://localhost?stream=EVENTS&consumer=billing";
 /// The broker and options of a source. Secrets that come from files are read again on each use.
 #[derive(Clone)]
 pub(crate) struct SourceAddress {
-    /// The path of the source's table in the configuration, for errors.
-    table: KeyPath,
+    /// Where the source is in the configuration, such as `consumer[0].source[1]`, for errors.
+    source_path: KeyPath,
     broker: &'static str,
     /// The value of `url` or `url_file`. `None` if the source has only a broker table.
     url: Option<Value>,
@@ -39,14 +39,14 @@ pub(crate) struct SourceAddress {
 }
 
 impl SourceAddress {
-    /// Reads the address of the source at `table`. Returns `None` if it is invalid.
-    pub(super) fn read(lookup: &Lookup<'_>, table: &KeyPath, problems: &mut Vec<InvalidInput>) -> Option<Self> {
+    /// Reads the address of the source at `source_path`. Returns `None` if it is invalid.
+    pub(super) fn read(lookup: &Lookup<'_>, source_path: &KeyPath, problems: &mut Vec<InvalidInput>) -> Option<Self> {
         // An invalid value has already been reported.
-        if lookup.is_invalid(&table.child("url")) {
+        if lookup.is_invalid(&source_path.child("url")) {
             return None;
         }
 
-        match Self::combine(lookup, table) {
+        match Self::combine(lookup, source_path) {
             Ok(address) => Some(address),
             Err(problem) => {
                 problems.push(problem);
@@ -56,39 +56,39 @@ impl SourceAddress {
     }
 
     /// Merges the URL, its secret files and the broker table.
-    fn combine(lookup: &Lookup<'_>, table: &KeyPath) -> Result<Self, InvalidInput> {
-        let url_path = table.child("url");
+    fn combine(lookup: &Lookup<'_>, source_path: &KeyPath) -> Result<Self, InvalidInput> {
+        let url_path = source_path.child("url");
         let url = lookup.value(&url_path);
-        let in_url = match url.as_ref().and_then(Value::read_text) {
+        let parsed_url = match url.as_ref().and_then(Value::read_text) {
             Some(text) => Some(parse_url(&text).map_err(|problem| lookup.problem(&url_path, problem))?),
             None => None,
         };
 
         // Without a URL, this is the precedence of a default, which is the lowest.
         let url_precedence = lookup.origin(&url_path).precedence();
-        let broker = only_broker(lookup, table, in_url.as_ref(), url_precedence)?;
+        let broker = only_broker(lookup, source_path, parsed_url.as_ref(), url_precedence)?;
 
-        let url_values = in_url.map(|options| options.values).unwrap_or_default();
-        let secrets = read_secret_files(lookup, table, broker, &url_values)?;
+        let url_options = parsed_url.map(|options| options.values).unwrap_or_default();
+        let secrets = read_secret_files(lookup, source_path, broker, &url_options)?;
 
         let mut overrides = secrets.clone();
-        for (name, in_table) in keys_in_broker_table(lookup, table, broker) {
-            let is_in_url = url_values.contains_key(name) || secrets.contains_key(name);
+        for (name, table_entry) in keys_in_broker_table(lookup, source_path, broker) {
+            let is_in_url = url_options.contains_key(name) || secrets.contains_key(name);
             if is_in_url {
-                match url_precedence.cmp(&in_table.origin.precedence()) {
+                match url_precedence.cmp(&table_entry.origin.precedence()) {
                     Ordering::Greater => continue, // the URL wins
                     Ordering::Less => {}           // the table wins
                     Ordering::Equal => {
-                        let other = table.child(broker).child(name);
+                        let other = source_path.child(broker).child(name);
                         let problem = format!("contradicts `{other}`, which is set in the same place");
                         return Err(lookup.problem(&url_path, problem));
                     }
                 }
             }
-            overrides.insert(name, in_table.value.clone());
+            overrides.insert(name, table_entry.value.clone());
         }
 
-        Ok(Self { table: table.clone(), broker, url, overrides })
+        Ok(Self { source_path: source_path.clone(), broker, url, overrides })
     }
 
     /// Returns the combined options. Reads each secret file again, so the result has its current content.
@@ -114,9 +114,9 @@ impl SourceAddress {
         let is_written_in_url = self.url.is_some() && !self.overrides.contains_key(&*error.field);
         if is_written_in_url {
             let problem = if error.field == "url" { error.problem } else { format!("option {error}") };
-            InvalidInput::new(self.table.child("url").to_string(), problem)
+            InvalidInput::new(self.source_path.child("url").to_string(), problem)
         } else {
-            InvalidInput::new(self.table.child(self.broker).child(&error.field).to_string(), error.problem)
+            InvalidInput::new(self.source_path.child(self.broker).child(&error.field).to_string(), error.problem)
         }
     }
 }
@@ -134,30 +134,30 @@ impl fmt::Debug for SourceAddress {
 /// the configuration file.
 fn only_broker(
     lookup: &Lookup<'_>,
-    table: &KeyPath,
-    in_url: Option<&BrokerOptions>,
+    source_path: &KeyPath,
+    parsed_url: Option<&BrokerOptions>,
     url_precedence: u8,
 ) -> Result<&'static str, InvalidInput> {
-    let mut named = Vec::new();
-    if let Some(options) = in_url {
-        named.push(options.broker);
+    let mut brokers = Vec::new();
+    if let Some(options) = parsed_url {
+        brokers.push(options.broker);
     }
     for (name, _) in source_keys::BY_BROKER {
-        let keys = keys_in_broker_table(lookup, table, name);
+        let keys = keys_in_broker_table(lookup, source_path, name);
         let is_set = keys.values().any(|parsed| parsed.origin.precedence() >= url_precedence);
-        if is_set && !named.contains(&name) {
-            named.push(name);
+        if is_set && !brokers.contains(&name) {
+            brokers.push(name);
         }
     }
 
-    match named[..] {
-        [] => Err(lookup.missing(&table.child("url"), EXAMPLE_URL)),
+    match brokers[..] {
+        [] => Err(lookup.missing(&source_path.child("url"), EXAMPLE_URL)),
         // This URL parses, but it would need a publisher in the same process, which the binary cannot have.
         ["memory"] => {
-            Err(lookup.problem(&table.child("url"), "`memory:` works only within a Rust program; use a broker"))
+            Err(lookup.problem(&source_path.child("url"), "`memory:` works only within a Rust program; use a broker"))
         }
         [name] => Ok(name),
-        _ => Err(InvalidInput::new(table.to_string(), format!("names several brokers: {}", list(&named)))),
+        _ => Err(InvalidInput::new(source_path.to_string(), format!("names several brokers: {}", list(&brokers)))),
     }
 }
 
@@ -165,22 +165,22 @@ fn only_broker(
 /// `password`, with a value that reads that file.
 fn read_secret_files(
     lookup: &Lookup<'_>,
-    table: &KeyPath,
+    source_path: &KeyPath,
     broker: &str,
-    url_values: &BTreeMap<String, String>,
+    url_options: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<&'static str, Value>, InvalidInput> {
     let registry = &lookup.merged.registry;
-    let url_path = table.child("url");
+    let url_path = source_path.child("url");
 
     let mut secrets = BTreeMap::new();
-    for (option_name, file_name) in url_values {
+    for (option_name, file_name) in url_options {
         // An option has the same definition as the key of its name in the broker table.
-        let option_path = table.child(broker).child(option_name);
+        let option_path = source_path.child(broker).child(option_name);
         let secret_name = match registry.find(&option_path.key) {
             Some(definition) if definition.is_file_form => definition.key.name,
             _ => continue,
         };
-        if url_values.contains_key(secret_name) {
+        if url_options.contains_key(secret_name) {
             return Err(lookup.problem(&url_path, format!("has both `{secret_name}` and `{option_name}`")));
         }
 
@@ -194,7 +194,7 @@ fn read_secret_files(
 /// Returns the keys that are set in the source's table for `broker`, by name.
 fn keys_in_broker_table<'a>(
     lookup: &Lookup<'a>,
-    table: &KeyPath,
+    source_path: &KeyPath,
     broker: &str,
 ) -> BTreeMap<&'static str, &'a ParsedEntry> {
     // The registry lists the keys of all brokers by their full names, such as `source.nats.stream`.
@@ -203,7 +203,7 @@ fn keys_in_broker_table<'a>(
     let mut keys = BTreeMap::new();
     for (full_name, key) in lookup.merged.registry.source_paths() {
         if full_name.starts_with(&prefix)
-            && let Some(parsed) = lookup.values.get(&table.with_key(full_name))
+            && let Some(parsed) = lookup.values.get(&source_path.with_key(full_name))
         {
             keys.insert(key.name, parsed);
         }

@@ -21,7 +21,7 @@ pub(super) fn read(
 ) -> Result<Option<MessageTemplate>, InvalidInput> {
     let mut template: Option<MessageTemplate> = None;
     for part in [Part::Headers, Part::Body, Part::ContentType] {
-        let path = lookup.merged.inherited(scope, part.key());
+        let path = lookup.merged.inherited_path(scope, part.key());
         let Some(text) = lookup.text(&path) else { continue };
 
         let so_far = template.unwrap_or_default();

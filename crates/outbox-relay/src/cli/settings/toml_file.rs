@@ -186,8 +186,7 @@ impl FileReader<'_> {
         }
 
         let origin = self.origin(error.span().map_or(0, |span| span.start));
-        self.merged.problems.push(InvalidInput::new("syntax", problem).at(&origin));
-        self.merged.has_fatal_error = true;
+        self.merged.report_fatal(InvalidInput::new("syntax", problem).at(&origin));
     }
 
     /// Returns the file and line of a byte offset.

@@ -22,8 +22,7 @@ pub(super) fn add(merged: &mut MergedValues, env: &[(OsString, OsString)]) {
             continue;
         };
 
-        merged.keep_schema_if_renamed(&written);
-        let path = merged.aliases.resolve(written);
+        let path = merged.resolve_alias_and_pin_schema(&written);
         match parse_value(&name, value) {
             Ok(raw) => layer.push((path, RawEntry { raw, origin: Origin::Env(name) })),
             Err(problem) => merged.problems.push(problem),
