@@ -36,7 +36,7 @@ use outbox_core::{
 
 use self::api::Subscription;
 pub use self::config::NatsSubscriberConfig;
-use self::positions::Positions;
+use self::positions::{Activity, Positions};
 use self::pull::Pulled;
 use self::reader::Reader;
 use self::standby::{Rival, Standby};
@@ -106,7 +106,7 @@ impl Attachment {
 enum Role {
     Active,
     /// A rival is pulling. This subscriber finishes the reader's work, and then waits for the rival to stop.
-    Yielding(Standby),
+    StandingBy(Standby),
 }
 
 impl NatsSubscriber {
@@ -128,24 +128,25 @@ impl NatsSubscriber {
         })
     }
 
-    async fn open_session(&self) -> Result<Arc<Session>, SubscribeError> {
+    /// Returns the current session, connecting if necessary.
+    async fn session(&self) -> Result<Arc<Session>, SubscribeError> {
         let session = Box::pin(self.connection.session(&self.subscription.config.connection)).await;
         session.map_err(|error| SubscribeError::new(error.report()))
     }
 
-    /// Checks the consumer on a new session, and forgets what held only for the previous one.
-    async fn start_session(&mut self, session: &Session) -> Result<(), SubscribeError> {
+    /// Reads the consumer afresh, because it may have changed unseen during a reconnect or a failed `receive`.
+    async fn resync_with_consumer(&mut self, session: &Session) -> Result<(), SubscribeError> {
         let api = self.subscription.api(session);
         let info = durable::ensure(&api).await?;
         durable::warn_if_filtered_by_operator(&api, &info);
 
         self.max_batch = info.max_batch();
-        self.reader.on_new_session();
-        self.positions.on_new_session(&info);
+        self.reader.forget_last_ack();
+        self.positions.start_over(&info);
 
         // This subscriber is not pulling at the moment, so a waiting pull request is taken for a rival's.
         let has_rival = info.num_waiting > 0;
-        self.role = if has_rival { Role::Yielding(Standby::new()) } else { Role::Active };
+        self.role = if has_rival { Role::StandingBy(Standby::new()) } else { Role::Active };
         Ok(())
     }
 
@@ -153,10 +154,10 @@ impl NatsSubscriber {
     async fn next_batch(&mut self, session: &Session, max: usize) -> Result<Vec<Pulled>, SubscribeError> {
         let api = self.subscription.api(session);
 
-        if let Role::Yielding(standby) = &mut self.role
-            && !self.reader.is_busy()
+        if let Role::StandingBy(standby) = &mut self.role
+            && !self.reader.has_unfinished_work()
         {
-            match standby.poll_rival(&api).await? {
+            match standby.watch_rival(&api).await? {
                 Rival::Active => return Ok(Vec::new()),
                 // Take over, starting with the messages that the rival has left unacknowledged.
                 Rival::Silent => {
@@ -166,12 +167,12 @@ impl NatsSubscriber {
             }
         }
 
-        let batch = self.reader.next(&api, max.min(self.max_batch)).await?;
+        let batch = self.reader.next_batch(&api, max.min(self.max_batch)).await?;
         if batch.has_rival {
-            self.role = Role::Yielding(Standby::new());
+            self.role = Role::StandingBy(Standby::new());
         }
 
-        if let Err(error) = self.positions.record_batch(&api, &batch, self.reader.is_rewinding()).await {
+        if let Err(error) = self.positions.record_batch(&api, &batch).await {
             // The caller never gets this batch, so the next call must read the unacknowledged messages again.
             self.reader.request_catch_up();
             return Err(error);
@@ -183,17 +184,17 @@ impl NatsSubscriber {
 #[async_trait]
 impl Subscriber for NatsSubscriber {
     async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
-        self.positions.begin_batch();
+        self.positions.forget_batch();
         if max == 0 {
             return Ok(Vec::new());
         }
 
         // Stay detached until this call succeeds, so that the call after a failure checks the consumer again.
         let previous = self.attachment.detach();
-        let session = self.open_session().await?;
-        let is_same_session = previous.is_some_and(|previous| Arc::ptr_eq(&previous, &session));
-        if !is_same_session {
-            Box::pin(self.start_session(&session)).await?;
+        let session = self.session().await?;
+        let is_in_sync = previous.is_some_and(|previous| Arc::ptr_eq(&previous, &session));
+        if !is_in_sync {
+            Box::pin(self.resync_with_consumer(&session)).await?;
         }
 
         let batch = Box::pin(self.next_batch(&session, max)).await?;
@@ -229,28 +230,25 @@ impl Subscriber for NatsSubscriber {
         if let Some((_partition, first_wanted)) = positions.first() {
             let last_kept = first_wanted.number().saturating_sub(1);
             self.reader.start_rewind(last_kept);
-            self.positions.reset();
+            self.positions.forget_position();
         }
         Ok(())
     }
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
-        let session = self.open_session().await?;
+        let session = self.session().await?;
         let api = self.subscription.api(&session);
 
         // While one pull continues another, the reader never asks for the consumer's state, and so would miss a changed
         // setting or a waiting rival. This method runs every few seconds, which is a good pace for that check.
         self.reader.request_verification();
 
-        let is_standby = matches!(self.role, Role::Yielding(_));
-        let own_last_ack = self.reader.last_acknowledged();
-        let mut progress = Box::pin(self.positions.poll_progress(&api, is_standby, own_last_ack)).await?;
-
-        // During a rewind, the consumer's position is ahead of what the application has stored.
-        if self.reader.is_rewinding() {
-            progress.coverage = Coverage::default();
-        }
-        Ok(progress)
+        let activity = match self.role {
+            Role::StandingBy(_) => Activity::StandingBy,
+            Role::Active if self.reader.is_rewinding() => Activity::Rewinding,
+            Role::Active => Activity::Pulling,
+        };
+        Box::pin(self.positions.refresh_progress(&api, activity, self.reader.last_acknowledged())).await
     }
 
     fn set_start(&mut self, start: Start) {
@@ -266,7 +264,7 @@ impl Subscriber for NatsSubscriber {
     }
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
-        let session = self.open_session().await?;
+        let session = self.session().await?;
         Box::pin(durable::check_subscription(&self.subscription.api(&session))).await
     }
 

@@ -1,7 +1,7 @@
 //! Works out which stream sequences the subscriber has accounted for, and whether the stream has deleted unread ones.
 //!
 //! The application stores this `Coverage` with the messages, so that it can notice lost ones. Coverage comes from
-//! [`Positions::record_batch`] for each batch, and from [`Positions::poll_progress`] every few seconds in between.
+//! [`Positions::record_batch`] for each batch, and from [`Positions::refresh_progress`] every few seconds in between.
 //!
 //! Terms:
 //! - A `Span` is a range of sequences in which every message for the subscriber has been delivered.
@@ -24,8 +24,8 @@ use super::reread::SeqRange;
 use super::retention::{FIRST_SEQ, PARTITION, Reading, StreamSnapshot};
 use super::stream_lookup::StreamLookup;
 
-/// How long after a consumer has run out of messages [`Positions::can_ignore_deletions`] holds.
-const DRAINED_WINDOW: Duration = Duration::from_secs(3);
+/// For this long after it has run out of messages, a consumer counts as keeping up with the stream.
+const KEEPING_UP_WINDOW: Duration = Duration::from_secs(3);
 
 /// Follows the subscriber's place in the stream from batch to batch.
 #[derive(Default)]
@@ -39,22 +39,29 @@ pub(super) struct Positions {
     drained_at: Option<Instant>,
     /// Reads the stream's state and identity, if the user has the permission.
     lookup: StreamLookup,
-    previous: PreviousPoll,
+    previous: PreviousRefresh,
 }
 
-/// What the previous call of [`Positions::poll_progress`] saw.
+/// What the previous call of [`Positions::refresh_progress`] saw.
 #[derive(Default)]
-struct PreviousPoll {
+struct PreviousRefresh {
     stream_created: Option<SystemTime>,
-    /// The stream's last sequence, or 0 if it is unknown.
-    last_seq: u64,
+    stream_last_seq: Option<u64>,
     /// The last message that any subscriber had acknowledged.
     acknowledged: Option<Acknowledged>,
 }
 
+/// What the subscriber is doing while it reports its progress.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Activity {
+    Pulling,
+    Rewinding,
+    StandingBy,
+}
+
 impl Positions {
-    pub(super) fn on_new_session(&mut self, consumer: &ConsumerInfo) {
-        self.reset();
+    pub(super) fn start_over(&mut self, consumer: &ConsumerInfo) {
+        self.forget_position();
         self.is_filtered = consumer.is_filtered();
     }
 
@@ -62,15 +69,14 @@ impl Positions {
     ///
     /// The stream's creation time stays, to detect the next recreation. So does the last acknowledged message, which
     /// names its consumer and is ignored for any other.
-    pub(super) fn reset(&mut self) {
+    pub(super) fn forget_position(&mut self) {
         self.next_unread = None;
         self.drained_at = None;
-        self.previous.last_seq = 0;
-        self.batch_coverage = Coverage::default();
+        self.previous.stream_last_seq = None;
+        self.forget_batch();
     }
 
-    /// Forgets the previous batch.
-    pub(super) fn begin_batch(&mut self) {
+    pub(super) fn forget_batch(&mut self) {
         self.batch_coverage = Coverage::default();
     }
 
@@ -79,16 +85,10 @@ impl Positions {
     }
 
     /// Records what a batch covers: its span, the stream's identity, and any deletion before its first message.
-    pub(super) async fn record_batch(
-        &mut self,
-        api: &Api<'_>,
-        batch: &Batch,
-        is_rewind: bool,
-    ) -> Result<(), SubscribeError> {
-        // Skip the search for deletions only if the previous batch and this one have both drained the consumer.
-        let could_ignore_deletions = self.can_ignore_deletions();
+    pub(super) async fn record_batch(&mut self, api: &Api<'_>, batch: &Batch) -> Result<(), SubscribeError> {
+        // A consumer that had run out of messages has still fallen behind if this batch leaves some unread.
+        let deletions_matter = !batch.drains_consumer || !self.is_filtered_and_keeping_up();
         self.drained_at = batch.drains_consumer.then(Instant::now);
-        let skips_deletions = could_ignore_deletions && batch.drains_consumer;
 
         // Without a range, the reader made no progress and the batch covers nothing.
         let Some(range) = batch.range else { return Ok(()) };
@@ -98,7 +98,7 @@ impl Positions {
             self.batch_coverage.identities.insert(PARTITION.to_owned(), identity);
         }
 
-        if !skips_deletions && let Some(deletion) = self.find_deletion(api, batch, range, is_rewind).await? {
+        if deletions_matter && let Some(deletion) = self.find_deletion(api, batch, range).await? {
             self.batch_coverage.deletions.push(deletion);
         }
         self.batch_coverage.spans.push(span_of(range));
@@ -111,20 +111,21 @@ impl Positions {
         api: &Api<'_>,
         batch: &Batch,
         range: SeqRange,
-        is_rewind: bool,
     ) -> Result<Option<Deletion>, SubscribeError> {
-        let expected = if is_rewind { range.start() } else { self.next_unread.unwrap_or(FIRST_SEQ) };
+        let expected_seq = if batch.is_rewind { range.start() } else { self.next_unread.unwrap_or(FIRST_SEQ) };
         let first_seq = batch.messages.first().map_or(range.end(), |first| first.stream_seq);
-        if first_seq <= expected {
+        if first_seq <= expected_seq {
             return Ok(None);
         }
 
         // The sequences in between were either filtered out or deleted. Only the stream's state can tell which.
         let Some(stream) = self.lookup.snapshot_if_permitted(api).await? else { return Ok(None) };
-        if is_rewind {
-            Ok(stream.deletion_in_rewind(expected, first_seq))
+        if batch.is_rewind {
+            Ok(stream.deletion_in_rewind(expected_seq, first_seq))
         } else {
-            Ok(stream.deletion_before(first_seq, self.reading(range.after)))
+            let reading =
+                Reading { is_filtered: self.is_filtered, next_unread: self.next_unread, ack_floor: range.after };
+            Ok(stream.deletion_before(first_seq, reading))
         }
     }
 
@@ -136,23 +137,22 @@ impl Positions {
     }
 
     /// Asks for the state of the consumer and the stream between two batches, and remembers it for the next call.
-    /// Resets the position if the stream has been recreated.
     ///
     /// `own_last_ack` is the last message that this subscriber has acknowledged.
-    pub(super) async fn poll_progress(
+    pub(super) async fn refresh_progress(
         &mut self,
         api: &Api<'_>,
-        is_standby: bool,
+        activity: Activity,
         own_last_ack: Option<Acknowledged>,
     ) -> Result<Progress, SubscribeError> {
         // Read the consumer first. Otherwise a deletion between the two reads would show in the consumer's floor but
         // not in the stream's state, and would go unreported.
         let consumer = durable::find(api).await?;
         let stream = self.lookup.snapshot_if_permitted(api).await?;
-        self.reset_if_recreated(stream);
+        self.forget_position_if_recreated(stream);
 
         let mut progress = Progress::default();
-        progress.is_standby = is_standby;
+        progress.is_standby = activity == Activity::StandingBy;
         // A stream with interest retention removes a message once it is acknowledged.
         progress.can_rewind = stream.is_none_or(|stream| !stream.is_interest);
         progress.limitation = self.lookup.missing_permission(&api.config.stream);
@@ -165,7 +165,9 @@ impl Positions {
 
         self.is_filtered = consumer.is_filtered();
         self.lookup.record_identity(&consumer, stream);
-        let last_acknowledged = self.update_last_acknowledged(&consumer, own_last_ack);
+        let last_acknowledged = last_acknowledged(&consumer, self.previous.acknowledged.take(), own_last_ack);
+        let last_acknowledged_seq = last_acknowledged.stream_seq;
+        self.previous.acknowledged = Some(last_acknowledged);
 
         progress.lag = Some(consumer.num_pending + consumer.num_ack_pending as u64);
         if let Some(log) = log {
@@ -173,67 +175,46 @@ impl Positions {
             progress.logs.push(Log { cursor, identity: self.lookup.identity(), ..log });
         }
 
-        // A standby does not pull, so it cannot tell whether the consumer is drained. The active subscriber reports.
-        if is_standby {
-            return Ok(progress);
+        match activity {
+            Activity::Pulling => progress.coverage = self.idle_coverage(&consumer, stream, last_acknowledged_seq),
+            // The floor is ahead of what the application has stored, so it must not be reported as covered.
+            Activity::Rewinding => {}
+            // Only the subscriber that pulls can tell whether the consumer is drained, so leave the coverage to it.
+            Activity::StandingBy => return Ok(progress),
         }
-
-        progress.coverage = self.coverage_between_batches(&consumer, stream, last_acknowledged);
         if let Some(stream) = stream {
-            self.previous.last_seq = stream.last_seq;
+            self.previous.stream_last_seq = Some(stream.last_seq);
         }
         Ok(progress)
     }
 
-    fn reset_if_recreated(&mut self, stream: Option<StreamSnapshot>) {
+    fn forget_position_if_recreated(&mut self, stream: Option<StreamSnapshot>) {
         let created = stream.and_then(|stream| stream.created);
         if self.previous.stream_created.is_some() && self.previous.stream_created != created {
-            self.reset();
+            self.forget_position();
         }
         self.previous.stream_created = created;
     }
 
-    /// Works out the stream sequence of the last acknowledged message, and remembers that message for the next call.
-    ///
-    /// That is normally the floor, but deletions move the floor too. Suppose that message 10 was acknowledged as the
-    /// consumer's 7th delivery, and that a purge then deletes everything up to 50. The floor's `stream_seq` becomes 50,
-    /// but its `consumer_seq` stays 7. A known message with that `consumer_seq` is therefore still the last one.
-    fn update_last_acknowledged(&mut self, consumer: &ConsumerInfo, own_last_ack: Option<Acknowledged>) -> u64 {
-        let floor = Acknowledged {
-            stream_seq: consumer.ack_floor.stream_seq,
-            consumer_seq: consumer.ack_floor.consumer_seq,
-            consumer_created: consumer.created.clone(),
-        };
-
-        let last = match (self.previous.acknowledged.take(), own_last_ack) {
-            (Some(previous), _) if previous.is_same_delivery(&floor) => previous,
-            (_, Some(own)) if own.is_same_delivery(&floor) => own,
-            _ => floor,
-        };
-
-        // The result starts a span that ends at the floor, so it must not lie beyond the floor.
-        let stream_seq = last.stream_seq.min(consumer.ack_floor.stream_seq);
-        self.previous.acknowledged = Some(last);
-        stream_seq
-    }
-
     /// Returns the sequences that the consumer has moved past without a batch, and any deletion among them.
-    fn coverage_between_batches(
+    fn idle_coverage(
         &self,
         consumer: &ConsumerInfo,
         stream: Option<StreamSnapshot>,
-        last_acknowledged: u64,
+        last_acknowledged_seq: u64,
     ) -> Coverage {
         // A filtered consumer's floor may have moved past other subjects. The span includes those sequences, so that
         // the application does not take them for a hole. For any other consumer, it is an empty span at the floor.
         let floor = consumer.ack_floor.stream_seq;
-        let after = if self.is_filtered { last_acknowledged } else { floor };
+        let after = if self.is_filtered { last_acknowledged_seq.min(floor) } else { floor };
         let mut span = span_of(SeqRange { after, through: floor });
         let mut coverage = Coverage::default();
 
         if let Some(stream) = stream {
-            if !self.can_ignore_deletions() {
-                coverage.deletions.extend(stream.deletion(self.reading(floor)));
+            if !self.is_filtered_and_keeping_up() {
+                let reading =
+                    Reading { is_filtered: self.is_filtered, next_unread: self.next_unread, ack_floor: floor };
+                coverage.deletions.extend(stream.deletion(reading));
             }
 
             span.until = span.until.max(self.first_deliverable(consumer, stream));
@@ -250,24 +231,44 @@ impl Positions {
         // Deleted messages will never be delivered.
         let oldest_kept = Position::new(stream.first_seq);
 
+        // If a filtered consumer has nothing left, the rest of the stream has other subjects. The consumer counts new
+        // messages with a delay, so that is certain only up to where the stream ended at the previous refresh.
         let is_drained = consumer.num_pending == 0 && consumer.num_ack_pending == 0;
-        if self.is_filtered && is_drained {
-            // The rest of the stream has other subjects. The consumer counts new messages with a delay, so that is
-            // certain only up to where the stream ended at the previous poll.
-            let other_subjects_through = self.previous.last_seq.min(stream.last_seq);
-            return oldest_kept.max(position_after(other_subjects_through));
+        match self.previous.stream_last_seq {
+            Some(previous_last_seq) if self.is_filtered && is_drained => {
+                oldest_kept.max(position_after(previous_last_seq.min(stream.last_seq)))
+            }
+            _ => oldest_kept,
         }
-        oldest_kept
     }
 
-    /// Whether the consumer is filtered, and ran out of messages a moment ago. Whatever the stream has deleted since is
-    /// then taken to be of other subjects. For an unfiltered consumer, every deletion matters.
-    fn can_ignore_deletions(&self) -> bool {
-        self.is_filtered && self.drained_at.is_some_and(|at| at.elapsed() < DRAINED_WINDOW)
+    /// Whether the consumer is filtered, and ran out of messages a moment ago. It had then read all messages of its own
+    /// subjects, so whatever the stream deletes is taken to be of other subjects, and is not reported.
+    fn is_filtered_and_keeping_up(&self) -> bool {
+        self.is_filtered && self.drained_at.is_some_and(|at| at.elapsed() < KEEPING_UP_WINDOW)
     }
+}
 
-    const fn reading(&self, ack_floor: u64) -> Reading {
-        Reading { is_filtered: self.is_filtered, next_unread: self.next_unread, ack_floor }
+/// Returns the last message that any subscriber has acknowledged. `previous` and `own` are ones known to have been.
+///
+/// That is normally the floor, but deletions move the floor too. Suppose that message 10 was acknowledged as the
+/// consumer's 7th delivery, and that a purge then deletes everything up to 50. The floor's `stream_seq` becomes 50, but
+/// its `consumer_seq` stays 7. A known message with that `consumer_seq` is therefore still the last one.
+fn last_acknowledged(
+    consumer: &ConsumerInfo,
+    previous: Option<Acknowledged>,
+    own: Option<Acknowledged>,
+) -> Acknowledged {
+    let floor = Acknowledged {
+        stream_seq: consumer.ack_floor.stream_seq,
+        consumer_seq: consumer.ack_floor.consumer_seq,
+        consumer_created: consumer.created.clone(),
+    };
+
+    match (previous, own) {
+        (Some(previous), _) if previous.is_same_delivery(&floor) => previous,
+        (_, Some(own)) if own.is_same_delivery(&floor) => own,
+        _ => floor,
     }
 }
 

@@ -1,6 +1,6 @@
 //! Forms batches without gaps from the durable consumer and the stream.
 //!
-//! The subscriber alternates between [`Reader::next`] and, once the application has stored that batch,
+//! The subscriber alternates between [`Reader::next_batch`] and, once the application has stored that batch,
 //! [`Reader::acknowledge`]. An acknowledgement covers all earlier messages, so the reader sends one only when all of
 //! them are stored. Every message up to the consumer's *floor*, its last acknowledged sequence, is therefore stored.
 //!
@@ -31,9 +31,9 @@ pub(super) struct Reader {
     state: State,
     /// A rewind suspends `state` until it has reached the floor.
     rewind: Option<Rewind>,
-    /// The last acknowledgement sent. A pull that directly continues it is known to have skipped nothing.
+    /// The last acknowledgement sent. If the very next deliveries follow it, their pull has skipped nothing.
     last_ack: Option<LastAck>,
-    /// The mode of the next call of [`Self::next`], which resets it.
+    /// How the next batch is read.
     next_mode: Mode,
 }
 
@@ -65,17 +65,16 @@ impl Reader {
     }
 
     /// Whether the reader has a rewind to finish, or an acknowledgement to send.
-    pub(super) const fn is_busy(&self) -> bool {
+    pub(super) const fn has_unfinished_work(&self) -> bool {
         !matches!(self.state, State::Idle) || self.is_rewinding()
     }
 
-    /// Returns the message of [`Self::last_ack`].
     pub(super) fn last_acknowledged(&self) -> Option<Acknowledged> {
         self.last_ack.as_ref().map(|last_ack| last_ack.message.clone())
     }
 
-    /// Makes the first pull of a new session check the consumer's state, which may have changed in the meantime.
-    pub(super) fn on_new_session(&mut self) {
+    /// Forgets the last acknowledgement, so that the next pull is compared with the consumer's state.
+    pub(super) fn forget_last_ack(&mut self) {
         self.last_ack = None;
     }
 
@@ -104,63 +103,56 @@ impl Reader {
     }
 
     /// Returns the next batch of at most `max` messages, which may be empty.
-    pub(super) async fn next(&mut self, api: &Api<'_>, max: usize) -> Result<Batch, SubscribeError> {
+    pub(super) async fn next_batch(&mut self, api: &Api<'_>, max: usize) -> Result<Batch, SubscribeError> {
         let mode = std::mem::take(&mut self.next_mode);
         // The future is large, so box it.
-        let result = Box::pin(self.read(api, max, mode)).await;
+        let result = Box::pin(self.rewind_catch_up_or_pull(api, max, mode)).await;
 
-        // Do not recover twice in a row. Recovery can keep failing, for example for lack of permission.
-        if result.is_err() && mode != Mode::Recover {
-            self.next_mode = Mode::Recover;
-        }
+        self.next_mode = match (mode, &result) {
+            // Recovery can keep failing, for example for lack of permission, so do not try it twice in a row.
+            (Mode::Recover, Err(_)) => Mode::Normal,
+            (_, Err(_)) => Mode::Recover,
+            // An empty pull has nothing to verify, so the request stands.
+            (Mode::Verify, Ok(batch)) if batch.drains_consumer && batch.messages.is_empty() => Mode::Verify,
+            (_, Ok(_)) => Mode::Normal,
+        };
         result
     }
 
-    /// Continues a rewind, or else catches up, or else pulls.
-    async fn read(&mut self, api: &Api<'_>, max: usize, mode: Mode) -> Result<Batch, SubscribeError> {
-        if let Some(Rewind { stored_through, .. }) = self.rewind {
+    async fn rewind_catch_up_or_pull(
+        &mut self,
+        api: &Api<'_>,
+        max: usize,
+        mode: Mode,
+    ) -> Result<Batch, SubscribeError> {
+        if let Some(rewind) = &mut self.rewind {
             let info = durable::ensure(api).await?;
-            if stored_through < info.ack_floor.stream_seq {
-                return self.continue_rewind(api, &info, stored_through, max, mode.method()).await;
+            if rewind.stored_through < info.ack_floor.stream_seq {
+                return rewind.next_batch(api, &info, max, mode.method()).await;
             }
             self.rewind = None;
         }
 
-        let unfinished = match std::mem::take(&mut self.state) {
+        let unfinished_catch_up = match std::mem::take(&mut self.state) {
             State::CatchingUp(ack) => Some(ack),
             // The application did not store the last batch, so that batch must not be acknowledged.
             State::AwaitingStore(_) => None,
             State::Idle => None,
         };
-        if unfinished.is_some() || mode.reads_unacknowledged() {
+        if unfinished_catch_up.is_some() || matches!(mode, Mode::CatchUp | Mode::Recover) {
             let info = durable::ensure(api).await?;
-            if let Some(ack) = catch_up_target(unfinished, &info, &api.config.stream, mode) {
+            if let Some(ack) = catch_up_target(unfinished_catch_up, &info, &api.config.stream, mode)
+                && ack.target.stream_seq > info.ack_floor.stream_seq
+            {
                 return self.catch_up(api, &info, ack, max).await;
             }
         }
 
-        self.pull_batch(api, max, mode).await
+        self.pull(api, max, mode).await
     }
 
-    /// Reads the next batch of a rewind, which lies between `stored_through` and the floor.
-    async fn continue_rewind(
-        &mut self,
-        api: &Api<'_>,
-        info: &ConsumerInfo,
-        stored_through: u64,
-        max: usize,
-        method: Method,
-    ) -> Result<Batch, SubscribeError> {
-        let range = SeqRange { after: stored_through, through: info.ack_floor.stream_seq };
-        let batch = read_from_stream(api, info, range, max, method).await?;
-
-        let returned_through = batch.range.map_or(stored_through, |covered| covered.through);
-        self.rewind = Some(Rewind { stored_through, returned_through });
-        Ok(batch)
-    }
-
-    /// Pulls from the durable consumer. Returns the pulled messages only if no unacknowledged message precedes them.
-    async fn pull_batch(&mut self, api: &Api<'_>, max: usize, mode: Mode) -> Result<Batch, SubscribeError> {
+    /// Pulls from the durable consumer. If an unacknowledged message may precede the pulled ones, catches up instead.
+    async fn pull(&mut self, api: &Api<'_>, max: usize, mode: Mode) -> Result<Batch, SubscribeError> {
         // Redeliveries can put a pull out of order, or repeat one of its messages.
         let mut messages = pull::pull(api, &api.config.consumer, max).await?;
         messages.sort_by_key(|pulled| pulled.stream_seq);
@@ -168,45 +160,26 @@ impl Reader {
 
         // Every pulled message can be acknowledged, so only an empty pull has no target.
         let Some(target) = messages.last().and_then(AckTarget::of) else {
-            // There is nothing to verify until a pull returns messages.
-            if mode == Mode::Verify {
-                self.request_verification();
-            }
             return Ok(Batch { drains_consumer: true, ..Batch::default() });
         };
 
-        match self.take_predecessor(&messages) {
-            // This is the usual case. The pull has skipped nothing, and needs no further round trip.
-            Some(predecessor) if mode != Mode::Verify => {
-                let ack = NextAck::new(target, predecessor.consumer_created, Confirmation::Skip);
-                Ok(self.accept_pull(messages, predecessor.stream_seq, ack, max))
-            }
-            predecessor => self.verify_pull(api, messages, target, predecessor, max).await,
+        // Usually the pull directly continues the last acknowledgement. It has then skipped nothing, and needs no
+        // further round trip.
+        let continued_ack = self.last_ack.take().filter(|last_ack| last_ack.is_continued_by(&messages));
+        if mode != Mode::Verify
+            && let Some(LastAck { message: previous, .. }) = continued_ack
+        {
+            let ack = NextAck::new(target, previous.consumer_created, Confirmation::Skip);
+            return Ok(self.accept_pull(messages, previous.stream_seq, ack, max));
         }
-    }
 
-    /// Clears [`Self::last_ack`], and returns its message if `messages` directly continue it.
-    fn take_predecessor(&mut self, messages: &[Pulled]) -> Option<Acknowledged> {
-        let last_ack = self.last_ack.take()?;
-        if last_ack.is_continued_by(messages) { Some(last_ack.message) } else { None }
-    }
-
-    /// Compares a pull with the consumer's state. Accepts it if it has skipped nothing, and otherwise catches up.
-    async fn verify_pull(
-        &mut self,
-        api: &Api<'_>,
-        messages: Vec<Pulled>,
-        target: AckTarget,
-        predecessor: Option<Acknowledged>,
-        max: usize,
-    ) -> Result<Batch, SubscribeError> {
-        // Read the state after the pull; otherwise a delivery to another subscriber in between is missed.
+        // Read the consumer's state after the pull; otherwise a delivery to another subscriber in between is missed.
         let info = durable::ensure(api).await?;
         let has_rival = is_another_subscriber_pulling(&info, &messages);
         let ack = NextAck::new(target, info.created.clone(), Confirmation::Await);
 
-        let batch = if let Some(predecessor) = predecessor {
-            self.accept_pull(messages, predecessor.stream_seq, ack, max)
+        let batch = if let Some(LastAck { message: previous, .. }) = continued_ack {
+            self.accept_pull(messages, previous.stream_seq, ack, max)
         } else if are_the_only_unacknowledged(&messages, &info) {
             self.accept_pull(messages, info.ack_floor.stream_seq, ack, max)
         } else {
@@ -226,8 +199,8 @@ impl Reader {
             messages,
             range: Some(SeqRange { after, through: ack.target.stream_seq }),
             consumer_created: ack.consumer_created.clone(),
-            has_rival: false,
             drains_consumer,
+            ..Batch::default()
         };
 
         ack.returned_through = ack.target.stream_seq;
@@ -235,9 +208,8 @@ impl Reader {
         batch
     }
 
-    /// Reads from the stream the next batch of the messages up to the one that `ack` will acknowledge.
-    ///
-    /// The application must have stored all messages that `ack` counts as returned.
+    /// Reads the next batch of a catch-up from the stream. The catch-up ends at the target of `ack`, and the
+    /// application must have stored its earlier batches.
     async fn catch_up(
         &mut self,
         api: &Api<'_>,
@@ -313,7 +285,7 @@ impl Reader {
     /// Brings the server up to date before the subscriber leaves. Errors are ignored, because the server redelivers
     /// unacknowledged messages after `ack_wait` anyway.
     pub(super) async fn close(mut self, api: &Api<'_>) {
-        // No later acknowledgement will make up for this one, so repeat it and wait for the confirmation.
+        // An unconfirmed acknowledgement may have been lost. No later one will cover its messages, so repeat it.
         if let Some(subject) = self.last_ack.and_then(|last_ack| last_ack.unconfirmed_subject) {
             let _ = api.request(subject, ACK).await;
         }
@@ -334,6 +306,8 @@ pub(super) struct Batch {
     pub(super) range: Option<SeqRange>,
     /// The creation time of the consumer to which the range applies.
     pub(super) consumer_created: String,
+    /// The messages were acknowledged before, and a rewind has read them again.
+    pub(super) is_rewind: bool,
     /// Another subscriber is pulling too, so this one should stand by.
     pub(super) has_rival: bool,
     /// The consumer had no further message.
@@ -341,7 +315,6 @@ pub(super) struct Batch {
 }
 
 /// A rewind in progress. It reads the stream below the floor, and leaves the consumer as it is.
-#[derive(Clone, Copy)]
 struct Rewind {
     /// The stream sequence up to which the application has stored the messages.
     stored_through: u64,
@@ -349,26 +322,38 @@ struct Rewind {
     returned_through: u64,
 }
 
-/// How one call of [`Reader::next`] differs from a normal one.
+impl Rewind {
+    async fn next_batch(
+        &mut self,
+        api: &Api<'_>,
+        info: &ConsumerInfo,
+        max: usize,
+        method: Method,
+    ) -> Result<Batch, SubscribeError> {
+        let remaining = SeqRange { after: self.stored_through, through: info.ack_floor.stream_seq };
+        let batch = read_from_stream(api, info, remaining, max, method).await?;
+
+        self.returned_through = batch.range.map_or(self.stored_through, |covered| covered.through);
+        Ok(Batch { is_rewind: true, ..batch })
+    }
+}
+
+/// How one batch is read.
 #[derive(Default, Clone, Copy, PartialEq, Eq)]
 enum Mode {
     #[default]
     Normal,
-    /// It reads the consumer's state and settings even if the pull continues the last one, and the batch's
-    /// acknowledgement waits for the server's confirmation.
+    /// Read the consumer's state and settings even if the pull continues the last acknowledgement, and have the server
+    /// confirm the batch's acknowledgement.
     Verify,
-    /// It first catches up on the messages that have been delivered, to any subscriber, and not acknowledged.
+    /// First catch up on the messages that have been delivered, to any subscriber, and not acknowledged.
     CatchUp,
-    /// Like `CatchUp`, but it fetches the messages one by one. The last call failed, possibly because the client
-    /// cannot parse one of them.
+    /// Like `CatchUp`, but fetch the messages one by one. The last read failed, possibly because the client cannot
+    /// parse one of them.
     Recover,
 }
 
 impl Mode {
-    const fn reads_unacknowledged(self) -> bool {
-        matches!(self, Self::CatchUp | Self::Recover)
-    }
-
     const fn method(self) -> Method {
         match self {
             Self::Recover => Method::OneByOne,
@@ -377,18 +362,16 @@ impl Mode {
     }
 }
 
-/// Returns the acknowledgement up to which the reader must catch up, or `None` if it can pull.
-///
-/// An `unfinished` catch-up continues, unless the consumer has been recreated or the reader must recover.
+/// Returns the acknowledgement at which a catch-up would end, or `None` if there is nothing to catch up on.
 fn catch_up_target(unfinished: Option<NextAck>, info: &ConsumerInfo, stream: &str, mode: Mode) -> Option<NextAck> {
-    let ack = match unfinished {
-        Some(ack) if ack.consumer_created == info.created && mode != Mode::Recover => ack,
-        _ if mode.reads_unacknowledged() => NextAck::of_unacknowledged(info, stream, mode.method())?,
-        _ => return None,
-    };
+    // An acknowledgement does not apply to a recreated consumer.
+    let resumable = unfinished.filter(|ack| ack.consumer_created == info.created);
 
-    let is_acknowledged = ack.target.stream_seq <= info.ack_floor.stream_seq;
-    if is_acknowledged { None } else { Some(ack) }
+    match mode {
+        Mode::Normal | Mode::Verify => resumable,
+        Mode::CatchUp if resumable.is_some() => resumable,
+        Mode::CatchUp | Mode::Recover => NextAck::of_unacknowledged(info, stream, mode.method()),
+    }
 }
 
 /// Whether another subscriber is waiting in a pull, or has been given messages after these.

@@ -31,7 +31,7 @@ impl Standby {
     }
 
     /// Polls the consumer for up to a second, to find out whether the other subscriber has stopped.
-    pub(super) async fn poll_rival(&mut self, api: &Api<'_>) -> Result<Rival, SubscribeError> {
+    pub(super) async fn watch_rival(&mut self, api: &Api<'_>) -> Result<Rival, SubscribeError> {
         for _ in 0..POLLS {
             sleep(POLL_INTERVAL).await;
             let info = durable::ensure(api).await?;
