@@ -110,12 +110,12 @@ pub(super) async fn show(
     let mut tx = run_query(schema, events::snapshot(conn, limits.read_timeout)).await?;
 
     let started = Instant::now();
-    let record = find(&mut tx, schema, local, id, location, limits.search_budget).await?;
+    let record = find_record(&mut tx, schema, local, id, location, limits.search_budget).await?;
     let content = run_query(schema, events::content(&mut tx, schema, &record, limits.content_length)).await?;
 
     // The timeline may be incomplete, so its search stops once this request has used half of the time budget.
     let timeline_budget = (limits.search_budget / 2).saturating_sub(started.elapsed());
-    let timeline = timeline(&mut tx, schema, &record, timeline_budget).await?;
+    let timeline = read_timeline(&mut tx, schema, &record, timeline_budget).await?;
 
     // The facts are read by aggregate, so those of this record also cover the rest of its timeline.
     let facts = run_query(schema, read_facts(&mut tx, schema, local, std::slice::from_ref(&record))).await?;
@@ -153,7 +153,7 @@ pub(super) async fn find_summary(database: &mut Database, local: &LocalConfig, i
 
 /// Looks for the event at `location`, and searches every table if it is not there. A `Cursor` is the position of a row,
 /// so it can locate an event as well as continue a search.
-async fn find(
+async fn find_record(
     conn: &mut PgConnection,
     schema: &SchemaName,
     local: &LocalConfig,
@@ -182,7 +182,7 @@ fn search_by_id(id: EventId, budget: Duration) -> Search {
 }
 
 /// Returns the events of the record's aggregate in delivery order. The record itself is always among them.
-async fn timeline(
+async fn read_timeline(
     conn: &mut PgConnection,
     schema: &SchemaName,
     record: &Record,

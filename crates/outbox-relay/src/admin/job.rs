@@ -3,7 +3,9 @@
 //! The caller calls [`Job::step`] until the job is complete. Each step handles the next selected events in row ID
 //! order, and changes them in short, audited transactions. In a dry run, it only counts them.
 //!
-//! A job has a *cutoff*: it selects only the events before that time.
+//! A job selects only the events before its *cutoff*. That is the time at which it began, or the filter's `before` if
+//! that is earlier. The operator has not seen later events. Also, an event that the job sends again could otherwise
+//! fail or be published, and then be selected a second time.
 //!
 //! The futures of the queries are large, so they are boxed to keep the callers' futures small.
 
@@ -16,7 +18,7 @@ use outbox_pg::{blocked, dead_letters, events, retention, retries, scheduled};
 use super::database::{Database, read, run_query};
 use super::error::Result;
 use super::progress::{Batch, Progress};
-use super::request::{Action, Change, NEW_JOB, ensure, operator};
+use super::request::{Action, BEFORE_FIRST_ROW, Change, ensure, operator};
 use super::resend::{Context, Resender, scan_history};
 use super::response::{Count, Preview};
 
@@ -25,8 +27,9 @@ use super::response::{Count, Preview};
 pub(crate) struct Job {
     database: Database,
     action: Action,
-    /// The events to change. Its `before` is the cutoff.
+    /// The events to change. Its `before` is `cutoff`.
     selector: Selector,
+    cutoff: SystemTime,
     /// The actor and the reason, for the audit log.
     operator: Operator,
     dry_run: bool,
@@ -45,31 +48,33 @@ impl Job {
         routes: Option<Routes>,
     ) -> Result<Self> {
         let resender = Resender::new(&change);
-        let cutoff = change.parse_cutoff()?.unwrap_or(now);
-        ensure(cutoff <= now, "until", "must not be in the future; use the value from the previous response")?;
+
+        // A job that continues an earlier one counts as having begun when that one did.
+        let began = change.parse_until()?.unwrap_or(now);
+        ensure(began <= now, "until", "must not be in the future; use the value from the previous response")?;
 
         let mut selector = change.filter.resolve(now, routes)?;
         let mut progress = Progress { next: Some(change.after), ..Progress::default() };
 
-        // Leave out the events after the cutoff. The operator has not seen them, and an event that this job sends again
-        // could otherwise fail or be published, and then be selected a second time. The filter may set an earlier
-        // cutoff, and that of a purge always sets its own.
-        if action != Action::PurgeHistory {
-            selector.before = Some(selector.before.map_or(cutoff, |of_filter| of_filter.min(cutoff)));
-            progress.until = Some(cutoff);
-        }
+        let cutoff = if action == Action::PurgeHistory {
+            // A purge goes by its filter alone. `Change::validate` has required `before`.
+            selector.before.unwrap_or(SystemTime::UNIX_EPOCH)
+        } else {
+            progress.until = Some(began);
+            selector.before.map_or(began, |before| before.min(began))
+        };
+        selector.before = Some(cutoff);
 
         let operator = operator(change.actor, change.reason);
-        Ok(Self { database, action, selector, operator, dry_run: change.dry_run, resender, progress })
+        Ok(Self { database, action, selector, cutoff, operator, dry_run: change.dry_run, resender, progress })
     }
 
     pub(crate) const fn progress(&self) -> &Progress {
         &self.progress
     }
 
-    pub(crate) fn cutoff(&self) -> SystemTime {
-        // A valid change always has one: see `new`.
-        self.selector.before.unwrap_or(SystemTime::UNIX_EPOCH)
+    pub(crate) const fn cutoff(&self) -> SystemTime {
+        self.cutoff
     }
 
     /// Returns the fix to suggest for the rows in `progress().rejected`.
@@ -84,16 +89,16 @@ impl Job {
     /// which offers every action but a purge.
     pub(super) async fn preview(mut self) -> Result<Preview> {
         let count = if matches!(self.action, Action::Redrive | Action::Discard) {
-            // Grouping the dead letters also yields their total, which counts far more of them than one page has.
+            // One page holds few dead letters. The query that groups them counts far more, so take its total.
             let max_groups = 1;
             let (_groups, total) = read!(self.database, dead_letters::reasons, &self.selector, max_groups).await?;
             Count::from(total)
         } else {
-            let first_batch = Box::pin(self.count_batch(NEW_JOB)).await?;
+            let first_batch = Box::pin(self.count_batch(BEFORE_FIRST_ROW)).await?;
             Count { rows: first_batch.affected, exact: first_batch.next.is_none() }
         };
 
-        Ok(Preview { count, since: self.selector.since.map(rfc3339_micros), before: rfc3339_micros(self.cutoff()) })
+        Ok(Preview { count, since: self.selector.since.map(rfc3339_micros), before: rfc3339_micros(self.cutoff) })
     }
 
     /// Processes one batch. After an error or cancellation, the batch may or may not have committed.
@@ -143,22 +148,17 @@ impl Job {
                 let rows = scan_history(conn, schema, selector, after, limits).await?;
                 Ok(count_page(&rows, limits.scan_rows, |row| row.id))
             }
-            Action::PurgeHistory => self.count_purge().await,
+            // One query counts all batches of a purge, but it stops counting at a limit.
+            Action::PurgeHistory => {
+                let count = read!(self.database, retention::count, self.cutoff).await?;
+                self.progress.is_lower_bound = !count.exact;
+                Ok(Batch::last(count.rows))
+            }
         }
-    }
-
-    /// Counts all events that a purge would delete, in one query. That query stops counting at a limit.
-    async fn count_purge(&mut self) -> Result<Batch> {
-        let cutoff = self.cutoff();
-        let count = read!(self.database, retention::count, cutoff).await?;
-
-        self.progress.is_lower_bound = !count.exact;
-        Ok(Batch::last(count.rows))
     }
 
     /// Changes one batch of the events with IDs above `after`.
     async fn apply_batch(&mut self, after: i64) -> Result<Batch> {
-        let cutoff = self.cutoff();
         let limits = self.database.limits;
         let selector = &self.selector;
         let operator = &self.operator;
@@ -187,7 +187,7 @@ impl Job {
                 return self.resender.replay(&mut cx, after).await;
             }
             Action::PurgeHistory => {
-                let purged = run_query(schema, retention::purge(conn, schema, cutoff, operator, after)).await?;
+                let purged = run_query(schema, retention::purge(conn, schema, self.cutoff, operator, after)).await?;
                 if purged.partition.is_some() {
                     progress.dropped_partitions += 1;
                 }

@@ -30,8 +30,8 @@ pub(crate) const RECOMMENDED_REASON_CHARS: usize = 500;
 /// it.
 const MAX_REASON_CHARS: usize = 100_000;
 
-/// The value of [`Change::after`] that starts at the first row.
-pub(super) const NEW_JOB: i64 = 0;
+/// The value of [`Change::after`] for a job that continues no earlier one.
+pub(super) const BEFORE_FIRST_ROW: i64 = 0;
 
 /// Selects the events that meet every condition.
 #[derive(Debug, Clone, Default)]
@@ -208,9 +208,9 @@ impl Action {
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Change {
     pub(crate) filter: Filter,
-    /// A row ID: the last that an earlier job has handled. It is [`NEW_JOB`] if the change continues no job.
+    /// The ID of the last row that an earlier job has handled, or else [`BEFORE_FIRST_ROW`].
     pub(crate) after: i64,
-    /// A timestamp: the earlier job's *cutoff*, after which it leaves events out. A new job uses the current time.
+    /// The time at which that earlier job began, as a timestamp. Later events are left out.
     pub(crate) until: Option<String>,
     pub(crate) dry_run: bool,
     /// Whether a redrive or replay assigns new event ids.
@@ -235,10 +235,11 @@ impl Change {
             return ensure(filter.before.is_some(), "before", "is missing; specify a cutoff, such as 30d");
         }
 
-        // A job that continues must keep the earlier job's cutoff, or it would include events that are newer.
-        let has_cutoff = self.parse_cutoff()?.is_some();
-        let is_new = self.after == NEW_JOB;
-        ensure(is_new || has_cutoff, "until", "is required with `after`; use the value from the previous response")?;
+        // A job that continues an earlier one must leave out the same new events as that one.
+        let until = self.parse_until()?;
+        if self.after != BEFORE_FIRST_ROW {
+            ensure(until.is_some(), "until", "is required with `after`; use the value from the previous response")?;
+        }
 
         if action == Action::Replay {
             ensure(filter.kind.is_none(), "kind", "published events have no error kind")?;
@@ -279,8 +280,7 @@ impl Change {
         warnings
     }
 
-    /// Parses [`until`](Self::until).
-    pub(super) fn parse_cutoff(&self) -> Result<Option<SystemTime>> {
+    pub(super) fn parse_until(&self) -> Result<Option<SystemTime>> {
         let Some(text) = &self.until else { return Ok(None) };
         match parse_rfc3339(text) {
             Some(time) => Ok(Some(time)),

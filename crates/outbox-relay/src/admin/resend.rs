@@ -94,8 +94,10 @@ impl Resender {
         self.replay_pending(cx).await
     }
 
-    /// Replays the first of the scanned rows. That normally takes one insert. But several history rows can have the
-    /// same ID, and the next batch starts after an ID, so this goes on until it has finished all rows with its last ID.
+    /// Replays one batch of the scanned rows, which normally takes one insert.
+    ///
+    /// Several history rows can have the same ID. The next batch starts after an ID, and would miss the rest of them.
+    /// So this goes on inserting while the next row has the ID of the last one that it has finished.
     async fn replay_pending(&mut self, cx: &mut Context<'_>) -> Result<Batch> {
         let mut affected = 0;
         let mut last_finished_id = None;
@@ -106,22 +108,25 @@ impl Resender {
                 break;
             }
 
-            let finished_rows = match self.replay_with_bisection(cx).await? {
+            let size = self.batch_size.size().min(self.scan.pending.len());
+            match self.insert_pending(cx, size).await? {
                 Replayed::Sent(count) => {
+                    self.batch_size.succeeded();
                     affected += count as u64;
-                    count
+                    last_finished_id = self.scan.finish_first(count);
                 }
-                Replayed::FirstRowRejected(reason) => {
+                // Try again with half of the rows.
+                Replayed::Rejected(_) if size > 1 => self.batch_size.failed(size),
+                Replayed::Rejected(reason) => {
                     cx.progress.record_rejection(event_id, &reason);
-                    1
+                    last_finished_id = self.scan.finish_first(1);
                 }
                 // The next batch scans again from this row, so that it replays the remaining rows in order.
                 Replayed::Conflict => {
                     self.scan.conflicts += 1;
                     return Ok(Batch::continuing_after(id.saturating_sub(1), affected));
                 }
-            };
-            last_finished_id = self.scan.finish_first(finished_rows);
+            }
         }
 
         match last_finished_id {
@@ -130,39 +135,28 @@ impl Resender {
         }
     }
 
-    /// Inserts the first pending rows. While the database rejects them, tries again with half as many.
-    async fn replay_with_bisection(&mut self, cx: &mut Context<'_>) -> Result<Replayed> {
-        loop {
-            let size = self.batch_size.size().min(self.scan.pending.len());
-
-            match self.insert_pending(cx, size).await? {
-                Insert::Accepted(Some(count)) => {
-                    self.batch_size.succeeded();
-                    return Ok(Replayed::Sent(count));
-                }
-                Insert::Accepted(None) => return Ok(Replayed::Conflict),
-                Insert::Rejected(_) if size > 1 => self.batch_size.failed(size),
-                Insert::Rejected(reason) => return Ok(Replayed::FirstRowRejected(reason)),
-            }
-        }
-    }
-
-    /// Inserts up to `size` pending rows in one transaction. It yields their number, or `None` after a conflict.
-    async fn insert_pending(&mut self, cx: &mut Context<'_>, size: usize) -> Result<Insert<Option<usize>>> {
+    /// Inserts up to `size` pending rows in one transaction.
+    async fn insert_pending(&mut self, cx: &mut Context<'_>, size: usize) -> Result<Replayed> {
         let rows = &self.scan.pending.make_contiguous()[..size];
 
-        match &self.target_queue {
+        let insert = match &self.target_queue {
             // The copies in a queue always keep their IDs.
             Some(queue) => {
                 let copy_to_queue = history::backfill(cx.conn, cx.schema, cx.selector, cx.operator, queue, rows);
-                run_insert(cx.schema, copy_to_queue).await
+                run_insert(cx.schema, copy_to_queue).await?
             }
             None => {
                 let move_to_outbox =
                     history::replay(cx.conn, cx.schema, cx.selector, cx.operator, self.id_policy, rows);
-                run_insert(cx.schema, move_to_outbox).await
+                run_insert(cx.schema, move_to_outbox).await?
             }
-        }
+        };
+
+        Ok(match insert {
+            Insert::Accepted(Some(count)) => Replayed::Sent(count),
+            Insert::Accepted(None) => Replayed::Conflict,
+            Insert::Rejected(reason) => Replayed::Rejected(reason),
+        })
     }
 }
 
@@ -225,8 +219,8 @@ impl Scan {
 enum Replayed {
     /// This many rows were sent again. A limit on bytes can make that fewer than the batch size.
     Sent(usize),
-    /// Nothing was sent, because the database rejects the first row. Contains the database's message.
-    FirstRowRejected(String),
+    /// Nothing was sent, because the database rejects one of the rows. Contains the database's message.
+    Rejected(String),
     /// Nothing was sent, because another session has moved or deleted some of the rows since the scan.
     Conflict,
 }
