@@ -303,11 +303,11 @@ fn has_code(problems: &[Problem], code: Code) -> bool {
 /// Returns a problem for each route whose events are late, and for an overdue scheduled event, unless a `known` problem
 /// explains the delay.
 fn delay_problems(stored: &StoredState, known: &[Problem], now: SystemTime) -> Vec<Problem> {
+    let is_backlog_counted = !stored.backlog.is_empty();
+
     let mut problems = Vec::new();
     match &stored.routing {
-        Some(routing) if !stored.backlog.is_empty() => {
-            problems.extend(late_route_problems(stored, routing, known, now));
-        }
+        Some(routing) if is_backlog_counted => problems.extend(late_route_problems(stored, routing, known, now)),
         _ => problems.extend(late_outbox_problem(stored, known, now)),
     }
     problems.extend(overdue_problem(stored, known, now));
