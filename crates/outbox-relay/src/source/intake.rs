@@ -24,8 +24,9 @@ use super::database::{Batch, Checkpoint, Database, DatabaseError, Insertion};
 use super::decoder::Decoded;
 use super::error::IntakeError;
 use super::room::Room;
+use super::stall_check::check_for_stall;
 use super::subscription::SubscriptionHealth;
-use super::tracker::{AfterSurvey, Next, STALL_TIMEOUT, Schedule, StaleSurvey, Stall, SubscriptionNames, Tracker};
+use super::tracker::{AfterSurvey, Next, Schedule, StaleSurvey, SubscriptionNames, Tracker};
 
 const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
@@ -52,7 +53,11 @@ pub(super) struct Intake {
     /// Decodes messages, and skips those that no handler wants.
     gate: Arc<Gate>,
     database: Box<dyn Database>,
-    database_state: DatabaseState,
+    /// When the current run of failed database calls began.
+    failing_since: Option<Instant>,
+    /// Whether this replica has left the subscription, until its database works again.
+    has_withdrawn: bool,
+    /// Estimates how many more events fit into the local queue.
     room: Room,
     /// Decides what a checkpoint does.
     tracker: Tracker,
@@ -75,7 +80,8 @@ impl Intake {
             subscriber,
             gate,
             database,
-            database_state: DatabaseState::Working,
+            failing_since: None,
+            has_withdrawn: false,
             room: Room::new(max_backlog),
             tracker: Tracker::new(names),
             schedule: Schedule::default(),
@@ -103,7 +109,7 @@ impl Intake {
             match Box::pin(self.round(stop)).await {
                 Ok(()) => {
                     failures = 0;
-                    self.report_receiving_or_stall(stop).await;
+                    self.update_health_after_success(stop).await;
                 }
                 Err(Interruption::Failure(error)) => {
                     failures += 1;
@@ -121,34 +127,24 @@ impl Intake {
 
     /// Receives, stores and acknowledges one batch.
     async fn round(&mut self, stop: &CancellationToken) -> Result<(), Interruption> {
-        let ready = stop.run_until_cancelled(self.wait_until_ready()).await.ok_or(Interruption::Shutdown)?;
-        let batch_size = ready.map_err(Interruption::Failure)?;
-
-        self.set_start_of_missing_subscription();
-
-        let deliveries = match with_grace(stop, RECEIVE_GRACE, self.subscriber.receive(batch_size)).await? {
-            Ok(deliveries) => deliveries,
-            Err(error) => {
-                // The subscription, or its stream or topic, may be gone.
-                self.schedule.request_survey_and_checkpoint();
-                self.health.forget_lag();
-                return Err(Interruption::Failure(IntakeError::Broker(error)));
-            }
+        let batch_size = match stop.run_until_cancelled(self.wait_until_ready()).await {
+            Some(ready) => ready.map_err(Interruption::Failure)?,
+            None => return Err(Interruption::Shutdown),
         };
 
-        let stored = with_grace(stop, CLOSE_TIMEOUT, self.store_and_acknowledge(deliveries)).await?;
-        stored.map_err(Interruption::Failure)
+        let deliveries = with_grace(stop, RECEIVE_GRACE, self.receive(batch_size)).await?;
+        with_grace(stop, CLOSE_TIMEOUT, self.store_and_acknowledge(deliveries)).await
     }
 
-    /// Tells the subscriber where its next receive call creates the subscription, should the broker not have it.
-    fn set_start_of_missing_subscription(&mut self) {
-        let start = self.tracker.take_start();
-
-        // The last survey has found no subscription, so creating one makes it out of date.
-        if matches!(start, Start::At(_)) {
-            self.schedule.request_survey_and_checkpoint();
+    /// Clears the subscription's problem, unless messages have been waiting at the broker for too long.
+    async fn update_health_after_success(&mut self, stop: &CancellationToken) {
+        let check = check_for_stall(&mut self.schedule.stalls, &mut *self.database, self.room.limit());
+        match stop.run_until_cancelled(check).await {
+            // A stall is reported, but causes no backoff: one stalled partition must not slow the others down.
+            Some(Err(problem)) => self.health.set_problem(problem.to_string()),
+            // If shutdown has interrupted the check, the round has still succeeded.
+            Some(Ok(())) | None => self.health.clear_problem(),
         }
-        self.subscriber.set_start(start);
     }
 
     /// Waits until this replica may receive, and returns the size of the next batch.
@@ -158,9 +154,9 @@ impl Intake {
         }
 
         // Receiving would rejoin the subscription, so a replica that has withdrawn first proves that it can store.
-        if matches!(self.database_state, DatabaseState::Withdrawn) {
+        if self.has_withdrawn {
             self.database.probe().await?;
-            self.database_state = DatabaseState::Working;
+            self.has_withdrawn = false;
         }
 
         self.wait_for_room().await?;
@@ -209,7 +205,7 @@ impl Intake {
         let started = Instant::now();
         match self.database.count_queued(self.room.limit()).await {
             Ok(count) => {
-                self.database_state = DatabaseState::Working;
+                self.failing_since = None;
                 Ok(count)
             }
             Err(error) => {
@@ -223,12 +219,18 @@ impl Intake {
     /// arrives.
     async fn survey_if_due(&mut self) -> Result<(), IntakeError> {
         while self.schedule.is_survey_due(Instant::now()) {
-            let after_survey = self.survey().await;
+            let survey = self.subscriber.progress().await;
+            let after_survey = self.schedule.record_survey(survey.as_ref().ok(), Instant::now());
+            match survey {
+                Ok(progress) => self.record_progress(progress).await,
+                Err(error) => self.health.on_failed_survey(&error),
+            }
+
             if after_survey == AfterSurvey::SkipCheckpoint || !self.tracker.has_positions() {
                 break;
             }
 
-            match self.checkpoint_after_survey().await? {
+            match self.checkpoint_tolerating_failure().await? {
                 Next::Continue => break,
                 Next::Rewind(positions) => return self.rewind_for_lost_commits(&positions).await,
                 // The survey was already out of date, so the loop repeats it.
@@ -238,22 +240,10 @@ impl Intake {
         Ok(())
     }
 
-    /// Reads the subscription's state from the broker. A failure is only reported.
-    async fn survey(&mut self) -> AfterSurvey {
-        let survey = self.subscriber.progress().await;
-        let next = self.schedule.record_survey(survey.as_ref().ok(), Instant::now());
-
-        match survey {
-            Ok(progress) => self.on_survey(progress).await,
-            Err(error) => self.health.on_failed_survey(&error),
-        }
-        next
-    }
-
-    /// Records a survey. After the first one, warns if a database failover could lose events for good.
-    async fn on_survey(&mut self, progress: Progress) {
+    /// Records a survey's result. After the first one, warns if a database failover could lose events for good.
+    async fn record_progress(&mut self, progress: Progress) {
         let is_first = !self.health.has_surveyed();
-        // `can_rewind` is also `false` for a custom subscriber that reports nothing. A known lag rules that case out.
+        // A subscriber that reports nothing has `can_rewind` unset too, so the flag counts only beside a known lag.
         let cannot_rewind = !progress.can_rewind && progress.lag.is_some();
 
         self.tracker.on_survey(&progress);
@@ -264,20 +254,20 @@ impl Intake {
         }
     }
 
-    /// Runs a checkpoint, and tolerates its failure unless that makes this replica withdraw.
-    async fn checkpoint_after_survey(&mut self) -> Result<Next, DatabaseError> {
+    /// Runs a checkpoint. Its failure is an error only if it makes this replica withdraw.
+    async fn checkpoint_tolerating_failure(&mut self) -> Result<Next, DatabaseError> {
         let started = Instant::now();
-        let error = match self.checkpoint().await {
+        match self.checkpoint().await {
             Ok(next) => {
-                self.database_state = DatabaseState::Working;
-                return Ok(next);
+                self.failing_since = None;
+                Ok(next)
             }
-            Err(error) => error,
-        };
+            Err(error) => {
+                self.withdraw_if_outage_lasts(started).await;
+                if self.has_withdrawn {
+                    return Err(error);
+                }
 
-        match self.withdraw_if_outage_lasts(started).await {
-            Membership::Withdrawn => Err(error),
-            Membership::Kept => {
                 // Each batch is checked when it is stored, so receiving can go on. The relay reports a database outage.
                 tracing::debug!(error = error.to_string(), "failed to check the positions");
                 Ok(Next::Continue)
@@ -291,14 +281,13 @@ impl Intake {
             Checkpoint::Committed { proposal, gaps } => {
                 self.health.on_checkpoint(&proposal, gaps);
 
-                let next = self.tracker.on_checkpoint(proposal);
+                let next = self.tracker.adopt(proposal);
                 let corrected_positions = self.tracker.positions();
                 self.schedule.stalls.record_positions(corrected_positions, Instant::now());
                 Ok(next)
             }
-            // Receiving goes on without stored positions.
             Checkpoint::TableUnusable => {
-                let unrecorded_deletions = self.tracker.on_table_unusable();
+                let unrecorded_deletions = self.tracker.continue_without_marks();
                 self.health.on_table_unusable(&unrecorded_deletions);
                 Ok(Next::Continue)
             }
@@ -311,16 +300,30 @@ impl Intake {
         self.subscriber.rewind(positions).await.map_err(IntakeError::Broker)
     }
 
-    /// Rewinds to the start of the current batch, so that it is received again after a new survey. Returns the problem
-    /// to report meanwhile.
-    async fn rewind_for_new_survey(&mut self, coverage: &Coverage) -> IntakeError {
+    /// Rewinds to the start of the current batch, so that it is received again after a new survey.
+    async fn rewind_for_new_survey(&mut self, coverage: &Coverage) -> Result<(), IntakeError> {
         self.schedule.request_survey_and_checkpoint();
 
         let starts: Vec<_> = coverage.spans.iter().map(|span| (span.partition.clone(), span.from)).collect();
-        match self.subscriber.rewind(&starts).await {
-            Ok(()) => IntakeError::LogChanged,
-            Err(error) => IntakeError::Broker(error),
+        self.subscriber.rewind(&starts).await.map_err(IntakeError::Broker)
+    }
+
+    /// Receives a batch. If the broker lacks the subscription, the subscriber creates it where the tracker says.
+    async fn receive(&mut self, batch_size: usize) -> Result<Vec<Delivery>, IntakeError> {
+        let start = self.tracker.take_start();
+        if matches!(start, Start::At(_)) {
+            // The last survey has found no subscription, so creating one makes it out of date.
+            self.schedule.request_survey_and_checkpoint();
         }
+        self.subscriber.set_start(start);
+
+        let received = self.subscriber.receive(batch_size).await;
+        if received.is_err() {
+            // The subscription, or its stream or topic, may be gone.
+            self.schedule.request_survey_and_checkpoint();
+            self.health.forget_lag();
+        }
+        received.map_err(IntakeError::Broker)
     }
 
     /// Stores a batch and then acknowledges it, unless the subscriber must rewind instead.
@@ -330,19 +333,36 @@ impl Intake {
 
         // This has a span for each partition: the range of positions that the batch accounts for.
         let reported_coverage = self.subscriber.coverage();
-
-        let needs_types = deliveries.iter().any(|delivery| self.gate.needs_types_of_all_versions(delivery));
-        let types = if needs_types { self.types_of_all_versions().await? } else { Vec::new() };
-        let batch = Batch::new(deliveries.into_iter().filter_map(|each| self.decode_or_skip(each, &types)).collect());
+        let batch = self.decode(deliveries).await?;
 
         let coverage = match self.tracker.coverage_to_store(&reported_coverage) {
             Ok(coverage) => coverage,
-            Err(StaleSurvey) => return Err(self.rewind_for_new_survey(&reported_coverage).await),
+            Err(StaleSurvey) => {
+                self.rewind_for_new_survey(&reported_coverage).await?;
+                return Err(IntakeError::LogChanged);
+            }
         };
-        let new_events = match self.store_with_retries(&batch, &coverage).await? {
-            BatchOutcome::Stored { new_events } => new_events,
-            BatchOutcome::MustRewind(positions) => return self.rewind_for_lost_commits(&positions).await,
-            BatchOutcome::NeedsSurvey => return Err(self.rewind_for_new_survey(&coverage).await),
+
+        // The same batch is retried, because receiving another first could store an aggregate's later events too early.
+        let mut was_refused = false;
+        let mut failures = 0;
+        let new_events = loop {
+            let started = Instant::now();
+            match self.try_store(&batch, &coverage, was_refused).await {
+                Ok(Attempt::Stored { new_events }) => break new_events,
+                // This needs no backoff. The next attempt begins with a checkpoint, which either moves the stored
+                // positions to the start of the batch or ends this loop.
+                Ok(Attempt::Refused) => was_refused = true,
+                Ok(Attempt::MustRewind(positions)) => return self.rewind_for_lost_commits(&positions).await,
+                Ok(Attempt::NeedsSurvey) => {
+                    self.rewind_for_new_survey(&coverage).await?;
+                    return Err(IntakeError::LogChanged);
+                }
+                Err(error) => {
+                    failures += 1;
+                    self.back_off_or_withdraw(started, failures, error).await?;
+                }
+            }
         };
 
         let counts = Counts { received, duplicates: batch.len() - new_events, skipped: received - batch.len() };
@@ -366,8 +386,18 @@ impl Intake {
         }
     }
 
+    /// Decodes the messages, and leaves out the events that no version of the consumer handles.
+    async fn decode(&mut self, deliveries: Vec<Delivery>) -> Result<Batch, DatabaseError> {
+        // The query is unnecessary if this replica itself handles every event of the batch.
+        let needs_types = deliveries.iter().any(|delivery| self.gate.needs_types_of_all_versions(delivery));
+        let types = if needs_types { self.read_types_of_all_versions().await? } else { Vec::new() };
+
+        let messages = deliveries.into_iter().filter_map(|delivery| self.decode_or_skip(delivery, &types)).collect();
+        Ok(Batch::new(messages))
+    }
+
     /// Reads the event types that any version of the consumer handles, with retries.
-    async fn types_of_all_versions(&mut self) -> Result<Vec<HandledType>, DatabaseError> {
+    async fn read_types_of_all_versions(&mut self) -> Result<Vec<HandledType>, DatabaseError> {
         let mut failures = 0;
         loop {
             let started = Instant::now();
@@ -393,27 +423,6 @@ impl Intake {
         decoded
     }
 
-    /// Stores a batch with its positions. Fails only if this replica withdraws.
-    ///
-    /// The same batch is retried, because receiving another first could store an aggregate's later events before these.
-    async fn store_with_retries(&mut self, batch: &Batch, coverage: &Coverage) -> Result<BatchOutcome, DatabaseError> {
-        let mut was_refused = false;
-        let mut failures = 0;
-        loop {
-            let started = Instant::now();
-            match self.try_store(batch, coverage, was_refused).await {
-                Ok(Attempt::Ended(outcome)) => return Ok(outcome),
-                // This needs no backoff. The next attempt begins with a checkpoint, which either moves the stored
-                // positions to the start of the batch or ends this loop.
-                Ok(Attempt::Refused) => was_refused = true,
-                Err(error) => {
-                    failures += 1;
-                    self.back_off_or_withdraw(started, failures, error).await?;
-                }
-            }
-        }
-    }
-
     /// Makes one attempt to store a batch. `was_refused` is whether the database has refused an earlier attempt.
     async fn try_store(
         &mut self,
@@ -428,23 +437,23 @@ impl Intake {
         if was_refused || self.tracker.has_unrecorded_deletions() {
             match self.checkpoint().await? {
                 Next::Continue => {}
-                Next::Rewind(positions) => return Ok(Attempt::Ended(BatchOutcome::MustRewind(positions))),
-                Next::Survey => return Ok(Attempt::Ended(BatchOutcome::NeedsSurvey)),
+                Next::Rewind(positions) => return Ok(Attempt::MustRewind(positions)),
+                Next::Survey => return Ok(Attempt::NeedsSurvey),
             }
         }
 
         let has_nothing_to_store = batch.len() == 0 && coverage.spans.is_empty();
         if has_nothing_to_store {
-            return Ok(Attempt::Ended(BatchOutcome::Stored { new_events: 0 }));
+            return Ok(Attempt::Stored { new_events: 0 });
         }
 
         // A batch without events still advances the stored positions. Otherwise, acknowledging its skipped messages
         // would put the broker ahead of them, which looks like a gap.
         match self.database.insert(batch, coverage, &self.health.mapping_problems).await? {
             Insertion::Stored { new_events } => {
-                self.database_state = DatabaseState::Working;
+                self.failing_since = None;
                 self.tracker.on_stored(&coverage.spans);
-                Ok(Attempt::Ended(BatchOutcome::Stored { new_events }))
+                Ok(Attempt::Stored { new_events })
             }
             Insertion::Refused => Ok(Attempt::Refused),
         }
@@ -465,86 +474,35 @@ impl Intake {
             self.health.set_problem(error.to_string());
         }
 
-        match self.withdraw_if_outage_lasts(started).await {
-            Membership::Withdrawn => Err(error),
-            Membership::Kept => {
-                sleep(RETRY_BACKOFF.jittered(failures, fastrand::f64())).await;
-                Ok(())
-            }
+        self.withdraw_if_outage_lasts(started).await;
+        if self.has_withdrawn {
+            return Err(error);
         }
+
+        sleep(RETRY_BACKOFF.jittered(failures, fastrand::f64())).await;
+        Ok(())
     }
 
     /// Records the failure of a database call that began at `started`, and withdraws if calls have failed for too long.
-    async fn withdraw_if_outage_lasts(&mut self, started: Instant) -> Membership {
-        let failing_since = match self.database_state {
-            DatabaseState::Failing { since } => since,
-            DatabaseState::Working | DatabaseState::Withdrawn => started,
-        };
+    async fn withdraw_if_outage_lasts(&mut self, started: Instant) {
+        let failing_since = self.failing_since.get_or_insert(started);
         if failing_since.elapsed() < OUTAGE_TOO_LONG {
-            self.database_state = DatabaseState::Failing { since: failing_since };
-            return Membership::Kept;
+            return;
         }
 
         // If the replica stays after all, the next failure starts the timer again.
-        self.database_state = DatabaseState::Working;
+        self.failing_since = None;
 
         // If the database works and only this batch fails, it would fail on the other replicas too. Withdrawing
         // would just use up the deliveries that the broker allows for its messages.
         if self.database.probe().await.is_ok() {
-            return Membership::Kept;
+            return;
         }
 
         // A subscriber leaves only if it holds a part of the subscription that other replicas cannot otherwise take.
-        let has_left = self.subscriber.withdraw().await;
-        if !has_left {
-            return Membership::Kept;
-        }
-
-        self.database_state = DatabaseState::Withdrawn;
-        self.health.on_withdrawal();
-        Membership::Withdrawn
-    }
-
-    /// Updates the subscription's health after a round that has succeeded.
-    async fn report_receiving_or_stall(&mut self, stop: &CancellationToken) {
-        match stop.run_until_cancelled(self.check_stall()).await {
-            // A stall is reported, but causes no backoff: one stalled partition must not slow the others down.
-            Some(Err(stall)) => self.health.set_problem(stall.to_string()),
-            // If shutdown has interrupted the check, the round has still succeeded.
-            Some(Ok(())) | None => self.health.clear_problem(),
-        }
-    }
-
-    /// Fails on a stall: messages have waited at the broker for minutes, although every call succeeds.
-    async fn check_stall(&mut self) -> Result<(), IntakeError> {
-        let Some(stall) = self.schedule.stalls.find(Instant::now()) else { return Ok(()) };
-
-        let is_check_due = self.schedule.stalls.take_cause_check(Instant::now());
-        if is_check_due && self.is_harmless(&stall).await? {
-            // The wait starts again, as if messages had been received.
-            self.schedule.stalls.record_receiving_from_all(Instant::now());
-            return Ok(());
-        }
-
-        match stall {
-            Stall::Subscription => Err(IntakeError::Stalled),
-            Stall::Partition(partition) => Err(IntakeError::PartitionStalled { partition }),
-        }
-    }
-
-    /// Asks the database whether a stall has a harmless cause.
-    async fn is_harmless(&mut self, stall: &Stall) -> Result<bool, DatabaseError> {
-        match stall {
-            // Another replica may be receiving. If no positions are stored, only its recent events show that.
-            Stall::Subscription => {
-                Ok(self.schedule.stalls.lacks_positions() && self.database.has_received(STALL_TIMEOUT).await?)
-            }
-            // While the queue is more than half full, the handlers limit receiving, and a partition may wait that long
-            // for its turn.
-            Stall::Partition(_) => {
-                let limit = self.room.limit();
-                Ok(self.database.count_queued(limit).await? > limit / 2)
-            }
+        self.has_withdrawn = self.subscriber.withdraw().await;
+        if self.has_withdrawn {
+            self.health.on_withdrawal();
         }
     }
 }
@@ -556,46 +514,23 @@ enum Interruption {
     Failure(IntakeError),
 }
 
-/// How this replica's database calls have gone lately.
-#[derive(Debug, Clone, Copy)]
-enum DatabaseState {
-    Working,
-    /// Calls have failed, without a success in between.
-    Failing {
-        since: Instant,
-    },
-    /// They have failed for so long that this replica has withdrawn.
-    Withdrawn,
-}
-
-/// What became of a received batch.
-enum BatchOutcome {
+/// The result of one attempt to store a batch.
+enum Attempt {
     /// The batch can be acknowledged. `new_events` excludes duplicates.
     Stored { new_events: u64 },
+    /// The database stored nothing, because the batch does not continue from the stored positions.
+    Refused,
     /// The database may have lost earlier messages, which must first be received again from these positions.
     MustRewind(Vec<(String, Position)>),
     /// The stream or topic may have changed since the last survey.
     NeedsSurvey,
 }
 
-/// The result of one attempt to store a batch.
-enum Attempt {
-    Ended(BatchOutcome),
-    /// The database stored nothing, because the batch does not continue from the stored positions.
-    Refused,
-}
-
-/// Whether this replica is still in the subscription after a database failure.
-enum Membership {
-    Kept,
-    Withdrawn,
-}
-
 /// Runs `call`, but gives up once `grace` has passed since `stop` was cancelled.
 async fn with_grace<T>(
     stop: &CancellationToken,
     grace: Duration,
-    call: impl Future<Output = T>,
+    call: impl Future<Output = Result<T, IntakeError>>,
 ) -> Result<T, Interruption> {
     let expiry = async {
         stop.cancelled().await;
@@ -605,7 +540,7 @@ async fn with_grace<T>(
     tokio::select! {
         // A call that has completed wins, even if the grace period has passed too.
         biased;
-        output = call => Ok(output),
+        result = call => result.map_err(Interruption::Failure),
         () = expiry => Err(Interruption::Shutdown),
     }
 }

@@ -18,6 +18,7 @@ mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod health;
+mod inserter;
 mod intake;
 mod known_ids;
 mod misfits;
@@ -26,6 +27,7 @@ mod redriven;
 mod room;
 #[cfg(test)]
 mod simulation;
+mod stall_check;
 mod store;
 pub(crate) mod stranded;
 mod subscription;
@@ -269,25 +271,19 @@ fn build_intake(
     queue: &LocalQueue,
     config: &SourceConfig,
 ) -> Intake {
-    let subscription_name = subscriber.subscription();
-    let health = Arc::new(SubscriptionHealth::new(&config.name, subscription_name));
-    let gate = Arc::new(gate_for(&mut *subscriber, config));
+    let health = Arc::new(SubscriptionHealth::new(&config.name, subscriber.subscription()));
+
+    let decoder = Decoder::new(subscriber.subscription(), subscriber.decoding(), config.mapping.clone());
+    if decoder.mapping_reads_own_messages() {
+        subscriber.keep_originals();
+    }
+    let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });
 
     let key = subscription_key(&*subscriber, index);
     let names = SubscriptionNames { own: key.name.clone(), configured: all_subscription_names.to_vec() };
     let store = Box::new(Store::new(Arc::clone(pool), queue.clone(), key));
 
     Intake::new(subscriber, gate, config.max_backlog, store, names, health)
-}
-
-/// Creates a subscriber's gate. If its mapping needs the original messages, tells the subscriber to keep them.
-fn gate_for(subscriber: &mut dyn Subscriber, config: &SourceConfig) -> Gate {
-    let decoder = Decoder::new(subscriber.subscription(), subscriber.decoding(), config.mapping.clone());
-    if decoder.mapping_reads_own_messages() {
-        subscriber.keep_originals();
-    }
-
-    Gate { decoder, admission: config.admission.clone() }
 }
 
 /// Returns the key under which a subscription's positions are stored. One without a name is known by its number.

@@ -23,8 +23,8 @@ use super::admission::Gate;
 use super::clash;
 use super::decoder::Decoded;
 use super::health::IntakeHealth;
+use super::inserter::commit;
 use super::order::begin_locked_and_switch_keys;
-use super::store::commit;
 use crate::publishers::method::Method;
 
 /// Asks the operator to configure only the source that received the message, and then to redrive it again.
@@ -140,15 +140,23 @@ fn decode_or_skip(gates: &[Arc<Gate>], mut message: Undecodable, handled_types: 
 /// If several sources may have received the message, each tries to decode it. All that can must get the same result,
 /// because the wrong source's mapping could skip the message or give it the wrong aggregate.
 fn choose_gate<'a>(gates: &'a [Arc<Gate>], message: &Undecodable) -> Result<&'a Gate, AmbiguousSource> {
-    let candidates = candidates(gates, message);
-    if let [only] = candidates[..] {
+    let possible = gates_of_possible_sources(gates, message);
+    if let [only] = possible[..] {
         return Ok(only);
     }
 
-    let readings: Vec<Reading<'a>> = candidates.iter().filter_map(|gate| Reading::attempt(gate, message)).collect();
+    let mut readings = Vec::new();
+    for &gate in &possible {
+        // The result is only compared, so the handlers' aggregate types, which all sources share, are left out.
+        match gate.decoder.decode(message.clone(), |_event_type| Vec::new()) {
+            Some(Decoded { delivery: Delivery::Undecodable(_), .. }) => {}
+            event => readings.push(Reading { gate, event }),
+        }
+    }
+
     let Some(last) = readings.last() else {
         // No source can read the message, so the first one gives the reason.
-        return Ok(candidates[0]);
+        return Ok(possible[0]);
     };
 
     let do_all_agree = readings.iter().all(|reading| reading.event == last.event);
@@ -165,22 +173,11 @@ struct Reading<'a> {
     event: Option<Decoded>,
 }
 
-impl<'a> Reading<'a> {
-    /// Returns `None` if the gate's source cannot read the message.
-    fn attempt(gate: &'a Gate, message: &Undecodable) -> Option<Self> {
-        // The result is only compared, so the handlers' aggregate types, which all sources share, are left out.
-        match gate.decoder.decode(message.clone(), |_event_type| Vec::new()) {
-            Some(Decoded { delivery: Delivery::Undecodable(_), .. }) => None,
-            event => Some(Self { gate, event }),
-        }
-    }
-}
-
 /// Returns the gates of the sources that may have received a message, at least one.
 ///
 /// A message names its subscription, but that name may have changed since, and releases up to 0.1.4 stored none. The
 /// next best evidence is a subscription that names the message's topic. Failing that, it may be any source.
-fn candidates<'a>(gates: &'a [Arc<Gate>], message: &Undecodable) -> Vec<&'a Gate> {
+fn gates_of_possible_sources<'a>(gates: &'a [Arc<Gate>], message: &Undecodable) -> Vec<&'a Gate> {
     let mut of_subscription = Vec::new();
     let mut of_topic = Vec::new();
     for gate in gates {

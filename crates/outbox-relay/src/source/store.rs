@@ -4,27 +4,22 @@
 //! - A *position* says how far a partition has been stored. The statement that inserts a batch advances it too, and
 //!   *refuses* the whole batch if that does not continue from the position.
 //! - A *checkpoint* compares the positions with the broker's, and corrects them.
-//! - A message is *provisional* if what is stored for it depends on what was stored before. It gets a new ID if a
-//!   different event has the same one. And if it is a CloudEvent, it gets the aggregate that earlier releases gave it,
-//!   until the queue has *switched* to ordering CloudEvents by their keys.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Coverage, Delivery, StoreError, StoreErrorKind};
+use outbox_core::{Coverage, StoreError, StoreErrorKind};
 use outbox_pg::inbox::{
     Advance, FailoverWatch, HandledType, HandlerPool, LocalQueue, SubscriptionKey, has_asynchronous_standby,
 };
-use sqlx::{Connection as _, PgConnection, PgTransaction};
+use sqlx::{Connection as _, PgConnection};
 use tokio::time::{Instant, timeout};
 
 use super::admission::Gate;
-use super::clash;
 use super::database::{Batch, Checkpoint, Database, DatabaseError, Insertion};
-use super::decoder::Decoded;
+use super::inserter::Inserter;
 use super::misfits::MappingProblems;
-use super::order::{SwitchedKeys, begin_locked_and_switch_keys};
 use super::tracker::Tracker;
 
 /// The timeout for a database call. It exceeds the 20 s for which storing may wait for another replica.
@@ -46,11 +41,7 @@ pub(super) struct Store {
     connected: Option<Connected>,
     /// When receiving last needed the connection. The checks that follow a survey of the broker do not count.
     last_needed: Instant,
-    /// The kinds of key to which the queue had switched when that was last read.
-    switched_keys: SwitchedKeys,
-    /// Whether the last checked batch had duplicates or shared IDs. The next one probably has too, so it skips the
-    /// optimistic insert, which would only be rolled back.
-    expects_known_ids: bool,
+    inserter: Inserter,
 }
 
 impl Store {
@@ -63,13 +54,12 @@ impl Store {
             may_have_old_replicas: true,
             connected: None,
             last_needed: Instant::now(),
-            switched_keys: SwitchedKeys::default(),
-            expects_known_ids: false,
+            inserter: Inserter::default(),
         }
     }
 
-    /// Runs a checkpoint on this connection.
-    async fn checkpoint_on(
+    /// Reads the positions, and writes the corrections that the tracker proposes.
+    async fn revise_positions(
         &mut self,
         connection: &mut PgConnection,
         tracker: &Tracker,
@@ -99,95 +89,21 @@ impl Store {
         Ok(Checkpoint::Committed { proposal, gaps })
     }
 
-    /// Inserts a batch, and advances the positions as `advance` says.
-    async fn insert_batch(
+    /// Inserts a batch. If that fails because the table of positions is unusable, the caller's retry does without it.
+    async fn insert_or_stop_storing_positions(
         &mut self,
         connection: &mut PgConnection,
         batch: &Batch,
         advance: Option<Advance<'_>>,
         mapping_problems: &MappingProblems,
     ) -> Result<Insertion, StoreError> {
-        let result = match batch {
-            Batch::Final(messages) => insert_final(&self.queue, connection, messages, advance).await,
-            Batch::Provisional(messages) => {
-                self.insert_provisional(connection, messages, advance, mapping_problems).await
-            }
-        };
+        let result = self.inserter.insert(&self.queue, connection, batch, advance, mapping_problems).await;
 
-        // A table or a privilege is missing. If that concerns the table of positions, the caller's retry does without
-        // it.
-        let is_unprepared = result.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Unprepared);
-        if is_unprepared && self.queue.positions().is_unusable(connection).await? {
+        let lacks_table_or_privilege = result.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Unprepared);
+        if lacks_table_or_privilege && self.queue.positions().is_unusable(connection).await? {
             self.can_store_positions = false;
         }
-
         result
-    }
-
-    /// Inserts provisional messages. It first tries an optimistic insert, which commits only if all their IDs are new.
-    /// A new ID cannot clash with a stored event, so the usual batch needs no further check.
-    async fn insert_provisional(
-        &mut self,
-        connection: &mut PgConnection,
-        messages: &[Decoded],
-        advance: Option<Advance<'_>>,
-        mapping_problems: &MappingProblems,
-    ) -> Result<Insertion, StoreError> {
-        // A variant, such as the exchange that a message came through, must be recorded even if the ID is new.
-        let has_variants = messages.iter().any(|message| message.variant.is_some());
-        let needs_check = self.expects_known_ids || has_variants || self.may_use_former_aggregates(messages);
-
-        if !needs_check {
-            let deliveries: Vec<Delivery> = messages.iter().map(|message| message.delivery.clone()).collect();
-
-            // This stores all or nothing, and does not say why. If the batch was refused, the check refuses it again.
-            let has_stored_all = self.queue.store_if_new(connection, &deliveries, advance).await?;
-            if has_stored_all {
-                return Ok(Insertion::Stored { new_events: deliveries.len() as u64 });
-            }
-        }
-
-        self.insert_checked(connection, messages.to_vec(), advance, mapping_problems).await
-    }
-
-    /// Decides the final IDs and aggregates of the messages, and inserts them. Both happen under the queue's lock, so
-    /// that no other replica stores anything in between.
-    async fn insert_checked(
-        &mut self,
-        connection: &mut PgConnection,
-        mut messages: Vec<Decoded>,
-        advance: Option<Advance<'_>>,
-        mapping_problems: &MappingProblems,
-    ) -> Result<Insertion, StoreError> {
-        let (mut tx, switched_keys) = if self.may_use_former_aggregates(&messages) {
-            begin_locked_and_switch_keys(&self.queue, connection).await?
-        } else {
-            // `begin` takes the queue's lock too.
-            (self.queue.begin(connection).await?, self.switched_keys)
-        };
-
-        let clash = clash::replace_shared_ids(&self.queue, &mut tx, &mut messages).await?;
-        if let Some(clash) = clash {
-            mapping_problems.report_clash(clash);
-        }
-
-        let deliveries: Vec<Delivery> =
-            messages.into_iter().map(|message| message.into_delivery(switched_keys)).collect();
-        let Insertion::Stored { new_events } = insert_final(&self.queue, &mut tx, &deliveries, advance).await? else {
-            // Dropping the transaction rolls it back.
-            return Ok(Insertion::Refused);
-        };
-        commit(tx).await?;
-
-        self.switched_keys = switched_keys;
-        self.expects_known_ids = clash.is_some() || new_events < deliveries.len() as u64;
-        Ok(Insertion::Stored { new_events })
-    }
-
-    /// Whether some message has a kind of key to which the queue had not switched yet. It may have switched since, so
-    /// that must be read again. A switch is permanent, so other messages need no such query.
-    fn may_use_former_aggregates(&self, messages: &[Decoded]) -> bool {
-        messages.iter().any(|message| message.has_former_aggregate_in_use(self.switched_keys))
     }
 
     /// Runs `call` on the connection, and gives up after a timeout or a failover. The connection is kept only if the
@@ -220,8 +136,8 @@ impl Store {
 
     /// Turns on the queue's *direct mode* after a connection's first insert, unless it leads through a pooler.
     ///
-    /// Direct mode is faster, but has no lock timeout. A retry always has a new connection, and thus the timeout, so
-    /// retries cannot pile up behind a locked table.
+    /// Direct mode saves round trips, but waits for a locked table without a timeout, so retries could pile up behind
+    /// one. They do not, because a failed call drops its connection, and the retry is then a first insert again.
     async fn choose_mode_after_first_insert(&mut self) {
         let Some(connected) = &mut self.connected else { return };
         if connected.has_inserted {
@@ -258,16 +174,17 @@ impl Database for Store {
 
     async fn checkpoint(&mut self, tracker: &Tracker) -> Result<Checkpoint, DatabaseError> {
         // Prefer the open connection. It may have been closed while it was idle, so a failure falls through.
-        if self.connected.is_some()
-            && let Ok(checkpoint) =
-                self.with_connection(async |store, connection| store.checkpoint_on(connection, tracker).await).await
-        {
-            return Ok(checkpoint);
+        if self.connected.is_some() {
+            let result =
+                self.with_connection(async |store, connection| store.revise_positions(connection, tracker).await).await;
+            if result.is_ok() {
+                return result;
+            }
         }
 
         // Borrow a connection, so that the checkpoints of an idle consumer do not keep one open.
         let pool = Arc::clone(&self.pool);
-        with_timeout(pool.briefly(async |connection| self.checkpoint_on(connection, tracker).await)).await
+        with_timeout(pool.briefly(async |connection| self.revise_positions(connection, tracker).await)).await
     }
 
     async fn insert(
@@ -286,7 +203,7 @@ impl Database for Store {
         };
         let insertion = self
             .with_connection(async |store, connection| {
-                store.insert_batch(connection, batch, advance, mapping_problems).await
+                store.insert_or_stop_storing_positions(connection, batch, advance, mapping_problems).await
             })
             .await?;
 
@@ -317,26 +234,9 @@ struct Connected {
     has_inserted: bool,
 }
 
-/// Inserts messages as they are.
-async fn insert_final(
-    queue: &LocalQueue,
-    connection: &mut PgConnection,
-    messages: &[Delivery],
-    advance: Option<Advance<'_>>,
-) -> Result<Insertion, StoreError> {
-    match queue.store_at(connection, messages, advance).await? {
-        Some(new_events) => Ok(Insertion::Stored { new_events }),
-        None => Ok(Insertion::Refused),
-    }
-}
-
 /// Whether the consumer has ever received a message. Opens a connection of its own.
 pub(super) async fn has_received(pool: &HandlerPool, queue: &LocalQueue) -> Result<bool, DatabaseError> {
     with_timeout(async { queue.has_received(&mut pool.connect().await?, None).await }).await
-}
-
-pub(super) async fn commit(tx: PgTransaction<'_>) -> Result<(), StoreError> {
-    tx.commit().await.map_err(|error| StoreError::new(StoreErrorKind::Unavailable, format!("committing: {error}")))
 }
 
 async fn with_timeout<T>(call: impl Future<Output = Result<T, StoreError>>) -> Result<T, DatabaseError> {

@@ -174,7 +174,7 @@ impl SubscriptionHealth {
     /// Records a checkpoint, which has written `committed`, and logs its new gaps. `open_gaps` are all those that no
     /// operator has acknowledged yet.
     pub(super) fn on_checkpoint(&self, committed: &Proposal, open_gaps: Vec<Gap>) {
-        for new_gap in committed.jumps() {
+        for new_gap in committed.new_gaps() {
             self.log_gap(new_gap);
         }
 

@@ -36,8 +36,8 @@ pub(super) struct CloudEvent<'a> {
     pub(super) message: &'a RawMessage,
     /// All attributes as text.
     attributes: Headers,
-    /// The members of the body, in structured mode.
-    members: Option<Members<'a>>,
+    /// `None` in binary mode.
+    structured_body: Option<Members<'a>>,
 }
 
 impl<'a> CloudEvent<'a> {
@@ -64,7 +64,7 @@ impl<'a> CloudEvent<'a> {
             }
         }
 
-        Self { message, attributes, members: None }
+        Self { message, attributes, structured_body: None }
     }
 
     fn from_body(message: &'a RawMessage) -> Option<Self> {
@@ -82,7 +82,7 @@ impl<'a> CloudEvent<'a> {
             }
         }
 
-        Some(Self { message, attributes, members: Some(members) })
+        Some(Self { message, attributes, structured_body: Some(members) })
     }
 
     pub(super) fn attribute(&self, name: &str) -> Option<&str> {
@@ -130,7 +130,7 @@ impl<'a> CloudEvent<'a> {
         headers.insert("ce-aggregatetype".to_owned(), aggregate_type.to_owned());
 
         // In structured mode, the message's content type is that of the whole JSON object, and not that of the data.
-        if self.members.is_some() {
+        if self.structured_body.is_some() {
             headers.retain(|name, _| !name.eq_ignore_ascii_case("content-type"));
             headers.insert("ce-datacontenttype".to_owned(), self.structured_content_type().to_owned());
         }
@@ -156,7 +156,7 @@ impl<'a> CloudEvent<'a> {
     }
 
     fn data(&self) -> Result<Bytes, Unreadable> {
-        match &self.members {
+        match &self.structured_body {
             Some(members) => Ok(structured_data(members, self.structured_content_type())?.into()),
             None => Ok(self.message.body.clone()),
         }

@@ -99,8 +99,9 @@ impl Decoder {
     ) -> Option<Decoded> {
         // If an event is attached, the subscriber has already decoded this as an own message. With `mapping.always`,
         // that event is discarded.
-        if let Some(own_event) = raw.event.take()
-            && !self.maps_always()
+        let attached_event = raw.event.take();
+        if !self.maps_always()
+            && let Some(own_event) = attached_event
         {
             return Some(self.keep_own(*own_event, &raw));
         }

@@ -47,8 +47,8 @@ async fn transcript(database: &mut dyn Database) -> Vec<String> {
             let Checkpoint::Committed { proposal, .. } = database.checkpoint(&tracker).await.unwrap() else {
                 panic!("the table of positions is unusable");
             };
-            results.push(format!("{:?}", proposal.jumps()));
-            results.push(format!("{:?} {:?}", tracker.on_checkpoint(proposal), tracker.positions()));
+            results.push(format!("{:?}", proposal.new_gaps()));
+            results.push(format!("{:?} {:?}", tracker.adopt(proposal), tracker.positions()));
         } else {
             let ids = (0..random.u8(..3)).map(|_| EventId::from_uuid(Uuid::from_u128(random.u128(..200))));
             let events = ids.map(|id| Received::new(id, NewEvent::new("order", "1", "placed", Payload::raw_json("1"))));

@@ -11,7 +11,7 @@
 //!
 //! 1. [`Tracker::on_survey`] or [`Tracker::on_batch`] takes note of what the subscriber has reported.
 //! 2. Inside the transaction, [`Tracker::propose`] decides how the marks change.
-//! 3. After the commit, [`Tracker::on_checkpoint`] adopts that decision and tells the caller what to do next.
+//! 3. After the commit, [`Tracker::adopt`] applies that decision here, and tells the caller what to do next.
 
 mod lineage;
 mod partition;
@@ -30,7 +30,7 @@ pub(super) use self::partition::StaleSurvey;
 use self::report::{PendingRanges, Report, Survey};
 use self::rule::{Decision, Input, Trigger};
 pub(super) use self::schedule::{AfterSurvey, Schedule};
-pub(super) use self::stall::{STALL_TIMEOUT, Stall};
+pub(super) use self::stall::{STALL_TIMEOUT, Stall, StallDetector};
 
 /// What one process of a consumer knows of a subscription's logs and marks.
 #[derive(Debug)]
@@ -81,13 +81,12 @@ impl Tracker {
         marks.values().map(|mark| (mark.partition.clone(), mark.stored_until)).collect()
     }
 
-    /// Returns what the next receive call does about a missing subscription.
+    /// Returns what the next receive call does about a missing subscription. Positions go out of date, so `Start::At`
+    /// is used up by this call, and becomes `Start::Deferred`.
     pub(super) fn take_start(&mut self) -> Start {
         match self.start {
-            Start::Configured => Start::Configured,
-            Start::Deferred => Start::Deferred,
-            // The positions go out of date, so they are returned only once.
             Start::At(_) => std::mem::replace(&mut self.start, Start::Deferred),
+            Start::Configured | Start::Deferred => self.start.clone(),
         }
     }
 
@@ -100,7 +99,7 @@ impl Tracker {
         // Rewinding means going back to a position, so a subscriber that can do it has positions.
         self.has_positions |= reports_logs || progress.can_rewind || !progress.coverage.spans.is_empty();
 
-        // A deletion says nothing about a log that has been replaced since.
+        // A recreated log has a new identity. Forget its pending deletions, which are ranges of the old log.
         let survey = Survey::of(progress);
         let earlier = self.last_survey.take().unwrap_or_default();
         self.pending.deletions.retain(|Deletion { partition, .. }| {
@@ -157,8 +156,8 @@ impl Tracker {
     /// `is_upgrading` is whether an old release, which moves no marks, has recently had the subscription.
     pub(super) fn propose(&self, current_marks: Marks, is_upgrading: bool) -> Proposal {
         let trigger = match self.pending.reported_by {
-            // Other processes may have moved the marks since the survey. This process's copy is older than the survey,
-            // so it tells such a move from a change of the log.
+            // A mark that does not fit the survey can mean that the log was replaced, or just that another process has
+            // moved the mark since. This process's copy is older than the survey, so it shows which is the case.
             Report::Survey => Trigger::Survey { marks_before: &self.marks },
             Report::Batch => Trigger::Batch,
         };
@@ -176,7 +175,7 @@ impl Tracker {
     }
 
     /// Adopts a proposal that has committed.
-    pub(super) fn on_checkpoint(&mut self, proposal: Proposal) -> Next {
+    pub(super) fn adopt(&mut self, proposal: Proposal) -> Next {
         self.marks = proposal.marks;
         let Decision { revision, rewind_to, create_at } = match proposal.decision {
             Ok(decision) => decision,
@@ -199,7 +198,7 @@ impl Tracker {
 
     /// Goes on without marks, because their table is missing or not writable. A missing subscription is then created as
     /// configured. Returns the deletions that cannot be recorded.
-    pub(super) fn on_table_unusable(&mut self) -> Vec<Deletion> {
+    pub(super) fn continue_without_marks(&mut self) -> Vec<Deletion> {
         self.start = Start::Configured;
         self.marks = Marks::default();
         std::mem::take(&mut self.pending.deletions)
@@ -234,8 +233,8 @@ impl Proposal {
         }
     }
 
-    /// Returns the new gaps: the ranges that the marks jump over although their messages were not stored.
-    pub(super) fn jumps(&self) -> &[Jump] {
+    /// Returns the ranges that the marks jump over although their messages were not stored.
+    pub(super) fn new_gaps(&self) -> &[Jump] {
         match &self.decision {
             Ok(decision) => &decision.revision.jumps,
             Err(StaleSurvey) => &[],

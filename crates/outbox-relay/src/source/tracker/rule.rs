@@ -31,8 +31,8 @@ pub(super) fn decide(input: &Input<'_>, all_marks: &Marks) -> Result<Decision, S
 
     match input.trigger {
         Trigger::Survey { marks_before } => {
-            // The survey limits which messages a former database server can have lost. It must therefore have begun
-            // after the server changed.
+            // After a change of the database server, each log's end in the survey is taken as the limit of what the
+            // former server can have lost. That holds only if the survey began after the change.
             if marks_before.server != all_marks.server {
                 return Err(StaleSurvey);
             }
@@ -134,7 +134,7 @@ impl<'a> Comparison<'a> {
     ) -> Result<(), StaleSurvey> {
         let Some(log) = self.input.logs.get(partition) else {
             // The survey has only ranges for this partition.
-            if let Some(mut draft) = self.load_or_create(partition, Cursor::Unknown) {
+            if let Some(mut draft) = self.stored_or_first_mark(partition, Cursor::Unknown) {
                 self.apply_ranges(partition, &mut draft, decision);
                 self.add_to_revision(partition, draft, &mut decision.revision);
             }
@@ -148,7 +148,7 @@ impl<'a> Comparison<'a> {
             return Ok(());
         }
 
-        let Some(mut draft) = self.load_or_create(partition, log.cursor) else { return Ok(()) };
+        let Some(mut draft) = self.stored_or_first_mark(partition, log.cursor) else { return Ok(()) };
         draft.apply_survey(log, mark_before_survey)?;
         self.apply_ranges(partition, &mut draft, decision);
 
@@ -163,7 +163,7 @@ impl<'a> Comparison<'a> {
     /// Adds what must happen in one partition before a batch is stored to `decision`.
     fn decide_before_batch(&self, partition: &str, decision: &mut Decision) -> Result<(), StaleSurvey> {
         // The subscription may have moved since the last survey, so its place is unknown.
-        let Some(mut draft) = self.load_or_create(partition, Cursor::Unknown) else { return Ok(()) };
+        let Some(mut draft) = self.stored_or_first_mark(partition, Cursor::Unknown) else { return Ok(()) };
 
         if self.may_be_from_other_log(partition, &draft) {
             return Err(StaleSurvey);
@@ -213,9 +213,9 @@ impl<'a> Comparison<'a> {
     }
 
     /// Returns a draft of the partition's stored mark, or else of its first one. `cursor` is the subscription's place
-    /// in the partition.
-    fn load_or_create(&self, partition: &str, cursor: Cursor) -> Option<MarkDraft<'a>> {
-        let Some(&stored) = self.own_marks.get(partition) else { return self.create_first(partition, cursor) };
+    /// in the partition. Returns `None` if there is no mark, and nothing shows where the first one belongs.
+    fn stored_or_first_mark(&self, partition: &str, cursor: Cursor) -> Option<MarkDraft<'a>> {
+        let Some(&stored) = self.own_marks.get(partition) else { return self.first_mark(partition, cursor) };
 
         // The mark may have been stored under a former name of the subscription.
         let mark = Mark { subscription: self.input.names.own.clone(), ..stored.clone() };
@@ -223,7 +223,7 @@ impl<'a> Comparison<'a> {
     }
 
     /// Creates the mark of a partition that has none. Returns `None` while the subscription's place in it is unknown.
-    fn create_first(&self, partition: &str, cursor: Cursor) -> Option<MarkDraft<'a>> {
+    fn first_mark(&self, partition: &str, cursor: Cursor) -> Option<MarkDraft<'a>> {
         let next_to_read = match cursor {
             Cursor::At(next) => next,
             Cursor::Missing(configured_start) => configured_start,
@@ -236,19 +236,19 @@ impl<'a> Comparison<'a> {
 
         let has_other_marks = !self.own_marks.is_empty();
         if has_other_marks {
-            return Some(self.create_for_added_partition(partition, first_available));
+            return Some(self.first_mark_of_added_partition(partition, first_available));
         }
 
         // Nothing before `next_to_read` is lost if the subscription is about to be created there, or if an old release
         // has stored those messages without a mark.
         if matches!(cursor, Cursor::Missing(_)) || self.input.is_upgrading {
-            return Some(self.new_draft(partition, next_to_read));
+            return Some(self.mark_at(partition, next_to_read));
         }
 
         // The subscription exists, but has no mark at all. If it is past the first message, either another client has
         // read those, or the database was restored from before the consumer's first start.
         let first_expected = self.skip_expired(partition, first_available);
-        let mut draft = self.new_draft(partition, first_expected);
+        let mut draft = self.mark_at(partition, first_expected);
         if first_expected < next_to_read {
             draft.advance_with_gap(next_to_read, JumpKind::PossibleGap);
         }
@@ -263,15 +263,15 @@ impl<'a> Comparison<'a> {
 
     /// Creates the mark of a partition that has joined a subscription whose other partitions have marks. The consumer
     /// should get all its messages, so the mark ends up at `first_available`, wherever the subscription is.
-    fn create_for_added_partition(&self, partition: &str, first_available: Position) -> MarkDraft<'a> {
+    fn first_mark_of_added_partition(&self, partition: &str, first_available: Position) -> MarkDraft<'a> {
         let mut draft = if self.is_of_subscribed_topic(partition) {
             // All messages of the new partition were meant for the consumer, so any that are gone may be a gap.
-            let mut draft = self.new_draft(partition, Position::new(0));
+            let mut draft = self.mark_at(partition, Position::new(0));
             draft.advance_with_gap(first_available, JumpKind::PossibleGap);
             draft
         } else {
             // An added topic may have had messages before it was subscribed to, and their expiry is no gap.
-            self.new_draft(partition, first_available)
+            self.mark_at(partition, first_available)
         };
 
         // If the database server has just changed, the partition may not be new: a restore may have lost its mark.
@@ -289,7 +289,7 @@ impl<'a> Comparison<'a> {
         identity.is_some() && self.own_marks.keys().any(|other| lineage::identity(logs, other) == identity)
     }
 
-    fn new_draft(&self, partition: &str, stored_until: Position) -> MarkDraft<'a> {
+    fn mark_at(&self, partition: &str, stored_until: Position) -> MarkDraft<'a> {
         let identity =
             if self.conditions.has_identity_column { lineage::identity(self.input.logs, partition) } else { None };
 

@@ -101,13 +101,13 @@ impl StallDetector {
         Some(if are_other_partitions_received { Stall::Partition(partition.clone()) } else { Stall::Subscription })
     }
 
-    /// Whether it is time to ask the database again if a stall has a harmless cause. If so, the interval restarts.
-    pub(in crate::source) fn take_cause_check(&mut self, now: Instant) -> bool {
-        let is_due = self.last_cause_check_at.is_none_or(|at| now - at >= CAUSE_CHECK_INTERVAL);
-        if is_due {
-            self.last_cause_check_at = Some(now);
-        }
-        is_due
+    /// Whether it is time to ask the database again if a stall has a harmless cause.
+    pub(in crate::source) fn is_cause_check_due(&self, now: Instant) -> bool {
+        self.last_cause_check_at.is_none_or(|at| now - at >= CAUSE_CHECK_INTERVAL)
+    }
+
+    pub(in crate::source) const fn record_cause_check(&mut self, now: Instant) {
+        self.last_cause_check_at = Some(now);
     }
 
     /// Whether no positions are stored, so that they cannot show whether another process receives.

@@ -1,0 +1,119 @@
+//! Inserts a received batch into the consumer's local queue.
+//!
+//! A message is *provisional* if what is stored for it depends on what was stored before:
+//!
+//! - It gets a new ID if a different event has the same one.
+//! - If it is a CloudEvent, it keeps the *former aggregate* that earlier releases gave it, until the queue has
+//!   *switched* to ordering CloudEvents by their keys.
+
+use outbox_core::{Delivery, StoreError, StoreErrorKind};
+use outbox_pg::inbox::{Advance, LocalQueue};
+use sqlx::{PgConnection, PgTransaction};
+
+use super::clash;
+use super::database::{Batch, Insertion};
+use super::decoder::Decoded;
+use super::misfits::MappingProblems;
+use super::order::{SwitchedKeys, begin_locked_and_switch_keys};
+
+/// Inserts the batches of one subscription, and remembers what they have shown about the queue.
+#[derive(Debug, Default)]
+pub(super) struct Inserter {
+    /// The kinds of key to which the queue had switched when that was last read.
+    switched_keys: SwitchedKeys,
+    /// Whether the last batch that needed the lock had duplicates or shared IDs. The next one probably has too, so it
+    /// skips the optimistic insert, which would only be rolled back.
+    expects_known_ids: bool,
+}
+
+impl Inserter {
+    /// Inserts a batch, and moves the subscription's stored positions as `advance` says. The database
+    /// *refuses* a batch that does not continue from those positions.
+    pub(super) async fn insert(
+        &mut self,
+        queue: &LocalQueue,
+        connection: &mut PgConnection,
+        batch: &Batch,
+        advance: Option<Advance<'_>>,
+        mapping_problems: &MappingProblems,
+    ) -> Result<Insertion, StoreError> {
+        let messages = match batch {
+            Batch::Final(deliveries) => return insert_as_they_are(queue, connection, deliveries, advance).await,
+            Batch::Provisional(messages) => messages,
+        };
+
+        // A variant, such as the exchange that a message came through, must be recorded even if the ID is new.
+        let has_variants = messages.iter().any(|message| message.variant.is_some());
+        let needs_lock = self.expects_known_ids || has_variants || self.may_use_former_aggregates(messages);
+
+        // A new ID cannot clash with a stored event. So first try an optimistic insert, which stores nothing unless all
+        // IDs are new.
+        if !needs_lock {
+            let deliveries: Vec<Delivery> = messages.iter().map(|message| message.delivery.clone()).collect();
+            let has_stored_all = queue.store_if_new(connection, &deliveries, advance).await?;
+            if has_stored_all {
+                return Ok(Insertion::Stored { new_events: deliveries.len() as u64 });
+            }
+        }
+
+        // The optimistic insert does not say why it failed. If the batch was refused, this refuses it again.
+        self.finalize_under_lock(queue, connection, messages.clone(), advance, mapping_problems).await
+    }
+
+    /// Decides the final IDs and aggregates of the messages, and inserts them. Both happen under the queue's lock, so
+    /// that no other replica stores anything in between.
+    async fn finalize_under_lock(
+        &mut self,
+        queue: &LocalQueue,
+        connection: &mut PgConnection,
+        mut messages: Vec<Decoded>,
+        advance: Option<Advance<'_>>,
+        mapping_problems: &MappingProblems,
+    ) -> Result<Insertion, StoreError> {
+        let (mut tx, switched_keys) = if self.may_use_former_aggregates(&messages) {
+            begin_locked_and_switch_keys(queue, connection).await?
+        } else {
+            // `begin` takes the queue's lock too.
+            (queue.begin(connection).await?, self.switched_keys)
+        };
+
+        let clash = clash::replace_shared_ids(queue, &mut tx, &mut messages).await?;
+        if let Some(clash) = clash {
+            mapping_problems.report_clash(clash);
+        }
+
+        let deliveries: Vec<Delivery> =
+            messages.into_iter().map(|message| message.into_delivery(switched_keys)).collect();
+        let Insertion::Stored { new_events } = insert_as_they_are(queue, &mut tx, &deliveries, advance).await? else {
+            // Dropping the transaction rolls it back.
+            return Ok(Insertion::Refused);
+        };
+        commit(tx).await?;
+
+        self.switched_keys = switched_keys;
+        self.expects_known_ids = clash.is_some() || new_events < deliveries.len() as u64;
+        Ok(Insertion::Stored { new_events })
+    }
+
+    /// Whether some message has a kind of key to which the queue had not switched yet. It may have switched since, so
+    /// that must be read again. A switch is permanent, so other messages need no such query.
+    fn may_use_former_aggregates(&self, messages: &[Decoded]) -> bool {
+        messages.iter().any(|message| message.has_former_aggregate_in_use(self.switched_keys))
+    }
+}
+
+async fn insert_as_they_are(
+    queue: &LocalQueue,
+    connection: &mut PgConnection,
+    deliveries: &[Delivery],
+    advance: Option<Advance<'_>>,
+) -> Result<Insertion, StoreError> {
+    match queue.store_at(connection, deliveries, advance).await? {
+        Some(new_events) => Ok(Insertion::Stored { new_events }),
+        None => Ok(Insertion::Refused),
+    }
+}
+
+pub(super) async fn commit(tx: PgTransaction<'_>) -> Result<(), StoreError> {
+    tx.commit().await.map_err(|error| StoreError::new(StoreErrorKind::Unavailable, format!("committing: {error}")))
+}
