@@ -1,8 +1,8 @@
 //! `--all-outboxes`: runs a command on every outbox, with a result for each.
 //!
 //! The outboxes are either the *tenants* of `[outboxes]`, or the service's own outbox together with those of its
-//! consumers and queued destinations. Each command here lists them, runs on each through `for_all`, and prints all
-//! results. One outbox's failure does not stop the others, but makes the command fail at the end.
+//! consumers and queued destinations. Each command here lists them, runs on each, and prints all results. One outbox's
+//! failure does not stop the others, but makes the command fail at the end.
 
 use std::collections::HashSet;
 
@@ -18,7 +18,7 @@ use super::commands::retries::{self, RetriesCommand};
 use super::commands::routes::{self, RoutesCommand};
 use super::commands::scheduled::{self, ScheduledCommand};
 use super::commands::{erase, migrate_sql};
-use super::each::{OutboxResult, Results, for_all};
+use super::each::{OutboxResult, Results, run_on_each};
 use super::print::list::{Row, columns};
 use super::print::output::{Output, print};
 use super::selection::{Discovered, NO_OTHER_OUTBOXES, Selection};
@@ -57,16 +57,16 @@ pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Out
 
         Command::Events(EventsCommand::List(args)) => list_events(selection, (*args).into(), output).await,
         Command::DeadLetters(DeadLettersCommand::List(args)) => {
-            list(selection, args.split(), AdminService::dead_letters, dead_letters::describe, output).await
+            list_first_pages(selection, args.split(), AdminService::dead_letters, dead_letters::describe, output).await
         }
         Command::Blocked(BlockedCommand::List(args)) => {
-            list(selection, args.split(), AdminService::blocked, blocked::describe, output).await
+            list_first_pages(selection, args.split(), AdminService::blocked, blocked::describe, output).await
         }
         Command::Retries(RetriesCommand::List(args)) => {
-            list(selection, args.split(), AdminService::retries, retries::describe, output).await
+            list_first_pages(selection, args.split(), AdminService::retries, retries::describe, output).await
         }
         Command::Scheduled(ScheduledCommand::List(args)) => {
-            list(selection, args.split(), AdminService::scheduled, scheduled::describe, output).await
+            list_first_pages(selection, args.split(), AdminService::scheduled, scheduled::describe, output).await
         }
 
         Command::Migrate(Migrate::Roles) if selection.is_all_tenants() => print_roles_sql(selection, output).await,
@@ -87,8 +87,8 @@ struct Printed<T = Value> {
 async fn change_route(selection: &Selection<'_>, change: RouteChange, output: Output) -> Result<(), CommandError> {
     change.validate()?;
 
-    let discovered = discover(selection).await?;
-    let mut results = for_all(&discovered, async |outbox| {
+    let discovered = discover_or_refuse(selection).await?;
+    let mut results = run_on_each(&discovered, async |outbox| {
         let stored = for_admin::service_as_operator(outbox).store_route_change(change.clone()).await?;
         Ok(Printed { text: routes::summary(&change, &stored).to_owned(), json: stored })
     })
@@ -110,9 +110,10 @@ async fn await_pauses(
     results: &mut Results<Printed<RouteChanged>>,
 ) -> Result<(), CommandError> {
     // This lists the tenants anew. One that has appeared meanwhile has no stored pause, and is skipped below.
-    let discovered = discover(selection).await?;
+    let discovered = discover_or_refuse(selection).await?;
     let waits =
-        for_all(&discovered, async |outbox| Ok(for_admin::service_as_operator(outbox).await_pause(route).await?)).await;
+        run_on_each(&discovered, async |outbox| Ok(for_admin::service_as_operator(outbox).await_pause(route).await?))
+            .await;
 
     for wait in waits.items {
         let stored = results.items.iter_mut().find(|item| item.outbox == wait.outbox);
@@ -144,8 +145,8 @@ async fn run_bulk_change(
     let has_rate = rate_limit(&change).is_some();
     let turn = tokio::sync::Mutex::new(());
 
-    let discovered = discover(selection).await?;
-    let results = for_all(&discovered, async |outbox| {
+    let discovered = discover_or_refuse(selection).await?;
+    let results = run_on_each(&discovered, async |outbox| {
         let _turn = if has_rate { Some(turn.lock().await) } else { None };
         change_outbox(outbox, action, &change, output).await
     })
@@ -177,8 +178,8 @@ async fn list_events(selection: &Selection<'_>, query: EventQuery, output: Outpu
         return Err(CommandError::Usage("--cursor belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
 
-    let discovered = discover(selection).await?;
-    let results = for_all(&discovered, async |outbox| {
+    let discovered = discover_or_refuse(selection).await?;
+    let results = run_on_each(&discovered, async |outbox| {
         let found = for_admin::service_as_operator(outbox).events(query.clone()).await?;
         Ok(Printed { text: events::page(&found).plain(), json: json!(found) })
     })
@@ -188,7 +189,7 @@ async fn list_events(selection: &Selection<'_>, query: EventQuery, output: Outpu
 }
 
 /// Prints the first page of a list from every outbox. `read` fetches a page, and `describe` turns an item into a row.
-async fn list<T: Serialize>(
+async fn list_first_pages<T: Serialize>(
     selection: &Selection<'_>,
     (filter, page): (Filter, Page),
     read: impl AsyncFn(&mut AdminService, Filter, Page) -> Result<Items<T>, AdminError>,
@@ -199,8 +200,8 @@ async fn list<T: Serialize>(
         return Err(CommandError::Usage("--after belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
 
-    let discovered = discover(selection).await?;
-    let results = for_all(&discovered, async |outbox| {
+    let discovered = discover_or_refuse(selection).await?;
+    let results = run_on_each(&discovered, async |outbox| {
         let found = read(&mut for_admin::service_as_operator(outbox), filter.clone(), page).await?;
         Ok(Printed { text: columns(page, &found, describe).plain(), json: json!(found) })
     })
@@ -211,8 +212,8 @@ async fn list<T: Serialize>(
 
 /// Prints one SQL script that creates the roles and grants the privileges of all tenants.
 async fn print_roles_sql(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
-    let discovered = discover(selection).await?;
-    let results = for_all(&discovered, async |outbox| {
+    let discovered = discover_or_refuse(selection).await?;
+    let results = run_on_each(&discovered, async |outbox| {
         let sql = migrate_sql::roles_sql(outbox);
         Ok(Printed { json: json!({ "sql": sql }), text: sql })
     })
@@ -247,7 +248,7 @@ fn combined_script(items: &[OutboxResult<Printed>]) -> String {
 }
 
 /// Lists the outboxes. Fails if the main outbox is the only one.
-async fn discover(selection: &Selection<'_>) -> Result<Discovered, CommandError> {
+async fn discover_or_refuse(selection: &Selection<'_>) -> Result<Discovered, CommandError> {
     let discovered = selection.discover().await;
     match &discovered.outboxes[..] {
         [only] if !only.is_tenant() && only.consumer().is_none() => {

@@ -19,7 +19,7 @@ use super::commands::{
 };
 use super::print::output::Output;
 use super::print::program;
-use super::selection::{RouteAction, Selection};
+use super::selection::Selection;
 use super::{all_outboxes, daemon, logging};
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::Transforms;
@@ -60,8 +60,8 @@ pub(super) fn dispatch(
     let runtime = start_runtime()?;
     // In this file, `Box::pin` keeps the largest futures off the stack.
     let result = runtime.block_on(async {
-        // This flag repeats the command on each outbox. Without it, most commands act only on the first, even if all
-        // are selected.
+        // `--all-outboxes` repeats the command on each outbox. Without it, most commands act only on the first outbox
+        // of their selection.
         if args.all_outboxes {
             return Box::pin(all_outboxes::run(&Selection::all(&settings), command, args.output)).await;
         }
@@ -156,12 +156,8 @@ async fn select<'a>(
     }
 
     match command {
-        Command::Routes(RoutesCommand::Pause { name, .. }) => {
-            Selection::by_route(settings, name, RouteAction::Pause).await
-        }
-        Command::Routes(RoutesCommand::Resume { name, .. }) => {
-            Selection::by_route(settings, name, RouteAction::Resume).await
-        }
+        Command::Routes(RoutesCommand::Pause { name, .. }) => Selection::by_route(settings, name),
+        Command::Routes(RoutesCommand::Resume { name, .. }) => Selection::by_route_to_resume(settings, name).await,
         Command::DeadLetters(DeadLettersCommand::Show { event_id }) => {
             Ok(Box::pin(Selection::by_dead_letter(settings, (*event_id).into())).await)
         }

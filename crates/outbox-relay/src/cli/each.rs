@@ -28,16 +28,16 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_NAMES: usize = 3;
 
 /// Runs `call` on every outbox, whatever the others return, and reports progress on stderr.
-pub(super) async fn for_all<T>(
+pub(super) async fn run_on_each<T>(
     discovered: &Discovered,
     call: impl AsyncFn(&Outbox) -> Result<T, CommandError>,
 ) -> Results<T> {
-    let Ok(results) = for_all_with(discovered, call, |_| Ok::<(), Infallible>(())).await;
+    let Ok(results) = run_on_each_with(discovered, call, |_| Ok::<(), Infallible>(())).await;
     results
 }
 
-/// Like [`for_all`], but passes each result to `on_result` as it arrives, and stops if that fails.
-pub(super) async fn for_all_with<T, E>(
+/// Like [`run_on_each`], but passes each result to `on_result` as it arrives, and stops if that fails.
+pub(super) async fn run_on_each_with<T, E>(
     discovered: &Discovered,
     call: impl AsyncFn(&Outbox) -> Result<T, CommandError>,
     mut on_result: impl FnMut(&OutboxResult<T>) -> Result<(), E>,

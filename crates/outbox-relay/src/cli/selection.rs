@@ -27,17 +27,23 @@ pub(super) const NO_OTHER_OUTBOXES: &str = "the configuration has no `[outboxes]
 #[derive(Debug)]
 pub(super) struct Selection<'a> {
     pub(super) settings: &'a Settings,
-    /// The outbox that `--outbox`, a route or a dead letter has selected. `None` selects all.
-    single: Option<Outbox>,
+    extent: Extent,
+}
+
+#[derive(Debug)]
+enum Extent {
+    All,
+    /// The outbox that `--outbox`, a route or a dead letter has selected.
+    Single(Box<Outbox>),
 }
 
 impl<'a> Selection<'a> {
     pub(super) const fn all(settings: &'a Settings) -> Self {
-        Self { settings, single: None }
+        Self { settings, extent: Extent::All }
     }
 
     fn single(settings: &'a Settings, outbox: &Outbox) -> Self {
-        Self { settings, single: Some(outbox.clone()) }
+        Self { settings, extent: Extent::Single(Box::new(outbox.clone())) }
     }
 
     /// Selects the outbox that `--outbox` names, or else the outbox of the consumer with that name. Connects to the
@@ -57,23 +63,17 @@ impl<'a> Selection<'a> {
             return Err(CommandError::Failed(format!("outbox `{}`: {}", excerpt(name), tenant.problem)));
         }
 
-        all.by_consumer_name(name, &discovered).await
-    }
-
-    /// Selects the outbox of the consumer with this name. `discovered` is listed in the error if there is none.
-    async fn by_consumer_name(&self, name: &str, discovered: &Discovered) -> Result<Self, CommandError> {
-        let settings = self.settings;
+        // No outbox has this name, so it may be that of a consumer.
         if let Some(outbox) = find_configured(settings, |outbox| has_consumer_named(outbox, name)) {
             return Ok(Self::single(settings, outbox));
         }
 
-        let recorded = self.recorded_consumers().await.unwrap_or_else(|error| {
+        // Any other consumer is known only by its schema, which is `consumer_<name>`. That is usually a recorded
+        // consumer, but it is a configured outbox if `database.schema` names it, for example.
+        let recorded = all.recorded_consumers().await.unwrap_or_else(|error| {
             tracing::warn!("cannot look for a Rust consumer: {error}");
             Vec::new()
         });
-
-        // Any other consumer is known only by its schema, which is `consumer_<name>`. The schema may be a configured
-        // outbox nevertheless, for example if `database.schema` names it.
         let schema = format!("consumer_{name}");
         if let Some(outbox) = find_configured(settings, |outbox| outbox.name == schema) {
             return Ok(Self::single(settings, outbox));
@@ -82,7 +82,7 @@ impl<'a> Selection<'a> {
             return Ok(Self::single(settings, outbox));
         }
 
-        Err(self.unknown_outbox(name, discovered, &recorded))
+        Err(all.unknown_outbox(name, &discovered, &recorded))
     }
 
     /// Returns the error for a name that no outbox has.
@@ -106,15 +106,11 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// Selects the outbox that has this route, for `routes pause` and `routes resume`.
+    /// Selects the configured outbox that has this route.
     ///
-    /// Otherwise it selects all outboxes, as for any command without `--outbox`. The command then acts on the first,
-    /// and fails there if the route is unknown.
-    pub(super) async fn by_route(
-        settings: &'a Settings,
-        route: &str,
-        action: RouteAction,
-    ) -> Result<Self, CommandError> {
+    /// If none has it, this selects all outboxes, as for any command without `--outbox`. The command then acts on the
+    /// first, and fails there if the route is unknown.
+    pub(super) fn by_route(settings: &'a Settings, route: &str) -> Result<Self, CommandError> {
         let all = Self::all(settings);
         if all.is_all_tenants() {
             return Ok(all);
@@ -122,7 +118,6 @@ impl<'a> Selection<'a> {
 
         let owners: Vec<&Outbox> = settings.outboxes.iter().filter(|outbox| outbox.has_route(route)).collect();
         match owners[..] {
-            [] if action == RouteAction::Resume => all.by_route_of_recorded_queue(route).await,
             [] => Ok(all),
             [owner] => Ok(Self::single(settings, owner)),
             // The main outbox wins, so that the command means the same as in a file without consumers.
@@ -134,26 +129,28 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// Selects the recorded queue that has this route, or else keeps this selection.
+    /// Like [`by_route`](Self::by_route), but also finds the route of a recorded queue.
     ///
     /// A queue's route has the name of its destination. If the destination no longer has `queue = true`, the queue may
     /// still be paused, so `resume` must find it. `pause` must not, because pausing that queue would not stop the
     /// destination.
-    async fn by_route_of_recorded_queue(self, route: &str) -> Result<Self, CommandError> {
-        if !has_destination(self.settings, route) {
-            return Ok(self);
+    pub(super) async fn by_route_to_resume(settings: &'a Settings, route: &str) -> Result<Self, CommandError> {
+        let all = Self::all(settings);
+        let is_configured_route = settings.outboxes.iter().any(|outbox| outbox.has_route(route));
+        if all.is_all_tenants() || is_configured_route || !has_destination(settings, route) {
+            return Self::by_route(settings, route);
         }
 
         // After any error the list may lack the queue.
-        let Discovered { outboxes, errors, .. } = self.discover().await;
+        let Discovered { outboxes, errors, .. } = all.discover().await;
         if let Some(error) = errors.last() {
             return Err(CommandError::Failed(error.clone()));
         }
 
         // No configured outbox has the route, so one that does is a recorded queue.
         match outboxes.iter().find(|outbox| outbox.has_route(route)) {
-            Some(queue) => Ok(Self::single(self.settings, queue)),
-            None => Ok(self),
+            Some(queue) => Ok(Self::single(settings, queue)),
+            None => Ok(all),
         }
     }
 
@@ -165,10 +162,10 @@ impl<'a> Selection<'a> {
             return all;
         }
 
-        let mut candidates = all.discover().await.outboxes;
-        candidates.extend(all.recorded_consumers().await.unwrap_or_default());
+        let mut outboxes = all.discover().await.outboxes;
+        outboxes.extend(all.recorded_consumers().await.unwrap_or_default());
 
-        for outbox in candidates {
+        for outbox in outboxes {
             let mut admin = for_admin::service_as_operator(&outbox);
             // Here and below, `Box::pin` keeps a large future off the stack.
             if Box::pin(admin.dead_letter(id)).await.is_ok() {
@@ -180,14 +177,14 @@ impl<'a> Selection<'a> {
 
     /// Whether a single outbox was selected, instead of all.
     pub(super) const fn is_single(&self) -> bool {
-        self.single.is_some()
+        matches!(self.extent, Extent::Single(_))
     }
 
     /// Returns the selected outboxes that are known without connecting. Never empty.
     pub(super) fn configured(&self) -> &[Outbox] {
-        match &self.single {
-            Some(outbox) => std::slice::from_ref(outbox),
-            None => &self.settings.outboxes,
+        match &self.extent {
+            Extent::Single(outbox) => std::slice::from_ref(outbox),
+            Extent::All => &self.settings.outboxes,
         }
     }
 
@@ -210,7 +207,7 @@ impl<'a> Selection<'a> {
 
     /// Whether the configuration has tenants and none was singled out. Commands then print a result for each.
     pub(super) const fn is_all_tenants(&self) -> bool {
-        self.single.is_none() && self.settings.tenant_discovery.is_some()
+        !self.is_single() && self.settings.tenant_discovery.is_some()
     }
 
     /// Returns the [`first`](Self::first) outbox, for a command that acts on only one. Fails if that is no natural
@@ -220,7 +217,7 @@ impl<'a> Selection<'a> {
             return Err(outbox_required("`[outboxes]`"));
         }
 
-        // A main outbox would come first.
+        // The main outbox always comes first, so if a consumer does, there is no main outbox.
         let has_only_consumers = self.first().consumer().is_some();
         if has_only_consumers && self.destination_owners().count() > 1 {
             return Err(outbox_required("several consumers"));
@@ -242,7 +239,7 @@ impl<'a> Selection<'a> {
             return Ok(Vec::new());
         }
 
-        // A consumer's schema is called its local queue. The service of any outbox lists those of the whole database.
+        // `local_queues` lists the schemas of all consumers in the database, whichever outbox it is called for.
         let mut schemas = Box::pin(for_admin::service_as_relay(self.settings.first_outbox()).local_queues()).await?;
         schemas.retain(|schema| outboxes.iter().all(|outbox| outbox.schema() != schema));
         Ok(schemas.iter().map(|schema| Outbox::recorded_consumer(database, schema)).collect())
@@ -251,7 +248,7 @@ impl<'a> Selection<'a> {
     /// Lists the selected outboxes, including those that only the database knows. These are the tenants, or else the
     /// configured outboxes followed by the recorded queues.
     pub(super) async fn discover(&self) -> Discovered {
-        if let Some(outbox) = &self.single {
+        if let Extent::Single(outbox) = &self.extent {
             return Discovered::single(outbox);
         }
 
@@ -313,13 +310,6 @@ impl Discovered {
 pub(super) struct InvalidTenant {
     pub(super) name: String,
     pub(super) problem: String,
-}
-
-/// What a command does to the route by which it selects an outbox.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RouteAction {
-    Pause,
-    Resume,
 }
 
 /// Finds a configured outbox that can be selected. With `[outboxes]`, the one entry is only a template for the tenants,

@@ -17,7 +17,7 @@ use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, Change, Filter};
 use crate::cli::bulk::change::os_user;
-use crate::cli::each::{OutboxResult, Results, for_all};
+use crate::cli::each::{OutboxResult, Results, run_on_each};
 use crate::cli::print::output::{Output, print};
 use crate::cli::print::program;
 use crate::cli::selection::{Discovered, Selection};
@@ -78,7 +78,7 @@ pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Outp
     if !dry_run && output == Output::Text {
         eprintln!("erasing; if interrupted, repeat this command, because some copies may remain");
     }
-    let Erasure { affected, results, is_unfinished } = erase_all(&discovered, &change).await;
+    let Erasure { affected, results, is_unfinished } = erase_in_passes(&discovered, &change).await;
 
     let mut not_reached: Vec<String> = NEVER_REACHED.map(str::to_owned).into();
     not_reached.extend(unaware_relays(&results.items));
@@ -102,12 +102,12 @@ struct Erasure {
 }
 
 /// Makes passes over the outboxes until one finds nothing more. A dry run only counts, so it makes one pass.
-async fn erase_all(outboxes: &Discovered, change: &Change) -> Erasure {
+async fn erase_in_passes(outboxes: &Discovered, change: &Change) -> Erasure {
     let mut totals_by_outbox: BTreeMap<String, Copies> = BTreeMap::new();
     let mut passes = 0;
 
     loop {
-        let results = erase_once(outboxes, change, &totals_by_outbox).await;
+        let results = erase_one_pass(outboxes, change, &totals_by_outbox).await;
         passes += 1;
 
         // An outbox that has failed keeps the total of its earlier passes.
@@ -128,8 +128,8 @@ async fn erase_all(outboxes: &Discovered, change: &Change) -> Erasure {
 }
 
 /// Makes one pass. Returns for each outbox its `earlier` total, plus the copies that this pass has erased.
-async fn erase_once(outboxes: &Discovered, change: &Change, earlier: &BTreeMap<String, Copies>) -> Results<Copies> {
-    for_all(outboxes, async |outbox| {
+async fn erase_one_pass(outboxes: &Discovered, change: &Change, earlier: &BTreeMap<String, Copies>) -> Results<Copies> {
+    run_on_each(outboxes, async |outbox| {
         let mut total = earlier.get(&outbox.name).cloned().unwrap_or_default();
         for_admin::service_as_operator(outbox).erase(change.clone(), &mut total).await?;
         Ok(total)

@@ -19,7 +19,7 @@ use crate::admin::AdminService;
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
-use crate::cli::each::{OutboxResult, for_all_with};
+use crate::cli::each::{OutboxResult, run_on_each_with};
 use crate::cli::print::output::{Output, print, print_report, print_text};
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, OutboxKind, for_admin};
@@ -109,12 +109,12 @@ pub(crate) async fn up(selection: &Selection<'_>, args: &UpArgs, output: Output)
     // Migrate one at a time and in order, because a queue can be set up only after the outbox that fills it. Here and
     // below, `Box::pin` keeps a large future off the stack.
     let first = Box::pin(migrate_outbox(selection.first(), args)).await?;
-    let mut text = first.summary(selection.first().schema());
+    let mut text = first.describe_with_schema(selection.first().schema());
 
     for outbox in selection.others() {
         let done_so_far = text.replace('\n', "; ");
         let migrated = Box::pin(migrate_outbox(outbox, args)).await.map_err(|error| error.context(&done_so_far))?;
-        text += &format!("\n{}", migrated.summary(outbox.schema()));
+        text += &format!("\n{}", migrated.describe_with_schema(outbox.schema()));
     }
 
     // The JSON output lists only the migrations of the first outbox.
@@ -125,16 +125,18 @@ pub(crate) async fn up(selection: &Selection<'_>, args: &UpArgs, output: Output)
 /// Lists the migrations of the first outbox, and then fails if any outbox is out of date.
 pub(crate) async fn status(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
     if selection.is_all_tenants() {
-        return for_each_tenant(selection, verify_tenant, output).await;
+        // A tenant that is up to date is printed as it is by a `migrate up` that has nothing to do.
+        let check = async |outbox: &Outbox| ensure_up_to_date(outbox).await.map(|()| Migrated::UP_TO_DATE);
+        return for_each_tenant(selection, check, output).await;
     }
 
     let status = for_admin::service_as_relay(selection.first()).migrations().await?;
-    let items = list(&status);
+    let items = list_migrations(&status);
     let text: String = items.iter().map(|item| format!("{} {}\n", item.version, item.state)).collect();
     print_report(output, &text, &Items { items })?;
 
     for outbox in selection.configured() {
-        Box::pin(verify(outbox)).await?;
+        Box::pin(ensure_up_to_date(outbox)).await?;
     }
     Ok(())
 }
@@ -172,7 +174,7 @@ impl Migrated {
     }
 
     /// Like [`describe`](Self::describe), as a sentence about the schema.
-    fn summary(&self, schema: &SchemaName) -> String {
+    fn describe_with_schema(&self, schema: &SchemaName) -> String {
         if self.applied.is_empty() {
             format!("schema {schema} is {}", self.describe())
         } else {
@@ -195,17 +197,20 @@ async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, Comm
         // A recorded consumer is one that only the database knows of, and that `--outbox` has selected.
         OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
             let migrated_tables = source::migrate_consumer_tables(outbox.pg()?).await;
-            migrated_tables.map_err(|error| error.context(&migrated.summary(schema)))?;
+            migrated_tables.map_err(|error| error.context(&migrated.describe_with_schema(schema)))?;
             migrated.remarks.push(describe_consumer_tables(outbox).await?);
         }
         OutboxKind::Main | OutboxKind::Tenant | OutboxKind::RecordedQueue { .. } => {}
     }
 
-    // The layout says whether the database is distributed, as with Citus, and whether that endangers events.
+    // On a distributed database such as Citus, a crash can lose events unless transactions commit in two phases.
     let layout = admin.layout().await?;
     let commits_in_one_phase = layout.one_phase_commit().is_some();
     if commits_in_one_phase {
-        return Err(CommandError::Failed(format!("{}, but {NO_TWO_PHASE_COMMIT}", migrated.summary(schema))));
+        return Err(CommandError::Failed(format!(
+            "{}, but {NO_TWO_PHASE_COMMIT}",
+            migrated.describe_with_schema(schema)
+        )));
     }
     if let Some(problem) = layout.problem() {
         tracing::warn!(target: LOG_TARGET, "{problem}");
@@ -266,7 +271,7 @@ async fn for_each_tenant(
         }
     }
 
-    let results = for_all_with(&selection.discover().await, call, |item| print_tenant(item, output)).await?;
+    let results = run_on_each_with(&selection.discover().await, call, |item| print_tenant(item, output)).await?;
 
     let closing_text = if results.items.is_empty() { "no outboxes were found" } else { "" };
     print(output, closing_text, &results)?;
@@ -285,14 +290,7 @@ fn print_tenant(item: &OutboxResult<Migrated>, output: Output) -> Result<(), Com
     print_text(&one_line(&line))
 }
 
-/// Verifies a tenant. `migrate status` reports it in the same form as `migrate up` does if that has nothing to do.
-async fn verify_tenant(outbox: &Outbox) -> Result<Migrated, CommandError> {
-    verify(outbox).await?;
-    Ok(Migrated::UP_TO_DATE)
-}
-
-/// Fails unless the outbox is up to date.
-async fn verify(outbox: &Outbox) -> Result<(), CommandError> {
+async fn ensure_up_to_date(outbox: &Outbox) -> Result<(), CommandError> {
     let schema = outbox.schema();
     let mut admin = for_admin::service_as_relay(outbox);
     let status = admin.migrations().await?;
@@ -324,7 +322,7 @@ fn out_of_date(problem: &str) -> CommandError {
 }
 
 /// Every migration known to the binary or the database, oldest first.
-fn list(status: &MigrationStatus) -> Vec<Migration> {
+fn list_migrations(status: &MigrationStatus) -> Vec<Migration> {
     let mut all = Vec::new();
     for &version in &status.applied {
         let state = if status.unknown.contains(&version) { "unknown" } else { "applied" };

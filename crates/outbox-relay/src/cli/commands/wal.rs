@@ -114,7 +114,7 @@ pub(crate) async fn run(service: CaptureService, command: WalCommand, output: Ou
             print(output, "capture has caught up\n", &json!({ "caught_up": true }))
         }
         WalCommand::Accept { force, reason } => {
-            service.accept(force, &operator_after_warnings(Some(reason))).await?;
+            service.accept(force, &warn_and_build_operator(Some(reason))).await?;
 
             // The change has been made. The status only adds a remark, so a failure to read it is ignored.
             let problem = service.status().await.ok().and_then(|status| status.problem);
@@ -125,7 +125,7 @@ pub(crate) async fn run(service: CaptureService, command: WalCommand, output: Ou
             print(output, &text, &json!({ "state": "on", "problem": problem }))
         }
         WalCommand::Skip { reason } => {
-            let commit = service.skip(&operator_after_warnings(Some(reason))).await?;
+            let commit = service.skip(&warn_and_build_operator(Some(reason))).await?;
 
             let text = format!("skipped the rest of the transaction that committed at {commit}\n");
             print(output, &text, &json!({ "skipped": commit }))
@@ -133,7 +133,7 @@ pub(crate) async fn run(service: CaptureService, command: WalCommand, output: Ou
         WalCommand::Drop { force, reason, wait } => {
             // Without a timeout, `remove` drops the slot at once instead of waiting for capture to catch up.
             let catch_up_timeout = if force { None } else { Some(wait.timeout) };
-            let changed = service.remove(catch_up_timeout, &operator_after_warnings(reason)).await?;
+            let changed = service.remove(catch_up_timeout, &warn_and_build_operator(reason)).await?;
 
             let text = if changed { "dropped the slot; the publication remains\n" } else { "capture is already off\n" };
             print(output, text, &json!({ "state": "off", "changed": changed }))
@@ -150,7 +150,7 @@ async fn init(service: &CaptureService, args: InitArgs, output: Output) -> Resul
     };
 
     let mut reporter = InitReporter { old_slot: args.after_slot, next_report: Instant::now() };
-    let copied_rows = service.init(&start, &operator_after_warnings(None), |step| reporter.report(step)).await?;
+    let copied_rows = service.init(&start, &warn_and_build_operator(None), |step| reporter.report(step)).await?;
 
     let Some(rows) = copied_rows else {
         let text = "capture is already on; nothing was changed or copied\n";
@@ -203,7 +203,7 @@ impl InitReporter {
 }
 
 /// Warns on stderr if the reason is long, and returns the user and reason to record in the `audit` table.
-fn operator_after_warnings(reason: Option<String>) -> Operator {
+fn warn_and_build_operator(reason: Option<String>) -> Operator {
     // Only the API lets a caller name an actor.
     let actor = None;
     for warning in length_warnings(reason.as_deref(), actor) {

@@ -99,41 +99,43 @@ fn check_supported(settings: &Settings) -> Result<(), CommandError> {
 
 /// Runs one relay until it is idle, and fails if due events are left.
 ///
-/// The relay starts to publish when `copying_done` completes. Its error says why some events may not have been copied.
+/// The relay starts to publish when `copying_done` completes, even if the copying is incomplete.
 async fn drain(
     relay: PgRelay,
     mut admin: AdminService,
-    copying_done: impl Future<Output = Result<(), String>>,
+    copying_done: impl Future<Output = Copying>,
     signal: &CancellationToken,
     timeout: Duration,
 ) -> Result<(), CommandError> {
     let health = relay.health();
     let started = Instant::now();
 
-    let run = run_relay(relay, &health, copying_done, signal, timeout).await?;
+    let outcome = publish_until_idle(relay, &health, copying_done, signal, timeout).await?;
 
     // A run that was interrupted while something kept it from publishing fails with that reason.
-    if let Ending::Interrupted(interruption) = &run.ending
+    if let Ending::Interrupted(interruption) = &outcome.ending
         && !interruption.obstacles.is_empty()
     {
-        return Err(run.not_idle(&interruption.obstacles.join("; ")));
+        return Err(outcome.not_idle_error(&interruption.obstacles.join("; ")));
     }
 
-    // The backlog's events are compared with the age of the run. Measure that age before the query: if it were measured
-    // afterwards, an event from just before the run could seem younger than the run.
+    // An event was written before the run if it is older than `elapsed`. Measure that before the query: if it were
+    // measured afterwards, an event from just before the run could seem to be from after its start.
     let elapsed = started.elapsed();
 
     // In all other cases the database decides the result. Even a run that was interrupted, or that shared its routes
     // with another relay, may have left nothing.
     let backlog = match Backlog::read(&mut admin, elapsed).await {
         Ok(backlog) => backlog,
-        Err(error) if matches!(run.ending, Ending::Interrupted(_)) => return Err(run.not_idle(&error.message)),
+        Err(error) if matches!(outcome.ending, Ending::Interrupted(_)) => {
+            return Err(outcome.not_idle_error(&error.message));
+        }
         Err(error) => return Err(error.into()),
     };
 
-    let reasons = reasons_not_idle(&run, &backlog, &health);
+    let reasons = reasons_not_idle(&outcome, &backlog, &health);
     if !reasons.is_empty() {
-        return Err(run.not_idle(&reasons.join("; ")));
+        return Err(outcome.not_idle_error(&reasons.join("; ")));
     }
 
     tracing::info!(
@@ -146,18 +148,18 @@ async fn drain(
 }
 
 /// Runs the relay until it is idle, or until a signal or the timeout interrupts it.
-async fn run_relay(
+async fn publish_until_idle(
     relay: PgRelay,
     health: &PgRelayHealth,
-    copying_done: impl Future<Output = Result<(), String>>,
+    copying_done: impl Future<Output = Copying>,
     signal: &CancellationToken,
     timeout: Duration,
-) -> Result<Run, CommandError> {
-    // The relay takes two futures that return nothing, so each stores its result in a variable. That stays `None` if
-    // the relay stops before the future completes.
-    let mut copying_result = None;
+) -> Result<Outcome, CommandError> {
+    // The relay publishes once `start` completes, and stops once `shutdown` does. It ignores their output, so each
+    // stores its result in a variable, which keeps its initial value if the relay stops first.
+    let mut copying = Copying::Incomplete("capture had not caught up".to_owned());
     let start = async {
-        copying_result = Some(copying_done.await);
+        copying = copying_done.await;
     };
     let mut interruption = None;
     let shutdown = async {
@@ -173,11 +175,7 @@ async fn run_relay(
         (Rest::Shared, _) => Ending::IdleInOwnBuckets,
         _ => Ending::Idle,
     };
-    let copying_error = match copying_result {
-        Some(result) => result.err(),
-        None => Some("capture had not caught up".to_owned()),
-    };
-    Ok(Run { ending, copying_error })
+    Ok(Outcome { ending, copying })
 }
 
 /// Waits for a signal or the timeout. It then records the relay's state, because the routes forget their problems when
@@ -191,20 +189,26 @@ async fn await_interruption(health: &PgRelayHealth, signal: &CancellationToken, 
 }
 
 /// The result of running one relay.
-struct Run {
+struct Outcome {
     ending: Ending,
-    /// Why some events may not have been copied to the relay.
-    copying_error: Option<String>,
+    copying: Copying,
 }
 
-impl Run {
-    fn not_idle(&self, reason: &str) -> CommandError {
+impl Outcome {
+    fn not_idle_error(&self, reason: &str) -> CommandError {
         let text = match &self.ending {
             Ending::Interrupted(Interruption { trigger, .. }) => format!("{trigger}: {reason}"),
             Ending::Idle | Ending::IdleInOwnBuckets => reason.to_owned(),
         };
         CommandError::NotIdle(one_line(&text))
     }
+}
+
+/// Whether all events had been copied into a relay's outbox when it started to publish.
+enum Copying {
+    Complete,
+    /// Some events may be missing, for this reason.
+    Incomplete(String),
 }
 
 enum Ending {
@@ -263,7 +267,7 @@ impl Backlog {
 }
 
 /// Says why due events are left after a run. Empty if none is.
-fn reasons_not_idle(run: &Run, backlog: &Backlog, health: &PgRelayHealth) -> Vec<String> {
+fn reasons_not_idle(outcome: &Outcome, backlog: &Backlog, health: &PgRelayHealth) -> Vec<String> {
     let for_operator = backlog.status.problems.iter().filter(|problem| backlog.waits_for_operator(problem));
     let mut reasons: Vec<String> = for_operator.map(Problem::to_string).collect();
 
@@ -275,10 +279,12 @@ fn reasons_not_idle(run: &Run, backlog: &Backlog, health: &PgRelayHealth) -> Vec
     }
 
     if reasons.is_empty() {
-        reasons.extend(reason_from_ending(&run.ending, backlog));
+        reasons.extend(reason_from_ending(&outcome.ending, backlog));
     }
 
-    reasons.extend(run.copying_error.clone());
+    if let Copying::Incomplete(reason) = &outcome.copying {
+        reasons.push(reason.clone());
+    }
     reasons
 }
 
@@ -300,24 +306,30 @@ fn reason_from_ending(ending: &Ending, backlog: &Backlog) -> Option<String> {
     }
 }
 
-/// Waits until capture has copied everything that is committed. Fails if it needs an operator.
-async fn await_capture(settings: &Settings) -> Result<(), String> {
-    let Some(capture) = &settings.capture else { return Ok(()) };
-    // There always is a database, because the relay could not have been built without one.
-    let Some(database) = &settings.database.pg else { return Ok(()) };
-    let admin = CaptureAdmin::new(database, capture).map_err(|error| format!("capture.{error}"))?;
+/// Waits until capture has copied everything that is committed, or needs an operator.
+async fn await_capture(settings: &Settings) -> Copying {
+    // With capture there always is a database, because the relay could not have been built without one.
+    let (Some(capture), Some(database)) = (&settings.capture, &settings.database.pg) else { return Copying::Complete };
+    let admin = match CaptureAdmin::new(database, capture) {
+        Ok(admin) => admin,
+        Err(error) => return Copying::Incomplete(format!("capture.{error}")),
+    };
 
     loop {
         match admin.wait().await {
+            Ok(()) => return Copying::Complete,
             Err(error) if error.kind() == CaptureErrorKind::Unavailable => sleep(CAPTURE_RETRY).await,
-            result => return result.map_err(|error| error.to_string()),
+            Err(error) => return Copying::Incomplete(error.to_string()),
         }
     }
 }
 
 /// Waits until the main relay has stopped filling a queue.
-async fn await_main_relay(stopped: &CancellationToken, timeout: Duration) -> Result<(), String> {
-    tokio::time::timeout(timeout, stopped.cancelled()).await.map_err(|_| "the outbox was still filling it".to_owned())
+async fn await_main_relay(stopped: &CancellationToken, timeout: Duration) -> Copying {
+    match tokio::time::timeout(timeout, stopped.cancelled()).await {
+        Ok(()) => Copying::Complete,
+        Err(_) => Copying::Incomplete("the outbox was still filling it".to_owned()),
+    }
 }
 
 /// Describes what keeps a running relay from becoming idle: its problems, or else its latest errors.
@@ -357,7 +369,7 @@ fn activity(health: &PgRelayHealth) -> &'static str {
     if routes.iter().any(|route| route.gauges().in_flight.load(Relaxed) > 0) {
         "the relay was waiting for the destination's acknowledgements"
     } else if routes.iter().any(|route| route.status().store_error.is_some()) {
-        // A real error would be an obstacle, so this is the placeholder of a route that is still connecting.
+        // `store_error` is also set while a route is still connecting. A real error would have been an obstacle.
         "the relay had not started to publish"
     } else if routes.iter().any(|route| route.status().buckets < Buckets::COUNT) {
         BUCKETS_OWNED_ELSEWHERE

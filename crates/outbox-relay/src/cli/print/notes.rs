@@ -18,7 +18,7 @@ use crate::cli::settings::{Outbox, for_admin};
 use crate::command_line::quoted;
 
 /// After a list, gives the same command for each other outbox.
-pub(crate) fn note_other_outboxes_after_list(selection: &Selection<'_>, output: Output) {
+pub(crate) fn note_unlisted_outboxes(selection: &Selection<'_>, output: Output) {
     if output != Output::Text {
         return;
     }
@@ -30,23 +30,23 @@ pub(crate) fn note_other_outboxes_after_list(selection: &Selection<'_>, output: 
 }
 
 /// After a list of the events in one state, gives the same command for each other outbox that has such events.
-pub(crate) async fn note_other_events_after_list(selection: &Selection<'_>, state: EventState, output: Output) {
-    note_other_events(selection, state, &program::own_arguments(), output).await;
+pub(crate) async fn note_unlisted_events(selection: &Selection<'_>, state: EventState, output: Output) {
+    note_outboxes_with_events(selection, state, &program::own_arguments(), output).await;
 }
 
 /// After a change to the events in one state, names the other outboxes that have such events.
-pub(crate) async fn note_other_events_after_change(selection: &Selection<'_>, state: EventState, output: Output) {
-    note_other_events(selection, state, state.list_command(), output).await;
+pub(crate) async fn note_unchanged_events(selection: &Selection<'_>, state: EventState, output: Output) {
+    note_outboxes_with_events(selection, state, state.list_command(), output).await;
 }
 
 /// Names the other outboxes that have events in this state. `arguments` are those of the command that shows them.
-async fn note_other_events(selection: &Selection<'_>, state: EventState, arguments: &str, output: Output) {
+async fn note_outboxes_with_events(selection: &Selection<'_>, state: EventState, arguments: &str, output: Output) {
     if output != Output::Text {
         return;
     }
 
     let discovered = selection.discover().await;
-    // A user who has chosen one outbox needs no note on consumers, and tenants cannot be combined with any.
+    // A user who has chosen one outbox needs no note on consumers. A configuration with `[outboxes]` cannot have any.
     let recorded = if selection.is_single() || selection.is_all_tenants() {
         Vec::new()
     } else {
@@ -54,31 +54,30 @@ async fn note_other_events(selection: &Selection<'_>, state: EventState, argumen
     };
 
     for outbox in discovered.others() {
-        match find_events(outbox, state).await {
-            Ok(Some(finding)) => note_left_out(outbox, &finding, arguments),
-            Ok(None) => {}
+        match count_events(outbox, state).await {
+            Ok(count) => note_count(outbox, state, count, arguments),
             Err(_) => note_left_out(outbox, "cannot be read", arguments),
         }
     }
 
     // A recorded consumer that cannot be read is another service's, so it gets no note.
     for outbox in &recorded {
-        if let Ok(Some(finding)) = find_events(outbox, state).await {
-            note_left_out(outbox, &finding, arguments);
+        if let Ok(count) = count_events(outbox, state).await {
+            note_count(outbox, state, count, arguments);
         }
     }
 }
 
-/// Returns a phrase such as "has dead letters (3)", or `None` if the outbox has no events in this state.
-async fn find_events(outbox: &Outbox, state: EventState) -> Result<Option<String>, AdminError> {
+async fn count_events(outbox: &Outbox, state: EventState) -> Result<Count, AdminError> {
     let status = Box::pin(for_admin::service_as_operator(outbox).counts()).await?;
-    let Count { rows, exact } = state.count(&status);
-    if rows == 0 {
-        return Ok(None);
-    }
+    Ok(state.count(&status))
+}
 
-    let bound = if exact { "" } else { " or more" };
-    Ok(Some(format!("has {} ({rows}{bound})", state.noun())))
+fn note_count(outbox: &Outbox, state: EventState, count: Count, arguments: &str) {
+    if count.rows > 0 {
+        let bound = if count.exact { "" } else { " or more" };
+        note_left_out(outbox, &format!("has {} ({}{bound})", state.noun(), count.rows), arguments);
+    }
 }
 
 fn note_left_out(outbox: &Outbox, finding: &str, arguments: &str) {

@@ -15,7 +15,7 @@ use crate::admin::AdminService;
 use crate::admin::check::{Finding, Grade, shorten};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
-use crate::cli::each::{OutboxResult, Results, for_all};
+use crate::cli::each::{OutboxResult, Results, run_on_each};
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, OutboxKind, Settings, for_admin};
 use crate::cli::source;
@@ -55,7 +55,7 @@ fn privileges_hint(outbox: &Outbox, first: &Outbox) -> String {
 async fn check_tenants(selection: &Selection<'_>) -> Result<Vec<Finding>, CommandError> {
     let discovered = selection.discover().await;
     let seen_databases = Mutex::new(HashSet::new());
-    let Results { items, discovery_errors, .. } = for_all(&discovered, async |outbox| {
+    let Results { items, discovery_errors, .. } = run_on_each(&discovered, async |outbox| {
         let database = Database::key(outbox.pg()?);
         let is_first_in_database = seen_databases.lock().is_ok_and(|mut seen| seen.insert(database));
         let notifications = if is_first_in_database { Notifications::Test } else { Notifications::Skip };

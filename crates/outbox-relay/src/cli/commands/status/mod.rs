@@ -18,7 +18,7 @@ use self::details::LABEL_WIDTH;
 use self::report::Report;
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
-use crate::cli::each::{OutboxResult, for_all};
+use crate::cli::each::{OutboxResult, run_on_each};
 use crate::cli::print::output::{Output, print_report};
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, Settings, for_admin};
@@ -66,17 +66,28 @@ async fn print_sections(selection: &Selection<'_>, output: Output) -> Result<Opt
     let mut text = details::text(&first_report, selection.first());
     let mut overview = Overview { first: first_report, queues: Vec::new(), consumers: Vec::new() };
 
-    // `Stale` is the code for health that is unknown, as that of the unlisted queues is.
+    // If the queues cannot be listed, their health is unknown. `Code::Stale` stands for that.
     let discovered = selection.discover().await;
     for error in &discovered.errors {
         overview.problems_mut().push(Problem::new(Code::Stale, format!("cannot list the queues: {error}")));
     }
 
     for outbox in discovered.others() {
-        if let Some(result) = read_other_outbox(selection.settings, outbox).await {
-            text += &other_section(outbox, &result);
-            overview.add(outbox, result);
+        let mut read = read_outbox(selection.settings, outbox).await;
+        if outbox.is_former_queue()
+            && let Ok(Report { status, .. }) = &mut read
+        {
+            // A queue that is no longer used is shown only while it holds events.
+            if status.pending.rows == 0 && status.dead_letters.rows == 0 {
+                continue;
+            }
+            // It needs no relay of its own. The relays that used to fill it report what is left in it.
+            status.problems.retain(|problem| problem.code != Code::NoRelay);
         }
+
+        let result = OutboxResult::new(&outbox.name, read.map_err(|error| error.message()));
+        text += &queue_or_consumer_section(outbox, &result);
+        overview.add(outbox, result);
     }
 
     if let Some(problem) = Box::pin(find_stranded_events(selection, overview.problems())).await {
@@ -93,25 +104,7 @@ async fn read_outbox(settings: &Settings, outbox: &Outbox) -> Result<Report, Com
     Box::pin(report::read(for_admin::service_as_relay(outbox), settings, outbox)).await
 }
 
-/// Reads a queue or a consumer's outbox. Returns `None` for a queue that is empty and no longer used.
-async fn read_other_outbox(settings: &Settings, outbox: &Outbox) -> Option<OutboxResult<Report>> {
-    let mut report = match read_outbox(settings, outbox).await {
-        Ok(report) => report,
-        Err(error) => return Some(OutboxResult::new(&outbox.name, Err(error.message()))),
-    };
-
-    if outbox.is_former_queue() {
-        if report.status.pending.rows == 0 && report.status.dead_letters.rows == 0 {
-            return None;
-        }
-        // It needs no relay of its own. The relays that used to fill it report what is left in it.
-        report.status.problems.retain(|problem| problem.code != Code::NoRelay);
-    }
-    Some(OutboxResult::new(&outbox.name, Ok(report)))
-}
-
-/// The text for a queue or a consumer's outbox.
-fn other_section(outbox: &Outbox, result: &OutboxResult<Report>) -> String {
+fn queue_or_consumer_section(outbox: &Outbox, result: &OutboxResult<Report>) -> String {
     let name = &outbox.name;
     let heading = line(outbox.noun(), &format!("{name}; commands act on it with --outbox {name}"));
     let body = match result.outcome() {
@@ -184,7 +177,7 @@ async fn find_stranded_events(selection: &Selection<'_>, known: &[Problem]) -> O
 /// not be discovered or read.
 async fn print_tenants(selection: &Selection<'_>, output: Output) -> Result<Option<Code>, CommandError> {
     let discovered = selection.discover().await;
-    let mut results = for_all(&discovered, async |outbox| read_tenant(selection.settings, outbox).await).await;
+    let mut results = run_on_each(&discovered, async |outbox| read_tenant(selection.settings, outbox).await).await;
     table::sort_worst_first(&mut results.items);
 
     // The text is based on the problems of discovery and of every tenant.

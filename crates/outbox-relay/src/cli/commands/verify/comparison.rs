@@ -58,22 +58,21 @@ impl<'a> Comparison<'a> {
         let mut session = self.open().await?;
         let history_problem = session.producer.why_history_is_incomplete(&session.selector).await?;
 
-        let mut tally = self.scan_history(&mut session, Tally::default()).await?;
-        let doubt = if tally.overdue > 0 { self.find_doubt(&mut session, &tally).await? } else { None };
+        let first_pass = self.scan_history(&mut session, Tally::default()).await?;
+        let doubt = self.find_doubt(&mut session, &first_pass).await?;
 
-        // The first pass cannot know which types have never arrived, and counted their events as overdue. If there are
-        // such types, scan again and count them separately.
-        if doubt.is_none() {
-            let never_received = self.find_never_received_types(&mut session, &tally).await?;
-            if !never_received.is_empty() {
-                tally = self.scan_history(&mut session, Tally::with_never_received(never_received)).await?;
-            }
-        }
+        // Overdue events may just be of types that the subscription leaves out. That is ruled out if the operator has
+        // named the events, or if the consumer's handlers show which types it wants.
+        let are_events_named = !self.type_patterns.event_type.is_empty() || !self.sql_filter.event_ids.is_empty();
+        let may_be_left_out = !are_events_named && !session.consumer.has_known_handlers();
+        let tally = if doubt.is_none() && may_be_left_out {
+            self.separate_never_received(&mut session, first_pass).await?
+        } else {
+            first_pass
+        };
 
         let mut report = totals(&tally);
-        if let Some(reason) = history_problem {
-            report.incomplete.push(reason);
-        }
+        report.incomplete.extend(history_problem);
         report.incomplete.extend(unverified_reasons(&session, &tally));
         self.add_unpublished(&session, &mut report).await?;
         self.add_overdue(&mut session, &tally, doubt, &mut report).await?;
@@ -146,11 +145,15 @@ impl<'a> Comparison<'a> {
 
     /// Returns a reason why the overdue events may not be lost, if there is one.
     async fn find_doubt(&self, session: &mut Session<'_>, tally: &Tally) -> Result<Option<String>, CommandError> {
+        if tally.overdue == 0 {
+            return Ok(None);
+        }
+
         if let Some(delay) = self.find_delay(session).await? {
             return Ok(Some(format!("{delay}, so these events may still arrive")));
         }
 
-        if let Some(other) = session.consumer.predecessor(&tally.listed).await? {
+        if let Some(other) = session.consumer.find_predecessor(&tally.listed).await? {
             return Ok(Some(format!(
                 "the stopped consumer in schema {other} has received some of these events; if it is this one under \
                  another name, sending them again repeats their effects; otherwise start or remove it"
@@ -178,15 +181,30 @@ impl<'a> Comparison<'a> {
     async fn find_delay(&self, session: &mut Session<'_>) -> Result<Option<String>, CommandError> {
         // Events that are younger than the grace period may still be at the broker, so that much lag is normal.
         let normal_lag = session.producer.count_since(session.bounds.horizon).await?;
-        let mut delay = session.consumer.why_behind(normal_lag);
+        let delay_at_broker = session.consumer.why_behind(normal_lag);
 
+        let mut delay_in_queue = None;
         for queue in session.producer.queues_to_brokers() {
             let oldest_age = for_admin::service_as_operator(&queue).counts().await?.pending.oldest_age;
             if oldest_age.is_some_and(|age| age > self.grace) {
-                delay = Some(format!("events wait in the queue of `{}`", queue.name));
+                delay_in_queue = Some(format!("events wait in the queue of `{}`", queue.name));
             }
         }
-        Ok(delay)
+        Ok(delay_in_queue.or(delay_at_broker))
+    }
+
+    /// The first pass counts events as overdue even if no event of their type has ever arrived. If there are such
+    /// types, this scans the history again and counts their events separately.
+    async fn separate_never_received(
+        &self,
+        session: &mut Session<'_>,
+        first_pass: Tally,
+    ) -> Result<Tally, CommandError> {
+        let never_received = self.find_never_received_types(session, &first_pass).await?;
+        if never_received.is_empty() {
+            return Ok(first_pass);
+        }
+        self.scan_history(session, Tally::with_never_received(never_received)).await
     }
 
     /// Returns the types of overdue events of which not one event in the whole history has arrived.
@@ -195,13 +213,6 @@ impl<'a> Comparison<'a> {
         session: &mut Session<'_>,
         tally: &Tally,
     ) -> Result<BTreeSet<EventType>, CommandError> {
-        // If the operator has named the events, or the consumer's handlers are known, then the consumer is known to
-        // want the overdue types, and their absence is a loss.
-        let are_events_named = !self.type_patterns.event_type.is_empty() || !self.sql_filter.event_ids.is_empty();
-        if are_events_named || session.consumer.has_known_handlers() {
-            return Ok(BTreeSet::new());
-        }
-
         let mut types: BTreeSet<EventType> = tally.overdue_types.difference(&tally.arrived_types).cloned().collect();
         if types.is_empty() {
             return Ok(types);
@@ -301,7 +312,7 @@ impl<'a> Comparison<'a> {
         tally: &Tally,
         report: &mut Report,
     ) -> Result<(), CommandError> {
-        // Only a tally with overdue events has their period.
+        // Without overdue events, there is no period and nothing to send again.
         let Some(period) = tally.overdue_period else { return Ok(()) };
         let filter = resend::narrowed(self.sql_filter, tally);
 

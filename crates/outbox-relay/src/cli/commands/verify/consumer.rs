@@ -42,11 +42,18 @@ impl<'a> Consumer<'a> {
         let reports = admin.routing().await?.members.into_iter().filter_map(|member| member.report);
         let subscription_reports = reports.flat_map(|report| report.all_sources()).collect();
 
-        // This period decides only which types count as live. All types are wanted here, live or not.
+        // This only decides which of the listed types have `is_live` set, which is not used here.
         let live_for = Duration::ZERO;
         let conn = admin.connect().await?;
         let handled_types = HandledTypes::new(schema.clone(), live_for).list(conn).await;
-        let kind = Kind::of(outbox, handled_types)?;
+
+        let kind = match (outbox.consumer(), handled_types) {
+            // A configured consumer has routes instead of handlers, so it does not matter if those cannot be read.
+            (Some(consumer), _) => Kind::Configured { sources: &consumer.sources },
+            (None, Ok(handled)) if handled.is_empty() => Kind::Unknown,
+            (None, Ok(handled)) => Kind::Rust { handled },
+            (None, Err(error)) => return Err(unreadable_types(error)),
+        };
 
         let receipts = with_scan_timeout(schema, Receipts::find(conn, kind.inbox_name(schema))).await?;
         Ok(Self { outbox, kind, admin, receipts, subscription_reports })
@@ -83,7 +90,7 @@ impl<'a> Consumer<'a> {
     /// `--since` and `--before`, although an event may take up to `grace` to arrive:
     ///
     /// ```text
-    /// --since    start                 end = --before, or else `grace` ago
+    /// --since    start                 end = --before, but at least `grace` ago
     ///    |-grace-|----- arrivals ------|
     /// ```
     ///
@@ -120,7 +127,10 @@ impl<'a> Consumer<'a> {
 
     /// Finds the schema of a stopped consumer that has received one of these events. It may be this consumer under
     /// another name.
-    pub(super) async fn predecessor(&mut self, events: &[Publication]) -> Result<Option<SchemaName>, CommandError> {
+    pub(super) async fn find_predecessor(
+        &mut self,
+        events: &[Publication],
+    ) -> Result<Option<SchemaName>, CommandError> {
         let consumer_schemas = self.admin.local_queues().await?;
         for schema in consumer_schemas {
             let conn = self.admin.connect().await?;
@@ -169,8 +179,7 @@ impl<'a> Consumer<'a> {
             return Some(NOT_RUNNING.to_owned());
         }
 
-        let failing = self.subscription_reports.iter().find(|report| self.lag_if_receiving(report).is_none())?;
-        Some(not_receiving(failing))
+        self.subscription_reports.iter().find_map(|report| self.subscription_lag(report).err())
     }
 
     /// Returns why older events may still be at the broker: the consumer is stopped or failing, or more than
@@ -181,21 +190,27 @@ impl<'a> Consumer<'a> {
         }
 
         for report in &self.subscription_reports {
-            let Some(lag) = self.lag_if_receiving(report) else { return Some(not_receiving(report)) };
-            if lag > normal_lag {
-                return Some(format!("{lag} messages wait at the broker"));
+            match self.subscription_lag(report) {
+                Ok(lag) if lag > normal_lag => return Some(format!("{lag} messages wait at the broker")),
+                Ok(_) => {}
+                Err(not_receiving) => return Some(not_receiving),
             }
         }
         None
     }
 
-    /// Returns the largest lag that a working replica has for this report's subscription, or `None` if none works.
-    fn lag_if_receiving(&self, report: &SourceReport) -> Option<u64> {
-        self.subscription_reports
+    /// Returns the largest lag that a working replica has for this report's subscription. If the subscription works in
+    /// no replica, the error says why.
+    fn subscription_lag(&self, report: &SourceReport) -> Result<u64, String> {
+        let working_replicas = self
+            .subscription_reports
             .iter()
-            .filter(|other| other.description == report.description && other.problem.is_none())
-            .map(|working| working.lag.unwrap_or(0))
-            .max()
+            .filter(|other| other.description == report.description && other.problem.is_none());
+
+        working_replicas.map(|replica| replica.lag.unwrap_or(0)).max().ok_or_else(|| {
+            let problem = report.problem.as_deref().unwrap_or_default();
+            format!("the consumer is not receiving: {problem}")
+        })
     }
 }
 
@@ -208,17 +223,7 @@ enum Kind<'a> {
     Unknown,
 }
 
-impl<'a> Kind<'a> {
-    fn of(outbox: &'a Outbox, handled_types: Result<Vec<HandledType>, StoreError>) -> Result<Self, CommandError> {
-        // A configured consumer has routes instead of handlers, so it does not matter whether their table can be read.
-        if let Some(consumer) = outbox.consumer() {
-            return Ok(Self::Configured { sources: &consumer.sources });
-        }
-
-        let handled = handled_types.map_err(unreadable_types)?;
-        Ok(if handled.is_empty() { Self::Unknown } else { Self::Rust { handled } })
-    }
-
+impl Kind<'_> {
     /// Returns the name that marks the consumer's entries, because consumers can share an inbox.
     ///
     /// A Rust consumer uses its own name, and its schema is `consumer_<name>`. The binary uses `source:<schema>`.
@@ -228,11 +233,6 @@ impl<'a> Kind<'a> {
             _ => format!("source:{}", schema.as_str()),
         }
     }
-}
-
-fn not_receiving(report: &SourceReport) -> String {
-    let problem = report.problem.as_deref().unwrap_or_default();
-    format!("the consumer is not receiving: {problem}")
 }
 
 fn unreadable_types(error: StoreError) -> CommandError {

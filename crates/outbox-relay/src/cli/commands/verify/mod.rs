@@ -30,7 +30,7 @@ use crate::admin::Filter;
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::cli::bulk::filter::FilterArgs;
-use crate::cli::each::{Results, for_all};
+use crate::cli::each::{Results, run_on_each};
 use crate::cli::print::output::{Output, print};
 use crate::cli::selection::{Discovered, Selection};
 use crate::cli::settings::{Outbox, Settings, parse_duration};
@@ -64,7 +64,7 @@ pub(crate) async fn run(selection: &Selection<'_>, args: VerifyArgs, output: Out
     let type_patterns = parse_type_patterns(&requested)?;
     let sql_filter = without_patterns(&requested);
 
-    let consumer = the_consumer(selection)?;
+    let consumer = selected_consumer(selection)?;
 
     let other_settings = match args.producer {
         Some(file) => Some(selection.settings.load_other(file).map_err(CommandError::Config)?),
@@ -80,7 +80,7 @@ pub(crate) async fn run(selection: &Selection<'_>, args: VerifyArgs, output: Out
         Received::NOTHING
     });
 
-    let results = for_all(&producers, async |producer| {
+    let results = run_on_each(&producers, async |producer| {
         let comparison = Comparison {
             producer,
             consumer,
@@ -95,8 +95,7 @@ pub(crate) async fn run(selection: &Selection<'_>, args: VerifyArgs, output: Out
     })
     .await;
 
-    let mut verification = Verification::new(results, received.events);
-    verification.add_note_on_other_producers();
+    let verification = Verification::new(results, received.events);
     print(output, &verification.text(), &verification)?;
     verification.ensure_success()
 }
@@ -124,7 +123,7 @@ fn exact_names(names: Vec<&str>) -> Vec<String> {
 }
 
 /// Returns the only consumer among the selected outboxes.
-fn the_consumer<'a>(selection: &'a Selection<'_>) -> Result<&'a Outbox, CommandError> {
+fn selected_consumer<'a>(selection: &'a Selection<'_>) -> Result<&'a Outbox, CommandError> {
     // A local queue is the outbox of a consumer, whether that is configured here or not.
     let consumers: Vec<&Outbox> = selection.configured().iter().filter(|outbox| outbox.is_local_queue()).collect();
     match consumers[..] {
@@ -135,9 +134,8 @@ fn the_consumer<'a>(selection: &'a Selection<'_>) -> Result<&'a Outbox, CommandE
 
 /// Returns the outboxes whose history is compared: a service's tenants, or its main outbox.
 async fn find_producers(settings: &Settings) -> Result<Discovered, CommandError> {
-    // A main outbox would come first.
-    let main = settings.first_outbox();
-    if main.is_local_queue() {
+    // The main outbox always comes first, so if a consumer's outbox does, there is no main outbox.
+    if settings.first_outbox().is_local_queue() {
         return Err(usage("--producer must name the file of the service that publishes; this one only has consumers"));
     }
 
@@ -192,26 +190,22 @@ struct Verification {
 
 impl Verification {
     /// `received` is the number of events that the consumer received in the period, from any producer.
-    fn new(results: Results<Report>, received: u64) -> Self {
+    fn new(mut results: Results<Report>, received: u64) -> Self {
         let reports = results.items.iter().filter_map(|item| item.outcome().ok());
         let compared: u64 = reports.map(|report| report.received_in_period).sum();
-        Self { not_compared: received.saturating_sub(compared), results }
-    }
+        let not_compared = received.saturating_sub(compared);
 
-    /// Adds a note if the inbox has events that no comparison covers. Notes belong to a report, in text and in JSON.
-    /// This one concerns all comparisons, so it goes only into the last.
-    fn add_note_on_other_producers(&mut self) {
-        let not_compared = self.not_compared;
-        if not_compared == 0 {
-            return;
+        // This note concerns all comparisons. But the output has notes only within a report, so it goes into the last.
+        if not_compared > 0
+            && let Some(last_report) = results.items.iter_mut().rev().find_map(|item| item.result.as_mut())
+        {
+            let note = format!(
+                "the inbox has {not_compared} more events of this period, from another producer or outside the \
+                 filters; verify each other producer with --producer FILE"
+            );
+            last_report.notes.insert(0, note);
         }
-        let Some(last) = self.results.items.iter_mut().rev().find_map(|item| item.result.as_mut()) else { return };
-
-        let note = format!(
-            "the inbox has {not_compared} more events of this period, from another producer or outside the filters; \
-             verify each other producer with --producer FILE"
-        );
-        last.notes.insert(0, note);
+        Self { results, not_compared }
     }
 
     fn text(&self) -> String {
