@@ -50,35 +50,41 @@ pub(crate) enum Side {
 }
 
 impl Provisioner<'_> {
-    /// Provisions a stream for the topic template, unless suitable streams exist. Then it describes those.
+    /// Reports the streams that store the publisher's events. If those are not enough, provisions another.
     pub(crate) async fn provision_for_publisher(&self) -> Result<Vec<BrokerObject>, ProvisionError> {
         let filter = subject_filter(&self.config.topic);
-        let mut streams = self.api().list_overlapping(&filter).await?;
-        let has_usable_stream = streams.iter().any(|stream| !self.has_foreign_name(stream));
+        let mut overlapping = self.api().list_overlapping(&filter).await?;
+        let has_usable_stream = overlapping.iter().any(|stream| self.matches_expected_stream(stream));
         let needs_stream = !has_usable_stream || self.first_uncovered_subject().await?.is_some();
 
         let mut objects = Vec::new();
-        let mut stored_subjects = Vec::new();
-        if needs_stream {
-            stored_subjects = self.new_subjects(&filter)?;
-            objects.push(self.provision_own_stream(&filter, &stored_subjects).await?);
+        let is_filter_covered = if needs_stream {
+            let subjects = self.choose_subjects(&filter)?;
+            let name = self.choose_name(&filter, &subjects)?;
+            let object = self.provision_stream(&name, &subjects).await?;
+            if object.state == ObjectState::Exists {
+                self.check_existing_subjects(&object, &name, &filter).await?;
+            }
+            objects.push(object);
+            subjects.iter().any(|subject| covers(subject, &filter)) || any_covers(&overlapping, &filter)
         } else {
-            // A stream with a foreign name is still described, although it is never grown.
-            streams.retain(|stream| !self.has_foreign_subjects(stream));
-            for stream in &streams {
+            overlapping.retain(|stream| self.matches_stream_subjects(stream));
+            for stream in &overlapping {
                 objects.push(self.describe_or_grow(stream).await?);
             }
-        }
+            any_covers(&overlapping, &filter)
+        };
 
-        stored_subjects.extend(streams.into_iter().flat_map(|stream| stream.config.subjects));
-        if !stored_subjects.iter().any(|subject| covers(subject, &filter)) {
-            objects.push(uncovered_filter_warning(&filter));
+        if !is_filter_covered {
+            let advice = "`topic` can give subjects that no stream has; such an event waits until you add its subject";
+            objects.push(BrokerObject::new("subject", filter.as_str(), ObjectState::Manual).with_detail(advice));
         }
         Ok(objects)
     }
 
-    /// Describes the stream `name`. If it is missing and the mode allows, creates it with `subjects`, which only an
-    /// existing stream can do without.
+    /// Describes the stream `name`. If it is missing and the mode allows, creates it with `subjects`.
+    ///
+    /// Fails if the stream is missing and there are no `subjects`.
     pub(crate) async fn provision_stream(
         &self,
         name: &str,
@@ -108,7 +114,7 @@ impl Provisioner<'_> {
     pub(crate) async fn fullness_warning(&self) -> Result<Option<String>, ProvisionError> {
         let streams = self.api().list_overlapping(&subject_filter(&self.config.topic)).await?;
 
-        for stream in streams.iter().filter(|stream| !self.is_foreign(stream)) {
+        for stream in streams.iter().filter(|stream| self.is_own(stream)) {
             if let Some(fullness) = fullness(stream) {
                 // JSON gives the name its quotation marks and escapes.
                 let quoted_name = json!(stream.config.name);
@@ -118,27 +124,25 @@ impl Provisioner<'_> {
         Ok(None)
     }
 
-    /// Whether the configuration means another stream. A filter that starts with a wildcard also overlaps the streams
-    /// of other applications.
-    fn is_foreign(&self, stream: &StreamInfo) -> bool {
-        self.has_foreign_name(stream) || self.has_foreign_subjects(stream)
+    /// Whether the configuration means this stream. Overlapping the filter does not show that, because a filter that
+    /// starts with a wildcard also overlaps the streams of other applications.
+    fn is_own(&self, stream: &StreamInfo) -> bool {
+        self.matches_expected_stream(stream) && self.matches_stream_subjects(stream)
     }
 
-    /// Whether `expected_stream` names another stream.
-    fn has_foreign_name(&self, stream: &StreamInfo) -> bool {
-        self.config.expected_stream.as_deref().is_some_and(|name| !stream.config.is_named(name))
+    fn matches_expected_stream(&self, stream: &StreamInfo) -> bool {
+        self.config.expected_stream.as_deref().is_none_or(|name| stream.config.is_named(name))
     }
 
-    /// Whether `stream_subjects` are set, and the stream covers none of them.
-    fn has_foreign_subjects(&self, stream: &StreamInfo) -> bool {
+    fn matches_stream_subjects(&self, stream: &StreamInfo) -> bool {
         let configured = &self.config.stream_subjects;
-        !configured.is_empty() && !configured.iter().any(|subject| stream.config.covers(subject))
+        configured.is_empty() || configured.iter().any(|subject| stream.config.covers(subject))
     }
 
     /// Describes a stream, after raising its size limit if the mode asks for that.
     async fn describe_or_grow(&self, stream: &StreamInfo) -> Result<BrokerObject, ProvisionError> {
         if self.mode == Provision::Grow
-            && !self.is_foreign(stream)
+            && self.is_own(stream)
             && let Some(max_bytes) = self.spec().max_bytes_to_grow_to(&stream.config)
         {
             let grown = self.api().grow(&stream.config, max_bytes).await?;
@@ -151,7 +155,7 @@ impl Provisioner<'_> {
 
     /// Returns the subjects of a new stream: `stream_subjects` if they are set, and otherwise the one that follows from
     /// `filter`, if any does.
-    fn new_subjects(&self, filter: &str) -> Result<Vec<String>, ProvisionError> {
+    fn choose_subjects(&self, filter: &str) -> Result<Vec<String>, ProvisionError> {
         let configured = &self.config.stream_subjects;
         match stream_subject_for(filter) {
             Some(derived) if configured.is_empty() => Ok(vec![derived]),
@@ -163,41 +167,41 @@ impl Provisioner<'_> {
         }
     }
 
-    /// Provisions the publisher's stream. Its name is `expected_stream`, or else follows from the first of `subjects`.
-    async fn provision_own_stream(&self, filter: &str, subjects: &[String]) -> Result<BrokerObject, ProvisionError> {
-        let name = match (&self.config.expected_stream, subjects.first()) {
-            (Some(expected), _) => expected.clone(),
-            (None, Some(subject)) => stream_name_for(subject),
-            (None, None) => {
-                return Err(ProvisionError::new(format!(
-                    "no stream captures `{filter}`, and a stream's subjects cannot start with a wildcard; start \
-                     `topic` with a fixed word, as in `events.{{event_type:tokens}}`, or set `stream_subjects`"
-                )));
-            }
-        };
-
-        let object = self.provision_stream(&name, subjects).await?;
-        if object.state != ObjectState::Exists {
-            return Ok(object);
+    /// Returns the name of a new stream: `expected_stream`, or else the one that follows from the first of `subjects`.
+    fn choose_name(&self, filter: &str, subjects: &[String]) -> Result<String, ProvisionError> {
+        match (&self.config.expected_stream, subjects.first()) {
+            (Some(expected), _) => Ok(expected.clone()),
+            (None, Some(subject)) => Ok(stream_name_for(subject)),
+            (None, None) => Err(ProvisionError::new(format!(
+                "no stream captures `{filter}`, and a stream's subjects cannot start with a wildcard; start \
+                 `topic` with a fixed word, as in `events.{{event_type:tokens}}`, or set `stream_subjects`"
+            ))),
         }
+    }
 
-        // A stream of that name was there already. It may have other subjects than the publisher needs, and
-        // provisioning never changes them.
+    /// Fails if the stream that already has the chosen name lacks a subject that the publisher needs. Provisioning
+    /// never changes a stream's subjects.
+    async fn check_existing_subjects(
+        &self,
+        object: &BrokerObject,
+        name: &str,
+        filter: &str,
+    ) -> Result<(), ProvisionError> {
         let overlapping = self.api().list_overlapping(filter).await?;
         if let Some(subject) = self.first_uncovered_subject().await? {
-            return Err(missing_subject(&object, subject));
+            return Err(missing_subject(object, subject));
         }
-        if !overlapping.iter().any(|stream| stream.config.is_named(&name)) {
-            return Err(missing_subject(&object, filter));
+        if !overlapping.iter().any(|stream| stream.config.is_named(name)) {
+            return Err(missing_subject(object, filter));
         }
-        Ok(object)
+        Ok(())
     }
 
     /// Returns the first of `stream_subjects` that no stream covers.
     async fn first_uncovered_subject(&self) -> Result<Option<&str>, ProvisionError> {
         for subject in &self.config.stream_subjects {
             let overlapping = self.api().list_overlapping(subject).await?;
-            if !overlapping.iter().any(|stream| stream.config.covers(subject)) {
+            if !any_covers(&overlapping, subject) {
                 return Ok(Some(subject));
             }
         }
@@ -246,10 +250,8 @@ impl Provisioner<'_> {
     }
 }
 
-/// Returns a warning for the operator. The report lists it as an object that needs manual work.
-fn uncovered_filter_warning(filter: &str) -> BrokerObject {
-    let advice = "`topic` can give subjects that no stream has; such an event waits until you add its subject";
-    BrokerObject::new("subject", filter, ObjectState::Manual).with_detail(advice)
+fn any_covers(streams: &[StreamInfo], filter: &str) -> bool {
+    streams.iter().any(|stream| stream.config.covers(filter))
 }
 
 /// Returns the subject of a new stream for `filter`, such as `events.>` for `events.*.placed`. It keeps only the first

@@ -75,7 +75,7 @@ impl<'a> StreamSpec<'a> {
         if found.storage == "memory" {
             object.add_risk("it has memory storage, so a restart loses its events");
         }
-        check_discard_policy(&mut object, found);
+        report_discard_policy(&mut object, found);
         self.compare_limits(&mut object, found);
         if stream.discards_messages() {
             object.add_risk("it has interest retention and no consumer, so it discards events; add a durable consumer");
@@ -217,7 +217,7 @@ fn nearly_full(used: Option<u64>, limit: Option<u64>, setting: &str) -> Option<S
 }
 
 /// Reports the settings with which a stream makes room by deleting events that may be unread.
-fn check_discard_policy(object: &mut BrokerObject, found: &StreamConfig) {
+fn report_discard_policy(object: &mut BrokerObject, found: &StreamConfig) {
     if found.discard == "old" {
         if found.max_bytes.is_some() {
             object.add_risk("it has discard `old`, so max_bytes deletes unread events");
