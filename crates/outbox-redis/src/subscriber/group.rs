@@ -4,16 +4,16 @@
 //! the group's *pending* list until it is acknowledged.
 //!
 //! Receiving needs only `XPENDING`, `XREADGROUP`, `XACK` and `XGROUP CREATE`. The commands `XINFO`, `XRANGE` and
-//! `XREVRANGE` are *optional*: they serve to track the position, so that lost entries are noticed. If the server
-//! refuses one of them, its method returns `None` or no entries, and [`Group::can_track_position`] is `false` from then
-//! on. The subscriber makes a new [`Group`] for each of its calls, so a permission that is granted later takes effect.
+//! `XREVRANGE` are *optional*: they serve to notice lost entries, and a login without permission for them must still be
+//! able to receive. Their methods start with `try_`. A refused one finds nothing, and sets [`Group::saw_refusal`].
 
 use std::fmt::Display;
 use std::sync::OnceLock;
 use std::time::Duration;
 
 use outbox_core::{MAX_RECEIVE_BYTES, Start, SubscribeError, units};
-use redis::{Cmd, FromRedisValue, RedisError, RedisResult, Value};
+use redis::{Cmd, FromRedisValue, RedisError, Value};
+use tokio::time::timeout;
 
 use super::config::RedisSubscriberConfig;
 use super::entry::Entry;
@@ -29,7 +29,8 @@ const BLOCK: Duration = Duration::from_secs(1);
 /// The most entries in one response, which the server cannot limit by size. This is 25 MiB of 256 KiB entries.
 const PAGE: usize = 100;
 
-/// Sends commands for one consumer group on one connection.
+/// Sends commands for one consumer group on one connection. The subscriber makes a new one for each of its calls, so a
+/// refusal is not remembered once the permission has been granted.
 pub(super) struct Group<'a> {
     connection: &'a Connection,
     pub(super) config: &'a RedisSubscriberConfig,
@@ -45,9 +46,9 @@ impl<'a> Group<'a> {
         Self { connection, config, start, refusal: OnceLock::new() }
     }
 
-    /// Whether the server has allowed every optional command so far. Call this after sending them.
-    pub(super) fn can_track_position(&self) -> bool {
-        self.refusal.get().is_none()
+    /// Whether the server has refused any of the optional commands that were sent so far.
+    pub(super) fn saw_refusal(&self) -> bool {
+        self.refusal.get().is_some()
     }
 
     /// Names the missing permission, if the server has refused an optional command.
@@ -63,27 +64,26 @@ impl<'a> Group<'a> {
     }
 
     /// Reads the group's state. Returns `None` if the group does not exist yet, or the command is refused.
-    pub(super) async fn info(&self) -> Result<Option<GroupInfo>, SubscribeError> {
-        let groups =
-            self.send_optional::<Vec<Fields>>(redis::cmd("XINFO").arg("GROUPS").arg(&self.config.stream)).await?;
+    pub(super) async fn try_group_info(&self) -> Result<Option<GroupInfo>, SubscribeError> {
+        let groups = self.try_send::<Vec<Fields>>(redis::cmd("XINFO").arg("GROUPS").arg(&self.config.stream)).await?;
         Ok(groups.and_then(|groups| GroupInfo::find(&groups, &self.config.group)))
     }
 
     /// Reads the stream's state. Returns `None` if the stream does not exist yet, or the command is refused.
-    pub(super) async fn stream_info(&self) -> Result<Option<StreamInfo>, SubscribeError> {
-        let stream = self.send_optional::<Fields>(redis::cmd("XINFO").arg("STREAM").arg(&self.config.stream)).await?;
+    pub(super) async fn try_stream_info(&self) -> Result<Option<StreamInfo>, SubscribeError> {
+        let stream = self.try_send::<Fields>(redis::cmd("XINFO").arg("STREAM").arg(&self.config.stream)).await?;
         Ok(stream.as_ref().and_then(StreamInfo::of))
     }
 
     /// Returns the ID of the last entry that the stream still has before `id`.
-    pub(super) async fn entry_before(&self, id: EntryId) -> Result<Option<EntryId>, SubscribeError> {
+    pub(super) async fn try_entry_before(&self, id: EntryId) -> Result<Option<EntryId>, SubscribeError> {
         let mut command = redis::cmd("XREVRANGE");
         command.arg(&self.config.stream).arg(id.previous().to_string()).arg("-").arg("COUNT").arg(1);
-        Ok(self.query_entries(&command).await?.first().map(|entry| entry.id))
+        Ok(self.try_query_entries(&command).await?.first().map(|entry| entry.id))
     }
 
     /// Reads one page of the entries from `from` up to `through`, whether or not they are acknowledged.
-    pub(super) async fn read_range(
+    pub(super) async fn try_read_range(
         &self,
         from: EntryId,
         through: EntryId,
@@ -91,53 +91,43 @@ impl<'a> Group<'a> {
     ) -> Result<Vec<Entry>, SubscribeError> {
         let mut command = redis::cmd("XRANGE");
         command.arg(&self.config.stream).arg(from.to_string()).arg(through.to_string()).arg("COUNT").arg(max.min(PAGE));
-        self.query_entries(&command).await
+        self.try_query_entries(&command).await
     }
 
     /// Sends `XRANGE` and `XREVRANGE`, only to find out whether the server allows them.
     pub(super) async fn probe_range_commands(&self) -> Result<(), SubscribeError> {
-        self.read_range(EntryId::ZERO, EntryId::ZERO, 1).await?;
-        self.entry_before(EntryId::ZERO).await?;
+        self.try_read_range(EntryId::ZERO, EntryId::ZERO, 1).await?;
+        self.try_entry_before(EntryId::ZERO).await?;
         Ok(())
     }
 
-    async fn query_entries(&self, command: &Cmd) -> Result<Vec<Entry>, SubscribeError> {
-        let Some(response) = self.send_optional(command).await? else { return Ok(Vec::new()) };
+    async fn try_query_entries(&self, command: &Cmd) -> Result<Vec<Entry>, SubscribeError> {
+        let Some(response) = self.try_send(command).await? else { return Ok(Vec::new()) };
         Entry::parse_list(response).ok_or_else(|| self.error("the response to XRANGE is invalid"))
     }
 
     /// Sends an optional command. Returns `None` if the stream is missing, or if the server refuses the command, which
     /// is also recorded in `refusal`.
-    async fn send_optional<T: FromRedisValue>(&self, command: &Cmd) -> Result<Option<T>, SubscribeError> {
-        let error = match self.send(command).await? {
-            Ok(response) => return Ok(Some(response)),
-            Err(error) => error,
-        };
-
-        let detail = error.detail().unwrap_or_default();
-        let is_refused = error.code() == Some("NOPERM") || detail.starts_with("unknown command");
-        if is_refused {
-            self.record_refusal(&error);
-            return Ok(None);
+    async fn try_send<T: FromRedisValue>(&self, command: &Cmd) -> Result<Option<T>, SubscribeError> {
+        match self.send(command).await {
+            Ok(response) => Ok(Some(response)),
+            Err(CommandError::Redis(error)) if is_refusal(&error) => {
+                self.refusal.get_or_init(|| general_error(&error).report());
+                Ok(None)
+            }
+            Err(error) if error.mentions("no such key") => Ok(None),
+            Err(error) => Err(self.command_failure(&error)),
         }
-
-        let is_stream_missing = detail.contains("no such key");
-        if is_stream_missing { Ok(None) } else { Err(self.command_failure(&error)) }
     }
 
-    fn record_refusal(&self, error: &RedisError) {
-        // This fails only if there was an earlier refusal, which is the one to keep.
-        let _ = self.refusal.set(general_error(error).report());
-    }
-
-    /// Creates the group if it is missing, and describes its pending entries. Returns `None` if there are none.
+    /// Describes the group's pending entries, or returns `None` if there are none. Creates the group if it is missing.
     ///
     /// Fails if another consumer name has pending entries, because [`Self::read_pending`] would skip them.
-    pub(super) async fn ensure_and_get_pending(&self) -> Result<Option<Pending>, SubscribeError> {
-        let mut response = self.pending_summary().await?;
-        if is_group_missing(&response) {
+    pub(super) async fn find_pending_or_create(&self) -> Result<Option<Pending>, SubscribeError> {
+        let mut response = self.pending_summary().await;
+        if response.as_ref().is_err_and(CommandError::is_group_missing) {
             self.create().await?;
-            response = self.pending_summary().await?;
+            response = self.pending_summary().await;
         }
         let summary = response.map_err(|error| self.command_failure(&error))?;
 
@@ -152,9 +142,9 @@ impl<'a> Group<'a> {
         Ok(Some(Pending { oldest, count: summary.count }))
     }
 
-    async fn pending_summary(&self) -> Result<ServerReply<Summary>, SubscribeError> {
+    async fn pending_summary(&self) -> Result<Summary, CommandError> {
         let reply = self.send(redis::cmd("XPENDING").arg(&self.config.stream).arg(&self.config.group)).await?;
-        Ok(reply.map(Summary::from_reply))
+        Ok(Summary::from_reply(reply))
     }
 
     /// Checks the login's access to the group. The group and its stream need not exist yet.
@@ -162,20 +152,26 @@ impl<'a> Group<'a> {
         // A name such as `orders,refunds` or `events:*` is probably meant as a list or a pattern. It is also a valid
         // key, so it is reported only if that key has no entries.
         if self.config.stream.contains([',', '*']) {
-            let length = self.send::<u64>(redis::cmd("XLEN").arg(&self.config.stream)).await?;
-            if matches!(length, Ok(0)) {
-                return Err(self.error(
-                    "this key has no entries; `stream` is not a list or a pattern, so subscribe to each stream",
-                ));
+            match self.send::<u64>(redis::cmd("XLEN").arg(&self.config.stream)).await {
+                Ok(0) => {
+                    return Err(self.error(
+                        "this key has no entries; `stream` is not a list or a pattern, so subscribe to each stream",
+                    ));
+                }
+                Err(error @ CommandError::TimedOut) => return Err(self.command_failure(&error)),
+                Ok(_) | Err(CommandError::Redis(_)) => {}
             }
         }
 
-        if is_group_missing(&self.pending_summary().await?) {
-            return Ok(());
+        // A check must not create the group, so return early if it is missing.
+        match self.pending_summary().await {
+            Err(error) if error.is_group_missing() => return Ok(()),
+            Err(error @ CommandError::TimedOut) => return Err(self.command_failure(&error)),
+            Ok(_) | Err(CommandError::Redis(_)) => {}
         }
 
-        // The group exists, so this call does not create it, and only checks for other consumers.
-        self.ensure_and_get_pending().await?;
+        // This reports a missing permission, or another consumer's pending entries.
+        self.find_pending_or_create().await?;
         Ok(())
     }
 
@@ -193,7 +189,7 @@ impl<'a> Group<'a> {
     pub(super) async fn acknowledge(&self, ids: &[String]) -> Result<(), SubscribeError> {
         let mut command = redis::cmd("XACK");
         command.arg(&self.config.stream).arg(&self.config.group).arg(ids);
-        self.send::<()>(&command).await?.map_err(|error| self.command_failure(&error))
+        self.send::<()>(&command).await.map_err(|error| self.command_failure(&error))
     }
 
     /// Reads pages until there are `max` entries, at least [`MAX_RECEIVE_BYTES`], or no more entries.
@@ -240,7 +236,7 @@ impl<'a> Group<'a> {
         command.arg("STREAMS").arg(&self.config.stream).arg(position);
 
         let response =
-            self.send_blocking::<Value>(&command, BLOCK).await?.map_err(|error| self.command_failure(&error))?;
+            self.send_blocking::<Value>(&command, BLOCK).await.map_err(|error| self.command_failure(&error))?;
         Entry::parse_all(response).ok_or_else(|| self.error("the response to XREADGROUP is invalid"))
     }
 
@@ -251,25 +247,25 @@ impl<'a> Group<'a> {
         let stream_identity = None;
         let stored = self.start.position(PARTITION, stream_identity).map_err(|problem| self.error(problem))?;
 
-        let stream = self.stream_info().await?;
+        let stream = self.try_stream_info().await?;
         let command = self.create_command(stored.map(EntryId::from), stream);
 
-        match self.send::<()>(&command).await? {
+        match self.send::<()>(&command).await {
             Ok(()) => Ok(()),
-            Err(error) if error.detail().is_some_and(|detail| detail.contains("requires the key to exist")) => {
+            Err(error) if error.mentions("requires the key to exist") => {
                 Err(self.error("the stream does not exist; check its name, or wait for the first event to create it"))
             }
             // Another subscriber has just created the group.
-            Err(error) if error.code() == Some("BUSYGROUP") => Ok(()),
+            Err(CommandError::Redis(error)) if error.code() == Some("BUSYGROUP") => Ok(()),
             Err(error) => Err(self.command_failure(&error)),
         }
     }
 
     /// Builds `XGROUP CREATE`, which takes the ID after which the group starts.
     ///
-    /// A group starts at the beginning of the stream, or with `start_from_now` at its end. If the application has a
-    /// `stored` position, it has read the stream through a group that has since been deleted. That position then takes
-    /// the place of the end.
+    /// A group starts at the beginning of the stream, or with `start_from_now` at its end. But an application with a
+    /// `stored` position has read the stream before, through a group that has since been deleted. Starting at the end
+    /// would skip the entries after that position, so the group starts at the position instead.
     fn create_command(&self, stored: Option<EntryId>, stream: Option<StreamInfo>) -> Cmd {
         let last_read = if !self.config.start_from_now {
             Some(EntryId::ZERO)
@@ -304,25 +300,24 @@ impl<'a> Group<'a> {
         command
     }
 
-    /// Sends a command that the server answers at once. Fails only on a timeout.
-    async fn send<T: FromRedisValue>(&self, command: &Cmd) -> Result<ServerReply<T>, SubscribeError> {
+    async fn send<T: FromRedisValue>(&self, command: &Cmd) -> Result<T, CommandError> {
         self.send_blocking(command, Duration::ZERO).await
     }
 
-    /// Sends a command for which the server may block up to `blocking`. Fails only on a timeout.
-    async fn send_blocking<T: FromRedisValue>(
-        &self,
-        command: &Cmd,
-        blocking: Duration,
-    ) -> Result<ServerReply<T>, SubscribeError> {
-        let limit = self.config.connection.timeout;
-        tokio::time::timeout(blocking + limit, self.connection.query(command))
-            .await
-            .map_err(|_| self.error(format!("no response within {}", units::format_duration(limit))))
+    /// Sends a command for which the server may block up to `blocking`.
+    async fn send_blocking<T: FromRedisValue>(&self, command: &Cmd, blocking: Duration) -> Result<T, CommandError> {
+        match timeout(blocking + self.config.connection.timeout, self.connection.query(command)).await {
+            Ok(response) => response.map_err(CommandError::Redis),
+            Err(_) => Err(CommandError::TimedOut),
+        }
     }
 
-    fn command_failure(&self, error: &RedisError) -> SubscribeError {
-        self.error(general_error(error).report())
+    fn command_failure(&self, error: &CommandError) -> SubscribeError {
+        let limit = self.config.connection.timeout;
+        match error {
+            CommandError::TimedOut => self.error(format!("no response within {}", units::format_duration(limit))),
+            CommandError::Redis(error) => self.error(general_error(error).report()),
+        }
     }
 
     fn error(&self, problem: impl Display) -> SubscribeError {
@@ -331,8 +326,25 @@ impl<'a> Group<'a> {
     }
 }
 
-/// The result of a command that did not time out. Its error stays unconverted, because callers expect certain codes.
-type ServerReply<T> = RedisResult<T>;
+enum CommandError {
+    TimedOut,
+    Redis(RedisError),
+}
+
+impl CommandError {
+    fn is_group_missing(&self) -> bool {
+        matches!(self, Self::Redis(error) if error.code() == Some("NOGROUP"))
+    }
+
+    fn mentions(&self, text: &str) -> bool {
+        matches!(self, Self::Redis(error) if error.detail().is_some_and(|detail| detail.contains(text)))
+    }
+}
+
+/// Whether the login may not use the command, or the server does not offer it.
+fn is_refusal(error: &RedisError) -> bool {
+    error.code() == Some("NOPERM") || error.detail().is_some_and(|detail| detail.starts_with("unknown command"))
+}
 
 /// The entries that have been delivered to the group and not acknowledged.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -366,8 +378,4 @@ impl Summary {
         let consumers = pairs.into_iter().filter_map(|name_and_count| name_and_count.into_iter().next()).collect();
         Self { count, oldest, consumers }
     }
-}
-
-fn is_group_missing(response: &ServerReply<Summary>) -> bool {
-    response.as_ref().is_err_and(|error| error.code() == Some("NOGROUP"))
 }

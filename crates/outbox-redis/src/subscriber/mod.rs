@@ -58,8 +58,8 @@ pub struct RedisSubscriber {
     endpoint: Endpoint,
     /// `None` after a failed call. Reconnecting discards a late response, and finds the new primary after a failover.
     connection: Option<Connection>,
-    /// The entry IDs of the last batch. Empty during a rewind, which acknowledges nothing.
-    unacknowledged: Vec<String>,
+    /// The entry IDs of the last batch. A rewind adds none, because it leaves the group as it is.
+    ids_to_acknowledge: Vec<String>,
     reader: Reader,
     /// The range of IDs that the last batch covers.
     coverage: Coverage,
@@ -84,7 +84,7 @@ impl RedisSubscriber {
             config,
             endpoint,
             connection: None,
-            unacknowledged: Vec::new(),
+            ids_to_acknowledge: Vec::new(),
             reader: Reader::default(),
             coverage: Coverage::default(),
             entries_per_read: usize::MAX,
@@ -111,7 +111,7 @@ impl RedisSubscriber {
 #[async_trait]
 impl Subscriber for RedisSubscriber {
     async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
-        self.unacknowledged.clear();
+        self.ids_to_acknowledge.clear();
         self.coverage = Coverage::default();
 
         // `COUNT 0` would mean no limit.
@@ -122,7 +122,7 @@ impl Subscriber for RedisSubscriber {
         let connection = self.take_connection().await?;
         let mut batch = {
             let group = Group::new(&connection, &self.config, &self.start);
-            Box::pin(self.reader.next(&group, max.min(self.entries_per_read))).await?
+            Box::pin(self.reader.read_batch(&group, max.min(self.entries_per_read))).await?
         };
         self.connection = Some(connection);
 
@@ -135,13 +135,13 @@ impl Subscriber for RedisSubscriber {
 
         self.coverage = batch.coverage();
         if !self.reader.is_rewinding() {
-            self.unacknowledged = batch.entries.iter().map(|entry| entry.id.to_string()).collect();
+            self.ids_to_acknowledge = batch.entries.iter().map(|entry| entry.id.to_string()).collect();
         }
         Ok(batch.entries.iter().map(|entry| self.delivery(entry)).collect())
     }
 
     async fn acknowledge(&mut self) -> Result<(), SubscribeError> {
-        // A rewind leaves the group as it is, and only moves on to the entries after the batch.
+        // During a rewind, acknowledging only moves the rewind past the batch.
         if self.reader.is_rewinding()
             && let Some(span) = self.coverage.spans.first()
         {
@@ -149,7 +149,7 @@ impl Subscriber for RedisSubscriber {
             self.reader.rewind_to(after_batch);
         }
 
-        let ids = std::mem::take(&mut self.unacknowledged);
+        let ids = std::mem::take(&mut self.ids_to_acknowledge);
         if ids.is_empty() {
             return Ok(());
         }
@@ -165,7 +165,7 @@ impl Subscriber for RedisSubscriber {
     }
 
     async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), SubscribeError> {
-        self.unacknowledged.clear();
+        self.ids_to_acknowledge.clear();
         self.coverage = Coverage::default();
 
         match positions.first() {
@@ -177,13 +177,14 @@ impl Subscriber for RedisSubscriber {
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
         let connection = self.take_connection().await?;
-        let progress = Box::pin(self.reader.poll_progress(&Group::new(&connection, &self.config, &self.start))).await?;
+        let progress =
+            Box::pin(self.reader.refresh_progress(&Group::new(&connection, &self.config, &self.start))).await?;
         self.connection = Some(connection);
         Ok(progress)
     }
 
     async fn close(&mut self) {
-        self.unacknowledged.clear();
+        self.ids_to_acknowledge.clear();
         self.connection = None;
     }
 

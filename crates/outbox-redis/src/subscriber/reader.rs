@@ -12,8 +12,8 @@
 //! consecutive, so the range starts just after the batch's *predecessor*, the entry that the stream has before it. If
 //! there is none, the stream may have *trimmed* (deleted) unread entries, and `LossDetector` decides whether it did.
 //!
-//! This tracking needs commands that the server may refuse. Batches then still have no gaps, but cover no range. A
-//! refused command returns nothing and makes `Group::can_track_position` false, so that is asked after the commands.
+//! The range is found with the `try_` methods of `Group`, whose commands the server may refuse. Batches then still have
+//! no gaps, but cover no range.
 //!
 //! `try_join!` serves as a pipeline here. It sends its commands on one connection without waiting in between, and the
 //! server runs them in the order of the arguments.
@@ -43,7 +43,7 @@ pub(super) struct Reader {
     ///
     /// Reading new entries moves the group past any trimmed ones. To tell whether entries were trimmed before those
     /// that are pending now, the reader therefore needs the info from before their delivery.
-    info_without_pending: Option<GroupInfo>,
+    info_when_all_acknowledged: Option<GroupInfo>,
     /// When the last read of new entries ended, if it returned all that there were.
     kept_up_at: Option<Instant>,
 }
@@ -53,8 +53,7 @@ impl Reader {
         self.rewind_from.is_some()
     }
 
-    /// Makes the next batch read the stream again from this ID. The subscriber calls this to start a rewind, and again
-    /// with the end of each batch that the application has stored.
+    /// Starts or advances a rewind: the next batch reads the stream again from this ID.
     pub(super) const fn rewind_to(&mut self, from: EntryId) {
         self.rewind_from = Some(from);
     }
@@ -64,38 +63,38 @@ impl Reader {
     }
 
     /// Returns the next batch of at most `max` entries, which may be empty.
-    pub(super) async fn next(&mut self, group: &Group<'_>, max: usize) -> Result<Batch, SubscribeError> {
-        let (pending, mut info) = try_join!(group.ensure_and_get_pending(), group.info())?;
-        let was_just_created = info.is_none() && group.can_track_position();
+    pub(super) async fn read_batch(&mut self, group: &Group<'_>, max: usize) -> Result<Batch, SubscribeError> {
+        let (pending, mut info) = try_join!(group.find_pending_or_create(), group.try_group_info())?;
+        let was_just_created = info.is_none() && !group.saw_refusal();
         if was_just_created {
-            // The server ran `info` before the first call got to create the group.
-            info = group.info().await?;
+            // Both commands above found no group, and only then did the first call create it. Ask again.
+            info = group.try_group_info().await?;
         }
-        self.remember_unless_pending(info);
+        self.remember_if_all_acknowledged(info);
 
         if let Some(from) = self.rewind_from {
             let Some(info) = info else { return Err(group.rewind_error()) };
             if from <= info.last_delivered {
-                return next_of_rewind(group, from, info.last_delivered, max).await;
+                return read_rewind_batch(group, from, info.last_delivered, max).await;
             }
             self.end_rewind();
         }
 
-        // Take this now, because reading new entries updates it.
-        let earlier_pace = self.pace();
+        // A loss is judged by the pace before this batch, and reading new entries overwrites `kept_up_at`.
+        let pace_before = self.pace();
         match pending {
-            Some(pending) => self.next_pending(group, pending.oldest, max, earlier_pace).await,
-            None => self.next_new(group, info, max, earlier_pace).await,
+            Some(pending) => self.read_pending_batch(group, pending.oldest, max, pace_before).await,
+            None => self.read_new_batch(group, info, max, pace_before).await,
         }
     }
 
     /// Reads new entries. If another subscriber was given some in the meantime, reads the pending list instead.
-    async fn next_new(
+    async fn read_new_batch(
         &mut self,
         group: &Group<'_>,
         info_before: Option<GroupInfo>,
         max: usize,
-        earlier_pace: Pace,
+        pace_before: Pace,
     ) -> Result<Batch, SubscribeError> {
         let entries = group.read_new(max).await?;
         self.kept_up_at = (entries.len() < max).then(Instant::now);
@@ -103,7 +102,7 @@ impl Reader {
 
         // The read takes several pages, and another subscriber may have been given entries before or between them.
         // There is no gap only if these entries are now the whole pending list.
-        let (pending, predecessor) = try_join!(group.ensure_and_get_pending(), group.entry_before(first))?;
+        let (pending, predecessor) = try_join!(group.find_pending_or_create(), group.try_entry_before(first))?;
         let Some(pending) = pending else {
             // Another subscriber has already taken these entries from the list, and acknowledged them.
             return Ok(Batch::default());
@@ -112,56 +111,56 @@ impl Reader {
         if pending != only_these {
             // The pending list includes these entries, so free their memory before reading it.
             drop(entries);
-            return self.next_pending(group, pending.oldest, max, earlier_pace).await;
+            return self.read_pending_batch(group, pending.oldest, max, pace_before).await;
         }
 
         if let Some(predecessor) = predecessor {
             return Ok(batch_after(predecessor, entries));
         }
-        if !group.can_track_position() {
+        if group.saw_refusal() {
             return Ok(Batch::new(entries, IdRange::Unknown));
         }
 
-        let pace = pace_after_read(earlier_pace, entries.len(), max);
-        self.batch_without_predecessor(group, entries, info_before, pace).await
+        let pace = pace_after_read(pace_before, entries.len(), max);
+        self.batch_after_possible_trim(group, entries, info_before, pace).await
     }
 
     /// Reads the pending list, which started at `oldest` a moment ago.
-    async fn next_pending(
+    async fn read_pending_batch(
         &mut self,
         group: &Group<'_>,
         oldest: EntryId,
         max: usize,
-        earlier_pace: Pace,
+        pace_before: Pace,
     ) -> Result<Batch, SubscribeError> {
-        let (entries, mut predecessor) = try_join!(group.read_pending(max), group.entry_before(oldest))?;
+        let (entries, mut predecessor) = try_join!(group.read_pending(max), group.try_entry_before(oldest))?;
         let Some(first) = entries.first().map(|first| first.id) else { return Ok(Batch::default()) };
 
         if first != oldest {
             // Another subscriber has acknowledged entries in the meantime.
-            predecessor = group.entry_before(first).await?;
+            predecessor = group.try_entry_before(first).await?;
         }
-        if predecessor.is_none() && was_never_trimmed(group).await? {
-            // These are the stream's first entries.
-            predecessor = Some(EntryId::ZERO);
-        }
+        let is_start_of_stream = predecessor.is_none() && was_never_trimmed(group).await?;
 
-        if !group.can_track_position() {
+        if group.saw_refusal() {
             return Ok(Batch::new(entries, IdRange::Unknown));
         }
         if let Some(predecessor) = predecessor {
             return Ok(batch_after(predecessor, entries));
         }
+        if is_start_of_stream {
+            return Ok(batch_after(EntryId::ZERO, entries));
+        }
 
         // The remembered info helps only if it dates from before these entries were delivered.
-        let info_before = self.info_without_pending.filter(|info| info.last_delivered < first);
-        let pace = pace_after_read(earlier_pace, entries.len(), max);
-        self.batch_without_predecessor(group, entries, info_before, pace).await
+        let info_before = self.info_when_all_acknowledged.filter(|info| info.last_delivered < first);
+        let pace = pace_after_read(pace_before, entries.len(), max);
+        self.batch_after_possible_trim(group, entries, info_before, pace).await
     }
 
     /// Makes a batch of entries before which the stream holds nothing, and finds out whether any were trimmed unread.
     /// `info_before` is the group's info from before their delivery.
-    async fn batch_without_predecessor(
+    async fn batch_after_possible_trim(
         &mut self,
         group: &Group<'_>,
         entries: Vec<Entry>,
@@ -173,24 +172,26 @@ impl Reader {
 
         if let Some(info) = info_before {
             batch.range = IdRange::StartsAt(info.last_delivered.next());
-            if let Some(stream) = group.stream_info().await? {
+            if let Some(stream) = group.try_stream_info().await? {
                 batch.deletion = self.loss_detector.find_new_loss(info, stream, &ids, pace);
             }
         } else if let Some(&first) = ids.first() {
-            // It is unknown how far the group had read, so leave the verdict to the application.
+            // It is unknown how far the group had read. Report that everything before the batch is gone, which the
+            // application can compare with the position that it has stored.
             batch.range = IdRange::StartsAt(first);
             batch.deletion = Some(possible_loss_before(first));
         }
         Ok(batch)
     }
 
-    /// Asks for the group's position and lag between batches. Resets the reader if the group is missing.
-    pub(super) async fn poll_progress(&mut self, group: &Group<'_>) -> Result<Progress, SubscribeError> {
+    /// Asks for the group's position and lag between batches. If the group is missing, forgets all that the reader
+    /// has learned, and any rewind.
+    pub(super) async fn refresh_progress(&mut self, group: &Group<'_>) -> Result<Progress, SubscribeError> {
         // Ask for the stream first. Otherwise entries that another subscriber reads between the commands, and that are
         // then trimmed, would count as removed but not as read.
-        let (stream, info) = try_join!(group.stream_info(), group.info())?;
+        let (stream, info) = try_join!(group.try_stream_info(), group.try_group_info())?;
         group.probe_range_commands().await?;
-        self.remember_unless_pending(info);
+        self.remember_if_all_acknowledged(info);
 
         let mut progress = Progress::default();
         progress.can_rewind = true;
@@ -199,33 +200,29 @@ impl Reader {
             progress.lag = info.unacknowledged(stream);
         }
 
-        if !group.can_track_position() {
+        if group.saw_refusal() {
             return Ok(progress);
         }
 
         progress.logs.push(describe_as_log(stream, info, group.config.start_from_now));
-        progress.coverage = match (info, stream) {
-            (None, _) => self.reset_for_missing_group(stream),
-            (Some(info), Some(stream)) if !self.is_rewinding() => self.coverage_between_batches(info, stream),
-            (Some(_), _) => Coverage::default(),
-        };
+        match (info, stream) {
+            (None, _) => {
+                // The group is missing, so the stream may be a new one whose counters start again.
+                *self = Self::default();
+                if let Some(stream) = stream {
+                    progress.coverage.deletions.push(possible_loss_before(stream.kept_from()));
+                }
+            }
+            (Some(info), Some(stream)) if !self.is_rewinding() => {
+                progress.coverage = self.detect_coverage(info, stream);
+            }
+            (Some(_), _) => {}
+        }
         Ok(progress)
     }
 
-    /// Forgets everything, including a rewind, because the stream may be a new one whose counters start again. Returns
-    /// what the stream has trimmed so far.
-    fn reset_for_missing_group(&mut self, stream: Option<StreamInfo>) -> Coverage {
-        *self = Self::default();
-
-        let mut coverage = Coverage::default();
-        if let Some(stream) = stream {
-            coverage.deletions.push(possible_loss_before(stream.kept_from()));
-        }
-        coverage
-    }
-
-    /// Returns the group's position if nothing is pending, and any loss after that position.
-    fn coverage_between_batches(&mut self, info: GroupInfo, stream: StreamInfo) -> Coverage {
+    /// Returns the group's position if nothing is pending, and any loss after it that is not yet reported.
+    fn detect_coverage(&mut self, info: GroupInfo, stream: StreamInfo) -> Coverage {
         let mut coverage = Coverage::default();
         coverage.deletions.extend(self.loss_detector.find_new_loss(info, stream, &[], self.pace()));
 
@@ -239,9 +236,9 @@ impl Reader {
         coverage
     }
 
-    fn remember_unless_pending(&mut self, info: Option<GroupInfo>) {
+    fn remember_if_all_acknowledged(&mut self, info: Option<GroupInfo>) {
         if info.is_some_and(|info| info.pending == 0) {
-            self.info_without_pending = info;
+            self.info_when_all_acknowledged = info;
         }
     }
 
@@ -254,8 +251,8 @@ impl Reader {
 }
 
 /// A read that returns all `max` entries may have left a backlog, whatever the pace was before.
-const fn pace_after_read(earlier_pace: Pace, entry_count: usize, max: usize) -> Pace {
-    if entry_count < max { earlier_pace } else { Pace::MayHaveLagged }
+const fn pace_after_read(pace_before: Pace, entry_count: usize, max: usize) -> Pace {
+    if entry_count < max { pace_before } else { Pace::MayHaveLagged }
 }
 
 /// Trimming removes the oldest entries first, so nothing is missing between a predecessor and its batch.
@@ -265,18 +262,18 @@ fn batch_after(predecessor: EntryId, entries: Vec<Entry>) -> Batch {
 
 /// Whether the stream is known to hold every entry that was ever added.
 async fn was_never_trimmed(group: &Group<'_>) -> Result<bool, SubscribeError> {
-    Ok(group.stream_info().await?.is_some_and(StreamInfo::is_complete))
+    Ok(group.try_stream_info().await?.is_some_and(StreamInfo::is_complete))
 }
 
 /// Reads the next batch of a rewind: the first entries from `from` up to `through`.
-async fn next_of_rewind(
+async fn read_rewind_batch(
     group: &Group<'_>,
     from: EntryId,
     through: EntryId,
     max: usize,
 ) -> Result<Batch, SubscribeError> {
-    let (entries, predecessor) = try_join!(group.read_range(from, through, max), group.entry_before(from))?;
-    if !group.can_track_position() {
+    let (entries, predecessor) = try_join!(group.try_read_range(from, through, max), group.try_entry_before(from))?;
+    if group.saw_refusal() {
         return Err(group.rewind_error());
     }
 
