@@ -60,14 +60,13 @@ impl Directory {
         if let Deployment::Tenants(tenants) = &self.deployment { Some(tenants) } else { None }
     }
 
-    /// Says where the relays run.
-    pub(super) const fn relays(&self) -> Relays<'_> {
+    pub(super) const fn relay_location(&self) -> RelayLocation<'_> {
         match &self.deployment {
             Deployment::Single { health, .. } | Deployment::Service { health, .. } => match health {
-                Some(health) => Relays::InProcess(health),
-                None => Relays::OtherProcesses,
+                Some(health) => RelayLocation::InProcess(health),
+                None => RelayLocation::OtherProcesses,
             },
-            Deployment::Tenants(tenants) => Relays::Tenants(tenants),
+            Deployment::Tenants(tenants) => RelayLocation::Tenants(tenants),
         }
     }
 
@@ -85,7 +84,7 @@ impl Directory {
     }
 
     fn relays_in_process(&self) -> &[Member] {
-        if let Relays::InProcess(health) = self.relays() { health.members() } else { &[] }
+        if let RelayLocation::InProcess(health) = self.relay_location() { health.members() } else { &[] }
     }
 
     /// Returns the outboxes that the router was given. Tenants are not among them. Nor are the queues of relays with
@@ -99,7 +98,7 @@ impl Directory {
     }
 
     pub(super) fn is_configured(&self, outbox: &Outbox) -> bool {
-        self.configured_outboxes().iter().any(|configured| configured.is(outbox))
+        self.configured_outboxes().iter().any(|configured| configured.is_same_as(outbox))
     }
 
     pub(super) fn find(&self, name: &str) -> Option<Outbox> {
@@ -125,7 +124,7 @@ impl Directory {
 
         // The queues directly follow their outbox in the list.
         let all = self.configured_outboxes();
-        let Some(position) = all.iter().position(|configured| configured.is(outbox)) else { return Vec::new() };
+        let Some(position) = all.iter().position(|configured| configured.is_same_as(outbox)) else { return Vec::new() };
         all[position + 1..].iter().take_while(|next| next.is_queue()).cloned().collect()
     }
 
@@ -136,14 +135,13 @@ impl Directory {
             return Some(outbox);
         }
 
-        let mut candidates = self.top_level_outboxes();
-        if candidates.len() > 1 {
-            candidates.retain(|outbox| outbox.kind == OutboxKind::Main);
+        let top_level = self.top_level_outboxes();
+        if let [only] = top_level[..] {
+            return Some(only);
         }
-        match candidates[..] {
-            [only] => Some(only),
-            _ => None,
-        }
+
+        let main: Vec<&Outbox> = top_level.into_iter().filter(|outbox| outbox.kind == OutboxKind::Main).collect();
+        if let [only] = main[..] { Some(only) } else { None }
     }
 
     /// Returns the outbox for a report that must describe one even if the choice is ambiguous, such as `/status`.
@@ -184,10 +182,8 @@ impl Directory {
 
     /// Returns how messages refer to an outbox, and whether the commands that they suggest need `--outbox NAME`.
     fn subject(&self, outbox: &Outbox) -> Subject {
-        let named = Subject { outbox: Some(outbox.name.clone()), consumer: None };
-        let unnamed = Subject { outbox: None, consumer: None };
         if self.has_tenants() || outbox.is_queue() {
-            return named;
+            return Subject { outbox: Some(outbox.name.clone()), consumer: None };
         }
 
         // `outbox.kind` is not enough here, because a router for a single outbox is not told whether that outbox is a
@@ -196,8 +192,10 @@ impl Directory {
             return consumer;
         }
 
-        // What remains is an outbox that the application writes to. If there is a default outbox, it is this one.
-        if self.default_outbox().is_some() { unnamed } else { named }
+        // What remains is an outbox that the application writes to. If there is a default outbox, it is this one, and
+        // commands need not name it.
+        let name = if self.default_outbox().is_some() { None } else { Some(outbox.name.clone()) };
+        Subject { outbox: name, consumer: None }
     }
 }
 
@@ -242,7 +240,7 @@ impl Outbox {
 
     /// Whether both are the same outbox. The name alone is not enough: the database also records the queues of relays
     /// with another configuration, and such a queue may have the name of one of our outboxes.
-    pub(super) fn is(&self, other: &Self) -> bool {
+    pub(super) fn is_same_as(&self, other: &Self) -> bool {
         self.name == other.name && self.kind == other.kind
     }
 }
@@ -258,7 +256,7 @@ pub(crate) enum OutboxKind {
 }
 
 /// Where the relays of a router's outboxes run.
-pub(super) enum Relays<'a> {
+pub(super) enum RelayLocation<'a> {
     /// In this process, one for each configured outbox.
     InProcess(&'a ServiceHealth),
     /// In this process, for outboxes that are discovered at run time.

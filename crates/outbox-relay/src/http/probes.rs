@@ -1,8 +1,8 @@
 //! The health probes `/livez` and `/readyz`, and Prometheus's `/metrics`.
 //!
-//! Each answer depends on where the relays run, which [`Relays`] says. If they run in this process, for a fixed list of
-//! outboxes or for outboxes that are discovered at run time, the answer comes from memory. If they run in other
-//! processes, there are no metrics, and `/readyz` queries the database.
+//! Each answer depends on the [`RelayLocation`]. If the relays run in this process, for a fixed list of outboxes or for
+//! outboxes that are discovered at run time, the answer comes from memory. If they run in other processes, there are no
+//! metrics, and `/readyz` queries the database.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use axum::{Json, Router};
 use serde::Serialize;
 
 use super::api::{AllOutboxesCall, Api, ApiError};
-use super::directory::Relays;
+use super::directory::RelayLocation;
 use super::readiness;
 use crate::metrics;
 use crate::pg_relay::health::is_route_live;
@@ -24,7 +24,7 @@ use crate::pg_relay::health::is_route_live;
 /// `is_public` is whether anonymous callers get metrics and details.
 pub(super) fn router(api: Arc<Api>, is_public: bool) -> Router {
     let mut router = Router::new().route("/livez", get(livez)).route("/readyz", get(readyz));
-    if !matches!(api.directory.relays(), Relays::OtherProcesses) {
+    if !matches!(api.directory.relay_location(), RelayLocation::OtherProcesses) {
         router = router.route("/metrics", get(scrape));
     }
 
@@ -56,10 +56,10 @@ struct RouteLive {
 }
 
 async fn livez(State(api): State<Arc<Api>>) -> (StatusCode, Json<Live>) {
-    let live = match api.directory.relays() {
-        Relays::InProcess(service) => service.is_live(),
-        Relays::Tenants(tenants) => tenants.is_live(),
-        Relays::OtherProcesses => true,
+    let live = match api.directory.relay_location() {
+        RelayLocation::InProcess(service) => service.is_live(),
+        RelayLocation::Tenants(tenants) => tenants.is_live(),
+        RelayLocation::OtherProcesses => true,
     };
     let routes = api
         .directory
@@ -72,10 +72,10 @@ async fn livez(State(api): State<Arc<Api>>) -> (StatusCode, Json<Live>) {
 
 async fn readyz(call: AllOutboxesCall) -> Response {
     let directory = call.directory();
-    let reason = match directory.relays() {
-        Relays::InProcess(service) => service.not_ready(),
-        Relays::Tenants(tenants) => tenants.problem(),
-        Relays::OtherProcesses => match Box::pin(ping(&call)).await {
+    let reason = match directory.relay_location() {
+        RelayLocation::InProcess(service) => service.not_ready(),
+        RelayLocation::Tenants(tenants) => tenants.problem(),
+        RelayLocation::OtherProcesses => match Box::pin(ping(&call)).await {
             Ok(()) => None,
             // The response has the error's own status, such as 429 if the rate limit has refused the query.
             Err(error) => return (error.status, readiness::body(directory, Some(error.error))).into_response(),
@@ -93,14 +93,14 @@ async fn ping(call: &AllOutboxesCall) -> Result<(), ApiError> {
 }
 
 async fn scrape(State(api): State<Arc<Api>>) -> impl IntoResponse {
-    let page = match api.directory.relays() {
-        Relays::InProcess(service) => match service.members() {
+    let page = match api.directory.relay_location() {
+        RelayLocation::InProcess(service) => match service.members() {
             // A router for a single outbox omits the `outbox` label that a service's metrics have.
             [only] if api.directory.is_single() => only.health.metrics(),
             _ => service.metrics(),
         },
-        Relays::Tenants(tenants) => tenants.metrics(),
-        Relays::OtherProcesses => String::new(),
+        RelayLocation::Tenants(tenants) => tenants.metrics(),
+        RelayLocation::OtherProcesses => String::new(),
     };
 
     ([(CONTENT_TYPE, metrics::CONTENT_TYPE)], page)

@@ -11,7 +11,7 @@ use outbox_core::rfc3339_micros;
 use serde::Serialize;
 use serde_json::json;
 
-use super::directory::{Directory, Outbox, Relays};
+use super::directory::{Directory, Outbox, RelayLocation};
 use crate::metrics::outboxes::MAX_NAMED;
 use crate::outboxes::{OutboxStatus, PgOutboxesHealth};
 use crate::problems::Problem;
@@ -23,19 +23,19 @@ use crate::{PgRelayHealth, RouteHealth, Unrouted};
 pub(super) fn body(directory: &Directory, unready_reason: Option<String>) -> Response {
     let is_ready = unready_reason.is_none();
 
-    match directory.relays() {
+    match directory.relay_location() {
         // Without relays there are no routes, so only the top level can give the reason.
-        Relays::OtherProcesses => single_body(directory, is_ready, unready_reason),
+        RelayLocation::OtherProcesses => single_body(directory, is_ready, unready_reason),
         // Each route gives its own reason, so the top level gives only one that no route has.
-        Relays::InProcess(_) if has_one_outbox_besides_queues(directory) => {
+        RelayLocation::InProcess(_) if has_one_outbox_besides_queues(directory) => {
             let other_reason = default_relay(directory).and_then(reason_beyond_routes);
             single_body(directory, is_ready, other_reason)
         }
-        Relays::InProcess(service) => {
+        RelayLocation::InProcess(service) => {
             let shared_problems = [];
             multi_body(directory, unready_reason, service_routes(service), &service.outboxes(), &shared_problems)
         }
-        Relays::Tenants(tenants) => {
+        RelayLocation::Tenants(tenants) => {
             let routes = tenant_routes(tenants);
             multi_body(directory, unready_reason, routes, &tenants.outboxes(), &tenants.shared_problems())
         }

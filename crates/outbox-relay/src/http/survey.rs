@@ -24,7 +24,7 @@ const OUTBOX_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The time limit for all outboxes together. It is shorter than the request timeout of 25 s, so that the response can
 /// still report the outboxes that have been read.
-const TIMEOUT: Duration = Duration::from_secs(22);
+const TOTAL_TIMEOUT: Duration = Duration::from_secs(22);
 
 /// The connection and the deadline that the reads of one request share.
 pub(super) struct OutboxReader<'a> {
@@ -36,7 +36,7 @@ pub(super) struct OutboxReader<'a> {
 
 impl<'a> OutboxReader<'a> {
     pub(super) fn new(directory: &'a Directory) -> Self {
-        Self { directory, deadline: Instant::now() + TIMEOUT, current: None }
+        Self { directory, deadline: Instant::now() + TOTAL_TIMEOUT, current: None }
     }
 
     /// Returns the list of outboxes. It does not borrow the reader, so the caller can read while it iterates.
@@ -44,12 +44,12 @@ impl<'a> OutboxReader<'a> {
         self.directory
     }
 
-    /// Returns the admin service for an outbox. It takes over the previous outbox's connection if both use the same
-    /// database and login.
+    /// Moves on to an outbox, and returns its admin service. That takes over the previous outbox's connection if both
+    /// use the same database and login.
     ///
-    /// Only the request's own timeout applies to it. That suits the outbox that a request is about, whose failure fails
-    /// the request anyway.
-    pub(super) fn admin_for(&mut self, outbox: &Outbox) -> &mut AdminService {
+    /// The reader's time limits do not apply to calls on the service. Call it directly only for the outbox that a
+    /// request is about, whose failure fails the request anyway.
+    pub(super) fn switch_to(&mut self, outbox: &Outbox) -> &mut AdminService {
         let mut admin = self.directory.admin(outbox);
         if let Some(previous) = self.current.take() {
             admin.reuse_connection(previous);
@@ -64,7 +64,7 @@ impl<'a> OutboxReader<'a> {
         F: for<'b> FnOnce(&'b mut AdminService) -> BoxFuture<'b, Result<T, AdminError>>,
     {
         let deadline = self.deadline.min(Instant::now() + OUTBOX_TIMEOUT);
-        let result = match timeout_at(deadline, read(self.admin_for(outbox))).await {
+        let result = match timeout_at(deadline, read(self.switch_to(outbox))).await {
             Ok(result) => result,
             Err(_) => Err(AdminError::new(ErrorCode::Unavailable, "the database did not respond in time")),
         };
@@ -106,8 +106,8 @@ impl<'a> OutboxReader<'a> {
     }
 
     /// Lists an outbox's routes, with the figures of each queued destination.
-    pub(super) async fn routes(&mut self, outbox: &Outbox) -> Result<RouteList, AdminError> {
-        let mut routes = Box::pin(self.admin_for(outbox).routes()).await?;
+    pub(super) async fn read_routes(&mut self, outbox: &Outbox) -> Result<RouteList, AdminError> {
+        let mut routes = Box::pin(self.switch_to(outbox).routes()).await?;
 
         // Only a route that fans out to named destinations can have queues.
         if routes.items.iter().any(|route| !route.fan_out.is_empty()) {
@@ -119,12 +119,12 @@ impl<'a> OutboxReader<'a> {
     }
 
     /// Returns an outbox's status, with the problems of every other outbox too.
-    pub(super) async fn status_with_all_problems(&mut self, outbox: &Outbox) -> Result<Status, AdminError> {
-        let mut status = self.admin_for(outbox).status().await?;
+    pub(super) async fn read_status_with_all_problems(&mut self, outbox: &Outbox) -> Result<Status, AdminError> {
+        let mut status = self.switch_to(outbox).status().await?;
 
         let mut others = Box::pin(self.read_active_queues(outbox)).await;
         for other in self.directory().top_level_outboxes() {
-            if !other.is(outbox) {
+            if !other.is_same_as(outbox) {
                 others.push(Box::pin(self.read_top_level(other)).await);
             }
         }

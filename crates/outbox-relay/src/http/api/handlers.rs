@@ -37,7 +37,7 @@ use crate::admin::response::{
 };
 use crate::admin::routes::{RouteChanged, RouteList};
 use crate::admin::{Action, Change};
-use crate::http::directory::Relays;
+use crate::http::directory::RelayLocation;
 use crate::http::outboxes::OutboxList;
 use crate::http::survey::OutboxReader;
 
@@ -105,10 +105,10 @@ async fn status(call: AllOutboxesCall, _: Query<NoFields>) -> Reply<Status> {
     let mut reader = OutboxReader::new(call.directory());
     let status = match &call.selected {
         // The request names an outbox, so only that one is read.
-        Some(outbox) => call.run(reader.admin_for(outbox).status()).await?,
+        Some(outbox) => call.run(reader.switch_to(outbox).status()).await?,
         None => {
             let outbox = call.default_or_first_outbox()?;
-            call.run(Box::pin(reader.status_with_all_problems(outbox))).await?
+            call.run(Box::pin(reader.read_status_with_all_problems(outbox))).await?
         }
     };
     Ok(Json(status))
@@ -122,15 +122,15 @@ async fn list_outboxes(call: AllOutboxesCall, _: Query<NoFields>) -> Reply<Outbo
         return Err(ApiError::new(StatusCode::NOT_FOUND, ONE_OUTBOX));
     }
 
-    match directory.relays() {
+    match directory.relay_location() {
         // The state of the relays in this process is in memory. Only tenants have problems that they all share.
-        Relays::InProcess(service) => {
+        RelayLocation::InProcess(service) => {
             let shared_problems = Vec::new();
             Ok(Json(OutboxList::new(service.outboxes(), shared_problems)))
         }
-        Relays::Tenants(tenants) => Ok(Json(OutboxList::new(tenants.outboxes(), tenants.shared_problems()))),
+        RelayLocation::Tenants(tenants) => Ok(Json(OutboxList::new(tenants.outboxes(), tenants.shared_problems()))),
         // The state of other processes must be read from the database.
-        Relays::OtherProcesses => {
+        RelayLocation::OtherProcesses => {
             let mut reader = OutboxReader::new(directory);
             call.run(async { Ok(OutboxList::of_remote(&reader.read_all_outboxes().await)) }).await.map(Json)
         }
@@ -171,7 +171,7 @@ async fn discard_events(call: OutboxCall, Body(body): Body<DiscardEvents>) -> Re
 #[utoipa::path(get, path = "/routes", responses((status = OK, body = RouteList)))]
 async fn list_routes(call: OutboxCall, _: Query<NoFields>) -> Reply<RouteList> {
     let mut reader = OutboxReader::new(call.directory());
-    call.run(reader.routes(&call.outbox)).await.map(Json)
+    call.run(reader.read_routes(&call.outbox)).await.map(Json)
 }
 
 /// Pause a route on all relays, and wait up to 7 s until they have seen the pause

@@ -23,12 +23,15 @@ use crate::http::survey::OutboxReader;
 /// Returns each origin, followed by its destinations. If the caller has already searched one outbox, `searched` avoids
 /// a second search.
 pub(super) async fn places(reader: &mut OutboxReader<'_>, id: EventId, searched: Option<Searched<'_>>) -> Vec<Place> {
+    let origins = reader.directory().top_level_outboxes();
+    let mut search = Search { reader, id, searched };
+
     let mut places = Vec::new();
-    for origin_outbox in reader.directory().top_level_outboxes() {
+    for origin_outbox in origins {
         // Search the origin before its queues. In the other order, an event that moves into a queue between the two
         // searches would be missed by both.
-        let mut origin = Box::pin(search_origin(reader, origin_outbox, id, searched)).await;
-        let queues = search_queues(reader, origin_outbox, id, searched).await;
+        let mut origin = Box::pin(search.in_origin(origin_outbox)).await;
+        let queues = search.in_queues_of(origin_outbox).await;
 
         // An event that is in a queue must have come from the origin.
         if origin.is_absent() && queues.iter().any(Place::has_record) {
@@ -36,7 +39,8 @@ pub(super) async fn places(reader: &mut OutboxReader<'_>, id: EventId, searched:
         }
 
         // If the routes cannot be read, the places are still shown, without the destinations that have no queue.
-        let read_routes = reader.read_with_timeout(origin_outbox, |admin| Box::pin(admin.routes_without_backlog()));
+        let read_routes =
+            search.reader.read_with_timeout(origin_outbox, |admin| Box::pin(admin.routes_without_backlog()));
         let routes = read_routes.await.map(|routes| routes.items).unwrap_or_default();
         let destinations = destination_places(&origin, queues, &routes);
 
@@ -110,86 +114,85 @@ pub(super) enum Standing {
     Unknown(String),
 }
 
-/// Searches the tables of one outbox.
-async fn search(reader: &mut OutboxReader<'_>, outbox: &Outbox, id: EventId, searched: Option<Searched<'_>>) -> Place {
-    let standing = match searched {
-        Some(searched) if searched.outbox.is(outbox) => searched.standing.clone(),
-        _ => match reader.read_with_timeout(outbox, move |admin| Box::pin(admin.find_event(id))).await {
+/// The search for one event.
+struct Search<'a, 'directory> {
+    reader: &'a mut OutboxReader<'directory>,
+    id: EventId,
+    searched: Option<Searched<'a>>,
+}
+
+impl Search<'_, '_> {
+    /// Searches an origin. If a consumer does not hold the event, this also looks in its *inbox*: the table of received
+    /// event IDs, which still has the ID after the event has been handled.
+    async fn in_origin(&mut self, outbox: &Outbox) -> Place {
+        let place = self.in_outbox(outbox).await;
+
+        // A console that serves a single outbox is not told whether that outbox is a consumer's.
+        let is_consumer = place.kind == PlaceKind::Consumer;
+        let may_be_consumer = is_consumer || self.reader.directory().is_single();
+        if !may_be_consumer || !place.is_absent() {
+            return place;
+        }
+
+        let id = self.id;
+        let receipt = self.reader.read_with_timeout(outbox, move |admin| Box::pin(admin.received_at(id))).await;
+        match receipt {
+            Ok(Some(received_at)) => {
+                // The event may have arrived just after the first search. It has been handled only if it is still
+                // absent.
+                let standing = match self.read_standing(outbox).await {
+                    Standing::Absent => Standing::Received(received_at),
+                    other => other,
+                };
+                Place { kind: PlaceKind::Consumer, standing, ..place }
+            }
+            Err(error) if is_consumer => Place { standing: Standing::Unknown(error.message), ..place },
+            // An error is ignored if the outbox is not known to be a consumer's.
+            Ok(None) | Err(_) => place,
+        }
+    }
+
+    /// Searches the queues of an origin. A queue that is no longer active is listed only if it holds the event.
+    async fn in_queues_of(&mut self, origin: &Outbox) -> Vec<Place> {
+        let queues = self.reader.list_queues(origin).await;
+
+        let mut places = Vec::new();
+        for queue in &queues.active {
+            places.push(self.in_outbox(queue).await);
+        }
+        for queue in &queues.former {
+            let place = self.in_outbox(queue).await;
+            if place.event().is_some() {
+                places.push(place);
+            }
+        }
+        places
+    }
+
+    /// Searches the tables of one outbox, unless the caller already has.
+    async fn in_outbox(&mut self, outbox: &Outbox) -> Place {
+        let standing = match self.searched {
+            Some(searched) if searched.outbox.is_same_as(outbox) => searched.standing.clone(),
+            _ => self.read_standing(outbox).await,
+        };
+
+        let kind = match outbox.kind {
+            OutboxKind::Main => PlaceKind::Outbox,
+            OutboxKind::Queue(_) => PlaceKind::Queue,
+            OutboxKind::Consumer => PlaceKind::Consumer,
+        };
+        let path = outboxes::base_path_of(self.reader.directory(), outbox);
+        Place { name: outbox.name.clone(), kind, path, standing }
+    }
+
+    async fn read_standing(&mut self, outbox: &Outbox) -> Standing {
+        let id = self.id;
+        match self.reader.read_with_timeout(outbox, move |admin| Box::pin(admin.find_event(id))).await {
             Ok(Some(event)) => Standing::Stored(Box::new(event)),
             Ok(None) => Standing::Absent,
             Err(error) => Standing::Unknown(error.message),
-        },
-    };
-
-    let kind = match outbox.kind {
-        OutboxKind::Main => PlaceKind::Outbox,
-        OutboxKind::Queue(_) => PlaceKind::Queue,
-        OutboxKind::Consumer => PlaceKind::Consumer,
-    };
-    Place { name: outbox.name.clone(), kind, path: outboxes::base_path_of(reader.directory(), outbox), standing }
-}
-
-/// Like [`search`], but if a consumer does not hold the event, this also looks in its inbox. The inbox is the table of
-/// received event IDs, which still has the ID after the event has been handled.
-async fn search_origin(
-    reader: &mut OutboxReader<'_>,
-    outbox: &Outbox,
-    id: EventId,
-    searched: Option<Searched<'_>>,
-) -> Place {
-    let place = search(reader, outbox, id, searched).await;
-
-    // A console that serves a single outbox is not told whether that outbox is a consumer's.
-    let is_consumer = place.kind == PlaceKind::Consumer;
-    let may_be_consumer = is_consumer || reader.directory().is_single();
-    if !may_be_consumer || !place.is_absent() {
-        return place;
-    }
-
-    let receipt = reader.read_with_timeout(outbox, move |admin| Box::pin(admin.received_at(id))).await;
-    match receipt {
-        Ok(Some(received_at)) => search_after_receipt(reader, outbox, id, received_at).await,
-        Err(error) if is_consumer => Place { standing: Standing::Unknown(error.message), ..place },
-        // An error is ignored if the outbox is not known to be a consumer's.
-        Ok(None) | Err(_) => place,
-    }
-}
-
-/// Searches a consumer again, whose inbox has the event. The event may have arrived just after the first search. Only
-/// if it is still absent has it been handled.
-async fn search_after_receipt(
-    reader: &mut OutboxReader<'_>,
-    outbox: &Outbox,
-    id: EventId,
-    received_at: SystemTime,
-) -> Place {
-    let no_earlier_result = None;
-    let place = search(reader, outbox, id, no_earlier_result).await;
-
-    let standing = if place.is_absent() { Standing::Received(received_at) } else { place.standing };
-    Place { kind: PlaceKind::Consumer, standing, ..place }
-}
-
-/// Searches the queues of an outbox. A queue that is no longer active is listed only if it holds the event.
-async fn search_queues(
-    reader: &mut OutboxReader<'_>,
-    outbox: &Outbox,
-    id: EventId,
-    searched: Option<Searched<'_>>,
-) -> Vec<Place> {
-    let queues = reader.list_queues(outbox).await;
-
-    let mut places = Vec::new();
-    for queue in &queues.active {
-        places.push(search(reader, queue, id, searched).await);
-    }
-    for queue in &queues.former {
-        let place = search(reader, queue, id, searched).await;
-        if place.event().is_some() {
-            places.push(place);
         }
     }
-    places
 }
 
 /// Returns a place for each destination of the event's route. `queues` are the origin's queues, which have already been
@@ -243,9 +246,9 @@ fn inferred_standing(origin: &Standing, destination: &Destination, kind: PlaceKi
             Standing::Unconfirmed { is_failing: destination.is_down() }
         }
         Standing::Stored(_) if kind == PlaceKind::Destination => Standing::Acknowledged,
-        Standing::Unknown(_) => Standing::Unknown("It may still be in the outbox".to_owned()),
         // The event has been copied into this queue, which no longer has it.
         Standing::Stored(_) => Standing::Passed,
+        Standing::Unknown(_) => Standing::Unknown("It may still be in the outbox".to_owned()),
         // The event is no longer in the origin.
         Standing::Absent | Standing::Passed | Standing::Received(_) => Standing::Passed,
         // An origin never has these standings.

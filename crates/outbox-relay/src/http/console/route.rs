@@ -32,9 +32,9 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
     // All reads are of the outbox that the request names. The reader lets them share one connection.
     let mut reader = OutboxReader::new(call.directory());
     let load = async {
-        let route = reader.routes(&call.outbox).await?.items.into_iter().find(|route| route.name == name);
+        let route = reader.read_routes(&call.outbox).await?.items.into_iter().find(|route| route.name == name);
 
-        let admin = reader.admin_for(&call.outbox);
+        let admin = reader.switch_to(&call.outbox);
         let failures = match &route {
             Some(route) if is_active(route) => Box::pin(Failures::load(admin, &name)).await?,
             _ => Failures::default(),

@@ -27,11 +27,11 @@ use crate::http::survey::OutboxReader;
 pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>) -> Reply {
     let mut reader = OutboxReader::new(call.directory());
     let load = Box::pin(async {
-        let routes = reader.routes(&call.outbox).await?;
+        let routes = reader.read_routes(&call.outbox).await?;
 
-        // `routes` may have moved on to the outbox's queues, so return to the outbox itself. Its counts are only for
-        // the sidebar, so the page is shown even without them.
-        let counts = reader.admin_for(&call.outbox).counts().await.ok();
+        // `read_routes` may have moved on to the queues, so return to the outbox itself. Its counts are only for the
+        // sidebar, so the page is shown even without them.
+        let counts = reader.switch_to(&call.outbox).counts().await.ok();
         Ok((routes, counts))
     });
     let (routes, counts) = call.run(load).await?;
