@@ -115,36 +115,30 @@ impl Copier {
     async fn copy_on_current_server(&self, keys: &[EventKey]) -> Result<CopyOutcome, CallError> {
         let mut session = self.sessions.open().await?;
 
-        loop {
-            if let Attempt::Finished(outcome) = self.try_copy(&mut session, keys).await? {
-                session.keep();
-                return Ok(outcome);
+        let outcome = loop {
+            let expected_server = self.recent().server();
+            let response = self.execute(&mut session, keys, expected_server, IfInactive::Skip).await?;
+
+            // On an unexpected server, the statement has copied nothing, because the recent copies must come first
+            // there. A new copier expects no server, so its first attempt only learns which one it has reached.
+            if expected_server != Some(response.server) {
+                self.restore_on(&mut session, response.server).await?;
+                continue;
             }
-        }
-    }
+            if !response.is_active {
+                break CopyOutcome::QueueInactive;
+            }
 
-    async fn try_copy(&self, session: &mut Session<'_>, keys: &[EventKey]) -> Result<Attempt, CallError> {
-        let expected_server = self.recent().server();
-        let response = self.execute(session, keys, expected_server, IfInactive::Skip).await?;
+            // If a concurrent call has found a new server meanwhile, these copies went to the old one. Try again.
+            let mut recent = self.recent();
+            if recent.are_on(response.server) {
+                recent.add(keys);
+                break CopyOutcome::Copied;
+            }
+        };
 
-        // On an unexpected server, the statement has copied nothing, because the recent copies must come first there.
-        // A copier's first attempt ends here too. It has nothing to restore, and only learns the server.
-        if expected_server != Some(response.server) {
-            self.restore_on(session, response.server).await?;
-            return Ok(Attempt::ServerChanged);
-        }
-        if !response.is_active {
-            return Ok(Attempt::Finished(CopyOutcome::QueueInactive));
-        }
-
-        // If a concurrent call has found a new server meanwhile, these copies went to the old one.
-        let mut recent = self.recent();
-        if !recent.are_on(response.server) {
-            return Ok(Attempt::ServerChanged);
-        }
-
-        recent.add(keys);
-        Ok(Attempt::Finished(CopyOutcome::Copied))
+        session.keep();
+        Ok(outcome)
     }
 
     /// Unless `server` has the recent copies, restores there those whose originals are still in the outbox.
@@ -253,13 +247,6 @@ pub(super) fn report(copied: Result<CopyOutcome, PublishError>, events: usize) -
         Err(error) => Err(error),
     };
     std::iter::repeat_n(outcome, events).collect()
-}
-
-/// How a call of [`Copier::try_copy`] has ended.
-enum Attempt {
-    Finished(CopyOutcome),
-    /// The current server lacks these copies, so they must be tried again.
-    ServerChanged,
 }
 
 /// The latest acknowledged copies.

@@ -14,7 +14,8 @@
 //! | Is gone | Nothing can overtake them | Nothing changes |
 //!
 //! Every acquisition counts the leftovers again, so a relay never overtakes what its predecessor has queued.
-//! `record_update` makes these decisions in the database, and `tracker` remembers them.
+//! `record_update` makes these decisions and writes them to the database's *record* of the queues, which says which of
+//! them accept copies. `tracker` remembers the decisions in this process.
 
 use std::collections::BTreeSet;
 use std::panic::RefUnwindSafe;
@@ -93,7 +94,8 @@ impl Queues {
 
     /// On standby, returns the names of the queues in use whose destinations this relay's configuration renames.
     ///
-    /// They would hold routes once this relay took over. Reporting them in advance halts the rollout.
+    /// If this relay took over, the routes to those destinations would be held until the queues are empty. Reporting
+    /// the names while the old relays still run lets the rollout be halted before that.
     #[must_use]
     pub fn renamed(&self) -> Vec<String> {
         self.tracker.renamed_queues()
@@ -105,7 +107,7 @@ impl Queues {
     }
 
     /// Whether `route` is held, because it could overtake the events of a leftover.
-    pub(crate) fn holds(&self, route: &str) -> bool {
+    pub(crate) fn is_route_held(&self, route: &str) -> bool {
         self.tracker.is_route_held(route)
     }
 
@@ -168,7 +170,7 @@ impl Queues {
     }
 
     /// Restores the route's copies that a failover may have lost. The store calls this before it deletes the originals.
-    pub(crate) async fn secure_copies(&self, route: &str) -> Result<(), StoreError> {
+    pub(crate) async fn restore_lost_copies(&self, route: &str) -> Result<(), StoreError> {
         for (_, copier) in self.copiers.iter().filter(|(destination, _)| destination.route == route) {
             copier.restore_lost_copies().await?;
         }
@@ -201,7 +203,7 @@ impl Queues {
         Ok(())
     }
 
-    /// Counts without blocking copies, so a leftover that looks empty is only a candidate for closing.
+    /// Copies go on during this count, so it only shows whether a closing is worth trying. The closing counts again.
     async fn count_leftovers(&self, mut leftovers: Vec<Leftover>) -> Result<Recount, CallError> {
         let mut session = self.begin().await?;
 
@@ -236,12 +238,17 @@ impl Queues {
         let mut session = self.begin().await?;
 
         let fingerprint = self.tracker.fingerprint();
-        let is_in_force = self.lock_record_and_compare(session.connection(), &fingerprint).await?;
+
+        // This statement also locks out the acquisitions and closings of all relays.
+        let lock_record = AssertSqlSafe(self.outbox.sql(include_str!("sql/lock_record.sql")));
+        let is_in_force: bool =
+            statement::query_scalar(lock_record).bind(fingerprint.as_str()).fetch_one(session.connection()).await?;
         if !is_in_force {
             return session.commit().await;
         }
 
-        // The version is read under the lock, so only an acquisition or closing that follows this one makes it stale.
+        // The tracker ignores this closing if it has recorded another decision since `version`. That is read under the
+        // lock, so such a decision is a later one.
         let version = self.tracker.version();
         let Updated { leftovers, .. } =
             self.update_record(session.connection(), &fingerprint, Occasion::Closing).await?;
@@ -250,14 +257,6 @@ impl Queues {
         // The relay may stop copying into the closed queues only now that the closing has committed.
         self.tracker.record_closing(version, Standing::InForce { fingerprint, leftovers });
         Ok(())
-    }
-
-    /// Locks out the acquisitions and closings of all relays. Returns whether `fingerprint` is the one in force.
-    async fn lock_record_and_compare(&self, tx: &mut PgConnection, fingerprint: &str) -> sqlx::Result<bool> {
-        statement::query_scalar(AssertSqlSafe(self.outbox.sql(include_str!("sql/lock_record.sql"))))
-            .bind(fingerprint)
-            .fetch_one(tx)
-            .await
     }
 
     /// Decides what happens to each leftover, and records in the database which queues accept copies.
@@ -295,6 +294,7 @@ impl Queues {
 /// The result of [`Queues::count_leftovers`].
 struct Recount {
     leftovers: Vec<Leftover>,
-    /// Whether a leftover that receives copies is empty, or so little behind that it would soon be without new ones.
+    /// Whether a leftover that receives copies is empty or nearly so. A closing blocks new copies and waits for it to
+    /// empty, which must not take long.
     is_worth_closing: bool,
 }

@@ -139,7 +139,7 @@ async fn take_more_inner(
     // A route must not publish while the queue of a renamed destination still has events. A relay looks for that after
     // it joins and after each renewal. If it took buckets in between, it would publish them until its next renewal.
     let shortfall = buckets::shortfall(connection, sql, ownership).await?;
-    let must_wait_for_queue = queues.is_some_and(|queues| queues.holds(ownership.route()));
+    let must_wait_for_queue = queues.is_some_and(|queues| queues.is_route_held(ownership.route()));
     let wanted = if must_wait_for_queue { 0 } else { shortfall };
     let taken = buckets::take(connection, sql, ownership, wanted).await?;
 

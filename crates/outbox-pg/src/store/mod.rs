@@ -278,7 +278,7 @@ impl PgStore {
         // If the route copies events into queues, a failover may have lost copies. Repeat those while the originals
         // exist.
         if let Some(queues) = &self.queues {
-            queues.secure_copies(route).await?;
+            queues.restore_lost_copies(route).await?;
         }
 
         self.settler.settle(&self.sessions(route), confirmed, history, self.server_fences.get(route)).await
@@ -330,7 +330,7 @@ impl Store for PgStore {
 
     fn is_paused(&self, route: &str) -> bool {
         // The queues hold a route back while the queue of a renamed destination still has events.
-        self.pauses.contains(route) || self.queues.as_ref().is_some_and(|queues| queues.holds(route))
+        self.pauses.contains(route) || self.queues.as_ref().is_some_and(|queues| queues.is_route_held(route))
     }
 
     fn set_report(&self, route: &str, mut report: RouteReport) {

@@ -95,16 +95,16 @@ impl RenewalRequest<'_> {
 
         let with_check = match self.detector {
             Some(detector) => {
-                detector.run_with_due_check(&mut session, settings, &[(renew, &self.arguments())]).await?
+                detector.check_if_due_together_with(&mut session, settings, &[(renew, &self.arguments())]).await?
             }
-            None => CallsResult::NotRun,
+            None => CallsResult::NotSent,
         };
 
         let rows = match with_check {
             CallsResult::Rows(rows) => rows,
             // Renewing twice only extends the lease again. The arguments are computed anew, because the check may have
             // changed the marker in them.
-            CallsResult::NotRun | CallsResult::Outdated => {
+            CallsResult::NotSent | CallsResult::Outdated => {
                 prepared::transaction(&mut session, settings, &[(renew, &self.arguments())]).await?
             }
         };
@@ -116,7 +116,7 @@ impl RenewalRequest<'_> {
     /// Returns the arguments of `renew.sql`.
     fn arguments(&self) -> [String; 5] {
         // The marker names this relay's liveness lock. If that disappears, other relays end this lease early.
-        let liveness = self.detector.and_then(CrashDetector::marker);
+        let liveness = self.detector.and_then(CrashDetector::start_and_read_marker);
         let state = LeaseState { liveness, ..self.state.clone() };
 
         let values = [

@@ -74,9 +74,9 @@ impl CrashDetector {
         let _ = timeout(STARTUP_WAIT, state.wait_for(|state| *state != State::Starting)).await;
     }
 
-    /// Returns the marker to store with this relay's lease, if it holds its lock and a check has confirmed that. Like
-    /// every use of the detector, this starts taking the lock if necessary.
-    pub(super) fn marker(&self) -> Option<String> {
+    /// Starts taking the lock if necessary. Returns the marker to store with this relay's lease, if the lock is held
+    /// and a check has confirmed that.
+    pub(super) fn start_and_read_marker(&self) -> Option<String> {
         let state = *self.ensure_lock_task().borrow();
         match state {
             State::Held { .. } => self.own_lock_seen().as_ref().map(|seen| seen.marker.clone()),
@@ -95,42 +95,44 @@ impl CrashDetector {
         session: &mut Session<'_>,
         settings: Settings<'_>,
     ) -> sqlx::Result<()> {
-        self.run_with_due_check(session, settings, &[]).await?;
+        self.check_if_due_together_with(session, settings, &[]).await?;
         Ok(())
     }
 
     /// Like [`evict_crashed_relays`](Self::evict_crashed_relays), but sends the caller's statements together with the
     /// check, to save a round trip. Without a check, they are not sent. They must be safe to repeat.
-    pub(super) async fn run_with_due_check(
+    pub(super) async fn check_if_due_together_with(
         &self,
         session: &mut Session<'_>,
         settings: Settings<'_>,
         calls: &[Call<'_>],
     ) -> sqlx::Result<CallsResult> {
         let state = *self.ensure_lock_task().borrow();
-        let State::Held { reconnected_at } = state else { return Ok(CallsResult::NotRun) };
+        let State::Held { reconnected_at } = state else { return Ok(CallsResult::NotSent) };
 
         let sent_at = Instant::now();
         if !self.is_check_due(sent_at) {
-            return Ok(CallsResult::NotRun);
+            return Ok(CallsResult::NotSent);
         }
 
-        let previous_marker = self.marker();
+        let previous_marker = self.start_and_read_marker();
         let (census, caller_rows) = self.send_check(session, settings, calls).await?;
 
         let marker = census.marker(self.liveness.key);
-        let has_found_own_lock = marker.is_some();
         let has_marker_changed = marker != previous_marker;
-        *self.own_lock_seen() = marker.map(|marker| OwnLockSeen { sent_at, marker });
 
-        // If this relay's own lock is missing, the cause may be an outage that has hit the other relays too.
-        if has_found_own_lock {
+        if let Some(marker) = marker {
+            *self.own_lock_seen() = Some(OwnLockSeen { sent_at, marker });
+
             let received_at = Instant::now();
             let crashed = self.suspects().observe(census.missing(), sent_at, received_at, reconnected_at);
             if !crashed.is_empty() {
                 self.evict(session, settings, &crashed).await?;
                 return Ok(CallsResult::Outdated);
             }
+        } else {
+            // This relay's own lock is missing. The cause may be an outage that has hit the others too, so evict none.
+            *self.own_lock_seen() = None;
         }
 
         Ok(if has_marker_changed { CallsResult::Outdated } else { CallsResult::Rows(caller_rows) })
@@ -186,12 +188,12 @@ impl CrashDetector {
     }
 }
 
-/// What became of the caller's statements in [`CrashDetector::run_with_due_check`].
+/// What became of the caller's statements in [`CrashDetector::check_if_due_together_with`].
 pub(super) enum CallsResult {
     /// They ran, and returned these rows.
     Rows(Vec<PgRow>),
     /// No check was made, so the caller must run them itself.
-    NotRun,
+    NotSent,
     /// They ran, but the caller must run them again. Their rows still list a relay that was then evicted, or their
     /// arguments had a marker that has changed.
     Outdated,

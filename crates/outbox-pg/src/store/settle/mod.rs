@@ -2,10 +2,10 @@
 //! to the table `history`. That is correct even if another relay has taken the events over, so ownership is not
 //! checked.
 //!
-//! A row that another session has locked must not hold up the others, so there are up to two attempts:
+//! A row that another session has locked must not hold up the others, so there are two ways to delete:
 //!
-//! 1. Delete all events in one round trip, with a short `lock_timeout`.
-//! 2. If that expires, lock the rows with `SKIP LOCKED`, and delete only those that could be locked.
+//! 1. `delete_all` takes one round trip, and has a short `lock_timeout`.
+//! 2. If that expires, `delete_skipping_locked` locks the rows with `SKIP LOCKED`, and deletes only those.
 //!
 //! A broken or locked `history` must not stop delivery either. If the statement that copies fails, the error is
 //! `HistoryRefused`, and the caller can settle again without the copy.
@@ -72,7 +72,7 @@ impl Settler {
             return Ok(Vec::new());
         }
 
-        let call = SettleCall {
+        let mut call = SettleCall {
             settler: self,
             sessions,
             events,
@@ -80,23 +80,17 @@ impl Settler {
             fence,
             started: Instant::now(),
             strategy: self.choose_strategy(events, history),
+            step: Step::Deleting,
         };
 
-        // `within` returns only the error, so the call reports through `step` where that occurred.
-        let mut step = Step::Deleting;
-        let result = sessions.within("settling confirmed events", self.deadline, call.run(&mut step)).await;
+        let result = sessions.within("settling confirmed events", self.deadline, call.run()).await;
         self.last_failed.store(result.is_err(), Ordering::Relaxed);
-
-        let was_copying = history == History::Kept && step == Step::Deleting;
-        match result.map_err(ServerFence::classify) {
-            Err(error) if was_copying => Err(history_error(error)),
-            result => result,
-        }
+        result.map_err(|error| call.classify(error))
     }
 
     fn choose_strategy(&self, events: &[Confirmed], history: History) -> Strategy {
         if history == History::Kept && self.last_failed.load(Ordering::Relaxed) {
-            return Strategy::TestHistory;
+            return Strategy::SkipLockedAndTestHistory;
         }
 
         let was_any_skipped_before = events.iter().any(|event| event.locked);
@@ -104,25 +98,23 @@ impl Settler {
     }
 }
 
-/// Which attempts a call makes.
+/// How a call deletes.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Strategy {
-    /// The first attempt, and the second if necessary.
+    /// Tries to delete all events, and skips locked rows only if that times out.
     TryAllFirst,
-    /// Only the second attempt. An earlier call found one of the rows locked, and the first would wait for it again.
+    /// An earlier call found one of the rows locked, so trying to delete all would wait for it again.
     SkipLocked,
-    /// Only the second attempt, with a short `lock_timeout` for the copy. The previous call failed, perhaps after
-    /// waiting until its deadline for a lock on `history`. If the copy times out although this call has already locked
-    /// the events' rows, `history` must be the cause.
-    TestHistory,
+    /// The previous call failed, perhaps because it waited until its deadline for a lock on `history`. This one locks
+    /// the events' rows first, and then deletes with a short `lock_timeout`. If that expires, `history` is the cause.
+    SkipLockedAndTestHistory,
 }
 
-/// What a call is doing.
+/// What a call is doing, which shows whether `history` can have caused its error.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// The second attempt is locking the rows. A failure has nothing to do with `history`.
-    Locking,
-    /// Either attempt is deleting the events, in the statement that also copies them if the history is kept.
+    LockingRows,
+    /// If the history is kept, the same statement also copies the events.
     Deleting,
 }
 
@@ -135,25 +127,24 @@ struct SettleCall<'a> {
     fence: Option<&'a ServerFence>,
     started: Instant,
     strategy: Strategy,
+    step: Step,
 }
 
 impl SettleCall<'_> {
-    /// Makes the attempts, and returns the IDs of the skipped events. Keeps `step` up to date.
-    async fn run(&self, step: &mut Step) -> Result<Vec<i64>, CallError> {
+    /// Returns the IDs of the skipped events.
+    async fn run(&mut self) -> Result<Vec<i64>, CallError> {
         if self.strategy != Strategy::TryAllFirst {
-            return self.delete_skipping_locked(step).await;
+            return self.delete_skipping_locked().await;
         }
 
         match self.delete_all().await {
             Ok(()) => Ok(Vec::new()),
-            Err(CallError::Sql(error)) if sqlstate::LOCK_TIMEOUT.matches(&error) => {
-                self.delete_skipping_locked(step).await
-            }
+            Err(CallError::Sql(error)) if sqlstate::LOCK_TIMEOUT.matches(&error) => self.delete_skipping_locked().await,
             Err(error) => Err(error),
         }
     }
 
-    /// The first attempt: deletes all events in one round trip, and waits only briefly for locks.
+    /// Deletes all events in one round trip, and waits only briefly for locks.
     async fn delete_all(&self) -> Result<(), CallError> {
         let mut session = self.sessions.open().await?;
 
@@ -165,12 +156,12 @@ impl SettleCall<'_> {
         Ok(())
     }
 
-    /// The second attempt: deletes the events whose rows it can lock at once, and returns the IDs of the others.
+    /// Deletes the events whose rows it can lock at once, and returns the IDs of the others.
     ///
     /// `SKIP LOCKED` skips only row locks. For a lock on the whole table, this waits as long as the store's other calls
     /// do, and then fails. Such a lock blocks all events, and must not be reported as individual locked rows.
-    async fn delete_skipping_locked(&self, step: &mut Step) -> Result<Vec<i64>, CallError> {
-        *step = Step::Locking;
+    async fn delete_skipping_locked(&mut self) -> Result<Vec<i64>, CallError> {
+        self.step = Step::LockingRows;
         let mut session = self.sessions.open().await?;
         self.begin(session.connection()).await?;
 
@@ -180,14 +171,14 @@ impl SettleCall<'_> {
         let deletable: Vec<Confirmed> =
             self.events.iter().filter(|event| !skipped.contains(&event.id)).copied().collect();
 
-        *step = Step::Deleting;
+        self.step = Step::Deleting;
         self.delete_and_commit(session.connection(), &deletable).await?;
 
         session.keep();
         Ok(skipped.into_iter().collect())
     }
 
-    /// Begins the second attempt's transaction, with the time that is left until the call's deadline.
+    /// Begins a transaction, with the time that is left until the call's deadline.
     async fn begin(&self, connection: &mut PgConnection) -> sqlx::Result<()> {
         let time_left = self.settler.deadline.saturating_sub(self.started.elapsed());
         let begin = self.settler.begin_sql.sql(time_left);
@@ -199,13 +190,27 @@ impl SettleCall<'_> {
 
     async fn delete_and_commit(&self, connection: &mut PgConnection, events: &[Confirmed]) -> sqlx::Result<()> {
         let set_lock_timeout = match self.strategy {
-            Strategy::TestHistory => SET_LOCK_TIMEOUT,
+            Strategy::SkipLockedAndTestHistory => SET_LOCK_TIMEOUT,
             Strategy::TryAllFirst | Strategy::SkipLocked => "", // PostgreSQL ignores an empty statement
         };
 
         let delete = self.settler.delete_sql.choose(events, self.history);
         let delete_sql = delete.statement.unprepared_sql(&delete.arguments);
         execute_together(connection, &[set_lock_timeout, &delete_sql, "COMMIT"]).await
+    }
+
+    /// Turns an error that the copy to `history` may have caused into `HistoryRefused`.
+    fn classify(&self, error: StoreError) -> StoreError {
+        let error = ServerFence::classify(error);
+
+        let was_copying = self.history == History::Kept && self.step == Step::Deleting;
+        let has_statement_failed =
+            server_error(&error).is_some_and(|cause| !sqlstate::UNRELATED_TO_STATEMENT.matches(cause));
+        if was_copying && has_statement_failed {
+            return StoreError::new(StoreErrorKind::HistoryRefused, "copying published events failed")
+                .with_source(error);
+        }
+        error
     }
 
     fn settings(&self, statement_timeout: Duration, lock_wait: LockWait) -> Settings<'_> {
@@ -217,15 +222,6 @@ impl SettleCall<'_> {
 async fn execute_together(connection: &mut PgConnection, statements: &[&str]) -> sqlx::Result<()> {
     connection.execute(sqlx::raw_sql(AssertSqlSafe(statements.join(";\n")))).await?;
     Ok(())
-}
-
-/// Converts a server error into `HistoryRefused`, so that the caller can retry the delete without the copy to
-/// `history`. Errors that are unrelated to the statement are returned unchanged.
-fn history_error(error: StoreError) -> StoreError {
-    if server_error(&error).is_none_or(|cause| sqlstate::UNRELATED_TO_STATEMENT.matches(cause)) {
-        return error;
-    }
-    StoreError::new(StoreErrorKind::HistoryRefused, "copying published events failed").with_source(error)
 }
 
 #[cfg(test)]

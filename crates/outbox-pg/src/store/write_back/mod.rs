@@ -5,7 +5,7 @@
 //! | `Retry` | The event gets a row in `retries`, with the time of its next attempt |
 //! | `Block` | The same, but the event and its aggregate wait for an operator |
 //! | `Acquit` | The event was suspected of crashing the relay, and did not. Its crash count is reset |
-//! | `Dead` | The event is *buried*: it moves to `dead_letters` |
+//! | `Dead` | The event moves to `dead_letters` |
 //!
 //! Only the owner of an event's *bucket* (its group of aggregates) may do this. Every takeover increments the bucket's
 //! *fencing token*. Each transaction first locks its buckets and checks their tokens (see `fence.sql`), so a former
@@ -42,12 +42,12 @@ pub(crate) async fn write_back(
         return Ok(Vec::new());
     }
 
-    let written = match write_in_transaction(sessions, sql, ownership, changes).await {
+    let written = match write_and_commit(sessions, sql, ownership, changes).await {
         Err(error) if server_error(&error).is_some_and(|cause| sqlstate::REJECTED_TEXT.matches(cause)) => {
             // Error messages are the only external text here. A database encoding other than UTF-8 may lack their
             // characters or need more bytes for them. That must not prevent the write-back, so retry in ASCII.
             let escaped: Vec<WriteBack> = changes.iter().map(with_ascii_error).collect();
-            write_in_transaction(sessions, sql, ownership, &escaped).await?
+            write_and_commit(sessions, sql, ownership, &escaped).await?
         }
         written => written?,
     };
@@ -73,13 +73,13 @@ pub(crate) async fn retry_states(
         let rows = session.connection().fetch_all(query).await?;
         session.commit().await?;
 
-        Ok(rows.iter().map(retry_state).collect::<Result<Vec<_>, _>>()?)
+        Ok(rows.iter().map(decode_retry_state).collect::<Result<Vec<_>, _>>()?)
     };
     sessions.within("reading retry state", sql.deadline, work).await
 }
 
 /// Decodes a row of `retry_states.sql`.
-fn retry_state(row: &PgRow) -> Result<RetryState, sqlx::Error> {
+fn decode_retry_state(row: &PgRow) -> Result<RetryState, sqlx::Error> {
     // The four columns of the retry state follow `there`.
     const FIRST_RETRY_COLUMN: usize = 1;
 
@@ -94,20 +94,17 @@ fn retry_state(row: &PgRow) -> Result<RetryState, sqlx::Error> {
     })
 }
 
-/// The statements for write-backs and retry states, named after their files.
+/// The statements for write-backs and retry states.
 #[derive(Debug)]
 pub(crate) struct WriteBackSql {
     pub(crate) deadline: Duration,
     begin: Begin,
-    /// Locks rows without waiting.
-    locked: Arc<str>,
-    /// Locks buckets and checks their tokens.
-    fence: Arc<str>,
-    retry: Arc<str>,
-    acquit: Arc<str>,
-    /// Deletes the retry rows of events that are gone.
-    retry_gone: Arc<str>,
-    bury: Arc<str>,
+    try_lock_rows: Arc<str>,
+    lock_owned_buckets: Arc<str>,
+    schedule_retries: Arc<str>,
+    reset_crash_counts: Arc<str>,
+    delete_orphaned_retries: Arc<str>,
+    move_to_dead_letters: Arc<str>,
     retry_states: Arc<str>,
 }
 
@@ -116,12 +113,12 @@ impl WriteBackSql {
         Self {
             deadline: DEADLINE,
             begin: Begin::new(schema, lock_wait),
-            locked: schema.sql(include_str!("../sql/locked.sql")),
-            fence: schema.sql(include_str!("../sql/fence.sql")),
-            retry: schema.sql(include_str!("../sql/retry.sql")),
-            acquit: schema.sql(include_str!("../sql/acquit.sql")),
-            retry_gone: schema.sql(include_str!("../sql/retry_gone.sql")),
-            bury: schema.sql(include_str!("../sql/bury.sql")),
+            try_lock_rows: schema.sql(include_str!("../sql/locked.sql")),
+            lock_owned_buckets: schema.sql(include_str!("../sql/fence.sql")),
+            schedule_retries: schema.sql(include_str!("../sql/retry.sql")),
+            reset_crash_counts: schema.sql(include_str!("../sql/acquit.sql")),
+            delete_orphaned_retries: schema.sql(include_str!("../sql/retry_gone.sql")),
+            move_to_dead_letters: schema.sql(include_str!("../sql/bury.sql")),
             retry_states: schema.sql(include_str!("../sql/retry_states.sql")),
         }
     }
@@ -152,7 +149,7 @@ impl Written {
 }
 
 /// Runs the transaction with a short `lock_timeout`. If that expires, starts over and skips the locked rows.
-async fn write_in_transaction(
+async fn write_and_commit(
     sessions: &Sessions,
     sql: &WriteBackSql,
     ownership: &Ownership,
@@ -204,7 +201,8 @@ async fn apply_changes(
         OnLock::Skip => {
             // Every change touches `retries`, but only a dead letter deletes from `events`.
             let dead = ids_where(&allowed, |write| write.change == Change::Dead);
-            try_lock_rows(connection, &sql.locked, RowsToLock { retries: all_ids(&allowed), events: dead }).await?
+            try_lock_rows(connection, &sql.try_lock_rows, RowsToLock { retries: all_ids(&allowed), events: dead })
+                .await?
         }
     };
 
@@ -220,9 +218,9 @@ async fn apply_changes(
     }
 
     // Dead letters come last, because the lock order is `retries` before `events`.
-    let mut existing = retry(connection, sql, &retries).await?;
-    existing.extend(acquit(connection, sql, &acquitted).await?);
-    existing.extend(bury(connection, sql, &dead).await?);
+    let mut existing = schedule_retries(connection, sql, &retries).await?;
+    existing.extend(reset_crash_counts(connection, sql, &acquitted).await?);
+    existing.extend(move_to_dead_letters(connection, sql, &dead).await?);
     Ok(Written { owned, existing, locked_elsewhere })
 }
 
@@ -245,7 +243,7 @@ async fn lock_owned_buckets(
         .filter_map(|(bucket, token)| Some((i16::try_from(*bucket).ok()?, *token)))
         .unzip();
 
-    let owned: Vec<i16> = statement::query_scalar(AssertSqlSafe(&*sql.fence))
+    let owned: Vec<i16> = statement::query_scalar(AssertSqlSafe(&*sql.lock_owned_buckets))
         .bind(ownership.route())
         .bind(buckets)
         .bind(tokens)
@@ -255,7 +253,7 @@ async fn lock_owned_buckets(
 }
 
 /// Schedules retries and blocks events. Returns the IDs of the events that still exist.
-async fn retry(
+async fn schedule_retries(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
     changes: &[&WriteBack],
@@ -265,7 +263,7 @@ async fn retry(
     }
 
     let IdArrays { ids, event_ids } = all_ids(changes);
-    let existing: Vec<i64> = statement::query_scalar(AssertSqlSafe(&*sql.retry))
+    let existing: Vec<i64> = statement::query_scalar(AssertSqlSafe(&*sql.schedule_retries))
         .bind(ids)
         .bind(event_ids)
         .bind(array(changes, |write| integer(write.attempts)))
@@ -283,7 +281,7 @@ async fn retry(
 }
 
 /// Resets the crash counts of events. Returns the IDs of those that still exist.
-async fn acquit(
+async fn reset_crash_counts(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
     changes: &[&WriteBack],
@@ -293,7 +291,7 @@ async fn acquit(
     }
 
     let IdArrays { ids, event_ids } = all_ids(changes);
-    let existing: Vec<i64> = statement::query_scalar(AssertSqlSafe(&*sql.acquit))
+    let existing: Vec<i64> = statement::query_scalar(AssertSqlSafe(&*sql.reset_crash_counts))
         .bind(ids)
         .bind(event_ids)
         .fetch_all(&mut *connection)
@@ -317,12 +315,13 @@ async fn delete_orphaned_retries(
     }
 
     let gone = ids_where(changes, |write| !existing.contains(&write.id));
-    connection.execute(statement::query(AssertSqlSafe(&*sql.retry_gone)).bind(gone.ids).bind(gone.event_ids)).await?;
+    let query = statement::query(AssertSqlSafe(&*sql.delete_orphaned_retries)).bind(gone.ids).bind(gone.event_ids);
+    connection.execute(query).await?;
     Ok(())
 }
 
 /// Moves events to `dead_letters`. Returns the IDs of those that still existed.
-async fn bury(
+async fn move_to_dead_letters(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
     changes: &[&WriteBack],
@@ -332,7 +331,7 @@ async fn bury(
     }
 
     let IdArrays { ids, event_ids } = all_ids(changes);
-    let moved: Vec<i64> = statement::query_scalar(AssertSqlSafe(&*sql.bury))
+    let moved: Vec<i64> = statement::query_scalar(AssertSqlSafe(&*sql.move_to_dead_letters))
         .bind(ids)
         .bind(event_ids)
         .bind(array(changes, |write| integer(write.attempts)))
