@@ -52,23 +52,24 @@ pub(crate) async fn check_health(
     let deadline = Instant::now() + limit;
 
     // The API gets at most half of the time, which leaves the rest for `check_connection`.
-    let outcome = match fixed_subject {
-        Some(subject) => request_stream_names(session, subject, Instant::now() + limit / 2).await?,
-        None => {
-            let wait = ACCOUNT_INFO_TIMEOUT.min(limit / 2);
-            request(session, ACCOUNT_INFO, Bytes::new(), Instant::now() + wait).await?
+    if let Some(subject) = fixed_subject {
+        let outcome = request_stream_names(session, subject, Instant::now() + limit / 2).await?;
+        if let RequestOutcome::Replied(reply) = outcome {
+            return match judge_stream_names(reply, subject, session, config) {
+                LookupVerdict::Confirmed | LookupVerdict::Unknown => Ok(()),
+                LookupVerdict::Misconfigured(error) => Err(error),
+            };
         }
-    };
-
-    match (outcome, fixed_subject) {
-        (RequestOutcome::Replied(reply), Some(subject)) => match judge_stream_names(reply, subject, session, config) {
-            LookupVerdict::Confirmed | LookupVerdict::Unknown => Ok(()),
-            LookupVerdict::Misconfigured(error) => Err(error),
-        },
-        (RequestOutcome::Replied(reply), None) => check_replies_allowed(&reply, session),
-        // The API times out during a leader election, although streams may be healthy.
-        (RequestOutcome::TimedOut, _) => check_connection(session, deadline, limit).await,
+    } else {
+        let wait = ACCOUNT_INFO_TIMEOUT.min(limit / 2);
+        let outcome = request(session, ACCOUNT_INFO, Bytes::new(), Instant::now() + wait).await?;
+        if let RequestOutcome::Replied(reply) = outcome {
+            return check_replies_allowed(&reply, session);
+        }
     }
+
+    // The API has timed out. It also does that while it elects a leader, when streams may be healthy.
+    check_connection(session, deadline, limit).await
 }
 
 /// Checks the connection without JetStream, by sending a message to the session's own inbox.
@@ -126,7 +127,7 @@ pub(crate) async fn diagnose_timeout(
     }
 }
 
-/// The result of [`list_streams`].
+/// The result of [`list_stream_names`].
 #[derive(Debug)]
 pub(crate) enum Listing {
     /// The names of the streams, possibly none.
@@ -138,7 +139,7 @@ pub(crate) enum Listing {
 }
 
 /// Lists the streams of the user's own account that capture `subject`.
-pub(crate) async fn list_streams(session: &Session, subject: &str, deadline: Instant) -> Listing {
+pub(crate) async fn list_stream_names(session: &Session, subject: &str, deadline: Instant) -> Listing {
     let names = match request_stream_names(session, subject, deadline).await {
         Ok(RequestOutcome::Replied(Reply::Raw { payload, .. })) => StreamNames::parse(&payload),
         Ok(RequestOutcome::Replied(Reply::PublishDenied(_))) => return Listing::Denied,
@@ -206,7 +207,7 @@ fn judge_stream_names(reply: Reply, subject: &str, session: &Session, config: &N
 /// Lists the streams that capture any of the template's subjects, but would acknowledge events without storing them.
 /// A stream with interest retention does that while it has no consumer.
 pub(crate) async fn discarding_streams(session: &Session, config: &NatsConfig) -> Result<Vec<String>, PublishError> {
-    let streams = topic_streams(session, config).await?;
+    let streams = fetch_stream_infos(session, config).await?;
     Ok(streams.into_iter().filter(StreamInfo::discards_messages).filter_map(|stream| stream.config.name).collect())
 }
 
@@ -217,13 +218,13 @@ pub(crate) async fn unbatched_streams(session: &Session, config: &NatsConfig) ->
         return Ok(Vec::new());
     }
 
-    let streams = topic_streams(session, config).await?;
+    let streams = fetch_stream_infos(session, config).await?;
     let unbatched = streams.into_iter().filter(|stream| !stream.config.allow_batched);
     Ok(unbatched.filter_map(|stream| stream.config.name).collect())
 }
 
 /// Returns the streams that capture any of the template's subjects, or none if the server does not list them.
-async fn topic_streams(session: &Session, config: &NatsConfig) -> Result<Vec<StreamInfo>, PublishError> {
+async fn fetch_stream_infos(session: &Session, config: &NatsConfig) -> Result<Vec<StreamInfo>, PublishError> {
     let query = subject_query(&subject_filter(&config.topic));
     let deadline = Instant::now() + config.connect_timeout;
     let outcome = request(session, STREAM_LIST, query, deadline).await?;

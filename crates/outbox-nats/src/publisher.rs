@@ -208,8 +208,8 @@ impl Publisher for NatsPublisher {
         let send_by = started + self.config.confirm_timeout;
         let encode = |index: usize| self.encoder.encode(&events[index]);
 
-        // Until they are stored, these events' successors must not be batched. Only a recorded result allows batching,
-        // so results matter only with `ordered_batches`.
+        // An aggregate's next events may be batched only once these are known to be stored. `record_results` lifts the
+        // suspension, which is pointless if batches are off.
         self.batch_state.suspend_batching(events);
         let results = self.transmitter.publish_each(&session, 0..events.len(), &encode, send_by).await;
         if self.config.ordered_batches {

@@ -137,7 +137,7 @@ impl Transmitter {
         }
 
         if !timed_out.is_empty() {
-            self.diagnose_timeouts(session, timed_out, report).await;
+            self.report_timeouts(session, timed_out, report).await;
         }
     }
 
@@ -151,7 +151,7 @@ impl Transmitter {
     ) -> (usize, SendResult) {
         loop {
             let result = match encode(index) {
-                Ok(message) => self.publish_one(session, message, send_by).await,
+                Ok(message) => self.send_once(session, message, send_by).await,
                 Err(error) => SendResult::Completed(Err(error)),
             };
 
@@ -163,7 +163,7 @@ impl Transmitter {
     }
 
     /// Sends one message as soon as the window has space, and waits for its acknowledgement.
-    async fn publish_one(&self, session: &Session, mut message: Message, send_by: Instant) -> SendResult {
+    async fn send_once(&self, session: &Session, mut message: Message, send_by: Instant) -> SendResult {
         let max_payload = session.max_payload();
         if message.encoded_len() > max_payload {
             return SendResult::Completed(Err(too_large(&message, max_payload)));
@@ -186,30 +186,30 @@ impl Transmitter {
 
         let Ok(reply) = timeout_at(ack_by, waiter.reply()).await else { return SendResult::TimedOut(message) };
         match reply {
-            Some(reply) => self.interpret(reply, message, session),
+            Some(reply) => self.reply_result(reply, message, session),
             None => self.failed_result(Fault::Lost, &message, session),
         }
     }
 
     /// Converts the reply to a standalone message into its result.
-    fn interpret(&self, reply: Reply, message: Message, session: &Session) -> SendResult {
+    fn reply_result(&self, reply: Reply, message: Message, session: &Session) -> SendResult {
         let outcome = match reply {
             Reply::Ack(Response::Stored { duplicate: true, .. }) => Ok(Receipt::duplicate()),
             Reply::Ack(Response::Stored { duplicate: false, .. }) => Ok(Receipt::confirmed()),
-            Reply::Ack(Response::NoStream) => Err(self.fault_error(Fault::NoStream, &message, session)),
+            Reply::Ack(Response::NoStream) => Err(self.standard_error(Fault::NoStream, &message, session)),
             Reply::Ack(Response::Error(api_error)) => {
-                Err(self.fault_error(Fault::JetStream(&api_error), &message, session))
+                Err(self.standard_error(Fault::JetStream(&api_error), &message, session))
             }
-            // This reply carries the server's own text. `fault_error` could quote only the session's last error.
+            // This reply carries the server's own text. `standard_error` could quote only the session's last error.
             Reply::PublishDenied(server_error) => {
                 let detail = format!("no permission to publish on `{}`: {server_error}", message.subject);
-                Err(fault_error_with_detail(Fault::PublishDenied, &message, detail))
+                Err(classified_error(Fault::PublishDenied, &message, detail))
             }
-            Reply::RepliesDenied(_) => Err(self.fault_error(Fault::RepliesDenied, &message, session)),
+            Reply::RepliesDenied(_) => Err(self.standard_error(Fault::RepliesDenied, &message, session)),
             Reply::LeaderChanged => return SendResult::Interrupted(message),
             // Raw and batch replies are never delivered to the sender of a single event. If one were, it would not be
             // an acknowledgement, so report a timeout.
-            Reply::Raw { .. } | Reply::Batch(_) => Err(self.fault_error(Fault::TimedOut, &message, session)),
+            Reply::Raw { .. } | Reply::Batch(_) => Err(self.standard_error(Fault::TimedOut, &message, session)),
         };
         SendResult::Completed(outcome)
     }
@@ -218,7 +218,7 @@ impl Transmitter {
     ///
     /// A subject with a core NATS subscriber but no stream is never acknowledged, which looks like a lost
     /// acknowledgement. Its events are not at fault and must wait until a stream is created.
-    async fn diagnose_timeouts(&self, session: &Session, timed_out: Vec<(usize, Message)>, report: &mut PublishReport) {
+    async fn report_timeouts(&self, session: &Session, timed_out: Vec<(usize, Message)>, report: &mut PublishReport) {
         let subjects = timed_out.iter().map(|(_, message)| message.subject.clone()).collect();
         let diagnoses = self.diagnose_subjects(session, subjects).await;
 
@@ -228,7 +228,7 @@ impl Transmitter {
 
         for (index, message) in timed_out {
             let diagnosis = diagnoses.get(&message.subject).or(fallback);
-            report.set(index, Err(self.diagnosed_timeout(diagnosis, &message, session)));
+            report.set(index, Err(self.timeout_error(diagnosis, &message, session)));
         }
     }
 
@@ -250,11 +250,11 @@ impl Transmitter {
     }
 
     /// Returns the error for an unacknowledged message. `diagnosis` is `None` if nothing is known about its subject.
-    fn diagnosed_timeout(&self, diagnosis: Option<&Diagnosis>, message: &Message, session: &Session) -> PublishError {
-        let error = self.fault_error(Fault::TimedOut, message, session);
+    fn timeout_error(&self, diagnosis: Option<&Diagnosis>, message: &Message, session: &Session) -> PublishError {
+        let error = self.standard_error(Fault::TimedOut, message, session);
         match diagnosis {
             Some(Diagnosis::Misconfigured(problem)) => {
-                fault_error_with_detail(Fault::NoStream, message, format!("{}: {problem}", error.report()))
+                classified_error(Fault::NoStream, message, format!("{}: {problem}", error.report()))
             }
             // The event is not at fault, and other streams are unaffected, so restrict the error to this subject.
             Some(Diagnosis::StreamUnresponsive { hint }) => {
@@ -262,7 +262,7 @@ impl Transmitter {
                     Some(hint) => format!("{}; {hint}", error.report()),
                     None => error.report(),
                 };
-                fault_error_with_detail(Fault::TimedOut, message, detail).with_topic(message.subject.as_str())
+                classified_error(Fault::TimedOut, message, detail).with_topic(message.subject.as_str())
             }
             Some(Diagnosis::Inconclusive) | None => error,
         }
@@ -270,11 +270,11 @@ impl Transmitter {
 
     /// Returns the final result of a message that has failed because of `fault`.
     pub(crate) fn failed_result(&self, fault: Fault<'_>, message: &Message, session: &Session) -> SendResult {
-        SendResult::Completed(Err(self.fault_error(fault, message, session)))
+        SendResult::Completed(Err(self.standard_error(fault, message, session)))
     }
 
     /// Returns the error for `fault`, with its standard text.
-    fn fault_error(&self, fault: Fault<'_>, message: &Message, session: &Session) -> PublishError {
+    fn standard_error(&self, fault: Fault<'_>, message: &Message, session: &Session) -> PublishError {
         let subject = &message.subject;
         let limit = self.config.confirm_timeout;
 
@@ -300,7 +300,7 @@ impl Transmitter {
                 format!("no permission to receive acknowledgements{}", session.server_error_suffix())
             }
         };
-        fault_error_with_detail(fault, message, detail)
+        classified_error(fault, message, detail)
     }
 
     fn describe_rejection(&self, api_error: &ApiError, message: &Message) -> String {
@@ -340,7 +340,7 @@ impl SendResult {
 }
 
 /// Returns the error for `fault`, with the caller's text.
-fn fault_error_with_detail(fault: Fault<'_>, message: &Message, detail: String) -> PublishError {
+fn classified_error(fault: Fault<'_>, message: &Message, detail: String) -> PublishError {
     let classification = classify(fault);
     let mut error = PublishError::new(classification.kind, detail);
 

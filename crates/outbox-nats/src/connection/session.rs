@@ -176,7 +176,7 @@ impl Session {
     }
 
     async fn send_with_reply(&self, message: &mut Message, reply: String) -> Result<(), Fault<'static>> {
-        self.ensure_connected()?;
+        self.check_can_send()?;
 
         let subject = message.subject.clone();
         let headers = std::mem::take(&mut message.headers);
@@ -194,14 +194,14 @@ impl Session {
         payload: Bytes,
         waiter: &Waiter,
     ) -> Result<(), Fault<'static>> {
-        self.ensure_connected()?;
+        self.check_can_send()?;
         let sent = self.client.publish_with_reply(subject.to_owned(), self.reply_subject(waiter), payload).await;
         sent.map_err(|error| self.on_send_error(&error))
     }
 
     /// Fails if the session cannot send. A disconnected client would buffer the message and send it whenever it
     /// reconnects.
-    fn ensure_connected(&self) -> Result<(), Fault<'static>> {
+    fn check_can_send(&self) -> Result<(), Fault<'static>> {
         if self.monitor.are_replies_denied() {
             return Err(Fault::RepliesDenied);
         }

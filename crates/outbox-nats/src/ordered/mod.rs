@@ -10,8 +10,8 @@
 //! 3. If a batch has not stored an aggregate's first event, that event is resent standalone to obtain its exact error.
 //!    The other events that a batch has not stored are deferred.
 //!
-//! A batch has one danger: it counts a message as stored if the stream's leader has seen its ID before. After a cluster
-//! has elected a new leader, that can be the ID of a message that was never stored, and the event would be lost. A
+//! A batch has one danger: it skips a message whose ID the stream's leader has seen before, and counts it as stored. A
+//! newly elected leader can remember the ID of a message that was never stored, and that event would be lost. A
 //! batch's result therefore counts only if the leader has not changed, and a resent event is never batched.
 
 mod aggregates;
@@ -56,9 +56,8 @@ impl OrderedCall<'_> {
         let Plan { standalone, batches, trials } =
             Planner::new(config, encoder, state, session).plan(events, &mut report);
 
-        // Record this before sending, so that these events are not batched again if the call is cancelled. The
-        // first record holds back their aggregates until an event of theirs is stored as new. The second keeps these
-        // very events out of batches until they are acknowledged.
+        // Once sent, these events must not be batched again. Record that first, because the call may be cancelled
+        // before it has any result.
         state.suspend_batching(events);
         state.mark_sent_in_batch(batches.values().flatten().map(|item| &events[item.index]));
 
@@ -84,13 +83,13 @@ impl OrderedCall<'_> {
             Err(fault) => return self.fail_events(items, fault),
         };
 
-        let result = self.trusted_result(reported, &items[0].message.subject, started).await;
+        let result = self.verify_leader(reported, &items[0].message.subject, started).await;
         self.update_support_cache(&items, &result);
         self.confirm_resend_or_defer(items, &result).await
     }
 
-    /// Reduces the result that the server has reported to what a change of leader cannot have falsified.
-    async fn trusted_result(self, reported: BatchResult, subject: &str, started: Instant) -> BatchResult {
+    /// Returns the result that the server has `reported`, less whatever a change of leader could have made untrue.
+    async fn verify_leader(self, reported: BatchResult, subject: &str, started: Instant) -> BatchResult {
         // A new leader may have skipped IDs that it remembers without having stored them.
         if !self.session.has_same_leaders_since(started.into_std()) {
             return BatchResult::unacknowledged(BatchSupport::Unknown);
@@ -99,7 +98,7 @@ impl OrderedCall<'_> {
         // The session hears only of elections in the user's own NATS account. A stream that may be in another account
         // could change its leader unnoticed, so it must get no further batches.
         if let BatchSupport::SupportedBy(stream) = &reported.support
-            && !self.state.safety.is_in_own_account(self.session, subject, stream).await
+            && !self.state.safety.confirm_own_account(self.session, subject, stream).await
         {
             return BatchResult { support: BatchSupport::Unsupported, ..reported };
         }
@@ -148,21 +147,21 @@ impl OrderedCall<'_> {
     fn update_support_cache(self, items: &[Item], result: &BatchResult) {
         let cache = &self.state.batch_streams;
 
-        match &result.support {
-            // The planner forms a longer batch only from subjects that are cached already. If the batch ended midway,
-            // the subject at which it ended may have moved to another stream.
-            BatchSupport::SupportedBy(_) if items.len() > 1 => {
-                let ended_midway = (1..items.len()).contains(&result.stored);
-                if ended_midway {
-                    cache.forget(&items[result.stored].message.subject);
-                }
+        // A batch of one message shows what its subject's stream supports. A batch that found no support casts doubt
+        // on all of its subjects.
+        if items.len() == 1 || !matches!(result.support, BatchSupport::SupportedBy(_)) {
+            for item in items {
+                cache.record(&item.message.subject, &result.support);
             }
-            // A successful trial speaks for its subject, and a failure casts doubt on every subject of the batch.
-            support => {
-                for item in items {
-                    cache.record(&item.message.subject, support);
-                }
-            }
+            return;
+        }
+
+        // A longer batch is planned only for subjects that are cached already, so its success adds nothing. But if the
+        // stream stopped midway, the first subject that it did not store may have moved to another stream.
+        if let Some(first_unstored) = items.get(result.stored)
+            && result.stored > 0
+        {
+            cache.forget(&first_unstored.message.subject);
         }
     }
 
@@ -173,8 +172,8 @@ impl OrderedCall<'_> {
         let mut results = Vec::with_capacity(items.len());
         let mut resend = Vec::new();
 
-        for (Item { index, message, is_first_of_aggregate }, position) in items.into_iter().zip(1_usize..) {
-            if position <= result.stored {
+        for (offset, Item { index, message, is_first_of_aggregate }) in items.into_iter().enumerate() {
+            if offset < result.stored {
                 results.push((index, SendResult::Completed(Ok(receipt.clone()))));
             } else if !is_first_of_aggregate {
                 results.push((index, SendResult::Completed(Err(PublishError::deferred()))));

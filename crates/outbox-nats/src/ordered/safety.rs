@@ -40,12 +40,12 @@ impl Safety {
 
     /// Whether `stream`, which has stored a message on `subject`, is known to be in the user's account. Asks the server
     /// unless it has already confirmed that. Logs once why the answer is no.
-    pub(crate) async fn is_in_own_account(&self, session: &Session, subject: &str, stream: &str) -> bool {
+    pub(crate) async fn confirm_own_account(&self, session: &Session, subject: &str, stream: &str) -> bool {
         if lock_bounded(&self.own_streams).contains(stream) {
             return true;
         }
 
-        match probe::list_streams(session, subject, Instant::now() + QUESTION_TIMEOUT).await {
+        match probe::list_stream_names(session, subject, Instant::now() + QUESTION_TIMEOUT).await {
             Listing::Streams(streams) if streams.iter().any(|own| own == stream) => {
                 lock_bounded(&self.own_streams).insert(stream.to_owned());
                 return true;
@@ -76,7 +76,7 @@ pub(crate) async fn obstacle(session: &Session, config: &NatsConfig) -> Option<S
     // the time the lookup returns.
     session.watch_elections(config.connect_timeout).await;
     let filter = subject_filter(&config.topic);
-    let listing = probe::list_streams(session, &filter, Instant::now() + config.connect_timeout).await;
+    let listing = probe::list_stream_names(session, &filter, Instant::now() + config.connect_timeout).await;
 
     let cause = match listing {
         Listing::Denied => lookup_denied(),
