@@ -38,8 +38,8 @@ impl<'a> Batch<'a> {
     ) -> Self {
         let mut planner = Planner { template, config, groups: Vec::new(), newest_groups: HashMap::new() };
         match order {
-            Order::Any => planner.add_in_any_order(events, report),
-            Order::PerAggregate => planner.add_in_order(events, report),
+            Order::Any => planner.plan_unordered(events, report),
+            Order::PerAggregate => planner.plan_per_aggregate(events, report),
         }
         Self { groups: planner.groups }
     }
@@ -49,7 +49,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Reports `error` for every event that has no outcome yet.
-    pub(crate) fn fail(&self, error: &PublishError, report: &mut PublishReport) {
+    pub(crate) fn fail_remaining(&self, error: &PublishError, report: &mut PublishReport) {
         // `set` keeps an outcome that is already there.
         for index in self.groups.iter().flat_map(|group| &group.indexes) {
             report.set(*index, Err(error.clone()));
@@ -57,7 +57,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Sends all groups and reports their outcomes. Returns the first error that concerns the whole destination; the
-    /// caller must then [`fail`](Self::fail) the remaining events.
+    /// caller must then pass it to [`Self::fail_remaining`].
     pub(crate) async fn send(
         &self,
         connection: &Connection,
@@ -151,9 +151,9 @@ struct Planner<'a, 'c> {
 }
 
 impl<'a> Planner<'a, '_> {
-    fn add_in_any_order(&mut self, events: &'a [Envelope], report: &mut PublishReport) {
+    fn plan_unordered(&mut self, events: &'a [Envelope], report: &mut PublishReport) {
         for (index, event) in events.iter().enumerate() {
-            if let Err(error) = self.add(index, event, Placement::Anywhere) {
+            if let Err(error) = self.add_anywhere(index, event) {
                 report.set(index, Err(error));
             }
         }
@@ -161,13 +161,18 @@ impl<'a> Planner<'a, '_> {
 
     /// Groups fail independently, so an aggregate's events must share one. Those that do not fit into it or belong to
     /// another stream are deferred.
-    fn add_in_order(&mut self, events: &'a [Envelope], report: &mut PublishReport) {
+    fn plan_per_aggregate(&mut self, events: &'a [Envelope], report: &mut PublishReport) {
         let mut placements = HashMap::with_capacity(events.len());
         for (index, event) in events.iter().enumerate() {
             let aggregate = (&event.aggregate_type, &event.aggregate_id);
             let placement = placements.entry(aggregate).or_insert(Placement::Anywhere);
 
-            match self.add(index, event, *placement) {
+            let added = match *placement {
+                Placement::Anywhere => self.add_anywhere(index, event),
+                Placement::Only(group) => self.add_to(group, index, event),
+                Placement::Nowhere => Err(PublishError::deferred()),
+            };
+            match added {
                 Ok(group) => *placement = Placement::Only(group),
                 Err(error) => {
                     report.set(index, Err(error));
@@ -177,35 +182,37 @@ impl<'a> Planner<'a, '_> {
         }
     }
 
-    /// Adds an event to a group that `placement` allows, and returns that group.
-    fn add(&mut self, index: usize, event: &'a Envelope, placement: Placement) -> Result<usize, PublishError> {
-        if matches!(placement, Placement::Nowhere) {
-            return Err(PublishError::deferred());
-        }
+    /// Adds an event to its stream's newest group, or to a new one if that is full. Returns the group.
+    fn add_anywhere(&mut self, index: usize, event: &'a Envelope) -> Result<usize, PublishError> {
+        let (stream, entry) = self.encode(event)?;
 
-        let stream = stream_of(self.template, event)
-            .map_err(|error| PublishError::new(ErrorKind::Rejected, error.to_string()))?;
-        let entry = Entry::new(event, self.config)?;
-
-        let group = match placement {
-            Placement::Anywhere => self.group_with_room(stream, &entry),
-            Placement::Only(group) if self.groups[group].stream == stream && self.groups[group].has_room(&entry) => {
-                group
-            }
-            Placement::Only(_) | Placement::Nowhere => return Err(PublishError::deferred()),
+        let group = match self.newest_groups.get(&*stream) {
+            Some(&newest) if self.groups[newest].has_room(&entry) => newest,
+            _ => self.start_group(stream),
         };
         self.groups[group].push(index, entry);
         Ok(group)
     }
 
-    /// Returns the stream's newest group if the entry fits into it, and otherwise starts a group.
-    fn group_with_room(&mut self, stream: Cow<'a, str>, entry: &Entry<'_>) -> usize {
-        if let Some(&newest) = self.newest_groups.get(&*stream)
-            && self.groups[newest].has_room(entry)
-        {
-            return newest;
+    /// Adds an event to `group` and returns that, or else defers the event.
+    fn add_to(&mut self, group: usize, index: usize, event: &'a Envelope) -> Result<usize, PublishError> {
+        let (stream, entry) = self.encode(event)?;
+        if self.groups[group].stream != stream || !self.groups[group].has_room(&entry) {
+            return Err(PublishError::deferred());
         }
 
+        self.groups[group].push(index, entry);
+        Ok(group)
+    }
+
+    /// Returns an event's stream and entry.
+    fn encode(&self, event: &'a Envelope) -> Result<(Cow<'a, str>, Entry<'a>), PublishError> {
+        let stream = stream_of(self.template, event)
+            .map_err(|error| PublishError::new(ErrorKind::Rejected, error.to_string()))?;
+        Ok((stream, Entry::new(event, self.config)?))
+    }
+
+    fn start_group(&mut self, stream: Cow<'a, str>) -> usize {
         let group = self.groups.len();
         self.newest_groups.insert(stream.clone(), group);
         self.groups.push(Group { stream, entries: Vec::new(), indexes: Vec::new(), bytes: 0 });

@@ -107,7 +107,7 @@ impl Endpoint {
     /// Fails as `Misconfigured` if the server refuses the login or the database, and otherwise as `Unavailable`.
     pub(crate) async fn connect(&self, timeout: Duration) -> Result<Connection, PublishError> {
         // The future is large, so box it.
-        if let Ok(opened) = tokio::time::timeout(timeout, Box::pin(self.open())).await {
+        if let Ok(opened) = tokio::time::timeout(timeout, Box::pin(self.connect_without_timeout())).await {
             return opened;
         }
 
@@ -116,20 +116,20 @@ impl Endpoint {
         Err(PublishError::new(ErrorKind::Unavailable, detail))
     }
 
-    async fn open(&self) -> Result<Connection, PublishError> {
-        let socket = self.socket().await.map_err(cannot_connect)?;
+    async fn connect_without_timeout(&self) -> Result<Connection, PublishError> {
+        let socket = self.connect_tcp().await.map_err(cannot_connect)?;
         let connection = match &self.tls {
             Some(files) => {
-                let stream = self.handshake(files.clone(), socket).await.map_err(cannot_connect)?;
-                self.set_up(stream).await
+                let stream = self.start_tls(files.clone(), socket).await.map_err(cannot_connect)?;
+                self.log_in(stream).await
             }
-            None => self.set_up(socket).await,
+            None => self.log_in(socket).await,
         };
-        connection.map_err(|error| self.set_up_error(&error))
+        connection.map_err(|error| self.login_error(&error))
     }
 
     /// Starts the protocol on an open stream, logs in and selects the database.
-    async fn set_up(&self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> RedisResult<Connection> {
+    async fn log_in(&self, stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> RedisResult<Connection> {
         let connection = Connection::start(stream).await?;
 
         match &self.login {
@@ -148,8 +148,8 @@ impl Endpoint {
         Ok(connection)
     }
 
-    /// Classifies a failure of [`Self::set_up`].
-    fn set_up_error(&self, error: &RedisError) -> PublishError {
+    /// Classifies a failure of [`Self::log_in`].
+    fn login_error(&self, error: &RedisError) -> PublishError {
         if !error.is_io_error() {
             return general_error(error);
         }
@@ -164,7 +164,7 @@ impl Endpoint {
         PublishError::new(ErrorKind::Unavailable, detail)
     }
 
-    async fn socket(&self) -> io::Result<TcpStream> {
+    async fn connect_tcp(&self) -> io::Result<TcpStream> {
         let socket = TcpStream::connect((self.host.as_str(), self.port)).await?;
         socket.set_nodelay(true)?;
         // Discard unsent data on close. Otherwise the kernel could deliver an abandoned command minutes later.
@@ -172,7 +172,7 @@ impl Endpoint {
         Ok(socket)
     }
 
-    async fn handshake(&self, files: Files, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
+    async fn start_tls(&self, files: Files, socket: TcpStream) -> io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from(self.host.clone()).map_err(io::Error::other)?;
         // Use the application's cryptography provider if it has installed one, and otherwise that of the `ring` crate.
         let provider = CryptoProvider::get_default().cloned().unwrap_or_else(outbox_tls::ring);

@@ -76,7 +76,7 @@ impl RedisPublisher {
         }
 
         if let Err(error) = self.send(&batch, &mut report).await {
-            batch.fail(&error, &mut report);
+            batch.fail_remaining(&error, &mut report);
         }
         report
     }
