@@ -31,7 +31,7 @@ const CALLBACK_TIMEOUT: Duration = Duration::from_secs(30);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// An outbox's settings, or the reason why it cannot be served.
-pub(super) type Settings = Result<PgConfig, String>;
+pub(super) type SettingsResult = Result<PgConfig, String>;
 
 /// The outboxes that one source has listed, or the reason why it failed.
 pub(super) type ListResult = Result<Vec<ListedOutbox>, String>;
@@ -109,7 +109,7 @@ impl Discovery {
             .and_then(|budget| self.to_source(&budget))
             .map_err(|error| error.to_string())?;
 
-        // No other database waits for a connection here.
+        // No other database shares this budget, so a slow connection attempt delays none.
         source.list(ConnectTimeout::Long).await
     }
 
@@ -141,7 +141,7 @@ pub struct Listing {
 #[derive(Clone)]
 pub(super) struct ListedOutbox {
     name: String,
-    settings: Settings,
+    settings: SettingsResult,
 }
 
 impl ListedOutbox {
@@ -270,7 +270,7 @@ impl SourceDatabase {
     }
 
     /// Applies a row's columns to this database's settings.
-    fn settings_of(&self, row: Row) -> Settings {
+    fn settings_of(&self, row: Row) -> SettingsResult {
         let mut config = self.database.config(&self.schema);
 
         // A URL replaces the whole address.
@@ -299,8 +299,8 @@ impl SourceDatabase {
 pub(super) fn merge<'a>(
     listed: impl IntoIterator<Item = &'a ListedOutbox>,
     is_served: impl Fn(&str) -> bool,
-) -> BTreeMap<String, Settings> {
-    let mut merged: BTreeMap<String, Settings> = BTreeMap::new();
+) -> BTreeMap<String, SettingsResult> {
+    let mut merged: BTreeMap<String, SettingsResult> = BTreeMap::new();
 
     for ListedOutbox { name, settings } in listed {
         if !is_valid_name(name) {
@@ -334,7 +334,7 @@ fn is_valid_name(name: &str) -> bool {
 
 /// Gives an error to each name whose outbox already has another name, so that no outbox is served twice. The names that
 /// are being served are considered first, and so are kept.
-fn reject_second_names(outboxes: &mut BTreeMap<String, Settings>, is_served: impl Fn(&str) -> bool) {
+fn reject_second_names(outboxes: &mut BTreeMap<String, SettingsResult>, is_served: impl Fn(&str) -> bool) {
     let (served, new): (Vec<_>, Vec<_>) = outboxes.iter_mut().partition(|(name, _)| is_served(name));
     let mut first_names = HashMap::new();
 

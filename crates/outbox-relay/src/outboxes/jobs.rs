@@ -192,7 +192,7 @@ async fn check_removed(health: PgOutboxesHealth) {
         for removed in due {
             // Other settings may still lead to the same outbox, as after a change of password. `Remains::read` checks
             // that with the current settings, and then counts no event as left behind.
-            let current_config = health.lock_board().current_config_of(&removed.name, &removed.config);
+            let current_config = health.lock_board().config_of_successor(&removed.name, &removed.config);
             let left_behind = Box::pin(Remains::read(health.budget(), &removed.config, current_config.as_ref())).await;
             health.lock_board().removed.on_read(removed.id, left_behind, Instant::now());
         }

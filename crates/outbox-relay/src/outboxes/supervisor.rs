@@ -28,7 +28,7 @@ use tracing::Instrument as _;
 
 use super::awake::RelayFactory;
 use super::claims::ClaimLimiter;
-use super::discovery::{DatabaseKey, ListResult, ListedOutbox, Settings, merge};
+use super::discovery::{DatabaseKey, ListResult, ListedOutbox, SettingsResult, merge};
 use super::health::{CauseLog, PgOutboxesHealth};
 use super::id::{DatabaseId, Ids, OutboxId};
 use super::monitor::{StartReason, StopReason};
@@ -47,31 +47,32 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Turns what discovery and the watchers report into relays that start and stop.
 pub(super) struct Supervisor {
     relay_factory: RelayFactory,
-    options: WatcherOptions,
-    /// Has the board, and the limit on database connections (`budget`).
+    watcher_options: WatcherOptions,
+    /// Gives access to the board, and to the limit on database connections (the *budget*).
     health: PgOutboxesHealth,
+    /// Logs the outboxes' failures once per cause.
+    failure_log: CauseLog,
     /// Unbounded, because its senders are paced by their own database calls.
     sender: mpsc::UnboundedSender<Message>,
     messages: mpsc::UnboundedReceiver<Message>,
     /// The last successful result of each source, by the source's index.
-    listed: Vec<Vec<ListedOutbox>>,
+    listed_by_source: Vec<Vec<ListedOutbox>>,
     databases: HashMap<DatabaseId, WatchedDatabase>,
     outboxes: HashMap<OutboxId, ServedOutbox>,
     ids: Ids,
     watcher_tasks: JoinSet<()>,
     relay_tasks: JoinSet<StopReason>,
-    /// The outboxes that have a relay in `relay_tasks`.
-    running: HashMap<OutboxId, RunningRelay>,
-    /// Whether no route of this process is known to fail. Only then does the process take outboxes from others.
+    /// The relays in `relay_tasks`, by their outbox.
+    relays: HashMap<OutboxId, RunningRelay>,
+    /// Whether no route of this process was known to fail at the last [`check_delivery`](Self::check_delivery).
     can_deliver: bool,
-    /// Limits how soon and how many outboxes this process claims.
     claim_limiter: ClaimLimiter,
 }
 
 impl Supervisor {
     pub(super) fn new(
         relay_factory: RelayFactory,
-        options: WatcherOptions,
+        watcher_options: WatcherOptions,
         sources: usize,
         health: PgOutboxesHealth,
     ) -> Self {
@@ -79,17 +80,18 @@ impl Supervisor {
 
         Self {
             relay_factory,
-            options,
+            watcher_options,
             health,
+            failure_log: CauseLog::default(),
             sender,
             messages,
-            listed: vec![Vec::new(); sources],
+            listed_by_source: vec![Vec::new(); sources],
             databases: HashMap::new(),
             outboxes: HashMap::new(),
             ids: Ids::default(),
             watcher_tasks: JoinSet::new(),
             relay_tasks: JoinSet::new(),
-            running: HashMap::new(),
+            relays: HashMap::new(),
             can_deliver: true,
             claim_limiter: ClaimLimiter::new(Instant::now()),
         }
@@ -110,10 +112,8 @@ impl Supervisor {
 
     /// Runs until `stop` is cancelled, and then waits for the relays to stop.
     pub(super) async fn run(mut self, stop: &CancellationToken) {
-        let mut failure_log = CauseLog::default();
-
         loop {
-            self.do_housekeeping(&mut failure_log);
+            self.do_housekeeping();
 
             tokio::select! {
                 biased;
@@ -133,21 +133,19 @@ impl Supervisor {
     }
 
     /// Does the periodic work, which needs no timer of its own because the loop runs at least once per [`HEARTBEAT`].
-    fn do_housekeeping(&mut self, failure_log: &mut CauseLog) {
-        // Log the outboxes' failures once per cause, and show the liveness check that the loop runs.
-        failure_log.observe(Instant::now(), || groups::by_cause(&self.health.problems()));
+    fn do_housekeeping(&mut self) {
+        self.failure_log.observe(Instant::now(), || groups::by_cause(&self.health.problems()));
         self.health.lock_board().record_heartbeat();
 
-        // Warn if the connection limit is too low for this many databases, and close connections that are long unused.
         let budget = self.health.budget();
-        self.health.lock_board().observe_budget(budget, self.databases.len());
+        self.health.lock_board().check_connection_shortage(budget, self.databases.len());
         budget.expire_idle();
 
-        self.update_can_deliver();
+        self.check_delivery();
     }
 
     async fn stop_relays(&mut self) {
-        for relay in self.running.values() {
+        for relay in self.relays.values() {
             relay.stop.cancel();
         }
 
@@ -165,9 +163,9 @@ impl Supervisor {
         let _ = timeout(CLOSE_TIMEOUT, all_ended).await;
     }
 
-    /// Checks whether this process can deliver. Only while it can does it take outboxes from other processes: from
-    /// busier ones by claiming them, and from failing ones through its watchers.
-    fn update_can_deliver(&mut self) {
+    /// Updates `can_deliver`. A process that cannot deliver must take no outbox from another: it pauses its claims, and
+    /// its watchers stop asking for relays on outboxes whose owners are failing.
+    fn check_delivery(&mut self) {
         let can_deliver = self.health.lock_board().can_deliver();
         if !can_deliver {
             self.claim_limiter.pause(Instant::now());
@@ -176,7 +174,7 @@ impl Supervisor {
         if self.can_deliver != can_deliver {
             self.can_deliver = can_deliver;
             for watched in self.databases.values() {
-                watched.set_takes_over_from_failing(can_deliver);
+                watched.watcher.replace_failing_owners(can_deliver);
             }
         }
     }
@@ -186,7 +184,7 @@ impl Supervisor {
         match result {
             Ok(outboxes) => {
                 let count = outboxes.len();
-                self.listed[source] = outboxes;
+                self.listed_by_source[source] = outboxes;
                 self.reconcile();
                 self.health.lock_board().record_listing(source, Ok(count));
             }
@@ -200,7 +198,7 @@ impl Supervisor {
             self.outboxes.iter().map(|(id, outbox)| (Arc::clone(&outbox.name), *id)).collect();
 
         // If an outbox is listed under two names, `merge` keeps the one under which it is served.
-        let listed = merge(self.listed.iter().flatten(), |name| served.contains_key(name));
+        let listed = merge(self.listed_by_source.iter().flatten(), |name| served.contains_key(name));
 
         // Remove the outboxes that are gone or have moved. Those that have moved are added again below.
         let mut unchanged = HashSet::new();
@@ -226,7 +224,7 @@ impl Supervisor {
     }
 
     /// Starts to serve the valid outboxes, and reports the others.
-    fn add_all(&mut self, outboxes: impl Iterator<Item = (String, Settings)>) {
+    fn add_all(&mut self, outboxes: impl Iterator<Item = (String, SettingsResult)>) {
         let served_before = self.outboxes.len();
         let mut invalid = Vec::new();
 
@@ -257,12 +255,11 @@ impl Supervisor {
                 let database = Database::new(config, self.health.budget())?;
 
                 let notify = forward_notices(self.sender.clone(), database_id);
-                let (watcher, task) = Watcher::new(database.clone(), self.options, notify);
-                let watched = WatchedDatabase { key, database, watcher, outboxes: HashMap::new() };
-                watched.set_takes_over_from_failing(self.can_deliver);
+                let (watcher, task) = Watcher::new(database.clone(), self.watcher_options, notify);
+                watcher.replace_failing_owners(self.can_deliver);
 
                 self.watcher_tasks.spawn(task.instrument(tracing::error_span!("database", of_outbox = &*name)));
-                entry.insert(watched)
+                entry.insert(WatchedDatabase { key, database, watcher, outboxes: HashMap::new() })
             }
         };
 
@@ -290,7 +287,7 @@ impl Supervisor {
             watched.watcher.remove(schema);
         }
 
-        if let Some(relay) = self.running.get(&id) {
+        if let Some(relay) = self.relays.get(&id) {
             relay.stop.cancel();
         }
 
@@ -303,18 +300,16 @@ impl Supervisor {
         let Some(&id) = watched.outboxes.get(schema) else { return };
 
         match &notice {
-            // The outbox has work, and needs a relay. Start one even if this process cannot deliver, because there may
-            // be no other process. That relay first waits briefly, in case there is.
+            // The outbox has work. Start a relay even if this process cannot deliver, because there may be no other
+            // process. Such a last resort first waits briefly, in case there is one.
             Notice::Ready => {
-                self.update_can_deliver();
+                self.check_delivery();
                 let reason = if self.can_deliver { StartReason::Work } else { StartReason::LastResort };
                 self.start_relay(id, reason);
             }
-            // Some process owns the outbox. Only a busy outbox is worth claiming.
-            Notice::Seen { backlog, is_leased: true } => {
-                if let Some(owner_load) = owner_load_if_busy(backlog) {
-                    self.consider_claim(id, owner_load);
-                }
+            // Some process owns the outbox. It has a `rank` only if it is busy, and only then is it worth claiming.
+            Notice::Seen { backlog: Backlog { rank: Some(owner_load), .. }, is_leased: true } => {
+                self.consider_claim(id, *owner_load);
             }
             Notice::Seen { .. } | Notice::Failed(_) => {}
         }
@@ -324,17 +319,18 @@ impl Supervisor {
 
     /// Claims a busy outbox if its owner, which has `owner_load` other busy outboxes, is busier than this process.
     fn consider_claim(&mut self, id: OutboxId, owner_load: u32) {
-        let is_running_here = self.running.contains_key(&id);
-        if is_running_here {
+        if self.relays.contains_key(&id) {
             return;
         }
 
         let own_load = self.relay_factory.load.busy();
         let pending_claims = self.relay_factory.load.claims();
-        let is_worth_claiming = self.claim_limiter.should_claim(owner_load, own_load, pending_claims, Instant::now());
+        if !self.claim_limiter.should_claim(owner_load, own_load, pending_claims, Instant::now()) {
+            return;
+        }
 
         // A process that only observes has no routes, and one that has just started does not know if it can deliver.
-        if is_worth_claiming && self.relay_factory.has_routes() && self.health.lock_board().has_checked_destinations() {
+        if self.relay_factory.has_routes() && self.health.lock_board().has_checked_destinations() {
             tracing::debug!(outbox = &*self.outboxes[&id].name, "claiming the outbox from a busier process");
             self.start_relay(id, StartReason::Claim);
         }
@@ -342,7 +338,7 @@ impl Supervisor {
 
     /// Starts a relay on an outbox, unless it has one.
     fn start_relay(&mut self, id: OutboxId, reason: StartReason) {
-        if self.running.contains_key(&id) {
+        if self.relays.contains_key(&id) {
             return;
         }
 
@@ -356,7 +352,7 @@ impl Supervisor {
             Ok((health, run_relay)) => {
                 self.health.lock_board().record_relay_started(id, health);
                 let task_id = self.relay_tasks.spawn(run_relay).id();
-                self.running.insert(id, RunningRelay { task_id, stop });
+                self.relays.insert(id, RunningRelay { task_id, stop });
             }
             Err(problem) => self.return_to_watcher(id, StopReason::Failed(problem)),
         }
@@ -367,20 +363,20 @@ impl Supervisor {
             Ok(ended) => ended,
             Err(error) => (error.id(), StopReason::Failed(error.to_string())),
         };
-        let Some((&id, _)) = self.running.iter().find(|(_, relay)| relay.task_id == task_id) else { return };
+        let Some((&id, _)) = self.relays.iter().find(|(_, relay)| relay.task_id == task_id) else { return };
+        self.relays.remove(&id);
 
-        self.running.remove(&id);
-        self.return_to_watcher(id, reason);
-    }
-
-    /// Returns an outbox to its watcher, once its relay has stopped or has failed to start.
-    fn return_to_watcher(&mut self, id: OutboxId, reason: StopReason) {
         // The relay had claimed the outbox and got no answer, for example because the owner has other routes. Further
         // claims would probably fare no better.
         if reason == StopReason::Unanswered {
             self.claim_limiter.pause(Instant::now());
         }
 
+        self.return_to_watcher(id, reason);
+    }
+
+    /// Lets an outbox's watcher look for work again, once its relay has stopped or has failed to start.
+    fn return_to_watcher(&mut self, id: OutboxId, reason: StopReason) {
         if let Some(ServedOutbox { name, database_id, schema }) = self.outboxes.get(&id) {
             tracing::debug!(outbox = &**name, end = ?reason, "the outbox's relay has stopped");
 
@@ -410,7 +406,7 @@ impl std::fmt::Debug for Supervisor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Supervisor")
             .field("relay_factory", &self.relay_factory)
-            .field("options", &self.options)
+            .field("options", &self.watcher_options)
             .finish_non_exhaustive()
     }
 }
@@ -431,13 +427,6 @@ struct WatchedDatabase {
     outboxes: HashMap<SchemaName, OutboxId>,
 }
 
-impl WatchedDatabase {
-    /// Sets whether the watcher also asks for a relay on an outbox whose owner in another process cannot deliver.
-    fn set_takes_over_from_failing(&self, takes_over: bool) {
-        self.watcher.replace_failing_owners(takes_over);
-    }
-}
-
 struct ServedOutbox {
     name: Arc<str>,
     database_id: DatabaseId,
@@ -447,11 +436,6 @@ struct ServedOutbox {
 struct RunningRelay {
     task_id: task::Id,
     stop: CancellationToken,
-}
-
-/// Returns how many other busy outboxes the owner of this one has, or `None` if this one is not busy.
-const fn owner_load_if_busy(backlog: &Backlog) -> Option<u32> {
-    backlog.rank
 }
 
 /// Returns the function to which a database's watcher reports.

@@ -18,13 +18,13 @@ use outbox_pg::wal::{Capture, CaptureConfig};
 use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler, ServerFence, SharedConnections};
 use tokio_util::sync::CancellationToken;
 
-use super::PgRelay;
 use super::destination::Target;
 use super::health::PgRelayHealth;
 use super::leftovers::{BuildDrain, Leftovers};
 use super::schema_claim::SchemaClaim;
 use super::spans::with_spans;
 use super::validation::{check_retention_period, route_error};
+use super::{BackgroundJobs, PgRelay};
 use crate::problems::room::CapacityWatch;
 use crate::problems::{Components, Subject};
 #[cfg(feature = "source")]
@@ -80,24 +80,26 @@ impl Settings {
         let routes = self.build_routes(routes, &parts.queues).map_err(|error| vec![error])?;
 
         let capacity_watch = CapacityWatch::new(routes.iter().map(|route| &route.publisher));
-        let mut relay = self.build_engine(routes, &parts)?;
+        let mut engine = self.build_engine(routes, &parts)?;
 
         // The engine stores the components' problems in the database, where `outbox-relay status` finds them.
         let components = all_components(user_components, &parts, &capacity_watch);
-        relay.report_problems(Arc::<Components>::clone(&components));
-        let health = self.build_health(&relay, &parts, components);
+        engine.report_problems(Arc::<Components>::clone(&components));
+        let health = self.build_health(&engine, &parts, components);
 
         Ok(PgRelay {
-            relay,
+            engine,
             store: parts.store,
             leftovers: parts.leftovers,
-            capacity_watch,
             schema_claim: self.inherited.schema_claim,
-            doorbell: parts.doorbell,
-            sampler: if self.inherited.database_metrics { Some(parts.sampler) } else { None },
-            retention: parts.retention,
-            #[cfg(feature = "wal")]
-            capture: parts.capture,
+            jobs: BackgroundJobs {
+                capacity_watch,
+                doorbell: parts.doorbell,
+                sampler: if self.inherited.database_metrics { Some(parts.sampler) } else { None },
+                retention: parts.retention,
+                #[cfg(feature = "wal")]
+                capture: parts.capture,
+            },
             #[cfg(feature = "source")]
             source: self.source,
             stop: health.shutdown.clone(),
@@ -169,8 +171,8 @@ impl Settings {
                 publisher = with_spans(publisher, &config.name);
             }
 
-            // A failover can bring back an event that a handler has had. After a failure, a consumer's route therefore
-            // reads the outbox again before it goes on to that aggregate's next event.
+            // A failover can undo what a handler has committed, and so bring its event back. That event must not be
+            // overtaken, so after a failure, a consumer's route rules out a failover by reading the outbox again.
             config.reads_after_failure = self.delivers_received_events();
             built.push(EngineRoute { config, publisher });
         }
@@ -182,8 +184,11 @@ impl Settings {
         let mut builder = Relay::builder(Arc::<PgStore>::clone(&parts.store));
 
         // The engine promotes scheduled events that are due (moves them to the outbox) as often as the relay polls.
-        let first_poll_interval = routes.first().map(|route| route.config.poll_interval);
-        if let Some(interval) = self.inherited.doorbell_fallback.or(first_poll_interval) {
+        let poll_interval = match self.inherited.wakeup {
+            WakeupMode::Doorbell { fallback } => Some(fallback),
+            WakeupMode::Poll => routes.first().map(|route| route.config.poll_interval),
+        };
+        if let Some(interval) = poll_interval {
             builder = builder.promoting_every(interval);
         }
 
@@ -197,7 +202,7 @@ impl Settings {
         builder.build().map_err(|errors| errors.into_iter().map(route_error).collect())
     }
 
-    fn build_health(&self, relay: &Relay, parts: &Parts, components: Arc<Components>) -> PgRelayHealth {
+    fn build_health(&self, engine: &Relay, parts: &Parts, components: Arc<Components>) -> PgRelayHealth {
         // A Rust consumer has no configuration file that names it, so its name is derived from its schema.
         let subject = if self.calls_rust_handlers() {
             Subject::of_consumer_schema(self.database.schema.as_str())
@@ -210,7 +215,7 @@ impl Settings {
             subject: subject.map(Arc::new),
             is_sampled: self.inherited.database_metrics,
             components,
-            relay: relay.health(),
+            relay: engine.health(),
             shutdown: CancellationToken::new(),
             doorbell: parts.doorbell.as_ref().map(Doorbell::health),
             // A handle that always shows the sampler's latest counts.
@@ -258,7 +263,7 @@ impl Settings {
     }
 
     fn build_retention(&self) -> Result<Option<Retention>, ConfigError> {
-        if self.history.is_none() && self.inherited.dead_letters.is_none() {
+        if self.history.is_none() && self.inherited.dead_letter_retention.is_none() {
             return Ok(None);
         }
 
@@ -267,7 +272,7 @@ impl Settings {
             check_retention_period("history.keep", keep)?;
             retention = retention.with_history(keep, partition);
         }
-        if let Some(keep) = self.inherited.dead_letters {
+        if let Some(keep) = self.inherited.dead_letter_retention {
             check_retention_period("dead_letters.keep", keep)?;
             retention = retention.with_dead_letters(keep);
         }
@@ -283,8 +288,10 @@ impl Settings {
     }
 
     fn build_doorbell(&self) -> Result<Option<Doorbell>, ConfigError> {
-        let Some(fallback) = self.inherited.doorbell_fallback else { return Ok(None) };
-        Ok(Some(Doorbell::new(&self.database, fallback)?))
+        match self.inherited.wakeup {
+            WakeupMode::Doorbell { fallback } => Ok(Some(Doorbell::new(&self.database, fallback)?)),
+            WakeupMode::Poll => Ok(None),
+        }
     }
 
     #[cfg(feature = "wal")]
@@ -298,18 +305,26 @@ impl Settings {
     }
 }
 
-/// The settings that the relays of a relay's queues inherit from it.
+/// The settings that a relay passes on to the relays that deliver its queues.
 #[derive(Debug, Clone)]
 pub(super) struct Inherited {
     pub(super) name: String,
-    /// How often to poll for missed commit notifications. `None` if the relay only polls.
-    pub(super) doorbell_fallback: Option<Duration>,
-    /// How long dead letters are kept.
-    pub(super) dead_letters: Option<Duration>,
+    pub(super) wakeup: WakeupMode,
+    pub(super) dead_letter_retention: Option<Duration>,
     pub(super) database_metrics: bool,
     pub(super) crash_detection: bool,
     /// Set for a consumer, which must verify that the schema is its own before any relay delivers from it.
     pub(super) schema_claim: Option<SchemaClaim>,
+}
+
+/// How an idle route learns of new events.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum WakeupMode {
+    /// From commit notifications. In case it misses one, it also polls every `fallback`.
+    Doorbell {
+        fallback: Duration,
+    },
+    Poll,
 }
 
 /// The store and the background jobs that surround a relay's engine.

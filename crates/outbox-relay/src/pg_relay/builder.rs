@@ -19,7 +19,7 @@ use outbox_pg::{Partition, PgConfig, ServerFence, SharedConnections};
 use tokio_util::sync::CancellationToken;
 
 use super::PgRelay;
-use super::assembly::{Inherited, Settings};
+use super::assembly::{Inherited, Settings, WakeupMode};
 use super::destination::{Destination, Target, queue_of, queue_route};
 use super::leftovers::{BuildDrain, BuiltDrain};
 #[cfg(feature = "source")]
@@ -51,8 +51,8 @@ impl PgRelayBuilder {
     pub(super) fn new(database: PgConfig) -> Self {
         let defaults = Inherited {
             name: "outbox-relay".to_owned(),
-            doorbell_fallback: Some(DOORBELL_FALLBACK),
-            dead_letters: None,
+            wakeup: WakeupMode::Doorbell { fallback: DOORBELL_FALLBACK },
+            dead_letter_retention: None,
             database_metrics: true,
             crash_detection: true,
             schema_claim: None,
@@ -125,14 +125,14 @@ impl PgRelayBuilder {
     /// `fallback`, from 10 ms to 365 days. This is the default, with 2 s.
     #[must_use]
     pub const fn with_doorbell(mut self, fallback: Duration) -> Self {
-        self.settings.inherited.doorbell_fallback = Some(fallback);
+        self.settings.inherited.wakeup = WakeupMode::Doorbell { fallback };
         self
     }
 
     /// Polls every [`RouteConfig::poll_interval`] instead. Scheduled events use the first route's interval.
     #[must_use]
     pub const fn without_doorbell(mut self) -> Self {
-        self.settings.inherited.doorbell_fallback = None;
+        self.settings.inherited.wakeup = WakeupMode::Poll;
         self
     }
 
@@ -147,7 +147,7 @@ impl PgRelayBuilder {
     /// Requires [extra privileges](outbox_pg::Retention::with_dead_letters).
     #[must_use]
     pub const fn with_dead_letter_retention(mut self, keep: Duration) -> Self {
-        self.settings.inherited.dead_letters = Some(keep);
+        self.settings.inherited.dead_letter_retention = Some(keep);
         self
     }
 
@@ -202,7 +202,7 @@ impl PgRelayBuilder {
     }
 
     /// Uses these connections instead of opening its own.
-    pub(crate) fn sharing(mut self, connections: SharedConnections) -> Self {
+    pub(crate) fn with_shared_connections(mut self, connections: SharedConnections) -> Self {
         self.settings.shared_connections = Some(connections);
         self
     }
@@ -214,8 +214,10 @@ impl PgRelayBuilder {
         })
     }
 
-    /// Puts the caller in charge of the queued destinations, without which `build` rejects them. Returns the queue of
-    /// each, with the builder of the relay that the caller must run to deliver it.
+    /// Returns the queue of each queued destination, with the builder of the relay that delivers it.
+    ///
+    /// By calling this, the caller promises to run those relays. Without that promise, [`build`](Self::build) rejects
+    /// queued destinations, because nothing would deliver their queues.
     pub(crate) fn queue_relays(&mut self) -> Result<Vec<(Queue, Self)>, ConfigError> {
         self.caller_runs_queue_relays = true;
 
@@ -289,22 +291,15 @@ impl PgRelayBuilder {
     /// # Errors
     /// Names the invalid setting, or every invalid route setting.
     pub fn build(self) -> Result<PgRelay, Errors<ConfigError>> {
-        self.check_queued_destinations().map_err(|error| vec![error])?;
-
-        let drain_builders = self.drain_builders();
-        Ok(self.settings.assemble(self.routes, self.components, drain_builders)?)
-    }
-
-    /// Fails if a destination is queued, but the caller has not asked for the relay that would deliver its queue.
-    fn check_queued_destinations(&self) -> Result<(), ConfigError> {
         let has_queues = self.named_destinations().any(|(_, destination)| destination.is_queued);
         if has_queues && !self.caller_runs_queue_relays {
             let problem =
                 "is queued, so it needs a relay of its own; pass this builder to `Service::builder().relay(…)`";
-            return Err(ConfigError::new("destination", problem));
+            return Err(vec![ConfigError::new("destination", problem)].into());
         }
 
-        Ok(())
+        let drain_builders = self.drain_builders();
+        Ok(self.settings.assemble(self.routes, self.components, drain_builders)?)
     }
 }
 
@@ -329,7 +324,7 @@ impl QueueRelaySettings {
         let mut drain = self.builder().build().ok()?;
 
         // The main relay goes on using the publisher after the drain has ended.
-        drain.relay.leave_publishers_open();
+        drain.engine.leave_publishers_open();
 
         // The result is dropped, because the engine logs a failure and the relay's health shows it.
         let health = drain.health();

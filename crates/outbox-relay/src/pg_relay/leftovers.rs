@@ -21,9 +21,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::health::PgRelayHealth;
-use crate::command_line::with_outbox as add_outbox_flag;
-use crate::problems::rules::events as format_event_count;
-use crate::problems::{Code, Component, Problem};
+use crate::command_line;
+use crate::problems::{Code, Component, Problem, rules};
 
 /// How often the queues are counted while a destination or route waits for one to become empty.
 const SHORT_RECOUNT_INTERVAL: Duration = Duration::from_millis(500);
@@ -40,7 +39,7 @@ pub(super) struct Leftovers {
     queues: Arc<Queues>,
     /// Builds the drain for each destination that has no queue now, by the destination's name. A queue's events go only
     /// to a destination with the queue's name, because an equal address does not prove that it is the same destination.
-    builders: HashMap<String, BuildDrain>,
+    drain_builders: HashMap<String, BuildDrain>,
     /// The running drains, by the name of their queue.
     drains: Mutex<HashMap<String, Drain>>,
 }
@@ -50,8 +49,8 @@ pub(super) struct Leftovers {
 impl RefUnwindSafe for Leftovers {}
 
 impl Leftovers {
-    pub(super) fn new(queues: Arc<Queues>, builders: HashMap<String, BuildDrain>) -> Self {
-        Self { queues, builders, drains: Mutex::default() }
+    pub(super) fn new(queues: Arc<Queues>, drain_builders: HashMap<String, BuildDrain>) -> Self {
+        Self { queues, drain_builders, drains: Mutex::default() }
     }
 
     /// Runs until `stop` is cancelled, and then waits for the drains to stop.
@@ -93,7 +92,7 @@ impl Leftovers {
             .map(|leftover| leftover.queue.name())
             .collect();
 
-        let mut drains = self.drains();
+        let mut drains = self.lock_drains();
         for (_, finished) in drains.extract_if(|name, _| !unfinished.contains(&name.as_str())) {
             finished.stop.cancel();
         }
@@ -103,7 +102,7 @@ impl Leftovers {
                 continue;
             }
 
-            let Some(build) = self.builders.get(name) else { continue };
+            let Some(build) = self.drain_builders.get(name) else { continue };
             let stop = stop.child_token();
             let Some(BuiltDrain { health, run }) = build(stop.clone()) else { continue };
 
@@ -113,19 +112,18 @@ impl Leftovers {
         }
     }
 
-    /// Returns a problem for each queue of the active relays whose destination this configuration renames. Such a queue
-    /// is not a leftover yet.
+    /// Returns a problem for each queued destination that the active relays have, and this configuration renames.
     ///
-    /// Only a relay on standby, which waits for relays with other routes to stop, finds any. The problem makes it
-    /// unready, so a rolling deploy halts before it stops the relays that can still deliver the queue.
-    fn rename_problems(&self) -> Vec<Problem> {
+    /// This relay is then on standby, waiting for the active ones to stop. The problem makes it unready, so a rolling
+    /// deploy halts before it stops the relays that can still deliver the queue.
+    fn problems_of_renamed_queues(&self) -> Vec<Problem> {
         self.queues.renamed().iter().map(|name| renamed_problem(name)).collect()
     }
 
     /// Says whether a leftover is stranded, cannot be delivered, or is being drained.
     fn problem_of(&self, leftover: &Leftover) -> Option<Problem> {
         let name = leftover.queue.name();
-        let pending = format_event_count(leftover.contents.events);
+        let pending = rules::events(leftover.contents.events);
 
         let waiting = match State::of(leftover) {
             State::StillReceiving => format!("`{name}` stays queued until its queue is empty, and it has {pending}"),
@@ -134,12 +132,12 @@ impl Leftovers {
         };
         let hint = list_hint(name);
 
-        if !self.builders.contains_key(name) {
+        if !self.drain_builders.contains_key(name) {
             let cause = format!("{waiting}, and has no destination of that name to send them to; {hint}");
             return Some(Problem::new(Code::QueueStuck, cause));
         }
 
-        let drain_problems = self.drains().get(name).map(|drain| drain.health.problems()).unwrap_or_default();
+        let drain_problems = self.lock_drains().get(name).map(|drain| drain.health.problems()).unwrap_or_default();
         let obstacle = drain_problems.iter().find(|problem| problem.is_error() || problem.code == Code::RoutePaused);
 
         Some(match obstacle {
@@ -148,7 +146,7 @@ impl Leftovers {
         })
     }
 
-    fn drains(&self) -> MutexGuard<'_, HashMap<String, Drain>> {
+    fn lock_drains(&self) -> MutexGuard<'_, HashMap<String, Drain>> {
         self.drains.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -156,7 +154,7 @@ impl Leftovers {
 impl Component for Leftovers {
     /// Problems with the same code are joined into one.
     fn problems(&self) -> Vec<Problem> {
-        let of_renames = self.rename_problems();
+        let of_renames = self.problems_of_renamed_queues();
         let leftovers = self.queues.leftovers();
         let of_leftovers = leftovers.iter().filter_map(|leftover| self.problem_of(leftover));
 
@@ -173,7 +171,7 @@ impl Component for Leftovers {
     /// Returns the problem that makes the relay unready. A queue that still receives events holds up no route, so an
     /// outage of its destination does not count, just as with a configured queue.
     fn not_ready(&self) -> Option<Problem> {
-        let of_renames = self.rename_problems();
+        let of_renames = self.problems_of_renamed_queues();
         let leftovers = self.queues.leftovers();
 
         leftovers
@@ -256,5 +254,5 @@ fn renamed_problem(name: &str) -> Problem {
 
 /// Names the command that lists a queue's events.
 fn list_hint(queue: &str) -> String {
-    add_outbox_flag("see `outbox-relay events list`", queue)
+    command_line::with_outbox("see `outbox-relay events list`", queue)
 }

@@ -60,21 +60,13 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 /// ```
 #[derive(Debug)]
 pub struct PgRelay {
-    relay: Relay,
+    engine: Relay,
     store: Arc<PgStore>,
     leftovers: Arc<Leftovers>,
-    /// Asks the publishers periodically whether a destination is nearly full.
-    capacity_watch: Arc<CapacityWatch>,
-    /// Set for a consumer, and for the relays of its destinations' queues.
+    /// Signals that a consumer has verified that its schema is its own. Set for the consumer, and for the relays of its
+    /// destinations' queues.
     schema_claim: Option<SchemaClaim>,
-    /// Wakes idle routes when an event commits.
-    doorbell: Option<Doorbell>,
-    /// Counts the backlog periodically, for the metrics.
-    sampler: Option<Sampler>,
-    retention: Option<Retention>,
-    /// Copies events from the write-ahead log into the outbox.
-    #[cfg(feature = "wal")]
-    capture: Option<outbox_pg::wal::Capture>,
+    jobs: BackgroundJobs,
     #[cfg(feature = "source")]
     source: Option<Source>,
     /// Cancelled when shutdown begins. `health` has a clone, through which it reports the relay as unready.
@@ -101,7 +93,7 @@ impl PgRelay {
     /// Creates an independent observer of event outcomes on all routes.
     #[must_use]
     pub fn observe(&mut self) -> Observer {
-        self.relay.observe()
+        self.engine.observe()
     }
 
     #[cfg(feature = "source")]
@@ -110,7 +102,7 @@ impl PgRelay {
     }
 
     pub(crate) fn add_observer(&mut self, sender: &ObserverSender) {
-        self.relay.add_observer(sender);
+        self.engine.add_observer(sender);
     }
 
     /// Runs until `shutdown` completes, then waits for in-flight events, releases the leases and returns the output of
@@ -125,12 +117,11 @@ impl PgRelay {
     /// # Cancel safety
     /// Dropping the future stops all tasks immediately. No event is lost, but in-flight events are published again.
     pub fn run<T>(self, shutdown: impl IntoFuture<Output = T>) -> impl Future<Output = Result<T, RunError>> {
-        // Boxed to keep the caller's future small.
-        Box::pin(self.run_until(shutdown.into_future()))
+        Box::pin(self.prepare_and_deliver(shutdown.into_future()))
     }
 
     #[cfg_attr(not(feature = "source"), expect(unused_mut, reason = "only a source is taken out"))]
-    async fn run_until<T>(mut self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
+    async fn prepare_and_deliver<T>(mut self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
         let mut shutdown = pin!(shutdown);
 
         // A consumer first creates its tables and claims its schema.
@@ -171,10 +162,10 @@ impl PgRelay {
     }
 
     /// Runs the engine, the leftovers task and the background jobs, until `shutdown` completes or the engine fails.
-    async fn deliver<T>(mut self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
-        let jobs = self.spawn_jobs();
+    async fn deliver<T>(self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
+        let jobs = self.jobs.spawn();
 
-        let mut running = pin!(run_engine_and_leftovers(self.relay, &self.leftovers, &self.stop));
+        let mut running = pin!(run_engine_and_leftovers(self.engine, &self.leftovers, &self.stop));
         let result = tokio::select! {
             // Until `stop` is cancelled in the other branch, the engine can end only with an error.
             Err(error) = &mut running => Err(error),
@@ -186,36 +177,6 @@ impl PgRelay {
 
         clean_up(jobs, &self.store).await;
         result
-    }
-
-    /// Starts the background jobs. Each is moved out of `self` into its own task.
-    fn spawn_jobs(&mut self) -> JoinSet<()> {
-        let mut jobs = JoinSet::new();
-
-        let capacity_watch = Arc::clone(&self.capacity_watch);
-        jobs.spawn(supervised(
-            capacity_watch.watch(),
-            "a publisher panicked; a nearly full destination goes unreported",
-        ));
-
-        if let Some(doorbell) = self.doorbell.take() {
-            jobs.spawn(supervised(doorbell.run(), "the doorbell panicked; idle routes poll until a restart"));
-        }
-        if let Some(sampler) = self.sampler.take() {
-            jobs.spawn(supervised(sampler.run(), "the sampler panicked; database gauges are missing until a restart"));
-        }
-        if let Some(retention) = self.retention.take() {
-            jobs.spawn(supervised(
-                retention.run(),
-                "retention panicked; nothing is purged or partitioned until a restart",
-            ));
-        }
-        #[cfg(feature = "wal")]
-        if let Some(capture) = self.capture.take() {
-            jobs.spawn(supervised(capture.run(), "capture panicked; this relay captures nothing until a restart"));
-        }
-
-        jobs
     }
 
     /// Publishes until no event is due, for `outbox-relay run --until-idle`. See [`Relay::run_until_idle`].
@@ -232,14 +193,14 @@ impl PgRelay {
         let stop = &self.stop;
 
         let mut jobs = JoinSet::new();
-        if let Some(capture) = self.capture {
+        if let Some(capture) = self.jobs.capture {
             jobs.spawn(supervised(capture.run(), "capture panicked; this relay captures nothing until a restart"));
         }
 
-        let run_retention = run_retention_once(self.retention, stop);
+        let run_retention = run_retention_once(self.jobs.retention, stop);
         let publish = async {
             stop.run_until_cancelled(captured).await;
-            self.relay.run_until_idle(stop.cancelled()).await
+            self.engine.run_until_idle(stop.cancelled()).await
         };
         let mut running = Box::pin(async {
             let (result, ()) = tokio::join!(publish, run_retention);
@@ -256,6 +217,50 @@ impl PgRelay {
 
         clean_up(jobs, &self.store).await;
         result
+    }
+}
+
+/// The jobs that run beside the engine. One that is `None` is turned off.
+#[derive(Debug)]
+struct BackgroundJobs {
+    /// Asks the publishers periodically whether a destination is nearly full.
+    capacity_watch: Arc<CapacityWatch>,
+    /// Wakes idle routes when an event commits.
+    doorbell: Option<Doorbell>,
+    /// Counts the backlog periodically, for the metrics.
+    sampler: Option<Sampler>,
+    retention: Option<Retention>,
+    /// Copies events from the write-ahead log into the outbox.
+    #[cfg(feature = "wal")]
+    capture: Option<outbox_pg::wal::Capture>,
+}
+
+impl BackgroundJobs {
+    fn spawn(self) -> JoinSet<()> {
+        let mut tasks = JoinSet::new();
+
+        tasks.spawn(supervised(
+            self.capacity_watch.watch(),
+            "a publisher panicked; a nearly full destination goes unreported",
+        ));
+        if let Some(doorbell) = self.doorbell {
+            tasks.spawn(supervised(doorbell.run(), "the doorbell panicked; idle routes poll until a restart"));
+        }
+        if let Some(sampler) = self.sampler {
+            tasks.spawn(supervised(sampler.run(), "the sampler panicked; database gauges are missing until a restart"));
+        }
+        if let Some(retention) = self.retention {
+            tasks.spawn(supervised(
+                retention.run(),
+                "retention panicked; nothing is purged or partitioned until a restart",
+            ));
+        }
+        #[cfg(feature = "wal")]
+        if let Some(capture) = self.capture {
+            tasks.spawn(supervised(capture.run(), "capture panicked; this relay captures nothing until a restart"));
+        }
+
+        tasks
     }
 }
 

@@ -84,7 +84,7 @@ impl ServiceBuilder {
         if self.members.is_empty() && self.errors.is_empty() {
             self.errors.push(ConfigError::new("service", "add at least one relay or consumer"));
         }
-        self.check_conflicts();
+        self.errors.extend(conflicts(&self.members));
 
         let mut relays = Vec::new();
         let mut members = Vec::new();
@@ -112,16 +112,6 @@ impl ServiceBuilder {
         let to_provision = if self.provisions { Some(publishers) } else { None };
         Ok(Service { relays, connections, to_provision, health: ServiceHealth::new(members) })
     }
-
-    /// Records an error for each relay that cannot run beside an earlier one.
-    fn check_conflicts(&mut self) {
-        for (index, member) in self.members.iter().enumerate() {
-            let earlier = &self.members[..index];
-            if let Some(problem) = earlier.iter().find_map(|other| conflict(member, other)) {
-                self.errors.push(ConfigError::new(member.name.clone(), problem));
-            }
-        }
-    }
 }
 
 /// A member that has yet to be built.
@@ -146,8 +136,18 @@ pub trait UnbuiltConsumer: TryInto<PgRelayBuilder, Error = Errors<ConfigError>> 
 #[diagnostic::do_not_recommend]
 impl<T: TryInto<PgRelayBuilder, Error = Errors<ConfigError>>> UnbuiltConsumer for T {}
 
-/// Returns why two relays cannot run in one service.
-fn conflict(member: &PlannedMember, other: &PlannedMember) -> Option<String> {
+/// Returns an error for each member that cannot run beside an earlier one.
+fn conflicts(members: &[PlannedMember]) -> Vec<ConfigError> {
+    let mut errors = Vec::new();
+    for (index, member) in members.iter().enumerate() {
+        if let Some(problem) = members[..index].iter().find_map(|earlier| conflict_between(member, earlier)) {
+            errors.push(ConfigError::new(member.name.clone(), problem));
+        }
+    }
+    errors
+}
+
+fn conflict_between(member: &PlannedMember, other: &PlannedMember) -> Option<String> {
     #[cfg(feature = "source")]
     if let Some(source) = member.relay.source()
         && let Some(other_source) = other.relay.source()
@@ -177,8 +177,8 @@ fn build_member(
     #[cfg(feature = "source")]
     let source_health = builder.source().map(Source::health);
 
-    let shared = connections_for(&database, connections).map_err(|error| vec![error])?;
-    let relay = builder.sharing(shared).build()?;
+    let shared = find_or_add_connections(&database, connections).map_err(|error| vec![error])?;
+    let relay = builder.with_shared_connections(shared).build()?;
 
     let member = Member {
         name,
@@ -194,7 +194,10 @@ fn build_member(
 }
 
 /// Returns the connections of an earlier relay with the same settings, or else adds new ones to `all`.
-fn connections_for(database: &PgConfig, all: &mut Vec<SharedConnections>) -> Result<SharedConnections, ConfigError> {
+fn find_or_add_connections(
+    database: &PgConfig,
+    all: &mut Vec<SharedConnections>,
+) -> Result<SharedConnections, ConfigError> {
     if let Some(shared) = all.iter().find(|shared| shared.serves(database)) {
         return Ok(shared.clone());
     }
@@ -205,7 +208,7 @@ fn connections_for(database: &PgConfig, all: &mut Vec<SharedConnections>) -> Res
 }
 
 /// Gives each relay's routes access to the routes that deliver its queues, so that its metrics can show the state of
-/// its queued destinations.
+/// its queued destinations. In `members`, the queues directly follow their relay.
 fn link_queues(members: &[Member]) {
     for (index, member) in members.iter().enumerate() {
         if member.queue.is_some() {
@@ -214,9 +217,8 @@ fn link_queues(members: &[Member]) {
 
         let its_queues = members[index + 1..].iter().take_while(|next| next.queue.is_some());
         for queue in its_queues {
-            // The health handles share their state with the running relays, so a shared reference is enough.
             for route in member.health.relay().routes() {
-                route.counters().watch_queues(queue.health.relay().routes());
+                route.counters().add_queue_routes(queue.health.relay().routes());
             }
         }
     }

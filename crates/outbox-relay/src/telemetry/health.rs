@@ -114,9 +114,8 @@ pub struct Counters {
     pub outages: AtomicU64,
     /// Labelled counters and histograms, which [`metrics`](crate::metrics) renders.
     pub(crate) recorded: Recorded,
-    /// Not a counter, but the way to those of queued destinations. For each, this process runs a further route that
-    /// delivers its queue, and that has the destination's name.
-    queues: Mutex<Vec<RouteHealth>>,
+    /// The routes that deliver the queues of this route's queued destinations. Each has its destination's name.
+    queue_routes: Mutex<Vec<RouteHealth>>,
 }
 
 impl Counters {
@@ -127,14 +126,14 @@ impl Counters {
 
     /// Registers the routes that deliver queues, so that this route can report the state of its queued destinations.
     #[cfg(feature = "postgres")]
-    pub(crate) fn watch_queues(&self, routes: &[RouteHealth]) {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(routes);
+    pub(crate) fn add_queue_routes(&self, routes: &[RouteHealth]) {
+        self.queue_routes.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(routes);
     }
 
     /// Returns the route that delivers a destination's queue, if it has one.
     pub(super) fn queue_route(&self, destination: &str) -> Option<RouteHealth> {
-        let queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
-        queues.iter().find(|route| route.name() == destination).cloned()
+        let routes = self.queue_routes.lock().unwrap_or_else(PoisonError::into_inner);
+        routes.iter().find(|route| route.name() == destination).cloned()
     }
 
     /// Adds every count of `other` to the same counter here.
@@ -165,7 +164,7 @@ impl Counters {
             spilled,
             outages,
             recorded: _,
-            queues: _,
+            queue_routes: _,
         } = self;
         [
             published,

@@ -8,7 +8,7 @@ use tokio::time::Instant;
 pub(crate) const PERIOD: Duration = Duration::from_secs(20);
 
 /// Messages per period: enough to show which events are affected.
-pub(crate) const LINES: u32 = 20;
+pub(crate) const MESSAGES_PER_PERIOD: u32 = 20;
 
 /// A rate limiter for one kind of log message.
 #[derive(Debug)]
@@ -66,7 +66,7 @@ mod tests {
     #[test]
     fn excess_messages_are_suppressed_and_counted() {
         let begun = Instant::now();
-        let mut limit = LogLimit::new(LINES);
+        let mut limit = LogLimit::new(MESSAGES_PER_PERIOD);
         let written = (0..1_000).filter(|_| limit.permit(begun)).count();
         assert_eq!(written, 20);
         assert_eq!(limit.take_suppressed(begun), None, "one count for the whole period");

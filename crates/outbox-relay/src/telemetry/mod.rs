@@ -17,9 +17,9 @@ pub(crate) use self::batch_timer::BatchTimer;
 pub(crate) use self::destinations::DestinationFigures;
 pub use self::gauges::Gauges;
 pub use self::health::{Counters, RouteHealth};
-#[cfg(feature = "postgres")]
-pub(crate) use self::log_limit::LINES;
 pub(crate) use self::log_limit::LogLimit;
+#[cfg(feature = "postgres")]
+pub(crate) use self::log_limit::MESSAGES_PER_PERIOD;
 pub(crate) use self::outage_log::OutageLog;
 pub(crate) use self::reporter::{LogKind, Reporter, StoreCall};
 pub use self::status::{DestinationState, RouteStatus, Unrouted};

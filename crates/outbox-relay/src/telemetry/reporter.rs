@@ -2,12 +2,6 @@
 //!
 //! Each route has one [`Reporter`], which the delivery engine calls whenever something happens. Health checks and
 //! metrics read the result through a [`RouteHealth`].
-//!
-//! Terms:
-//! - The *store* is the database.
-//! - A route's events are divided into *buckets*, which its relays lease. A relay that cannot deliver *yields* them.
-//! - The *window* limits the events that have been published but not yet deleted from the outbox.
-//! - An event is *locked* if it has been published, but another session's row lock keeps the relay from deleting it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +14,7 @@ use tokio::time::Instant;
 
 use super::gauges::Gauges;
 use super::health::{Counters, Heartbeat, RouteHealth};
-use super::log_limit::{LINES as MESSAGES_PER_PERIOD, LogLimit};
+use super::log_limit::{LogLimit, MESSAGES_PER_PERIOD};
 use super::outage_log::OutageLog;
 use super::status::{DestinationState, RouteStatus};
 use crate::observer::Observers;
@@ -56,7 +50,7 @@ pub(crate) struct Reporter {
     store_problems: BTreeMap<StoreProblem, String>,
     /// One rate limit for each [`LogKind`], in the order of its variants.
     log_limits: [LogLimit; LogKind::ALL.len()],
-    /// Set while locked events are being reported.
+    /// Limits the warnings about locked events. It is dropped when none are left, so that the next are logged at once.
     locked_log: Option<LogLimit>,
     out_of_order_log: LogLimit,
 }
@@ -107,6 +101,31 @@ impl Reporter {
         });
     }
 
+    /// Records that the route has stopped.
+    pub(crate) fn mark_ended(&self) {
+        self.update(|status| status.ended = true);
+    }
+
+    /// Returns whether the rate limit allows another message of this kind, and counts the message either way.
+    pub(crate) fn take_log_permit(&mut self, kind: LogKind, now: Instant) -> bool {
+        self.log_limits[kind as usize].permit(now)
+    }
+
+    /// Records one iteration of the route's loop, and logs how many messages were suppressed.
+    pub(crate) fn record_heartbeat(&mut self, now: Instant) {
+        self.heartbeat.beat(now);
+
+        for kind in LogKind::ALL {
+            if let Some(count) = self.log_limits[kind as usize].take_suppressed(now) {
+                tracing::warn!(route = self.route, lines = count, "suppressed log messages about {}", kind.subject());
+            }
+        }
+    }
+}
+
+// Ownership. A route's events are divided into *buckets*, which its relays lease. A relay that cannot deliver *yields*
+// its buckets to the others.
+impl Reporter {
     /// Records the buckets that this relay owns.
     pub(crate) fn set_buckets(&self, buckets: Buckets) {
         self.update(|status| {
@@ -163,7 +182,10 @@ impl Reporter {
     pub(crate) fn set_has_failing_peer(&self, has_failing_peer: bool) {
         self.gauges.has_failing_peer.store(has_failing_peer, Relaxed);
     }
+}
 
+// Delivery.
+impl Reporter {
     /// Records whether an operator has paused the route, and returns the previous value.
     pub(crate) fn replace_paused(&self, paused: bool) -> bool {
         let mut was_paused = false;
@@ -172,11 +194,6 @@ impl Reporter {
             status.paused = paused;
         });
         was_paused
-    }
-
-    /// Records that the route has stopped.
-    pub(crate) fn mark_ended(&self) {
-        self.update(|status| status.ended = true);
     }
 
     /// Records whether the route's destination is the handlers of a consumer.
@@ -198,6 +215,28 @@ impl Reporter {
         });
     }
 
+    /// Reports an event that committed after a later event of its aggregate.
+    pub(crate) fn report_commit_out_of_order(&mut self, event: &Envelope, now: Instant) {
+        Counters::increment(&self.counters.committed_out_of_order, 1);
+
+        if self.out_of_order_log.permit(now) {
+            let Envelope { event_id, event_type, aggregate_type, aggregate_id, .. } = event;
+            tracing::warn!(
+                route = self.route,
+                %event_id,
+                event_type,
+                aggregate_type,
+                aggregate_id,
+                "an aggregate's events committed out of row ID order; this is harmless if its producers only append, \
+                 but if they update its row, flush that before the event or run \
+                 `outbox-relay migrate up --order-at-commit`"
+            );
+        }
+    }
+}
+
+// The *store*, which is the database.
+impl Reporter {
     /// Records a failed call. The route is unready until a call of the same kind succeeds.
     pub(crate) fn report_store_error(&mut self, call: StoreCall, error: &StoreError) {
         let text = error.to_string();
@@ -211,31 +250,10 @@ impl Reporter {
         self.clear_store_problem(StoreProblem::Failed(call));
     }
 
-    /// Clears all problems of the store. Call this when it responds to a relay that has no lease.
+    /// Clears all problems of the store, because it has answered a request for a new lease.
     pub(crate) fn clear_all_store_errors(&mut self) {
         self.store_problems.clear();
-        self.update_store_status();
-    }
-
-    fn set_store_problem(&mut self, problem: StoreProblem, text: String) {
-        self.store_problems.insert(problem, text);
-        self.update_store_status();
-    }
-
-    fn clear_store_problem(&mut self, problem: StoreProblem) {
-        let had_problem = self.store_problems.remove(&problem).is_some();
-        if had_problem {
-            self.update_store_status();
-        }
-    }
-
-    /// Logs a failed call. With many outboxes, it uses the debug level, because their supervisor logs the failure.
-    fn log_store_error(&mut self, began: Instant, kind: StoreErrorKind, error: &str) {
-        if self.is_one_of_many_outboxes {
-            tracing::debug!(route = self.route, kind = kind.as_str(), error, "a database call failed");
-        } else {
-            self.store_log.record_failure(began, kind.as_str(), error);
-        }
+        self.show_store_error_in_status();
     }
 
     /// Records whether the route is waiting for a response from the store.
@@ -267,30 +285,56 @@ impl Reporter {
         self.set_store_problem(StoreProblem::ReadOverdue, text);
     }
 
-    /// Reports an event that committed after a later event of its aggregate.
-    pub(crate) fn report_commit_out_of_order(&mut self, event: &Envelope, now: Instant) {
-        Counters::increment(&self.counters.committed_out_of_order, 1);
+    /// The current database error, if any.
+    pub(crate) fn store_error(&self) -> Option<String> {
+        self.store_problems.values().next().cloned()
+    }
 
-        if self.out_of_order_log.permit(now) {
-            let Envelope { event_id, event_type, aggregate_type, aggregate_id, .. } = event;
-            tracing::warn!(
-                route = self.route,
-                %event_id,
-                event_type,
-                aggregate_type,
-                aggregate_id,
-                "an aggregate's events committed out of row ID order; this is harmless if its producers only append, \
-                 but if they update its row, flush that before the event or run \
-                 `outbox-relay migrate up --order-at-commit`"
-            );
+    fn set_store_problem(&mut self, problem: StoreProblem, text: String) {
+        self.store_problems.insert(problem, text);
+        self.show_store_error_in_status();
+    }
+
+    fn clear_store_problem(&mut self, problem: StoreProblem) {
+        let had_problem = self.store_problems.remove(&problem).is_some();
+        if had_problem {
+            self.show_store_error_in_status();
         }
     }
 
-    /// Records and logs the number of locked events. If they fill the window, the route can publish nothing more, so
-    /// that counts as a database error.
+    /// Copies the current database error to the status, and logs the recovery if there is none.
+    fn show_store_error_in_status(&mut self) {
+        let error = self.store_error();
+        if error.is_none() {
+            self.store_log.record_success(Instant::now());
+        }
+
+        self.update(|status| {
+            // The route is connecting until its initial error has been replaced by a real one, or cleared.
+            let has_initial_error = error.as_deref() == Some(UNREACHED);
+            status.is_connecting = status.is_connecting && has_initial_error;
+            status.store_error = error;
+        });
+    }
+
+    /// Logs a failed call. With many outboxes, it uses the debug level, because their supervisor logs the failure.
+    fn log_store_error(&mut self, began: Instant, kind: StoreErrorKind, error: &str) {
+        if self.is_one_of_many_outboxes {
+            tracing::debug!(route = self.route, kind = kind.as_str(), error, "a database call failed");
+        } else {
+            self.store_log.record_failure(began, kind.as_str(), error);
+        }
+    }
+}
+
+// An event is *locked* if it has been published, but another session's row lock keeps the relay from deleting it.
+impl Reporter {
+    /// Records and logs the number of locked events.
+    ///
+    /// The *window* limits the events that are published but not yet deleted. If the locked events `fill_window`, the
+    /// route can publish nothing more, so that counts as a database error.
     pub(crate) fn report_locked_events(&mut self, events: usize, fill_window: bool, now: Instant) {
         self.update(|status| status.locked = events);
-
         self.log_locked(events, now);
 
         if events > 0 && fill_window {
@@ -344,42 +388,6 @@ impl Reporter {
         self.locked_log = None;
         self.update(|status| status.locked = 0);
         self.clear_store_problem(StoreProblem::LockedEventsFillWindow);
-    }
-
-    /// The current database error, if any.
-    pub(crate) fn store_error(&self) -> Option<String> {
-        self.store_problems.values().next().cloned()
-    }
-
-    /// Copies the current database error to the status, and logs the recovery if there is none.
-    fn update_store_status(&mut self) {
-        let error = self.store_error();
-        if error.is_none() {
-            self.store_log.record_success(Instant::now());
-        }
-
-        self.update(|status| {
-            // The route is connecting until its initial error has been replaced by a real one, or cleared.
-            let has_initial_error = error.as_deref() == Some(UNREACHED);
-            status.is_connecting = status.is_connecting && has_initial_error;
-            status.store_error = error;
-        });
-    }
-
-    /// Returns whether the rate limit allows another message of this kind, and counts the message either way.
-    pub(crate) fn take_log_permit(&mut self, kind: LogKind, now: Instant) -> bool {
-        self.log_limits[kind as usize].permit(now)
-    }
-
-    /// Records one iteration of the route's loop, and logs how many messages were suppressed.
-    pub(crate) fn record_heartbeat(&mut self, now: Instant) {
-        self.heartbeat.beat(now);
-
-        for kind in LogKind::ALL {
-            if let Some(count) = self.log_limits[kind as usize].take_suppressed(now) {
-                tracing::warn!(route = self.route, lines = count, "suppressed log messages about {}", kind.subject());
-            }
-        }
     }
 }
 

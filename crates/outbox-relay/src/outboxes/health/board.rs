@@ -36,13 +36,13 @@ use crate::problems::Component as _;
 use crate::problems::room::CapacityWatch;
 use crate::problems::rules::{self, ProcessState};
 use crate::problems::{Code, Problem};
-use crate::telemetry::{LINES as LINES_PER_PERIOD, LogLimit};
+use crate::telemetry::{LogLimit, MESSAGES_PER_PERIOD};
 use crate::{RelayHealth, RouteHealth};
 
 /// An outbox's counts are stale once they are older than two probe intervals by this much.
 const STALE_MARGIN: Duration = Duration::from_secs(60);
 
-/// With many outboxes, probes are paced to this interval times their number.
+/// With many outboxes, each is probed less often: the interval is at least this much times their number.
 const PROBE_PACE: Duration = Duration::from_millis(10);
 
 /// What the process knows about its outboxes, sources and destinations.
@@ -93,7 +93,7 @@ impl Board {
             heartbeat: None,
             connection_shortage: Shortage::default(),
             capacity_watch: CapacityWatch::new([]),
-            invalid_log_limit: LogLimit::new(LINES_PER_PERIOD),
+            invalid_log_limit: LogLimit::new(MESSAGES_PER_PERIOD),
             removed: Removed::new(),
             has_watcher_crashed: false,
             retention: None,
@@ -121,8 +121,8 @@ impl Board {
         self.heartbeat = Some(Instant::now());
     }
 
-    /// Checks whether the `budget`, which limits the process's connections, is too small for this many databases.
-    pub(in crate::outboxes) fn observe_budget(&mut self, budget: &Budget, databases: usize) {
+    /// Warns if the `budget`, which limits the process's connections, has become too small for this many databases.
+    pub(in crate::outboxes) fn check_connection_shortage(&mut self, budget: &Budget, databases: usize) {
         let now = Instant::now();
         let new_problem = self.connection_shortage.observe(budget.evictions(), budget.size(), databases, now);
         if let Some(problem) = new_problem {
@@ -177,7 +177,7 @@ impl Board {
         let Some(entry) = self.entries.get_mut(&id) else { return };
 
         match notice {
-            // This only asks for a relay, whose start is recorded separately. The others are results of a probe.
+            // The supervisor reacts by starting a relay, and then calls `record_relay_started`.
             Notice::Ready => {}
             Notice::Failed(cause) => entry.probe_error = Some(cause),
             Notice::Seen { backlog, is_leased } => {
@@ -248,7 +248,7 @@ impl Board {
 
     /// Returns the settings of the outbox that has replaced a removed one. That is the outbox in the same database and
     /// schema, or else the one with the same name.
-    pub(in crate::outboxes) fn current_config_of(&self, name: &str, former: &PgConfig) -> Option<PgConfig> {
+    pub(in crate::outboxes) fn config_of_successor(&self, name: &str, former: &PgConfig) -> Option<PgConfig> {
         let in_same_place = self
             .entries
             .values()
@@ -296,12 +296,7 @@ impl Board {
             }
         }
 
-        let example = self.failure_if_all_fail()?;
-        Some(format!("every outbox is failing; one of them: {example}"))
-    }
-
-    /// Returns the failure of one outbox, or `None` if any outbox works or there is none.
-    fn failure_if_all_fail(&self) -> Option<String> {
+        // A single outbox that works keeps the process ready.
         let mut failures = Vec::new();
         for (id, entry) in &self.entries {
             match self.failure_of(*id, entry) {
@@ -310,8 +305,9 @@ impl Board {
             }
         }
 
-        // If no outbox is served, an invalid one counts as failing.
-        failures.first().or_else(|| self.invalid.values().next()).cloned()
+        // A process without any outbox is ready too, unless it has been given invalid ones.
+        let example = failures.first().or_else(|| self.invalid.values().next())?;
+        Some(format!("every outbox is failing; one of them: {example}"))
     }
 
     /// Returns why this process cannot serve an outbox. Readiness depends only on this, and not on the outbox's other
@@ -358,7 +354,7 @@ impl Board {
     }
 
     /// Returns the problems that belong to no served outbox, the most urgent first.
-    pub(super) fn listed_shared_problems(&self) -> Vec<Problem> {
+    pub(super) fn shared_problems(&self) -> Vec<Problem> {
         let mut problems: Vec<Problem> = self.source_problems().collect();
         problems.extend(self.route_views().filter_map(|route| route.problem()));
         problems.extend(self.connection_shortage.problem());
@@ -399,10 +395,11 @@ impl Board {
         statuses
     }
 
+    /// Returns the age at which an outbox's event counts are too old to trust.
     fn stale_after(&self) -> Duration {
         let outboxes = u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
 
-        // An outbox is probed at least at every second poll, unless that would exceed the pace.
+        // An outbox is probed at least at every second poll, unless there are too many outboxes for that.
         let probe_interval = (2 * self.poll_interval).max(PROBE_PACE * outboxes);
         2 * probe_interval + STALE_MARGIN
     }

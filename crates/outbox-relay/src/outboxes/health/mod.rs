@@ -72,7 +72,7 @@ impl PgOutboxesHealth {
 
     /// Like [`problems`](Self::problems), for a caller that already has the list of outboxes.
     pub(crate) fn problems_with(&self, outboxes: &[OutboxStatus]) -> Vec<Problem> {
-        let mut all = self.lock_board().listed_shared_problems();
+        let mut all = self.lock_board().shared_problems();
         all.extend(outboxes.iter().flat_map(OutboxStatus::scoped_problems));
         rules::sort(&mut all);
         all
@@ -81,7 +81,7 @@ impl PgOutboxesHealth {
     /// Returns the problems that belong to no single outbox, such as those of discovery and the destinations.
     #[cfg(feature = "admin")]
     pub(crate) fn shared_problems(&self) -> Vec<Problem> {
-        self.lock_board().listed_shared_problems()
+        self.lock_board().shared_problems()
     }
 
     /// Returns what only this process knows about an outbox, such as the status of its relay here.

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 
 use crate::outboxes::id::OutboxId;
 use crate::problems::{Code, Problem};
-use crate::telemetry::{LINES, LogLimit};
+use crate::telemetry::{LogLimit, MESSAGES_PER_PERIOD};
 
 /// The delay before the first read, in which the outbox's relay can finish its publishes.
 const FIRST_READ: Duration = Duration::from_secs(3);
@@ -34,7 +34,7 @@ pub(in crate::outboxes) struct Removed {
 
 impl Removed {
     pub(super) fn new() -> Self {
-        Self { outboxes: HashMap::new(), log: LogLimit::new(LINES) }
+        Self { outboxes: HashMap::new(), log: LogLimit::new(MESSAGES_PER_PERIOD) }
     }
 
     pub(super) fn add(&mut self, id: OutboxId, name: Arc<str>, config: PgConfig, now: Instant) {
