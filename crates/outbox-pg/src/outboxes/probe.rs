@@ -29,37 +29,39 @@ const MAX_DUE_IN: Duration = Duration::from_secs(3_600);
 
 /// Probes the outboxes, and returns their results in the order of `targets`. Fails only if the connection has failed.
 pub(super) async fn probe(connection: &mut PgConnection, targets: &[Target]) -> Result<Vec<ProbeResult>, StoreError> {
-    let checks = check_catalog(connection, targets).await?;
+    let catalog = read_catalog(connection, targets).await?;
+    let mut results_by_index = BTreeMap::new();
 
-    // Both lists hold indexes into `targets`.
     let mut for_quick_probe = Vec::new();
     let mut for_full_probe = Vec::new();
-    for (index, check) in checks.iter().enumerate() {
-        match (check, targets[index].kind) {
-            (Ok(_), ProbeKind::Quick) => for_quick_probe.push(index),
-            (Ok(_), ProbeKind::Full) => for_full_probe.push(index),
-            (Err(_), _) => {}
+    for (index, (target, row)) in targets.iter().zip(catalog).enumerate() {
+        if let Err(problem) = row.check_readable(&target.schema) {
+            results_by_index.insert(index, Err(problem));
+            continue;
+        }
+
+        let outbox = Readable { index, schema: &target.schema, channel: row.channel() };
+        match target.kind {
+            ProbeKind::Quick => for_quick_probe.push(outbox),
+            ProbeKind::Full => for_full_probe.push(outbox),
         }
     }
 
-    let quick_rows = query_each(connection, include_str!("sql/probe_empty.sql"), targets, &for_quick_probe).await?;
-    for (index, result) in quick_rows {
-        if !is_confirmed_empty(result) {
-            for_full_probe.push(index);
+    let quick_rows = query_each(connection, include_str!("sql/probe_empty.sql"), &for_quick_probe).await?;
+    for (outbox, row) in for_quick_probe.into_iter().zip(quick_rows) {
+        if is_confirmed_empty(row) {
+            results_by_index.insert(outbox.index, Ok(Probe::of_empty_outbox(outbox.channel)));
+        } else {
+            for_full_probe.push(outbox);
         }
     }
 
-    let mut full_rows = query_each(connection, include_str!("sql/probe.sql"), targets, &for_full_probe).await?;
-
-    let mut results = Vec::with_capacity(checks.len());
-    for (index, check) in checks.into_iter().enumerate() {
-        results.push(match (check, full_rows.remove(&index)) {
-            (Ok(Readable { channel }), Some(result)) => interpret_full_probe(result, channel),
-            (Ok(Readable { channel }), None) => Ok(Probe::of_empty_outbox(channel)),
-            (Err(problem), _) => Err(problem),
-        });
+    let full_rows = query_each(connection, include_str!("sql/probe.sql"), &for_full_probe).await?;
+    for (outbox, row) in for_full_probe.into_iter().zip(full_rows) {
+        results_by_index.insert(outbox.index, interpret_full_probe(row, outbox.channel));
     }
-    Ok(results)
+
+    Ok(results_by_index.into_values().collect())
 }
 
 /// An outbox to probe.
@@ -201,15 +203,15 @@ impl Backlog {
 }
 
 /// An outbox that exists, and that this role can read.
-struct Readable {
+struct Readable<'a> {
+    /// Its place among the targets.
+    index: usize,
+    schema: &'a SchemaName,
     channel: Option<Channel>,
 }
 
-/// Returns for each target whether it can be read, or else its problem.
-async fn check_catalog(
-    connection: &mut PgConnection,
-    targets: &[Target],
-) -> Result<Vec<Result<Readable, String>>, StoreError> {
+/// Returns one row for each target, in the same order.
+async fn read_catalog(connection: &mut PgConnection, targets: &[Target]) -> Result<Vec<CatalogRow>, StoreError> {
     let names: Vec<&str> = targets.iter().map(|target| target.schema.as_str()).collect();
     let lookup = statement::query(include_str!("sql/probe_catalog.sql")).bind(names);
     let rows: Vec<CatalogRow> = session::fetch_all(connection, lookup).await.map_err(failed)?;
@@ -217,9 +219,7 @@ async fn check_catalog(
     if rows.iter().any(|row| row.is_replica) {
         return Err(replica());
     }
-
-    // The query returns one row for each name, in the same order.
-    Ok(targets.iter().zip(rows).map(|(target, row)| row.check(&target.schema)).collect())
+    Ok(rows)
 }
 
 /// A row of `probe_catalog.sql`.
@@ -235,7 +235,7 @@ struct CatalogRow {
 }
 
 impl CatalogRow {
-    fn check(&self, schema: &SchemaName) -> Result<Readable, String> {
+    fn check_readable(&self, schema: &SchemaName) -> Result<(), String> {
         let schema = schema.quoted();
         if !self.has_schema {
             return Err(format!("schema {schema} does not exist; run `outbox-relay migrate up`"));
@@ -251,12 +251,12 @@ impl CatalogRow {
         if self.has_row_security {
             return Err(format!("row-level security hides events in schema {schema} from the relay's role"));
         }
+        Ok(())
+    }
 
-        let channel = match self.events_oid {
-            Some(table_oid) if self.has_notify_trigger => Some(Channel { table_oid }),
-            _ => None,
-        };
-        Ok(Readable { channel })
+    fn channel(&self) -> Option<Channel> {
+        let table_oid = self.events_oid?;
+        self.has_notify_trigger.then_some(Channel { table_oid })
     }
 }
 
@@ -294,47 +294,40 @@ fn interpret_full_probe(result: sqlx::Result<PgRow>, channel: Option<Channel>) -
     }
 }
 
-/// Runs a one-row statement on the `targets` whose indexes are `selected`, and returns each result by its index.
+/// Runs a one-row statement on each of the `outboxes`, and returns the results in the same order.
 ///
 /// This takes one combined query. If that fails, the statement runs on each outbox alone, so that a broken outbox does
 /// not hide the others.
 async fn query_each(
     connection: &mut PgConnection,
     template: &str,
-    targets: &[Target],
-    selected: &[usize],
-) -> Result<BTreeMap<usize, sqlx::Result<PgRow>>, StoreError> {
-    let mut results = BTreeMap::new();
+    outboxes: &[Readable<'_>],
+) -> Result<Vec<sqlx::Result<PgRow>>, StoreError> {
+    let statements: Vec<String> = outboxes.iter().map(|outbox| statement_with_index(template, outbox)).collect();
 
-    if selected.len() > 1 {
-        let statements: Vec<String> =
-            selected.iter().map(|&index| statement_with_index(template, targets, index)).collect();
-
-        if let QueryOutcome::Rows(rows) = send(connection, &statements.join(" UNION ALL ")).await? {
-            for row in rows {
-                if let Some(index) = index_of(&row) {
-                    results.insert(index, Ok(row));
-                }
-            }
-            return Ok(results);
-        }
+    if statements.len() > 1
+        && let QueryOutcome::Rows(rows) = send(connection, &statements.join(" UNION ALL ")).await?
+    {
+        let mut rows: BTreeMap<usize, PgRow> =
+            rows.into_iter().filter_map(|row| Some((index_of(&row)?, row))).collect();
+        return Ok(outboxes.iter().map(|outbox| rows.remove(&outbox.index).ok_or(sqlx::Error::RowNotFound)).collect());
     }
 
-    for &index in selected {
-        let result = match send(connection, &statement_with_index(template, targets, index)).await? {
+    let mut results = Vec::new();
+    for statement in &statements {
+        results.push(match send(connection, statement).await? {
             QueryOutcome::Rows(mut rows) => rows.pop().ok_or(sqlx::Error::RowNotFound),
             QueryOutcome::Failed(error) => Err(error),
-        };
-        results.insert(index, result);
+        });
     }
     Ok(results)
 }
 
-/// Returns the statement for one of the targets, with an additional column `place` that holds the target's index.
-fn statement_with_index(template: &str, targets: &[Target], index: usize) -> String {
-    let inner = targets[index].schema.sql(template);
+/// Returns the statement for one outbox, with an additional column `place` that holds the outbox's index.
+fn statement_with_index(template: &str, outbox: &Readable<'_>) -> String {
+    let inner = outbox.schema.sql(template);
     let outer = without_header(include_str!("sql/probe_each.sql"));
-    let index = index.to_string();
+    let index = outbox.index.to_string();
 
     filled(&outer, &[("{place}", index.as_str()), ("{statement}", inner.as_ref())])
 }
