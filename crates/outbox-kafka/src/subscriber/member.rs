@@ -31,7 +31,7 @@ use super::positions::{self, Assignments, Positions};
 const POLL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check that no topic was recreated or has gained partitions, while records arrive. The topics are also
 /// checked after each empty poll, and whenever a partition restarts at its earliest offset.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Keeps rebalances short, because a member learns of one only from its next heartbeat.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Several heartbeats fit into one session timeout, so that a late one does not end the session.
@@ -49,8 +49,7 @@ pub(super) struct Member {
     admin: AdminClient,
     /// Each topic's ID and partition count when this member joined.
     topics: Topics,
-    /// When the topics are next checked for changes.
-    next_check: Instant,
+    next_topic_check: Instant,
     /// Records that were polled but not yet returned. Their partitions cannot move to another member in a normal
     /// rebalance: the client gives up partitions only during a poll, and a poll starts only when this is empty. If the
     /// broker evicts the member in between, the next commit fails.
@@ -97,7 +96,7 @@ impl Member {
             consumer,
             admin,
             topics,
-            next_check: Instant::now(),
+            next_topic_check: Instant::now(),
             buffered: VecDeque::new(),
             assignments,
             positions: Positions::default(),
@@ -149,30 +148,30 @@ impl Member {
         }
 
         if self.buffered.is_empty() {
-            self.refill(config).await?;
+            self.refill_buffer(config).await?;
         }
 
         Ok(self.take_batch(max))
     }
 
-    /// Polls for more records, and checks the topics when that is due.
-    async fn refill(&mut self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
+    /// Fills the empty buffer, and checks the topics when that is due.
+    async fn refill_buffer(&mut self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
         let context = format!("cannot receive in consumer group `{}`", config.group);
         let limit = POLL_TIMEOUT + config.connection.confirm_timeout;
-        let records = with_timeout(Box::pin(self.poll(&config.group)), limit, &context).await?;
+        let records = with_timeout(Box::pin(self.poll_client(&config.group)), limit, &context).await?;
         self.buffered = records.into();
 
         // The client retries failed fetches and joins internally, so an outage looks like an empty poll. Checking the
         // topics needs a response from the cluster, which turns such an outage into an error.
-        if self.buffered.is_empty() || Instant::now() >= self.next_check {
-            self.ensure_topics_unchanged(config).await?;
-            self.next_check = Instant::now() + CHECK_INTERVAL;
+        if self.buffered.is_empty() || Instant::now() >= self.next_topic_check {
+            self.check_topics_unchanged(config).await?;
+            self.next_topic_check = Instant::now() + TOPIC_CHECK_INTERVAL;
             self.record_idle_positions().await;
         }
         Ok(())
     }
 
-    async fn ensure_topics_unchanged(&self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
+    async fn check_topics_unchanged(&self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
         if cluster::fetch_topics(&self.admin, config).await? != self.topics {
             return Err(SubscribeError::new(
                 "a topic was recreated or its partition count changed; rejoining the consumer group",
@@ -197,11 +196,11 @@ impl Member {
         batch
     }
 
-    /// Polls the client for records.
+    /// Polls the client for records, and updates the positions after a rebalance.
     ///
     /// The client reports `NoOffset` for a partition in which the group has no offset, or one that is out of range.
     /// Such a partition is restarted at its earliest offset, and the poll is repeated.
-    async fn poll(&mut self, group: &str) -> krafka::Result<Vec<ConsumerRecord>> {
+    async fn poll_client(&mut self, group: &str) -> krafka::Result<Vec<ConsumerRecord>> {
         loop {
             let polled = self.consumer.poll(POLL_TIMEOUT).await;
 
@@ -214,8 +213,8 @@ impl Member {
 
             let Err(KrafkaError::NoOffset { partitions }) = polled else { return polled };
 
-            // The offsets may be invalid because the topic was recreated, so make `refill` check the topics next.
-            self.next_check = Instant::now();
+            // The offsets may be invalid because the topic was recreated, so have the topics checked after this poll.
+            self.next_topic_check = Instant::now();
             let partitions: Vec<_> =
                 partitions.into_iter().map(|(topic, index)| TopicPartition::new(topic, index)).collect();
             self.restart_at_earliest(&partitions).await?;
@@ -296,7 +295,8 @@ impl Member {
     /// Describes how far the group and this member have read.
     pub(super) async fn progress(&self, config: &KafkaSubscriberConfig) -> Result<MemberProgress, SubscribeError> {
         let topics = cluster::fetch_topics(&self.admin, config).await?;
-        // Only a new ID invalidates the positions; a new partition does not. `Topics` is sorted by name.
+        // A recreated topic has a new ID, and the positions do not apply to it. An added partition leaves them valid,
+        // so compare only the IDs. Both maps are sorted by name.
         let has_same_ids = topics.values().map(|topic| topic.id).eq(self.topics.values().map(|topic| topic.id));
         if !has_same_ids {
             return Ok(MemberProgress::TopicRecreated);
