@@ -88,7 +88,7 @@ impl RabbitMqSubscriber {
     }
 
     /// Connects and looks for the queue, without consuming from it.
-    async fn open(&mut self) -> Result<Session, SubscribeError> {
+    async fn open_session(&mut self) -> Result<Session, SubscribeError> {
         let connected = Box::pin(self.nodes.connect(&self.config.connection)).await;
         let (connection, socket) = connected.map_err(|error| SubscribeError::new(error.to_string()))?;
 
@@ -96,11 +96,10 @@ impl RabbitMqSubscriber {
         with_timeout(self.operation_timeout(), &self.config.queue, open).await
     }
 
-    /// Takes the current session, or opens one if there is none.
-    async fn take_session(&mut self) -> Result<Session, SubscribeError> {
+    async fn take_or_open_session(&mut self) -> Result<Session, SubscribeError> {
         match self.session.take() {
             Some(session) => Ok(session),
-            None => self.open().await,
+            None => self.open_session().await,
         }
     }
 }
@@ -118,7 +117,7 @@ impl Subscriber for RabbitMqSubscriber {
         if self.session.as_ref().is_some_and(Session::may_hold_messages) {
             self.session = None;
         }
-        let mut session = self.take_session().await?;
+        let mut session = self.take_or_open_session().await?;
 
         let queue = self.config.queue.as_str();
         let limit = self.operation_timeout();
@@ -155,7 +154,7 @@ impl Subscriber for RabbitMqSubscriber {
     }
 
     async fn progress(&mut self) -> Result<Progress, SubscribeError> {
-        let session = self.take_session().await?;
+        let session = self.take_or_open_session().await?;
 
         let progress = with_timeout(self.operation_timeout(), &self.config.queue, Box::pin(session.progress())).await?;
 
@@ -191,7 +190,7 @@ impl Subscriber for RabbitMqSubscriber {
     }
 
     async fn check_subscription(&mut self) -> Result<(), SubscribeError> {
-        let session = self.open().await?;
+        let session = self.open_session().await?;
 
         let limit = self.operation_timeout();
         let provisioner =

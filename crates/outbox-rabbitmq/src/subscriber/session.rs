@@ -49,10 +49,7 @@ pub(super) struct Session {
     has_seen_first_delivery: bool,
     /// The highest delivery count that this session has warned about.
     warned_count: i64,
-    /// The delivery tag of the last batch's last message, until that batch is acknowledged.
-    unacknowledged_tag: Option<u64>,
-    /// Set while `receive` runs. It stays set if that call fails or is cancelled, which drops the messages it had read.
-    has_unfinished_receive: bool,
+    unacknowledged: Unacknowledged,
 }
 
 impl Session {
@@ -86,8 +83,7 @@ impl Session {
             consumer: None,
             has_seen_first_delivery: false,
             warned_count: 0,
-            unacknowledged_tag: None,
-            has_unfinished_receive: false,
+            unacknowledged: Unacknowledged::Nothing,
         })
     }
 
@@ -102,7 +98,7 @@ impl Session {
     /// Whether this session may have read messages without acknowledging them. It must then not receive again, because
     /// later messages would overtake those.
     pub(super) const fn may_hold_messages(&self) -> bool {
-        self.unacknowledged_tag.is_some() || self.has_unfinished_receive
+        !matches!(self.unacknowledged, Unacknowledged::Nothing)
     }
 
     /// Becomes the consumer if the queue has none, and otherwise remains a standby. Does nothing if this session is
@@ -114,20 +110,20 @@ impl Session {
 
         // Ask to be an exclusive consumer first, so that the broker refuses any other.
         let exclusive = BasicConsumeOptions { exclusive: true, ..BasicConsumeOptions::default() };
-        match self.try_consume(exclusive).await? {
+        match self.register_if_no_consumer(exclusive).await? {
             ConsumeAttempt::Consuming | ConsumeAttempt::QueueHasConsumer => {}
             // A classic queue with `x-single-active-consumer` refuses every exclusive consumer, even when it has no
             // other. If an ordinary consumer is refused too, this session remains a standby.
             ConsumeAttempt::Refused => {
-                self.try_consume(BasicConsumeOptions::default()).await?;
+                self.register_if_no_consumer(BasicConsumeOptions::default()).await?;
             }
         }
         Ok(())
     }
 
-    async fn try_consume(&mut self, options: BasicConsumeOptions) -> Result<ConsumeAttempt, SessionError> {
+    async fn register_if_no_consumer(&mut self, options: BasicConsumeOptions) -> Result<ConsumeAttempt, SessionError> {
         // A quorum queue ignores `exclusive` and would accept a second consumer, so check that there is none yet.
-        if self.consumer_count().await?.is_some_and(|count| count > 0) {
+        if self.request_consumer_count().await?.is_some_and(|count| count > 0) {
             return Ok(ConsumeAttempt::QueueHasConsumer);
         }
 
@@ -155,7 +151,7 @@ impl Session {
             sleep(IDLE_WAIT).await;
             return Ok(Vec::new());
         };
-        self.has_unfinished_receive = true;
+        self.unacknowledged = Unacknowledged::Unknown;
 
         let mut batch = Vec::new();
         let mut bytes = 0;
@@ -190,12 +186,14 @@ impl Session {
 
         // Look for a second consumer. This request also fails if the connection has been lost since the batch was
         // prefetched, so such a batch is never returned.
-        if self.consumer_count().await?.is_some_and(|count| count > 1) {
+        if self.request_consumer_count().await?.is_some_and(|count| count > 1) {
             return Err(SessionError::SecondConsumer);
         }
 
-        self.unacknowledged_tag = batch.last().map(|message| message.delivery_tag);
-        self.has_unfinished_receive = false;
+        self.unacknowledged = match batch.last() {
+            Some(last) => Unacknowledged::Batch { last_tag: last.delivery_tag },
+            None => Unacknowledged::Nothing,
+        };
         Ok(batch)
     }
 
@@ -214,12 +212,14 @@ impl Session {
 
     /// Acknowledges the last batch and waits until the broker has read the acknowledgement.
     pub(super) async fn acknowledge(&mut self) -> Result<(), SessionError> {
-        let Some(tag) = self.unacknowledged_tag.take() else { return Ok(()) };
-        self.channel.basic_ack(tag, BasicAckOptions { multiple: true }).await?;
+        let Unacknowledged::Batch { last_tag } = self.unacknowledged else { return Ok(()) };
+        self.unacknowledged = Unacknowledged::Nothing;
+        self.channel.basic_ack(last_tag, BasicAckOptions { multiple: true }).await?;
 
         // `basic.ack` has no reply, but the broker handles a channel's requests in order. The reply to any later
         // request therefore shows that it has read the acknowledgement.
-        Ok(self.round_trip().await?)
+        self.request_consumer_count().await?;
+        Ok(())
     }
 
     /// Reads the queue's depth, which omits the messages that the consumer has prefetched.
@@ -234,15 +234,9 @@ impl Session {
         Ok(progress)
     }
 
-    /// Sends a request that changes nothing, and waits for its reply.
-    async fn round_trip(&self) -> lapin::Result<()> {
-        self.consumer_count().await?;
-        Ok(())
-    }
-
     /// Returns the number of the queue's consumers, or `None` if the user may not inspect the queue. Either way it
     /// waits for a reply from the broker, and so fails if the connection has been lost.
-    async fn consumer_count(&self) -> lapin::Result<Option<u32>> {
+    async fn request_consumer_count(&self) -> lapin::Result<Option<u32>> {
         if self.can_inspect_queue {
             let queue = inspect_queue(&self.channel, &self.queue).await?;
             return Ok(Some(queue.consumer_count()));
@@ -258,6 +252,17 @@ impl Session {
         // Errors can be ignored: dropping the session shuts down the socket.
         let _ = timeout(limit, self.connection.close(REPLY_SUCCESS, "OK".into())).await;
     }
+}
+
+/// The messages that a session has read and not acknowledged.
+#[derive(Clone, Copy)]
+enum Unacknowledged {
+    Nothing,
+    /// `receive` has started and not returned a batch. If it failed or was cancelled, it dropped what it had read.
+    Unknown,
+    Batch {
+        last_tag: u64,
+    },
 }
 
 /// How an attempt to become the queue's consumer ended.
