@@ -89,7 +89,7 @@ impl HostSelector {
         statement_timeout: Duration,
         last_tried: &mut Option<Arc<HandlerHost>>,
     ) -> Result<Begun, StoreError> {
-        let first = self.usable_host(connector).await?;
+        let first = self.get_or_open_host(connector).await?;
         *last_tried = Some(Arc::clone(&first));
         if let Ok(Ok(tx)) = first.unless_replaced(first.begin(statement_timeout)).await {
             self.close_surplus(&first.pool);
@@ -100,7 +100,7 @@ impl HostSelector {
 
         // This host has only just been selected, so it has no surplus connections. This last attempt does not watch
         // for another failover, and only the caller's timeout ends it.
-        let second = self.usable_host(connector).await?;
+        let second = self.get_or_open_host(connector).await?;
         *last_tried = Some(Arc::clone(&second));
         let tx = second.begin(statement_timeout).await.map_err(begin_failed)?;
         Ok((tx, second))
@@ -129,7 +129,7 @@ impl HostSelector {
 
     /// Returns a connection to the current host, without beginning a transaction.
     pub(super) async fn acquire(&self, connector: &Arc<Connector>) -> Result<PoolConnection<Postgres>, StoreError> {
-        let host = self.usable_host(connector).await?;
+        let host = self.get_or_open_host(connector).await?;
         host.pool.acquire().await.map_err(|error| {
             host.report_outage();
             begin_failed(error)
@@ -137,7 +137,7 @@ impl HostSelector {
     }
 
     /// Returns the current host, or opens a new one if there is none or it has failed.
-    async fn usable_host(&self, connector: &Arc<Connector>) -> Result<Arc<HandlerHost>, StoreError> {
+    async fn get_or_open_host(&self, connector: &Arc<Connector>) -> Result<Arc<HandlerHost>, StoreError> {
         let mut current = self.current.lock().await;
         if let Some(host) = &*current {
             self.start_address_check_if_due(connector, host);

@@ -56,14 +56,14 @@ impl Inserter<'_> {
         }
 
         let rows = Row::distinct(deliveries);
-        match self.insert_rows(conn, &rows, intent).await {
-            Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => self.insert_singly(conn, &rows, intent).await,
+        match self.insert_in_one_statement(conn, &rows, intent).await {
+            Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => self.insert_row_by_row(conn, &rows, intent).await,
             result => result,
         }
     }
 
     /// Inserts one row at a time, to find those that the table rejects.
-    async fn insert_singly(
+    async fn insert_row_by_row(
         &self,
         conn: &mut PgConnection,
         rows: &[Row<'_>],
@@ -71,8 +71,15 @@ impl Inserter<'_> {
     ) -> sqlx::Result<Outcome> {
         // The positions must not advance before the whole batch is stored, so only the last row gets the real spans.
         // The other rows get empty spans with the same starts, which are checked in the same way but advance nothing.
-        let empty_spans = intent.empty_spans();
-        let intent_before_last = intent.with_spans(&empty_spans);
+        let empty_spans: Vec<Span>;
+        let intent_before_last = match intent.advance() {
+            Some(advance) => {
+                empty_spans =
+                    advance.spans.iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect();
+                Intent::Received(Some(Advance { spans: &empty_spans, ..advance }))
+            }
+            None => intent,
+        };
 
         let mut total = 0;
         for (index, row) in rows.iter().enumerate() {
@@ -94,16 +101,15 @@ impl Inserter<'_> {
         row: &Row<'_>,
         intent: Intent<'_>,
     ) -> sqlx::Result<Outcome> {
-        match self.insert_rows(conn, slice::from_ref(row), intent).await {
+        match self.insert_in_one_statement(conn, slice::from_ref(row), intent).await {
             Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => {
-                self.insert_rows(conn, &[row.substitute(&error)], intent).await
+                self.insert_in_one_statement(conn, &[row.substitute(&error)], intent).await
             }
             result => result,
         }
     }
 
-    /// Inserts the rows in one statement.
-    pub(super) async fn insert_rows(
+    pub(super) async fn insert_in_one_statement(
         &self,
         conn: &mut PgConnection,
         rows: &[Row<'_>],
@@ -217,20 +223,6 @@ impl<'a> Intent<'a> {
         match self {
             Self::Received(advance) => advance,
             Self::Redriven => None,
-        }
-    }
-
-    /// Returns, for each of the batch's spans, an empty one with the same start.
-    fn empty_spans(self) -> Vec<Span> {
-        let Some(advance) = self.advance() else { return Vec::new() };
-        advance.spans.iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect()
-    }
-
-    /// Replaces the batch's spans, if it has any.
-    fn with_spans(self, spans: &'a [Span]) -> Self {
-        match self.advance() {
-            Some(advance) => Self::Received(Some(Advance { spans, ..advance })),
-            None => self,
         }
     }
 }

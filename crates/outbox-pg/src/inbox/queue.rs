@@ -168,7 +168,7 @@ impl LocalQueue {
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn probe(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
-        self.inserter().insert_rows(conn, &[], Intent::Received(None)).await.map_err(store_failed)?;
+        self.inserter().insert_in_one_statement(conn, &[], Intent::Received(None)).await.map_err(store_failed)?;
         Ok(())
     }
 

@@ -117,7 +117,8 @@ async fn oldest_event_micros(
     schema: &SchemaName,
     oldest_partition: Option<&Range<i64>>,
 ) -> sqlx::Result<Option<i64>> {
-    // A replayed event counts too, unless it is older than every partition: its neighbours may then have expired.
+    // A replayed event counts with its creation time, unless that is before every partition. The other events of that
+    // time may then have expired, so it does not show that the history is complete from there.
     let count_replayed_from = match oldest_partition {
         Some(partition) => partition.start,
         None => 0, // the epoch, so that all of them count
@@ -184,8 +185,8 @@ impl Receipts {
         oldest_entry.min(latest_purge_cutoff)
     }
 
-    /// Whether one of the `events` is with a stopped consumer: the one whose local queue is in `queue_schema` has
-    /// received it, and is not running. That may then be this consumer under a former name.
+    /// Whether the consumer whose local queue is in `queue_schema` has received one of the `events`, and is no longer
+    /// running. If so, it may be this consumer under a former name.
     ///
     /// # Errors
     /// Returns the database error.
