@@ -87,14 +87,14 @@ impl Pacer {
     /// Waits until the send window has space for at least the first record, and reserves space for as many as fit.
     /// `sizes` holds the record sizes.
     ///
-    /// Every [`UNTHROTTLED_WAIT`] and at `deadline`, it calls `poll_throttling`, which must take a fresh reading from
+    /// Every [`UNTHROTTLED_WAIT`] and at `deadline`, it calls `measure_throttling`, which must take a new reading from
     /// the client. If the broker is not throttling, it reserves space for all records, even beyond the window. Returns
     /// `None` if the broker is still throttling at `deadline`.
     pub(crate) async fn reserve(
         &self,
         sizes: &[usize],
         deadline: Instant,
-        poll_throttling: impl Fn() -> bool,
+        measure_throttling: impl Fn() -> bool,
     ) -> Option<Reservation<'_>> {
         let mut next_check = Instant::now() + UNTHROTTLED_WAIT;
 
@@ -108,7 +108,7 @@ impl Pacer {
             let timed_out = timeout_at(next_check.min(deadline), released).await.is_err();
             if timed_out {
                 next_check = Instant::now() + UNTHROTTLED_WAIT;
-                let is_throttled = poll_throttling();
+                let is_throttled = measure_throttling();
                 if !is_throttled {
                     return self.try_reserve(sizes, WindowMode::Bypass);
                 }

@@ -8,7 +8,7 @@ use krafka::error::ErrorCode;
 use outbox_core::{ErrorKind, PublishError};
 
 use crate::config::KafkaConfig;
-use crate::connection::{Session, with_timeout};
+use crate::connection::{Session, TopicVerifier, with_timeout};
 use crate::hedge::hedged;
 
 /// Health checks look up this topic on brokers without `DescribeCluster`. It does not need to exist.
@@ -62,7 +62,7 @@ async fn describe_cluster(session: &Session, config: &KafkaConfig) -> krafka::Re
 }
 
 async fn describe_topic(session: &Session, topic: &str, config: &KafkaConfig) -> Result<(), PublishError> {
-    let described = session.fetch_partition_counts(&HashSet::from([topic]), config).await?;
+    let described = TopicVerifier { session, config }.fetch_partition_counts(&HashSet::from([topic])).await;
     for (_, partition_count) in described {
         partition_count?;
     }

@@ -5,6 +5,7 @@ mod producers;
 mod session;
 mod topics;
 mod upkeep;
+mod verifier;
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use tokio::sync::Mutex;
 
 pub(crate) use self::producers::{KeyHash, ProducerKind, max_batch_bytes};
 use self::session::NO_CONNECTION;
-pub(crate) use self::session::{QUOTA_EXCEEDED, Session, cached_partition_count, with_timeout};
+pub(crate) use self::session::{QUOTA_EXCEEDED, Session, with_timeout};
+pub(crate) use self::verifier::{TopicVerifier, cached_partition_count};
 use crate::auth::security;
 use crate::config::{BootstrapServer, KafkaConfig};
 use crate::error::closed;

@@ -6,6 +6,7 @@ use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 use super::session::Session;
+use super::verifier::TopicVerifier;
 use crate::config::KafkaConfig;
 use crate::ordered::limits::Limits;
 
@@ -16,16 +17,16 @@ const RENEWAL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts the tasks on the current runtime. They end when the session is broken or dropped.
 pub(super) fn start(session: &Arc<Session>, limits: Arc<Limits>, config: &KafkaConfig) {
-    every(
-        REFRESH_INTERVAL,
-        session,
-        config,
-        |session, config| async move { session.reverify_active_topics(&config).await },
-    );
+    every(REFRESH_INTERVAL, session, config, |session, config| async move {
+        TopicVerifier { session: &session, config: &config }.reverify_active().await;
+    });
 
     every(REFRESH_INTERVAL, session, config, move |session, config| {
         let limits = Arc::clone(&limits);
-        async move { limits.refresh(&session.admin, &session.retain_active_topics(), &config).await }
+        async move {
+            let active = session.verified_topics().retain_active(Instant::now());
+            limits.refresh(&session.admin, &active, &config).await;
+        }
     });
 
     every(RENEWAL_INTERVAL, session, config, |session, config| async move { session.producers.renew(&config).await });

@@ -51,7 +51,7 @@ fn describe(record: &Record, classification: Classification) -> String {
 
 /// The error of the records whose wave could not start in time.
 pub(super) fn not_sent(session: &Session) -> PublishError {
-    let is_throttled = session.poll_throttling();
+    let is_throttled = session.measure_throttling();
     let cause = if is_throttled { QUOTA_EXCEEDED } else { "earlier records took too long" };
     PublishError::new(ErrorKind::Throttled, format!("{cause}; nothing was sent"))
 }

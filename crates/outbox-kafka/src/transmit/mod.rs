@@ -32,7 +32,7 @@ use self::failure::{is_delivery_timeout, not_sent, on_record_error};
 pub(crate) use self::wave::Item;
 use self::wave::{ItemState, QueueResult, Wave};
 use crate::config::KafkaConfig;
-use crate::connection::{ProducerKind, Session};
+use crate::connection::{ProducerKind, Session, TopicVerifier};
 use crate::encode::batch_bytes;
 use crate::error::{Stage, classify};
 use crate::ordered::limits::Limits;
@@ -58,7 +58,7 @@ pub(crate) async fn transmit(
     let call = Call { session, limits, items, deadline, config };
     let mut outcomes = call.send_in_waves().await;
 
-    // The pacer needs a reading after every call.
+    // Without a reading after every call, short delays would add up until the pacer took them for throttling.
     session.record_throttle_delay();
 
     call.scope_timeouts_to_topics(&mut outcomes).await;
@@ -89,12 +89,11 @@ impl Call<'_> {
 
         let mut outcomes = Vec::with_capacity(items.len());
         let mut unusable = UnusableTopics::default();
-        let mut next_item = 0;
-        while next_item < items.len() {
+        while outcomes.len() < items.len() {
             // Reserve space for the next wave. The first wave is tried even if `start_by` has already passed.
-            let is_first_wave = next_item == 0;
-            let reserved = if is_first_wave || Instant::now() < start_by {
-                session.pacer.reserve(&sizes[next_item..], start_by, || session.poll_throttling()).await
+            let start = outcomes.len();
+            let reserved = if start == 0 || Instant::now() < start_by {
+                session.pacer.reserve(&sizes[start..], start_by, || session.measure_throttling()).await
             } else {
                 None
             };
@@ -105,13 +104,12 @@ impl Call<'_> {
             };
 
             // The reservation holds the space until the wave has its outcomes.
-            let end = next_item + reservation.records;
-            let wave = Wave { items: &items[next_item..end], sizes: &sizes[next_item..end], earlier: &outcomes };
+            let end = start + reservation.records;
+            let wave = Wave { items: &items[start..end], sizes: &sizes[start..end], earlier: &outcomes };
             let wave_outcomes = self.send_wave(&wave, &mut unusable).await;
 
             session.pacer.record_acknowledged(wave.acknowledged_bytes(&wave_outcomes));
             outcomes.extend(wave_outcomes);
-            next_item = end;
         }
 
         outcomes
@@ -120,7 +118,8 @@ impl Call<'_> {
     /// Sends one wave and returns the outcomes of its items. Adds the topics that fail to `unusable`.
     async fn send_wave(&self, wave: &Wave<'_>, unusable: &mut UnusableTopics) -> Vec<Outcome> {
         let topics = usable_topics(wave.items.iter(), unusable);
-        let failed_topics = self.session.prepare_topics(topics, self.config).await;
+        let verifier = TopicVerifier { session: self.session, config: self.config };
+        let failed_topics = verifier.verify_for_publish(topics).await;
         unusable.extend(failed_topics);
 
         let mut states = wave.nothing_queued();
@@ -150,7 +149,7 @@ impl Call<'_> {
             .collect();
 
         let records = heads.iter().map(|at| (&wave.items[*at].record, wave.producer_kind(*at)));
-        let results = self.queue(records, unusable).await;
+        let results = self.enqueue_all(records, unusable).await;
 
         for (at, result) in heads.into_iter().zip(results) {
             states[at] = match result {
@@ -171,68 +170,59 @@ impl Call<'_> {
     /// Waits for the outcomes of a wave. An item that was not queued is deferred.
     async fn await_wave(&self, wave: &Wave<'_>, states: Vec<ItemState>) -> Vec<Outcome> {
         let mut outcomes = Vec::with_capacity(wave.items.len());
-        // The indices of the heads in rejected batches. Any of them may have caused the rejection.
-        let mut suspects = Vec::new();
+        let mut rejected_heads = Vec::new();
 
         for (at, state) in states.into_iter().enumerate() {
             let item = &wave.items[at];
-            let handle = match state {
-                ItemState::Queued(handle) => handle,
-                ItemState::NotQueued => {
-                    outcomes.push(Err(PublishError::deferred()));
-                    continue;
-                }
-                ItemState::Failed(error) => {
-                    outcomes.push(Err(error));
-                    continue;
-                }
+            let verdict = match state {
+                ItemState::Queued(handle) => self.await_record(handle, &item.record, wave.stage(at)).await,
+                ItemState::NotQueued => Verdict::Final(Err(PublishError::deferred())),
+                ItemState::Failed(error) => Verdict::Final(Err(error)),
             };
 
-            let sent = self.await_record(handle, &item.record, wave.stage(at)).await;
-            if !sent.is_batch_rejected {
-                outcomes.push(sent.outcome);
-                continue;
-            }
+            match verdict {
+                Verdict::Final(outcome) => outcomes.push(outcome),
+                Verdict::BatchRejected(error) => {
+                    // The batch may have been rejected because the topic's size limit was lowered.
+                    self.limits.invalidate(&item.record.topic);
 
-            // The batch may have been rejected because the topic's size limit was lowered.
-            self.limits.invalidate(&item.record.topic);
-
-            // Of a rejected batch, only each aggregate's head is resent alone. Its later records were not stored
-            // either, so they are deferred for the relay to send again in order.
-            if wave.is_head(item) {
-                suspects.push(at);
-                outcomes.push(sent.outcome);
-            } else {
-                outcomes.push(Err(PublishError::deferred()));
+                    // A head is resent below. The items that follow it must wait for it, so they are deferred.
+                    if wave.is_head(item) {
+                        rejected_heads.push(at);
+                        outcomes.push(Err(error));
+                    } else {
+                        outcomes.push(Err(PublishError::deferred()));
+                    }
+                }
             }
         }
 
-        if !suspects.is_empty() {
-            self.resend_alone(wave.items, suspects, &mut outcomes).await;
+        if !rejected_heads.is_empty() {
+            self.resend_alone(wave.items, rejected_heads, &mut outcomes).await;
         }
         outcomes
     }
 
-    /// Resends each suspect in a batch of its own, to identify the record that the broker rejects. The new outcome
-    /// replaces the suspect's entry in `outcomes`.
-    async fn resend_alone(&self, items: &[Item], suspects: Vec<usize>, outcomes: &mut [Outcome]) {
-        let records = suspects.iter().map(|at| (&items[*at].record, ProducerKind::Single));
-        // Errors in queueing are not reported here, so they are kept apart from the call's unusable topics too.
-        let mut unusable = UnusableTopics::default();
-        let results = self.queue(records, &mut unusable).await;
+    /// Resends each head of a rejected batch in a batch of its own, to identify the record at fault. The new outcome
+    /// replaces the batch's error in `outcomes`.
+    async fn resend_alone(&self, items: &[Item], heads: Vec<usize>, outcomes: &mut [Outcome]) {
+        let records = heads.iter().map(|at| (&items[*at].record, ProducerKind::Single));
+        let results = self.enqueue_all(records, &mut UnusableTopics::default()).await;
         self.send_open_batches().await;
 
-        for (at, result) in suspects.into_iter().zip(results) {
-            // A record that cannot be queued again keeps its earlier outcome, because it has already been sent once.
-            if let Ok(handle) = result {
-                outcomes[at] = self.await_record(handle, &items[at].record, Stage::InOwnBatch).await.outcome;
-            }
+        for (at, result) in heads.into_iter().zip(results) {
+            // An error in queueing would claim that the record was never sent. It was, so the batch's error stays.
+            let Ok(handle) = result else { continue };
+            outcomes[at] = match self.await_record(handle, &items[at].record, Stage::InOwnBatch).await {
+                Verdict::Final(outcome) => outcome,
+                Verdict::BatchRejected(error) => Err(error),
+            };
         }
     }
 
-    /// Queues records in order, each with the given producer. Returns one result for each. A record whose result is an
-    /// error is never sent.
-    async fn queue(
+    /// Hands records to the client in order, each through the given producer. Returns one result for each. A record
+    /// whose result is an error is never sent.
+    async fn enqueue_all(
         &self,
         records: impl Iterator<Item = (&Record, ProducerKind)>,
         unusable: &mut UnusableTopics,
@@ -248,7 +238,7 @@ impl Call<'_> {
                 continue;
             }
 
-            let result = self.queue_one(record, kind).await;
+            let result = self.enqueue(record, kind).await;
             if let Err(error) = &result {
                 match error.kind() {
                     // Only this record is invalid.
@@ -267,7 +257,7 @@ impl Call<'_> {
         queued
     }
 
-    async fn queue_one(&self, record: &Record, kind: ProducerKind) -> QueueResult {
+    async fn enqueue(&self, record: &Record, kind: ProducerKind) -> QueueResult {
         let producer = self.session.producer(kind, self.config).await?;
 
         match timeout_at(self.deadline, producer.enqueue(record.clone())).await {
@@ -282,8 +272,7 @@ impl Call<'_> {
         }
     }
 
-    /// Waits for the outcome of a queued record.
-    async fn await_record(&self, mut handle: DeliveryHandle, record: &Record, stage: Stage) -> Sent {
+    async fn await_record(&self, mut handle: DeliveryHandle, record: &Record, stage: Stage) -> Verdict {
         // Poll once before starting a timer. The records of a batch complete together, so only the first has to wait.
         // `unconstrained` keeps Tokio's cooperative budget from making a finished handle look pending.
         let result = match unconstrained(&mut handle).now_or_never() {
@@ -292,16 +281,20 @@ impl Call<'_> {
         };
 
         match result {
-            Ok(Ok(_)) => Sent { outcome: Ok(Receipt::confirmed()), is_batch_rejected: false },
+            Ok(Ok(_)) => Verdict::Final(Ok(Receipt::confirmed())),
             Ok(Err(error)) => {
                 let classification = classify(&error, stage);
                 let error = on_record_error(self.session, record, error, classification);
-                Sent { outcome: Err(error), is_batch_rejected: classification.is_batch_rejected }
+                if classification.is_batch_rejected {
+                    Verdict::BatchRejected(error)
+                } else {
+                    Verdict::Final(Err(error))
+                }
             }
             Err(_) => {
                 self.session.require_probe();
                 let error = PublishError::new(ErrorKind::Unconfirmed, "queued, but the acknowledgement timed out");
-                Sent { outcome: Err(error), is_batch_rejected: false }
+                Verdict::Final(Err(error))
             }
         }
     }
@@ -311,8 +304,13 @@ impl Call<'_> {
     /// A timeout that names no topic counts against the whole cluster. If the cluster responds, the cause is instead
     /// one unreachable or unresponsive partition leader, which is no event's fault and must not pause other topics.
     async fn scope_timeouts_to_topics(&self, outcomes: &mut [Outcome]) {
-        let has_timeouts = outcomes.iter().any(is_delivery_timeout);
-        if !has_timeouts || !self.is_cluster_reachable().await {
+        if !outcomes.iter().any(is_delivery_timeout) {
+            return;
+        }
+
+        // Any error other than `Unavailable` is a response too.
+        let Ok(probed) = timeout_at(self.deadline, probe_cluster(self.session, self.config)).await else { return };
+        if probed.is_err_and(|error| error.kind() == ErrorKind::Unavailable) {
             return;
         }
 
@@ -324,22 +322,13 @@ impl Call<'_> {
             }
         }
     }
-
-    async fn is_cluster_reachable(&self) -> bool {
-        match timeout_at(self.deadline, probe_cluster(self.session, self.config)).await {
-            Ok(Ok(())) => true,
-            // Any response, including an error, shows that the cluster is reachable.
-            Ok(Err(error)) => error.kind() != ErrorKind::Unavailable,
-            Err(_) => false,
-        }
-    }
 }
 
-/// The result of sending one record.
-struct Sent {
-    outcome: Outcome,
-    /// Whether the broker rejected the record's whole batch, in which case the record itself may be valid.
-    is_batch_rejected: bool,
+/// What became of one record.
+enum Verdict {
+    Final(Outcome),
+    /// The broker rejected the record's whole batch. The record itself may be valid.
+    BatchRejected(PublishError),
 }
 
 /// Returns the distinct topics of `items` that have not failed in this call.
