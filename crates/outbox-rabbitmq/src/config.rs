@@ -44,7 +44,7 @@ pub const DEFAULT_MAX_MESSAGE_BYTES: usize = 16 * 1024 * 1024;
 const MAX_CHANNELS: u16 = 64;
 pub(crate) const TIMEOUT_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(3600);
 /// The upper limit of `max_message_bytes`, equal to the largest `max_message_size` that RabbitMQ accepts.
-const MAX_MESSAGE_BYTES: usize = 512 * 1024 * 1024;
+const MESSAGE_BYTES_CEILING: usize = 512 * 1024 * 1024;
 
 const ROUTING_KEY_SYNTAX: TopicSyntax =
     TopicSyntax::new(MAX_SHORT_STRING_BYTES).with_separator('.').with_wildcards(&['*', '#']);
@@ -310,7 +310,7 @@ impl RabbitMqConfig {
             }
         }
 
-        if !(1..=MAX_MESSAGE_BYTES).contains(&self.max_message_bytes) {
+        if !(1..=MESSAGE_BYTES_CEILING).contains(&self.max_message_bytes) {
             let problem = format!("must be 1B to 512MiB, got {} bytes", self.max_message_bytes);
             errors.push(ConfigError::new("max_message_bytes", problem));
         }
@@ -334,7 +334,16 @@ impl RabbitMqConfig {
     pub(crate) fn parse_connection_settings(&self) -> Result<Vec<AMQPUri>, Vec<ConfigError>> {
         let mut errors = Vec::new();
 
-        let mut uris = self.node_uris(&mut errors);
+        if !outbox_core::is_percent_encoded(&self.url) {
+            let problem = "has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`";
+            errors.push(ConfigError::new("url", problem));
+        }
+
+        let mut uris = Vec::new();
+        match parse_urls(&self.url) {
+            Some(parsed) => uris = parsed,
+            None => errors.push(self.malformed_url_error()),
+        }
         for uri in &uris {
             self.check_node(uri, &mut errors);
         }
@@ -361,25 +370,13 @@ impl RabbitMqConfig {
         Ok(uris)
     }
 
-    /// Parses `url` into one URI for each node. If that fails, adds an error and returns an empty list.
-    fn node_uris(&self, errors: &mut Vec<ConfigError>) -> Vec<AMQPUri> {
-        // Such a URL may still parse, so go on to find its other errors too.
-        if !outbox_core::is_percent_encoded(&self.url) {
-            let problem = "has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`";
-            errors.push(ConfigError::new("url", problem));
-        }
-
-        if let Some(uris) = parse_urls(&self.url) {
-            return uris;
-        }
-
+    fn malformed_url_error(&self) -> ConfigError {
         let problem = if has_slash_in_login(&self.url) {
             "has a `/` before its `@`; write `%2F` for a `/` in the user or password"
         } else {
             "must look like amqp://user:password@host:port/vhost; separate several complete URLs with commas"
         };
-        errors.push(ConfigError::new("url", problem));
-        Vec::new()
+        ConfigError::new("url", problem)
     }
 
     fn check_node(&self, uri: &AMQPUri, errors: &mut Vec<ConfigError>) {

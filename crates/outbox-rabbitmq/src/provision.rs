@@ -83,7 +83,7 @@ impl<'a> Provisioner<'a> {
                     && queues.iter().any(|queue| queue.name == binding.queue && existed_before(queue));
 
                 let object = if both_existed {
-                    self.provision_possible_binding(&exchange.name, binding, policy_for(&exchange.name)).await?
+                    self.provision_unverifiable_binding(&exchange.name, binding, policy_for(&exchange.name)).await?
                 } else {
                     self.provision_missing_binding(&exchange.name, binding).await?
                 };
@@ -168,15 +168,14 @@ impl<'a> Provisioner<'a> {
 
     /// Lists how an existing queue differs from the recommended quorum queue.
     async fn compare_queue(&self, queue: &ObjectId) -> Result<BrokerObject, ProvisionError> {
-        let mut found = Discovered::default();
-        let end = self.discover_differences(queue, &mut found).await?;
+        let found = self.discover_differences(queue).await?;
 
         let mut object = queue.report(ObjectState::Exists);
         for difference in &found.differences {
             add_risk_or_difference(&mut object, difference, difference.clone());
         }
 
-        match end {
+        match found.end {
             DiscoveryEnd::Complete if found.differences.is_empty() => object = object.with_detail(QUORUM_QUEUE_SUMMARY),
             DiscoveryEnd::Complete => {}
             DiscoveryEnd::Denied => object = object.with_detail("comparing its settings needs `configure` permission"),
@@ -193,32 +192,32 @@ impl<'a> Provisioner<'a> {
         Ok(object)
     }
 
-    /// Adds to `found` the arguments in which a queue differs from the recommended quorum queue.
+    /// Finds the arguments in which a queue differs from the recommended quorum queue.
     ///
     /// A refused declare names only the first difference, for example that the queue's `x-message-ttl` is 5000. To find
     /// the next one, the queue is declared again with that argument too. This repeats until the broker accepts the
     /// declare or reveals nothing new.
-    async fn discover_differences(
-        &self,
-        queue: &ObjectId,
-        found: &mut Discovered,
-    ) -> Result<DiscoveryEnd, ProvisionError> {
-        loop {
-            let difference = match self.broker.declare_queue(queue, quorum_queue_arguments(&found.arguments)).await? {
+    async fn discover_differences(&self, queue: &ObjectId) -> Result<Discovered, ProvisionError> {
+        let mut arguments = FieldTable::default();
+        let mut differences = Vec::new();
+
+        let end = loop {
+            let difference = match self.broker.declare_queue(queue, quorum_queue_arguments(&arguments)).await? {
                 Answer::Differs(text) => text,
-                Answer::Accepted(_) => return Ok(DiscoveryEnd::Complete),
-                Answer::Denied(_) | Answer::NotFound => return Ok(DiscoveryEnd::Denied),
+                Answer::Accepted(_) => break DiscoveryEnd::Complete,
+                Answer::Denied(_) | Answer::NotFound => break DiscoveryEnd::Denied,
             };
 
             match parse_current_argument(&difference) {
-                Some((name, value)) if !found.arguments.contains_key(name) => {
-                    found.arguments.insert(short_string(name)?, value);
+                Some((name, value)) if !arguments.contains_key(name) => {
+                    arguments.insert(short_string(name)?, value);
                 }
                 // Without a new argument, the next declare would fail in the same way.
-                _ => return Ok(DiscoveryEnd::StuckAt(difference)),
+                _ => break DiscoveryEnd::StuckAt(difference),
             }
-            found.differences.push(difference);
-        }
+            differences.push(difference);
+        };
+        Ok(Discovered { arguments, differences, end })
     }
 
     /// Whether the queue is a classic queue with these other arguments.
@@ -249,7 +248,7 @@ impl<'a> Provisioner<'a> {
 
     /// Provisions a binding that may exist already. AMQP cannot look up a binding, and adding one does not show whether
     /// it was there before.
-    async fn provision_possible_binding(
+    async fn provision_unverifiable_binding(
         &self,
         exchange: &str,
         binding: &Binding<'_>,
@@ -285,12 +284,12 @@ pub(crate) enum BindingPolicy {
 }
 
 /// What the broker's refusals have revealed about a queue.
-#[derive(Default)]
 struct Discovered {
     /// The queue's actual values of the arguments that differ.
     arguments: FieldTable,
     /// The broker's text about each of those arguments.
     differences: Vec<String>,
+    end: DiscoveryEnd,
 }
 
 /// Why [`Provisioner::discover_differences`] stopped.

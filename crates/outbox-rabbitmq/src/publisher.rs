@@ -1,9 +1,8 @@
 //! The public publisher, which encodes events, distributes them over channels and reports their outcomes.
 //!
-//! A publish call does not use a channel itself. It splits its messages into *parts*, so that several channels can send
-//! them in parallel, and adds each part as one job to a queue that all calls share. Background tasks, the *workers*,
-//! take jobs from that queue, send them and reply with the outcomes. At most `channels` workers run at a time, and each
-//! uses one channel.
+//! A publish call does not use a channel itself. It splits its messages into *jobs*, so that several channels can send
+//! them in parallel, and adds those to a queue that all calls share. Background tasks, the *workers*, take jobs from
+//! that queue, send them and reply with the outcomes. At most `channels` workers run at a time, each on one channel.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -21,14 +20,14 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::binding::Binding;
 use crate::config::RabbitMqConfig;
-use crate::connection::{ConnectionManager, blocked, unavailable};
+use crate::connection::{ConnectionManager, OwnUnsent, blocked, unavailable};
 use crate::encode::{self, Message, properties};
 use crate::job_queue::{Closed, JobQueue};
 use crate::provision::Provisioner;
 use crate::unroutable::DropLog;
 use crate::worker::{Shared, Worker};
 
-/// The minimum size of the parts that a batch is split into. Smaller parts only add round trips.
+/// The minimum size of the jobs that a batch is split into. Smaller jobs only add round trips.
 const MIN_EVENTS_PER_CHANNEL: usize = 64;
 
 /// Publishes to one RabbitMQ exchange. See the [crate's documentation](crate) for its guarantees.
@@ -100,21 +99,26 @@ impl RabbitMqPublisher {
         properties::copy_from_headers(message, event, &config.properties_from_headers)
     }
 
-    /// Splits the messages into at most one part per channel, and queues each part. Each message comes with the index
-    /// of its event. If the publisher is closed, the part's events fail in `report` instead.
-    fn submit_in_parts(&self, messages: Vec<(usize, Message)>, report: &mut PublishReport) -> Vec<Part> {
+    /// Splits the messages into at most one job per channel, and queues each job. Each message comes with the index of
+    /// its event. If the publisher is closed, the job's events fail in `report` instead.
+    fn queue_jobs(&self, messages: Vec<(usize, Message)>, report: &mut PublishReport) -> Vec<PendingJob> {
         let channels = usize::from(self.shared.config.channels);
-        let per_channel = messages.len().div_ceil(channels).max(MIN_EVENTS_PER_CHANNEL);
-        let part_count = messages.len().div_ceil(per_channel);
+        let per_job = messages.len().div_ceil(channels).max(MIN_EVENTS_PER_CHANNEL);
+        let job_count = messages.len().div_ceil(per_job);
 
         let mut remaining = messages.into_iter();
-        let mut parts = Vec::new();
-        for _ in 0..part_count {
-            let (indices, part_messages): (Vec<usize>, Vec<Message>) = remaining.by_ref().take(per_channel).unzip();
+        let mut jobs = Vec::new();
+        for _ in 0..job_count {
+            let (indices, job_messages): (Vec<usize>, Vec<Message>) = remaining.by_ref().take(per_job).unzip();
             let (reply, receiver) = oneshot::channel();
 
-            match self.submit(part_messages, reply) {
-                Ok(ticket) => parts.push(Part { indices, ticket, receiver }),
+            match self.shared.queue.push(job_messages, reply, channels) {
+                Ok(queued) => {
+                    if queued.needs_worker {
+                        Worker::spawn(Arc::clone(&self.shared));
+                    }
+                    jobs.push(PendingJob { indices, ticket: queued.ticket, receiver });
+                }
                 Err(Closed) => {
                     for index in indices {
                         report.set(index, Err(closed()));
@@ -122,35 +126,23 @@ impl RabbitMqPublisher {
                 }
             }
         }
-        parts
+        jobs
     }
 
-    /// Queues a job, and returns its ticket. The queue counts the workers, and asks for another one if fewer than
-    /// `channels` are running.
-    fn submit(&self, messages: Vec<Message>, reply: oneshot::Sender<Vec<Outcome>>) -> Result<u64, Closed> {
-        let max_workers = usize::from(self.shared.config.channels);
-        let queued = self.shared.queue.push(messages, reply, max_workers)?;
-
-        if queued.needs_worker {
-            Worker::spawn(Arc::clone(&self.shared));
-        }
-        Ok(queued.ticket)
-    }
-
-    /// Waits for the outcomes of a part, and enters them in `report`.
+    /// Waits for the outcomes of a job, and enters them in `report`.
     async fn report_outcomes(
         &self,
-        mut part: Part,
+        mut job: PendingJob,
         events: &[Envelope],
         deadline: Instant,
         report: &mut PublishReport,
     ) {
-        let outcomes = match self.wait_for_outcomes(&mut part, deadline).await {
+        let outcomes = match self.wait_for_outcomes(&mut job, deadline).await {
             Ok(outcomes) => outcomes,
-            Err(error) => vec![Err(error); part.indices.len()],
+            Err(error) => vec![Err(error); job.indices.len()],
         };
 
-        for (index, outcome) in part.indices.into_iter().zip(outcomes) {
+        for (index, outcome) in job.indices.into_iter().zip(outcomes) {
             if outcome.as_ref().is_ok_and(|receipt| receipt.dropped) {
                 self.count_dropped(&events[index]);
             }
@@ -158,16 +150,16 @@ impl RabbitMqPublisher {
         }
     }
 
-    /// Waits until `deadline` for a worker's reply. An error applies to every event of the part.
-    async fn wait_for_outcomes(&self, part: &mut Part, deadline: Instant) -> Result<Vec<Outcome>, PublishError> {
-        if let Ok(reply) = timeout_at(deadline, &mut part.receiver).await {
+    /// Waits until `deadline` for a worker's reply. An error applies to every event of the job.
+    async fn wait_for_outcomes(&self, job: &mut PendingJob, deadline: Instant) -> Result<Vec<Outcome>, PublishError> {
+        if let Ok(reply) = timeout_at(deadline, &mut job.receiver).await {
             return reply
                 .map_err(|_| PublishError::new(ErrorKind::Unconfirmed, "the send task ended without a result"));
         }
 
         // The deadline has passed. If no worker has taken the job yet, withdrawing it ensures that nothing is sent.
         let waited = self.max_publish_time();
-        let was_still_queued = self.shared.queue.withdraw(part.ticket);
+        let was_still_queued = self.shared.queue.withdraw(job.ticket);
         if was_still_queued {
             let detail = format!("no channel was free within {waited:?}; nothing was sent");
             Err(PublishError::new(ErrorKind::Throttled, detail))
@@ -197,11 +189,11 @@ impl RabbitMqPublisher {
     }
 }
 
-/// A submitted part of a batch whose outcomes are pending.
-struct Part {
-    /// The positions of the part's events in the batch.
+/// A queued job whose outcomes have not arrived yet.
+struct PendingJob {
+    /// The positions of the job's events in the batch.
     indices: Vec<usize>,
-    /// Identifies the part's job in the queue.
+    /// Identifies the job in the queue.
     ticket: u64,
     receiver: oneshot::Receiver<Vec<Outcome>>,
 }
@@ -241,10 +233,10 @@ impl Publisher for RabbitMqPublisher {
         }
 
         let deadline = Instant::now() + self.max_publish_time();
-        let parts = self.submit_in_parts(messages, &mut report);
+        let jobs = self.queue_jobs(messages, &mut report);
 
-        for part in parts {
-            self.report_outcomes(part, events, deadline, &mut report).await;
+        for job in jobs {
+            self.report_outcomes(job, events, deadline, &mut report).await;
         }
         report
     }
@@ -259,10 +251,7 @@ impl Publisher for RabbitMqPublisher {
             return Err(blocked());
         }
 
-        // After a timeout, the session counts other callers' unsent messages to tell a busy connection from a dead one.
-        // A health check sends none itself, so there are none to leave out.
-        let own_unsent = 0;
-        session.check_exchange(&self.shared.config, own_unsent).await
+        session.check_exchange(&self.shared.config, OwnUnsent::NONE).await
     }
 
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {

@@ -17,7 +17,7 @@ use outbox_core::Outcome;
 use tokio::time::{Instant, interval, sleep_until};
 
 use crate::config::RabbitMqConfig;
-use crate::connection::Session;
+use crate::connection::{OwnUnsent, Session};
 use crate::encode::Message;
 use crate::response::{Responses, WaitEnd};
 
@@ -67,8 +67,7 @@ pub(crate) async fn transmit(
     // queue is unresponsive. On a slow link, that request waits behind the messages just sent, so their confirms may
     // arrive in the meantime. They are collected below.
     if end == WaitEnd::TimedOut {
-        // If the request times out too, unsent messages count as a sign of a busy connection, except for these.
-        let check = session.check_exchange(config, unsent_count.load(Ordering::Relaxed)).await;
+        let check = session.check_exchange(config, OwnUnsent(unsent_count.load(Ordering::Relaxed))).await;
         if check.is_ok() {
             end = WaitEnd::QueueUnresponsive;
         }

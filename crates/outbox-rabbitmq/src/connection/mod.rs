@@ -1,6 +1,7 @@
 //! Gives the publisher its *session*: one connection with a pool of channels. The session is opened on first use, and
 //! again after the connection is lost.
 
+mod address_history;
 mod frames;
 pub(crate) mod nodes;
 mod properties;
@@ -20,7 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use self::nodes::Nodes;
 use self::session::Ownership;
-pub(crate) use self::session::Session;
+pub(crate) use self::session::{OwnUnsent, Session};
 use crate::config::RabbitMqConfig;
 use crate::error::{Fault, Stage, classify_request};
 

@@ -7,7 +7,8 @@ use lapin::uri::AMQPUri;
 use outbox_core::{ErrorKind, PublishError, Redactor};
 use tokio::time::{Instant, timeout};
 
-use super::socket::{self, AddressHistory, ConnectError, SocketGuard};
+use super::address_history::AddressHistory;
+use super::socket::{self, ConnectError, SocketGuard};
 use crate::config::RabbitMqConfig;
 
 const AFTER_TLS: &str =

@@ -82,9 +82,7 @@ impl Session {
             return Ok(channel);
         }
 
-        // The caller cannot have sent anything before it has a channel.
-        let own_unsent = 0;
-        self.open_channel(self.start_request(config, own_unsent)).await
+        self.open_channel(self.start_timing(config, OwnUnsent::NONE)).await
     }
 
     /// Takes the first idle channel that is still open, and discards the closed ones before it.
@@ -101,19 +99,19 @@ impl Session {
     async fn open_channel(&self, timing: RequestTiming) -> Result<Channel, PublishError> {
         let open = async {
             let channel =
-                self.connection.create_channel().await.inspect_err(|error| self.on_channel_open_error(error))?;
+                self.connection.create_channel().await.inspect_err(|error| self.retire_after_channel_error(error))?;
             // An error from here on concerns a channel that did open, so it is handled like that of any other request.
             channel.confirm_select(ConfirmSelectOptions::default()).await?;
             Ok(channel)
         };
 
-        self.with_deadline(open, timing, Stage::Opening, NO_CHANNEL).await
+        self.await_request(open, timing, Stage::Opening, NO_CHANNEL).await
     }
 
     /// Marks the connection for replacement after a channel could not be opened, because further attempts could fail
     /// too. The socket stays open, so requests in flight may still finish. Reaching the channel limit does not count,
     /// because a new connection would have the same limit.
-    fn on_channel_open_error(&self, error: &lapin::Error) {
+    fn retire_after_channel_error(&self, error: &lapin::Error) {
         let is_owned = matches!(*self.ownership(), Ownership::Owned { .. });
         if is_owned && !is_channel_limit(error) {
             self.needs_replacement.store(true, Ordering::Relaxed);
@@ -129,12 +127,12 @@ impl Session {
 
     /// Checks that the exchange exists. Uses a channel exclusively, because the broker closes the channel if the
     /// exchange is missing.
-    ///
-    /// `own_unsent` is the number of the caller's messages that are not yet written to the socket. If the check times
-    /// out, other callers' unsent messages show that the connection is busy rather than dead. The caller's own do not,
-    /// because it has already waited for them in vain.
-    pub(crate) async fn check_exchange(&self, config: &RabbitMqConfig, own_unsent: usize) -> Result<(), PublishError> {
-        let timing = self.start_request(config, own_unsent);
+    pub(crate) async fn check_exchange(
+        &self,
+        config: &RabbitMqConfig,
+        own_unsent: OwnUnsent,
+    ) -> Result<(), PublishError> {
+        let timing = self.start_timing(config, own_unsent);
 
         if let Some(channel) = self.take_idle_channel() {
             self.look_up_exchange(&channel, config, timing).await?;
@@ -176,11 +174,10 @@ impl Session {
         };
 
         let context = format!("the exchange `{exchange}` can't be used");
-        self.with_deadline(declare, timing, Stage::Checking, &context).await
+        self.await_request(declare, timing, Stage::Checking, &context).await
     }
 
-    /// Records the start of a request. See [`check_exchange`](Self::check_exchange) for `own_unsent`.
-    fn start_request(&self, config: &RabbitMqConfig, own_unsent: usize) -> RequestTiming {
+    fn start_timing(&self, config: &RabbitMqConfig, OwnUnsent(own_unsent): OwnUnsent) -> RequestTiming {
         RequestTiming {
             deadline: Instant::now() + config.connect_timeout,
             connect_timeout: config.connect_timeout,
@@ -192,7 +189,7 @@ impl Session {
     ///
     /// `context` says what a failure means, such as [`NO_CHANNEL`]. An error's text continues it with the cause, or
     /// with "within connect_timeout".
-    async fn with_deadline<T>(
+    async fn await_request<T>(
         &self,
         request: impl Future<Output = lapin::Result<T>>,
         timing: RequestTiming,
@@ -208,7 +205,7 @@ impl Session {
 
     /// Classifies a failed request. An I/O error abandons the connection.
     fn on_request_error(&self, error: lapin::Error, stage: Stage, context: &str) -> PublishError {
-        // The channels that are open keep working, so this slows the relay down instead of pausing it.
+        // The channels that are open keep working, so report `Throttled`, on which the relay only slows down.
         if is_channel_limit(&error) {
             return PublishError::new(ErrorKind::Throttled, TOO_FEW_CHANNELS);
         }
@@ -278,6 +275,17 @@ pub(super) enum Ownership {
     Abandoned,
     /// The application supplied the connection.
     Supplied,
+}
+
+/// How many of its own messages the caller of a request has published that are not yet written to the socket.
+///
+/// If the request times out, other callers' unsent messages show that the connection is busy rather than dead. The
+/// caller's own do not, because it has already waited for them in vain.
+#[derive(Clone, Copy)]
+pub(crate) struct OwnUnsent(pub(crate) usize);
+
+impl OwnUnsent {
+    pub(crate) const NONE: Self = Self(0);
 }
 
 /// The time by which a request must finish, and the facts that explain a timeout.

@@ -1,7 +1,7 @@
 //! Opens a connection to one RabbitMQ node, in four steps: DNS, TCP, TLS and the AMQP handshake.
 //!
 //! Only the last step is left to lapin, the AMQP client. Doing the others here lets this module choose among a host's
-//! addresses ([`AddressHistory`]), time out each step, and close the socket of an attempt that hangs ([`SocketGuard`]).
+//! addresses (`AddressHistory`), time out each step, and close the socket of an attempt that hangs ([`SocketGuard`]).
 
 use std::cell::RefCell;
 use std::io;
@@ -15,6 +15,7 @@ use lapin::tcp::AMQPUriTcpExt;
 use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{AsyncTcpStream, Connection, ConnectionProperties};
 
+use super::address_history::AddressHistory;
 use super::stream::{RepairingStream, Socket, repairing};
 use crate::config::RabbitMqConfig;
 
@@ -25,7 +26,7 @@ const CONNECTION_NAME: &str = "outbox";
 ///
 /// DNS, TCP and TLS complete before lapin starts the connection's thread and tasks, so attempts that fail in those
 /// steps create neither.
-pub(crate) async fn connect(
+pub(super) async fn connect(
     uri: &AMQPUri,
     config: &RabbitMqConfig,
     history: &mut AddressHistory,
@@ -39,7 +40,7 @@ pub(crate) async fn connect(
     };
     let runtime = lapin::runtime::default_runtime()?;
 
-    let stream = open_tcp(uri, config.connect_timeout, history, &runtime).await?;
+    let (stream, address) = open_tcp(uri, config.connect_timeout, history, &runtime).await?;
     let guard = SocketGuard::new(&stream)?;
 
     #[cfg(feature = "tls")]
@@ -53,7 +54,7 @@ pub(crate) async fn connect(
 
     match amqp_handshake(uri, runtime, stream).await {
         Ok(connection) => {
-            history.record_success();
+            history.record_handshake(address);
             Ok((connection, guard))
         }
         Err(error) => {
@@ -69,7 +70,7 @@ async fn open_tcp(
     timeout: Duration,
     history: &mut AddressHistory,
     runtime: &TokioRuntime,
-) -> io::Result<Socket> {
+) -> io::Result<(Socket, SocketAddr)> {
     let lookup = tokio::net::lookup_host((uri.authority.host.as_str(), uri.authority.port));
     let addresses = with_timeout(timeout, lookup).await?.collect();
 
@@ -78,7 +79,7 @@ async fn open_tcp(
             // Give lapin's TCP helper a URI with just this address and no TLS. `connect` adds TLS afterwards.
             let mut plain = AMQPUri { scheme: AMQPScheme::AMQP, ..uri.clone() };
             plain.authority.host = address.ip().to_string();
-            async move { plain.connect_async(runtime).await }
+            async move { plain.connect_async(runtime).await.map(|stream| (stream, address)) }
         })
         .await
 }
@@ -142,81 +143,6 @@ impl<E: Into<lapin::Error>> From<E> for ConnectError {
     }
 }
 
-/// Remembers which of a host's addresses have failed, to decide which one to try first.
-///
-/// A hostname may resolve to several nodes. A node that accepts TCP connections but fails the handshake, because it
-/// hangs or its certificate has expired, must not prevent failover to the others. An address is therefore *unproven*
-/// from the moment it is tried, until [`record_success`](Self::record_success) reports a completed handshake.
-#[derive(Debug, Default)]
-pub(crate) struct AddressHistory {
-    /// The unproven addresses, in the order in which to try them again.
-    unproven: Vec<SocketAddr>,
-    /// The address that most recently accepted a TCP connection. It stays unproven until its handshake succeeds.
-    reached: Option<SocketAddr>,
-}
-
-impl AddressHistory {
-    /// Connects to the first address that accepts. The unproven addresses come last, starting with the oldest failure.
-    /// Each gets an equal share of `timeout`, so an unreachable address cannot use up the time of the others.
-    async fn connect_first<T, F: Future<Output = io::Result<T>>>(
-        &mut self,
-        mut addresses: Vec<SocketAddr>,
-        timeout: Duration,
-        connect: impl Fn(SocketAddr) -> F,
-    ) -> io::Result<T> {
-        // Forget the addresses to which the hostname no longer resolves.
-        self.unproven.retain(|unproven| addresses.contains(unproven));
-        // Any other address has the position `None`, which sorts first.
-        addresses.sort_by_key(|address| self.position(*address));
-
-        let address_count = u32::try_from(addresses.len()).unwrap_or(u32::MAX);
-        let share = timeout / address_count.max(1);
-        let mut failures_in_attempt = 0;
-        let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the hostname resolved to no addresses");
-
-        for address in addresses {
-            // Both outcomes below add the address again, at its new position.
-            self.unproven.retain(|unproven| *unproven != address);
-
-            match with_timeout(share, connect(address)).await {
-                Ok(stream) => {
-                    self.record_reached(address, failures_in_attempt);
-                    return Ok(stream);
-                }
-                Err(error) => {
-                    self.unproven.push(address);
-                    failures_in_attempt += 1;
-                    last_error = error;
-                }
-            }
-        }
-
-        Err(last_error)
-    }
-
-    /// Records the address that accepted a TCP connection. It goes in front of those that failed in the same attempt,
-    /// which are at the end of the list, because each was appended when it failed.
-    ///
-    /// Suppose that A times out, and B then connects but has too little time left for its handshake. The next attempt
-    /// tries B before A, so that B's handshake gets the whole timeout.
-    fn record_reached(&mut self, address: SocketAddr, failures_in_attempt: usize) {
-        let from_earlier_attempts = self.unproven.len().saturating_sub(failures_in_attempt);
-        self.unproven.insert(from_earlier_attempts, address);
-        self.reached = Some(address);
-    }
-
-    /// Records that the address from the last `connect_first` has completed its handshake.
-    fn record_success(&mut self) {
-        if let Some(working) = self.reached.take() {
-            self.unproven.retain(|unproven| *unproven != working);
-        }
-    }
-
-    fn position(&self, address: SocketAddr) -> Option<usize> {
-        self.unproven.iter().position(|unproven| *unproven == address)
-    }
-}
-
 async fn with_timeout<T>(timeout: Duration, step: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     tokio::time::timeout(timeout, step).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
@@ -234,66 +160,4 @@ fn mute_this_thread() {
     MUTED.with_borrow_mut(|guard| {
         guard.get_or_insert_with(|| tracing::subscriber::set_default(tracing::subscriber::NoSubscriber::default()));
     });
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const LIMIT: Duration = Duration::from_secs(5);
-
-    fn addresses() -> Vec<SocketAddr> {
-        ["192.0.2.1:5672", "192.0.2.2:5672", "192.0.2.3:5672"].map(|a| a.parse().unwrap()).into()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn unresponsive_address_does_not_use_up_the_whole_connect_timeout() {
-        let addresses = addresses();
-        let connect = |address: SocketAddr| async move {
-            if address.ip().to_string().ends_with('3') { Ok(address) } else { std::future::pending().await }
-        };
-        let mut history = AddressHistory::default();
-        let reached = tokio::time::timeout(LIMIT, history.connect_first(addresses.clone(), LIMIT, connect)).await;
-        assert_eq!(reached.unwrap().unwrap(), addresses[2]);
-        assert!(history.connect_first(addresses[..2].into(), LIMIT, connect).await.is_err());
-        assert!(history.connect_first(vec![], LIMIT, connect).await.is_err());
-    }
-
-    /// Rotation must not depend on the order of the DNS records, which many resolvers rotate in each response.
-    #[tokio::test(start_paused = true)]
-    async fn failed_handshake_rotates_to_the_next_address() {
-        let [first, second, third] = addresses().try_into().unwrap();
-        let mut history = AddressHistory::default();
-        let mut next = async |resolved: &[SocketAddr], handshake_succeeds: bool| {
-            let reached =
-                history.connect_first(resolved.into(), LIMIT, |address| async move { Ok(address) }).await.unwrap();
-            if handshake_succeeds {
-                history.record_success();
-            }
-            reached
-        };
-        assert_eq!(next(&[first, second], true).await, first);
-        assert_eq!(next(&[first, second], false).await, first, "the last working address is preferred");
-        assert_eq!(next(&[second, first], false).await, second);
-        assert_eq!(next(&[second, first], false).await, first, "rotation restarts after all were tried");
-        assert_eq!(next(&[first, second, third], true).await, third, "an untried address is preferred");
-        assert_eq!(next(&[first, second, third], true).await, third, "a working address is kept");
-        assert_eq!(next(&[first, second], false).await, second);
-        assert_eq!(next(&[first], false).await, first, "the only address is retried");
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn address_that_connected_after_another_timed_out_is_tried_first_next_time() {
-        let [unreachable, slow, _] = addresses().try_into().unwrap();
-        let mut history = AddressHistory::default();
-        for first in [unreachable, slow, unreachable] {
-            let attempted = RefCell::new(Vec::new());
-            let reached = history.connect_first(vec![unreachable, slow], LIMIT, |address| {
-                attempted.borrow_mut().push(address);
-                async move { if address == slow { Ok(()) } else { std::future::pending().await } }
-            });
-            reached.await.unwrap();
-            assert_eq!(attempted.borrow()[0], first);
-        }
-    }
 }

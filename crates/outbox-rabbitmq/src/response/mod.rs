@@ -8,16 +8,6 @@
 //! confirms. If A and B are in flight and B is returned, A's ack may carry B's return, and B's own ack then looks like
 //! a success. With lapin 4.12, 200 messages in flight and one in 20 unroutable, this affected 6% (classic queue) and
 //! 15% (quorum queue) of the unroutable messages. A return is therefore matched by its message ID and routing key.
-//!
-//! If every message of the group is confirmed, every return has been attached to one of the confirms. An acked message
-//! that is not among the returns has then been routed.
-//!
-//! If some confirms are missing, an ack of B that carries no return can still be judged, by this order of events:
-//! 1. If B was returned, that return arrived before B's ack. It is not on that ack, so it is on an earlier confirm.
-//! 2. `transmit` reads B's ack. It may not have read the earlier confirm yet.
-//! 3. `transmit` polls all pending confirms a final time, and so reads any that arrived before B's ack.
-//!
-//! Such an ack therefore proves that B was routed only if it was recorded before the final poll began.
 
 use std::collections::HashSet;
 
@@ -55,8 +45,8 @@ impl Responses {
         self.slots[index].response = response;
     }
 
-    /// Notes which responses have been recorded so far. The caller must then poll every pending confirm once more,
-    /// because one of them may carry the return of a message that is already acked.
+    /// Notes which responses have been recorded so far. Before `transmit` gives up on the pending confirms, it calls
+    /// this and then polls each once more, because one may carry the return of a message that is already acked.
     pub(crate) fn begin_final_poll(&mut self) {
         for slot in &mut self.slots {
             slot.precedes_final_poll = !matches!(slot.response, Response::Missing);
@@ -75,8 +65,8 @@ impl Responses {
         let group_keys: HashSet<_> = messages.iter().map(MessageKey::of).collect();
 
         let group = GroupContext {
-            // A return that matches no message of this group cannot be attributed. The acks are then judged as if
-            // confirms were missing, so an ack that carries a return does not count as success.
+            // Returns arrive on confirms, so a missing confirm may hide one. A return that matches no message of this
+            // group does not tell which message came back, so it counts as unknown too.
             all_returns_known: self.are_all_confirmed() && returned_keys.is_subset(&group_keys),
             channel_error: self.channel_error(),
             // A group has one exchange and no immediate delivery, so all of its returns have the same reason.
@@ -88,9 +78,9 @@ impl Responses {
         let mut outcomes = Vec::with_capacity(messages.len());
         for (slot, message) in self.slots.iter().zip(messages) {
             if returned_keys.contains(&MessageKey::of(message)) {
-                outcomes.push(group.unroutable(message));
+                outcomes.push(group.outcome_of_returned(message));
             } else {
-                outcomes.push(group.outcome(slot, message));
+                outcomes.push(group.outcome_of_unreturned(slot, message));
             }
         }
         outcomes
@@ -114,8 +104,7 @@ impl Responses {
 struct Slot {
     /// Whether the message was passed to the channel.
     sent: bool,
-    /// Whether the response was recorded before the final poll of the pending confirms. If not, a confirm that was
-    /// never read could carry this message's return, so an ack does not prove that it was routed.
+    /// Whether the response was recorded before [`Responses::begin_final_poll`].
     precedes_final_poll: bool,
     response: Response,
 }
@@ -224,12 +213,9 @@ struct GroupContext<'a> {
 }
 
 impl GroupContext<'_> {
-    /// Returns the outcome of a message that the broker did not return as unroutable.
-    fn outcome(&self, slot: &Slot, message: &Message) -> Outcome {
+    fn outcome_of_unreturned(&self, slot: &Slot, message: &Message) -> Outcome {
         match &slot.response {
-            // These are the two cases in which an ack proves that the message was routed; see the module's header.
-            Response::Ack(_) if self.all_returns_known => Ok(Receipt::confirmed()),
-            Response::Ack(None) if slot.precedes_final_poll => Ok(Receipt::confirmed()),
+            Response::Ack(_) if self.ack_proves_routing(slot) => Ok(Receipt::confirmed()),
             // Missing confirms are the usual cause. The same text serves for a return that matches no message.
             Response::Ack(_) => {
                 let detail = "confirmed, but other confirms are missing, so the event may have been returned";
@@ -237,27 +223,38 @@ impl GroupContext<'_> {
             }
             Response::Nack(_) => {
                 let detail = "rabbitmq nacked the event: the queue is full or failed";
-                Err(message_error(message, Fault::Nacked, slot.stage(), detail))
+                Err(error_for_fault(message, Fault::Nacked, slot.stage(), detail))
             }
-            Response::Error(_) | Response::Missing => Err(self.no_response(slot, message)),
+            Response::Error(_) | Response::Missing => Err(self.missing_confirm_error(slot, message)),
         }
     }
 
-    /// Explains why a message was neither acked nor nacked.
-    fn no_response(&self, slot: &Slot, message: &Message) -> PublishError {
+    /// Whether an acked message that is not among the known returns is certain not to have been returned.
+    fn ack_proves_routing(&self, slot: &Slot) -> bool {
+        if self.all_returns_known {
+            return true;
+        }
+
+        // The broker sends a message's return before its ack. If the ack carries no return, this message's return could
+        // therefore only be on an earlier confirm. `transmit` may read confirms in any order, but its final poll reads
+        // all that have arrived by then. If the ack was read before that poll, no earlier confirm is unread.
+        slot.response.returned().is_none() && slot.precedes_final_poll
+    }
+
+    fn missing_confirm_error(&self, slot: &Slot, message: &Message) -> PublishError {
         let stage = slot.stage();
         if let Some(error) = self.channel_error {
-            return channel_failure(message, Fault::of(error), stage).with_source(error.clone());
+            return error_for_failed_channel(message, Fault::of(error), stage).with_source(error.clone());
         }
         if !slot.sent {
-            return message_error(message, Fault::Lost, stage, "the channel was closed before the event was sent");
+            return error_for_fault(message, Fault::Lost, stage, "the channel was closed before the event was sent");
         }
 
         let timed_out = format!("no confirm within confirm_timeout ({:?})", self.config.confirm_timeout);
         match self.end {
             WaitEnd::Blocked => {
                 let detail = "sent, but not confirmed before rabbitmq blocked the connection (memory or disk alarm)";
-                message_error(message, Fault::Blocked, stage, detail)
+                error_for_fault(message, Fault::Blocked, stage, detail)
             }
             // The broker responds, so only a queue is slow to confirm, and the event is not at fault. Limit the error
             // to its routing key, which the relay calls its topic, so that publishing to other queues continues.
@@ -266,15 +263,15 @@ impl GroupContext<'_> {
                 let detail = format!(
                     "{timed_out}, although rabbitmq is responsive: a queue bound to `{topic}` may have lost its quorum"
                 );
-                message_error(message, Fault::TimedOut, stage, &detail).with_topic(topic)
+                error_for_fault(message, Fault::TimedOut, stage, &detail).with_topic(topic)
             }
             // After a complete wait, a confirm is missing only if lapin claims that none was requested.
-            WaitEnd::TimedOut | WaitEnd::Complete => message_error(message, Fault::TimedOut, stage, &timed_out),
+            WaitEnd::TimedOut | WaitEnd::Complete => error_for_fault(message, Fault::TimedOut, stage, &timed_out),
         }
     }
 
     /// Applies `on_unroutable` to a message that the broker returned.
-    fn unroutable(&self, message: &Message) -> Outcome {
+    fn outcome_of_returned(&self, message: &Message) -> Outcome {
         let topic = &message.routing_key;
         let detail = format!(
             "unroutable: exchange `{}` has no queue for `{topic}`, returned with {}",
@@ -284,7 +281,7 @@ impl GroupContext<'_> {
         match self.config.on_unroutable {
             OnUnroutable::Pause => {
                 let detail = format!("{detail}; bind a queue, or set on_unroutable to dead_letter or drop");
-                Err(message_error(message, Fault::Returned, Stage::Sent, &detail))
+                Err(error_for_fault(message, Fault::Returned, Stage::Sent, &detail))
             }
             // The relay dead-letters a rejected event at once.
             OnUnroutable::DeadLetter => Err(PublishError::new(ErrorKind::Rejected, detail).with_topic(topic.as_str())),
@@ -293,27 +290,26 @@ impl GroupContext<'_> {
     }
 }
 
-/// Returns the error for a message whose channel failed with `fault` before the confirm arrived.
-fn channel_failure(message: &Message, fault: Fault<'_>, stage: Stage) -> PublishError {
+fn error_for_failed_channel(message: &Message, fault: Fault<'_>, stage: Stage) -> PublishError {
     let detail = "the channel failed before the confirm arrived";
-    let Fault::Closed(code, text) = fault else { return message_error(message, fault, stage, detail) };
+    let Fault::Closed(code, text) = fault else { return error_for_fault(message, fault, stage, detail) };
 
+    // The whole group fails with the channel, so find out from the broker's text whether this message is the cause.
     let classification = classify_group_close(code, text, event_info(message));
     let is_too_large = classification.kind == ErrorKind::Rejected;
     if is_too_large {
         let detail = format!("the payload has {} bytes, more than the broker accepts", message.body.len());
-        return scoped_error(message, classification, &detail);
+        return error_for_classification(message, classification, &detail);
     }
-    scoped_error(message, classification, detail)
+    error_for_classification(message, classification, detail)
 }
 
-/// Returns the error for a message that failed with `fault`.
-fn message_error(message: &Message, fault: Fault<'_>, stage: Stage, detail: &str) -> PublishError {
-    scoped_error(message, classify(fault, stage, Some(event_info(message))), detail)
+fn error_for_fault(message: &Message, fault: Fault<'_>, stage: Stage, detail: &str) -> PublishError {
+    error_for_classification(message, classify(fault, stage, Some(event_info(message))), detail)
 }
 
 /// Builds an error, and limits it to the message's routing key if the classification says so.
-fn scoped_error(message: &Message, classification: Classification, detail: &str) -> PublishError {
+fn error_for_classification(message: &Message, classification: Classification, detail: &str) -> PublishError {
     let error = PublishError::new(classification.kind, detail);
     if classification.only_topic { error.with_topic(message.routing_key.as_str()) } else { error }
 }
