@@ -112,13 +112,14 @@ impl Planner {
             RowSelection::All if self.is_recovering => RangeKind::Normal,
             RowSelection::All => RangeKind::Unlimited,
             RowSelection::Filtered { unwanted } if unwanted.keys.is_empty() => RangeKind::Normal,
-            // A range grows only after fast reads, and over a slow link none is fast enough for the short one. It would
-            // then take very many reads to cross a large gap.
+            // A range doubles after a fast read, and the short range has a stricter standard for that. Over a slow
+            // link it would never grow, so it would take very many reads to cross a large gap in the IDs.
             RowSelection::Filtered { .. } if self.last_read == LastRead::PossibleGap => RangeKind::Normal,
             RowSelection::Filtered { .. } => RangeKind::Short,
         }
     }
 
+    /// A quick read can be cancelled without a further call here, so it counts as unsuccessful from its start.
     pub(super) fn record_quick_start(&mut self) {
         self.last_read = LastRead::UnfinishedQuick;
     }
