@@ -204,7 +204,7 @@ impl WebhookPublisher {
     }
 
     /// Sends one event of a publish call.
-    async fn send(&self, event: &Envelope, call: &Call) -> Outcome {
+    async fn send(&self, event: &Envelope, call: &PublishCall) -> Outcome {
         self.ensure_open()?;
         let outgoing = encode(event, &self.encoding)?;
 
@@ -217,7 +217,7 @@ impl WebhookPublisher {
         }
 
         let topic = self.topic(event);
-        self.check_delay(&topic)?;
+        self.check_retry_after(&topic)?;
 
         let result = transmitter
             .post(outgoing, self.keys.as_ref(), call.token.as_deref(), &event.headers, call.on_stale_connection)
@@ -252,7 +252,7 @@ impl WebhookPublisher {
     }
 
     /// Fails while a `Retry-After` delay is in effect for the topic's URL.
-    fn check_delay(&self, topic: &str) -> Result<(), PublishError> {
+    fn check_retry_after(&self, topic: &str) -> Result<(), PublishError> {
         let checked = self.delays().check(topic, Instant::now());
         match checked {
             Err(error) if self.is_template() => Err(error.with_topic(topic)),
@@ -264,7 +264,6 @@ impl WebhookPublisher {
     fn outcome(&self, result: RequestResult, event: &Envelope, topic: &str) -> Outcome {
         let failure = match self.config.responses {
             Responses::Webhook => classify_failure(result.end, self.is_template()),
-            // The endpoint is the user's own, so its errors can be taken at their word.
             Responses::Handler => classify_handler_failure(result.end, self.is_template()),
         };
 
@@ -292,7 +291,7 @@ impl WebhookPublisher {
             error = error.with_retry_delay(delay.min(MAX_DELAY));
         }
 
-        // The relay knows a URL by its topic.
+        // Naming the topic makes the relay pause only the events for this URL.
         if only_url {
             error = error.with_topic(topic);
         }
@@ -346,7 +345,7 @@ impl Publisher for WebhookPublisher {
             Ok(token) => token,
             Err(error) => return PublishReport::all_failed(events.len(), &error),
         };
-        let call = Call::new(events, start_by, token);
+        let call = PublishCall::new(events, start_by, token);
 
         let mut sends = Vec::with_capacity(events.len());
         for (index, event) in events.iter().enumerate() {
@@ -403,7 +402,7 @@ impl fmt::Debug for WebhookPublisher {
 }
 
 /// State shared by the events of one publish call.
-struct Call {
+struct PublishCall {
     /// The latest time at which a request may start.
     start_by: Instant,
     on_stale_connection: OnStaleConnection,
@@ -412,7 +411,7 @@ struct Call {
     connect_error: Mutex<Option<PublishError>>,
 }
 
-impl Call {
+impl PublishCall {
     fn new(events: &[Envelope], start_by: Instant, token: Option<Arc<Token>>) -> Self {
         // The relay sends an event alone to find out whether it is at fault, and may then count a failure as one of the
         // event's attempts. A keep-alive connection that the endpoint has just closed must not cause such a failure.

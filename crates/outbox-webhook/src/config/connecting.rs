@@ -34,7 +34,7 @@ pub(super) fn parse(config: &WebhookConfig) -> Result<ConnectionSettings, Vec<Co
             if has_unused_tls_files(config, &endpoint, token_request.as_ref(), proxy.as_ref()) {
                 problems.add("url", "must be https:// when ca_file, cert_file or key_file is set");
             }
-            address_policy_for(config, "url", &endpoint, &mut problems)
+            parse_address_policy(config, "url", &endpoint, &mut problems)
         }
         // `WebhookConfig::request_settings` reports an invalid URL. A publisher needs those settings too, so none is
         // built with this policy.
@@ -46,7 +46,7 @@ pub(super) fn parse(config: &WebhookConfig) -> Result<ConnectionSettings, Vec<Co
 
     let mut tokens = None;
     if let Some(token_request) = token_request {
-        let token_policy = address_policy_for(config, "oauth_token_url", &token_request.endpoint, &mut problems);
+        let token_policy = parse_address_policy(config, "oauth_token_url", &token_request.endpoint, &mut problems);
         let connector = Connector::new(&token_request.endpoint, token_policy, &network);
         tokens = Some(TokenSource::new(token_request, connector, config.request_timeout));
     }
@@ -94,7 +94,7 @@ fn parse_proxy(config: &WebhookConfig, problems: &mut Problems) -> Option<Proxy>
 /// Returns the token request, if OAuth is configured and its URL is valid.
 fn parse_oauth(config: &WebhookConfig, problems: &mut Problems) -> Option<TokenRequest> {
     let Some(url) = &config.oauth_token_url else {
-        reject_oauth_options(config, problems);
+        reject_options_without_token_url(config, problems);
         return None;
     };
 
@@ -113,7 +113,7 @@ fn parse_oauth(config: &WebhookConfig, problems: &mut Problems) -> Option<TokenR
     problems.ok_or_add("oauth_token_url", TokenRequest::new(url, id, secret, config.oauth_scope.as_deref()))
 }
 
-fn reject_oauth_options(config: &WebhookConfig, problems: &mut Problems) {
+fn reject_options_without_token_url(config: &WebhookConfig, problems: &mut Problems) {
     let options = [
         ("oauth_client_id", &config.oauth_client_id),
         ("oauth_client_secret", &config.oauth_client_secret),
@@ -138,14 +138,13 @@ fn has_unused_tls_files(
         return false;
     }
 
-    // These two connections use all of the files.
+    // A TLS connection to the endpoint or to the token endpoint uses all of the files.
     if endpoint.is_https() || token_request.is_some_and(|token_request| token_request.endpoint.is_https()) {
         return false;
     }
 
-    // A proxy is verified with `ca_file`, but never gets the client certificate, which then remains unused.
-    let has_https_proxy = proxy.is_some_and(|proxy| proxy.endpoint.is_https());
-    !has_https_proxy || config.cert_file.is_some()
+    // A TLS connection to a proxy uses `ca_file`, but never presents the client certificate.
+    if proxy.is_some_and(|proxy| proxy.endpoint.is_https()) { config.cert_file.is_some() } else { true }
 }
 
 fn parse_tls_files(config: &WebhookConfig, problems: &mut Problems) -> Files {
@@ -162,7 +161,7 @@ fn parse_tls_files(config: &WebhookConfig, problems: &mut Problems) -> Files {
 }
 
 /// Applies `private_addresses` and `plain_http` to the URL in `field`, and returns the addresses it may resolve to.
-fn address_policy_for(
+fn parse_address_policy(
     config: &WebhookConfig,
     field: &'static str,
     endpoint: &Endpoint,

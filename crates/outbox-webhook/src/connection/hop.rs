@@ -1,7 +1,7 @@
 //! Connects to one server: DNS, the address check, TCP and TLS.
 //!
 //! A *hop* is the target or the proxy. A direct connection is [`Hop::open`] on the target. With a proxy, the connector
-//! opens the proxy's hop instead, asks it for a tunnel, and uses only the target's TLS steps on that tunnel.
+//! opens the proxy's hop instead, and reaches the target with [`Hop::open_over`] a tunnel.
 
 use std::future::poll_fn;
 use std::io;
@@ -73,8 +73,27 @@ impl Hop {
 
     /// Connects directly to this hop.
     pub(super) async fn open(&self) -> Result<Socket, ConnectError> {
-        let tls = self.load_tls().await?;
+        self.open_over(self.open_tcp()).await
+    }
 
+    /// Awaits a connection that leads to this hop, and starts TLS on it if the hop's URL is `https://`.
+    pub(super) async fn open_over(
+        &self,
+        transport: impl Future<Output = Result<Socket, ConnectError>>,
+    ) -> Result<Socket, ConnectError> {
+        let Some(tls_source) = &self.tls_source else { return transport.await };
+
+        // Load the TLS files before connecting, so that an unreadable file does not waste a connection.
+        let tls = tls_source.get().await.map_err(|source| ConnectError::Setup { source })?;
+        let socket = transport.await?;
+
+        match self.handshake(socket, tls).await {
+            Ok(stream) => Ok(Socket::Tls(stream)),
+            Err(source) => Err(ConnectError::Tls { host: self.host.clone(), source }),
+        }
+    }
+
+    async fn open_tcp(&self) -> Result<Socket, ConnectError> {
         let found = (self.lookup)(self.host.clone(), self.port)
             .await
             .map_err(|source| ConnectError::Lookup { host: self.host.clone(), source })?;
@@ -83,16 +102,7 @@ impl Hop {
         let tcp = connect_first(&self.host, allowed).await?;
         // Disable Nagle's algorithm, which would delay the later writes of a request until the first is acknowledged.
         tcp.set_nodelay(true).map_err(|source| ConnectError::Setup { source })?;
-
-        self.encrypt(Socket::Plain(tcp), tls).await
-    }
-
-    /// Loads the TLS configuration. This happens before connecting, so that an unreadable file does not waste a
-    /// connection.
-    pub(super) async fn load_tls(&self) -> Result<Option<Tls>, ConnectError> {
-        let Some(tls_source) = &self.tls_source else { return Ok(None) };
-        let tls = tls_source.get().await.map_err(|source| ConnectError::Setup { source })?;
-        Ok(Some(tls))
+        Ok(Socket::Plain(tcp))
     }
 
     /// Filters resolved addresses by the address policy. Fails if none is allowed.
@@ -115,16 +125,6 @@ impl Hop {
         let host = self.host.clone();
         let Some((address, description)) = refused else { return Err(ConnectError::NoAddress { host }) };
         Err(ConnectError::Forbidden { host, address, description, option: self.policy.setting() })
-    }
-
-    /// Starts TLS on a connection to this server. Without `tls`, returns the connection unchanged.
-    pub(super) async fn encrypt(&self, socket: Socket, tls: Option<Tls>) -> Result<Socket, ConnectError> {
-        let Some(tls) = tls else { return Ok(socket) };
-
-        match self.handshake(socket, tls).await {
-            Ok(stream) => Ok(Socket::Tls(stream)),
-            Err(source) => Err(ConnectError::Tls { host: self.host.clone(), source }),
-        }
     }
 
     async fn handshake(&self, socket: Socket, tls: Tls) -> io::Result<Box<TlsStream<Socket>>> {
@@ -159,7 +159,7 @@ async fn connect_first(host: &str, addresses: Vec<SocketAddr>) -> Result<TcpStre
 
     loop {
         if let Some(address) = untried.next() {
-            attempts.push(connect_tcp(address));
+            attempts.push(connect_address(address));
         }
         if attempts.is_empty() {
             break;
@@ -177,7 +177,7 @@ async fn connect_first(host: &str, addresses: Vec<SocketAddr>) -> Result<TcpStre
     Err(last_error.unwrap_or_else(|| ConnectError::NoAddress { host: host.to_owned() }))
 }
 
-async fn connect_tcp(address: SocketAddr) -> Result<TcpStream, ConnectError> {
+async fn connect_address(address: SocketAddr) -> Result<TcpStream, ConnectError> {
     TcpStream::connect(address).await.map_err(|source| ConnectError::Tcp { address, source })
 }
 

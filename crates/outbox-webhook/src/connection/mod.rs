@@ -86,11 +86,10 @@ struct Setup {
 
 impl Setup {
     async fn open(&self) -> Result<Socket, ConnectError> {
-        let Some(proxy) = &self.proxy else { return self.target.open().await };
-
-        let tls = self.target.load_tls().await?;
-        let tunnel = proxy.open_tunnel(&self.target).await?;
-        self.target.encrypt(tunnel, tls).await
+        match &self.proxy {
+            Some(proxy) => self.target.open_over(proxy.open_tunnel(&self.target)).await,
+            None => self.target.open().await,
+        }
     }
 }
 

@@ -87,7 +87,7 @@ impl Endpoint {
         }
 
         // Check the path as it is written, with its placeholders unexpanded. `uri` checks it again for each event.
-        let template = self.path_and_query(|placeholder| Ok(Cow::Borrowed(as_written(placeholder))))?;
+        let template = self.path_and_query(|placeholder| Ok(Cow::Borrowed(placeholder.as_str())))?;
         if template.len() > MAX_PATH_BYTES {
             return Err(format!("must have at most {MAX_PATH_BYTES} bytes after the host, got {}", template.len()));
         }
@@ -171,7 +171,7 @@ impl Endpoint {
 
     /// Returns the URL template with literal path parts masked and placeholders unexpanded.
     pub(crate) fn masked_template(&self) -> String {
-        self.masked_with(|placeholder| as_written(placeholder).to_owned())
+        self.masked_with(|placeholder| placeholder.as_str().to_owned())
     }
 
     /// Returns the origin and the masked path, with each placeholder replaced by `expand`.
@@ -283,11 +283,6 @@ fn push_masked(shown: &mut String, text: &str) {
             shown.push('*');
         }
     }
-}
-
-/// Returns a placeholder's own text, with its braces.
-fn as_written(placeholder: &Placeholder) -> &str {
-    placeholder.as_str()
 }
 
 /// Returns the percent-encoded value of a placeholder.
