@@ -23,8 +23,8 @@ use tokio::time::timeout;
 use crate::db::connect::Connector;
 use crate::db::error::{replica, store_error};
 use crate::db::identity::{ServerId, identify};
-pub(crate) use crate::db::idle::{Cache, Slot};
-use crate::db::idle::{DatabaseKey, IdleConnection, MAX_SCHEMAS, PooledConnection, Taken, close_gracefully};
+pub(crate) use crate::db::idle::{Cache, PooledConnection, Slot};
+use crate::db::idle::{DatabaseKey, IdleConnection, MAX_SCHEMAS, Taken, close_gracefully};
 use crate::db::preparing::ModeSelector;
 use crate::db::primary::CheckTimer;
 use crate::db::schema::SchemaName;
@@ -39,7 +39,7 @@ const PING_AFTER_IDLE: Duration = Duration::from_secs(1);
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest wait in [`Server::turn`].
+/// The longest wait in [`Server::wait_for_turn`].
 const TURN_WAIT: Duration = Duration::from_millis(250);
 
 /// How long a checkout waits for a warm connection that is busy. Warming up another one takes about as long.
@@ -59,7 +59,7 @@ pub(crate) struct Server {
     primary: watch::Sender<Option<ServerId>>,
     /// Tells callers when [`check_address`](Self::check_address) is due.
     pub(crate) address_check: CheckTimer,
-    /// Held by the periodic task whose [`turn`](Self::turn) it is. Public types that hold a `Server` must stay
+    /// Held by the periodic task whose turn it is. Public types that hold a `Server` must stay
     /// `UnwindSafe`. Asserting that is safe, because the lock guards no data.
     turn_lock: AssertUnwindSafe<tokio::sync::Mutex<()>>,
     /// The schemas for which an open connection is warm, whether it is idle or busy.
@@ -92,7 +92,7 @@ impl Server {
         }
 
         let Taken { idle, slot } = self.cache.take_or_reserve(self.cache_key, schema).await;
-        let mut pooled = match self.check_or_discard(idle).await {
+        let mut pooled = match self.reuse_or_discard_all(idle).await {
             Some(pooled) => pooled,
             None => self.open_new().await?,
         };
@@ -126,7 +126,7 @@ impl Server {
     }
 
     /// Returns the idle connection if it still leads to the primary and responds. If not, discards all idle ones.
-    async fn check_or_discard(&self, idle: Option<IdleConnection>) -> Option<PooledConnection> {
+    async fn reuse_or_discard_all(&self, idle: Option<IdleConnection>) -> Option<PooledConnection> {
         let IdleConnection { idle_since, mut pooled, .. } = idle?;
 
         let is_current = !self.is_former_primary(pooled.reached);
@@ -135,7 +135,7 @@ impl Server {
             return Some(pooled);
         }
 
-        // The other connections have been idle even longer, so they are probably closed too.
+        // The cache prefers the most recently used connection, so the others are probably closed too.
         self.discard_idle();
         None
     }
@@ -192,7 +192,7 @@ impl Server {
     /// its own. A task holds the result while it uses the connection.
     ///
     /// Returns `None` if another task's turn outlasts [`TURN_WAIT`]. The caller then goes ahead without a turn.
-    pub(crate) async fn turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
+    pub(crate) async fn wait_for_turn(&self) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         timeout(TURN_WAIT, self.turn_lock.lock()).await.ok()
     }
 
@@ -203,12 +203,12 @@ impl Server {
         async move { drop(primary.changed().await) } // cannot fail, because `self` has the sender
     }
 
-    /// Waits until the address is known to have left the primary `id` for another. Waits forever if `id` is `None`.
-    pub(crate) async fn left(&self, id: Option<ServerId>) {
+    /// Waits until a connection has reached another primary than `id`.
+    pub(crate) async fn until_replaced(&self, id: ServerId) {
         loop {
             // Subscribe before checking, or a change between the two would be missed.
             let changed = self.next_primary_change();
-            if id.is_some_and(|id| self.is_former_primary(id)) {
+            if self.is_former_primary(id) {
                 return;
             }
             changed.await;
@@ -230,7 +230,7 @@ impl Server {
 
     /// Opens and closes a connection, only to record which primary it reaches. Unlike
     /// [`check_address`](Self::check_address), this tries every host of the address.
-    pub(crate) async fn reconnect(&self) {
+    pub(crate) async fn check_all_hosts(&self) {
         if let Ok(pooled) = self.open_new().await {
             close_gracefully(pooled.connection).await;
         }

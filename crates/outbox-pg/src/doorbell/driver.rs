@@ -85,7 +85,10 @@ impl<'a> Driver<'a> {
     /// Moves to the next state, and tells the routes what it requires of them.
     fn apply(&mut self, input: Input) {
         self.reason_for_reads = self.reason_for_reads.next(input);
-        let next = self.next_state(input);
+
+        // `at_low_rate` turns the inputs that would wake the relay into `Recheck`, which only leads to `Verifying`.
+        let effective_input = if self.can_handle_events_asleep() { input.at_low_rate() } else { input };
+        let next = self.state.next(effective_input);
 
         if next.is_awake() && !self.state.is_awake() {
             self.routes.start_polling(WakeCause::Doorbell);
@@ -101,15 +104,6 @@ impl<'a> Driver<'a> {
         }
 
         self.state = next;
-    }
-
-    fn next_state(&self, input: Input) -> State {
-        if self.can_handle_events_asleep() {
-            // A commit notification, or a read that finds events, then leads to `Verifying` instead of waking.
-            self.state.next(input.at_low_rate())
-        } else {
-            self.state.next(input)
-        }
     }
 
     /// Whether the relay can go on relying on notifications although events arrive.
@@ -172,12 +166,8 @@ impl<'a> Driver<'a> {
     /// Returns whether a route has found events that the driver had not seen yet, and marks them as seen.
     fn take_events_found(&mut self) -> bool {
         let seen_before = self.seen_reads_with_events;
-        self.mark_events_seen();
-        self.seen_reads_with_events != seen_before
-    }
-
-    fn mark_events_seen(&mut self) {
         self.seen_reads_with_events = self.routes.reads_with_events();
+        self.seen_reads_with_events != seen_before
     }
 
     /// Waits for the routes' reads, a notification or the fallback poll, whichever comes first. `holder` has the lock.
@@ -187,7 +177,7 @@ impl<'a> Driver<'a> {
 
         tokio::select! {
             () = self.routes.until_reads_with_events_exceed(self.seen_reads_with_events) => {
-                self.mark_events_seen();
+                self.seen_reads_with_events = self.routes.reads_with_events();
                 Ok(Input::EventsFound)
             }
             () = self.routes.until_idle(Duration::ZERO), if is_verifying => {
@@ -204,7 +194,7 @@ impl<'a> Driver<'a> {
                 }
             },
             // A slow destination can delay one route's read for a long time, so this also runs while verifying.
-            () = sleep(self.fallback.time_until_next()) => self.fallback_poll(holder).await,
+            () = sleep(self.fallback.time_until_next()) => self.on_fallback_due(holder).await,
         }
     }
 
@@ -234,7 +224,7 @@ impl<'a> Driver<'a> {
     }
 
     /// Returns the input that starts a fallback poll. If the session has been quiet for long, tests it first.
-    async fn fallback_poll(&mut self, holder: Holder) -> Result<Input, ListenError> {
+    async fn on_fallback_due(&mut self, holder: Holder) -> Result<Input, ListenError> {
         // This input makes the relay try the lock again. That tests the session, and also shows whether the other relay
         // still has the lock.
         if holder == Holder::OtherRelay && self.listener.is_health_check_due() {
@@ -246,7 +236,8 @@ impl<'a> Driver<'a> {
     }
 }
 
-/// Why the routes have been reading since they were last idle.
+/// Why the routes have been reading since they were last idle. A notification shows that producers notify, so one read
+/// to the end of the table is then enough.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReasonForReads {
     /// They poll, or read in case a commit has not notified.

@@ -84,7 +84,7 @@
 //! - `state` holds the state machine for steps 3 to 7. Its tests search every interleaving with the fallback poll
 //!   disabled.
 //! - `driver` runs the state machine, and `listener` is its database session.
-//! - `routes` tracks which routes are idle, and `hint` says which of them a notification concerns.
+//! - `routes` tracks which routes are idle, `wakeup` makes each wait, and `hint` says which a notification concerns.
 //! - `notify_rate` decides whether the commit rate is low.
 
 mod driver;
@@ -93,6 +93,7 @@ mod listener;
 mod notify_rate;
 mod routes;
 mod state;
+mod wakeup;
 
 use std::convert::Infallible;
 use std::ops::RangeInclusive;
@@ -108,7 +109,8 @@ pub(crate) use self::hint::Hint;
 use self::listener::{ListenError, Listener};
 pub(crate) use self::listener::{RELEASE_PAYLOAD, TriggerStatus};
 pub(crate) use self::notify_rate::NotifyRate;
-use self::routes::{RouteWakeup, Routes};
+use self::routes::Routes;
+use self::wakeup::RouteWakeup;
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::primary;
@@ -143,8 +145,8 @@ impl Doorbell {
     pub fn new(config: &PgConfig, fallback: Duration) -> Result<Self, ConfigError> {
         // This call only validates the settings.
         config.listen_options()?;
-        let listen_connector = config.listen_connector().for_role("doorbell");
-        let echo_connector = config.validated_connector()?.for_role("doorbell");
+        let listen_connector = config.listen_connector().with_purpose("doorbell");
+        let echo_connector = config.validated_connector()?.with_purpose("doorbell");
 
         if !FALLBACK_RANGE.contains(&fallback) {
             let min = format_duration(*FALLBACK_RANGE.start());

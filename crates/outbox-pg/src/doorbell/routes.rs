@@ -1,7 +1,7 @@
 //! Tracks whether the routes of a relay are idle, and tells them when to read.
 //!
 //! A *route* reads the events of one publisher, in the *buckets* (shares of the aggregates) that it owns. Between its
-//! reads it waits on a [`RouteWakeup`]. The doorbell, which listens for commit notifications, controls all of them
+//! reads it waits on a `RouteWakeup`. The doorbell, which listens for commit notifications, controls all of them
 //! through [`Routes`]. Either the routes poll, or they read only when the doorbell requests it:
 //!
 //! - After a commit notification, it requests a read from the routes that may own the event.
@@ -15,23 +15,13 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use async_trait::async_trait;
-use outbox_core::{Activity, Backoff, Buckets, Selection, WakeCause, Wakeup};
+use outbox_core::{Buckets, Selection, WakeCause};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
 use super::hint::Hint;
 
-/// The polling interval, which grows while reads are empty.
-const POLL_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
-
-/// The step of a `Backoff` that has its shortest delay.
-const FIRST_STEP: u32 = 1;
-
-/// When all routes are asked to read, each starts this long after the previous one, so that they need few connections.
-const READ_SPACING: Duration = Duration::from_millis(2);
-
-/// The state that the doorbell shares with the routes of its relay. Each route has a [`RouteWakeup`].
+/// The state that the doorbell shares with the routes of its relay. Each route has a `RouteWakeup`.
 #[derive(Debug)]
 pub(super) struct Routes {
     routes: Mutex<Vec<Route>>,
@@ -46,6 +36,22 @@ impl Routes {
         Arc::new(Self { routes: Mutex::default(), changes: watch::Sender::new(()), listening: AtomicBool::new(false) })
     }
 
+    /// Adds a route, which polls at first. Returns its index, and a receiver for what the doorbell asks of it.
+    pub(super) fn add(&self) -> (usize, watch::Receiver<Signal>) {
+        let initial = Signal { generation: 0, is_polling: true, cause: WakeCause::Doorbell, until: ReadUntil::Empty };
+        let (signal_sender, signal) = watch::channel(initial);
+
+        let mut routes = self.routes();
+        routes.push(Route {
+            signal_sender,
+            state: RouteState::NoBuckets,
+            scope: None,
+            last_notified_transaction: None,
+            reads_with_events: 0,
+        });
+        (routes.len() - 1, signal)
+    }
+
     /// Makes all routes read now, for this `cause`, and poll afterwards.
     pub(super) fn start_polling(&self, cause: WakeCause) {
         for route in &*self.routes() {
@@ -54,8 +60,7 @@ impl Routes {
         }
     }
 
-    /// Makes all routes poll, because no notifications arrive. Their first read has the cause `Doorbell`, which unlike
-    /// `Check` starts without a delay.
+    /// Makes all routes read now and poll afterwards, because no notifications arrive.
     pub(super) fn fall_back_to_polling(&self) {
         self.start_polling(WakeCause::Doorbell);
     }
@@ -137,8 +142,8 @@ impl Routes {
         self.routes().iter().any(Route::has_buckets)
     }
 
-    /// A relay without buckets never counts as idle. It would otherwise make producers send notifications, which slows
-    /// them down, although it has nothing to read.
+    /// An idle relay goes to sleep, and makes producers send notifications, which slows them down. A relay without
+    /// buckets has no use for notifications, so it never counts as idle.
     fn is_idle(&self) -> bool {
         let routes = self.routes();
         routes.iter().any(Route::has_buckets) && routes.iter().all(Route::is_idle)
@@ -153,6 +158,21 @@ impl Routes {
     pub(super) fn mean_buckets(&self) -> usize {
         let routes = self.routes();
         routes.iter().map(Route::bucket_count).sum::<usize>() / routes.len().max(1)
+    }
+
+    pub(super) fn set_state(&self, index: usize, state: RouteState) {
+        self.update(index, |route| route.state = state);
+    }
+
+    pub(super) fn set_scope(&self, index: usize, selection: &Selection, buckets: Buckets) {
+        self.update(index, |route| route.scope = Some((selection.clone(), buckets)));
+    }
+
+    pub(super) fn record_read_with_events(&self, index: usize) {
+        self.update(index, |route| {
+            route.state = RouteState::Reading;
+            route.reads_with_events += 1;
+        });
     }
 
     /// Changes one route, and wakes the tasks that wait for a change.
@@ -174,7 +194,7 @@ impl Routes {
 struct Route {
     signal_sender: watch::Sender<Signal>,
     state: RouteState,
-    /// The route's filter and the buckets that it owns, once it has announced them.
+    /// The route's filter and the buckets that it owns, or `None` until it has reported them.
     scope: Option<(Selection, Buckets)>,
     /// The ID of the last producer transaction whose notification made the route read.
     last_notified_transaction: Option<u64>,
@@ -221,7 +241,7 @@ impl Route {
         }
     }
 
-    /// Returns the number of buckets that the route owns. One that has announced nothing counts as owning all.
+    /// Returns the number of buckets that the route owns. Until it has reported them, it counts as owning all.
     fn bucket_count(&self) -> usize {
         match &self.scope {
             Some((_, buckets)) => buckets.len(),
@@ -232,7 +252,7 @@ impl Route {
 
 /// The activity of one route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum RouteState {
+pub(super) enum RouteState {
     /// The route does not read, because it owns no buckets or is reopening its reader.
     NoBuckets,
     /// The route is reading, has found events or has no room for more.
@@ -243,15 +263,15 @@ enum RouteState {
 
 /// What the doorbell asks of one route.
 #[derive(Debug, Clone, Copy)]
-struct Signal {
+pub(super) struct Signal {
     /// Incremented to make the route read. Only a read that starts after the increment satisfies the request.
-    generation: u64,
+    pub(super) generation: u64,
     /// Whether the route polls on its own.
-    is_polling: bool,
+    pub(super) is_polling: bool,
     /// The reason for the latest request.
-    cause: WakeCause,
+    pub(super) cause: WakeCause,
     /// How far the route must read for the latest request.
-    until: ReadUntil,
+    pub(super) until: ReadUntil,
 }
 
 /// When a route may stop reading and wait.
@@ -270,150 +290,5 @@ impl Drop for FallBackOnDrop {
     fn drop(&mut self) {
         self.0.set_listening(false);
         self.0.fall_back_to_polling();
-    }
-}
-
-/// The [`Wakeup`] of one route.
-#[derive(Debug)]
-pub(super) struct RouteWakeup {
-    routes: Arc<Routes>,
-    /// The route's place in `routes`.
-    index: usize,
-    signal: watch::Receiver<Signal>,
-    /// The generation in which the route's last read started.
-    read_generation: u64,
-    /// The step of [`POLL_BACKOFF`] for the next poll.
-    backoff_step: u32,
-    /// The end of the current delay. It is stored so that a cancelled `wait` does not restart the delay.
-    due: Option<Instant>,
-}
-
-impl RouteWakeup {
-    pub(super) fn new(routes: &Arc<Routes>) -> Self {
-        let initial = Signal { generation: 0, is_polling: true, cause: WakeCause::Doorbell, until: ReadUntil::Empty };
-        let (signal_sender, signal) = watch::channel(initial);
-
-        let mut all = routes.routes();
-        let index = all.len();
-        all.push(Route {
-            signal_sender,
-            state: RouteState::NoBuckets,
-            scope: None,
-            last_notified_transaction: None,
-            reads_with_events: 0,
-        });
-
-        Self { routes: Arc::clone(routes), index, signal, read_generation: 0, backoff_step: FIRST_STEP, due: None }
-    }
-
-    fn next_read(&self, signal: Signal) -> NextRead {
-        let open_requests = signal.generation.saturating_sub(self.read_generation);
-
-        match (open_requests, signal.cause) {
-            (0, _) => self.next_poll(signal),
-            // A read that all routes make may be delayed, but not one for a commit. The signal has only the latest
-            // cause, so if several requests are open, an earlier one may be for a commit.
-            (1, WakeCause::Check) => self.next_spaced_read(),
-            (_, cause) => NextRead::Now(cause),
-        }
-    }
-
-    fn next_poll(&self, signal: Signal) -> NextRead {
-        // Jitter of 5% in either direction keeps relays from polling in lockstep.
-        let delay = POLL_BACKOFF.delay(self.backoff_step).mul_f64(0.95 + 0.1 * fastrand::f64());
-        if signal.is_polling { NextRead::After(delay, WakeCause::Poll) } else { NextRead::OnRequest }
-    }
-
-    /// Lets the routes before this one start first.
-    fn next_spaced_read(&self) -> NextRead {
-        match u32::try_from(self.index).unwrap_or(0) {
-            0 => NextRead::Now(WakeCause::Check),
-            routes_ahead => NextRead::After(READ_SPACING * routes_ahead, WakeCause::Check),
-        }
-    }
-
-    /// Waits until a requested read or a poll is due.
-    async fn until_next_read(&mut self) -> WakeCause {
-        loop {
-            let signal = *self.signal.borrow_and_update();
-            // `changed` cannot fail, because `self.routes` keeps the sender alive.
-            match self.next_read(signal) {
-                NextRead::Now(cause) => return cause,
-                NextRead::After(delay, cause) => {
-                    // A delay that has begun keeps its end, even if the reason for the read has changed since.
-                    let due = *self.due.get_or_insert_with(|| Instant::now() + delay);
-                    tokio::select! {
-                        () = sleep_until(due) => return cause,
-                        _ = self.signal.changed() => {}
-                    }
-                }
-                NextRead::OnRequest => {
-                    self.due = None;
-                    let _ = self.signal.changed().await;
-                }
-            }
-        }
-    }
-}
-
-/// When a waiting route reads next, and why.
-enum NextRead {
-    Now(WakeCause),
-    After(Duration, WakeCause),
-    /// Not until its signal changes.
-    OnRequest,
-}
-
-#[async_trait]
-impl Wakeup for RouteWakeup {
-    async fn wait(&mut self) -> WakeCause {
-        let read_generation = self.read_generation;
-        self.routes.update(self.index, |route| route.state = RouteState::Waiting { read_generation });
-
-        let cause = self.until_next_read().await;
-
-        self.due = None;
-        self.backoff_step = if cause == WakeCause::Poll { self.backoff_step.saturating_add(1) } else { FIRST_STEP };
-        cause
-    }
-
-    /// Never `None`, which would mean that this source can only poll.
-    fn is_listening(&self) -> Option<bool> {
-        Some(self.routes.is_listening())
-    }
-
-    fn is_notified(&self) -> bool {
-        self.signal.borrow().until == ReadUntil::EndOfTable
-    }
-
-    fn set_scope(&mut self, selection: &Selection, buckets: Buckets) {
-        self.routes.update(self.index, |route| route.scope = Some((selection.clone(), buckets)));
-    }
-
-    fn note(&mut self, activity: Activity) {
-        let state = match activity {
-            Activity::Reading => {
-                self.read_generation = self.signal.borrow().generation;
-                RouteState::Reading
-            }
-            Activity::Found => {
-                self.backoff_step = FIRST_STEP;
-                RouteState::Reading
-            }
-            Activity::Resting => RouteState::NoBuckets,
-        };
-
-        self.routes.update(self.index, |route| {
-            route.state = state;
-            if activity == Activity::Found {
-                route.reads_with_events += 1;
-            }
-        });
-    }
-}
-
-impl Drop for RouteWakeup {
-    fn drop(&mut self) {
-        self.note(Activity::Resting);
     }
 }

@@ -42,7 +42,7 @@ impl IntakeConnections {
     /// Shares the idle connections of the relay's `store` from now on, and its choice of server.
     pub(super) fn attach_relay(&self, store: &PgStore) {
         let idle = Arc::clone(&store.pool.server);
-        let connector = Arc::new(idle.connector.clone().for_role("intake"));
+        let connector = Arc::new(idle.connector.clone().with_purpose("intake"));
         self.relay.get_or_init(|| RelayConnections { idle, connector });
     }
 
@@ -70,7 +70,7 @@ impl IntakeConnections {
         };
 
         // Periodic tasks take turns, so that one idle connection serves them all.
-        let _turn = relay.idle.turn().await;
+        let _turn = relay.idle.wait_for_turn().await;
 
         // The future is large, so it is boxed. `_slot` counts the connection as in use.
         let preferred_schema = None;

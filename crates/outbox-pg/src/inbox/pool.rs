@@ -49,7 +49,7 @@ impl HandlerPool {
         size: u32,
         statement_timeout: Duration,
     ) -> Result<Self, ConfigError> {
-        let connector = database.validated_connector()?.for_role("handler");
+        let connector = database.validated_connector()?.with_purpose("handler");
         let source = match application_pool {
             Some(pool) => PoolSource::Application(pool),
             None => PoolSource::Own { size },
@@ -63,7 +63,7 @@ impl HandlerPool {
     /// Fails if the connection string is invalid.
     #[doc(hidden)]
     pub fn for_intake(database: &PgConfig) -> Result<Self, ConfigError> {
-        let connector = database.validated_connector()?.for_role("intake");
+        let connector = database.validated_connector()?.with_purpose("intake");
         Ok(Self::from_parts(connector, PoolSource::Own { size: 1 }, INTAKE_STATEMENT_TIMEOUT))
     }
 

@@ -1,4 +1,6 @@
 //! Retention: creates history partitions in advance, drops expired ones and deletes expired dead letters in batches.
+//!
+//! [`Retention`] does this hourly in a relay. [`purge`] and [`count`] are for an operator who purges the history.
 
 use std::convert::Infallible;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -72,7 +74,7 @@ impl Retention {
     /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig) -> Result<Self, ConfigError> {
         Ok(Self {
-            connector: config.validated_connector()?.for_role("retention"),
+            connector: config.validated_connector()?.with_purpose("retention"),
             schema: config.schema.clone(),
             history: None,
             keep_dead_letters: None,
@@ -142,7 +144,7 @@ impl Retention {
                 tracing::warn!(error, "retention cleanup or partition maintenance failed; will retry");
                 self.last_warning = Some(error);
             }
-            // Log at debug level, because the routes already warn about outages and a rejection is warned about above.
+            // An outage needs no warning here, because the relay's routes report it.
             RunError::Rejected(error) | RunError::Unavailable(error) => {
                 tracing::debug!(error, "retention cleanup failed");
             }
@@ -183,10 +185,9 @@ impl Retention {
         let selector = Selector { before: Some(before), ..Selector::default() };
         let operator = Operator { os_user: None, reason: Some(DEAD_LETTERS_REASON.to_owned()) };
 
-        // Each batch returns the row ID after which the next one starts.
-        let mut next = Some(0);
-        while let Some(after) = next {
-            let discard = dead_letters::discard(conn, &self.schema, &selector, &operator, after);
+        let mut after_id = 0;
+        loop {
+            let discard = dead_letters::discard(conn, &self.schema, &selector, &operator, after_id);
             let changed = within(STEP_TIMEOUT, discard).await?;
 
             self.progress.purged_dead_letters.fetch_add(changed.affected, Relaxed);
@@ -194,77 +195,68 @@ impl Retention {
                 tracing::info!(events = changed.affected, "deleted expired dead letters");
             }
 
-            next = changed.next;
-            if next.is_some() {
-                sleep(BATCH_PAUSE).await;
-            }
+            let Some(next) = changed.next else { return Ok(()) };
+            after_id = next;
+            sleep(BATCH_PAUSE).await;
         }
-        Ok(())
     }
 
+    /// Creates the missing partitions, each in a transaction of its own.
     async fn create_partitions(&self, conn: &mut PgConnection, span: Partition) -> Result<(), RunError> {
         loop {
-            match within(SCAN_TIMEOUT, self.try_create_next_partition(conn, span)).await? {
-                Step::Done(Partitions::MayNeedMore) => {}
-                Step::Done(Partitions::Complete) => return Ok(()),
-                Step::Busy => return Err(RunError::Busy),
+            let step = async {
+                self.begin_locked(conn, SCAN_TIMEOUT).await?;
+                let sql = AssertSqlSafe(self.schema.sql(include_str!("sql/history_extend.sql")));
+                let may_need_more: bool =
+                    statement::query_scalar(sql).bind(span == Partition::Month).fetch_one(&mut *conn).await?;
+                commit(conn).await?;
+                Ok::<_, RunError>(may_need_more)
+            };
+
+            let may_need_more = within(SCAN_TIMEOUT, step).await?;
+            if !may_need_more {
+                return Ok(());
             }
         }
     }
 
-    /// Purges the expired history in steps. Each drops one partition, or deletes a batch from the default partition.
+    /// Purges the expired history. Each transaction drops one partition, or deletes a batch from the default partition.
     async fn purge_history(&self, conn: &mut PgConnection, before: SystemTime) -> Result<(), RunError> {
-        // Each step returns the page of the default partition at which the next one starts.
-        let mut next = Some(0);
-        while let Some(page) = next {
-            let Step::Done(purged) = within(STEP_TIMEOUT, self.try_purge_batch(conn, before, page)).await? else {
-                return Err(RunError::Busy);
+        // The disk page of the default partition at which the next batch starts.
+        let mut next_page = Some(0);
+        while let Some(page) = next_page {
+            let step = async {
+                self.begin_locked(conn, STEP_TIMEOUT).await?;
+                let purged = purge_batch(conn, &self.schema, before, page).await?;
+                commit(conn).await?;
+                Ok::<_, RunError>(purged)
             };
+
+            let purged = within(STEP_TIMEOUT, step).await?;
             self.progress.purged_events.fetch_add(purged.events, Relaxed);
 
-            next = purged.next;
+            next_page = purged.next;
             if let Some(partition) = purged.partition {
                 tracing::info!(partition, events = purged.events, "dropped an expired history partition");
-            } else if next.is_some() {
+            } else if next_page.is_some() {
                 sleep(BATCH_PAUSE).await;
             }
         }
         Ok(())
     }
 
-    /// Creates the next missing partition, in a transaction of its own.
-    async fn try_create_next_partition(
-        &self,
-        conn: &mut PgConnection,
-        span: Partition,
-    ) -> sqlx::Result<Step<Partitions>> {
-        let has_lock = self.begin_and_try_lock(conn, SCAN_TIMEOUT).await?;
-        let step =
-            if has_lock { Step::Done(create_next_partition(conn, &self.schema, span).await?) } else { Step::Busy };
-
-        conn.execute(sqlx::raw_sql("COMMIT")).await?;
-        Ok(step)
-    }
-
-    /// Purges one batch of expired history, in a transaction of its own.
-    async fn try_purge_batch(
-        &self,
-        conn: &mut PgConnection,
-        before: SystemTime,
-        page: i64,
-    ) -> sqlx::Result<Step<Purged>> {
-        let has_lock = self.begin_and_try_lock(conn, STEP_TIMEOUT).await?;
-        let step = if has_lock { Step::Done(purge_batch(conn, &self.schema, before, page).await?) } else { Step::Busy };
-
-        conn.execute(sqlx::raw_sql("COMMIT")).await?;
-        Ok(step)
-    }
-
-    /// Begins a transaction with `limit` as its statement timeout, and returns whether it got the *maintenance lock*.
-    /// That advisory lock lets only one relay at a time change the history's partitions.
-    async fn begin_and_try_lock(&self, conn: &mut PgConnection, limit: Duration) -> sqlx::Result<bool> {
+    /// Begins a transaction with `limit` as its statement timeout, and takes the *maintenance lock*. That advisory lock
+    /// lets only one relay at a time change the history's partitions.
+    async fn begin_locked(&self, conn: &mut PgConnection, limit: Duration) -> Result<(), RunError> {
         conn.execute(sqlx::raw_sql(AssertSqlSafe(self.begin.sql(limit)))).await?;
-        statement::query_scalar(include_str!("sql/history_lock.sql")).bind(self.schema.as_str()).fetch_one(conn).await
+
+        let try_lock = statement::query_scalar(include_str!("sql/history_lock.sql")).bind(self.schema.as_str());
+        let has_lock: bool = try_lock.fetch_one(&mut *conn).await?;
+        if !has_lock {
+            commit(conn).await?;
+            return Err(RunError::Busy);
+        }
+        Ok(())
     }
 }
 
@@ -353,17 +345,13 @@ enum RunError {
     Busy,
 }
 
-/// The result of a step that needs the maintenance lock.
-enum Step<T> {
-    Done(T),
-    /// Another session holds the lock, so nothing was tried.
-    Busy,
-}
-
-/// Whether the history has all the partitions that it needs.
-enum Partitions {
-    MayNeedMore,
-    Complete,
+impl From<sqlx::Error> for RunError {
+    fn from(error: sqlx::Error) -> Self {
+        match error {
+            sqlx::Error::Database(error) => Self::Rejected(error.message().to_owned()),
+            error => Self::Unavailable(error.to_string()),
+        }
+    }
 }
 
 /// Returns the time before which rows have expired.
@@ -371,28 +359,20 @@ fn cutoff(now: SystemTime, keep: Duration) -> SystemTime {
     now.checked_sub(keep).unwrap_or(SystemTime::UNIX_EPOCH)
 }
 
-/// Runs a step whose server-side timeout is `limit`, and classifies its error.
-async fn within<T>(limit: Duration, call: impl Future<Output = Result<T, sqlx::Error>>) -> Result<T, RunError> {
-    match timeout(limit + NETWORK_MARGIN, call).await {
-        Ok(Ok(value)) => Ok(value),
-        Ok(Err(sqlx::Error::Database(error))) => Err(RunError::Rejected(error.message().to_owned())),
-        Ok(Err(error)) => Err(RunError::Unavailable(error.to_string())),
+/// Runs a step whose server-side timeout is `limit`.
+async fn within<T, E: Into<RunError>>(
+    limit: Duration,
+    step: impl Future<Output = Result<T, E>>,
+) -> Result<T, RunError> {
+    match timeout(limit + NETWORK_MARGIN, step).await {
+        Ok(result) => result.map_err(Into::into),
         Err(_) => Err(RunError::Unavailable(format!("no response within {limit:?}"))),
     }
 }
 
-/// Creates the next missing partition, in the caller's transaction.
-async fn create_next_partition(
-    conn: &mut PgConnection,
-    schema: &SchemaName,
-    span: Partition,
-) -> sqlx::Result<Partitions> {
-    let may_need_more: bool =
-        statement::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/history_extend.sql"))))
-            .bind(span == Partition::Month)
-            .fetch_one(conn)
-            .await?;
-    Ok(if may_need_more { Partitions::MayNeedMore } else { Partitions::Complete })
+async fn commit(conn: &mut PgConnection) -> sqlx::Result<()> {
+    conn.execute(sqlx::raw_sql("COMMIT")).await?;
+    Ok(())
 }
 
 /// Purges one batch of the history, in the caller's transaction.

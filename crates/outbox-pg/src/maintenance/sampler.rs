@@ -73,7 +73,7 @@ impl Sampler {
     /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig) -> Result<Self, ConfigError> {
         Ok(Self {
-            connector: config.validated_connector()?.for_role("metrics"),
+            connector: config.validated_connector()?.with_purpose("metrics"),
             address_check: CheckTimer::new(),
             shared_connections: None,
             schema: config.schema.clone(),
@@ -110,7 +110,7 @@ impl Sampler {
 
             let mut figures = Figures::default();
             let sampled = match self.shared_connections.clone() {
-                Some(shared) => self.sample_borrowing(&shared, &mut figures).await,
+                Some(shared) => self.sample_shared(&shared, &mut figures).await,
                 None => self.sample_dedicated(&mut connection, &mut figures).await,
             };
             if let Err(error) = sampled {
@@ -124,16 +124,16 @@ impl Sampler {
 
     /// Takes a sample on the dedicated connection, which `idle` keeps between successful samples.
     async fn sample_dedicated(&mut self, idle: &mut Option<PgConnection>, figures: &mut Figures) -> Result<(), String> {
-        let mut connection = self.connect(idle.take()).await?;
+        let mut connection = self.reuse_or_connect(idle.take()).await?;
         with_timeout(self.sample(&mut connection, figures)).await?;
         *idle = Some(connection);
         Ok(())
     }
 
     /// Takes a sample on one of the `shared` connections, which is reused only if the sample succeeds.
-    async fn sample_borrowing(&mut self, shared: &Server, figures: &mut Figures) -> Result<(), String> {
+    async fn sample_shared(&mut self, shared: &Server, figures: &mut Figures) -> Result<(), String> {
         // Periodic tasks take turns, so that one idle connection serves them all.
-        let _turn = shared.turn().await;
+        let _turn = shared.wait_for_turn().await;
 
         // `_slot` counts the connection as in use.
         let (mut borrowed, _slot) = shared.checkout(Some(&self.schema)).await.map_err(|error| error.to_string())?;
@@ -145,7 +145,7 @@ impl Sampler {
 
     /// Reuses the previous connection if it responds and the address still leads to its server. The server or a pooler
     /// may have closed it while idle.
-    async fn connect(&self, idle: Option<PgConnection>) -> Result<PgConnection, String> {
+    async fn reuse_or_connect(&self, idle: Option<PgConnection>) -> Result<PgConnection, String> {
         if let Some(mut idle) = idle
             && let Ok(Ok(peer)) = timeout(PING_TIMEOUT, primary::identify(&mut idle)).await
             && !self.address_check.finds_moved(&self.connector, peer.id).await
@@ -159,8 +159,8 @@ impl Sampler {
     /// Takes one sample in a single transaction. Each query on the outbox's tables goes through `db::session`, which
     /// gives it a savepoint, so that a failed one does not abort the others.
     async fn sample(&mut self, conn: &mut PgConnection, figures: &mut Figures) -> Result<(), sqlx::Error> {
-        let above_id =
-            if self.samples_taken.is_multiple_of(FULL_COUNT_EVERY) { 0 } else { self.count_pending_above_id };
+        let is_full_count = self.samples_taken.is_multiple_of(FULL_COUNT_EVERY);
+        let above_id = if is_full_count { 0 } else { self.count_pending_above_id };
         self.samples_taken = self.samples_taken.wrapping_add(1);
         let mut errors = QueryErrors::default();
 
@@ -252,7 +252,7 @@ impl Sampler {
             return Ok(());
         }
 
-        // This returns a `CaptureError`, which `tolerate` cannot classify. It is the last query, so none depends on it.
+        // `tolerate` takes only sqlx errors. This is the last query, so even a failed connection is only recorded.
         match crate::wal::status(tx, &self.schema).await {
             Ok(status) => figures.capture = Some(status),
             Err(error) => errors.record(&error),

@@ -142,7 +142,7 @@ impl Budget {
     }
 
     /// Waits for the permits for a short connection that the caller takes from the cache.
-    pub(super) async fn short_permits(&self, expectation: Expectation) -> Permits {
+    pub(super) async fn acquire_short_permits(&self, expectation: Expectation) -> Permits {
         let may_hang_limit = match expectation {
             Expectation::Responsive => None,
             Expectation::MayHang => Some(acquire(&self.may_hang_limit).await),
@@ -152,7 +152,7 @@ impl Budget {
 
     /// Waits for room in the short part, for a connection that the caller opens itself.
     pub(super) async fn reserve_short(&self, expectation: Expectation) -> Reservation {
-        let permits = self.short_permits(expectation).await;
+        let permits = self.acquire_short_permits(expectation).await;
         self.reserve_with(permits).await
     }
 

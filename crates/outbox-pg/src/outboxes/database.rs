@@ -3,8 +3,8 @@
 //! The relays of its outboxes get their stores from here. Other queries, such as those that look for work, run on a
 //! *short connection*: one that is borrowed for a single call, from the part of the budget that is set aside for that.
 //!
-//! A failover changes the server to which the database's address leads. `follow_address` and `unless_replaced` notice
-//! that.
+//! A failover changes the server to which the database's address leads. `check_address_if_due` and `unless_replaced`
+//! notice that.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ use super::budget::{Budget, Expectation};
 use crate::admin::operator::begin_looking as begin_read_only;
 use crate::admin::routes::{self, Routing};
 use crate::db::allowance::{Allowance, DatabaseShare};
-use crate::db::cache::{Server, Slot};
+use crate::db::cache::{PooledConnection, Server, Slot};
 use crate::db::error::store_error;
 use crate::db::primary::ServerId;
 use crate::db::session::{self, FAILOVER_GRACE, Pool};
@@ -55,7 +55,7 @@ impl Database {
     pub fn new(config: &PgConfig, budget: &Budget) -> Result<Self, ConfigError> {
         let mut config = config.clone();
         config.max_connections = None;
-        validate_listen_settings(&config)?;
+        config.listen_options()?; // only validates the settings
 
         let connections = Server::new(config.validated_connector()?, &budget.cache);
         let share = DatabaseShare::new(Arc::clone(&budget.lender));
@@ -117,7 +117,7 @@ impl Database {
                 .map_err(|error| store_error("reading paused routes", error))?;
             Ok(is_paused)
         };
-        self.call(Expectation::Responsive, QUERY_TIMEOUT, call).await
+        self.with_short_connection(Expectation::Responsive, QUERY_TIMEOUT, call).await
     }
 
     /// Returns the routes and relays of one outbox, and its pending events by type.
@@ -129,7 +129,7 @@ impl Database {
         let call = async move |connection: &mut PgConnection| {
             read_routes(connection, &schema).await.map_err(|error| store_error("reading the outbox's relays", error))
         };
-        self.call(Expectation::Responsive, QUERY_TIMEOUT, call).await
+        self.with_short_connection(Expectation::Responsive, QUERY_TIMEOUT, call).await
     }
 
     /// Returns the layout of each of these outboxes.
@@ -141,7 +141,7 @@ impl Database {
         let call = async move |connection: &mut PgConnection| {
             layout::read_all(connection, &schemas).await.map_err(|error| store_error("reading the catalogs", error))
         };
-        self.call(Expectation::Responsive, QUERY_TIMEOUT, call).await
+        self.with_short_connection(Expectation::Responsive, QUERY_TIMEOUT, call).await
     }
 
     /// Closes the idle connections gracefully.
@@ -150,7 +150,7 @@ impl Database {
     }
 
     /// Checks whether the address leads to another server, if that is due. Later calls then connect to that server.
-    pub(super) async fn follow_address(&self) {
+    pub(super) async fn check_address_if_due(&self) {
         // This restarts the timer, so only one caller makes each check.
         let is_due = self.connections.address_check.take_due();
         if is_due {
@@ -161,7 +161,7 @@ impl Database {
 
     /// Completes once a new connection has reached another server than `server`.
     pub(super) async fn until_replaced(&self, server: ServerId) {
-        self.connections.left(Some(server)).await;
+        self.connections.until_replaced(server).await;
     }
 
     /// Awaits a response from `server`, and fails as soon as a new connection has reached another server.
@@ -177,7 +177,7 @@ impl Database {
         tokio::select! {
             biased;
             response = response => response,
-            () = self.until_replaced(server) => Err(replaced()),
+            () = self.until_replaced(server) => Err(replaced_error()),
             never = Box::pin(self.look_for_successor()) => match never {},
         }
     }
@@ -188,7 +188,7 @@ impl Database {
         sleep(FAILOVER_GRACE).await;
         loop {
             let reservation = self.budget.reserve_short(Expectation::MayHang).await;
-            self.connections.reconnect().await;
+            self.connections.check_all_hosts().await;
             drop(reservation);
 
             sleep(RECONNECT_INTERVAL).await;
@@ -196,13 +196,13 @@ impl Database {
     }
 
     /// Runs `call` on a short connection, with `limit` as its timeout. The connection is reused only if it succeeds.
-    pub(super) async fn call<T>(
+    pub(super) async fn with_short_connection<T>(
         &self,
         expectation: Expectation,
         limit: Duration,
         call: impl AsyncFnOnce(&mut PgConnection) -> Result<T, StoreError>,
     ) -> Result<T, StoreError> {
-        let _permits = self.budget.short_permits(expectation).await;
+        let _permits = self.budget.acquire_short_permits(expectation).await;
 
         let preferred_schema = None;
         let checkout = Box::pin(self.connections.checkout(preferred_schema));
@@ -229,14 +229,10 @@ impl Database {
 }
 
 /// A connection that is borrowed for one call. Fields are dropped in order, so it closes before it stops counting.
-struct Borrowed<Connection> {
-    pooled: Connection,
+struct Borrowed {
+    pooled: PooledConnection,
     /// Counts the connection against the budget.
     _slot: Slot,
-}
-
-fn validate_listen_settings(config: &PgConfig) -> Result<(), ConfigError> {
-    config.listen_options().map(drop)
 }
 
 async fn read_routes(conn: &mut PgConnection, schema: &SchemaName) -> sqlx::Result<(Routing, Vec<routes::Backlog>)> {
@@ -247,7 +243,7 @@ async fn read_routes(conn: &mut PgConnection, schema: &SchemaName) -> sqlx::Resu
     Ok((routing, backlog))
 }
 
-pub(super) fn replaced() -> StoreError {
+pub(super) fn replaced_error() -> StoreError {
     StoreError::new(StoreErrorKind::Unavailable, "the database's address leads to another server")
 }
 

@@ -42,11 +42,13 @@ impl Row {
     pub async fn query(database: &Database, sql: &str, has_failed: bool) -> Result<Vec<Self>, StoreError> {
         // Check first whether a switch-over has moved the database to another server.
         if !has_failed {
-            database.follow_address().await;
+            database.check_address_if_due().await;
         }
 
         let expectation = if has_failed { Expectation::MayHang } else { Expectation::Responsive };
-        let rows = database.call(expectation, TIMEOUT, async |connection| fetch(connection, sql).await).await?;
+        let rows = database
+            .with_short_connection(expectation, TIMEOUT, async |connection| fetch(connection, sql).await)
+            .await?;
         rows.iter().map(Self::decode).collect()
     }
 

@@ -63,9 +63,8 @@ impl Connector {
         Self { url, ca_file, password, dbname, purpose: None, preferred: Arc::default() }
     }
 
-    /// Names the connections' purpose in `pg_stat_activity`, unless the user has set an `application_name`. This does
-    /// not affect the database role.
-    pub(crate) const fn for_role(mut self, purpose: &'static str) -> Self {
+    /// Names the connections' purpose in `pg_stat_activity`, unless the user has set an `application_name`.
+    pub(crate) const fn with_purpose(mut self, purpose: &'static str) -> Self {
         self.purpose = Some(purpose);
         self
     }

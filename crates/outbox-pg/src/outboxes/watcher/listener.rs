@@ -71,7 +71,7 @@ impl Listener {
 
     async fn connect(database: &Database, reservation: Reservation) -> Result<Opened, StoreError> {
         // Finding a host that works opens a connection to it. The test for a pooler compares that with the session.
-        let (test_connection, host) = database.config.listen_connector().for_role("doorbell").select_host().await?;
+        let (test_connection, host) = database.config.listen_connector().with_purpose("doorbell").select_host().await?;
         let (mut session, pool) = dedicated::connect_closable(host).await.map_err(listen_error)?;
         if dedicated::is_pooled(&mut session, test_connection).await.map_err(listen_error)? {
             drop(session);
@@ -112,7 +112,10 @@ impl Listener {
     }
 
     /// Listens to these channels, then tries their locks without waiting. Returns each channel and its lock's holder.
-    pub(super) async fn lock(&mut self, channels: &[Channel]) -> Result<Vec<(Channel, Holder)>, StoreError> {
+    pub(super) async fn listen_and_try_locks(
+        &mut self,
+        channels: &[Channel],
+    ) -> Result<Vec<(Channel, Holder)>, StoreError> {
         let mut listen = String::new();
         for &channel in channels {
             let is_new = self.channels.insert(channel);

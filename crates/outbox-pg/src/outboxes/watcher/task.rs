@@ -11,6 +11,7 @@
 
 use std::convert::Infallible;
 use std::future::pending;
+use std::mem;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -26,7 +27,7 @@ use crate::db::primary::{CHECK_INTERVAL, ServerId};
 use crate::doorbell::NotifyRate;
 use crate::outboxes::budget::Expectation;
 use crate::outboxes::channel::Channel;
-use crate::outboxes::database::{Database, replaced, within as with_timeout};
+use crate::outboxes::database::{Database, replaced_error, within as with_timeout};
 use crate::outboxes::probe::{Target, probe};
 
 /// The client-side timeout of one probe. It covers a slow query for each of its outboxes.
@@ -79,7 +80,7 @@ impl Task {
         report: impl Fn(SchemaName, Notice),
     ) {
         loop {
-            let next_probe = self.sleepers.next_due();
+            let next_probe = self.sleepers.next_probe_at();
             let session_server = self.session.listener().map(|listener| listener.server);
 
             // An error means that the listening session is no longer usable.
@@ -90,7 +91,7 @@ impl Task {
                     self.apply(command);
                     Ok(())
                 }
-                () = until_replaced(&self.database, session_server) => Err(replaced()),
+                () = until_replaced(&self.database, session_server) => Err(replaced_error()),
                 notification = self.session.recv() => match notification {
                     Ok((channel, notification)) => self.on_notification(channel, notification).await,
                     Err(error) => Err(error),
@@ -167,7 +168,7 @@ impl Task {
     async fn on_probe_due(&mut self) -> Result<(), StoreError> {
         self.open_session_if_due().await;
 
-        let targets = self.sleepers.due(Instant::now());
+        let targets = self.sleepers.next_batch(Instant::now());
         let Some(listener) = self.session.listener() else {
             self.probe_on_borrowed_connection(targets).await;
             return Ok(());
@@ -192,26 +193,25 @@ impl Task {
             return Ok(());
         }
 
-        let holders = self.database.unless_replaced(listener.server, listener.lock(channels)).await?;
+        let holders = self.database.unless_replaced(listener.server, listener.listen_and_try_locks(channels)).await?;
         self.sleepers.on_lock_attempts(&holders, Instant::now());
         Ok(())
     }
 
-    /// No lock can be held on a borrowed connection, so the outboxes stay polled.
+    /// Probes without a listening session. Only that session can hold locks, so the outboxes stay polled.
     async fn probe_on_borrowed_connection(&mut self, targets: Vec<Target>) {
         let expectation = if self.is_unreachable() { Expectation::MayHang } else { Expectation::Responsive };
         let call = async |connection: &mut sqlx::PgConnection| probe(connection, &targets).await;
 
-        match self.database.call(expectation, PROBE_TIMEOUT, call).await {
+        match self.database.with_short_connection(expectation, PROBE_TIMEOUT, call).await {
             Ok(results) => {
                 self.probe_failures = 0;
-                // This returns the locks to try, of which there are none without a listening session.
-                self.sleepers.on_probed(targets, results, Instant::now());
+                let _no_locks_to_try = self.sleepers.on_probed(targets, results, Instant::now());
             }
             Err(error) => {
                 self.probe_failures = self.probe_failures.saturating_add(1);
                 let delay = jittered(RECONNECT_BACKOFF.delay(self.probe_failures), 0.5..1.0);
-                self.sleepers.on_unreachable(&error.to_string(), Instant::now() + delay);
+                self.sleepers.on_database_unreachable(&error.to_string(), Instant::now() + delay);
             }
         }
     }
@@ -269,19 +269,18 @@ impl Task {
 
     /// Falls back to polling, after the listening session has failed.
     fn stop_listening(&mut self, error: &StoreError) {
-        let Some(listener) = self.session.disable_if_open() else { return };
+        let Session::Open(listener) = mem::replace(&mut self.session, Session::after_failure()) else { return };
 
         // Close it in the background, because a frozen server would delay the probes that must take over.
         tokio::spawn(listener.close());
         warn_of_listen_failure(error);
 
-        self.session = Session::after_failure();
         self.sleepers.on_session_closed(Instant::now());
     }
 
     /// Hands the locks over to other processes, and closes the connections.
     async fn shut_down(&mut self) {
-        if let Some(mut listener) = self.session.disable_if_open() {
+        if let Session::Open(mut listener) = mem::replace(&mut self.session, Session::Disabled) {
             if let Err(error) = listener.hand_over().await {
                 tracing::debug!(%error, "other processes will take over at their next probe");
             }
@@ -332,17 +331,6 @@ impl Session {
         }
     }
 
-    /// If the session is open, makes it `Disabled` and returns its listener, for the caller to close.
-    fn disable_if_open(&mut self) -> Option<Box<Listener>> {
-        match std::mem::replace(self, Self::Disabled) {
-            Self::Open(listener) => Some(listener),
-            not_open => {
-                *self = not_open;
-                None
-            }
-        }
-    }
-
     /// Waits for a notification and its channel, or forever if the session is not open.
     async fn recv(&mut self) -> Result<(Channel, Notification), StoreError> {
         match self.listener() {
@@ -372,7 +360,7 @@ async fn until(time: Option<Instant>) {
 async fn follow_address(database: &Database) -> Infallible {
     loop {
         sleep(jittered(CHECK_INTERVAL, 1.0..1.25)).await;
-        database.follow_address().await;
+        database.check_address_if_due().await;
     }
 }
 

@@ -27,7 +27,7 @@ impl Liveness {
             return task;
         }
 
-        let connector = self.config.listen_connector().for_role("liveness");
+        let connector = self.config.listen_connector().with_purpose("liveness");
         let task = Arc::new(LockTask::spawn(connector, self.key));
         *current = Arc::downgrade(&task);
         task

@@ -1,16 +1,18 @@
 //! Decides when to probe each outbox of a database, when to take its doorbell lock and when to wake it. No I/O.
 //!
-//! One process serves many outboxes, and runs a relay only for those that have work. The others are *asleep*. To *wake*
-//! one is to report it as [`Notice::Ready`], after which the process starts a relay for it.
+//! One process serves many outboxes, and runs a relay only for those that have work. An outbox is *awake* if its relay
+//! runs here, *elsewhere* if it runs in another process, and otherwise *asleep*. To *wake* one is to report it as
+//! [`Notice::Ready`], after which the process starts a relay for it.
 //!
 //! There are two ways to find work:
 //!
-//! - A *probe* is a query that looks for it. It also shows whether the outbox has an *owner*, a relay in any process.
+//! - A *probe* is a query that looks for it. A *full* one also shows whether the outbox has an *owner*, a relay in any
+//!   process. A *quick* one only confirms that the outbox is still empty.
 //! - While some process holds an outbox's *doorbell lock*, each commit notifies the outbox's channel.
 //!
 //! No commit goes unnoticed. While an outbox's commits do not notify, it is polled with frequent probes, and its lock
 //! is tried after each. When they start to notify, it is probed once more, for the commits that came before the lock.
-//! After that, an occasional sweep is enough, for scheduled events and in case the lock's holder has died.
+//! After that, a *sweep*, a less frequent probe, is enough: for scheduled events, and in case the holder has died.
 //!
 //! Sweeps are also enough for an outbox that is awake, because its relay finds the work. That relay reads after each
 //! notification and whenever the lock's holder changes, and polls while there is no holder.
@@ -140,17 +142,17 @@ impl Sleepers {
     /// Records that a new listening session may hold `max_locks`.
     pub(super) fn on_session_opened(&mut self, max_locks: usize, now: Instant) {
         self.session = Session::Open { max_locks };
-        self.forget_locks(now);
+        self.forget_locks_and_probe_all(now);
     }
 
     /// Records that the listening session has closed, which has released its locks.
     pub(super) fn on_session_closed(&mut self, now: Instant) {
         self.session = Session::Closed;
-        self.forget_locks(now);
+        self.forget_locks_and_probe_all(now);
     }
 
-    /// Assumes that no commit notifies, and therefore probes every outbox now.
-    fn forget_locks(&mut self, now: Instant) {
+    /// With no lock known to be held, no commit can be assumed to notify, so only probes find work.
+    fn forget_locks_and_probe_all(&mut self, now: Instant) {
         self.releases.to_unlock.clear();
 
         for entry in self.entries.values_mut() {
@@ -162,34 +164,35 @@ impl Sleepers {
     pub(super) fn on_notification(&mut self, channel: Channel, notification: Notification, now: Instant) {
         let found = self.entries.iter_mut().find(|(_, entry)| entry.has_channel(channel));
         let Some((schema, entry)) = found else { return };
+        let after_head_start = now + HEAD_START;
 
-        match (notification, &entry.state) {
-            // The outbox has a relay. One in another process has received the notification too.
-            (Notification::Commit, State::Awake { .. } | State::Elsewhere { .. }) => entry.request_read(),
+        match notification {
+            Notification::Commit => match entry.state {
+                // If the relay runs elsewhere, this does nothing. That process has received the notification too.
+                State::Awake { .. } | State::Elsewhere { .. } => entry.request_read(),
+                State::Asleep { .. } if entry.is_locked_here() => {
+                    entry.state.mark_awake();
+                    entry.next_probe.kind = ProbeKind::Full;
+                    self.notices.push((schema.clone(), Notice::Ready));
+                }
+                // The process that holds the lock should wake the outbox. The probe shows whether it has.
+                State::Asleep { .. } => {
+                    entry.state.forget_stuck_work();
+                    entry.next_probe.require_full_catch_up(after_head_start);
+                }
+            },
 
-            (Notification::Commit, State::Asleep { .. }) if entry.is_locked_here() => {
-                entry.state.mark_awake();
-                entry.next_probe.kind = ProbeKind::Full;
-                self.notices.push((schema.clone(), Notice::Ready));
-            }
-
-            // The lock's holder should wake the outbox. The probe shows whether it has.
-            (Notification::Commit, State::Asleep { .. }) => {
-                entry.state.forget_stuck_work();
-                entry.next_probe.require_full_catch_up(now + HEAD_START);
-            }
-
-            // Commits no longer notify.
-            (Notification::Release, _) if entry.lock.holder == Holder::OtherProcess => {
+            // The holder has let go of the lock, so commits no longer notify.
+            Notification::Release if entry.lock.holder == Holder::OtherProcess => {
                 entry.record_holder_and_tell_relay(Holder::NoRelay);
-                entry.next_probe.require_full_catch_up(now + HEAD_START);
+                entry.next_probe.require_full_catch_up(after_head_start);
             }
-
-            // A process that shuts down sends this for locks that it does not hold too. It may have been the owner.
-            (Notification::Release, State::Elsewhere { .. }) => {
-                entry.next_probe.require_full_catch_up(now + HEAD_START)
+            // A process that shuts down sends `Release` on all its channels, even without their locks. The outbox's
+            // relay may have run in that process.
+            Notification::Release if entry.state.is_elsewhere() => {
+                entry.next_probe.require_full_catch_up(after_head_start);
             }
-            (Notification::Release, State::Asleep { .. } | State::Awake { .. }) => {}
+            Notification::Release => {}
         }
     }
 
@@ -205,12 +208,12 @@ impl Sleepers {
     }
 
     /// Returns when the next probe is due, or `None` if there are no outboxes.
-    pub(super) fn next_due(&self) -> Option<Instant> {
+    pub(super) fn next_probe_at(&self) -> Option<Instant> {
         self.entries.values().map(|entry| entry.next_probe.at).min()
     }
 
     /// Returns the next batch of outboxes to probe.
-    pub(super) fn due(&self, now: Instant) -> Vec<Target> {
+    pub(super) fn next_batch(&self, now: Instant) -> Vec<Target> {
         let mut due: Vec<_> = self.entries.iter().filter(|(_, entry)| entry.next_probe.at <= now).collect();
         due.sort_unstable_by_key(|(_, entry)| (entry.probe_priority(), entry.next_probe.at));
 
@@ -239,22 +242,22 @@ impl Sleepers {
     /// Handles the results of a probe, one for each target. Returns the channels whose locks to try.
     pub(super) fn on_probed(&mut self, targets: Vec<Target>, results: Vec<ProbeResult>, now: Instant) -> Vec<Channel> {
         let held = self.entries.values().filter(|entry| entry.is_locked_here()).count();
-        let room = self.session.max_locks().saturating_sub(held);
+        let room_for_locks = self.session.max_locks().saturating_sub(held);
 
         let mut to_lock = Vec::new();
         for (Target { schema, .. }, result) in targets.into_iter().zip(results) {
             match result {
                 Ok(probe) => {
-                    self.record_probe(&schema, &probe, now);
-                    self.schedule_probe(&schema, probe.due_in, now);
+                    self.record_successful_probe(&schema, &probe, now);
+                    self.schedule_next_probe(&schema, probe.due_in, now);
 
-                    if to_lock.len() < room
+                    if to_lock.len() < room_for_locks
                         && let Some(channel) = self.lock_to_try(&schema, now)
                     {
                         to_lock.push(channel);
                     }
                 }
-                Err(problem) => self.on_unreadable(schema, problem, now),
+                Err(problem) => self.record_failed_probe(schema, problem, now),
             }
         }
         to_lock
@@ -269,7 +272,7 @@ impl Sleepers {
     }
 
     /// Updates an outbox's state from a successful probe, and wakes the outbox or its relay if there is work.
-    fn record_probe(&mut self, schema: &SchemaName, probe: &Probe, now: Instant) {
+    fn record_successful_probe(&mut self, schema: &SchemaName, probe: &Probe, now: Instant) {
         let duty = self.duty(probe);
         let Some(entry) = self.entries.get_mut(schema) else { return };
         entry.probe_failures = 0;
@@ -322,7 +325,7 @@ impl Sleepers {
 
     /// Schedules the probe that follows a successful one. `due_in` is the time until the outbox's next retry or
     /// scheduled event is due.
-    fn schedule_probe(&mut self, schema: &SchemaName, due_in: Option<Duration>, now: Instant) {
+    fn schedule_next_probe(&mut self, schema: &SchemaName, due_in: Option<Duration>, now: Instant) {
         let poll = self.pace.next_poll(self.entries.len(), now);
         let sweep = self.pace.next_sweep(self.entries.len(), now);
         let Some(entry) = self.entries.get_mut(schema) else { return };
@@ -337,14 +340,13 @@ impl Sleepers {
             entry.next_probe.bring_forward(now + due_in);
         }
 
-        // Locks are tried only after a probe, so one is needed when the outbox's notifications may resume.
+        // A lock is tried only after a probe. If this one is suspended, a probe is needed when the suspension ends.
         if entry.lock.not_before > now {
             entry.next_probe.bring_forward(entry.lock.not_before);
         }
     }
 
-    /// Handles the failed probe of one outbox.
-    fn on_unreadable(&mut self, schema: SchemaName, problem: String, now: Instant) {
+    fn record_failed_probe(&mut self, schema: SchemaName, problem: String, now: Instant) {
         let sweep = self.pace.next_sweep(self.entries.len(), now);
         let Some(entry) = self.entries.get_mut(&schema) else { return };
 
@@ -386,7 +388,7 @@ impl Sleepers {
     }
 
     /// Reports every outbox as failed, because the database cannot be reached, and postpones their probes.
-    pub(super) fn on_unreachable(&mut self, problem: &str, retry_at: Instant) {
+    pub(super) fn on_database_unreachable(&mut self, problem: &str, retry_at: Instant) {
         for (schema, entry) in &mut self.entries {
             entry.next_probe.at = retry_at;
             self.notices.push((schema.clone(), Notice::Failed(problem.to_owned())));

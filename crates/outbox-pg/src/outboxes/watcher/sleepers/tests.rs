@@ -35,11 +35,11 @@ impl Case {
 
     /// Advances to the next probe. Returns the wait, the locks to try and whether the outbox was reported as ready.
     fn probe(&mut self, work: Option<&str>, is_leased: bool) -> (Duration, Vec<Channel>, bool) {
-        let waited = self.sleepers.next_due().unwrap().saturating_duration_since(self.now);
+        let waited = self.sleepers.next_probe_at().unwrap().saturating_duration_since(self.now);
         self.now += waited;
         let work = work.map_or(Work::Nothing, |work| Work::Found(WorkFingerprint(work.to_owned())));
         let probe = Probe { channel: Some(CHANNEL), has_owner: is_leased, work, ..Probe::default() };
-        let locks = self.sleepers.on_probed(self.sleepers.due(self.now), vec![Ok(probe)], self.now);
+        let locks = self.sleepers.on_probed(self.sleepers.next_batch(self.now), vec![Ok(probe)], self.now);
         (waited, locks, self.is_ready())
     }
 
@@ -117,5 +117,5 @@ fn locks_stay_within_the_servers_limit() {
     (0..4).for_each(|number| case.sleepers.add(format!("s{number}").parse().unwrap(), case.now));
     let results =
         (0..5).map(|table_oid| Ok(Probe { channel: Some(Channel { table_oid }), ..Probe::default() })).collect();
-    assert_eq!(case.sleepers.on_probed(case.sleepers.due(case.now), results, case.now).len(), 2);
+    assert_eq!(case.sleepers.on_probed(case.sleepers.next_batch(case.now), results, case.now).len(), 2);
 }
