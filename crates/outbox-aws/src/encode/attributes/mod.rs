@@ -84,14 +84,14 @@ pub(crate) fn attributes(
     let all_can_be_attributes = custom.iter().all(|header| rules.can_be_attribute(*header));
     if all_can_be_attributes && system.len() + content.len() + custom.len() <= MAX_ATTRIBUTES {
         let headers = system.into_iter().chain(content).chain(custom);
-        return Ok(headers.map(|header| rules.attribute(header)).collect());
+        return Ok(headers.map(|header| rules.encode(header)).collect());
     }
 
     // Headers get attributes in order until the room runs out, so move those that a filter policy needs least to the
     // end. The sort is stable, and `false` sorts first.
     if rules.must_be_filterable {
         system.sort_by_key(|(name, _)| *name == PARTITION_KEY);
-        custom.sort_by_key(|(name, _)| is_trace(name));
+        custom.sort_by_key(|(name, _)| is_trace_context(name));
     }
     let (route_headers, event_headers): (Vec<_>, Vec<_>) =
         custom.into_iter().partition(|(name, _)| route_header_names.iter().any(|route| route == name));
@@ -101,7 +101,7 @@ pub(crate) fn attributes(
     let layout = Layout::new(system, route_headers, event_headers, room, rules);
 
     let headers = layout.system.into_iter().chain(content).chain(layout.custom);
-    let mut attributes: Vec<Attribute> = headers.map(|header| rules.attribute(header)).collect();
+    let mut attributes: Vec<Attribute> = headers.map(|header| rules.encode(header)).collect();
     attributes.push(rules.pack(&layout.packed)?);
     Ok(attributes)
 }
@@ -177,7 +177,7 @@ impl<'a> Layout<'a> {
     fn add_event_headers(&mut self, headers: Vec<Header<'a>>) {
         for (name, value) in headers {
             let has_room = self.system.len() + self.custom.len() < self.room;
-            let needs_attribute = self.rules.must_be_filterable || is_trace(name);
+            let needs_attribute = self.rules.must_be_filterable || is_trace_context(name);
 
             if has_room && needs_attribute && self.rules.can_be_attribute((name, value)) {
                 self.custom.push((name, value));
@@ -200,12 +200,12 @@ pub(crate) struct Rules {
 impl Rules {
     /// Whether an attribute value can contain the character without percent-encoding. SQS accepts only the characters
     /// that are valid in XML.
-    fn allows(self, c: char) -> bool {
-        if self.must_be_filterable { is_filterable(c) } else { is_valid_xml_char(c) }
+    fn allows_unencoded(self, c: char) -> bool {
+        if self.must_be_filterable { is_filterable_char(c) } else { is_valid_xml_char(c) }
     }
 
-    fn attribute(self, (name, value): Header<'_>) -> Attribute {
-        (name.to_owned(), encode_header(name, value, |c| self.allows(c)).into_owned())
+    fn encode(self, (name, value): Header<'_>) -> Attribute {
+        (name.to_owned(), encode_header(name, value, |c| self.allows_unencoded(c)).into_owned())
     }
 
     /// Whether a custom header can be an attribute of its own.
@@ -216,7 +216,7 @@ impl Rules {
             name.eq_ignore_ascii_case(CONTENT_ENCODING) && (self.base64 || value.eq_ignore_ascii_case(BASE64));
         let is_reserved = name.eq_ignore_ascii_case(PACKED_ATTRIBUTE) || clashes_with_marker;
 
-        let breaks_filters = self.must_be_filterable && !stays_filterable(name, value);
+        let breaks_filters = self.must_be_filterable && !is_filterable_once_encoded(name, value);
 
         is_legal_name(name) && !is_reserved && !value.is_empty() && !breaks_filters
     }
@@ -230,27 +230,27 @@ impl Rules {
         if self.must_be_filterable {
             // JSON contains quotes, which SNS cannot filter, so percent-encode the whole object. Encode `{` too: the
             // value then starts with `%`, which tells the decoder that it is encoded.
-            json = encode_header(PACKED_ATTRIBUTE, &json, |c| c != '{' && is_filterable(c)).into_owned();
+            json = encode_header(PACKED_ATTRIBUTE, &json, |c| c != '{' && is_filterable_char(c)).into_owned();
         }
         Ok((PACKED_ATTRIBUTE.to_owned(), json))
     }
 }
 
-fn is_trace(name: &str) -> bool {
+fn is_trace_context(name: &str) -> bool {
     TRACE_CONTEXT.iter().any(|trace| name.eq_ignore_ascii_case(trace))
 }
 
 /// Whether a JSON string can contain the character unescaped. SNS requires that of the attribute values of a message
 /// that it filters, and otherwise does not deliver the message to the subscription.
-fn is_filterable(c: char) -> bool {
+fn is_filterable_char(c: char) -> bool {
     is_valid_xml_char(c) && c >= ' ' && c != '"' && c != '\\'
 }
 
 /// Whether a header's encoded value is filterable. `encode_header` leaves the W3C headers `baggage` and `tracestate` as
 /// they are, so even their encoded values can contain characters that would break a filter policy.
-fn stays_filterable(name: &str, value: &str) -> bool {
-    let encoded = encode_header(name, value, is_filterable);
-    encoded.chars().all(is_filterable)
+fn is_filterable_once_encoded(name: &str, value: &str) -> bool {
+    let encoded = encode_header(name, value, is_filterable_char);
+    encoded.chars().all(is_filterable_char)
 }
 
 /// Returns the size that SQS counts for the attributes: their names, types and values.
