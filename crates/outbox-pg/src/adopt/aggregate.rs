@@ -73,8 +73,8 @@ pub(super) fn claim_named_columns<'t>(search: &mut Search<'t>) -> NamedColumns<'
 
 /// Returns the column that is named like an aggregate ID, or else the first ID that has a type column to go with it.
 fn find_id_column<'t>(search: &Search<'t>) -> Option<&'t Column> {
-    // Pass over a key that holds event names, provided that another column could be the ID.
-    let has_alternative = !unclaimed_id_columns(search).is_empty();
+    // A column such as `event_key` may hold event names rather than IDs. Skip it if another column could be the ID.
+    let has_alternative = !unclaimed_entity_ids(search).is_empty();
     let by_name = search
         .find_best(AGGREGATE_ID, |column| can_be_id(column) && !(has_alternative && is_key_with_event_names(column)));
 
@@ -100,8 +100,8 @@ fn is_key_with_event_names(column: &Column) -> bool {
     column.is_named(&["*key"]) && column.holds_only_event_names()
 }
 
-/// Whether the column could be a key with event names, and there are no rows to tell.
-fn may_be_key_with_event_names(column: &Column) -> bool {
+/// Whether the column is named `event_key`, and there are no rows to tell whether it holds IDs or event names.
+fn is_unsampled_event_key(column: &Column) -> bool {
     column.is_named(&["event_key"]) && column.sample.is_empty()
 }
 
@@ -130,14 +130,14 @@ pub(super) fn guess_id(search: &mut Search<'_>, named: Option<&Column>, event_ty
         return id_from_member(member);
     }
 
-    let ids = unclaimed_id_columns(search);
-    let is_mentioned = Evidence::weak("the ID of what the event types mention");
-    if let Some(&column) = most_mentioned(&ids, |column| mentions(event_types, &column.name)) {
+    let ids = unclaimed_entity_ids(search);
+    let mention_evidence = Evidence::weak("the ID of what the event types mention");
+    if let Some(&column) = most_mentioned(&ids, |column| count_mentions(event_types, &column.name)) {
         search.claim(column);
-        return id_from_column(column, is_mentioned);
+        return id_from_column(column, mention_evidence);
     }
-    if let Some(member) = most_mentioned(search.members(), |member| mentions(event_types, member.name())) {
-        return Guess { evidence: is_mentioned, ..id_from_member(member) };
+    if let Some(member) = most_mentioned(search.members(), |member| count_mentions(event_types, member.name())) {
+        return Guess { evidence: mention_evidence, ..id_from_member(member) };
     }
 
     match ids.as_slice() {
@@ -151,18 +151,19 @@ pub(super) fn guess_id(search: &mut Search<'_>, named: Option<&Column>, event_ty
 
 /// Returns the evidence for a column that was chosen by its name. It is weak if another column could be the ID.
 fn evidence_for_named_id(search: &Search<'_>, column: &Column, event_types: &[String]) -> Evidence {
-    let others = unclaimed_id_columns(search);
+    let others = unclaimed_entity_ids(search);
 
     // A rival is another ID that the event types mention. A column that equals `column` in every sampled row is no
     // rival, because either would give the same result. An explicit name such as `aggregate_id` outweighs any rival.
-    let rival = others.iter().find(|other| mentions(event_types, &other.name) > 0 && other.sample != column.sample);
+    let rival =
+        others.iter().find(|other| count_mentions(event_types, &other.name) > 0 && other.sample != column.sample);
     if !column.is_named(&["aggregate*"])
         && let Some(rival) = rival
     {
         return Evidence::weak(format!("by name, but the event types mention {}", rival.name));
     }
 
-    if may_be_key_with_event_names(column)
+    if is_unsampled_event_key(column)
         && let Some(other) = others.first()
     {
         return Evidence::weak(format!("by name; {} also fits", other.name));
@@ -230,7 +231,7 @@ fn type_from_id_name(id: &FieldSource) -> Option<String> {
 }
 
 /// Returns the unclaimed columns that hold the ID of something that could be an aggregate.
-fn unclaimed_id_columns<'t>(search: &Search<'t>) -> Vec<&'t Column> {
+fn unclaimed_entity_ids<'t>(search: &Search<'t>) -> Vec<&'t Column> {
     search
         .unclaimed()
         .filter(|column| column.can_hold_identifier() && !column.is_unique && aggregate_of_id(&column.name).is_some())
@@ -243,7 +244,7 @@ fn aggregate_of_id(name: &str) -> Option<String> {
 }
 
 /// Counts the event types that mention the aggregate whose ID is called `id_name`.
-fn mentions(event_types: &[String], id_name: &str) -> usize {
+fn count_mentions(event_types: &[String], id_name: &str) -> usize {
     let Some(aggregate) = aggregate_of_id(id_name) else { return 0 };
 
     let pattern = format!("*{aggregate}*");

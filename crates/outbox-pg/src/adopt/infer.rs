@@ -68,12 +68,12 @@ pub(super) fn fields(table: &Table, excluded: &[&Column]) -> Inferred {
 
     // Each rule claims its column, so the order matters: the fields with the least doubt come first.
     let rules: [(Field, Rule); 7] = [
-        (Field::TraceContext, trace_context),
-        (Field::ContentType, content_type),
-        (Field::Payload, payload),
-        (Field::Headers, headers),
-        (Field::CreatedAt, |search| time(search, CREATED_AT)),
-        (Field::DueAt, |search| time(search, DUE_AT)),
+        (Field::TraceContext, claim_trace_context),
+        (Field::ContentType, claim_content_type),
+        (Field::Payload, claim_payload),
+        (Field::Headers, claim_headers),
+        (Field::CreatedAt, |search| claim_time(search, CREATED_AT)),
+        (Field::DueAt, |search| claim_time(search, DUE_AT)),
         (Field::EventId, event_id::guess),
     ];
     let mut guesses = BTreeMap::new();
@@ -86,7 +86,7 @@ pub(super) fn fields(table: &Table, excluded: &[&Column]) -> Inferred {
     // The remaining fields always get a guess, if only a constant. Columns that are named like the aggregate are
     // claimed first. Without them, the event types hint at the aggregate: `OrderPaid` suggests `order_id`.
     let named = aggregate::claim_named_columns(&mut search);
-    let event_type = event_type(&mut search);
+    let event_type = claim_event_type(&mut search);
     let aggregate_id = aggregate::guess_id(&mut search, named.aggregate_id, &event_type.values);
     let aggregate_type = match named.aggregate_type {
         Some(column) => Guess::by_name(column),
@@ -104,7 +104,7 @@ type Rule = fn(&mut Search<'_>) -> Option<Guess>;
 
 /// Returns a header name for a column that no field reads, if the column is worth sending: a trace context, a tenant, a
 /// correlation ID or a destination.
-pub(super) fn header(column: &Column) -> Option<String> {
+pub(super) fn header_name(column: &Column) -> Option<String> {
     if column.is_generated || !column.can_hold_identifier() {
         return None;
     }
@@ -120,18 +120,18 @@ pub(super) fn header(column: &Column) -> Option<String> {
     (is_context || column.is_named(DESTINATION)).then(|| words.join("_"))
 }
 
-fn trace_context(search: &mut Search<'_>) -> Option<Guess> {
+fn claim_trace_context(search: &mut Search<'_>) -> Option<Guess> {
     search.claim_best(&["tracing_span_context"], Column::is_text).map(Guess::by_name)
 }
 
-fn content_type(search: &mut Search<'_>) -> Option<Guess> {
+fn claim_content_type(search: &mut Search<'_>) -> Option<Guess> {
     let column = search.claim_best(&["content_type", "mime_type", "data_content_type"], |column| {
         column.is_text() && column.values().all(|value| value.contains('/'))
     })?;
     Some(Guess::by_name(column))
 }
 
-fn payload(search: &mut Search<'_>) -> Option<Guess> {
+fn claim_payload(search: &mut Search<'_>) -> Option<Guess> {
     let structured: Vec<_> =
         search.unclaimed().filter(|column| holds_structured_data(column) && !is_metadata(column)).collect();
     let (column, evidence) = find_payload(search, &structured)?;
@@ -146,7 +146,7 @@ fn payload(search: &mut Search<'_>) -> Option<Guess> {
     Some(Guess::column(column, evidence))
 }
 
-/// Chooses the payload's column. `structured` are the candidates that hold structured data, whatever their names.
+/// Chooses the payload's column. `structured` are the columns that hold structured data, whatever their names.
 fn find_payload<'t>(search: &Search<'t>, structured: &[&'t Column]) -> Option<(&'t Column, Evidence)> {
     let by_name_and_type = search.find_best(PAYLOAD, |column| {
         // Without rows, nothing shows what a text column holds.
@@ -163,7 +163,7 @@ fn find_payload<'t>(search: &Search<'t>, structured: &[&'t Column]) -> Option<(&
             plain_text.map(|column| (column, Evidence::strong("by name")))
         }
         [only] => Some((*only, Evidence::strong("the only column with JSON or binary data"))),
-        // None of several candidates is named like a payload. The user has to choose.
+        // None of these columns is named like a payload. The user has to choose.
         _ => None,
     }
 }
@@ -184,7 +184,7 @@ fn holds_structured_data(column: &Column) -> bool {
     column.is_json() || column.base_type == "bytea" || column.is_large_object || has_json
 }
 
-fn headers(search: &mut Search<'_>) -> Option<Guess> {
+fn claim_headers(search: &mut Search<'_>) -> Option<Guess> {
     if let Some(column) = search.claim_best(HEADERS, holds_objects) {
         search.offer_members_to_later_rules(column);
         return Some(Guess::column(column, Evidence::strong("by name and type")));
@@ -203,7 +203,7 @@ fn holds_objects(column: &Column) -> bool {
 }
 
 /// Claims a column with one of these names that holds a time: a timestamp, or else a number since 1970.
-fn time(search: &mut Search<'_>, patterns: &[&str]) -> Option<Guess> {
+fn claim_time(search: &mut Search<'_>, patterns: &[&str]) -> Option<Guess> {
     if let Some(column) = search.claim_best(patterns, Column::is_timestamp) {
         return Some(Guess::column(column, Evidence::strong("by name and type")));
     }
@@ -260,8 +260,8 @@ impl EventType {
 }
 
 /// Tries the possible sources of the event type, from the most to the least likely.
-fn event_type(search: &mut Search<'_>) -> EventType {
-    if let Some(found) = event_type_by_name(search) {
+fn claim_event_type(search: &mut Search<'_>) -> EventType {
+    if let Some(found) = claim_event_type_by_name(search) {
         return found;
     }
     if let Some(member) = search.find_member(EVENT_TYPE) {
@@ -289,7 +289,7 @@ fn event_type(search: &mut Search<'_>) -> EventType {
 }
 
 /// Claims a column that is named like an event type. If there are two, their sampled values decide.
-fn event_type_by_name(search: &mut Search<'_>) -> Option<EventType> {
+fn claim_event_type_by_name(search: &mut Search<'_>) -> Option<EventType> {
     let patterns = [EVENT_TYPE, GENERIC_TYPE].concat();
     let first = search.find_best(&patterns, Column::can_hold_identifier)?;
     let Some(rival) = search.find_best(&patterns, |column| column.can_hold_identifier() && column.name != first.name)

@@ -24,6 +24,7 @@ mod error;
 mod event_id;
 mod guess;
 mod infer;
+mod initial_value;
 mod installed;
 mod marker;
 mod members;

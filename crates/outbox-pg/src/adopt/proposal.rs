@@ -60,7 +60,7 @@ impl Proposal {
         let Inferred { guesses, mut notes } = match shape.and_then(|shape| shape.known_guesses(table)) {
             Some(guesses) => Inferred { guesses, notes: Vec::new() },
             // A column that may be the old relay's marker must not be taken for a field.
-            None => infer::fields(table, &marker::sent_time_columns(table)),
+            None => infer::fields(table, &marker::ambiguous_sent_times(table)),
         };
 
         let mut unresolved: Vec<_> = Field::ALL
@@ -101,8 +101,7 @@ impl Proposal {
     /// Describes an existing mapping, with the caveats that apply to it.
     pub(super) fn review(table: &Table, mapping: TableMapping) -> Self {
         // If the marker is certain, its column has a known purpose, and is not listed as unused.
-        let candidates = marker::candidates(table);
-        let marker_column = marker::certain_column(&candidates);
+        let marker_column = marker::certain_marker(table).map(|marker| marker.column.name.as_str());
 
         let used = mapping.columns();
         let unused = table
@@ -119,7 +118,7 @@ impl Proposal {
             notes: caveats::of(table, &mapping),
             evidence: Vec::new(),
             unused,
-            old_relays: candidates.iter().map(|candidate| candidate.text.clone()).collect(),
+            old_relays: marker::clues(table).iter().map(marker::Clue::describe).collect(),
             mapping,
         }
     }
@@ -156,7 +155,7 @@ fn sources_by_key(mapping: &TableMapping) -> Vec<(&'static str, FieldSource)> {
     if let Some(filter) = &mapping.filter {
         sources.push((FILTER, FieldSource::column(&filter.column)));
     }
-    for column in mapping.key_columns() {
+    for column in mapping.retention_key_columns() {
         sources.push(("retention_key", FieldSource::column(column)));
     }
     if let Some(column) = &mapping.id_salt {
@@ -180,7 +179,7 @@ fn set_inferred_options(table: &Table, mapping: &mut TableMapping) -> Vec<(&'sta
         .columns
         .iter()
         .filter(|column| !used.contains(&column.name.as_str()))
-        .filter_map(|column| Some((infer::header(column)?, column.name.clone())))
+        .filter_map(|column| Some((infer::header_name(column)?, column.name.clone())))
         .collect();
     if !mapping.header_columns.is_empty() {
         evidence.push(("header_columns", Evidence::strong("by name; a route's topic can use them")));

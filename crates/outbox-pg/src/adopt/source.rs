@@ -8,10 +8,10 @@ use sqlx::PgConnection;
 use super::catalog::{self, Fetched, TextRow};
 use super::cutover::{Cutover, ForwardAt, OldRelay};
 use super::error::AdoptError;
-use super::marker;
 use super::proposal::{self, Proposal};
 use super::shapes::Shape;
 use super::table::Table;
+use super::{initial_value, marker};
 use crate::db::schema::SchemaName;
 use crate::wal::{Field, FieldSource, PreviewEvent, TableMapping, preview};
 
@@ -146,7 +146,7 @@ impl SourceTable {
     /// # Errors
     /// [`AdoptError::Invalid`] if the column is missing, or if neither its definition nor the rows show the value.
     pub fn initial_value(&self, column: &str) -> Result<Option<String>, AdoptError> {
-        marker::initial_value(&self.table, column).map_err(AdoptError::Invalid)
+        initial_value::find(&self.table, column).map_err(AdoptError::Invalid)
     }
 
     /// Returns the SQL that forwards the table's new rows to the outbox in `schema`.

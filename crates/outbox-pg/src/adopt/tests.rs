@@ -1,9 +1,9 @@
 //! Tests of inference from table definitions.
 
 use super::cutover::OldRelay;
-use super::marker;
 use super::proposal::{Proposal, check};
 use super::table::{Column, Table};
+use super::{initial_value, marker};
 use crate::wal::{Field, FieldSource, RowFilter};
 
 const MODULITH: &str = "id:uuid listener_id event_type serialized_event publication_date:timestamptz \
@@ -298,9 +298,9 @@ fn old_relay_is_inferred_only_when_certain() {
 #[test]
 fn pending_value_is_null_only_for_a_time_or_if_the_rows_show_it() {
     for column in ["mark:timestamptz?", "mark?=-,sent"] {
-        assert_eq!(marker::initial_value(&table(column), "mark"), Ok(None), "{column}");
+        assert_eq!(initial_value::find(&table(column), "mark"), Ok(None), "{column}");
     }
     for column in ["mark", "mark?", "mark:int8?=0,0", "mark:int8?=-,0", "mark?=-,new,sent"] {
-        assert!(marker::initial_value(&table(column), "mark").unwrap_err().contains("--pending"), "{column}");
+        assert!(initial_value::find(&table(column), "mark").unwrap_err().contains("--pending"), "{column}");
     }
 }

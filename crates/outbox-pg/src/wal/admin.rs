@@ -29,7 +29,7 @@ use super::position::{Lsn, Position};
 use super::probe;
 use super::source::{ReplicationSession, SlotSnapshot, WalSender};
 use super::start::{Handover, InitProgress, Start};
-use super::state::{CaptureState, NO_TIMEOUT, Observed, Stored, lock_row, not_initialized};
+use super::state::{CaptureState, NO_SENDER, NO_TIMEOUT, Observed, Stored, lock_row, not_initialized};
 use super::status::CaptureStatus;
 use crate::admin::check::{Finding, Severity};
 use crate::admin::operator::{Operator, audit};
@@ -133,8 +133,8 @@ impl CaptureAdmin {
 
     fn require_ready_to_stream(&self, observed: &Observed, sender: &WalSender) -> Result<()> {
         observed.require_same_server(sender)?;
-        observed.require_no_gap_for(sender)?;
-        observed.stored.require_on_with(&self.config)?;
+        observed.require_no_gap(Some(sender))?;
+        observed.stored.require_on_and_matching(&self.config)?;
 
         match observed.standby_stall() {
             Some(stall) => Err(CaptureError::unavailable(stall)),
@@ -182,7 +182,7 @@ impl CaptureAdmin {
         let mut locked = self.connect_and_lock(WhichSlot::Configured).await?;
         if locked.observed.stored.state != CaptureState::Off {
             // This fails if capture has stopped at a gap, or was set up with other settings.
-            locked.observed.stored.require_on_with(config)?;
+            locked.observed.stored.require_on_and_matching(config)?;
             return Ok(None);
         }
 
@@ -241,7 +241,7 @@ impl CaptureAdmin {
         let transaction = lock_row(conn, &self.schema, CALL_TIMEOUT).await?;
 
         let new = self.row_when_on(&replication.sender, observed, Position::at(start));
-        self.commit(transaction, Change::new(INIT_ACTION, &observed.stored, &new), operator).await
+        self.save_with_audit(transaction, Change::new(INIT_ACTION, &observed.stored, &new), operator).await
     }
 
     /// Copies the rows that the tables already hold and turns capture on, in one transaction. Returns their number.
@@ -264,7 +264,7 @@ impl CaptureAdmin {
 
         let new = self.row_when_on(&replication.sender, observed, Position::at(slot_start));
         let change = Change { backfilled_rows: rows, ..Change::new(INIT_ACTION, &observed.stored, &new) };
-        self.commit(transaction, change, operator).await?;
+        self.save_with_audit(transaction, change, operator).await?;
         Ok(rows)
     }
 
@@ -296,14 +296,14 @@ impl CaptureAdmin {
             replication.drop_slot(&self.config.slot).await?;
         }
 
-        self.save(conn, &self.row_when_off(&replication.sender, observed)).await?;
+        self.save_without_audit(conn, &self.row_when_off(&replication.sender, observed)).await?;
         progress(InitProgress::CreatingSlot);
         let created = replication.create_slot(&self.config.slot, snapshot).await;
 
         // If the name is taken, the slot is another consumer's. Erase the name that was just stored, or a later command
         // would treat that slot as this outbox's and could drop it.
         if created.as_ref().is_err_and(|error| error.sqlstate() == Some(DUPLICATE_OBJECT)) {
-            self.save(conn, &Stored::default()).await?;
+            self.save_without_audit(conn, &Stored::default()).await?;
         }
         created
     }
@@ -320,7 +320,7 @@ impl CaptureAdmin {
         // Use the insert position rather than the flush position, to include asynchronous commits.
         let target = observed.insert_lsn;
         loop {
-            observed.require_no_gap()?;
+            observed.require_no_gap(NO_SENDER)?;
             observed.stored.require_on()?;
             if observed.stored.position.lsn >= target {
                 return Ok(());
@@ -371,7 +371,7 @@ impl CaptureAdmin {
         // Before PostgreSQL 18, a slot cannot decode changes made while the publication did not exist. If the
         // publication was recreated, the slot must therefore be replaced too.
         let is_slot_undecodable = replication.sender.major_version < 18 && observed.publication_was_replaced();
-        let gap_reason = observed.describe_gap_for(&replication.sender);
+        let gap_reason = observed.describe_gap(Some(&replication.sender));
         if data_loss == DataLoss::Refuse
             && let Some(reason) = &gap_reason
             && Gap::reason_means_loss(reason)
@@ -403,7 +403,7 @@ impl CaptureAdmin {
         // Accept the publication as it was `observed` before the checks. If it has changed since, capture halts again.
         let new = self.row_when_on(&replication.sender, &observed, position);
         let change = Change { halt_reason: gap_reason.as_deref(), ..Change::new("wal accept", &latest.stored, &new) };
-        self.commit(transaction, change, operator).await
+        self.save_with_audit(transaction, change, operator).await
     }
 
     /// Skips a transaction that halts capture because the server cannot send one of its rows, such as a row that
@@ -414,8 +414,8 @@ impl CaptureAdmin {
     pub async fn skip(&self, operator: &Operator) -> Result<Lsn, CaptureError> {
         self.config.validate()?;
         let Locked { mut conn, mut replication, observed } = self.connect_and_lock(WhichSlot::Stored).await?;
-        observed.require_no_gap_for(&replication.sender)?;
-        observed.stored.require_on_with(&self.config)?;
+        observed.require_no_gap(Some(&replication.sender))?;
+        observed.stored.require_on_and_matching(&self.config)?;
 
         // A relay that halts inside a transaction has stored the LSN of that transaction's commit. Stream the
         // transaction again, to confirm that the server fails to send it. The future is boxed because it is large.
@@ -438,7 +438,7 @@ impl CaptureAdmin {
         let new = Stored { position: Position::at(Lsn(commit.0 + 1)), ..latest };
         let reason = error.to_string();
         let change = Change { halt_reason: Some(&reason), ..Change::new("wal skip", &observed.stored, &new) };
-        self.commit(transaction, change, operator).await?;
+        self.save_with_audit(transaction, change, operator).await?;
         Ok(commit)
     }
 
@@ -458,13 +458,13 @@ impl CaptureAdmin {
         let new = Stored { slot_name: Some(slot_name.clone()), ..Stored::default() };
         let change = Change::new("wal drop", &observed.stored, &new);
         let transaction = lock_row(&mut conn, &self.schema, CALL_TIMEOUT).await?;
-        self.commit(transaction, change, operator).await?;
+        self.save_with_audit(transaction, change, operator).await?;
 
         if observed.slot_exists() {
             replication.drop_slot(slot_name).await?;
         }
 
-        self.save(&mut conn, &Stored::default()).await?;
+        self.save_without_audit(&mut conn, &Stored::default()).await?;
         Ok(true)
     }
 
@@ -506,15 +506,15 @@ impl CaptureAdmin {
         Stored { state: CaptureState::On, position, ..self.row_when_off(sender, observed) }
     }
 
-    /// Overwrites the `capture_position` row in a transaction of its own, without an audit record.
-    async fn save(&self, conn: &mut PgConnection, row: &Stored) -> Result<()> {
+    /// Overwrites the `capture_position` row in a transaction of its own.
+    async fn save_without_audit(&self, conn: &mut PgConnection, row: &Stored) -> Result<()> {
         let mut transaction = lock_row(conn, &self.schema, CALL_TIMEOUT).await?;
         row.save(&mut transaction, &self.schema).await?;
         Ok(transaction.commit().await?)
     }
 
     /// Writes the new row to `capture_position`, adds an audit record and commits.
-    async fn commit(
+    async fn save_with_audit(
         &self,
         mut transaction: Transaction<'_, Postgres>,
         change: Change<'_>,

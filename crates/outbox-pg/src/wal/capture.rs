@@ -28,7 +28,7 @@ use super::health::CaptureHealth;
 use super::position::{Checkpoint, Position};
 use super::probe::is_decoding_error;
 use super::source::{ReplicationSession, SlotSnapshot, StartOutcome, WalSender};
-use super::state::{CaptureState, Observed, Stored, lock_row};
+use super::state::{CaptureState, NO_SENDER, Observed, Stored, lock_row};
 use super::stream::Reader;
 use super::writer::Writer;
 use crate::admin::check::Finding;
@@ -94,11 +94,11 @@ impl Capture {
     /// Dropping the future releases the slot. No event is lost or copied twice.
     pub async fn run(mut self) -> Infallible {
         loop {
-            let Err(error) = Box::pin(self.connect_and_capture()).await;
+            let Err(error) = Box::pin(self.run_one_connection()).await;
             let pause = if needs_operator(&error) { NEEDS_OPERATOR_DELAY } else { POLL_INTERVAL };
 
             if error.kind() == CaptureErrorKind::Unavailable {
-                self.record_outage(error);
+                self.report_outage(error);
             } else {
                 self.health.record_halt(&error);
             }
@@ -107,7 +107,7 @@ impl Capture {
     }
 
     /// Records a failed connection, and logs it unless it is a repetition.
-    fn record_outage(&mut self, error: CaptureError) {
+    fn report_outage(&mut self, error: CaptureError) {
         self.health.record_outage(&error);
 
         if self.logged_outage.as_ref() != Some(&error) {
@@ -117,13 +117,13 @@ impl Capture {
     }
 
     /// Captures until an error occurs or the database's address leads to another server, as after a failover.
-    async fn connect_and_capture(&mut self) -> Result<Infallible> {
+    async fn run_one_connection(&mut self) -> Result<Infallible> {
         let endpoints = Arc::clone(&self.endpoints);
         let mut conn = endpoints.connect_database().await?;
         let server = with_timeout(CALL_TIMEOUT, async { Ok(primary::identify(&mut conn).await?.id) }).await?;
 
         tokio::select! {
-            result = Box::pin(self.poll_and_stream(conn)) => result,
+            result = Box::pin(self.watch_slot(conn)) => result,
             () = endpoints.moved(server) => {
                 Err(CaptureError::unavailable("the database's address leads to another server"))
             }
@@ -131,7 +131,7 @@ impl Capture {
     }
 
     /// Polls the stored state, and streams whenever capture is on and the slot is free.
-    async fn poll_and_stream(&mut self, mut conn: PgConnection) -> Result<Infallible> {
+    async fn watch_slot(&mut self, mut conn: PgConnection) -> Result<Infallible> {
         let mut next_cleanup_check = Instant::now();
         loop {
             let observed = Observed::load(&mut conn, &self.schema).await?;
@@ -145,13 +145,11 @@ impl Capture {
                         next_cleanup_check = Instant::now() + CLEANUP_CHECK_INTERVAL;
                     }
                 }
-                Situation::SlotIsFree => match Box::pin(self.try_to_stream(&mut conn, &observed)).await {
-                    // Another relay got the slot first.
-                    Ok(()) => {}
+                Situation::SlotIsFree => match Box::pin(self.compete_for_slot(&mut conn, &observed)).await {
                     Err(error) if error.kind() == CaptureErrorKind::Gap => {
                         Box::pin(self.store_gap_and_replace_lost_slot(&mut conn)).await?;
                     }
-                    Err(error) => return Err(error),
+                    other => other?,
                 },
             }
 
@@ -178,13 +176,13 @@ impl Capture {
         Ok(())
     }
 
-    /// Checks the setup, acquires the slot and streams until an error occurs. Returns `Ok` if the slot is taken.
-    async fn try_to_stream(&mut self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
+    /// Tries to acquire the slot. The relay that wins it copies events until an error occurs, and the others return.
+    async fn compete_for_slot(&mut self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
         let mut replication = self.endpoints.connect_replication().await?;
         let settings = self.prepare_stream(conn, observed, &replication.sender).await?;
 
         match replication.start_streaming(&self.config.slot, settings.start.position.lsn).await? {
-            StartOutcome::Streaming => Box::pin(self.stream(conn, replication, settings)).await,
+            StartOutcome::Streaming => Box::pin(self.copy_events(conn, replication, settings)).await,
             StartOutcome::SlotInUse => Ok(()),
         }
     }
@@ -197,7 +195,7 @@ impl Capture {
         sender: &WalSender,
     ) -> Result<StreamSettings> {
         observed.require_same_server(sender)?;
-        observed.require_no_gap_for(sender)?;
+        observed.require_no_gap(Some(sender))?;
 
         let report = checks::run(conn, &self.schema, &self.config, &sender.application_name, Purpose::Stream).await?;
 
@@ -209,14 +207,15 @@ impl Capture {
         let warnings = report.require_no_errors()?;
         self.log_new_warnings(warnings);
 
-        // The commit that stored the position lies somewhere before the current end of the WAL.
+        // The slot may advance to the stored position only once the stream has passed the commit that stored it. That
+        // commit's own position is unknown, but it lies before the current end of the WAL.
         let start = Checkpoint { position: observed.stored.position, committed_by: observed.flush_lsn };
         let bypasses_pooler = self.endpoints.bypasses_pooler(conn).await?;
         Ok(StreamSettings { start, columns_required, bypasses_pooler })
     }
 
     /// Copies events until an error occurs. `replication` has just acquired the slot.
-    async fn stream(
+    async fn copy_events(
         &mut self,
         conn: &mut PgConnection,
         replication: ReplicationSession,
@@ -229,10 +228,10 @@ impl Capture {
         // Another relay could have advanced the stored position or the slot before this one acquired the slot, so
         // verify both again before copying anything.
         let mut writer = Writer::new(conn, &self.schema, config, &replication.sender, health, start, bypasses_pooler);
-        writer.check().await?;
+        writer.run_checks().await?;
 
-        // A halt lasts as long as capture is stuck at the position where it failed. Until it gets further, each start
-        // is only a retry, and is not worth logging.
+        // If an error has halted capture at this very position, the halt remains until capture gets past it. This start
+        // is then only a retry, and is not worth logging.
         health.record_streaming_at(start.position);
         self.logged_outage = None;
         let is_still_halted = health.halted().is_some();
@@ -255,7 +254,7 @@ impl Capture {
         // The next attempt will connect and then probably fail at the same place. Remember that place, so that a
         // successful connection alone does not count as a recovery.
         if result.as_ref().is_err_and(needs_operator) {
-            health.record_stuck_at(writer.position());
+            health.record_halt_position(writer.position());
         }
         result
     }
@@ -270,7 +269,7 @@ impl Capture {
     /// Reports that capture is halted by a stored gap, and keeps checking for worse causes. If the slot is lost in the
     /// meantime, the stored reason is updated so that the operator learns of the data loss.
     async fn recheck_stored_gap(&self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
-        let current_reason = observed.describe_gap();
+        let current_reason = observed.describe_gap(NO_SENDER);
         self.health.record_halt(&CaptureError::gap(current_reason.as_deref().unwrap_or_default()));
 
         let is_stored_reason_current = observed.stored.gap_reason == current_reason;
@@ -290,8 +289,8 @@ impl Capture {
         let mut replication = self.endpoints.connect_replication().await?;
         replication.lock_out_slot_changes(&self.schema).await?;
 
-        let stored = with_timeout(CALL_TIMEOUT, self.store_gap(conn, &replication.sender)).await?;
-        if let Some(observed) = stored
+        let state_with_gap = with_timeout(CALL_TIMEOUT, self.store_gap(conn, &replication.sender)).await?;
+        if let Some(observed) = state_with_gap
             && observed.slot_is_lost()
         {
             with_timeout(REPLACE_SLOT_TIMEOUT, self.replace_slot(&mut replication, &observed)).await?;
@@ -309,7 +308,7 @@ impl Capture {
 
         // If this relay has seen capture running, it knows a time up to which no event is missing.
         let complete_until = self.health.complete_until();
-        let Some(reason) = observed.describe_gap_after(sender, complete_until.as_deref()) else {
+        let Some(reason) = observed.describe_gap_with_time(Some(sender), complete_until.as_deref()) else {
             transaction.rollback().await?;
             return Ok(None);
         };
@@ -364,7 +363,7 @@ impl Situation {
         if observed.stored.state == CaptureState::Gap {
             return Self::GapIsStored;
         }
-        if let Err(error) = observed.stored.require_on_with(config) {
+        if let Err(error) = observed.stored.require_on_and_matching(config) {
             return Self::NotSetUp(error);
         }
 

@@ -65,9 +65,9 @@ impl<'c> Decoder<'c> {
             // Between transactions, a keepalive shows that the WAL up to `lsn` holds no further events.
             Record::Keepalive { lsn, .. } if self.transaction.is_none() => self.advance(Position::at(lsn)),
             Record::Begin { commit_lsn, commit_time, xid } => {
-                self.begin(Transaction { commit_lsn, commit_time, xid, items_seen: 0 })?;
+                self.apply_begin(Transaction { commit_lsn, commit_time, xid, items_seen: 0 })?;
             }
-            Record::Commit { end_lsn } => self.commit(end_lsn)?,
+            Record::Commit { end_lsn } => self.apply_commit(end_lsn)?,
             // The record for a domain names its base type. An empty schema means that the base type is built in.
             Record::Type { oid: domain_oid, schema: "", name: base_type_name } => {
                 if let Some(base_type_oid) = special_type_oid(base_type_name) {
@@ -78,9 +78,9 @@ impl<'c> Decoder<'c> {
                 let mapper = self.new_mapper(&format!("{schema}.{table}"), columns);
                 self.relations.insert(oid, mapper);
             }
-            Record::Insert { relation, values } => self.insert(relation, &values, batch)?,
+            Record::Insert { relation, values } => self.apply_insert(relation, &values, batch)?,
             // A message has `content` only if it has the prefix that is captured.
-            Record::Message { transactional: true, content } => self.message(content, batch)?,
+            Record::Message { transactional: true, content } => self.apply_message(content, batch)?,
             Record::Message { transactional: false, content: Some(_) } => self.ignore_message(),
             Record::Keepalive { .. } | Record::Type { .. } | Record::Message { .. } | Record::Ignored => {}
         }
@@ -88,7 +88,7 @@ impl<'c> Decoder<'c> {
         Ok(())
     }
 
-    fn begin(&mut self, transaction: Transaction) -> Result<()> {
+    fn apply_begin(&mut self, transaction: Transaction) -> Result<()> {
         let unfinished = self.transaction.replace(transaction);
         if unfinished.is_some() {
             return Err(CaptureError::protocol("nested transaction"));
@@ -98,7 +98,7 @@ impl<'c> Decoder<'c> {
         Ok(())
     }
 
-    fn commit(&mut self, end_lsn: Lsn) -> Result<()> {
+    fn apply_commit(&mut self, end_lsn: Lsn) -> Result<()> {
         let finished = self.transaction.take();
         if finished.is_none() {
             return Err(CaptureError::protocol("commit outside a transaction"));
@@ -108,8 +108,8 @@ impl<'c> Decoder<'c> {
         Ok(())
     }
 
-    fn insert(&mut self, relation: u32, values: &[Option<&str>], batch: &mut Batch) -> Result<()> {
-        let Item::New(origin) = self.next_item()? else { return Ok(()) };
+    fn apply_insert(&mut self, relation: u32, values: &[Option<&str>], batch: &mut Batch) -> Result<()> {
+        let Item::New(origin) = self.enter_next_item()? else { return Ok(()) };
 
         match self.relations.get(&relation) {
             Some(Ok(mapper)) => mapper.push_row(values, origin, batch)?,
@@ -122,8 +122,8 @@ impl<'c> Decoder<'c> {
     }
 
     /// Decodes a transactional message. One without `content` yields no event, but still counts as an item.
-    fn message(&mut self, content: Option<&[u8]>, batch: &mut Batch) -> Result<()> {
-        let Item::New(origin) = self.next_item()? else { return Ok(()) };
+    fn apply_message(&mut self, content: Option<&[u8]>, batch: &mut Batch) -> Result<()> {
+        let Item::New(origin) = self.enter_next_item()? else { return Ok(()) };
 
         if let Some(content) = content {
             push_message(content, origin, batch);
@@ -149,7 +149,7 @@ impl<'c> Decoder<'c> {
     }
 
     /// Moves on to the next insert or message of the current transaction, and decides whether it must be copied.
-    fn next_item(&mut self) -> Result<Item> {
+    fn enter_next_item(&mut self) -> Result<Item> {
         let Some(transaction) = &mut self.transaction else {
             return Err(CaptureError::protocol("change outside a transaction"));
         };

@@ -91,7 +91,7 @@ impl Diagnosis<'_> {
 
     /// Checks the configuration against the database and, while no process reads the slot, the replication connection.
     async fn check_setup(&self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
-        observed.stored.require_on_with(self.config)?;
+        observed.stored.require_on_and_matching(self.config)?;
 
         // One check needs the application name of a replication connection. Pass none for now, and repeat the checks
         // below once such a connection is open.

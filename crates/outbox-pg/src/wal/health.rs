@@ -32,10 +32,9 @@ struct Inner {
     cleanup_problem: Option<CaptureError>,
     /// The reason why capture needs an operator.
     halt_reason: Option<CaptureError>,
-    /// The latest position at which an error has ended the stream. Reconnecting can succeed although the error will
-    /// recur, so streaming from this position does not end a halt. It need not be cleared, because any other position
-    /// does.
-    stuck_at: Option<Position>,
+    /// The position at which an error last halted the stream. A new stream can start there and then fail in the same
+    /// way, so only streaming at another position ends the halt.
+    halt_position: Option<Position>,
     /// The error that interrupted capture. It is cleared once this relay or another one is streaming.
     outage: Option<CaptureError>,
     /// The reason why capture is connected but its position does not advance.
@@ -158,8 +157,8 @@ impl CaptureHealth {
     }
 
     /// Records the position at which an error halted the stream, so that reconnecting there does not clear the halt.
-    pub(super) fn record_stuck_at(&self, position: Position) {
-        self.lock().stuck_at = Some(position);
+    pub(super) fn record_halt_position(&self, position: Position) {
+        self.lock().halt_position = Some(position);
     }
 
     /// Records that this relay or another one is streaming from `position`. That ends an outage. It also ends a halt,
@@ -167,7 +166,7 @@ impl CaptureHealth {
     pub(super) fn record_streaming_at(&self, position: Position) {
         let mut inner = self.lock();
         inner.outage = None;
-        if inner.stuck_at == Some(position) {
+        if inner.halt_position == Some(position) {
             return;
         }
 
@@ -183,8 +182,8 @@ impl CaptureHealth {
     }
 }
 
-/// Returns why capture counts as stalled, if it does. Its position is behind the end of the WAL, and has been
-/// `unchanged_for` this long.
+/// Returns why capture counts as stalled, if it does. `unchanged_for` is how long the stored position has stood still
+/// behind the end of the WAL.
 fn stall_reason(observed: &Observed, unchanged_for: Duration, idle_interval: Duration) -> Option<String> {
     if let Some(reason) = observed.standby_stall() {
         return Some(reason);

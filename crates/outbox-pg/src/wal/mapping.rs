@@ -46,8 +46,8 @@ pub(super) struct RowMapper<'c> {
     field_readers: [FieldReader; Field::ALL.len()],
     header_readers: Vec<HeaderReader>,
     filter: Option<Filter<'c>>,
-    /// The columns of the unique key by which a copied row is later deleted from its table. Empty if rows are kept.
-    key_columns: Vec<IndexedColumn<'c>>,
+    /// The columns of the unique key by which a copied row is later deleted from its table. `None` if rows are kept.
+    key_columns: Option<Vec<IndexedColumn<'c>>>,
 }
 
 impl<'c> RowMapper<'c> {
@@ -142,7 +142,7 @@ impl<'c> RowMapper<'c> {
         let aggregate_id = values.text(Field::AggregateId).unwrap_or_default();
         let salt = self.id_salt_index.and_then(|index| row[index]);
 
-        // Without a salt, not even its separator is hashed. Mappings that have none must keep their event IDs.
+        // The event IDs of a mapping without a salt must never change, so for those not even the separator is hashed.
         let salt_separator = if salt.is_some() { "\0" } else { "" };
 
         hashed_id(&[
@@ -169,9 +169,9 @@ impl<'c> RowMapper<'c> {
 
     /// Returns the row's key as a JSON object, or `None` if rows have no key or a part of it is NULL.
     fn key_json(&self, row: &[Option<&str>]) -> Option<String> {
-        let is_complete =
-            !self.key_columns.is_empty() && self.key_columns.iter().all(|column| row[column.index].is_some());
-        is_complete.then(|| json_object(&self.key_columns, row))
+        let columns = self.key_columns.as_ref()?;
+        let is_complete = columns.iter().all(|column| row[column.index].is_some());
+        is_complete.then(|| json_object(columns, row))
     }
 
     /// Adds the headers and the payload to the `partial` event, and pushes the result to `batch`.
@@ -342,15 +342,13 @@ impl<'a> Values<'a> {
     }
 }
 
-/// Finds the columns of the mapping's key. If the rows lack even one of them, they have no key, and the result is
-/// empty.
-fn find_key_columns<'c>(mapping: &'c TableMapping, columns: &[Column<'_>]) -> Vec<IndexedColumn<'c>> {
-    let mut key_columns = Vec::new();
-    for name in mapping.key_columns() {
-        let Some(column) = IndexedColumn::find(columns, name) else { return Vec::new() };
-        key_columns.push(column);
+/// Finds the columns of the mapping's retention key. Returns `None` if it has no key, or the rows lack a part of it.
+fn find_key_columns<'c>(mapping: &'c TableMapping, columns: &[Column<'_>]) -> Option<Vec<IndexedColumn<'c>>> {
+    let names = mapping.retention_key_columns();
+    if names.is_empty() {
+        return None;
     }
-    key_columns
+    names.into_iter().map(|name| IndexedColumn::find(columns, name)).collect()
 }
 
 /// Whether `text` is `id` in lower case with hyphens. Does not allocate.

@@ -10,8 +10,7 @@
 //!   *detected* in the current state, and then *stored* in the row, where it stays until an operator accepts it.
 //! - The *fingerprint* is text that describes the publication and its tables. It is stored at setup, so a different
 //!   current value shows that the publication has changed.
-//! - The *sender* is the server process behind the caller's replication connection. Methods without one skip the
-//!   comparisons that need it.
+//! - The *sender* is the server process behind the caller's replication connection.
 
 use std::time::Duration;
 
@@ -28,6 +27,9 @@ use crate::db::{session, statement};
 
 /// The value that disables a timeout of [`lock_row`] or [`begin_sql`].
 pub(super) const NO_TIMEOUT: Duration = Duration::ZERO;
+
+/// The `sender` of a caller without a replication connection. The checks for a gap that need one are then skipped.
+pub(super) const NO_SENDER: Option<&WalSender> = None;
 
 /// The state of the `capture_position` row, the replication slot and the publication, read by one statement.
 #[derive(Debug, Deserialize)]
@@ -144,7 +146,7 @@ impl Observed {
 
     /// Whether the current state shows a gap, whether or not one is stored.
     pub(super) fn detects_gap(&self) -> bool {
-        self.detect_gap(None).is_some()
+        self.detect_gap(NO_SENDER).is_some()
     }
 
     /// Returns the most severe reason why events may be missing, if any. Capture must check this itself, because the
@@ -180,25 +182,20 @@ impl Observed {
     }
 
     /// Returns the text that explains a stored or detected gap, or `None` if there is neither.
-    pub(super) fn describe_gap(&self) -> Option<String> {
-        self.describe(self.detect_gap(None), None)
+    pub(super) fn describe_gap(&self, sender: Option<&WalSender>) -> Option<String> {
+        self.describe_gap_with_time(sender, None)
     }
 
-    /// Like [`describe_gap`](Self::describe_gap), for a caller with a replication connection.
-    pub(super) fn describe_gap_for(&self, sender: &WalSender) -> Option<String> {
-        self.describe_gap_after(sender, None)
-    }
-
-    /// Like [`describe_gap_for`](Self::describe_gap_for), for a caller that may know when the gap began.
-    /// `complete_until` is a server time before which all committed events are known to be copied.
-    pub(super) fn describe_gap_after(&self, sender: &WalSender, complete_until: Option<&str>) -> Option<String> {
-        self.describe(self.detect_gap(Some(sender)), complete_until)
-    }
-
-    fn describe(&self, detected: Option<Gap>, complete_until: Option<&str>) -> Option<String> {
+    /// Like [`describe_gap`](Self::describe_gap), for a caller that may know when the gap began. `complete_until` is a
+    /// server time before which all committed events are known to be copied.
+    pub(super) fn describe_gap_with_time(
+        &self,
+        sender: Option<&WalSender>,
+        complete_until: Option<&str>,
+    ) -> Option<String> {
         let stored_reason = self.stored.gap_reason.as_deref().unwrap_or("no reason recorded");
 
-        match (self.stored.state, detected) {
+        match (self.stored.state, self.detect_gap(sender)) {
             (CaptureState::Off, _) | (CaptureState::On, None) => None,
             (CaptureState::On, Some(gap)) => {
                 Some(gap.reason(self.stored.position.lsn, &self.phrase_for_gap_start(complete_until)))
@@ -219,13 +216,11 @@ impl Observed {
     }
 
     /// Fails if a gap is stored, or if capture is on and one is detected.
-    pub(super) fn require_no_gap(&self) -> Result<()> {
-        fail_on_gap(self.describe_gap())
-    }
-
-    /// Like [`require_no_gap`](Self::require_no_gap), for a caller with a replication connection.
-    pub(super) fn require_no_gap_for(&self, sender: &WalSender) -> Result<()> {
-        fail_on_gap(self.describe_gap_for(sender))
+    pub(super) fn require_no_gap(&self, sender: Option<&WalSender>) -> Result<()> {
+        match self.describe_gap(sender) {
+            Some(reason) => Err(CaptureError::gap(&reason)),
+            None => Ok(()),
+        }
     }
 
     /// Returns an explanation if the server is holding back the stream for a standby that is not connected. The server
@@ -246,13 +241,6 @@ impl Observed {
     /// Whether the publication was dropped and created again.
     pub(super) fn publication_was_replaced(&self) -> bool {
         publication_oid(self.stored.fingerprint.as_deref()) != publication_oid(self.fingerprint.as_deref())
-    }
-}
-
-fn fail_on_gap(reason: Option<String>) -> Result<()> {
-    match reason {
-        Some(reason) => Err(CaptureError::gap(&reason)),
-        None => Ok(()),
     }
 }
 
@@ -330,7 +318,7 @@ impl Stored {
     }
 
     /// Fails unless capture is on, without a stored gap, and was set up with the configured slot and message prefix.
-    pub(super) fn require_on_with(&self, config: &CaptureConfig) -> Result<()> {
+    pub(super) fn require_on_and_matching(&self, config: &CaptureConfig) -> Result<()> {
         self.require_on()?;
         self.require_slot_name(&config.slot)?;
         if self.prefix == config.message_prefix {

@@ -1,7 +1,7 @@
 //! Reads the replication stream, decodes it into batches for the writer, and reports progress to the server.
 //!
 //! Two batches alternate: the reader fills one while the writer stores the other. The reader hands over its batch as
-//! soon as the writer is idle. If the batch fills up before then, the reader stops reading the socket.
+//! soon as the writer is idle. If the batch fills up before then, reading is *paused*.
 //!
 //! A stream position passes through these stages:
 //! 1. *Decoded*: the events up to it are in a batch.
@@ -28,10 +28,10 @@ use super::writer::{Receipt, Submission};
 /// The stream is abandoned after this long without a response to pings, which are status updates that ask for a reply.
 const SILENCE_LIMIT: Duration = Duration::from_secs(60);
 
-// The limits of `Reader::should_pause`.
+// The limits of `Reader::should_delay_read`.
 const BUSY_EVENTS: usize = 16;
 const SMALL_READ_BYTES: usize = 4096;
-const READ_PAUSE: Duration = Duration::from_millis(1);
+const READ_DELAY: Duration = Duration::from_millis(1);
 
 /// The half of a stream that talks to the WAL sender, the server process that streams the WAL.
 pub(super) struct Reader<'a> {
@@ -52,6 +52,8 @@ pub(super) struct Reader<'a> {
     next_idle_submission: Instant,
     /// When the next periodic status update is due.
     next_ping: Instant,
+    /// Whether the server has asked for a status update since the last one.
+    is_status_requested: bool,
     /// When the server last sent data, or reading was last paused for backpressure.
     last_heard: Instant,
     /// The size of the latest read from the socket.
@@ -77,6 +79,7 @@ impl<'a> Reader<'a> {
             deferred_error: None,
             next_idle_submission: Instant::now() + config.idle_checkpoint,
             next_ping: Instant::now(),
+            is_status_requested: false,
             last_heard: Instant::now(),
             last_read_bytes: 0,
         }
@@ -89,8 +92,8 @@ impl<'a> Reader<'a> {
         mut receipts: mpsc::Receiver<Receipt>,
     ) -> Result<Infallible> {
         loop {
-            let reply = self.decode_buffered()?;
-            self.send_status_if_needed(reply).await?;
+            self.decode_buffered()?;
+            self.send_status_if_needed().await?;
 
             if let Some(submission) = self.take_submission() {
                 submissions.send(submission).await.map_err(|_| CaptureError::unavailable("the writer stopped"))?;
@@ -115,10 +118,10 @@ impl<'a> Reader<'a> {
         let wake = if self.can_submit() { self.next_ping.min(self.next_idle_submission) } else { self.next_ping };
 
         let can_read = self.can_read();
-        let should_pause = self.should_pause();
+        let should_delay_read = self.should_delay_read();
         let read = async {
-            if should_pause {
-                sleep(READ_PAUSE).await;
+            if should_delay_read {
+                sleep(READ_DELAY).await;
             }
             self.connection.read_socket().await
         };
@@ -150,9 +153,9 @@ impl<'a> Reader<'a> {
         self.deferred_error.is_none() && !self.filling.is_full(self.config)
     }
 
-    /// Whether to wait for [`READ_PAUSE`] before the next read, to let more input accumulate. The server sends each
+    /// Whether to wait for [`READ_DELAY`] before the next read, to let more input accumulate. The server sends each
     /// record separately, which under load would wake the relay once per record.
-    fn should_pause(&self) -> bool {
+    fn should_delay_read(&self) -> bool {
         self.filling.len() >= BUSY_EVENTS && self.last_read_bytes < SMALL_READ_BYTES
     }
 
@@ -170,32 +173,30 @@ impl<'a> Reader<'a> {
 
     /// Decodes buffered input until the batch is full. Fails only if the connection is lost. Any other error is kept in
     /// `deferred_error`.
-    fn decode_buffered(&mut self) -> Result<Reply> {
-        let mut reply = Reply::NotRequested;
+    fn decode_buffered(&mut self) -> Result<()> {
         while self.can_read() {
             match self.decode_next() {
-                Ok(Decoded::Nothing) => break,
                 Ok(Decoded::Record) => {}
-                Ok(Decoded::ReplyRequest) => reply = Reply::Requested,
+                Ok(Decoded::NeedsMoreInput) => break,
                 // After a lost connection, the next stream delivers the unstored events again.
                 Err(error) if error.kind() == CaptureErrorKind::Unavailable => return Err(error),
                 Err(error) => self.deferred_error = Some(error),
             }
         }
-        Ok(reply)
+        Ok(())
     }
 
     fn decode_next(&mut self) -> Result<Decoded> {
         let prefix = self.config.message_prefix.as_deref();
-        let Some(data) = self.connection.next_stream_message(prefix)? else { return Ok(Decoded::Nothing) };
+        let Some(data) = self.connection.next_stream_message(prefix)? else { return Ok(Decoded::NeedsMoreInput) };
 
         let record = pgoutput::parse(&data, prefix)?;
-        let decoded = match record {
-            Record::Keepalive { reply_requested: true, .. } => Decoded::ReplyRequest,
-            _ => Decoded::Record,
-        };
+        if matches!(record, Record::Keepalive { reply_requested: true, .. }) {
+            self.is_status_requested = true;
+        }
+
         self.decoder.apply(record, &mut self.filling)?;
-        Ok(decoded)
+        Ok(Decoded::Record)
     }
 
     /// Swaps the two batches and returns the filled one, if it should be handed to the writer now.
@@ -222,7 +223,7 @@ impl<'a> Reader<'a> {
     /// Sends a status update if one is due, if the server requested one, or if a position can be acknowledged. Updates
     /// continue while reading is paused for backpressure, or the server would time out the connection and free the
     /// slot.
-    async fn send_status_if_needed(&mut self, reply: Reply) -> Result<()> {
+    async fn send_status_if_needed(&mut self) -> Result<()> {
         let now = Instant::now();
         let received = self.decoder.position().lsn;
         let flushed = self.pending_ack.take_if_safe(received);
@@ -235,7 +236,9 @@ impl<'a> Reader<'a> {
             self.next_ping = now + server_silence_limit.min(SILENCE_LIMIT) / 3;
         }
 
-        if is_due || reply == Reply::Requested || flushed.is_some() {
+        if is_due || self.is_status_requested || flushed.is_some() {
+            self.is_status_requested = false;
+
             // A ping asks for a reply, which the reader could not receive while reading is paused.
             let update = StatusUpdate { received, flushed, ping: is_due && self.can_read() };
             with_timeout(CALL_TIMEOUT, self.connection.send_status(update)).await?;
@@ -246,18 +249,8 @@ impl<'a> Reader<'a> {
 
 /// What [`Reader::decode_next`] found in the buffered input.
 enum Decoded {
-    /// No complete record has arrived.
-    Nothing,
     Record,
-    /// A keepalive that requests a status update.
-    ReplyRequest,
-}
-
-/// Whether the server has asked for a status update.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Reply {
-    Requested,
-    NotRequested,
+    NeedsMoreInput,
 }
 
 /// Holds back a stored position until it is safe to acknowledge it to the server, which then advances the slot.

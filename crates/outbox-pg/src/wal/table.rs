@@ -307,7 +307,7 @@ impl TableMapping {
 
     /// Returns the columns of the unique key by which copied rows are deleted after `retention`. Empty without
     /// `retention`, and if the key would be the event ID but that is not a plain column.
-    pub(crate) fn key_columns(&self) -> Vec<&str> {
+    pub(crate) fn retention_key_columns(&self) -> Vec<&str> {
         if self.retention.is_none() {
             return Vec::new();
         }
@@ -315,7 +315,7 @@ impl TableMapping {
             return self.retention_key.iter().map(String::as_str).collect();
         }
 
-        match self.source_ref(Field::EventId).and_then(SourceRef::whole_column) {
+        match self.source_ref(Field::EventId).and_then(SourceRef::plain_column) {
             Some(column) => vec![column],
             None => Vec::new(),
         }
@@ -341,7 +341,7 @@ impl TableMapping {
 
         columns.extend(self.filter.iter().map(|filter| filter.column.as_str()));
         columns.extend(self.id_salt.as_deref());
-        columns.extend(self.key_columns());
+        columns.extend(self.retention_key_columns());
 
         without_duplicates(columns)
     }
@@ -437,7 +437,7 @@ impl TableMapping {
         let Some(retention) = self.retention else { return Ok(()) };
         require(retention <= MAX_RETENTION, "has an invalid `retention`: must be 0s to 3650d")?;
 
-        let key = self.key_columns();
+        let key = self.retention_key_columns();
         require(!key.is_empty(), "needs a `retention_key`, because its `event_id` is not a plain column")?;
         require(key.iter().collect::<BTreeSet<_>>().len() == key.len(), "lists a column twice in `retention_key`")
     }
@@ -454,7 +454,7 @@ enum SourceRef<'a> {
 
 impl<'a> SourceRef<'a> {
     /// Returns the column, if the source is a whole column and nothing else.
-    fn whole_column(self) -> Option<&'a str> {
+    fn plain_column(self) -> Option<&'a str> {
         match self {
             Self::ColumnName(column) => Some(column),
             Self::Full(source) => source.plain_column(),

@@ -105,7 +105,7 @@ impl<'a> Writer<'a> {
         receipts: &mpsc::Sender<Receipt>,
     ) -> Result<()> {
         loop {
-            self.check_if_due().await?;
+            self.run_checks_if_due().await?;
             self.clean_up_if_due().await?;
 
             let wake_at = match self.cleanup.next_due() {
@@ -127,17 +127,17 @@ impl<'a> Writer<'a> {
         }
     }
 
-    async fn check_if_due(&mut self) -> Result<()> {
+    async fn run_checks_if_due(&mut self) -> Result<()> {
         if Instant::now() < self.next_check {
             return Ok(());
         }
-        self.check().await
+        self.run_checks().await
     }
 
     /// Verifies that no other process has moved the stored position, that no events are missing, and that the
-    /// configuration is still valid.
-    pub(super) async fn check(&mut self) -> Result<()> {
-        let observed = self.verify_stored_state().await?;
+    /// configuration is still valid. Also reports the progress to `health`, and schedules the next checks.
+    pub(super) async fn run_checks(&mut self) -> Result<()> {
+        let observed = self.load_verified_state().await?;
         self.health.record_progress(&observed, self.config.idle_checkpoint);
 
         checks::run(self.conn, self.schema, self.config, &self.sender.application_name, Purpose::Stream)
@@ -153,15 +153,15 @@ impl<'a> Writer<'a> {
     }
 
     /// Reads the stored state. Fails if another process has changed it or if events may be missing.
-    async fn verify_stored_state(&mut self) -> Result<Observed> {
+    async fn load_verified_state(&mut self) -> Result<Observed> {
         let observed = Observed::load(self.conn, self.schema).await?;
         observed.require_same_server(self.sender)?;
-        observed.stored.require_on_with(self.config)?;
+        observed.stored.require_on_and_matching(self.config)?;
         if observed.stored.position != self.checkpoint.position {
             return Err(superseded());
         }
 
-        observed.require_no_gap_for(self.sender)?;
+        observed.require_no_gap(Some(self.sender))?;
         Ok(observed)
     }
 
@@ -171,7 +171,7 @@ impl<'a> Writer<'a> {
         }
 
         // Clean-up must not delete rows during a gap, and one may have opened since the last check.
-        self.verify_stored_state().await?;
+        self.load_verified_state().await?;
         let interval = self.check_interval();
         self.cleanup.run(self.conn, self.sender, interval).await
     }
@@ -185,7 +185,7 @@ impl<'a> Writer<'a> {
 
         let mut parts = Parts::of(batch);
         while let Some(range) = parts.next() {
-            // A part of a batch moves the position only as far as its own last event.
+            // Only the last part may store `end`. An earlier one moves the position as far as its own last event.
             let position = if range.end == batch.len() { end } else { batch.get(range.end - 1).origin.position };
 
             self.begin_when_visible(batch, timeout).await?;
@@ -219,7 +219,7 @@ impl<'a> Writer<'a> {
             }
 
             self.roll_back().await?;
-            self.check_if_due().await?;
+            self.run_checks_if_due().await?;
             sleep(pause).await;
             pause = (2 * pause).clamp(Duration::from_millis(1), MAX_VISIBILITY_PAUSE);
         }
@@ -282,8 +282,8 @@ impl<'a> Writer<'a> {
 
     /// Begins a transaction, and returns its snapshot.
     async fn begin(&mut self, statement_timeout: Duration) -> Result<Snapshot> {
-        // A relay that is unresponsive for `lease` loses the slot. The server must then end its transaction too, which
-        // locks the position.
+        // A relay that is unresponsive for `lease` loses the slot. The server must then end this transaction too, or
+        // its lock on `capture_position` would block the relay that takes over.
         let idle_timeout = self.config.lease;
         let sql = begin_sql(statement_timeout, idle_timeout);
 

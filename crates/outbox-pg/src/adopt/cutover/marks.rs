@@ -44,7 +44,7 @@ pub(super) fn placeholders(
     pending: &[PendingValue],
 ) -> Result<Vec<(&'static str, String)>, String> {
     require_plain_filter_column(table, mapping)?;
-    let all_pending_values_sql = all_pending_values_sql(table, pending)?;
+    let pending_value_tests = pending_value_tests(table, pending)?;
     let markers = markers(table, mapping, published, pending)?;
 
     let any_published_sql = any_marker_sql(&markers, |marker| marker.published_sql(ROW));
@@ -57,7 +57,7 @@ pub(super) fn placeholders(
 
     // A row with a third value, such as `status = 'sending'`, is neither pending nor published. The old relay may still
     // be working on it, so it counts as unsent, like a pending one.
-    let unsent_sql = format!("{all_pending_values_sql} OR ({any_published_sql}) IS NOT TRUE");
+    let unsent_sql = format!("{} OR ({any_published_sql}) IS NOT TRUE", pending_value_tests.join(" AND "));
 
     let published_json: Map<String, Value> =
         published.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
@@ -93,9 +93,8 @@ fn require_plain_filter_column(table: &Table, mapping: &TableMapping) -> Result<
     Ok(())
 }
 
-/// Returns the SQL condition that [`ROW`] has all of the `pending` values. It is empty if none of them can be tested,
-/// but then there is no marker either, which [`markers`] reports.
-fn all_pending_values_sql(table: &Table, pending: &[PendingValue]) -> Result<String, String> {
+/// Returns an SQL condition on [`ROW`] for each of the `pending` values that can be tested. A marker's always can.
+fn pending_value_tests(table: &Table, pending: &[PendingValue]) -> Result<Vec<String>, String> {
     let mut conditions = Vec::new();
     for (name, value) in pending {
         let column = find_column(table, name)?;
@@ -103,12 +102,12 @@ fn all_pending_values_sql(table: &Table, pending: &[PendingValue]) -> Result<Str
             None if column.not_null => {
                 return Err(format!("column {name:?} is never NULL; give its value with --pending COLUMN=VALUE"));
             }
-            // This only tells a rollback what to write. The time differs for every row, so it cannot be tested.
+            // `now` is a different time in every row, so it cannot be tested. It only tells a rollback what to write.
             Some(value) if is_now(column, value) => {}
             value => conditions.push(equals_sql(ROW, column, value)),
         }
     }
-    Ok(conditions.join(" AND "))
+    Ok(conditions)
 }
 
 /// Returns the SQL condition that `condition` holds for at least one marker.
@@ -165,8 +164,8 @@ fn markers<'a>(
         let Some((_, pending_value)) = pending.iter().find(|(other, _)| other == name) else { continue };
         let pending_value = pending_value.as_deref();
 
-        let is_indistinct = pending_value.is_some_and(|pending| pending == value || is_now(column, pending));
-        if !is_indistinct {
+        let identifies_pending_rows = pending_value.is_none_or(|pending| pending != value && !is_now(column, pending));
+        if identifies_pending_rows {
             markers.push(Marker { column, published: value, pending: pending_value });
         }
     }

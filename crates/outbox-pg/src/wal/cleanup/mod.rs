@@ -85,8 +85,8 @@ impl<'a> Cleanup<'a> {
             Outcome::Deleted(deleted) => {
                 self.health.record_deleted(deleted.rows);
 
-                // If deleting works again, a failure to record keys probably had the same cause, such as a missing
-                // privilege. Recording is not retried before the next event, so clear its failure too.
+                // A failure to record keys is otherwise cleared only by the next event, which may be far off. If
+                // deleting had failed too, the cause was probably the same (such as a privilege) and is now fixed.
                 if schedule.failure.is_some() {
                     self.recorder.forget_failure();
                 }
@@ -94,9 +94,9 @@ impl<'a> Cleanup<'a> {
                 // If more rows may be due, continue soon. Pausing for as long as the transaction took leaves at least
                 // half of the time for copying.
                 let pause = if deleted.reached_limit { started.elapsed() } else { interval };
-                schedule.record_success(pause);
+                schedule.reschedule_after_success(pause);
             }
-            Outcome::Refused(reason) => schedule.record_failure(&reason, interval),
+            Outcome::Refused(reason) => schedule.reschedule_after_failure(&reason, interval),
         }
 
         self.update_health();
@@ -124,14 +124,14 @@ impl<'a> Schedule<'a> {
         Self { table, due: Instant::now(), backoff: Duration::ZERO, failure: None }
     }
 
-    fn record_success(&mut self, pause: Duration) {
+    fn reschedule_after_success(&mut self, pause: Duration) {
         self.failure = None;
         self.backoff = Duration::ZERO;
         self.due = Instant::now() + pause;
     }
 
-    /// Schedules a retry. The delay starts at `first_backoff`, and doubles with each failure up to [`MAX_BACKOFF`].
-    fn record_failure(&mut self, reason: &str, first_backoff: Duration) {
+    /// The delay starts at `first_backoff`, and doubles with each failure up to [`MAX_BACKOFF`].
+    fn reschedule_after_failure(&mut self, reason: &str, first_backoff: Duration) {
         self.failure = Some(cleanup_error(self.table, reason));
         self.backoff = (2 * self.backoff).max(first_backoff).min(MAX_BACKOFF);
         self.due = Instant::now() + self.backoff;
@@ -166,34 +166,23 @@ pub(super) async fn find_problems(
 ) -> Result<Vec<CaptureError>> {
     let mut problems = Vec::new();
     for table in tables_with_retention(config) {
-        let problem =
-            with_timeout(CALL_TIMEOUT, find_problem(conn, schema, table, idle_timeout(config), scope)).await?;
-        if let Some(reason) = problem {
+        let diagnosis = async {
+            match diagnose_table(conn, schema, table, idle_timeout(config), scope).await {
+                Ok(reason) => Ok(reason),
+                // If the server refuses one of the queries, that refusal is the reason.
+                Err(error) => Ok(Some(recover_from_refusal(conn, error).await?.message)),
+            }
+        };
+
+        if let Some(reason) = with_timeout(CALL_TIMEOUT, diagnosis).await? {
             problems.push(cleanup_error(table, &reason));
         }
     }
     Ok(problems)
 }
 
-/// Like [`diagnose`], but if the server refuses one of the queries, that refusal is the reason.
-async fn find_problem(
-    conn: &mut PgConnection,
-    schema: &SchemaName,
-    table: &TableMapping,
-    idle_timeout: Duration,
-    scope: ProblemScope,
-) -> Result<Option<String>> {
-    match diagnose(conn, schema, table, idle_timeout, scope).await {
-        Ok(reason) => Ok(reason),
-        Err(error) => {
-            let refusal = recover_from_refusal(conn, error).await?;
-            Ok(Some(refusal.message))
-        }
-    }
-}
-
 /// Returns the reason why clean-up of one table does not work, if there is one within `scope`.
-async fn diagnose(
+async fn diagnose_table(
     conn: &mut PgConnection,
     schema: &SchemaName,
     table: &TableMapping,
@@ -236,7 +225,7 @@ pub(super) fn setup_sql(schema: &SchemaName, config: &CaptureConfig, relay_role:
 
     let grant_template = schema.sql(include_str!("../sql/cleanup_grant.sql"));
     for table in tables {
-        let key = table.key_columns().into_iter().map(escape_identifier).collect::<Vec<_>>().join(", ");
+        let key = table.retention_key_columns().into_iter().map(escape_identifier).collect::<Vec<_>>().join(", ");
         let table_schema = escape_identifier(TableName::of(table).schema);
         let name = table.quoted_name();
         let placeholders = [

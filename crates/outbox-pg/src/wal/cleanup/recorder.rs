@@ -95,7 +95,7 @@ impl<'a> Recorder<'a> {
                 .bind(name.schema)
                 .bind(name.table)
                 .bind(record.count)
-                .bind(record.table.key_columns())
+                .bind(record.table.retention_key_columns())
                 .bind(&record.keys)
                 .execute(&mut *transaction)
                 .await?;

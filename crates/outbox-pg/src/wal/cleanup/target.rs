@@ -53,7 +53,7 @@ impl<'a> Target<'a> {
             .bind(schema.as_str())
             .bind(name.schema)
             .bind(name.table)
-            .bind(table.key_columns());
+            .bind(table.retention_key_columns());
         let Some(row) = query.fetch_optional(transaction).await? else { return Ok(None) };
 
         Ok(Some(Self {
@@ -78,7 +78,7 @@ impl<'a> Target<'a> {
             .bind(self.oid)
             .bind(self.retention_seconds())
             .bind(i64::from(MAX_KEYS))
-            .bind(self.table.key_columns())
+            .bind(self.table.retention_key_columns())
             .bind(sender.pid)
             .bind(sender.server_started)
             .fetch_one(&mut *transaction)
@@ -93,7 +93,7 @@ impl<'a> Target<'a> {
     /// Builds the statement that deletes each row `t` whose key columns equal the members of one JSON object `k.key`.
     fn delete_sql(&self) -> String {
         let mut conditions = Vec::new();
-        for (column, sql_type) in self.table.key_columns().into_iter().zip(&self.key_types) {
+        for (column, sql_type) in self.table.retention_key_columns().into_iter().zip(&self.key_types) {
             conditions.push(format!(
                 "t.{} = (k.key ->> {})::{sql_type}",
                 escape_identifier(column),

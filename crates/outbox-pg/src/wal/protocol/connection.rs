@@ -94,7 +94,7 @@ impl Connection {
         connection.flush().await?;
 
         connection.authenticate(user, &credentials.password).await?;
-        connection.next_body_with_tag(READY_FOR_QUERY).await?;
+        connection.read_until_tag(READY_FOR_QUERY).await?;
         Ok(connection)
     }
 
@@ -104,7 +104,7 @@ impl Connection {
         // password.
         let mut exchange: Option<ScramSha256> = None;
         loop {
-            let frame = self.receive().await?;
+            let frame = self.read_frame().await?;
             if frame.tag != AUTHENTICATION {
                 return Err(CaptureError::protocol("expected an authentication request"));
             }
@@ -162,18 +162,18 @@ impl Connection {
     /// Starts a query and returns its `RowDescription`. Call [`Connection::next_row`] until it returns `None`.
     pub(in crate::wal) async fn start_query(&mut self, sql: &str) -> Result<BytesMut> {
         self.send_query(sql).await?;
-        self.next_body_with_tag(ROW_DESCRIPTION).await?.ok_or_else(|| CaptureError::protocol("missing row description"))
+        self.read_until_tag(ROW_DESCRIPTION).await?.ok_or_else(|| CaptureError::protocol("missing row description"))
     }
 
     /// Returns the body of the next `DataRow`, or `None` at the end of the result.
     pub(in crate::wal) async fn next_row(&mut self) -> Result<Option<BytesMut>> {
-        self.next_body_with_tag(DATA_ROW).await
+        self.read_until_tag(DATA_ROW).await
     }
 
     /// Runs a command that switches the connection to streaming.
     pub(in crate::wal) async fn start_stream(&mut self, command: &str) -> Result<()> {
         self.send_query(command).await?;
-        match self.next_body_with_tag(COPY_BOTH_RESPONSE).await? {
+        match self.read_until_tag(COPY_BOTH_RESPONSE).await? {
             Some(_) => Ok(()),
             None => Err(CaptureError::protocol("no stream started")),
         }
@@ -185,7 +185,7 @@ impl Connection {
     /// captures, or `None` if it captures none. Any other logical message may be returned truncated, so that it need
     /// not be buffered in full.
     pub(in crate::wal) fn next_stream_message(&mut self, captured_prefix: Option<&str>) -> Result<Option<BytesMut>> {
-        match self.next_buffered(captured_prefix)? {
+        match self.take_buffered_frame(captured_prefix)? {
             Some(Frame { tag: COPY_DATA, body }) => Ok(Some(body)),
             Some(_) => Err(CaptureError::unavailable("the server ended the replication stream")),
             None => Ok(None),
@@ -216,9 +216,9 @@ impl Connection {
     }
 
     /// Skips to the next message with `tag`, and returns its body. Returns `None` if the response ends first.
-    async fn next_body_with_tag(&mut self, tag: u8) -> Result<Option<BytesMut>> {
+    async fn read_until_tag(&mut self, tag: u8) -> Result<Option<BytesMut>> {
         loop {
-            match self.receive().await? {
+            match self.read_frame().await? {
                 frame if frame.tag == tag => return Ok(Some(frame.body)),
                 frame if frame.tag == READY_FOR_QUERY => return Ok(None),
                 _ => {}
@@ -227,11 +227,11 @@ impl Connection {
     }
 
     /// Waits for the next message, outside the stream of changes.
-    async fn receive(&mut self) -> Result<Frame> {
+    async fn read_frame(&mut self) -> Result<Frame> {
         // Logical messages occur only in the stream.
         let captured_prefix = None;
         loop {
-            if let Some(frame) = self.next_buffered(captured_prefix)? {
+            if let Some(frame) = self.take_buffered_frame(captured_prefix)? {
                 return Ok(frame);
             }
             self.read_socket().await?;
@@ -240,7 +240,7 @@ impl Connection {
 
     /// Returns the next message that has already been read. Skips notices and parameter changes, which the server may
     /// send at any time, and fails if the server has sent an error.
-    fn next_buffered(&mut self, captured_prefix: Option<&str>) -> Result<Option<Frame>> {
+    fn take_buffered_frame(&mut self, captured_prefix: Option<&str>) -> Result<Option<Frame>> {
         while let Some(frame) = self.framer.next(captured_prefix)? {
             match frame.tag {
                 ERROR_RESPONSE => return Err(response::error(&frame.body)),
