@@ -55,7 +55,7 @@ pub async fn list(
     after: i64,
     most: u32,
 ) -> Result<Vec<Blocked>, sqlx::Error> {
-    let rows = selector.page(conn, schema, include_str!("sql/blocked_list.sql"), after, most).await?;
+    let rows = selector.fetch_page(conn, schema, include_str!("sql/blocked_list.sql"), after, most).await?;
     rows.iter().map(Blocked::from_row).collect()
 }
 

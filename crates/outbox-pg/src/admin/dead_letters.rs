@@ -102,7 +102,7 @@ pub async fn list(
     after: i64,
     limit: u32,
 ) -> Result<Vec<DeadLetter>, sqlx::Error> {
-    let rows = selector.page(conn, schema, include_str!("sql/dead_letters_list.sql"), after, limit).await?;
+    let rows = selector.fetch_page(conn, schema, include_str!("sql/dead_letters_list.sql"), after, limit).await?;
     rows.iter().map(DeadLetter::from_row).collect()
 }
 

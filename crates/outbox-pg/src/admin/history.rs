@@ -55,7 +55,7 @@ pub async fn find(
     // Wait for any transaction that is moving rows into a new partition. The scan would otherwise miss those rows.
     tx.execute(sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("sql/history_wait.sql"))))).await?;
 
-    let rows = selector.page(&mut tx, schema, include_str!("sql/history_find.sql"), after, most).await?;
+    let rows = selector.fetch_page(&mut tx, schema, include_str!("sql/history_find.sql"), after, most).await?;
     let found = rows.iter().map(Published::from_row).collect::<Result<_, _>>()?;
 
     tx.commit().await?;

@@ -52,7 +52,7 @@ pub async fn list(
     after: i64,
     most: u32,
 ) -> Result<Vec<Waiting>, sqlx::Error> {
-    let rows = selector.page(conn, schema, include_str!("sql/retries_list.sql"), after, most).await?;
+    let rows = selector.fetch_page(conn, schema, include_str!("sql/retries_list.sql"), after, most).await?;
     rows.iter().map(Waiting::from_row).collect()
 }
 

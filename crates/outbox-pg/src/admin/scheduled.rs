@@ -44,7 +44,7 @@ pub async fn list(
     after: i64,
     most: u32,
 ) -> Result<Vec<Scheduled>, sqlx::Error> {
-    let rows = selector.page(conn, schema, include_str!("sql/scheduled_list.sql"), after, most).await?;
+    let rows = selector.fetch_page(conn, schema, include_str!("sql/scheduled_list.sql"), after, most).await?;
     rows.iter().map(Scheduled::from_row).collect()
 }
 

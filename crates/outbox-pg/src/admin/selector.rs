@@ -135,7 +135,7 @@ impl Selector {
     }
 
     /// Fetches up to `limit` matching rows with ids above `after`, in a transaction of their own.
-    pub(super) async fn page(
+    pub(super) async fn fetch_page(
         &self,
         conn: &mut PgConnection,
         schema: &SchemaName,

@@ -173,8 +173,8 @@ pub(super) async fn scans(
 ///
 /// `partitions` are the dated ones from the newest to the oldest, followed by the default partition.
 fn history_scans(partitions: &[Partition], selector: &Selector, resume: Option<Cursor>) -> Vec<Scan> {
-    // The partitions before the cursor's have already been searched. If the cursor's partition has been purged, so have
-    // all older ones, and only the default partition is left.
+    // The partitions before the cursor's have already been searched. If the cursor's partition has been purged, this
+    // counts all of them. The older ones have then been purged too, but the default partition has yet to be searched.
     let searched = match resume {
         Some(cursor) => partitions.iter().take_while(|partition| partition.oid != cursor.partition).count(),
         None => 0,

@@ -82,7 +82,7 @@ pub async fn erase(
 ) -> sqlx::Result<()> {
     let mut attempts = 1;
     loop {
-        match try_erase(conn, schema, selector, operator, statement_timeout, erased).await {
+        match erase_from_each_table(conn, schema, selector, operator, statement_timeout, erased).await {
             Err(error) if attempts < operator::MAX_ATTEMPTS && sqlstate::DEADLOCK_OR_SERIALIZATION.matches(&error) => {
                 attempts += 1;
             }
@@ -113,7 +113,7 @@ pub async fn count_copies(
     Ok(copies)
 }
 
-async fn try_erase(
+async fn erase_from_each_table(
     conn: &mut PgConnection,
     schema: &SchemaName,
     selector: &Selector,
@@ -145,7 +145,7 @@ async fn try_erase(
     let routing = routes::list(conn, schema).await?;
     erased.unaware_relays.extend(older_relays(&routing));
 
-    // A row in `retries` makes its event wait. Delete these rows last, or a relay could send such an event at once.
+    // A row in `retries` makes its event wait. If it were deleted before that event, a relay could send the event.
     let mut tx = begin(conn, schema, statement_timeout).await?;
     Operation::DeleteRetries.run(&mut tx, schema, selector).await?;
     tx.commit().await

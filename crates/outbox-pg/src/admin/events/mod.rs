@@ -123,9 +123,10 @@ pub async fn search(conn: &mut PgConnection, schema: &SchemaName, search: &Searc
             continue;
         }
 
-        search_table(conn, schema, search, table, started, &mut page).await?;
-        if page.next.is_some() {
-            break;
+        match search_table(conn, schema, search, table, started, &mut page).await? {
+            Stop::EndOfTable => {}
+            Stop::PageIsFull => return Ok(Page { next: page.records.last().map(|record| record.cursor), ..page }),
+            Stop::OutOfTime { next } => return Ok(Page { next: Some(next), cut_short: true, ..page }),
         }
     }
     Ok(page)
@@ -176,8 +177,14 @@ pub async fn failing(
     rows.iter().map(|row| Record::from_row(row, Table::Retries, NO_PARTITION)).collect()
 }
 
-/// Adds a table's matching events to `page`, chunk by chunk from the newest. If the page fills up or the time runs out,
-/// it sets [`Page::next`], which tells the caller to stop.
+/// Why the search of one table has stopped.
+enum Stop {
+    EndOfTable,
+    PageIsFull,
+    OutOfTime { next: Cursor },
+}
+
+/// Adds a table's matching events to `page`, chunk by chunk from the newest.
 async fn search_table(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -185,7 +192,7 @@ async fn search_table(
     table: Table,
     started: Instant,
     page: &mut Page,
-) -> Result<(), sqlx::Error> {
+) -> Result<Stop, sqlx::Error> {
     // The history needs a scan per partition, each with the selector narrowed to its time range. Other tables need one.
     let scans = chunk::scans(conn, schema, &search.selector, table, search.cursor).await?;
     let mut is_first_chunk = true;
@@ -195,9 +202,7 @@ async fn search_table(
         while cursor.position > 0 {
             // Search the first chunk even if the time budget is used up, so that every call makes progress.
             if !is_first_chunk && started.elapsed() >= search.budget {
-                page.next = Some(cursor);
-                page.cut_short = true;
-                return Ok(());
+                return Ok(Stop::OutOfTime { next: cursor });
             }
             is_first_chunk = false;
 
@@ -207,12 +212,11 @@ async fn search_table(
             cursor.position = chunk.start;
 
             if search.room_on(page) == 0 {
-                page.next = page.records.last().map(|record| record.cursor);
-                return Ok(());
+                return Ok(Stop::PageIsFull);
             }
         }
     }
-    Ok(())
+    Ok(Stop::EndOfTable)
 }
 
 /// Whether the current role can read the table. Only `dead_letters` and `history` are checked, because even a relay's
