@@ -5,7 +5,7 @@
 //!
 //! Receiving needs only `XPENDING`, `XREADGROUP`, `XACK` and `XGROUP CREATE`. The commands `XINFO`, `XRANGE` and
 //! `XREVRANGE` are *optional*: they serve to notice lost entries, and a login without permission for them must still be
-//! able to receive. Their methods start with `try_`. A refused one finds nothing, and sets [`Group::saw_refusal`].
+//! able to receive. Their methods take a [`Refusals`]. A refused command finds nothing, and is recorded there.
 
 use std::fmt::Display;
 use std::sync::OnceLock;
@@ -29,90 +29,88 @@ const BLOCK: Duration = Duration::from_secs(1);
 /// The most entries in one response, which the server cannot limit by size. This is 25 MiB of 256 KiB entries.
 const PAGE: usize = 100;
 
-/// Sends commands for one consumer group on one connection. The subscriber makes a new one for each of its calls, so a
-/// refusal is not remembered once the permission has been granted.
+/// Sends commands for one consumer group on one connection.
 pub(super) struct Group<'a> {
     connection: &'a Connection,
     pub(super) config: &'a RedisSubscriberConfig,
     /// What to do if the group is missing: create it as configured, create it at the position that the application has
     /// stored, or fail because the application has not checked that position yet.
     start: &'a Start,
-    /// The error with which the server first refused an optional command.
-    refusal: OnceLock<String>,
 }
 
 impl<'a> Group<'a> {
     pub(super) const fn new(connection: &'a Connection, config: &'a RedisSubscriberConfig, start: &'a Start) -> Self {
-        Self { connection, config, start, refusal: OnceLock::new() }
-    }
-
-    /// Whether the server has refused any of the optional commands that were sent so far.
-    pub(super) fn saw_refusal(&self) -> bool {
-        self.refusal.get().is_some()
-    }
-
-    /// Names the missing permission, if the server has refused an optional command.
-    pub(super) fn missing_permission(&self) -> Option<String> {
-        let refusal = self.refusal.get()?;
-        Some(format!("tracking the position needs the commands XINFO, XRANGE and XREVRANGE: {refusal}"))
+        Self { connection, config, start }
     }
 
     /// Explains why a rewind could not read the group's state or its entries. Unless the server has refused a command,
     /// the only possible cause is that the group is missing.
-    pub(super) fn rewind_error(&self) -> SubscribeError {
-        self.error(self.missing_permission().unwrap_or_else(|| "the group is missing".to_owned()))
+    pub(super) fn rewind_error(&self, refusals: &Refusals) -> SubscribeError {
+        self.error(refusals.missing_permission().unwrap_or_else(|| "the group is missing".to_owned()))
     }
 
     /// Reads the group's state. Returns `None` if the group does not exist yet, or the command is refused.
-    pub(super) async fn try_group_info(&self) -> Result<Option<GroupInfo>, SubscribeError> {
-        let groups = self.try_send::<Vec<Fields>>(redis::cmd("XINFO").arg("GROUPS").arg(&self.config.stream)).await?;
+    pub(super) async fn group_info(&self, refusals: &Refusals) -> Result<Option<GroupInfo>, SubscribeError> {
+        let mut command = redis::cmd("XINFO");
+        command.arg("GROUPS").arg(&self.config.stream);
+        let groups: Option<Vec<Fields>> = self.send_optional(&command, refusals).await?;
         Ok(groups.and_then(|groups| GroupInfo::find(&groups, &self.config.group)))
     }
 
     /// Reads the stream's state. Returns `None` if the stream does not exist yet, or the command is refused.
-    pub(super) async fn try_stream_info(&self) -> Result<Option<StreamInfo>, SubscribeError> {
-        let stream = self.try_send::<Fields>(redis::cmd("XINFO").arg("STREAM").arg(&self.config.stream)).await?;
+    pub(super) async fn stream_info(&self, refusals: &Refusals) -> Result<Option<StreamInfo>, SubscribeError> {
+        let mut command = redis::cmd("XINFO");
+        command.arg("STREAM").arg(&self.config.stream);
+        let stream: Option<Fields> = self.send_optional(&command, refusals).await?;
         Ok(stream.as_ref().and_then(StreamInfo::of))
     }
 
     /// Returns the ID of the last entry that the stream still has before `id`.
-    pub(super) async fn try_entry_before(&self, id: EntryId) -> Result<Option<EntryId>, SubscribeError> {
+    pub(super) async fn entry_before(
+        &self,
+        id: EntryId,
+        refusals: &Refusals,
+    ) -> Result<Option<EntryId>, SubscribeError> {
         let mut command = redis::cmd("XREVRANGE");
         command.arg(&self.config.stream).arg(id.previous().to_string()).arg("-").arg("COUNT").arg(1);
-        Ok(self.try_query_entries(&command).await?.first().map(|entry| entry.id))
+        Ok(self.query_entries(&command, refusals).await?.first().map(|entry| entry.id))
     }
 
     /// Reads one page of the entries from `from` up to `through`, whether or not they are acknowledged.
-    pub(super) async fn try_read_range(
+    pub(super) async fn read_range(
         &self,
         from: EntryId,
         through: EntryId,
         max: usize,
+        refusals: &Refusals,
     ) -> Result<Vec<Entry>, SubscribeError> {
         let mut command = redis::cmd("XRANGE");
         command.arg(&self.config.stream).arg(from.to_string()).arg(through.to_string()).arg("COUNT").arg(max.min(PAGE));
-        self.try_query_entries(&command).await
+        self.query_entries(&command, refusals).await
     }
 
     /// Sends `XRANGE` and `XREVRANGE`, only to find out whether the server allows them.
-    pub(super) async fn probe_range_commands(&self) -> Result<(), SubscribeError> {
-        self.try_read_range(EntryId::ZERO, EntryId::ZERO, 1).await?;
-        self.try_entry_before(EntryId::ZERO).await?;
+    pub(super) async fn probe_range_commands(&self, refusals: &Refusals) -> Result<(), SubscribeError> {
+        self.read_range(EntryId::ZERO, EntryId::ZERO, 1, refusals).await?;
+        self.entry_before(EntryId::ZERO, refusals).await?;
         Ok(())
     }
 
-    async fn try_query_entries(&self, command: &Cmd) -> Result<Vec<Entry>, SubscribeError> {
-        let Some(response) = self.try_send(command).await? else { return Ok(Vec::new()) };
+    async fn query_entries(&self, command: &Cmd, refusals: &Refusals) -> Result<Vec<Entry>, SubscribeError> {
+        let Some(response) = self.send_optional(command, refusals).await? else { return Ok(Vec::new()) };
         Entry::parse_list(response).ok_or_else(|| self.error("the response to XRANGE is invalid"))
     }
 
-    /// Sends an optional command. Returns `None` if the stream is missing, or if the server refuses the command, which
-    /// is also recorded in `refusal`.
-    async fn try_send<T: FromRedisValue>(&self, command: &Cmd) -> Result<Option<T>, SubscribeError> {
+    /// Sends an optional command. Returns `None` if the stream is missing, or if the server refuses the command.
+    async fn send_optional<T: FromRedisValue>(
+        &self,
+        command: &Cmd,
+        refusals: &Refusals,
+    ) -> Result<Option<T>, SubscribeError> {
         match self.send(command).await {
             Ok(response) => Ok(Some(response)),
             Err(CommandError::Redis(error)) if is_refusal(&error) => {
-                self.refusal.get_or_init(|| general_error(&error).report());
+                refusals.first.get_or_init(|| general_error(&error).report());
                 Ok(None)
             }
             Err(error) if error.mentions("no such key") => Ok(None),
@@ -123,10 +121,10 @@ impl<'a> Group<'a> {
     /// Describes the group's pending entries, or returns `None` if there are none. Creates the group if it is missing.
     ///
     /// Fails if another consumer name has pending entries, because [`Self::read_pending`] would skip them.
-    pub(super) async fn find_pending_or_create(&self) -> Result<Option<Pending>, SubscribeError> {
+    pub(super) async fn find_pending_or_create(&self, refusals: &Refusals) -> Result<Option<Pending>, SubscribeError> {
         let mut response = self.pending_summary().await;
         if response.as_ref().is_err_and(CommandError::is_group_missing) {
-            self.create().await?;
+            self.create(refusals).await?;
             response = self.pending_summary().await;
         }
         let summary = response.map_err(|error| self.command_failure(&error))?;
@@ -171,7 +169,7 @@ impl<'a> Group<'a> {
         }
 
         // This reports a missing permission, or another consumer's pending entries.
-        self.find_pending_or_create().await?;
+        self.find_pending_or_create(&Refusals::default()).await?;
         Ok(())
     }
 
@@ -242,12 +240,12 @@ impl<'a> Group<'a> {
 
     /// Creates the group. Only with `start_from_now` does it create a missing stream too; otherwise a misspelled key
     /// is reported.
-    async fn create(&self) -> Result<(), SubscribeError> {
+    async fn create(&self, refusals: &Refusals) -> Result<(), SubscribeError> {
         // Redis records nothing that would tell a stream from a recreated one with the same key.
         let stream_identity = None;
         let stored = self.start.position(PARTITION, stream_identity).map_err(|problem| self.error(problem))?;
 
-        let stream = self.try_stream_info().await?;
+        let stream = self.stream_info(refusals).await?;
         let command = self.create_command(stored.map(EntryId::from), stream);
 
         match self.send::<()>(&command).await {
@@ -323,6 +321,25 @@ impl<'a> Group<'a> {
     fn error(&self, problem: impl Display) -> SubscribeError {
         let RedisSubscriberConfig { stream, group, .. } = self.config;
         SubscribeError::new(format!("redis stream `{stream}`, group `{group}`: {problem}"))
+    }
+}
+
+/// Records whether the server has refused an optional command. Each batch and each progress report starts with a new
+/// one, so a permission that is granted later takes effect.
+#[derive(Default)]
+pub(super) struct Refusals {
+    /// The server's first error. Concurrent commands share this value, so it is set through `&self`.
+    first: OnceLock<String>,
+}
+
+impl Refusals {
+    pub(super) fn any(&self) -> bool {
+        self.first.get().is_some()
+    }
+
+    pub(super) fn missing_permission(&self) -> Option<String> {
+        let refusal = self.first.get()?;
+        Some(format!("tracking the position needs the commands XINFO, XRANGE and XREVRANGE: {refusal}"))
     }
 }
 

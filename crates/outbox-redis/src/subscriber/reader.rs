@@ -12,8 +12,8 @@
 //! consecutive, so the range starts just after the batch's *predecessor*, the entry that the stream has before it. If
 //! there is none, the stream may have *trimmed* (deleted) unread entries, and `LossDetector` decides whether it did.
 //!
-//! The range is found with the `try_` methods of `Group`, whose commands the server may refuse. Batches then still have
-//! no gaps, but cover no range.
+//! The server may refuse the commands that find the range. Such a command finds nothing, and records the refusal in the
+//! `refusals` that it is given. Batches then still have no gaps, but cover no range.
 //!
 //! `try_join!` serves as a pipeline here. It sends its commands on one connection without waiting in between, and the
 //! server runs them in the order of the arguments.
@@ -26,7 +26,7 @@ use tokio::try_join;
 
 use super::batch::{Batch, IdRange};
 use super::entry::Entry;
-use super::group::{Group, Pending};
+use super::group::{Group, Pending, Refusals};
 use super::id::{EntryId, PARTITION};
 use super::info::{GroupInfo, StreamInfo, describe_as_log, end_of_stream};
 use super::trimming::{LossDetector, Pace, possible_loss, possible_loss_before};
@@ -64,18 +64,20 @@ impl Reader {
 
     /// Returns the next batch of at most `max` entries, which may be empty.
     pub(super) async fn read_batch(&mut self, group: &Group<'_>, max: usize) -> Result<Batch, SubscribeError> {
-        let (pending, mut info) = try_join!(group.find_pending_or_create(), group.try_group_info())?;
-        let was_just_created = info.is_none() && !group.saw_refusal();
+        let refusals = &Refusals::default();
+
+        let (pending, mut info) = try_join!(group.find_pending_or_create(refusals), group.group_info(refusals))?;
+        let was_just_created = info.is_none() && !refusals.any();
         if was_just_created {
             // Both commands above found no group, and only then did the first call create it. Ask again.
-            info = group.try_group_info().await?;
+            info = group.group_info(refusals).await?;
         }
         self.remember_if_all_acknowledged(info);
 
         if let Some(from) = self.rewind_from {
-            let Some(info) = info else { return Err(group.rewind_error()) };
+            let Some(info) = info else { return Err(group.rewind_error(refusals)) };
             if from <= info.last_delivered {
-                return read_rewind_batch(group, from, info.last_delivered, max).await;
+                return read_rewind_batch(group, refusals, from, info.last_delivered, max).await;
             }
             self.end_rewind();
         }
@@ -83,8 +85,8 @@ impl Reader {
         // A loss is judged by the pace before this batch, and reading new entries overwrites `kept_up_at`.
         let pace_before = self.pace();
         match pending {
-            Some(pending) => self.read_pending_batch(group, pending.oldest, max, pace_before).await,
-            None => self.read_new_batch(group, info, max, pace_before).await,
+            Some(pending) => self.read_pending_batch(group, refusals, pending.oldest, max, pace_before).await,
+            None => self.read_new_batch(group, refusals, info, max, pace_before).await,
         }
     }
 
@@ -92,6 +94,7 @@ impl Reader {
     async fn read_new_batch(
         &mut self,
         group: &Group<'_>,
+        refusals: &Refusals,
         info_before: Option<GroupInfo>,
         max: usize,
         pace_before: Pace,
@@ -102,7 +105,8 @@ impl Reader {
 
         // The read takes several pages, and another subscriber may have been given entries before or between them.
         // There is no gap only if these entries are now the whole pending list.
-        let (pending, predecessor) = try_join!(group.find_pending_or_create(), group.try_entry_before(first))?;
+        let (pending, predecessor) =
+            try_join!(group.find_pending_or_create(refusals), group.entry_before(first, refusals))?;
         let Some(pending) = pending else {
             // Another subscriber has already taken these entries from the list, and acknowledged them.
             return Ok(Batch::default());
@@ -111,38 +115,39 @@ impl Reader {
         if pending != only_these {
             // The pending list includes these entries, so free their memory before reading it.
             drop(entries);
-            return self.read_pending_batch(group, pending.oldest, max, pace_before).await;
+            return self.read_pending_batch(group, refusals, pending.oldest, max, pace_before).await;
         }
 
         if let Some(predecessor) = predecessor {
             return Ok(batch_after(predecessor, entries));
         }
-        if group.saw_refusal() {
+        if refusals.any() {
             return Ok(Batch::new(entries, IdRange::Unknown));
         }
 
         let pace = pace_after_read(pace_before, entries.len(), max);
-        self.batch_after_possible_trim(group, entries, info_before, pace).await
+        self.batch_after_possible_trim(group, refusals, entries, info_before, pace).await
     }
 
     /// Reads the pending list, which started at `oldest` a moment ago.
     async fn read_pending_batch(
         &mut self,
         group: &Group<'_>,
+        refusals: &Refusals,
         oldest: EntryId,
         max: usize,
         pace_before: Pace,
     ) -> Result<Batch, SubscribeError> {
-        let (entries, mut predecessor) = try_join!(group.read_pending(max), group.try_entry_before(oldest))?;
+        let (entries, mut predecessor) = try_join!(group.read_pending(max), group.entry_before(oldest, refusals))?;
         let Some(first) = entries.first().map(|first| first.id) else { return Ok(Batch::default()) };
 
         if first != oldest {
             // Another subscriber has acknowledged entries in the meantime.
-            predecessor = group.try_entry_before(first).await?;
+            predecessor = group.entry_before(first, refusals).await?;
         }
-        let is_start_of_stream = predecessor.is_none() && was_never_trimmed(group).await?;
+        let is_start_of_stream = predecessor.is_none() && was_never_trimmed(group, refusals).await?;
 
-        if group.saw_refusal() {
+        if refusals.any() {
             return Ok(Batch::new(entries, IdRange::Unknown));
         }
         if let Some(predecessor) = predecessor {
@@ -155,7 +160,7 @@ impl Reader {
         // The remembered info helps only if it dates from before these entries were delivered.
         let info_before = self.info_when_all_acknowledged.filter(|info| info.last_delivered < first);
         let pace = pace_after_read(pace_before, entries.len(), max);
-        self.batch_after_possible_trim(group, entries, info_before, pace).await
+        self.batch_after_possible_trim(group, refusals, entries, info_before, pace).await
     }
 
     /// Makes a batch of entries before which the stream holds nothing, and finds out whether any were trimmed unread.
@@ -163,6 +168,7 @@ impl Reader {
     async fn batch_after_possible_trim(
         &mut self,
         group: &Group<'_>,
+        refusals: &Refusals,
         entries: Vec<Entry>,
         info_before: Option<GroupInfo>,
         pace: Pace,
@@ -172,7 +178,7 @@ impl Reader {
 
         if let Some(info) = info_before {
             batch.range = IdRange::StartsAt(info.last_delivered.next());
-            if let Some(stream) = group.try_stream_info().await? {
+            if let Some(stream) = group.stream_info(refusals).await? {
                 batch.deletion = self.loss_detector.find_new_loss(info, stream, &ids, pace);
             }
         } else if let Some(&first) = ids.first() {
@@ -187,23 +193,26 @@ impl Reader {
     /// Asks for the group's position and lag between batches. If the group is missing, forgets all that the reader
     /// has learned, and any rewind.
     pub(super) async fn refresh_progress(&mut self, group: &Group<'_>) -> Result<Progress, SubscribeError> {
+        let refusals = &Refusals::default();
+
         // Ask for the stream first. Otherwise entries that another subscriber reads between the commands, and that are
         // then trimmed, would count as removed but not as read.
-        let (stream, info) = try_join!(group.try_stream_info(), group.try_group_info())?;
-        group.probe_range_commands().await?;
+        let (stream, info) = try_join!(group.stream_info(refusals), group.group_info(refusals))?;
+        group.probe_range_commands(refusals).await?;
         self.remember_if_all_acknowledged(info);
 
         let mut progress = Progress::default();
         progress.can_rewind = true;
-        progress.limitation = group.missing_permission();
+        progress.limitation = refusals.missing_permission();
         if let (Some(stream), Some(info)) = (stream, info) {
             progress.lag = info.unacknowledged(stream);
         }
 
-        if group.saw_refusal() {
+        if refusals.any() {
             return Ok(progress);
         }
 
+        // Nothing was refused, so `None` now means that the group or the stream does not exist.
         progress.logs.push(describe_as_log(stream, info, group.config.start_from_now));
         match (info, stream) {
             (None, _) => {
@@ -261,27 +270,29 @@ fn batch_after(predecessor: EntryId, entries: Vec<Entry>) -> Batch {
 }
 
 /// Whether the stream is known to hold every entry that was ever added.
-async fn was_never_trimmed(group: &Group<'_>) -> Result<bool, SubscribeError> {
-    Ok(group.try_stream_info().await?.is_some_and(StreamInfo::is_complete))
+async fn was_never_trimmed(group: &Group<'_>, refusals: &Refusals) -> Result<bool, SubscribeError> {
+    Ok(group.stream_info(refusals).await?.is_some_and(StreamInfo::is_complete))
 }
 
 /// Reads the next batch of a rewind: the first entries from `from` up to `through`.
 async fn read_rewind_batch(
     group: &Group<'_>,
+    refusals: &Refusals,
     from: EntryId,
     through: EntryId,
     max: usize,
 ) -> Result<Batch, SubscribeError> {
-    let (entries, predecessor) = try_join!(group.try_read_range(from, through, max), group.try_entry_before(from))?;
-    if group.saw_refusal() {
-        return Err(group.rewind_error());
+    let (entries, predecessor) =
+        try_join!(group.read_range(from, through, max, refusals), group.entry_before(from, refusals))?;
+    if refusals.any() {
+        return Err(group.rewind_error(refusals));
     }
 
     let rewind_end = through.next();
     let mut batch = Batch::new(entries, IdRange::Rewind { from, rewind_end });
 
     // Without a predecessor, the start of the range may have been trimmed.
-    if predecessor.is_none() && !was_never_trimmed(group).await? {
+    if predecessor.is_none() && !was_never_trimmed(group, refusals).await? {
         let first = batch.entries.first().map_or(rewind_end, |first| first.id);
         if from < first {
             batch.deletion = Some(possible_loss(from, first));
