@@ -241,7 +241,7 @@ impl Subscriber for NatsSubscriber {
 
         // While one pull continues another, the reader never asks for the consumer's state, and so would miss a changed
         // setting or a waiting rival. This method runs every few seconds, which is a good pace for that check.
-        self.reader.request_verification();
+        self.reader.request_consumer_check();
 
         let activity = match self.role {
             Role::StandingBy(_) => Activity::StandingBy,

@@ -60,6 +60,7 @@ pub(super) enum Activity {
 }
 
 impl Positions {
+    /// Forgets the position, and adopts the settings of a consumer that has just been read afresh.
     pub(super) fn start_over(&mut self, consumer: &ConsumerInfo) {
         self.forget_position();
         self.is_filtered = consumer.is_filtered();
@@ -86,8 +87,8 @@ impl Positions {
 
     /// Records what a batch covers: its span, the stream's identity, and any deletion before its first message.
     pub(super) async fn record_batch(&mut self, api: &Api<'_>, batch: &Batch) -> Result<(), SubscribeError> {
-        // A consumer that had run out of messages has still fallen behind if this batch leaves some unread.
-        let deletions_matter = !batch.drains_consumer || !self.is_filtered_and_keeping_up();
+        // A filtered consumer ignores deletions only if it kept up before this batch, and has no message left now.
+        let ignores_deletions = batch.drains_consumer && self.is_filtered_and_keeping_up();
         self.drained_at = batch.drains_consumer.then(Instant::now);
 
         // Without a range, the reader made no progress and the batch covers nothing.
@@ -98,7 +99,7 @@ impl Positions {
             self.batch_coverage.identities.insert(PARTITION.to_owned(), identity);
         }
 
-        if deletions_matter && let Some(deletion) = self.find_deletion(api, batch, range).await? {
+        if !ignores_deletions && let Some(deletion) = self.find_deletion(api, batch, range).await? {
             self.batch_coverage.deletions.push(deletion);
         }
         self.batch_coverage.spans.push(span_of(range));
@@ -123,10 +124,13 @@ impl Positions {
         if batch.is_rewind {
             Ok(stream.deletion_in_rewind(expected_seq, first_seq))
         } else {
-            let reading =
-                Reading { is_filtered: self.is_filtered, next_unread: self.next_unread, ack_floor: range.after };
-            Ok(stream.deletion_before(first_seq, reading))
+            Ok(stream.deletion_before(first_seq, self.reading_at(range.after)))
         }
+    }
+
+    /// Describes how far the subscriber has read, so that a snapshot of the stream can tell what it has missed.
+    const fn reading_at(&self, ack_floor: u64) -> Reading {
+        Reading { is_filtered: self.is_filtered, next_unread: self.next_unread, ack_floor }
     }
 
     /// Records that the application has stored the current batch.
@@ -165,9 +169,6 @@ impl Positions {
 
         self.is_filtered = consumer.is_filtered();
         self.lookup.record_identity(&consumer, stream);
-        let last_acknowledged = last_acknowledged(&consumer, self.previous.acknowledged.take(), own_last_ack);
-        let last_acknowledged_seq = last_acknowledged.stream_seq;
-        self.previous.acknowledged = Some(last_acknowledged);
 
         progress.lag = Some(consumer.num_pending + consumer.num_ack_pending as u64);
         if let Some(log) = log {
@@ -175,14 +176,17 @@ impl Positions {
             progress.logs.push(Log { cursor, identity: self.lookup.identity(), ..log });
         }
 
-        match activity {
-            Activity::Pulling => progress.coverage = self.idle_coverage(&consumer, stream, last_acknowledged_seq),
-            // The floor is ahead of what the application has stored, so it must not be reported as covered.
-            Activity::Rewinding => {}
-            // Only the subscriber that pulls can tell whether the consumer is drained, so leave the coverage to it.
-            Activity::StandingBy => return Ok(progress),
+        // During a rewind, the floor is ahead of what the application has stored, so it must not count as covered. A
+        // standby leaves the coverage to the subscriber that pulls, which alone can tell if the consumer is drained.
+        let acknowledged = last_acknowledged(&consumer, self.previous.acknowledged.take(), own_last_ack);
+        if activity == Activity::Pulling {
+            progress.coverage = self.coverage_between_batches(&consumer, stream, acknowledged.stream_seq);
         }
-        if let Some(stream) = stream {
+
+        self.previous.acknowledged = Some(acknowledged);
+        if activity != Activity::StandingBy
+            && let Some(stream) = stream
+        {
             self.previous.stream_last_seq = Some(stream.last_seq);
         }
         Ok(progress)
@@ -197,7 +201,7 @@ impl Positions {
     }
 
     /// Returns the sequences that the consumer has moved past without a batch, and any deletion among them.
-    fn idle_coverage(
+    fn coverage_between_batches(
         &self,
         consumer: &ConsumerInfo,
         stream: Option<StreamSnapshot>,
@@ -212,11 +216,10 @@ impl Positions {
 
         if let Some(stream) = stream {
             if !self.is_filtered_and_keeping_up() {
-                let reading =
-                    Reading { is_filtered: self.is_filtered, next_unread: self.next_unread, ack_floor: floor };
-                coverage.deletions.extend(stream.deletion(reading));
+                coverage.deletions.extend(stream.deletion(self.reading_at(floor)));
             }
 
+            // The span also covers the sequences above the floor that will never be delivered.
             span.until = span.until.max(self.first_deliverable(consumer, stream));
             let stream_end = position_after(stream.last_seq.max(floor));
             span = span.with_end(stream_end);
@@ -249,9 +252,10 @@ impl Positions {
     }
 }
 
-/// Returns the last message that any subscriber has acknowledged. `previous` and `own` are ones known to have been.
+/// Returns the last message that any subscriber has acknowledged. The candidates are the floor, the result of the
+/// `previous` refresh, and this subscriber's `own` last acknowledgement.
 ///
-/// That is normally the floor, but deletions move the floor too. Suppose that message 10 was acknowledged as the
+/// It is normally the floor, but deletions move the floor too. Suppose that message 10 was acknowledged as the
 /// consumer's 7th delivery, and that a purge then deletes everything up to 50. The floor's `stream_seq` becomes 50, but
 /// its `consumer_seq` stays 7. A known message with that `consumer_seq` is therefore still the last one.
 fn last_acknowledged(

@@ -78,16 +78,16 @@ impl Reader {
         self.last_ack = None;
     }
 
-    /// Requests [`Mode::Verify`] for the next batch, unless another mode has been requested.
-    pub(super) fn request_verification(&mut self) {
+    /// Requests [`Mode::CheckConsumer`] for the next batch, unless another mode has been requested.
+    pub(super) fn request_consumer_check(&mut self) {
         if self.next_mode == Mode::Normal {
-            self.next_mode = Mode::Verify;
+            self.next_mode = Mode::CheckConsumer;
         }
     }
 
-    /// Requests [`Mode::CatchUp`] for the next batch.
+    /// Requests [`Mode::StartCatchUp`] for the next batch.
     pub(super) const fn request_catch_up(&mut self) {
-        self.next_mode = Mode::CatchUp;
+        self.next_mode = Mode::StartCatchUp;
     }
 
     /// Discards the last batch, and continues after the stream sequence `stored_through`.
@@ -112,8 +112,10 @@ impl Reader {
             // Recovery can keep failing, for example for lack of permission, so do not try it twice in a row.
             (Mode::Recover, Err(_)) => Mode::Normal,
             (_, Err(_)) => Mode::Recover,
-            // An empty pull has nothing to verify, so the request stands.
-            (Mode::Verify, Ok(batch)) if batch.drains_consumer && batch.messages.is_empty() => Mode::Verify,
+            // An empty pull returns before it checks the consumer, so the next batch must do that.
+            (Mode::CheckConsumer, Ok(batch)) if batch.drains_consumer && batch.messages.is_empty() => {
+                Mode::CheckConsumer
+            }
             (_, Ok(_)) => Mode::Normal,
         };
         result
@@ -128,27 +130,27 @@ impl Reader {
         if let Some(rewind) = &mut self.rewind {
             let info = durable::ensure(api).await?;
             if rewind.stored_through < info.ack_floor.stream_seq {
-                return rewind.next_batch(api, &info, max, mode.method()).await;
+                return rewind.next_batch(api, &info, max, mode.reread_method()).await;
             }
             self.rewind = None;
         }
 
-        let unfinished_catch_up = match std::mem::take(&mut self.state) {
+        let unfinished = match std::mem::take(&mut self.state) {
             State::CatchingUp(ack) => Some(ack),
             // The application did not store the last batch, so that batch must not be acknowledged.
             State::AwaitingStore(_) => None,
             State::Idle => None,
         };
-        if unfinished_catch_up.is_some() || matches!(mode, Mode::CatchUp | Mode::Recover) {
-            let info = durable::ensure(api).await?;
-            if let Some(ack) = catch_up_target(unfinished_catch_up, &info, &api.config.stream, mode)
-                && ack.target.stream_seq > info.ack_floor.stream_seq
-            {
-                return self.catch_up(api, &info, ack, max).await;
-            }
+        let may_catch_up = unfinished.is_some() || matches!(mode, Mode::StartCatchUp | Mode::Recover);
+        if !may_catch_up {
+            return self.pull(api, max, mode).await;
         }
 
-        self.pull(api, max, mode).await
+        let info = durable::ensure(api).await?;
+        match catch_up_target(unfinished, &info, &api.config.stream, mode) {
+            Some(ack) => self.catch_up(api, &info, ack, max).await,
+            None => self.pull(api, max, mode).await,
+        }
     }
 
     /// Pulls from the durable consumer. If an unacknowledged message may precede the pulled ones, catches up instead.
@@ -163,23 +165,38 @@ impl Reader {
             return Ok(Batch { drains_consumer: true, ..Batch::default() });
         };
 
-        // Usually the pull directly continues the last acknowledgement. It has then skipped nothing, and needs no
+        // Usually the pull directly continues the last acknowledged message. It has then skipped nothing, and needs no
         // further round trip.
-        let continued_ack = self.last_ack.take().filter(|last_ack| last_ack.is_continued_by(&messages));
-        if mode != Mode::Verify
-            && let Some(LastAck { message: previous, .. }) = continued_ack
-        {
-            let ack = NextAck::new(target, previous.consumer_created, Confirmation::Skip);
-            return Ok(self.accept_pull(messages, previous.stream_seq, ack, max));
+        let predecessor = match self.last_ack.take() {
+            Some(last_ack) if last_ack.is_continued_by(&messages) => Some(last_ack.message),
+            _ => None,
+        };
+        match predecessor {
+            Some(predecessor) if mode != Mode::CheckConsumer => {
+                let ack = NextAck::new(target, predecessor.consumer_created, Confirmation::Skip);
+                Ok(self.accept_pull(messages, predecessor.stream_seq, ack, max))
+            }
+            _ => self.check_pull(api, messages, target, predecessor, max).await,
         }
+    }
 
+    /// Compares a pull with the consumer's state, and then accepts it or catches up instead. `predecessor` is the last
+    /// acknowledged message, if the pull is already known to continue it.
+    async fn check_pull(
+        &mut self,
+        api: &Api<'_>,
+        messages: Vec<Pulled>,
+        target: AckTarget,
+        predecessor: Option<Acknowledged>,
+        max: usize,
+    ) -> Result<Batch, SubscribeError> {
         // Read the consumer's state after the pull; otherwise a delivery to another subscriber in between is missed.
         let info = durable::ensure(api).await?;
         let has_rival = is_another_subscriber_pulling(&info, &messages);
         let ack = NextAck::new(target, info.created.clone(), Confirmation::Await);
 
-        let batch = if let Some(LastAck { message: previous, .. }) = continued_ack {
-            self.accept_pull(messages, previous.stream_seq, ack, max)
+        let batch = if let Some(predecessor) = predecessor {
+            self.accept_pull(messages, predecessor.stream_seq, ack, max)
         } else if are_the_only_unacknowledged(&messages, &info) {
             self.accept_pull(messages, info.ack_floor.stream_seq, ack, max)
         } else {
@@ -345,19 +362,19 @@ enum Mode {
     Normal,
     /// Read the consumer's state and settings even if the pull continues the last acknowledgement, and have the server
     /// confirm the batch's acknowledgement.
-    Verify,
+    CheckConsumer,
     /// First catch up on the messages that have been delivered, to any subscriber, and not acknowledged.
-    CatchUp,
-    /// Like `CatchUp`, but fetch the messages one by one. The last read failed, possibly because the client cannot
-    /// parse one of them.
+    StartCatchUp,
+    /// Like `StartCatchUp`, but fetch the messages one by one. The last read failed, possibly because the client
+    /// cannot parse one of them.
     Recover,
 }
 
 impl Mode {
-    const fn method(self) -> Method {
+    const fn reread_method(self) -> Method {
         match self {
             Self::Recover => Method::OneByOne,
-            Self::Normal | Self::Verify | Self::CatchUp => Method::Bulk,
+            Self::Normal | Self::CheckConsumer | Self::StartCatchUp => Method::Bulk,
         }
     }
 }
@@ -367,11 +384,12 @@ fn catch_up_target(unfinished: Option<NextAck>, info: &ConsumerInfo, stream: &st
     // An acknowledgement does not apply to a recreated consumer.
     let resumable = unfinished.filter(|ack| ack.consumer_created == info.created);
 
-    match mode {
-        Mode::Normal | Mode::Verify => resumable,
-        Mode::CatchUp if resumable.is_some() => resumable,
-        Mode::CatchUp | Mode::Recover => NextAck::of_unacknowledged(info, stream, mode.method()),
-    }
+    let ack = match mode {
+        Mode::Normal | Mode::CheckConsumer => resumable,
+        Mode::StartCatchUp if resumable.is_some() => resumable,
+        Mode::StartCatchUp | Mode::Recover => NextAck::of_unacknowledged(info, stream, mode.reread_method()),
+    };
+    ack.filter(|ack| ack.target.stream_seq > info.ack_floor.stream_seq)
 }
 
 /// Whether another subscriber is waiting in a pull, or has been given messages after these.
