@@ -3,12 +3,18 @@
 //! A process finds an outbox's work with a *probe*, a periodic query. While any process that runs relays holds the
 //! outbox's *doorbell lock*, each commit sends a notification too.
 
+use std::time::Duration;
+
+use outbox_core::Backoff;
 use tokio::time::Instant;
 
 use super::state::State;
 use crate::outboxes::channel::Channel;
 use crate::outboxes::probe::ProbeKind;
 use crate::outboxes::watcher::bell::Bell;
+
+/// The delay between lock attempts while a producer's open transaction holds the lock.
+pub(super) const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
 
 /// One watched outbox.
 #[derive(Debug)]
@@ -77,6 +83,45 @@ impl Entry {
     pub(super) fn request_read(&self) {
         if let Some(relay) = &self.relay {
             relay.request_read(self.commits_notify());
+        }
+    }
+
+    /// Passes on work that a probe has found, if the outbox has a relay here. The probe does not say whether that is a
+    /// scheduled event or a commit that did not notify, so the relay must look for both.
+    pub(super) fn tell_relay_of_work(&self) {
+        if let Some(relay) = &self.relay {
+            relay.request_scheduled_check();
+            self.request_read();
+        }
+    }
+
+    /// Records who holds the lock after this process has tried to take it.
+    pub(super) fn record_lock_attempt(&mut self, holder: Holder, now: Instant) {
+        if holder == Holder::NoRelay {
+            // The attempt has failed because a producer's open transaction has the lock in shared mode.
+            self.lock.blocked_attempts = self.lock.blocked_attempts.saturating_add(1);
+            self.next_probe.bring_forward(now + BUSY_BACKOFF.delay(self.lock.blocked_attempts));
+        } else {
+            self.lock.blocked_attempts = 0;
+            // A commit before the lock was taken did not notify, so one more probe must follow.
+            if holder != self.lock.holder {
+                self.next_probe.purpose = Purpose::CatchUp;
+                self.next_probe.at = now;
+            }
+        }
+        self.record_holder_and_tell_relay(holder);
+    }
+
+    /// Handles a notification that a process has released the lock, or is shutting down.
+    pub(super) fn record_release(&mut self, probe_at: Instant) {
+        if self.lock.holder == Holder::OtherProcess {
+            // The holder has let go of the lock, so commits no longer notify.
+            self.record_holder_and_tell_relay(Holder::NoRelay);
+            self.next_probe.require_full_catch_up(probe_at);
+        } else if self.state.is_elsewhere() {
+            // A process that shuts down notifies all its channels, even without their locks. The outbox's relay may
+            // have run in that process.
+            self.next_probe.require_full_catch_up(probe_at);
         }
     }
 

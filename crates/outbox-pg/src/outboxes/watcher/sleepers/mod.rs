@@ -10,15 +10,18 @@
 //!   process. A *quick* one only confirms that the outbox is still empty.
 //! - While some process holds an outbox's *doorbell lock*, each commit notifies the outbox's channel.
 //!
-//! No commit goes unnoticed. While an outbox's commits do not notify, it is polled with frequent probes, and its lock
-//! is tried after each. When they start to notify, it is probed once more, for the commits that came before the lock.
-//! After that, a *sweep*, a less frequent probe, is enough: for scheduled events, and in case the holder has died.
+//! An outbox is probed often enough that no commit goes unnoticed:
 //!
-//! Sweeps are also enough for an outbox that is awake, because its relay finds the work. That relay reads after each
-//! notification and whenever the lock's holder changes, and polls while there is no holder.
+//! | The outbox | Its next probe | Why |
+//! |---|---|---|
+//! | Nobody holds its lock | A *poll*, soon | Its commits do not notify. The lock is tried after each probe. |
+//! | Its lock has just been taken | A *catch-up*, at once | The commits before the lock did not notify. |
+//! | Its lock is held | A *sweep*, much later | Scheduled events do not notify, and the holder may die. |
+//! | It is awake | A sweep | Its relay reads after each notification, and polls while nobody holds the lock. |
 
 mod entry;
 mod pace;
+mod releases;
 mod state;
 
 use std::collections::HashMap;
@@ -30,6 +33,7 @@ use tokio::time::Instant;
 pub(super) use self::entry::Holder;
 use self::entry::{Entry, Purpose};
 use self::pace::Pace;
+pub(super) use self::releases::Releases;
 pub(super) use self::state::RelayEnd;
 use self::state::{Duty, State};
 use super::bell::Bell;
@@ -50,9 +54,6 @@ const SUSPENSION: Duration = Duration::from_secs(2);
 /// All listening processes get a notification, and the lock's holder wakes the outbox at once. The others wait this
 /// long before they probe, so that they usually find its relay as the owner and start no second relay.
 const HEAD_START: Duration = Duration::from_millis(100);
-
-/// The delay between lock attempts while a producer's open transaction holds the lock.
-const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(200));
 
 /// The delay between probes of an outbox that cannot be read.
 const FAILURE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(5));
@@ -181,18 +182,7 @@ impl Sleepers {
                     entry.next_probe.require_full_catch_up(after_head_start);
                 }
             },
-
-            // The holder has let go of the lock, so commits no longer notify.
-            Notification::Release if entry.lock.holder == Holder::OtherProcess => {
-                entry.record_holder_and_tell_relay(Holder::NoRelay);
-                entry.next_probe.require_full_catch_up(after_head_start);
-            }
-            // A process that shuts down sends `Release` on all its channels, even without their locks. The outbox's
-            // relay may have run in that process.
-            Notification::Release if entry.state.is_elsewhere() => {
-                entry.next_probe.require_full_catch_up(after_head_start);
-            }
-            Notification::Release => {}
+            Notification::Release => entry.record_release(after_head_start),
         }
     }
 
@@ -219,15 +209,14 @@ impl Sleepers {
 
         // One error aborts the query for a whole batch. An outbox whose last probe failed is therefore probed alone
         // when it is first in this order, and otherwise left out.
-        match due.first() {
-            Some((schema, entry)) if entry.is_failing() => vec![self.target(schema, entry)],
-            _ => due
-                .iter()
-                .filter(|(_, entry)| !entry.is_failing())
-                .take(MAX_BATCH)
-                .map(|(schema, entry)| self.target(schema, entry))
-                .collect(),
+        if let Some((schema, entry)) = due.first()
+            && entry.is_failing()
+        {
+            return vec![self.target(schema, entry)];
         }
+
+        due.retain(|(_, entry)| !entry.is_failing());
+        due.iter().take(MAX_BATCH).map(|(schema, entry)| self.target(schema, entry)).collect()
     }
 
     fn target(&self, schema: &SchemaName, entry: &Entry) -> Target {
@@ -299,18 +288,12 @@ impl Sleepers {
         entry.next_probe.kind = if needs_full_probe { ProbeKind::Full } else { ProbeKind::Quick };
         entry.next_probe.purpose = Purpose::Routine;
 
-        // A relay that already runs here may not know about the work. The probe does not say whether that is a
-        // scheduled event or a commit that did not notify, so the relay must look for both.
-        if self.mode == Mode::Wake
-            && probe.work.needs_relay()
-            && let Some(relay) = &entry.relay
-        {
-            relay.request_scheduled_check();
-            entry.request_read();
+        if self.mode == Mode::Wake && probe.work.needs_relay() {
+            entry.tell_relay_of_work();
         }
     }
 
-    /// An outbox is left to its owner, unless that cannot deliver the work and this process replaces such owners.
+    /// Decides what this process does about a probed outbox. One that has an owner is normally left to it.
     fn duty(&self, probe: &Probe) -> Duty {
         let replaces_owner = self.replaces_failing_owners && probe.has_failing_owner && probe.work.needs_relay();
         if probe.has_owner && !replaces_owner {
@@ -340,7 +323,7 @@ impl Sleepers {
             entry.next_probe.bring_forward(now + due_in);
         }
 
-        // A lock is tried only after a probe. If this one is suspended, a probe is needed when the suspension ends.
+        // A lock is tried only after a probe. After `suspend_notifications`, one must run when the suspension ends.
         if entry.lock.not_before > now {
             entry.next_probe.bring_forward(entry.lock.not_before);
         }
@@ -370,20 +353,7 @@ impl Sleepers {
             let Some(&(_, holder)) = results.iter().find(|(channel, _)| entry.has_channel(*channel)) else {
                 continue;
             };
-
-            if holder == Holder::NoRelay {
-                // The attempt has failed because a producer's open transaction has the lock in shared mode.
-                entry.lock.blocked_attempts = entry.lock.blocked_attempts.saturating_add(1);
-                entry.next_probe.bring_forward(now + BUSY_BACKOFF.delay(entry.lock.blocked_attempts));
-            } else {
-                entry.lock.blocked_attempts = 0;
-                // A commit before the lock was taken did not notify, so one more probe must follow.
-                if holder != entry.lock.holder {
-                    entry.next_probe.purpose = Purpose::CatchUp;
-                    entry.next_probe.at = now;
-                }
-            }
-            entry.record_holder_and_tell_relay(holder);
+            entry.record_lock_attempt(holder, now);
         }
     }
 
@@ -416,34 +386,6 @@ impl Session {
         match self {
             Self::Closed => 0,
             Self::Open { max_locks } => max_locks,
-        }
-    }
-}
-
-/// What the listening session no longer needs.
-#[derive(Debug, Default)]
-pub(super) struct Releases {
-    /// The channels whose locks to release.
-    pub(super) to_unlock: Vec<Channel>,
-    pub(super) to_unlisten: Vec<Channel>,
-}
-
-impl Releases {
-    /// Stops relying on the outbox's lock, whichever process holds it. If this one does, the session must release it.
-    fn give_up_lock(&mut self, entry: &mut Entry) {
-        if entry.is_locked_here()
-            && let Some(channel) = entry.channel
-        {
-            self.to_unlock.push(channel);
-        }
-        entry.record_holder_and_tell_relay(Holder::NoRelay);
-    }
-
-    /// Gives up the outbox's lock, and forgets its channel.
-    fn give_up_channel(&mut self, entry: &mut Entry) {
-        self.give_up_lock(entry);
-        if let Some(channel) = entry.channel.take() {
-            self.to_unlisten.push(channel);
         }
     }
 }

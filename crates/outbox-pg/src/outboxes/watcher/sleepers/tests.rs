@@ -2,6 +2,7 @@
 
 use outbox_core::{Activity, WakeCause};
 
+use super::entry::BUSY_BACKOFF;
 use super::state::REVISIT;
 use super::*;
 use crate::outboxes::pollers::PollerCount;
