@@ -28,7 +28,7 @@ use super::state::{Holder, Input, LockResult, State};
 const LINGER: Duration = Duration::from_millis(20);
 
 /// The delay between lock attempts while producers' open transactions hold the lock. The routes read after each
-/// attempt, so the delay grows while those reads are empty.
+/// attempt, so the delay grows while those reads are empty, and starts again when one finds events.
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
 /// If the listening session does not respond within this time, it may be dead, so the routes poll until it does.
@@ -42,10 +42,10 @@ pub(super) struct Driver<'a> {
     reason_for_reads: ReasonForReads,
     rate: NotifyRate,
     fallback: FallbackSchedule,
-    /// The step of [`BUSY_BACKOFF`], counted from 1. It changes only when producers block a lock attempt: it starts
-    /// again if a route has found events before that attempt, and otherwise rises.
+    /// The step of [`BUSY_BACKOFF`], counted from 1.
     busy_backoff_step: u32,
-    /// How many of the routes' reads with events the driver has already taken into account.
+    /// The routes count their reads that have found events. This is that count when the driver last looked, so a higher
+    /// one means new events.
     seen_reads_with_events: u64,
 }
 
@@ -75,9 +75,9 @@ impl<'a> Driver<'a> {
 
     async fn next_input(&mut self) -> Result<Input, ListenError> {
         match self.state {
-            State::Awake => self.while_awake().await,
+            State::Awake => self.wait_while_awake().await,
             State::Locking => self.try_lock().await,
-            State::Verifying(holder) | State::Asleep(holder) => self.while_locked(holder).await,
+            State::Verifying(holder) | State::Asleep(holder) => self.wait_while_locked(holder).await,
             State::Unlocking => self.unlock().await,
         }
     }
@@ -85,10 +85,7 @@ impl<'a> Driver<'a> {
     /// Moves to the next state, and tells the routes what it requires of them.
     fn apply(&mut self, input: Input) {
         self.reason_for_reads = self.reason_for_reads.next(input);
-
-        // `at_low_rate` turns the inputs that would wake the relay into `Recheck`, which only leads to `Verifying`.
-        let effective_input = if self.can_handle_events_asleep() { input.at_low_rate() } else { input };
-        let next = self.state.next(effective_input);
+        let next = self.next_state(input);
 
         if next.is_awake() && !self.state.is_awake() {
             self.routes.start_polling(WakeCause::Doorbell);
@@ -96,14 +93,22 @@ impl<'a> Driver<'a> {
             self.routes.stop_polling();
         }
 
-        // All routes read after a lock attempt, and for a fallback poll. A commit notification can lead to `Verifying`
-        // too, but `on_commit` has then already asked the routes that it concerns.
-        let concerns_all_routes = matches!(input, Input::LockAttempted(_) | Input::Recheck);
-        if concerns_all_routes && matches!(next, State::Verifying(_)) {
+        // All routes read after a lock attempt, and for a fallback poll (`Recheck`). A commit notification can lead to
+        // `Verifying` too, but `on_commit` has then already asked the routes that it concerns.
+        if let (Input::LockAttempted(_) | Input::Recheck, State::Verifying(_)) = (input, next) {
             self.routes.request_read_from_all(self.reason_for_reads.read_until());
         }
 
         self.state = next;
+    }
+
+    fn next_state(&self, input: Input) -> State {
+        if self.can_handle_events_asleep() {
+            // New events lead to `Verifying` instead of waking the relay, and the lock stays held.
+            self.state.next(input.at_low_rate())
+        } else {
+            self.state.next(input)
+        }
     }
 
     /// Whether the relay can go on relying on notifications although events arrive.
@@ -126,7 +131,7 @@ impl<'a> Driver<'a> {
     ///
     /// An awake relay ignores notifications, so it cannot time them. While the commit rate is high, it estimates from
     /// the routes' reads instead whether the rate has fallen.
-    async fn while_awake(&mut self) -> Result<Input, ListenError> {
+    async fn wait_while_awake(&mut self) -> Result<Input, ListenError> {
         self.rate.stop_measuring();
         loop {
             let count_before = self.routes.reads_with_events();
@@ -145,10 +150,10 @@ impl<'a> Driver<'a> {
     }
 
     async fn try_lock(&mut self) -> Result<Input, ListenError> {
-        let result = polling_if_slow(self.routes, self.listener.try_lock()).await?;
+        let result = poll_routes_if_slow(self.routes, self.listener.try_lock()).await?;
 
-        // Whatever the result, the events that were found before the lock attempt must not wake the relay after it.
-        let has_found_events = self.take_events_found();
+        // Events that are still unseen once the lock is held wake the relay. The ones found so far must not.
+        let has_found_events = self.take_new_events();
 
         if result == LockResult::HeldByProducers {
             self.rate.record_lock_conflict();
@@ -164,14 +169,14 @@ impl<'a> Driver<'a> {
     }
 
     /// Returns whether a route has found events that the driver had not seen yet, and marks them as seen.
-    fn take_events_found(&mut self) -> bool {
+    fn take_new_events(&mut self) -> bool {
         let seen_before = self.seen_reads_with_events;
         self.seen_reads_with_events = self.routes.reads_with_events();
         self.seen_reads_with_events != seen_before
     }
 
     /// Waits for the routes' reads, a notification or the fallback poll, whichever comes first. `holder` has the lock.
-    async fn while_locked(&mut self, holder: Holder) -> Result<Input, ListenError> {
+    async fn wait_while_locked(&mut self, holder: Holder) -> Result<Input, ListenError> {
         self.rate.start_measuring(Instant::now());
         let is_verifying = matches!(self.state, State::Verifying(_));
 
@@ -181,8 +186,9 @@ impl<'a> Driver<'a> {
                 Ok(Input::EventsFound)
             }
             () = self.routes.until_idle(Duration::ZERO), if is_verifying => {
-                // The branch above is ready too if a route has found events and then become idle.
-                Ok(if self.take_events_found() { Input::EventsFound } else { Input::Idle })
+                // If a route has found events and then become idle, the branch above is ready too. `select!` picks
+                // either at random, so this one must not miss the events.
+                Ok(if self.take_new_events() { Input::EventsFound } else { Input::Idle })
             }
             notification = self.listener.recv(holder) => match notification? {
                 Notification::Commit(hint) => self.on_commit(&hint).await,
@@ -231,18 +237,17 @@ impl<'a> Driver<'a> {
             return Ok(Input::HolderUnconfirmed);
         }
 
-        polling_if_slow(self.routes, self.listener.check_health_if_due()).await?;
+        poll_routes_if_slow(self.routes, self.listener.check_health_if_due()).await?;
         Ok(Input::Recheck)
     }
 }
 
-/// Why the routes have been reading since they were last idle. A notification shows that producers notify, so one read
-/// to the end of the table is then enough.
+/// Why the routes have been reading since they were last idle.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ReasonForReads {
-    /// They poll, or read in case a commit has not notified.
+    /// They poll, or read in case a commit has not notified. They go on until a read is empty.
     Routine,
-    /// A commit notification has arrived.
+    /// A commit notification has arrived. Producers evidently notify, so one read to the end of the table is enough.
     CommitNotified,
 }
 
@@ -285,7 +290,7 @@ impl FallbackSchedule {
 /// Awaits a response from the listening session, and lets the routes poll while it is late.
 ///
 /// The relay must not be awake, because the routes stop polling once a late response has arrived.
-async fn polling_if_slow<T>(routes: &Routes, response: impl Future<Output = T>) -> T {
+async fn poll_routes_if_slow<T>(routes: &Routes, response: impl Future<Output = T>) -> T {
     let mut response = std::pin::pin!(response);
     if let Ok(response) = timeout(SLOW_RESPONSE, &mut response).await {
         return response;
