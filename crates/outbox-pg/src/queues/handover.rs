@@ -13,9 +13,11 @@
 //! | Has been renamed | The routes to that destination are *held*, as if paused | The routes resume |
 //! | Is gone | Nothing can overtake them | Nothing changes |
 //!
+//! A queue is *closed* when it stops accepting copies. The database's *record* of the queues says which ones are open.
 //! Every acquisition counts the leftovers again, so a relay never overtakes what its predecessor has queued.
-//! `record_update` makes these decisions and writes them to the database's *record* of the queues, which says which of
-//! them accept copies. `tracker` remembers the decisions in this process.
+//!
+//! This file runs the transactions. `RecordUpdate` makes the decisions in the table and writes them to the record, and
+//! `Tracker` remembers them in this process.
 
 use std::collections::BTreeSet;
 use std::panic::RefUnwindSafe;
@@ -50,8 +52,7 @@ pub struct Queues {
     outbox: SchemaName,
     /// All of the relay's destinations, with or without a queue.
     destinations: Vec<Configured>,
-    /// Each queued destination and its copier.
-    copiers: Vec<(Configured, Arc<Copier>)>,
+    queued: Vec<QueuedDestination>,
     pool: Arc<Pool>,
     sessions: Arc<Sessions>,
     tracker: Tracker,
@@ -62,17 +63,25 @@ pub struct Queues {
 impl RefUnwindSafe for Queues {}
 
 impl Queues {
-    pub(crate) fn new(outbox: &SchemaName, pool: &Arc<Pool>, all: Vec<Configured>) -> Result<Self, ConfigError> {
-        let mut copiers = Vec::new();
-        for destination in all.iter().filter(|destination| destination.is_queued) {
+    pub(crate) fn new(
+        outbox: &SchemaName,
+        pool: &Arc<Pool>,
+        destinations: Vec<Configured>,
+    ) -> Result<Self, ConfigError> {
+        let mut queued = Vec::new();
+        for destination in destinations.iter().filter(|destination| destination.is_queued) {
             let copier = Copier::new(Queue::new(outbox, &destination.name)?, pool);
-            copiers.push((destination.clone(), Arc::new(copier)));
+            queued.push(QueuedDestination {
+                name: destination.name.clone(),
+                route: destination.route.clone(),
+                copier: Arc::new(copier),
+            });
         }
 
         Ok(Self {
             outbox: outbox.clone(),
-            destinations: all,
-            copiers,
+            destinations,
+            queued,
             pool: Arc::clone(pool),
             sessions: Sessions::of_reader(pool),
             tracker: Tracker::default(),
@@ -82,8 +91,8 @@ impl Queues {
     /// Returns the publisher that copies events into a destination's queue, if it has one.
     #[must_use]
     pub fn copier(&self, name: &str) -> Option<Arc<dyn Publisher>> {
-        let (_, copier) = self.copiers.iter().find(|(destination, _)| destination.name == name)?;
-        Some(Arc::<Copier>::clone(copier))
+        let queued = self.queued.iter().find(|queued| queued.name == name)?;
+        Some(Arc::<Copier>::clone(&queued.copier))
     }
 
     /// Returns the queues of earlier configurations. There are none while this relay is on standby.
@@ -111,8 +120,10 @@ impl Queues {
         self.tracker.is_route_held(route)
     }
 
-    /// Registers the queue that the destination `name`, which has none now, may have had. Returns `None` if the name
-    /// is not valid for a queue, or does not identify exactly one destination.
+    /// Registers the *former queue* of the destination `name`, which has no queue now but may have had one. If an
+    /// acquisition finds that queue as a leftover with events, the returned handle copies into it.
+    ///
+    /// Returns `None` if the name is not valid for a queue, or does not identify exactly one destination.
     pub(super) fn add_possible_former_queue(&self, name: &str) -> Option<Arc<FormerQueue>> {
         let copier = Copier::of_former(Queue::new(&self.outbox, name).ok()?, &self.pool);
 
@@ -132,7 +143,7 @@ impl Queues {
     /// queue therefore never have the same fingerprint as relays that send directly.
     pub(crate) fn fingerprint_suffix(&self) -> String {
         let sorted: BTreeSet<String> =
-            self.copiers.iter().map(|(queued, _)| format!("\n{} {}", queued.name, queued.route)).collect();
+            self.queued.iter().map(|queued| format!("\n{} {}", queued.name, queued.route)).collect();
         sorted.into_iter().collect()
     }
 
@@ -169,10 +180,11 @@ impl Queues {
         record.is_active(name) && !record.routes_to(name, &self.destinations).is_empty()
     }
 
-    /// Restores the route's copies that a failover may have lost. The store calls this before it deletes the originals.
+    /// Copies the route's events again if a failover may have lost their copies. The store calls this before it deletes
+    /// the originals from the outbox.
     pub(crate) async fn restore_lost_copies(&self, route: &str) -> Result<(), StoreError> {
-        for (_, copier) in self.copiers.iter().filter(|(destination, _)| destination.route == route) {
-            copier.restore_lost_copies().await?;
+        for queued in self.queued.iter().filter(|queued| queued.route == route) {
+            queued.copier.restore_lost_copies().await?;
         }
 
         for former in self.tracker.former_queues_receiving_from(route) {
@@ -203,7 +215,8 @@ impl Queues {
         Ok(())
     }
 
-    /// Copies go on during this count, so it only shows whether a closing is worth trying. The closing counts again.
+    /// Counts the events in each leftover. Relays go on copying meanwhile, so a count of zero does not prove that a
+    /// queue can be closed. `close_empty` therefore counts again.
     async fn count_leftovers(&self, mut leftovers: Vec<Leftover>) -> Result<Recount, CallError> {
         let mut session = self.begin().await?;
 
@@ -237,6 +250,7 @@ impl Queues {
     async fn run_closing_transaction(&self) -> Result<(), CallError> {
         let mut session = self.begin().await?;
 
+        // On standby, the fingerprint is empty, and so is never the one in force.
         let fingerprint = self.tracker.fingerprint();
 
         // This statement also locks out the acquisitions and closings of all relays.
@@ -247,8 +261,8 @@ impl Queues {
             return session.commit().await;
         }
 
-        // The tracker ignores this closing if it has recorded another decision since `version`. That is read under the
-        // lock, so such a decision is a later one.
+        // An acquisition may follow the commit and reach the tracker before this closing does. The tracker then has a
+        // newer version than this one, which is read under the lock, and keeps the acquisition's decision.
         let version = self.tracker.version();
         let Updated { leftovers, .. } =
             self.update_record(session.connection(), &fingerprint, Occasion::Closing).await?;
@@ -278,7 +292,7 @@ impl Queues {
     /// Reads the database's record of the queues. Returns `None` if no queue has been set up and this relay needs none.
     async fn read_record(&self, tx: &mut PgConnection) -> Result<Option<Record>, CallError> {
         let record = Record::read(tx, &self.outbox).await?;
-        if record.is_none() && !self.copiers.is_empty() {
+        if record.is_none() && !self.queued.is_empty() {
             return Err(StoreError::new(StoreErrorKind::Unprepared, NOT_SET_UP).into());
         }
         Ok(record)
@@ -289,6 +303,14 @@ impl Queues {
         session.begin(&Begin::new(&self.outbox, LockWait::Unlimited), TIMEOUT).await?;
         Ok(session)
     }
+}
+
+/// A destination that is configured with a queue.
+#[derive(Debug)]
+struct QueuedDestination {
+    name: String,
+    route: String,
+    copier: Arc<Copier>,
 }
 
 /// The result of [`Queues::count_leftovers`].
