@@ -4,6 +4,9 @@
 //! *queue's lock*, so that they store one batch at a time. The *inbox*, a table of the received event IDs, shows which
 //! messages are duplicates.
 //!
+//! With each batch, the consumer can store its *positions*: how far it has read each partition at the broker. A batch's
+//! `Advance` says which range it covers, so a batch that would leave a gap after a position can be refused.
+//!
 //! A relay passes the queued events to the handlers. Each handler's transaction *completes* its event by removing it.
 //!
 //! An undecodable message is stored as a placeholder event, which the relay dead-letters. When an operator *redrives*
@@ -102,16 +105,17 @@ impl LocalQueue {
     pub const fn set_direct(&mut self, is_direct: bool) {
         self.is_direct = is_direct;
     }
+}
 
+/// Storing received messages.
+impl LocalQueue {
     /// Stores the messages that have not been received before, and returns their number. A message that is undecodable,
     /// or that the table rejects, is stored so that the relay dead-letters it.
     ///
     /// # Errors
     /// Returns the database error. A prefix of the messages may have been stored, so call again with the same ones.
     pub async fn store(&self, conn: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
-        // Only a batch with an `Advance` can be refused.
-        let stored = self.store_at(conn, deliveries, None).await?;
-        Ok(stored.unwrap_or(0))
+        self.store_without_advance(conn, deliveries, Intent::Received(None)).await
     }
 
     /// Like [`store`](Self::store), for a batch whose place at the broker is known. The same statement advances the
@@ -172,6 +176,19 @@ impl LocalQueue {
         Ok(())
     }
 
+    async fn store_without_advance(
+        &self,
+        conn: &mut PgConnection,
+        deliveries: &[Delivery],
+        intent: Intent<'_>,
+    ) -> Result<u64, StoreError> {
+        match self.inserter().insert_batch(conn, deliveries, intent).await.map_err(store_failed)? {
+            Outcome::Queued(count) => Ok(count),
+            // Only a batch that advances a position can leave a gap, so this does not occur.
+            Outcome::Discontinuous => Ok(0),
+        }
+    }
+
     fn inserter(&self) -> Inserter<'_> {
         Inserter { schema: &self.schema, consumer: &self.consumer, is_direct: self.is_direct, sql: &self.insert_sql }
     }
@@ -182,7 +199,14 @@ impl LocalQueue {
     pub fn positions(&self) -> Positions {
         Positions::new(self.schema.clone())
     }
+}
 
+/// Taking the queue's lock, and choosing how CloudEvents are ordered.
+///
+/// Events are handled in order per aggregate ID. Old releases take that ID from a CloudEvent's subject, and newer ones
+/// from its message key. An aggregate that was queued under both IDs would lose its order. A consumer therefore
+/// *switches* to keys, permanently, only once its queue is empty and none of its processes runs an old release.
+impl LocalQueue {
     /// Begins a transaction that holds the queue's lock.
     ///
     /// # Errors
@@ -192,10 +216,9 @@ impl LocalQueue {
         begin_locked(conn, &self.schema).await.map_err(|error| store_error("locking the local queue", error))
     }
 
-    /// Like [`begin`](Self::begin), and also switches the consumer, for good, to ordering CloudEvents by their message
-    /// keys if that is safe.
+    /// Like [`begin`](Self::begin), and also switches to ordering by text keys if the consumer is ready for that.
     ///
-    /// Returns `(transaction, orders_by_key)`. Until the switch, the consumer orders CloudEvents by their subjects.
+    /// Returns the transaction, and whether the consumer orders by those keys now.
     ///
     /// # Errors
     /// Returns the database error.
@@ -206,8 +229,8 @@ impl LocalQueue {
         Ok((tx, orders_by_key))
     }
 
-    /// Makes the same permanent switch as [`lock`](Self::lock), if that is safe, for message keys that are not text.
-    /// Returns whether the consumer orders by those now. `tx` must hold the queue's lock.
+    /// Switches to ordering by keys that are not text, if the consumer is ready for that. Returns whether it orders by
+    /// those keys now. `tx` must hold the queue's lock.
     ///
     /// # Errors
     /// Returns the database error.
@@ -215,7 +238,10 @@ impl LocalQueue {
     pub async fn orders_by_binary_key(&self, tx: &mut PgConnection) -> Result<bool, StoreError> {
         self.key_ordering.try_switch(tx, &self.consumer, KeyKind::Binary).await
     }
+}
 
+/// Reading and writing the inbox.
+impl LocalQueue {
     /// Returns a map with an entry for each of the `ids` that is in the inbox.
     ///
     /// With `also_search_queue`, the value for an event that is still queued is `Some((aggregate_id, event_type))`.
@@ -291,7 +317,10 @@ impl LocalQueue {
         tx.execute(query).await.map_err(|error| store_error("recording received IDs", error))?;
         Ok(())
     }
+}
 
+/// Decoding redriven messages again.
+impl LocalQueue {
     /// Whether an event that the relay delivers is the placeholder of an undecodable message. The relay dead-letters a
     /// new placeholder without delivering it, so this one has been redriven.
     #[must_use]
@@ -346,13 +375,12 @@ impl LocalQueue {
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn store_redriven(&self, tx: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
-        match self.inserter().insert_batch(tx, deliveries, Intent::Redriven).await.map_err(store_failed)? {
-            Outcome::Queued(count) => Ok(count),
-            // Redriven messages advance no position, so this does not occur.
-            Outcome::Discontinuous => Ok(0),
-        }
+        self.store_without_advance(tx, deliveries, Intent::Redriven).await
     }
+}
 
+/// Handling the queued events.
+impl LocalQueue {
     /// Counts the events in the queue, up to `limit`.
     ///
     /// # Errors
