@@ -21,6 +21,8 @@ use aws_smithy_types::retry::RetryConfig;
 use aws_smithy_types::timeout::TimeoutConfig;
 use outbox_core::ConfigError;
 
+pub use crate::url::{Url, shown};
+
 /// The provider name that the SDK reports for credentials from the configuration.
 const PROVIDER_NAME: &str = "outbox";
 
@@ -67,10 +69,7 @@ impl Settings<'_> {
     ///
     /// # Errors
     /// Returns `region_errors`, which the caller found when it chose the region, followed by the errors found here.
-    /// They never include credentials.
-    ///
-    /// Without a region, it fails even if there is no error to return. That happens if the queue URL or topic ARN is
-    /// invalid, which the caller reports with its other settings.
+    /// They never include credentials. Always fails if `region` is `None`, so the list can be empty.
     pub fn destination(
         &self,
         region: Option<String>,
@@ -94,16 +93,23 @@ impl Settings<'_> {
             errors.push(ConfigError::new("ca_file", "must not be set for an http:// endpoint"));
         }
 
+        self.check_access_key(&mut errors);
+        if !errors.is_empty() {
+            return Err(errors);
+        }
+
+        // A region is missing without an error only if the queue URL or topic ARN, which names it, is invalid. The
+        // caller reports that itself, so there is nothing to add.
+        let Some(region) = region else { return Err(Vec::new()) };
+        Ok(Destination { region, endpoint, plain: is_plain_http })
+    }
+
+    fn check_access_key(&self, errors: &mut Vec<ConfigError>) {
         if self.access_key_id.is_some() != self.secret_access_key.is_some() {
             errors.push(ConfigError::new("access_key_id", "must be set together with secret_access_key"));
         }
         if self.session_token.is_some() && self.access_key_id.is_none() {
             errors.push(ConfigError::new("session_token", "requires access_key_id and secret_access_key"));
-        }
-
-        match region {
-            Some(region) if errors.is_empty() => Ok(Destination { region, endpoint, plain: is_plain_http }),
-            _ => Err(errors),
         }
     }
 
@@ -194,44 +200,6 @@ impl Overrides {
         let timeouts = TimeoutConfig::builder().connect_timeout(connect_timeout).build();
         Self { retries: RetryConfig::disabled(), timeouts }
     }
-}
-
-/// The components of an HTTP or HTTPS URL that has no login, query or fragment.
-#[derive(Debug)]
-pub struct Url<'a> {
-    /// `http` or `https`.
-    pub scheme: &'a str,
-    /// The host and port.
-    pub authority: &'a str,
-    /// The last segment of the path, which can be empty.
-    pub last_segment: &'a str,
-}
-
-impl<'a> Url<'a> {
-    /// Parses an `http://` or `https://` URL. Returns `None` if it has a login, a query, a fragment or whitespace.
-    #[must_use]
-    pub fn parse(url: &'a str) -> Option<Self> {
-        let has_blank = url.contains(|c: char| c.is_whitespace() || c.is_control());
-        // Reject `@` anywhere in the URL: if a password contains `/`, the `@` appears to be part of the path.
-        if has_blank || url.contains(['@', '?', '#']) {
-            return None;
-        }
-
-        let (scheme, rest) = url.split_once("://")?;
-        let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-        if !matches!(scheme, "http" | "https") || authority.is_empty() {
-            return None;
-        }
-
-        let last_segment = path.rsplit('/').next().unwrap_or_default();
-        Some(Self { scheme, authority, last_segment })
-    }
-}
-
-/// Redacts a URL for `Debug` output. A valid URL contains no password, but this one may not have been validated yet.
-#[must_use]
-pub fn shown(url: &str) -> &str {
-    if url.contains('@') { "(not shown)" } else { url }
 }
 
 fn http_client(ca_file: Option<&Path>, is_plain_http: bool) -> Result<SharedHttpClient, ConfigError> {

@@ -12,3 +12,4 @@ pub mod error;
 pub mod limits;
 pub mod response;
 pub mod sender;
+mod url;
