@@ -32,19 +32,20 @@ pub(crate) async fn run(
 ) -> Result<Vec<BrokerObject>, ProvisionError> {
     let provisioner = Provisioner { api, client, topic_path: client.topic_path(&config.topic), mode };
 
-    let mut topic = provisioner.topic(&config.topic).await?;
+    let mut topic = provisioner.provision_topic(&config.topic).await?;
     let attached = match topic.state {
         ObjectState::Exists | ObjectState::Created => provisioner.attached_subscriptions().await?,
         _ => None,
     };
-    let is_unsubscribed = attached.as_ref().is_some_and(Vec::is_empty);
+    // `None` means that the topic's subscriptions are unknown, not that it has none.
+    let had_no_subscription = attached.as_ref().is_some_and(Vec::is_empty);
 
     let mut subscriptions = Vec::new();
     for name in &config.subscriptions {
-        let mut subscription = provisioner.subscription(name).await?;
+        let mut subscription = provisioner.provision_subscription(name).await?;
 
         if subscription.state == ObjectState::Created {
-            if is_unsubscribed {
+            if had_no_subscription {
                 // A relay may have published since the topic appeared, and those events have reached nobody.
                 provisioner.rewind(name).await?;
             } else {
@@ -56,12 +57,12 @@ pub(crate) async fn run(
 
     for path in attached.iter().flatten() {
         if !config.subscriptions.iter().any(|name| client.subscription_path(name) == *path) {
-            subscriptions.extend(provisioner.other_subscription(path).await);
+            subscriptions.extend(provisioner.describe_other_subscription(path).await);
         }
     }
 
     let has_receiver = subscriptions.iter().any(|subscription| subscription.state != ObjectState::Missing);
-    if is_unsubscribed && !has_receiver {
+    if had_no_subscription && !has_receiver {
         topic.add_risk(NO_SUBSCRIPTION);
     }
     add_region_risk(&mut topic, config);
@@ -109,7 +110,7 @@ struct Subscription {
 }
 
 impl Provisioner<'_> {
-    async fn topic(&self, name: &str) -> Result<BrokerObject, ProvisionError> {
+    async fn provision_topic(&self, name: &str) -> Result<BrokerObject, ProvisionError> {
         let topic = |state| BrokerObject::new("topic", name, state);
 
         let mut found = match self.look_up::<IgnoredAny>(&self.topic_path).await? {
@@ -119,7 +120,7 @@ impl Provisioner<'_> {
                 let state = self.create_if_asked(&self.topic_path, &settings).await?;
                 return Ok(topic(state).with_detail("keeps messages for 7 days"));
             }
-            Lookup::Hidden => self.hidden("topic", name)?,
+            Lookup::Hidden => self.describe_hidden("topic", name)?,
         };
 
         if let Some(reason) = self.why_publishing_is_denied().await {
@@ -128,8 +129,8 @@ impl Provisioner<'_> {
         Ok(found)
     }
 
-    /// Describes a subscription that the configuration names.
-    async fn subscription(&self, name: &str) -> Result<BrokerObject, ProvisionError> {
+    /// Describes a subscription that the configuration names, and creates it if it is missing and the mode allows that.
+    async fn provision_subscription(&self, name: &str) -> Result<BrokerObject, ProvisionError> {
         let path = self.client.subscription_path(name);
 
         match self.look_up(&path).await? {
@@ -141,12 +142,12 @@ impl Provisioner<'_> {
                 let state = self.create_if_asked(&path, &settings).await?;
                 Ok(BrokerObject::new("subscription", name, state).with_detail("message ordering, never expires"))
             }
-            Lookup::Hidden => self.hidden("subscription", name),
+            Lookup::Hidden => self.describe_hidden("subscription", name),
         }
     }
 
     /// Describes a subscription that somebody else has created, if it can be read. It may be in another project.
-    async fn other_subscription(&self, path: &str) -> Option<BrokerObject> {
+    async fn describe_other_subscription(&self, path: &str) -> Option<BrokerObject> {
         let existing = self.api.get(path).await.ok()?;
         let name = path.strip_prefix(&self.client.subscription_path("")).unwrap_or(path);
         Some(self.describe(name, &existing))
@@ -166,7 +167,7 @@ impl Provisioner<'_> {
     }
 
     /// Describes an object that the account may not read. The role `roles/pubsub.publisher` may read none.
-    fn hidden(&self, kind: &'static str, name: &str) -> Result<BrokerObject, ProvisionError> {
+    fn describe_hidden(&self, kind: &'static str, name: &str) -> Result<BrokerObject, ProvisionError> {
         if self.mode == Provision::Create {
             return Err(ProvisionError::new(format!(
                 "cannot read {kind} `{name}`: permission denied; provisioning needs the role roles/pubsub.editor"
@@ -194,7 +195,7 @@ impl Provisioner<'_> {
         })
     }
 
-    /// Asks whether the account may publish, which needs no permission. Returns `None` if it may, or if that is unknown.
+    /// Asks whether the account may publish, which needs no permission. Returns `None` if it may, or if unknown.
     async fn why_publishing_is_denied(&self) -> Option<String> {
         #[derive(Deserialize)]
         struct Granted {

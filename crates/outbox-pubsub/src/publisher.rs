@@ -79,7 +79,7 @@ impl PubSubPublisher {
         }
 
         let start_by = Instant::now() + self.config.request_timeout;
-        let api = match self.open().await {
+        let api = match self.authenticate().await {
             Ok(api) => api,
             Err(error) => {
                 for index in batches.into_iter().flat_map(|batch| batch.indices) {
@@ -94,7 +94,7 @@ impl PubSubPublisher {
         for batch in batches {
             let api = &api;
             sending.push(async move {
-                let outcomes = self.send(api, &batch, start_by).await;
+                let outcomes = self.send_batch(api, &batch, start_by).await;
                 batch.indices.into_iter().zip(outcomes)
             });
         }
@@ -107,9 +107,9 @@ impl PubSubPublisher {
     }
 
     /// Sends one batch if it can start in time, and returns an outcome for each of its messages.
-    async fn send(&self, api: &Api<'_>, batch: &Batch, start_by: Instant) -> Vec<Outcome> {
+    async fn send_batch(&self, api: &Api<'_>, batch: &Batch, start_by: Instant) -> Vec<Outcome> {
         let count = batch.messages.len();
-        let _slot = match self.slot(start_by).await {
+        let _slot = match self.acquire_slot(start_by).await {
             Ok(slot) => slot,
             Err(error) => return vec![Err(error); count],
         };
@@ -117,43 +117,44 @@ impl PubSubPublisher {
         // Pub/Sub refuses a whole request for one invalid message, stores nothing, and does not say which it is. The
         // first half is then sent again, until it is stored or only one message is left to blame.
         let mut sent = count;
-        let mut outcome = self.request(api, &batch.topic, &batch.messages).await;
+        let mut outcome = self.send_request(api, &batch.topic, &batch.messages).await;
         while sent > 1 && is_invalid(&outcome) {
             sent /= 2;
             outcome = if Instant::now() < start_by {
-                self.request(api, &batch.topic, &batch.messages[..sent]).await
+                self.send_request(api, &batch.topic, &batch.messages[..sent]).await
             } else {
-                Err(self.too_late())
+                Err(self.too_late_error())
             };
         }
 
+        // The messages that were left out of the last request are deferred.
         let mut outcomes = vec![outcome; sent];
         outcomes.resize(count, Err(PublishError::deferred()));
         outcomes
     }
 
-    async fn slot(&self, start_by: Instant) -> Result<SemaphorePermit<'_>, PublishError> {
-        let Ok(Ok(slot)) = timeout_at(start_by, self.slots.acquire()).await else { return Err(self.too_late()) };
+    async fn acquire_slot(&self, start_by: Instant) -> Result<SemaphorePermit<'_>, PublishError> {
+        let Ok(Ok(slot)) = timeout_at(start_by, self.slots.acquire()).await else { return Err(self.too_late_error()) };
 
         self.check_open()?;
         Ok(slot)
     }
 
-    async fn request(&self, api: &Api<'_>, topic: &str, messages: &[Message]) -> Outcome {
+    async fn send_request(&self, api: &Api<'_>, topic: &str, messages: &[Message]) -> Outcome {
         match api.publish(topic, messages).await {
             Ok(()) => Ok(Receipt::confirmed()),
-            Err(failure) => Err(self.scoped(failure, topic)),
+            Err(failure) => Err(self.scope_error(failure, topic)),
         }
     }
 
-    fn too_late(&self) -> PublishError {
+    fn too_late_error(&self) -> PublishError {
         let waited = self.config.request_timeout;
         PublishError::new(ErrorKind::Throttled, format!("earlier requests took {waited:?}, so the event was not sent"))
     }
 
-    /// Limits a pause to one of a template's topics, if the error need not concern the others. A quota applies to the
-    /// whole project, so it slows the route.
-    fn scoped(&self, failure: Failure, topic: &str) -> PublishError {
+    /// Converts a failure. If it may concern only one of a template's topics, the error names that topic, so that the
+    /// relay pauses only that one. A quota applies to the whole project, so its error names none and slows the route.
+    fn scope_error(&self, failure: Failure, topic: &str) -> PublishError {
         let is_from_api = failure.status().is_some();
         let error = failure.into_publish_error();
 
@@ -161,7 +162,7 @@ impl PubSubPublisher {
         if is_about_topic && !self.topics.is_static() { error.with_topic(topic) } else { error }
     }
 
-    async fn open(&self) -> Result<Api<'_>, PublishError> {
+    async fn authenticate(&self) -> Result<Api<'_>, PublishError> {
         self.check_open()?;
         self.client.authenticate().await
     }
@@ -224,7 +225,7 @@ impl Publisher for PubSubPublisher {
     /// Checks that Pub/Sub is reachable and accepts the credentials. Also checks that the topic exists, unless its name
     /// is a template or the account may only publish.
     async fn check(&self) -> Result<(), PublishError> {
-        let api = self.open().await?;
+        let api = self.authenticate().await?;
         let topic = if self.topics.is_static() { &self.config.topic } else { PROBE_TOPIC };
         let Err(failure) = api.get::<IgnoredAny>(&self.client.topic_path(topic)).await else { return Ok(()) };
 
@@ -242,7 +243,7 @@ impl Publisher for PubSubPublisher {
             return Ok(vec![provision::templated_topic(&self.config)]);
         }
 
-        let api = self.open().await?;
+        let api = self.authenticate().await?;
         provision::run(&api, &self.client, &self.config, mode).await
     }
 
