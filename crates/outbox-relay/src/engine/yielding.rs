@@ -56,18 +56,13 @@ pub(super) struct Yielding {
     yields_in_a_row: u32,
     /// When this relay last stopped yielding.
     returned_at: Option<Instant>,
-    /// [`Health::deliveries`] at the previous update.
-    previous_deliveries: u64,
+    record: DeliveryRecord,
 
     /// The description of a paused topic that a working peer has reported too, so it is no fault of this relay.
     shared_topic_pause: Option<String>,
     /// This relay yielded because it was refused, the peer that took over was refused too, and no relay has delivered
     /// since. Whichever relay has the events is refused, so yielding again would only move them back and forth.
     is_refusal_shared: bool,
-    /// A handler that was recently down on this relay. While this is set, the relay does not offer itself as a
-    /// substitute, even if the failing events have moved elsewhere. If the handler is down on all relays, the buckets
-    /// therefore stop moving once each relay has tried it.
-    failed_handler: Option<FailedHandler>,
 }
 
 impl Yielding {
@@ -78,10 +73,9 @@ impl Yielding {
             has_failing_peer: false,
             yields_in_a_row: 0,
             returned_at: None,
-            previous_deliveries: 0,
+            record: DeliveryRecord { deliveries: 0, failed_handler: None },
             shared_topic_pause: None,
             is_refusal_shared: false,
-            failed_handler: None,
         }
     }
 
@@ -97,31 +91,40 @@ impl Yielding {
 
     /// Chooses the role after a lease renewal, by the table above.
     pub(super) fn update(&mut self, own: &Health, peers: &Peers, owns_buckets: bool, now: Instant) {
-        // This compares with `previous_deliveries` and `failed_handler`, so it comes before their update.
-        let has_delivered = self.has_delivered_since_last_update(own);
-        self.previous_deliveries = own.deliveries;
-        self.track_failed_handler(own, peers, now);
-
         self.has_failing_peer = peers.any_fails;
         self.substitute = find_substitute(own, peers);
 
-        // A fault that other relays have too is no reason to yield, so find those before choosing the role.
-        self.forget_shared_faults(peers, has_delivered);
-        if let Some(cause) = self.topic_pause_shared_with(own, peers) {
-            self.shared_topic_pause = Some(cause);
-            self.role = SERVING;
-        }
+        let has_any_relay_a_fault = peers.any_fails || self.unresolved_fault(own).is_some();
+        let record = self.record.next(own, has_any_relay_a_fault, now);
+        let previous_record = std::mem::replace(&mut self.record, record);
+        let renewal = Renewal { peers, owns_buckets, has_delivered: previous_record.has_delivered_since(own), now };
 
-        let fault = self.current_unshared_fault(own).cloned();
-        let would_yielding_help = self.would_yielding_help(fault.as_ref(), has_delivered);
+        self.forget_shared_faults(renewal);
+        let role = match self.topic_pause_shared_with(own, peers) {
+            Some(cause) => {
+                self.shared_topic_pause = Some(cause);
+                SERVING
+            }
+            None => self.role.clone(),
+        };
 
-        self.role = match (std::mem::replace(&mut self.role, SERVING), fault) {
+        self.role = self.next_role(role, self.current_unshared_fault(own).cloned(), renewal);
+    }
+
+    /// Returns the role that follows `role`. `fault` is the current one, unless a working peer has had it too.
+    fn next_role(&mut self, role: Role, fault: Option<Fault>, renewal: Renewal<'_>) -> Role {
+        let Renewal { peers, has_delivered, now, .. } = renewal;
+        let has_shared_refusal = self.is_refusal_shared && fault.as_ref().is_some_and(Fault::is_refusal);
+        let would_yielding_help = self.substitute.is_some() && !has_delivered && !has_shared_refusal;
+        let can_others_take_buckets = peers.any_serves || self.substitute.is_some();
+
+        match (role, fault) {
             (Role::Serving { replaceable_since }, Some(fault)) if would_yielding_help => {
-                self.wait_or_yield(fault, replaceable_since.unwrap_or(now), owns_buckets, now)
+                self.wait_or_yield(fault, replaceable_since.unwrap_or(now), renewal)
             }
             (Role::Serving { .. }, _) => SERVING,
 
-            (Role::Yielded { fault: earlier, .. }, Some(fault)) if self.can_others_take_buckets(peers) => {
+            (Role::Yielded { fault: earlier, .. }, Some(fault)) if can_others_take_buckets => {
                 Role::Yielded { fault: fault.following(&earlier), backoff_since: None }
             }
             // Either the fault has gone, or this relay must take the buckets back even with it.
@@ -129,58 +132,19 @@ impl Yielding {
                 self.wait_or_return(fault, backoff_since.unwrap_or(now), peers, now)
             }
 
-            (Role::OnTrial { .. }, Some(fault)) if would_yielding_help => self.yield_for(fault, owns_buckets, now),
+            (Role::OnTrial { .. }, Some(fault)) if would_yielding_help => self.yield_for(fault, renewal),
             (Role::OnTrial { fault, until }, None) if !has_delivered => self.continue_trial(fault, until, now),
             // The relay has delivered, or has a fault that yielding would not cure.
             (Role::OnTrial { .. }, _) => SERVING,
-        };
-    }
-
-    fn would_yielding_help(&self, fault: Option<&Fault>, has_delivered: bool) -> bool {
-        let has_shared_refusal = self.is_refusal_shared && fault.is_some_and(Fault::is_refusal);
-        self.substitute.is_some() && !has_delivered && !has_shared_refusal
-    }
-
-    fn can_others_take_buckets(&self, peers: &Peers) -> bool {
-        let does_peer_take_buckets = peers.any_serves;
-        does_peer_take_buckets || self.substitute.is_some()
-    }
-
-    /// Whether this relay has delivered an event since the previous update. If a handler has failed, only an event of
-    /// that handler counts, so that the successes of other handlers do not hide its outage.
-    fn has_delivered_since_last_update(&self, own: &Health) -> bool {
-        match &self.failed_handler {
-            Some(failed) => !own.handler_outages.contains(&failed.outage),
-            None => own.deliveries != self.previous_deliveries,
-        }
-    }
-
-    /// Remembers a handler that is down, until its outage ends or no relay has had a fault for [`TRIAL`].
-    fn track_failed_handler(&mut self, own: &Health, peers: &Peers, now: Instant) {
-        let has_any_relay_a_fault = peers.any_fails || self.unresolved_fault(own).is_some();
-        if let Some(failed) = &mut self.failed_handler {
-            if has_any_relay_a_fault {
-                failed.forget_at = now + TRIAL;
-            }
-
-            let has_recovered = !own.handler_outages.contains(&failed.outage);
-            if has_recovered || now >= failed.forget_at {
-                self.failed_handler = None;
-            }
-        }
-
-        if let Some(Fault { handler: Some(outage), .. }) = &own.fault {
-            self.failed_handler = Some(FailedHandler { outage: outage.clone(), forget_at: now + TRIAL });
         }
     }
 
     /// Forgets the faults that other relays had too, once a delivery shows that they are over.
-    fn forget_shared_faults(&mut self, peers: &Peers, has_delivered: bool) {
-        let has_peer_delivered = peers.any_publishes;
-        if has_delivered || has_peer_delivered {
+    fn forget_shared_faults(&mut self, renewal: Renewal<'_>) {
+        if renewal.has_delivered || renewal.peers.any_publishes {
             self.is_refusal_shared = false;
         }
-        if has_delivered {
+        if renewal.has_delivered {
             self.shared_topic_pause = None;
         }
     }
@@ -211,10 +175,10 @@ impl Yielding {
     pub(super) fn fill_in_report(&self, own: &Health, report: &mut RouteReport) {
         let fault = self.unresolved_fault(own);
         report.fault = fault.map(|fault| fault.cause.clone());
-        report.can_deliver = Some(own.is_known && fault.is_none() && self.failed_handler.is_none());
+        report.can_deliver = Some(own.is_known && fault.is_none() && self.record.failed_handler.is_none());
         report.is_refused = match fault {
             Some(fault) => fault.is_refusal(),
-            None => self.failed_handler.is_some(),
+            None => self.record.failed_handler.is_some(),
         };
 
         report.has_yielded = self.has_yielded();
@@ -252,11 +216,11 @@ impl Yielding {
     }
 
     /// Decides for a serving relay that has had both a fault and a substitute `since` that instant.
-    fn wait_or_yield(&mut self, fault: Fault, since: Instant, owns_buckets: bool, now: Instant) -> Role {
-        if owns_buckets && now - since < YIELD_AFTER {
+    fn wait_or_yield(&mut self, fault: Fault, since: Instant, renewal: Renewal<'_>) -> Role {
+        if renewal.owns_buckets && renewal.now - since < YIELD_AFTER {
             return Role::Serving { replaceable_since: Some(since) };
         }
-        self.yield_for(fault, owns_buckets, now)
+        self.yield_for(fault, renewal)
     }
 
     /// Decides for a relay on trial that has neither failed nor delivered.
@@ -305,13 +269,13 @@ impl Yielding {
         Role::OnTrial { fault, until: now + TRIAL }
     }
 
-    fn yield_for(&mut self, fault: Fault, owns_buckets: bool, now: Instant) -> Role {
-        if self.returned_at.is_some_and(|at| now - at >= RESET_AFTER) {
+    fn yield_for(&mut self, fault: Fault, renewal: Renewal<'_>) -> Role {
+        if self.returned_at.is_some_and(|at| renewal.now - at >= RESET_AFTER) {
             self.yields_in_a_row = 0;
         }
 
         // A relay without buckets has delayed no events, so its backoff need not grow.
-        if owns_buckets {
+        if renewal.owns_buckets {
             self.yields_in_a_row = self.yields_in_a_row.saturating_add(1);
         }
         Role::Yielded { fault, backoff_since: None }
@@ -319,7 +283,7 @@ impl Yielding {
 }
 
 /// The states in the table above.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 enum Role {
     /// The relay takes buckets. `replaceable_since` is when it began to have both a fault and a substitute.
     Serving { replaceable_since: Option<Instant> },
@@ -336,6 +300,54 @@ enum Substitute {
     Peer,
     /// A relay with a different route configuration.
     OtherRoutes,
+}
+
+/// What is known at one lease renewal.
+#[derive(Debug, Clone, Copy)]
+struct Renewal<'a> {
+    peers: &'a Peers,
+    owns_buckets: bool,
+    /// Whether this relay has delivered an event since the previous renewal.
+    has_delivered: bool,
+    now: Instant,
+}
+
+/// How this relay's deliveries stood at a lease renewal.
+#[derive(Debug)]
+struct DeliveryRecord {
+    /// The value of [`Health::deliveries`].
+    deliveries: u64,
+    /// A handler that was recently down on this relay. While this is set, the relay does not offer itself as a
+    /// substitute, even if the failing events have moved elsewhere. If the handler is down on all relays, the buckets
+    /// therefore stop moving once each relay has tried it.
+    failed_handler: Option<FailedHandler>,
+}
+
+impl DeliveryRecord {
+    /// Whether the relay has delivered an event since this record. If a handler has failed, only an event of that
+    /// handler counts, so that the successes of other handlers do not hide its outage.
+    fn has_delivered_since(&self, own: &Health) -> bool {
+        match &self.failed_handler {
+            Some(failed) => !own.handler_outages.contains(&failed.outage),
+            None => own.deliveries != self.deliveries,
+        }
+    }
+
+    /// Returns the record that follows this one. A failed handler stays in it until its outage ends, or until no relay
+    /// has had a fault for [`TRIAL`].
+    fn next(&self, own: &Health, has_any_relay_a_fault: bool, now: Instant) -> Self {
+        let failed_handler = if let Some(Fault { handler: Some(outage), .. }) = &own.fault {
+            Some(FailedHandler { outage: outage.clone(), forget_at: now + TRIAL })
+        } else if let Some(failed) = &self.failed_handler {
+            let forget_at = if has_any_relay_a_fault { now + TRIAL } else { failed.forget_at };
+            let is_remembered = own.handler_outages.contains(&failed.outage) && now < forget_at;
+            is_remembered.then(|| FailedHandler { outage: failed.outage.clone(), forget_at })
+        } else {
+            None
+        };
+
+        Self { deliveries: own.deliveries, failed_handler }
+    }
 }
 
 /// The latest fault of a handler.

@@ -262,7 +262,12 @@ impl<'a> Dispatch<'a> {
         // another request, so that this call finds them.
         let offers = self.calls.offer_free_slots(cx);
 
-        let side = self.take_turn(cx);
+        let waiting = waiting_events(cx);
+        if waiting != Waiting::NoSuspects {
+            self.paused_topics.record_isolation_wait(cx.now);
+        }
+
+        let side = self.isolation.turns.update(waiting, self.calls.in_flight(), cx.now);
         if side == Side::Suspects {
             return self.start_suspect(cx, grant);
         }
@@ -273,17 +278,6 @@ impl<'a> Dispatch<'a> {
         }
 
         self.start_batch(cx, grant, offers)
-    }
-
-    /// Lets suspects alternate with the other events, and returns whose turn it is.
-    fn take_turn(&mut self, cx: &Context<'_>) -> Side {
-        if !cx.queue.has_connection_suspect() && !cx.queue.has_crash_suspect() {
-            return self.isolation.turns.update(Waiting::NoSuspects, cx.now);
-        }
-
-        self.paused_topics.record_isolation_wait(cx.now);
-        let waiting = if cx.queue.has_ready() { Waiting::SuspectsAndOthers } else { Waiting::OnlySuspects };
-        self.isolation.turns.update(waiting, cx.now)
     }
 
     /// Publishes an ordinary batch. `offers` says whether more events can be woken for the free requests of their
@@ -308,8 +302,6 @@ impl<'a> Dispatch<'a> {
     /// in flight.
     fn start_suspect(&mut self, cx: &mut Context<'_>, grant: LeaseGrant) -> Next {
         if self.calls.in_flight() > 0 {
-            // A turn has a time limit, which the wait for those calls must not use up.
-            self.isolation.turns.undo_turn_of_suspects();
             return Next::Wait;
         }
 
@@ -602,6 +594,17 @@ impl<'a> Dispatch<'a> {
 
         Gauges::set(&cx.reporter.gauges.paused_topics, self.paused_topics.len());
         cx.reporter.gauges.set_breaker(self.destination.breaker.state(), self.destination.error().is_some());
+    }
+}
+
+/// Which kinds of events the queue has to send. If it has both, they take turns.
+fn waiting_events(cx: &Context<'_>) -> Waiting {
+    if !cx.queue.has_connection_suspect() && !cx.queue.has_crash_suspect() {
+        Waiting::NoSuspects
+    } else if cx.queue.has_ready() {
+        Waiting::SuspectsAndOthers
+    } else {
+        Waiting::OnlySuspects
     }
 }
 

@@ -30,33 +30,41 @@ impl Turns {
 
     /// Passes the turn on if that is due, and returns whose it is now. A side keeps its turn while the other has
     /// nothing to send.
-    pub(super) fn update(&mut self, waiting: Waiting, now: Instant) -> Side {
+    ///
+    /// A suspect must wait for the calls in flight. That wait must not use up the suspects' turn, so its time runs only
+    /// once `calls_in_flight` is zero.
+    pub(super) fn update(&mut self, waiting: Waiting, calls_in_flight: usize, now: Instant) -> Side {
         if waiting == Waiting::NoSuspects {
             self.state = State::NoSuspects;
             return Side::Others;
         }
         let do_others_wait = waiting == Waiting::SuspectsAndOthers;
 
-        match self.state {
-            State::NoSuspects => self.continue_or_end(TurnOfOthers::starting(now), do_others_wait, now),
-            State::Others(turn) => self.continue_or_end(turn, do_others_wait, now),
+        let turn = match self.state {
+            State::NoSuspects => TurnOfOthers::starting(now),
+            State::Others(turn) => turn,
             State::Suspects { ends, .. } if do_others_wait && now >= ends => {
                 self.state = State::Others(TurnOfOthers::starting(now));
-                Side::Others
+                return Side::Others;
             }
-            State::Suspects { .. } => Side::Suspects,
-        }
-    }
+            State::Suspects { previous, .. } => {
+                if calls_in_flight > 0 {
+                    self.state = State::Others(previous);
+                }
+                return Side::Suspects;
+            }
+        };
 
-    /// Lets a turn of the other events go on, or else starts that of the suspects.
-    fn continue_or_end(&mut self, turn: TurnOfOthers, do_others_wait: bool, now: Instant) -> Side {
         if do_others_wait && !self.is_over(turn, now) {
             self.state = State::Others(turn);
-            Side::Others
-        } else {
-            self.state = State::Suspects { ends: now + TURN, previous: turn };
-            Side::Suspects
+            return Side::Others;
         }
+
+        self.state = match calls_in_flight {
+            0 => State::Suspects { ends: now + TURN, previous: turn },
+            _ => State::Others(turn),
+        };
+        Side::Suspects
     }
 
     /// The turn of the other events is over after a full window of them or after [`TURN`], but never sooner than the
@@ -64,14 +72,6 @@ impl Turns {
     fn is_over(&self, turn: TurnOfOthers, now: Instant) -> bool {
         let elapsed = now - turn.since;
         elapsed >= self.last_suspect_took && (turn.sent >= self.window || elapsed >= TURN)
-    }
-
-    /// Takes back the start of the suspects' turn, because other events are still in flight and would use up its time.
-    /// The next [`update`](Self::update) decides again.
-    pub(super) fn undo_turn_of_suspects(&mut self) {
-        if let State::Suspects { previous, .. } = self.state {
-            self.state = State::Others(previous);
-        }
     }
 
     pub(super) fn record_others_sent(&mut self, count: usize) {
@@ -113,9 +113,9 @@ pub(super) enum Side {
 enum State {
     /// The other events go on without a limit.
     NoSuspects,
-    /// Suspects wait until this turn is over.
+    /// Suspects wait until this turn is over, and its calls have ended.
     Others(TurnOfOthers),
-    /// It is the suspects' turn. `previous` is kept in case that is undone.
+    /// It is the suspects' turn. `previous` resumes if they have to wait for a call.
     Suspects { ends: Instant, previous: TurnOfOthers },
 }
 
@@ -141,36 +141,35 @@ mod tests {
     fn events_sent_in_isolation_alternate_with_normal_batches() {
         let now = Instant::now();
         let mut turns = Turns::new(100);
-        assert_eq!(turns.update(NoSuspects, now), Side::Others);
-        assert_eq!(turns.update(SuspectsAndOthers, now), Side::Others, "others first");
+        assert_eq!(turns.update(NoSuspects, 0, now), Side::Others);
+        assert_eq!(turns.update(SuspectsAndOthers, 0, now), Side::Others, "others first");
         turns.record_others_sent(100);
-        assert_eq!(turns.update(SuspectsAndOthers, now), Side::Suspects, "after one window of others");
-        turns.undo_turn_of_suspects();
+        assert_eq!(turns.update(SuspectsAndOthers, 1, now), Side::Suspects, "after one window of others");
         assert_eq!(
-            turns.update(SuspectsAndOthers, now + 9 * TURN),
+            turns.update(SuspectsAndOthers, 0, now + 9 * TURN),
             Side::Suspects,
             "the slice starts once nothing else is in flight"
         );
-        assert_eq!(turns.update(SuspectsAndOthers, now + 10 * TURN), Side::Others, "the others' turn again");
-        assert_eq!(turns.update(SuspectsAndOthers, now + 11 * TURN), Side::Suspects, "after a second of others");
+        assert_eq!(turns.update(SuspectsAndOthers, 0, now + 10 * TURN), Side::Others, "the others' turn again");
+        assert_eq!(turns.update(SuspectsAndOthers, 0, now + 11 * TURN), Side::Suspects, "after a second of others");
     }
 
     #[test]
     fn next_isolated_publish_is_delayed_by_the_duration_of_the_previous_one() {
         let now = Instant::now();
         let mut turns = Turns::new(100);
-        assert_eq!(turns.update(OnlySuspects, now), Side::Suspects);
+        assert_eq!(turns.update(OnlySuspects, 0, now), Side::Suspects);
         turns.record_suspect_duration(10 * TURN);
         let again = now + 10 * TURN;
-        assert_eq!(turns.update(SuspectsAndOthers, again), Side::Others);
+        assert_eq!(turns.update(SuspectsAndOthers, 0, again), Side::Others);
         turns.record_others_sent(1_000);
         assert_eq!(turns.next_due(), Some(again + 10 * TURN));
-        assert_eq!(turns.update(SuspectsAndOthers, again + 9 * TURN), Side::Others);
-        assert_eq!(turns.update(SuspectsAndOthers, again + 10 * TURN), Side::Suspects);
+        assert_eq!(turns.update(SuspectsAndOthers, 0, again + 9 * TURN), Side::Others);
+        assert_eq!(turns.update(SuspectsAndOthers, 0, again + 10 * TURN), Side::Suspects);
     }
 
     #[test]
     fn isolated_event_is_sent_immediately_when_no_other_event_is_waiting() {
-        assert_eq!(Turns::new(100).update(OnlySuspects, Instant::now()), Side::Suspects);
+        assert_eq!(Turns::new(100).update(OnlySuspects, 0, Instant::now()), Side::Suspects);
     }
 }

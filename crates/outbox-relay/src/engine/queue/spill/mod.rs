@@ -5,6 +5,9 @@
 //! many aggregates, and only one is in flight at a time. [`State`] lists these steps, and [`sizing`] decides how many
 //! events a reload brings.
 //!
+//! A reload reads an aggregate's range from its start. Events that must not join that range are *set aside*: those
+//! that are spilled while it is being read, and on an unordered route those that wait for a second pass.
+//!
 //! Aggregates are identified by the store's hash of them. One that sends several of its events in each batch has
 //! *ordered batches*, and may keep more events in memory.
 
@@ -79,29 +82,27 @@ impl Spill {
         self.aggregates.len()
     }
 
-    /// Whether the aggregate has a spilled event before `id`. Only for ordered routes, which have no second range.
+    /// Whether the aggregate has a spilled event before `id`. Only for ordered routes, which have no second pass.
     pub(super) fn has_spilled_before(&self, aggregate: u64, id: i64) -> bool {
         let Some(spilled) = self.aggregates.get(&aggregate) else { return false };
-        spilled.range.first < id || spilled.during_reload.is_some_and(|range| range.first < id)
+        spilled.range.first < id || spilled.during_reload().range.is_some_and(|range| range.first < id)
     }
 
     /// Whether the aggregate spilled an event after the reload in flight began.
     pub(super) fn has_spilled_during_reload(&self, aggregate: u64) -> bool {
-        self.aggregates.get(&aggregate).is_some_and(|spilled| spilled.during_reload.is_some())
+        self.aggregates.get(&aggregate).is_some_and(|spilled| spilled.during_reload().range.is_some())
     }
 
     /// Whether `id` is in one of the aggregate's spilled ranges.
     pub(super) fn covers(&self, aggregate: u64, id: i64) -> bool {
         let Some(spilled) = self.aggregates.get(&aggregate) else { return false };
-        spilled.range.contains(id)
-            || spilled.during_reload.is_some_and(|range| range.contains(id))
-            || spilled.second_range.is_some_and(|range| range.contains(id))
+        spilled.range.contains(id) || spilled.during_reload().contains(id) || spilled.second_pass.contains(id)
     }
 
     /// Records a spilled event. It is not read again until [`Spill::request`] is called for its aggregate.
     pub(super) fn add(&mut self, aggregate: u64, id: i64) {
         let event = Range { first: id, last: id };
-        let uses_second_range = !self.is_ordered && self.aggregates.contains_key(&aggregate);
+        let waits_for_second_pass = !self.is_ordered && self.aggregates.contains_key(&aggregate);
         let skip_threshold = self.sizing.skip_threshold(self.aggregates.len());
         let spilled = self.aggregates.entry(aggregate).or_insert(Spilled::new(event));
 
@@ -111,11 +112,9 @@ impl Spill {
             self.skippable.push(aggregate);
         }
 
-        match spilled.state {
-            State::Reloading { .. } => spilled.during_reload = joined(spilled.during_reload, Some(event)),
-            State::Unrequested | State::Requested if uses_second_range => {
-                spilled.second_range = joined(spilled.second_range, Some(event));
-            }
+        match &mut spilled.state {
+            State::Reloading { meanwhile } => meanwhile.add(event),
+            State::Unrequested | State::Requested if waits_for_second_pass => spilled.second_pass.add(event),
             _ => spilled.range = spilled.range.with(event),
         }
     }
@@ -221,12 +220,10 @@ impl Spill {
         spilled.recent_spills = 0;
 
         match &mut spilled.state {
-            State::Reloading { postpone_next_until } => {
-                *postpone_next_until = earlier(*postpone_next_until, Some(until))
-            }
-            // The waiting event is in the second range. The events in the first need not wait for it.
-            State::Unrequested | State::Requested if spilled.second_range.is_some() => {
-                spilled.second_range_due = earlier(spilled.second_range_due, Some(until));
+            State::Reloading { meanwhile } => meanwhile.postpone(until),
+            // The waiting event belongs to the second pass. The events in the first need not wait for it.
+            State::Unrequested | State::Requested if spilled.second_pass.range.is_some() => {
+                spilled.second_pass.postpone(until);
             }
             State::Postponed(current) if *current <= until => {}
             State::Unrequested | State::Requested | State::Postponed(_) => {
@@ -245,15 +242,15 @@ impl Spill {
                 self.requested.push_back(aggregate);
                 return;
             }
-            State::Reloading { postpone_next_until } => *postpone_next_until = None,
+            State::Reloading { meanwhile } => meanwhile.postponed_until = None,
             State::Unrequested | State::Requested => {}
         }
 
-        // On an unordered route, the event whose wait has ended may be in the second range, which has its own due time.
+        // On an unordered route, the event whose wait has ended may belong to the second pass, which has its own time.
         // `postpone` keeps the earlier of two times. Setting `now` instead of `None` therefore also keeps another event
-        // from postponing that range again.
+        // from postponing that pass again.
         if !self.is_ordered {
-            spilled.second_range_due = Some(now);
+            spilled.second_pass.postponed_until = Some(now);
         }
     }
 
@@ -282,7 +279,7 @@ impl Spill {
     /// Whether the aggregate has spilled events whose reload is not postponed, so that they return as soon as they fit.
     pub(super) fn will_reload(&self, aggregate: u64) -> bool {
         let Some(spilled) = self.aggregates.get(&aggregate) else { return false };
-        !matches!(spilled.state, State::Postponed(_) | State::Reloading { postpone_next_until: Some(_) })
+        !matches!(spilled.state, State::Postponed(_)) && spilled.during_reload().postponed_until.is_none()
     }
 
     pub(super) fn has_requests(&self) -> bool {
@@ -307,7 +304,7 @@ impl Spill {
                 continue;
             }
 
-            spilled.state = State::Reloading { postpone_next_until: None };
+            spilled.state = State::Reloading { meanwhile: SetAside::default() };
             aggregates.push(aggregate);
             ids = joined(ids, Some(spilled.range));
             wanted_events = wanted_events.saturating_add(free_events);
@@ -357,16 +354,12 @@ pub(crate) struct Reload {
 struct Spilled {
     /// The IDs that the aggregate's next reload reads.
     range: Range,
-    /// The IDs that were spilled after the reload in flight began. That reload may miss them.
-    during_reload: Option<Range>,
-    /// A second range, which only unordered routes keep. It takes the events that are spilled before `range` has been
-    /// reloaded, and reloads start on it only when they have finished `range`.
+    /// On an unordered route, the events that were spilled while `range` waited for its reload. Reloads start on them
+    /// only when they have finished `range`. Ordered routes leave this empty.
     ///
     /// Delayed events are spilled again after each reload. If they rejoined `range`, every reload would start with
     /// them, and might never reach the later events that are ready to publish.
-    second_range: Option<Range>,
-    /// The time until which the reload of `second_range` is postponed, if it is.
-    second_range_due: Option<Instant>,
+    second_pass: SetAside,
     state: State,
 
     /// How many events were spilled since the reload was last postponed. Decides when the aggregate becomes skippable.
@@ -379,13 +372,19 @@ impl Spilled {
     fn new(range: Range) -> Self {
         Self {
             range,
-            during_reload: None,
-            second_range: None,
-            second_range_due: None,
+            second_pass: SetAside::default(),
             state: State::Unrequested,
             recent_spills: 0,
             is_skippable: false,
             demand: Demand::default(),
+        }
+    }
+
+    /// What was set aside since the reload in flight began. It is empty if there is no such reload.
+    fn during_reload(&self) -> SetAside {
+        match self.state {
+            State::Reloading { meanwhile } => meanwhile,
+            _ => SetAside::default(),
         }
     }
 
@@ -396,31 +395,54 @@ impl Spilled {
             self.demand.record_reload();
         }
 
-        // Events that were spilled during the read belong to a later reload, and so does any postponement made then.
-        let later = joined(self.second_range.take(), self.during_reload.take());
-        let mut later_due = self.second_range_due.take();
-        if let State::Reloading { postpone_next_until } = self.state {
-            later_due = earlier(later_due, postpone_next_until);
-        }
+        let set_aside = std::mem::take(&mut self.second_pass).with(self.during_reload());
 
-        // An unordered route finishes the first range before it starts on the second.
+        // An unordered route finishes its range before it starts on what was set aside.
         let unread = self.range.after(covered);
         if !is_ordered && let Some(unread) = unread {
             self.range = unread;
-            self.second_range = later;
-            self.second_range_due = later_due;
+            self.second_pass = set_aside;
             self.state = State::Unrequested;
             return true;
         }
 
         // Otherwise, all that is left becomes one range.
-        let Some(remaining) = joined(unread, later) else { return false };
+        let Some(remaining) = joined(unread, set_aside.range) else { return false };
         self.range = remaining;
-        self.state = match later_due {
+        self.state = match set_aside.postponed_until {
             Some(until) => State::Postponed(until),
             None => State::Unrequested,
         };
         true
+    }
+}
+
+/// Spilled events that a later reload reads, and the time until which that reload must wait.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+struct SetAside {
+    range: Option<Range>,
+    postponed_until: Option<Instant>,
+}
+
+impl SetAside {
+    fn contains(self, id: i64) -> bool {
+        self.range.is_some_and(|range| range.contains(id))
+    }
+
+    fn add(&mut self, events: Range) {
+        self.range = joined(self.range, Some(events));
+    }
+
+    fn postpone(&mut self, until: Instant) {
+        self.postponed_until = earlier(self.postponed_until, Some(until));
+    }
+
+    /// The events of both, with the earlier of their times.
+    fn with(self, other: Self) -> Self {
+        Self {
+            range: joined(self.range, other.range),
+            postponed_until: earlier(self.postponed_until, other.postponed_until),
+        }
     }
 }
 
@@ -459,8 +481,9 @@ enum State {
     Requested,
     /// The reload is postponed until this time, because the first event waits for a retry or a paused topic.
     Postponed(Instant),
-    /// A reload is in flight. A postponement that is made meanwhile applies to the following one.
-    Reloading { postpone_next_until: Option<Instant> },
+    /// A reload is in flight. It may miss events that are spilled `meanwhile`, so those belong to a later reload, and
+    /// so does any postponement.
+    Reloading { meanwhile: SetAside },
 }
 
 /// The smallest range that covers both, where `None` is empty.
