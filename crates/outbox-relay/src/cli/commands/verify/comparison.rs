@@ -20,13 +20,14 @@ use outbox_core::{Filter as TypePatterns, rfc3339_micros};
 use outbox_pg::operator::Selector;
 
 use super::consumer::Consumer;
+use super::doubt::find_doubt;
 use super::producer::{Producer, is_broker};
 use super::report::{Event, NeverReceived, Report};
 use super::tally::{Bounds, EventType, Tally};
 use super::{resend, resend_notes};
 use crate::admin::Filter;
 use crate::admin::failure::CommandError;
-use crate::cli::settings::{Outbox, for_admin};
+use crate::cli::settings::Outbox;
 use crate::command_line::{self, Flag};
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
@@ -59,13 +60,9 @@ impl<'a> Comparison<'a> {
         let history_problem = session.producer.why_history_is_incomplete(&session.selector).await?;
 
         let first_pass = self.scan_history(&mut session, Tally::default()).await?;
-        let doubt = self.find_doubt(&mut session, &first_pass).await?;
-
-        // Overdue events may just be of types that the subscription leaves out. That is ruled out if the operator has
-        // named the events, or if the consumer's handlers show which types it wants.
-        let are_events_named = !self.type_patterns.event_type.is_empty() || !self.sql_filter.event_ids.is_empty();
-        let may_be_left_out = !are_events_named && !session.consumer.has_known_handlers();
-        let tally = if doubt.is_none() && may_be_left_out {
+        let doubt =
+            find_doubt(&mut session.producer, &mut session.consumer, &first_pass, session.bounds, self.grace).await?;
+        let tally = if doubt.is_none() && self.may_include_unsubscribed_types(&session.consumer) {
             self.separate_never_received(&mut session, first_pass).await?
         } else {
             first_pass
@@ -75,7 +72,16 @@ impl<'a> Comparison<'a> {
         report.incomplete.extend(history_problem);
         report.incomplete.extend(unverified_reasons(&session, &tally));
         self.add_unpublished(&session, &mut report).await?;
-        self.add_overdue(&mut session, &tally, doubt, &mut report).await?;
+
+        if let Some(doubt) = doubt {
+            report.unknown += tally.overdue;
+            report.incomplete.push(doubt);
+            self.list_overdue(&tally, "unknown", &mut report);
+        } else {
+            report.missing = tally.overdue;
+            self.list_overdue(&tally, "missing", &mut report);
+            self.add_resend_command(&mut session, &tally, &mut report).await?;
+        }
         Ok(report)
     }
 
@@ -88,7 +94,7 @@ impl<'a> Comparison<'a> {
 
         let bounds = Bounds {
             inbox_start: consumer.receipts.complete_from(now),
-            horizon: now.checked_sub(self.grace).unwrap_or(SystemTime::UNIX_EPOCH),
+            overdue_before: now.checked_sub(self.grace).unwrap_or(SystemTime::UNIX_EPOCH),
             // The command that resends events may name more of them than the report lists.
             limit: self.limit.max(resend::MAX_IDS),
         };
@@ -143,54 +149,11 @@ impl<'a> Comparison<'a> {
         !route.destinations.iter().any(is_broker)
     }
 
-    /// Returns a reason why the overdue events may not be lost, if there is one.
-    async fn find_doubt(&self, session: &mut Session<'_>, tally: &Tally) -> Result<Option<String>, CommandError> {
-        if tally.overdue == 0 {
-            return Ok(None);
-        }
-
-        if let Some(delay) = self.find_delay(session).await? {
-            return Ok(Some(format!("{delay}, so these events may still arrive")));
-        }
-
-        if let Some(other) = session.consumer.find_predecessor(&tally.listed).await? {
-            return Ok(Some(format!(
-                "the stopped consumer in schema {other} has received some of these events; if it is this one under \
-                 another name, sending them again repeats their effects; otherwise start or remove it"
-            )));
-        }
-
-        // A consumer's mapping can give events new IDs. They have then arrived, but cannot be found in the inbox.
-        let has_any_arrived = tally.arrived > 0;
-        if !session.consumer.may_change_ids(has_any_arrived) {
-            return Ok(None);
-        }
-
-        // If some IDs have arrived unchanged, the suspect is a mapping that is configured to replace them. If none has,
-        // the user can rule a mapping out by widening the comparison to an event that is known to have arrived.
-        let doubt = if has_any_arrived {
-            "a mapping with `always` may have changed these event IDs"
-        } else {
-            "the inbox has none of these IDs, so a mapping may change them; if not, include an event that has arrived"
-        };
-        Ok(Some(doubt.to_owned()))
-    }
-
-    /// Returns why events may still be waiting: at the broker, or in the queue that the producer keeps for a
-    /// destination with `queue = true`. If both apply, it names the queue.
-    async fn find_delay(&self, session: &mut Session<'_>) -> Result<Option<String>, CommandError> {
-        // Events that are younger than the grace period may still be at the broker, so that much lag is normal.
-        let normal_lag = session.producer.count_since(session.bounds.horizon).await?;
-        let delay_at_broker = session.consumer.why_behind(normal_lag);
-
-        let mut delay_in_queue = None;
-        for queue in session.producer.queues_to_brokers() {
-            let oldest_age = for_admin::service_as_operator(&queue).counts().await?.pending.oldest_age;
-            if oldest_age.is_some_and(|age| age > self.grace) {
-                delay_in_queue = Some(format!("events wait in the queue of `{}`", queue.name));
-            }
-        }
-        Ok(delay_in_queue.or(delay_at_broker))
+    /// Whether overdue events may just be of types that the subscription leaves out. That is ruled out if the operator
+    /// has named the events, or if the consumer's handlers show which types it wants.
+    fn may_include_unsubscribed_types(&self, consumer: &Consumer<'_>) -> bool {
+        let are_events_named = !self.type_patterns.event_type.is_empty() || !self.sql_filter.event_ids.is_empty();
+        !are_events_named && !consumer.has_known_handlers()
     }
 
     /// The first pass counts events as overdue even if no event of their type has ever arrived. If there are such
@@ -260,7 +223,7 @@ impl<'a> Comparison<'a> {
 
     /// Counts the events in `outbox` that the consumer expects.
     async fn count_unpublished(&self, session: &Session<'_>, outbox: &Outbox) -> Result<Unpublished, CommandError> {
-        let groups = Producer::new(outbox).unpublished(&session.selector, session.bounds.horizon).await?;
+        let groups = Producer::new(outbox).unpublished(&session.selector, session.bounds.overdue_before).await?;
 
         let mut unpublished = Unpublished::default();
         for group in groups {
@@ -280,29 +243,12 @@ impl<'a> Comparison<'a> {
         Ok(unpublished)
     }
 
-    /// Adds the overdue events: as unknown if there is a doubt, and otherwise as missing.
-    async fn add_overdue(
-        &self,
-        session: &mut Session<'_>,
-        tally: &Tally,
-        doubt: Option<String>,
-        report: &mut Report,
-    ) -> Result<(), CommandError> {
+    /// Lists the first overdue events, each with `verdict`.
+    fn list_overdue(&self, tally: &Tally, verdict: &'static str, report: &mut Report) {
         if tally.overdue > self.limit as u64 {
             report.notes.push(format!("only {} are listed; raise --limit for more", self.limit));
         }
-
-        let listed = tally.listed.iter().take(self.limit).cloned();
-        if let Some(doubt) = doubt {
-            report.unknown += tally.overdue;
-            report.incomplete.push(doubt);
-            report.events = listed.map(|event| Event::new("unknown", event)).collect();
-            return Ok(());
-        }
-
-        report.missing = tally.overdue;
-        report.events = listed.map(|event| Event::new("missing", event)).collect();
-        self.add_resend_command(session, tally, report).await
+        report.events = tally.listed.iter().take(self.limit).map(|event| Event::new(verdict, event.clone())).collect();
     }
 
     /// Adds the command that sends the missing events again, if there are any, and what to know before running it.

@@ -9,6 +9,7 @@
 
 mod comparison;
 mod consumer;
+mod doubt;
 mod producer;
 mod report;
 mod resend;

@@ -25,7 +25,7 @@ pub(super) struct Tally {
     /// them from all arrivals in that period, to count the events of other producers.
     pub(super) received_in_period: u64,
 
-    /// Absent, but published so recently that they may still arrive: after [`Bounds::horizon`].
+    /// Absent, but published so recently that they may still arrive: after [`Bounds::overdue_before`].
     pub(super) on_their_way: u64,
     /// The events on their way that an operator has replayed, perhaps because they were missing.
     pub(super) replaying: u64,
@@ -64,7 +64,7 @@ impl Tally {
             self.too_old += 1;
         } else if let Some(count) = self.never_received.get_mut(&kind) {
             *count += 1;
-        } else if event.published_at >= bounds.horizon {
+        } else if event.published_at >= bounds.overdue_before {
             self.on_their_way += 1;
             if event.replayed_from.is_some() {
                 self.replaying += 1;
@@ -95,7 +95,7 @@ pub(super) struct Bounds {
     /// The inbox may have purged the IDs of events before this time.
     pub(super) inbox_start: SystemTime,
     /// Events that were published since this time may still be on their way.
-    pub(super) horizon: SystemTime,
+    pub(super) overdue_before: SystemTime,
     /// How many overdue events are kept for the list.
     pub(super) limit: usize,
 }
