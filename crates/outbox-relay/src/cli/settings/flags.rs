@@ -9,7 +9,8 @@ pub(super) fn add(merged: &mut MergedValues, flags: &[String]) {
     for flag in flags {
         match parse(merged, flag) {
             Ok((written, raw)) => {
-                let path = merged.resolve_alias_and_pin_schema(&written);
+                merged.pin_schema_if_renamed(&written);
+                let path = merged.aliases.resolve(written);
                 layer.push((path, RawEntry { raw, origin: Origin::Flag }));
             }
             Err(problem) => merged.problems.push(problem),

@@ -105,37 +105,37 @@ impl MergedValues {
     pub(super) fn add_layer(&mut self, layer: Vec<(KeyPath, RawEntry)>) {
         let paths_in_layer: Vec<KeyPath> = layer.iter().map(|(path, _)| path.clone()).collect();
 
-        for (path, mut entry) in layer {
-            if self.is_empty_headers(&path, &entry.raw) {
-                entry.raw = Raw::Untyped("{}".to_owned());
-            }
-
-            // A key in the wrong table is refused. Its consumer, source and route still count as existing, so they are
-            // recorded before that check. Its destination and broker table do not, so they are recorded after it.
+        for (path, entry) in layer {
+            // A variable can create a consumer, source or route just by naming one of its keys, even a misplaced one.
             self.record_enclosing_items(&path, &entry.origin);
-            if let Some(problem) = placement::check(&self.registry, &path, &entry.origin) {
-                self.problems.push(problem);
-                continue;
-            }
-            if let Some(scope) = path.scope() {
-                self.record_item(scope.table(), &entry.origin);
-                self.record_broker_table(scope, &path, &entry);
-            }
 
-            self.keep_one_form_of_secret(&path, &entry.origin, &paths_in_layer);
-
-            // A table has no value of its own. Its keys arrive as separate entries.
-            if entry.raw != Raw::Table {
-                self.values.insert(path, entry);
+            match placement::check(&self.registry, &path, &entry.origin) {
+                Some(misplaced) => self.problems.push(misplaced),
+                None => self.add_entry(path, entry, &paths_in_layer),
             }
         }
     }
 
-    /// Whether a variable or flag sets a route's `headers` to `{}`. That text usually declares an empty broker table,
-    /// but here it is a value: the empty JSON object.
-    fn is_empty_headers(&self, path: &KeyPath, raw: &Raw) -> bool {
-        // If a custom publisher has taken the name `headers`, there is no such key, and `{}` does declare its table.
-        *raw == Raw::Table && path.key == "route.headers" && self.registry.has_key(&path.key)
+    /// Adds a value, or a table, that is in the right place.
+    fn add_entry(&mut self, path: KeyPath, mut entry: RawEntry, paths_in_layer: &[KeyPath]) {
+        // In a variable or flag, `{}` usually declares an empty broker table. For `headers` it is the empty JSON
+        // object, unless a custom publisher has taken that name, so that there is no such key.
+        let is_headers_key = path.key == "route.headers" && self.registry.has_key(&path.key);
+        if is_headers_key && entry.raw == Raw::Table {
+            entry.raw = Raw::Untyped("{}".to_owned());
+        }
+
+        if let Some(scope) = path.scope() {
+            self.record_item(scope.table(), &entry.origin);
+            self.record_broker_table(scope, &path, &entry);
+        }
+
+        self.keep_one_form_of_secret(&path, &entry.origin, paths_in_layer);
+
+        // A table has no value of its own. Its keys arrive as separate entries.
+        if entry.raw != Raw::Table {
+            self.values.insert(path, entry);
+        }
     }
 
     /// Records that a scope uses `broker`, because its `url` names that broker.
@@ -163,25 +163,21 @@ impl MergedValues {
         self.has_fatal_error = true;
     }
 
-    /// Returns the path that a variable or flag sets, and pins the consumer's schema if it renames the consumer through
-    /// the alias `source.name`.
+    /// Keeps the consumer in its schema if `written`, the path in a variable or flag, is the alias `source.name`.
     ///
-    /// The schema defaults to `consumer_<name>`. If the file says `billing` and `OUTBOX__SOURCE__NAME` says `invoices`,
-    /// the consumer would move to `consumer_invoices`. The real key `source.name` never changes the schema, so its
-    /// alias must not either, and the schema is set to `consumer_billing`.
-    pub(super) fn resolve_alias_and_pin_schema(&mut self, written: &KeyPath) -> KeyPath {
+    /// Setting the real key `source.name` never changes a schema. As an alias, it sets the consumer's name, and the
+    /// schema defaults to `consumer_<name>`. So renaming `billing` would move it, unless its schema is set explicitly.
+    pub(super) fn pin_schema_if_renamed(&mut self, written: &KeyPath) {
         let path = self.aliases.resolve(written.clone());
-
         let is_alias_of_name = written.key == "source.name" && path != *written;
+
         if is_alias_of_name && let Some(RawEntry { raw: Raw::String(old_name), origin }) = self.values.get(&path) {
             let schema = RawEntry { raw: Raw::String(format!("consumer_{old_name}")), origin: origin.clone() };
             self.values.entry(path.with_key("consumer.schema")).or_insert(schema);
         }
-        path
     }
 
-    /// Records that the path's consumer, source and route exist. A variable can create them just by setting one of
-    /// their keys.
+    /// Records that the path's consumer, source and route exist.
     fn record_enclosing_items(&mut self, path: &KeyPath, origin: &Origin) {
         if let Some(consumer) = path.consumer {
             self.record_item(KeyPath::of_consumer(consumer), origin);

@@ -22,7 +22,8 @@ pub(super) fn add(merged: &mut MergedValues, env: &[(OsString, OsString)]) {
             continue;
         };
 
-        let path = merged.resolve_alias_and_pin_schema(&written);
+        merged.pin_schema_if_renamed(&written);
+        let path = merged.aliases.resolve(written);
         match parse_value(&name, value) {
             Ok(raw) => layer.push((path, RawEntry { raw, origin: Origin::Env(name) })),
             Err(problem) => merged.problems.push(problem),
