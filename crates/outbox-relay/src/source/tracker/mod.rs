@@ -13,6 +13,7 @@
 //! 2. Inside the transaction, [`Tracker::propose`] decides how the marks change.
 //! 3. After the commit, [`Tracker::adopt`] applies that decision here, and tells the caller what to do next.
 
+mod first_mark;
 mod lineage;
 mod partition;
 mod report;

@@ -4,7 +4,8 @@
 //!   its stream or topic is recreated.
 //! - A *mark* is the stored position in one log. Every earlier message was stored, or lies in a gap.
 //! - A *gap* is a range that a mark has passed although its messages were not stored. Operators are told of it.
-//! - A *survey* reads each log's bounds, and the subscription's place in it, from the broker.
+//! - A *survey* reads each log's bounds, and the subscription's place in it (its *cursor*), from the broker.
+//! - The subscriber also reports *ranges*: *deletions* by the broker, and *empty spans* that hold no message to store.
 //!
 //! The tracker calls [`decide`] after a survey, and for a batch that cannot be stored as it is. Suppose that the mark
 //! is 100 and the subscriber goes on at 130:
@@ -17,10 +18,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use outbox_core::{Cursor, Log, Position};
-use outbox_pg::inbox::{JumpKind, Mark, Marks, Revision};
+use outbox_pg::inbox::{Mark, Marks, Revision};
 
+use super::first_mark::UnmarkedPartition;
 use super::lineage::{self, SubscriptionNames};
-use super::partition::{Conditions, MarkDraft, StaleSurvey, is_subscription_missing, precedes_first_batch};
+use super::partition::{Conditions, MarkDraft, StaleSurvey, is_subscription_missing};
 use super::report::PendingRanges;
 
 /// Decides how the marks change, and where the subscriber continues. `all_marks` are those of all the consumer's
@@ -65,7 +67,6 @@ pub(super) struct Input<'a> {
     pub(super) logs: &'a BTreeMap<String, Log>,
     /// `false` until a survey has succeeded.
     pub(super) has_surveyed: bool,
-    /// The ranges that hold no message to store (*empty spans*), and those that the broker has deleted.
     pub(super) ranges: &'a PendingRanges,
     /// Whether the broker keeps messages after they were acknowledged.
     pub(super) keeps_messages: bool,
@@ -212,96 +213,25 @@ impl<'a> Comparison<'a> {
         self.input.logs.values().any(|log| log.identity.is_some())
     }
 
-    /// Returns a draft of the partition's stored mark, or else of its first one. `cursor` is the subscription's place
-    /// in the partition. Returns `None` if there is no mark, and nothing shows where the first one belongs.
-    fn stored_or_first_mark(&self, partition: &str, cursor: Cursor) -> Option<MarkDraft<'a>> {
-        let Some(&stored) = self.own_marks.get(partition) else { return self.first_mark(partition, cursor) };
+    /// Returns a draft of the partition's stored mark, or else of its first one. Returns `None` if there is no mark,
+    /// and nothing shows where the first one belongs.
+    fn stored_or_first_mark<'s>(&'s self, partition: &'s str, cursor: Cursor) -> Option<MarkDraft<'s>> {
+        let Some(&stored) = self.own_marks.get(partition) else {
+            let unmarked = UnmarkedPartition {
+                partition,
+                subscription: &self.input.names.own,
+                other_marks: &self.own_marks,
+                logs: self.input.logs,
+                ranges: self.input.ranges,
+                is_upgrading: self.input.is_upgrading,
+                conditions: self.conditions,
+            };
+            return unmarked.first_mark(cursor);
+        };
 
         // The mark may have been stored under a former name of the subscription.
         let mark = Mark { subscription: self.input.names.own.clone(), ..stored.clone() };
         Some(MarkDraft::new(mark, self.conditions))
-    }
-
-    /// Creates the mark of a partition that has none. Returns `None` while the subscription's place in it is unknown.
-    fn first_mark(&self, partition: &str, cursor: Cursor) -> Option<MarkDraft<'a>> {
-        let next_to_read = match cursor {
-            Cursor::At(next) => next,
-            Cursor::Missing(configured_start) => configured_start,
-            Cursor::Unknown => self.input.ranges.empty_span_in(partition)?.from,
-        };
-
-        // The mark starts no later than `next_to_read`, because it must not pass messages that are yet to be read.
-        let log_start = self.input.logs.get(partition).map_or(Position::new(0), |log| log.start);
-        let first_available = log_start.min(next_to_read);
-
-        let has_other_marks = !self.own_marks.is_empty();
-        if has_other_marks {
-            return Some(self.first_mark_of_added_partition(partition, first_available));
-        }
-
-        // Nothing before `next_to_read` is lost if the subscription is about to be created there, or if an old release
-        // has stored those messages without a mark.
-        if matches!(cursor, Cursor::Missing(_)) || self.input.is_upgrading {
-            return Some(self.mark_at(partition, next_to_read));
-        }
-
-        // The subscription exists, but has no mark at all. If it is past the first message, either another client has
-        // read those, or the database was restored from before the consumer's first start.
-        let first_expected = self.skip_expired(partition, first_available);
-        let mut draft = self.mark_at(partition, first_expected);
-        if first_expected < next_to_read {
-            draft.advance_with_gap(next_to_read, JumpKind::PossibleGap);
-        }
-        Some(draft)
-    }
-
-    /// Moves `position` past the messages that expired before the subscription's first batch, which are no gap.
-    fn skip_expired(&self, partition: &str, position: Position) -> Position {
-        let expired = self.input.ranges.deletions_in(partition).filter(|deletion| precedes_first_batch(deletion));
-        expired.map(|deletion| deletion.until).fold(position, Position::max)
-    }
-
-    /// Creates the mark of a partition that has joined a subscription whose other partitions have marks. The consumer
-    /// should get all its messages, so the mark ends up at `first_available`, wherever the subscription is.
-    fn first_mark_of_added_partition(&self, partition: &str, first_available: Position) -> MarkDraft<'a> {
-        let mut draft = if self.is_of_subscribed_topic(partition) {
-            // All messages of the new partition were meant for the consumer, so any that are gone may be a gap.
-            let mut draft = self.mark_at(partition, Position::new(0));
-            draft.advance_with_gap(first_available, JumpKind::PossibleGap);
-            draft
-        } else {
-            // An added topic may have had messages before it was subscribed to, and their expiry is no gap.
-            self.mark_at(partition, first_available)
-        };
-
-        // If the database server has just changed, the partition may not be new: a restore may have lost its mark.
-        let has_server_changed = self.own_marks.values().all(|other| other.server != self.conditions.current_server);
-        if has_server_changed {
-            draft.set_unchecked();
-        }
-        draft
-    }
-
-    /// Whether another partition of the same topic has a mark. The logs of one topic have the same identity.
-    fn is_of_subscribed_topic(&self, partition: &str) -> bool {
-        let logs = self.input.logs;
-        let identity = lineage::identity(logs, partition);
-        identity.is_some() && self.own_marks.keys().any(|other| lineage::identity(logs, other) == identity)
-    }
-
-    fn mark_at(&self, partition: &str, stored_until: Position) -> MarkDraft<'a> {
-        let identity =
-            if self.conditions.has_identity_column { lineage::identity(self.input.logs, partition) } else { None };
-
-        let mark = Mark {
-            subscription: self.input.names.own.clone(),
-            partition: partition.to_owned(),
-            stored_until,
-            log: identity.map(str::to_owned),
-            server: self.conditions.current_server.to_owned(),
-            missing_until: None,
-        };
-        MarkDraft::new(mark, self.conditions)
     }
 
     /// Adds a draft's gaps to what is written to the database, and its mark if that has changed.

@@ -1,0 +1,109 @@
+//! Decides where a partition's first *mark* belongs: the stored position before which no message is still expected.
+//!
+//! If the mark starts after messages that the consumer should have received, they are recorded as a possible gap.
+
+use std::collections::BTreeMap;
+
+use outbox_core::{Cursor, Log, Position};
+use outbox_pg::inbox::{JumpKind, Mark};
+
+use super::lineage;
+use super::partition::{Conditions, MarkDraft, precedes_first_batch};
+use super::report::PendingRanges;
+
+/// A partition for which a subscription has no mark yet.
+pub(super) struct UnmarkedPartition<'a> {
+    pub(super) partition: &'a str,
+    pub(super) subscription: &'a str,
+    /// The subscription's marks in its other partitions.
+    pub(super) other_marks: &'a BTreeMap<&'a str, &'a Mark>,
+    /// What the broker holds, by partition.
+    pub(super) logs: &'a BTreeMap<String, Log>,
+    pub(super) ranges: &'a PendingRanges,
+    /// Whether an old release, which stores messages without moving the marks, has run recently.
+    pub(super) is_upgrading: bool,
+    pub(super) conditions: Conditions<'a>,
+}
+
+impl<'a> UnmarkedPartition<'a> {
+    /// Creates the mark. `cursor` is the subscription's place in the partition. Returns `None` if nothing shows it.
+    pub(super) fn first_mark(&self, cursor: Cursor) -> Option<MarkDraft<'a>> {
+        let next_to_read = match cursor {
+            Cursor::At(next) => next,
+            Cursor::Missing(configured_start) => configured_start,
+            Cursor::Unknown => self.ranges.empty_span_in(self.partition)?.from,
+        };
+
+        // The mark starts no later than `next_to_read`, because it must not pass messages that are yet to be read.
+        let log_start = self.logs.get(self.partition).map_or(Position::new(0), |log| log.start);
+        let first_available = log_start.min(next_to_read);
+
+        if !self.other_marks.is_empty() {
+            return Some(self.first_mark_of_added_partition(first_available));
+        }
+
+        // Nothing before `next_to_read` is lost if the subscription is about to be created there, or if an old release
+        // has stored those messages without a mark.
+        if matches!(cursor, Cursor::Missing(_)) || self.is_upgrading {
+            return Some(self.mark_at(next_to_read));
+        }
+
+        // The subscription exists, but has no mark at all. If it is past the first message, either another client has
+        // read those, or the database was restored from before the consumer's first start.
+        let first_expected = self.skip_expired(first_available);
+        let mut draft = self.mark_at(first_expected);
+        if first_expected < next_to_read {
+            draft.advance_with_gap(next_to_read, JumpKind::PossibleGap);
+        }
+        Some(draft)
+    }
+
+    /// Moves `position` past the messages that expired before the subscription's first batch, which are no gap.
+    fn skip_expired(&self, position: Position) -> Position {
+        let expired = self.ranges.deletions_in(self.partition).filter(|deletion| precedes_first_batch(deletion));
+        expired.map(|deletion| deletion.until).fold(position, Position::max)
+    }
+
+    /// Creates the mark of a partition that has joined a subscription whose other partitions have marks. The consumer
+    /// should get all its messages, so the mark ends up at `first_available`, wherever the subscription is.
+    fn first_mark_of_added_partition(&self, first_available: Position) -> MarkDraft<'a> {
+        let mut draft = if self.is_of_subscribed_topic() {
+            // All messages of the new partition were meant for the consumer, so any that are gone may be a gap.
+            let mut draft = self.mark_at(Position::new(0));
+            draft.advance_with_gap(first_available, JumpKind::PossibleGap);
+            draft
+        } else {
+            // An added topic may have had messages before it was subscribed to, and their expiry is no gap.
+            self.mark_at(first_available)
+        };
+
+        // If the database server has just changed, the partition may not be new: a restore may have lost its mark.
+        let has_server_changed = self.other_marks.values().all(|other| other.server != self.conditions.current_server);
+        if has_server_changed {
+            draft.set_unchecked();
+        }
+        draft
+    }
+
+    /// Whether another partition of the same topic has a mark. The logs of one topic have the same identity.
+    fn is_of_subscribed_topic(&self) -> bool {
+        let logs = self.logs;
+        let identity = lineage::identity(logs, self.partition);
+        identity.is_some() && self.other_marks.keys().any(|other| lineage::identity(logs, other) == identity)
+    }
+
+    fn mark_at(&self, stored_until: Position) -> MarkDraft<'a> {
+        let identity =
+            if self.conditions.has_identity_column { lineage::identity(self.logs, self.partition) } else { None };
+
+        let mark = Mark {
+            subscription: self.subscription.to_owned(),
+            partition: self.partition.to_owned(),
+            stored_until,
+            log: identity.map(str::to_owned),
+            server: self.conditions.current_server.to_owned(),
+            missing_until: None,
+        };
+        MarkDraft::new(mark, self.conditions)
+    }
+}
