@@ -16,29 +16,46 @@ use crate::metrics::outboxes::MAX_NAMED;
 use crate::outboxes::{OutboxStatus, PgOutboxesHealth};
 use crate::problems::Problem;
 use crate::service::ServiceHealth;
-use crate::{PgRelayHealth, RouteHealth, Unrouted};
+use crate::{PgRelayHealth, RouteHealth, RouteStatus, Unrouted};
 
 /// Describes readiness in the shape that this kind of deployment has. `unready_reason` is `None` if the process is
 /// ready.
 pub(super) fn body(directory: &Directory, unready_reason: Option<String>) -> Response {
-    let is_ready = unready_reason.is_none();
+    let ready = unready_reason.is_none();
 
     match directory.relay_location() {
         // Without relays there are no routes, so only the top level can give the reason.
-        RelayLocation::OtherProcesses => single_body(directory, is_ready, unready_reason),
+        RelayLocation::OtherProcesses => {
+            let body = SingleBody {
+                ready,
+                reason: unready_reason,
+                routes: single_routes(directory),
+                notices: Notices::of(directory),
+            };
+            Json(body).into_response()
+        }
         // Each route gives its own reason, so the top level gives only one that no route has.
         RelayLocation::InProcess(_) if has_one_outbox_besides_queues(directory) => {
-            let other_reason = default_relay(directory).and_then(reason_beyond_routes);
-            single_body(directory, is_ready, other_reason)
+            let reason = default_relay(directory).and_then(reason_beyond_routes);
+            let body = SingleBody { ready, reason, routes: single_routes(directory), notices: Notices::of(directory) };
+            Json(body).into_response()
         }
-        RelayLocation::InProcess(service) => {
-            let shared_problems = [];
-            multi_body(directory, unready_reason, service_routes(service), &service.outboxes(), &shared_problems)
-        }
-        RelayLocation::Tenants(tenants) => {
-            let routes = tenant_routes(tenants);
-            multi_body(directory, unready_reason, routes, &tenants.outboxes(), &tenants.shared_problems())
-        }
+        RelayLocation::InProcess(service) => with_sorted_keys(&MultiBody {
+            ready,
+            reason: unready_reason,
+            routes: service_routes(service),
+            outboxes: OutboxCounts::summarize(&service.outboxes()),
+            shared_problems: &[],
+            notices: Notices::of(directory),
+        }),
+        RelayLocation::Tenants(tenants) => with_sorted_keys(&MultiBody {
+            ready,
+            reason: unready_reason,
+            routes: tenant_routes(tenants),
+            outboxes: OutboxCounts::summarize(&tenants.outboxes()),
+            shared_problems: &tenants.shared_problems(),
+            notices: Notices::of(directory),
+        }),
     }
 }
 
@@ -48,48 +65,15 @@ fn has_one_outbox_besides_queues(directory: &Directory) -> bool {
     directory.is_single() || (has_queues && directory.top_level_outboxes().len() == 1)
 }
 
-fn single_body(directory: &Directory, ready: bool, reason: Option<String>) -> Response {
-    let routes = directory.routes().map(RouteReady::from).collect();
-    let body = SingleBody { ready, reason, routes, capture: capture_problem(directory), unrouted: unrouted(directory) };
-    Json(body).into_response()
-}
-
-/// `shared_problems` are those that belong to no single outbox.
-fn multi_body<R: Serialize>(
-    directory: &Directory,
-    unready_reason: Option<String>,
-    routes: Vec<R>,
-    outboxes: &[OutboxStatus],
-    shared_problems: &[Problem],
-) -> Response {
-    let body = MultiBody {
-        ready: unready_reason.is_none(),
-        reason: unready_reason,
-        routes,
-        capture: capture_problem(directory),
-        unrouted: unrouted(directory),
-        problems: shared_problems,
-        outboxes: OutboxCounts::summarize(outboxes),
-    };
-
-    // This shape is sent with its keys in alphabetical order. A `Value` sorts them, whereas the struct would not.
+/// Sends the keys in alphabetical order. A JSON `Value` sorts them, whereas a struct keeps the order of its fields.
+fn with_sorted_keys(body: &impl Serialize) -> Response {
     Json(json!(body)).into_response()
 }
 
-/// Returns the relay on whose capture and unrouted events the body reports, if it runs in this process.
+/// Returns the relay of the default outbox, or else of the first, if it runs in this process.
 fn default_relay(directory: &Directory) -> Option<&PgRelayHealth> {
     let outbox = directory.default_or_first_outbox()?;
     Some(&directory.relay_of(outbox)?.health)
-}
-
-fn capture_problem(directory: &Directory) -> Option<String> {
-    let problem = default_relay(directory)?.capture_problem()?;
-    Some(problem.to_string())
-}
-
-fn unrouted(directory: &Directory) -> Option<UnroutedEvent> {
-    let event = default_relay(directory)?.relay().unrouted()?;
-    Some(event.into())
 }
 
 /// Returns why a relay is not ready, for any reason other than one of its routes.
@@ -106,14 +90,22 @@ fn reason_beyond_routes(relay: &PgRelayHealth) -> Option<String> {
     relay.components.not_ready().map(|problem| problem.to_string())
 }
 
+fn single_routes(directory: &Directory) -> Vec<SingleRoute> {
+    let mut routes = Vec::new();
+    for route in directory.routes() {
+        let status = route.status();
+        routes.push(SingleRoute { state: RouteState::new(route, &status), reason: status.not_ready() });
+    }
+    routes
+}
+
 fn service_routes(service: &ServiceHealth) -> Vec<ServiceRoute<'_>> {
     let mut routes = Vec::new();
     for member in service.members() {
         for route in member.health.relay.routes() {
-            // `RouteReady` omits a missing reason, but this shape writes `null`. So the reason moves out of it.
-            let mut route = RouteReady::from(route);
-            let reason = route.reason.take();
-            routes.push(ServiceRoute { route, outbox: &member.name, reason });
+            let status = route.status();
+            let state = RouteState::new(route, &status);
+            routes.push(ServiceRoute { state, outbox: &member.name, reason: status.not_ready() });
         }
     }
     routes
@@ -137,7 +129,22 @@ struct SingleBody {
     ready: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     reason: Option<String>,
-    routes: Vec<RouteReady>,
+    routes: Vec<SingleRoute>,
+    #[serde(flatten)]
+    notices: Notices,
+}
+
+#[derive(Debug, Serialize)]
+struct SingleRoute {
+    #[serde(flatten)]
+    state: RouteState,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<String>,
+}
+
+/// What both shapes say about the [`default_relay`].
+#[derive(Debug, Default, Serialize)]
+struct Notices {
     /// Why change data capture is not copying events from the write-ahead log.
     #[serde(skip_serializing_if = "Option::is_none")]
     capture: Option<String>,
@@ -146,8 +153,19 @@ struct SingleBody {
     unrouted: Option<UnroutedEvent>,
 }
 
+impl Notices {
+    fn of(directory: &Directory) -> Self {
+        let Some(health) = default_relay(directory) else { return Self::default() };
+        Self {
+            capture: health.capture_problem().map(|problem| problem.to_string()),
+            unrouted: health.relay().unrouted().map(UnroutedEvent::from),
+        }
+    }
+}
+
+/// The fields that a [`SingleRoute`] and a [`ServiceRoute`] share.
 #[derive(Debug, Serialize)]
-struct RouteReady {
+struct RouteState {
     route: String,
     ready: bool,
     /// Whether this relay owns any buckets, which are shares of the route's events. Does not affect readiness.
@@ -160,22 +178,17 @@ struct RouteReady {
     /// relay stays ready until they use up its limit on events in flight.
     #[serde(skip_serializing_if = "Option::is_none")]
     locked: Option<usize>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    reason: Option<String>,
 }
 
-impl From<&RouteHealth> for RouteReady {
-    fn from(route: &RouteHealth) -> Self {
-        let status = route.status();
-        let reason = status.not_ready();
+impl RouteState {
+    fn new(route: &RouteHealth, status: &RouteStatus) -> Self {
         Self {
             route: route.name().to_owned(),
-            ready: reason.is_none(),
+            ready: status.not_ready().is_none(),
             owner: status.owner,
             buckets: status.buckets,
-            standby: status.standby,
+            standby: status.standby.clone(),
             locked: (status.locked > 0).then_some(status.locked),
-            reason,
         }
     }
 }
@@ -207,11 +220,11 @@ struct MultiBody<'a, R> {
     ready: bool,
     reason: Option<String>,
     routes: Vec<R>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    capture: Option<String>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    unrouted: Option<UnroutedEvent>,
-    problems: &'a [Problem],
+    #[serde(flatten)]
+    notices: Notices,
+    /// The problems that belong to no single outbox.
+    #[serde(rename = "problems")]
+    shared_problems: &'a [Problem],
     outboxes: OutboxCounts<'a>,
 }
 
@@ -219,7 +232,7 @@ struct MultiBody<'a, R> {
 #[derive(Debug, Serialize)]
 struct ServiceRoute<'a> {
     #[serde(flatten)]
-    route: RouteReady,
+    state: RouteState,
     outbox: &'a str,
     reason: Option<String>,
 }
