@@ -49,7 +49,7 @@ impl Requirements<'_> {
 
 /// The connections that a check tries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Connections {
+pub(crate) enum Connections {
     /// Only the one on which the checks run.
     Main,
     /// Also that of the API, and the one that listens for the doorbell.

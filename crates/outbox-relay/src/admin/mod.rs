@@ -41,8 +41,8 @@ pub(crate) use self::local::LocalConfig;
 #[cfg(feature = "cli")]
 pub(crate) use self::local::LocalDestination;
 pub(crate) use self::request::{
-    Action, Change, ERROR_KINDS, EventQuery, Filter, Page, RECOMMENDED_REASON_CHARS, RouteChange,
+    Action, Change, ERROR_KINDS, EventQuery, Filter, Grouping, Page, RECOMMENDED_REASON_CHARS, RouteChange,
 };
 #[cfg(feature = "cli")]
-pub(crate) use self::request::{BACKFILL_REASON, Due, length_warnings};
+pub(crate) use self::request::{BACKFILL_REASON, Due, TriggerChange, length_warnings};
 pub(crate) use self::service::AdminService;

@@ -406,3 +406,21 @@ fn parse_bound(field: &'static str, text: Option<&str>, now: SystemTime) -> Resu
         format!("`{}` is neither an age like 1h30m nor a time like 2026-12-24 or 2026-12-24T18:00:00Z", excerpt(text));
     Err(AdminError::invalid(field, message))
 }
+
+/// Which errors of dead letters count as the same.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Grouping {
+    Exact,
+    /// Also those that differ only in numbers and IDs.
+    Normalized,
+}
+
+/// A change to an outbox's optional triggers. The *doorbell* wakes idle relays on commit. With *order at commit*,
+/// events take their row IDs when they commit.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum TriggerChange {
+    AddDoorbell,
+    RemoveDoorbell,
+    EnableOrderAtCommit,
+    DisableOrderAtCommit,
+}

@@ -34,7 +34,10 @@ use super::events::{self, Event, EventDetail, EventList};
 use super::job::Job;
 use super::local::LocalConfig;
 use super::overview::{CaptureRead, OverviewReader};
-use super::request::{self, Action, Change, Due, EventQuery, Filter, Page, RouteChange, parse_cursor, parse_state};
+use super::request::{
+    self, Action, Change, Due, EventQuery, Filter, Grouping, Page, RouteChange, TriggerChange, parse_cursor,
+    parse_state,
+};
 use super::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Preview, Reasons, ScheduledEvent, Status, WaitingEvent,
     WholeDeadLetter,
@@ -209,13 +212,12 @@ impl AdminService {
         }
     }
 
-    /// Groups dead letters by their error. If `normalized`, errors that differ only in numbers and IDs form one group.
-    pub(crate) async fn reasons(&mut self, filter: Filter, normalized: bool) -> Result<Reasons> {
+    /// Counts the dead letters by their error.
+    pub(crate) async fn reasons(&mut self, filter: Filter, grouping: Grouping) -> Result<Reasons> {
         let selector = self.selector(filter).await?;
-        let groups = if normalized {
-            read!(self.database, dead_letters::patterns, &selector, MAX_REASONS).await?
-        } else {
-            read!(self.database, dead_letters::reasons, &selector, MAX_REASONS).await?
+        let groups = match grouping {
+            Grouping::Exact => read!(self.database, dead_letters::reasons, &selector, MAX_REASONS).await?,
+            Grouping::Normalized => read!(self.database, dead_letters::patterns, &selector, MAX_REASONS).await?,
         };
         Ok(groups.into())
     }
@@ -344,24 +346,14 @@ impl AdminService {
             .map_err(|error| AdminError::database(&error, schema).explained_by(&layout))
     }
 
-    /// Adds or removes the doorbell trigger, which wakes idle relays on commit. Returns whether anything changed.
-    pub(crate) async fn set_doorbell(&mut self, enabled: bool) -> Result<bool> {
+    /// Adds or removes an optional trigger. Returns whether anything changed.
+    pub(crate) async fn change_trigger(&mut self, change: TriggerChange) -> Result<bool> {
         let (connection, schema) = self.database.ensure_open().await?;
-        let changed = if enabled {
-            migrate::add_doorbell(connection, schema).await
-        } else {
-            migrate::remove_doorbell(connection, schema).await
-        };
-        changed.map_err(|error| AdminError::database(&error, schema))
-    }
-
-    /// Sets whether events take their row IDs when they commit. Returns whether anything changed.
-    pub(crate) async fn set_order_at_commit(&mut self, enabled: bool) -> Result<bool> {
-        let (connection, schema) = self.database.ensure_open().await?;
-        let changed = if enabled {
-            migrate::enable_order_at_commit(connection, schema).await
-        } else {
-            migrate::disable_order_at_commit(connection, schema).await
+        let changed = match change {
+            TriggerChange::AddDoorbell => migrate::add_doorbell(connection, schema).await,
+            TriggerChange::RemoveDoorbell => migrate::remove_doorbell(connection, schema).await,
+            TriggerChange::EnableOrderAtCommit => migrate::enable_order_at_commit(connection, schema).await,
+            TriggerChange::DisableOrderAtCommit => migrate::disable_order_at_commit(connection, schema).await,
         };
         changed.map_err(|error| AdminError::database(&error, schema))
     }
@@ -371,15 +363,9 @@ impl AdminService {
         run_query(schema, migrate::status(connection, schema)).await
     }
 
-    /// Checks that a relay with these requirements could run on the database. With `checks_other_connections`, also
-    /// tries the API's login, and checks that commit notifications arrive.
+    /// Checks that a relay with these requirements could run on the database.
     #[cfg(feature = "cli")]
-    pub(crate) async fn check(
-        &mut self,
-        requirements: &Requirements<'_>,
-        checks_other_connections: bool,
-    ) -> Vec<Finding> {
-        let connections = if checks_other_connections { Connections::All } else { Connections::Main };
+    pub(crate) async fn check(&mut self, requirements: &Requirements<'_>, connections: Connections) -> Vec<Finding> {
         match check_database(&mut self.database, requirements, connections).await {
             Ok(findings) => findings,
             Err(error) => vec![error.into()],

@@ -7,7 +7,7 @@ use uuid::Uuid;
 use crate::admin::escape::{multiline, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::response::{Count, DeadLetter, Reason, WholeDeadLetter, undecodable_text};
-use crate::admin::{Action, AdminService};
+use crate::admin::{Action, AdminService, Grouping};
 use crate::cli::bulk::change::{ChangeArgs, RepublishArgs, run_and_print};
 use crate::cli::bulk::filter::{FilterWithErrorArgs, ListArgs};
 use crate::cli::print::columns::Columns;
@@ -86,7 +86,8 @@ pub(crate) async fn run(
             note_unlisted_events(selection, EventState::Dead, output).await;
         }
         DeadLettersCommand::Reasons { filter, normalized } => {
-            let found = admin.reasons(filter.into(), normalized).await?;
+            let grouping = if normalized { Grouping::Normalized } else { Grouping::Exact };
+            let found = admin.reasons(filter.into(), grouping).await?;
             reason_columns(&found.items, &found.total).print(output, &found)?;
             note_unlisted_events(selection, EventState::Dead, output).await;
         }

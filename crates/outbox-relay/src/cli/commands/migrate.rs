@@ -15,10 +15,10 @@ use outbox_pg::SchemaName;
 use outbox_pg::migrate::{MigrateError, MigrationStatus};
 use serde::Serialize;
 
-use crate::admin::AdminService;
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
+use crate::admin::{AdminService, TriggerChange};
 use crate::cli::each::{OutboxResult, run_on_each_with};
 use crate::cli::print::output::{Output, print, print_report, print_text};
 use crate::cli::selection::Selection;
@@ -225,23 +225,23 @@ async fn switch_triggers(
     outbox: &Outbox,
     args: &UpArgs,
 ) -> Result<Vec<String>, CommandError> {
-    let mut changes = Vec::new();
-
-    let doorbell = Switch::from_flags(args.doorbell, args.no_doorbell);
-    if doorbell != Switch::Leave {
-        let is_on = doorbell == Switch::On;
-        let has_changed = admin.set_doorbell(is_on).await?;
-        if has_changed {
-            changes.push(if is_on { "doorbell trigger restored" } else { "doorbell trigger removed" }.to_owned());
-        }
+    let mut requested = Vec::new();
+    match Switch::from_flags(args.doorbell, args.no_doorbell) {
+        Switch::On => requested.push((TriggerChange::AddDoorbell, "doorbell trigger restored")),
+        Switch::Off => requested.push((TriggerChange::RemoveDoorbell, "doorbell trigger removed")),
+        Switch::Leave => {}
+    }
+    match args.order.switch_for(outbox) {
+        Switch::On => requested.push((TriggerChange::EnableOrderAtCommit, "order at commit turned on")),
+        Switch::Off => requested.push((TriggerChange::DisableOrderAtCommit, "order at commit turned off")),
+        Switch::Leave => {}
     }
 
-    let order_at_commit = args.order.switch_for(outbox);
-    if order_at_commit != Switch::Leave {
-        let is_on = order_at_commit == Switch::On;
-        let has_changed = admin.set_order_at_commit(is_on).await?;
+    let mut changes = Vec::new();
+    for (change, description) in requested {
+        let has_changed = admin.change_trigger(change).await?;
         if has_changed {
-            changes.push(if is_on { "order at commit turned on" } else { "order at commit turned off" }.to_owned());
+            changes.push(description.to_owned());
         }
     }
     Ok(changes)

@@ -36,7 +36,7 @@ use crate::admin::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Reasons, ScheduledEvent, Status, WaitingEvent, WholeDeadLetter,
 };
 use crate::admin::routes::{RouteChanged, RouteList};
-use crate::admin::{Action, Change};
+use crate::admin::{Action, Change, Grouping};
 use crate::http::directory::RelayLocation;
 use crate::http::outboxes::OutboxList;
 use crate::http::survey::OutboxReader;
@@ -236,8 +236,8 @@ async fn list_dead_letters(call: OutboxCall, Query(query): Query<ListFailedEvent
 /// Count dead letters by error, most frequent first
 #[utoipa::path(get, path = "/dead-letters/reasons", params(GroupDeadLetters), responses((status = OK, body = Reasons)))]
 async fn group_dead_letters(call: OutboxCall, Query(query): Query<GroupDeadLetters>) -> Reply<Reasons> {
-    let normalized = query.normalized;
-    call.run(call.admin().reasons(query.into(), normalized)).await.map(Json)
+    let grouping = if query.normalized { Grouping::Normalized } else { Grouping::Exact };
+    call.run(call.admin().reasons(query.into(), grouping)).await.map(Json)
 }
 
 /// Show a dead letter's failure reason, headers and payload

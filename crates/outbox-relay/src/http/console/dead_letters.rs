@@ -9,6 +9,7 @@ use super::params::Params;
 use super::session::User;
 use super::widgets::{Icon, Tone, card, empty, heading, table, text, text_with_code, time};
 use super::{event_list, format, operations};
+use crate::admin::Grouping;
 use crate::admin::response::{Count, Reasons};
 use crate::http::api::OutboxCall;
 
@@ -20,8 +21,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
 
     let mut admin = call.admin();
     let load = async {
-        let normalized = true;
-        let reasons = admin.reasons(filter, normalized).await?;
+        let reasons = admin.reasons(filter, Grouping::Normalized).await?;
         let found = admin.events(query).await?;
         let counts = admin.counts().await.ok();
         Ok((reasons, found, counts))

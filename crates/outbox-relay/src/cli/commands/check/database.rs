@@ -12,7 +12,7 @@ use outbox_pg::outboxes::Database;
 use outbox_pg::queues::{Contents, Queue, RecordedQueue};
 
 use crate::admin::AdminService;
-use crate::admin::check::{Finding, Grade, shorten};
+use crate::admin::check::{Connections, Finding, Grade, shorten};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::cli::each::{OutboxResult, Results, run_on_each};
@@ -27,7 +27,7 @@ pub(super) async fn check(selection: &Selection<'_>) -> Result<Vec<Finding>, Com
 
     let outboxes = selection.configured();
     let first = &outboxes[0];
-    let mut findings = Box::pin(check_outbox(selection.settings, first, Notifications::Test)).await?;
+    let mut findings = Box::pin(check_outbox(selection.settings, first, Connections::All)).await?;
 
     // The others are in the same database, so they would only repeat a connection error.
     if !is_reachable(&findings) {
@@ -35,7 +35,7 @@ pub(super) async fn check(selection: &Selection<'_>) -> Result<Vec<Finding>, Com
     }
 
     for outbox in &outboxes[1..] {
-        let mut own = Box::pin(check_outbox(selection.settings, outbox, Notifications::Skip)).await?;
+        let mut own = Box::pin(check_outbox(selection.settings, outbox, Connections::Main)).await?;
         // A login without privileges on this schema gets many findings. Keep the first few, and add a hint.
         shorten(&mut own, &privileges_hint(outbox, first));
         findings.extend(own.into_iter().map(|finding| about(outbox.noun(), &outbox.name, finding)));
@@ -58,8 +58,8 @@ async fn check_tenants(selection: &Selection<'_>) -> Result<Vec<Finding>, Comman
     let Results { items, discovery_errors, .. } = run_on_each(&discovered, async |outbox| {
         let database = Database::key(outbox.pg()?);
         let is_first_in_database = seen_databases.lock().is_ok_and(|mut seen| seen.insert(database));
-        let notifications = if is_first_in_database { Notifications::Test } else { Notifications::Skip };
-        Box::pin(check_outbox(selection.settings, outbox, notifications)).await
+        let connections = if is_first_in_database { Connections::All } else { Connections::Main };
+        Box::pin(check_outbox(selection.settings, outbox, connections)).await
     })
     .await;
 
@@ -87,22 +87,15 @@ fn tenant_findings(item: OutboxResult<Vec<Finding>>) -> Vec<Finding> {
     findings.into_iter().map(|finding| about("outbox", &item.outbox, finding)).collect()
 }
 
-/// Whether a check tests that `NOTIFY` reaches the relay. That takes several connections, and once is enough for a
-/// database.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Notifications {
-    Test,
-    Skip,
-}
-
+/// Testing that `NOTIFY` reaches the relay takes several connections, so `Connections::All` is used once per database.
 async fn check_outbox(
     settings: &Settings,
     outbox: &Outbox,
-    notifications: Notifications,
+    connections: Connections,
 ) -> Result<Vec<Finding>, CommandError> {
     let mut admin = for_admin::service_as_relay(outbox);
     let requirements = for_admin::requirements(settings, outbox);
-    let mut findings = admin.check(&requirements, notifications == Notifications::Test).await;
+    let mut findings = admin.check(&requirements, connections).await;
     if !is_reachable(&findings) {
         return Ok(findings);
     }
