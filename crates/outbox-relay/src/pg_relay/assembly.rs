@@ -156,14 +156,12 @@ impl Settings {
 
         for (index, (mut config, target)) in routes.into_iter().enumerate() {
             let mut publisher = target
-                .into_publisher(&config, Some(queues))
+                .into_publisher(&config, queues)
                 .map_err(|error| route_error(RouteError { route: Some(index), error }))?;
 
-            // A message that a source could not decode becomes a dead letter. If an operator redrives it, the guard
-            // decodes it again instead of publishing it as it is.
             #[cfg(feature = "source")]
             if let Some(source) = &self.source {
-                publisher = source.guard(publisher);
+                publisher = source.with_redecoding(publisher);
             }
 
             // A Rust consumer opens its own tracing spans.

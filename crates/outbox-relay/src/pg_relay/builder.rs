@@ -43,8 +43,6 @@ pub struct PgRelayBuilder {
     routes: Vec<(RouteConfig, Target)>,
     /// The tasks beside the routes whose problems count towards the relay's health.
     components: Components,
-    /// Whether the caller has promised to run the relays of the queued destinations.
-    caller_runs_queue_relays: bool,
 }
 
 impl PgRelayBuilder {
@@ -61,12 +59,7 @@ impl PgRelayBuilder {
     }
 
     fn inheriting(database: PgConfig, inherited: Inherited) -> Self {
-        Self {
-            settings: Settings::new(database, inherited),
-            routes: Vec::new(),
-            components: Components::default(),
-            caller_runs_queue_relays: false,
-        }
+        Self { settings: Settings::new(database, inherited), routes: Vec::new(), components: Components::default() }
     }
 
     /// Sets how problems name the outbox.
@@ -98,7 +91,7 @@ impl PgRelayBuilder {
     /// on using the queue until it is empty, and publishes directly from then on.
     #[must_use]
     pub fn fan_out(self, route: impl Into<RouteConfig>, to: impl IntoIterator<Item = Destination>) -> Self {
-        self.route_to(route.into(), Target::FanOut { destinations: to.into_iter().collect(), combined: None })
+        self.route_to(route.into(), Target::FanOut(to.into_iter().collect()))
     }
 
     pub(crate) fn route_to(mut self, config: RouteConfig, target: Target) -> Self {
@@ -180,7 +173,7 @@ impl PgRelayBuilder {
     #[must_use]
     pub fn with_source(mut self, source: Source) -> Self {
         self.components.add(source.health());
-        self.settings.inherited.schema_claim = Some(SchemaClaim::new(source.prepared()));
+        self.settings.inherited.schema_claim = Some(SchemaClaim::default());
         self.settings.source = Some(source);
         self
     }
@@ -215,12 +208,7 @@ impl PgRelayBuilder {
     }
 
     /// Returns the queue of each queued destination, with the builder of the relay that delivers it.
-    ///
-    /// By calling this, the caller promises to run those relays. Without that promise, [`build`](Self::build) rejects
-    /// queued destinations, because nothing would deliver their queues.
-    pub(crate) fn queue_relays(&mut self) -> Result<Vec<(Queue, Self)>, ConfigError> {
-        self.caller_runs_queue_relays = true;
-
+    pub(crate) fn queue_relays(&self) -> Result<Vec<(Queue, Self)>, ConfigError> {
         let route_names = self.routes.iter().map(|(route, _)| route.name.as_str());
         let destination_names = self.named_destinations().map(|(_, destination)| destination.name.as_str());
         let all_names: Vec<&str> = route_names.chain(destination_names).collect();
@@ -292,12 +280,18 @@ impl PgRelayBuilder {
     /// Names the invalid setting, or every invalid route setting.
     pub fn build(self) -> Result<PgRelay, Errors<ConfigError>> {
         let has_queues = self.named_destinations().any(|(_, destination)| destination.is_queued);
-        if has_queues && !self.caller_runs_queue_relays {
+        if has_queues {
             let problem =
                 "is queued, so it needs a relay of its own; pass this builder to `Service::builder().relay(…)`";
             return Err(vec![ConfigError::new("destination", problem)].into());
         }
 
+        self.build_main_relay()
+    }
+
+    /// Builds the relay even if it has queued destinations. The caller must also run the
+    /// [`queue_relays`](Self::queue_relays), or nothing delivers their queues.
+    pub(crate) fn build_main_relay(self) -> Result<PgRelay, Errors<ConfigError>> {
         let drain_builders = self.drain_builders();
         Ok(self.settings.assemble(self.routes, self.components, drain_builders)?)
     }

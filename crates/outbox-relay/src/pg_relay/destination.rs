@@ -66,11 +66,14 @@ pub(crate) enum Target {
         /// See the field of the same name in [`Destination`].
         address: Option<String>,
     },
-    FanOut {
+    FanOut(Vec<Destination>),
+    /// A fan-out that the binary has built itself, to wrap it in the route's transforms. No destination is queued.
+    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the binary builds a fan-out itself"))]
+    BuiltFanOut {
         destinations: Vec<Destination>,
-        /// Set if the caller has already built the fan-out, as the binary does to wrap it in the route's transforms.
-        /// None of the destinations is then queued.
-        combined: Option<Combined>,
+        publisher: Arc<dyn Publisher>,
+        /// The switch through which `publisher` calls each destination. They are not attached to any queues yet.
+        switches: Vec<Arc<Switch>>,
     },
 }
 
@@ -78,14 +81,14 @@ impl Target {
     pub(super) fn destinations(&self) -> &[Destination] {
         match self {
             Self::Publisher { .. } => &[],
-            Self::FanOut { destinations, .. } => destinations,
+            Self::FanOut(destinations) | Self::BuiltFanOut { destinations, .. } => destinations,
         }
     }
 
     pub(super) fn publishers(&self) -> Vec<Arc<dyn Publisher>> {
         match self {
             Self::Publisher { publisher, .. } => vec![Arc::clone(publisher)],
-            Self::FanOut { destinations, .. } => {
+            Self::FanOut(destinations) | Self::BuiltFanOut { destinations, .. } => {
                 destinations.iter().map(|destination| Arc::clone(&destination.publisher)).collect()
             }
         }
@@ -111,7 +114,7 @@ impl Target {
                     })
                     .collect()
             }
-            Self::FanOut { destinations, .. } => destinations
+            Self::FanOut(destinations) | Self::BuiltFanOut { destinations, .. } => destinations
                 .iter()
                 .map(|destination| Configured {
                     route: route.to_owned(),
@@ -123,39 +126,36 @@ impl Target {
         }
     }
 
-    /// Returns the one publisher that the route calls, and connects its stand-ins to the relay's `queues`. Without
-    /// `queues`, every destination is published to directly.
-    pub(crate) fn into_publisher(
+    /// Returns the one publisher that the route calls, with its stand-ins connected to the relay's `queues`.
+    pub(super) fn into_publisher(
         self,
         route: &RouteConfig,
-        queues: Option<&Arc<Queues>>,
+        queues: &Arc<Queues>,
     ) -> Result<Arc<dyn Publisher>, ConfigError> {
         match self {
             Self::Publisher { publisher, .. } => Ok(publisher),
-            Self::FanOut { combined: Some(prebuilt), .. } => Ok(prebuilt.attach_to(queues)),
-            Self::FanOut { destinations, combined: None } => build_fan_out(destinations, route, queues),
-        }
-    }
-}
-
-/// A fan-out that the caller has built, with the switch of each destination. The switches have yet to be attached to
-/// the relay's queues.
-#[derive(Debug)]
-#[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the binary combines destinations itself"))]
-pub(crate) struct Combined {
-    pub(crate) publisher: Arc<dyn Publisher>,
-    pub(crate) switches: Vec<Arc<Switch>>,
-}
-
-impl Combined {
-    /// Attaches the switches, and returns the fan-out.
-    fn attach_to(self, queues: Option<&Arc<Queues>>) -> Arc<dyn Publisher> {
-        if let Some(queues) = queues {
-            for switch in &self.switches {
-                switch.attach(queues);
+            Self::FanOut(destinations) => {
+                build_fan_out(destinations, route, |name, publisher| copier_or_switch(name, publisher, queues))
+            }
+            Self::BuiltFanOut { publisher, switches, .. } => {
+                for switch in &switches {
+                    switch.attach(queues);
+                }
+                Ok(publisher)
             }
         }
-        self.publisher
+    }
+
+    /// Returns the one publisher that the route calls, for a relay that cannot have queues. Its switches stay
+    /// unattached, so they always publish directly.
+    #[cfg(feature = "cli")]
+    pub(crate) fn into_direct_publisher(self, route: &RouteConfig) -> Result<Arc<dyn Publisher>, ConfigError> {
+        match self {
+            Self::Publisher { publisher, .. } | Self::BuiltFanOut { publisher, .. } => Ok(publisher),
+            Self::FanOut(destinations) => {
+                build_fan_out(destinations, route, |name, publisher| Arc::new(Switch::new(name, publisher)))
+            }
+        }
     }
 }
 
@@ -194,10 +194,10 @@ fn description(publisher: &dyn Publisher, address: Option<&str>) -> String {
 fn build_fan_out(
     destinations: Vec<Destination>,
     route: &RouteConfig,
-    queues: Option<&Arc<Queues>>,
+    stand_in_for: impl Fn(&str, Arc<dyn Publisher>) -> Arc<dyn Publisher>,
 ) -> Result<Arc<dyn Publisher>, ConfigError> {
     let stand_ins = destinations.into_iter().map(|Destination { name, publisher, .. }| {
-        let stand_in = copier_or_switch(&name, publisher, queues);
+        let stand_in = stand_in_for(&name, publisher);
         (name, stand_in)
     });
 
@@ -206,15 +206,13 @@ fn build_fan_out(
 }
 
 /// Returns the stand-in for one destination: a copier if it is queued, and otherwise a switch around its publisher.
-fn copier_or_switch(name: &str, publisher: Arc<dyn Publisher>, queues: Option<&Arc<Queues>>) -> Arc<dyn Publisher> {
+fn copier_or_switch(name: &str, publisher: Arc<dyn Publisher>, queues: &Arc<Queues>) -> Arc<dyn Publisher> {
     // `queues` has a copier for each destination that `describe_for_store` has described as queued.
-    if let Some(copier) = queues.and_then(|queues| queues.copier(name)) {
+    if let Some(copier) = queues.copier(name) {
         return copier;
     }
 
     let switch = Switch::new(name, publisher);
-    if let Some(queues) = queues {
-        switch.attach(queues);
-    }
+    switch.attach(queues);
     Arc::new(switch)
 }

@@ -129,7 +129,10 @@ impl PgRelay {
         if let Some(source) = self.source.take() {
             tokio::select! {
                 output = &mut shutdown => return Ok(output),
-                () = source.prepare() => {}
+                () = source.claim_schema() => {}
+            }
+            if let Some(claim) = &self.schema_claim {
+                claim.confirm();
             }
 
             return self.receive_and_deliver(source, shutdown).await;

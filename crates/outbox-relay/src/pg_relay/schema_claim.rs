@@ -4,14 +4,14 @@
 use tokio_util::sync::CancellationToken;
 
 /// A signal that a consumer has claimed its schema. Clones share it.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct SchemaClaim(CancellationToken);
 
 impl SchemaClaim {
-    /// The consumer signals success by cancelling `on_success`.
-    #[cfg_attr(not(feature = "source"), allow(dead_code, reason = "only a source claims a schema"))]
-    pub(super) const fn new(on_success: CancellationToken) -> Self {
-        Self(on_success)
+    /// Signals that the schema has been claimed.
+    #[cfg(feature = "source")]
+    pub(super) fn confirm(&self) {
+        self.0.cancel();
     }
 
     /// Waits until the schema has been claimed.

@@ -35,10 +35,9 @@ impl ServiceBuilder {
 
     /// Like [`relay`](Self::relay), with a name for its outbox. Use it if two databases have the same schema.
     #[must_use]
-    pub fn named_relay(mut self, name: impl Into<String>, mut relay: PgRelayBuilder) -> Self {
+    pub fn named_relay(mut self, name: impl Into<String>, relay: PgRelayBuilder) -> Self {
         let name = name.into();
 
-        // This call also records in `relay` that the service runs the relays of its queues.
         let queue_relays = match relay.queue_relays() {
             Ok(queue_relays) => queue_relays,
             Err(error) => {
@@ -170,7 +169,7 @@ fn build_member(
     PlannedMember { name, relay: builder, queue }: PlannedMember,
     connections: &mut Vec<SharedConnections>,
 ) -> Result<(PgRelay, Member), Errors<ConfigError>> {
-    // Read these first, because `build` consumes the builder.
+    // Read these first, because building consumes the builder.
     let database = builder.database().clone();
     #[cfg(feature = "source")]
     let tables = builder.source().and_then(Source::tables);
@@ -178,7 +177,7 @@ fn build_member(
     let source_health = builder.source().map(Source::health);
 
     let shared = find_or_add_connections(&database, connections).map_err(|error| vec![error])?;
-    let relay = builder.with_shared_connections(shared).build()?;
+    let relay = builder.with_shared_connections(shared).build_main_relay()?;
 
     let member = Member {
         name,

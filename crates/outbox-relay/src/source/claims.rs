@@ -117,7 +117,7 @@ struct SubscriptionClaim {
 }
 
 /// Whether this replica may use the consumer's schema.
-pub(super) enum SchemaAccess {
+pub(crate) enum SchemaAccess {
     Granted,
     /// Another consumer has claimed it. `conflict` explains that to an operator.
     Refused {

@@ -1,7 +1,7 @@
 //! Receives events from a broker into a relay's outbox, which is then a *local queue*.
 //!
 //! This is the receiving side of both the binary's `[source]` and `outbox-consumer`, which is the way to use it from
-//! Rust. It is not a stable interface. The relay first calls `prepare` on a [`Source`], and then `run`.
+//! Rust. It is not a stable interface. The relay first calls `claim_schema` on a [`Source`], and then `run`.
 //!
 //! - An *intake* receives, stores and acknowledges the messages of one subscription.
 //! - Its *gate* decodes them, and skips those that no handler wants.
@@ -46,7 +46,8 @@ use tokio_util::sync::CancellationToken;
 
 use self::admission::Gate;
 pub use self::admission::{Admission, Counts};
-use self::claims::{SchemaAccess, subscription_conflict};
+pub(crate) use self::claims::SchemaAccess;
+use self::claims::subscription_conflict;
 pub use self::config::SourceConfig;
 #[cfg(feature = "cli")]
 pub(crate) use self::config::{DEFAULT_MAX_BACKLOG, MAX_SUBSCRIPTIONS, problems};
@@ -88,8 +89,6 @@ pub struct Source {
     upkeep: Upkeep,
     queue: LocalQueue,
     health: Arc<IntakeHealth>,
-    /// A latch that opens once `prepare` has succeeded. Cancelling the token opens it, and stops nothing.
-    prepared: CancellationToken,
 
     /// Opens the connections for everything but the intakes. Despite its type, it serves no handler.
     pool: Arc<HandlerPool>,
@@ -137,7 +136,6 @@ impl Source {
             upkeep,
             queue,
             health: Arc::new(health),
-            prepared: CancellationToken::new(),
             pool,
             intake_pools,
         })
@@ -193,12 +191,12 @@ impl Source {
         Some(subscription_conflict(&other.inbox_name, shared))
     }
 
-    /// Guards a route's publisher against raw messages.
+    /// Wraps a route's publisher, so that it is never given a message that could not be decoded.
     ///
     /// An undecodable message becomes a dead letter, which an operator can put back into the local queue (*redrive*).
     /// The returned publisher decodes such a message again instead of publishing it. A consumer with a handler for
     /// undecodable messages receives them as they are.
-    pub(crate) fn guard(&self, inner: Arc<dyn Publisher>) -> Arc<dyn Publisher> {
+    pub(crate) fn with_redecoding(&self, inner: Arc<dyn Publisher>) -> Arc<dyn Publisher> {
         if self.handles_undecodable {
             return inner;
         }
@@ -214,38 +212,26 @@ impl Source {
         })
     }
 
-    /// Returns why this source would be refused its schema if it started now, or `None` if it would get it. An error
-    /// says why the database could not be asked.
+    /// Returns whether this source would get its schema if it started now. Fails if the database cannot be asked.
     #[cfg(feature = "cli")]
-    pub(crate) async fn refusal(&self) -> Result<Option<String>, String> {
+    pub(crate) async fn check_schema_access(&self) -> Result<SchemaAccess, String> {
         // The future is large, so it is kept on the heap.
-        match Box::pin(self.upkeep.check_schema_access()).await? {
-            SchemaAccess::Granted => Ok(None),
-            SchemaAccess::Refused { conflict } => Ok(Some(conflict)),
-        }
+        Box::pin(self.upkeep.check_schema_access()).await
     }
 
     /// Creates the tables and claims the schema, retrying through outages. No route may start before this returns.
     ///
     /// If another consumer has the schema, this reports the conflict and never returns.
-    pub(crate) async fn prepare(&self) {
-        match self.upkeep.prepare().await {
-            SchemaAccess::Granted => self.prepared.cancel(),
-            SchemaAccess::Refused { conflict } => {
-                for subscription in &self.health.subscriptions {
-                    subscription.set_startup_refusal(&conflict);
-                }
+    pub(crate) async fn claim_schema(&self) {
+        let SchemaAccess::Refused { conflict } = self.upkeep.prepare().await else { return };
 
-                // The claim is not tried again. It would succeed during a long outage of the other consumer, and this
-                // one would then take the other's waiting events.
-                std::future::pending::<()>().await;
-            }
+        for subscription in &self.health.subscriptions {
+            subscription.set_startup_refusal(&conflict);
         }
-    }
 
-    /// Returns a token whose cancellation signals that [`prepare`](Self::prepare) has succeeded.
-    pub(crate) fn prepared(&self) -> CancellationToken {
-        self.prepared.clone()
+        // The claim is not tried again. It would succeed during a long outage of the other consumer, and this one would
+        // then take the other's waiting events.
+        std::future::pending::<()>().await;
     }
 
     /// Receives until `stop`, then acknowledges the current batch and leaves the subscriptions. Meanwhile, purges old

@@ -28,7 +28,7 @@ pub(crate) use self::transforms::Transforms;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::{Broker, BuildResult, Support, UNUSED_SLOT};
 use crate::cli::settings::{DestinationSettings, Outbox, RouteSettings};
-use crate::pg_relay::destination::{Combined, Target};
+use crate::pg_relay::destination::Target;
 use crate::{Destination, FanOut, Transform};
 
 /// Every broker, in the order of the reference page.
@@ -136,24 +136,27 @@ fn target(
     }
 
     let has_queue = route.destinations.iter().any(|destination| destination.is_queued);
-    let combined = if has_queue { None } else { Some(combine(route, switches, transforms)?) };
-    Ok(Target::FanOut { destinations, combined })
+    if has_queue {
+        return Ok(Target::FanOut(destinations));
+    }
+
+    let publisher = combine(route, &switches, transforms)?;
+    Ok(Target::BuiltFanOut { destinations, publisher, switches })
 }
 
 /// Builds one publisher that transforms an event and then sends it through the switch of each destination.
 fn combine(
     route: &RouteSettings,
-    switches: Vec<Arc<Switch>>,
+    switches: &[Arc<Switch>],
     transforms: &Transforms,
-) -> Result<Combined, CommandError> {
+) -> Result<Arc<dyn Publisher>, CommandError> {
     let names = route.destinations.iter().filter_map(|destination| destination.name.as_ref());
     let publishers = switches.iter().map(|switch| Arc::clone(switch) as Arc<dyn Publisher>);
     let fan_out = FanOut::new(names.zip(publishers))
         .map_err(|error| CommandError::failed(&error))?
         .with_publish_timeout(route.config.publish_timeout);
 
-    let publisher = transforms.apply(&route.config.name, Arc::new(fan_out));
-    Ok(Combined { publisher, switches })
+    Ok(transforms.apply(&route.config.name, Arc::new(fan_out)))
 }
 
 #[cfg(test)]

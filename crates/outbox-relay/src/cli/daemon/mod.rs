@@ -181,9 +181,8 @@ fn tenants_relay(
 
     for (route, publishers) in template.routes.iter().zip(route_publishers(template, tracer, transforms)?) {
         // Tenants cannot have destinations with `queue = true`.
-        let queues = None;
         let publisher =
-            publishers.into_publisher(&route.config, queues).map_err(|error| CommandError::failed(&error))?;
+            publishers.into_direct_publisher(&route.config).map_err(|error| CommandError::failed(&error))?;
         builder = builder.publish(route.config.clone(), publisher);
     }
     builder.build().map_err(invalid_config)

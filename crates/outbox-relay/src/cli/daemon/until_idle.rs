@@ -46,12 +46,12 @@ pub(crate) async fn run(settings: &Settings, transforms: &Transforms, timeout: D
     let signal = signals::shutdown_token()?;
     let tracer = Tracer::start(settings.traces.as_ref())?;
 
-    let mut builder = relay_builder(settings, main, &tracer, transforms)?.with_database_metrics(false);
+    let builder = relay_builder(settings, main, &tracer, transforms)?.with_database_metrics(false);
     let mut queue_relays = Vec::new();
     for (queue, queue_builder) in builder.queue_relays().map_err(|error| CommandError::failed(&error))? {
         queue_relays.push((queue, queue_builder.build().map_err(invalid_config)?));
     }
-    let relay = builder.build().map_err(invalid_config)?;
+    let relay = builder.build_main_relay().map_err(invalid_config)?;
 
     tracing::info!(relay = settings.relay_name, timeout = format_duration(timeout), "publishing until idle");
     for warning in crate::cli::settings::warnings::all(settings) {

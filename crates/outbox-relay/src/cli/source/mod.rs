@@ -14,7 +14,7 @@ use self::reloading::ReloadingSubscriber;
 use crate::admin::check::{Finding, Grade};
 use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::{Consumer, Outbox, RouteSettings, Settings, SourceSettings};
-use crate::source::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE, Source, SourceConfig, derived_id};
+use crate::source::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE, SchemaAccess, Source, SourceConfig, derived_id};
 
 /// Builds the library's `Source`, the component that receives from all of a consumer's subscriptions into `database`.
 pub(super) fn build(
@@ -159,9 +159,9 @@ pub(super) async fn check_database(
 
 /// Returns an error if the schema belongs to another consumer, or if its owner cannot be read.
 async fn check_schema_owner(source: &Source) -> Option<Finding> {
-    match source.refusal().await {
-        Ok(None) => None,
-        Ok(Some(ownership_conflict)) => Some(Finding::new("source", Grade::Error, ownership_conflict)),
+    match source.check_schema_access().await {
+        Ok(SchemaAccess::Granted) => None,
+        Ok(SchemaAccess::Refused { conflict }) => Some(Finding::new("source", Grade::Error, conflict)),
         Err(database_error) => Some(Finding::new("database", Grade::Error, database_error)),
     }
 }

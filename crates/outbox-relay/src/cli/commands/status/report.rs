@@ -13,7 +13,7 @@ use crate::cli::settings::{Outbox, OutboxKind, Settings, for_admin};
 use crate::cli::source;
 use crate::problems::{Code, Problem, rules};
 use crate::publishers::fan_out::DESCRIPTION_PREFIX;
-use crate::source::gap_problem;
+use crate::source::{SchemaAccess, gap_problem};
 
 /// The status of one outbox.
 #[derive(Serialize)]
@@ -82,7 +82,11 @@ async fn refusal(outbox: &Outbox) -> Option<String> {
     let consumer = outbox.consumer()?;
     let database = outbox.pg().ok()?;
     let source = source::build(consumer, &outbox.routes, database).ok()?;
-    source.refusal().await.ok().flatten()
+
+    match source.check_schema_access().await {
+        Ok(SchemaAccess::Refused { conflict }) => Some(conflict),
+        Ok(SchemaAccess::Granted) | Err(_) => None,
+    }
 }
 
 /// Returns a problem for a consumer's oldest *gap*: messages that the broker deleted before the consumer received them.
