@@ -45,7 +45,8 @@ impl PubSub {
     /// # Errors
     /// See [`start`](Self::start).
     pub fn start_for_benchmarks() -> Result<Self> {
-        Self::start_with(&["-Xms1g", "-Xmx1g"])
+        // The emulator leaks about 2 kB of direct memory per message. Once that is full, it closes connections.
+        Self::start_with(&["-Xms1g", "-Xmx1g", "-XX:MaxDirectMemorySize=4g"])
     }
 
     fn start_with(jvm_options: &[&str]) -> Result<Self> {

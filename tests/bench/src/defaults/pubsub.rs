@@ -34,6 +34,8 @@ subscription, because the emulator slows down with each ordering key that a subs
 const REQUESTS: usize = 64;
 /// Pub/Sub's limit on the messages of a request.
 const BATCH: usize = 1000;
+/// The number of unmeasured runs with 10,000 aggregates.
+const WARM_UP_RUNS: usize = 10;
 
 const CONTESTANTS: [Contestant; 4] = [
     Contestant::new("relay", "this relay, 10,000 aggregates").against(&["client"]),
@@ -52,8 +54,10 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     record_postgres_version(&mut report, &servers.postgres()?).await?;
 
     let emulator = block_in_place(PubSub::start_for_benchmarks)?;
-    let many = Backlog { aggregates: 10_000, ..drain::backlog(settings, 20_000) };
-    let one = Backlog { aggregates: 1, ..drain::backlog(settings, 200_000) };
+    // With one event per aggregate, both contestants make the same requests. With more, the client would group events
+    // that are further apart than the relay's window.
+    let many = Backlog { aggregates: 10_000, ..drain::backlog(settings, 10_000) };
+    let one = Backlog { aggregates: 1, ..drain::backlog(settings, 100_000) };
     report.record_setting("events of 10,000 aggregates", many.events);
     report.record_setting("events of one aggregate", one.events);
     report.record_setting("payload bytes", many.payload);
@@ -73,9 +77,11 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     };
 
     // The JVM is several times slower until it has compiled the emulator's code.
-    for name in ["client", "client", "client_one"] {
-        run_one(name).await?;
+    run_one("client_one").await?;
+    for _ in 0..WARM_UP_RUNS {
+        run_one("client").await?;
     }
+
     report.run_rounds(settings, CONTESTANTS.to_vec(), run_one).await?;
     Ok(report)
 }
