@@ -53,7 +53,7 @@ impl Backfill<'_> {
 
         // Existing rows have no place in the stream and no known commit time. They are numbered instead, in
         // `position.items_done`, and all get the time at which the backfill connected.
-        let mut origin = Origin { commit_time: replication.sender.connected_at, ..Origin::default() };
+        let mut origin = Origin { commit_time: replication.wal_sender.connected_at, ..Origin::default() };
 
         for table in &self.config.tables {
             let description = replication.connection.start_query(&self.select(table, "ALL")).await?;
@@ -107,14 +107,14 @@ async fn insert(
     // Normally the whole batch is one part. If the server rejects a value, `Parts` splits the batch until it has found
     // that event, and replaces it with an unpublishable one.
     let mut parts = Parts::of(batch);
-    while let Some(range) = parts.next() {
+    while let Some(range) = parts.next_range() {
         // The savepoint keeps the transaction usable if the server rejects a value.
         let mut savepoint = transaction.begin().await?;
         let query = batch.bind_columns(statement::query(AssertSqlSafe(Arc::clone(sql))), range.clone());
         match query.execute(&mut *savepoint).await.map_err(CaptureError::from) {
             Ok(_) => savepoint.commit().await?,
             Err(error) if is_caused_by_event(&error, batch, &range) => {
-                parts.schedule_retry(batch, range, &error);
+                parts.halve_or_replace_event(batch, range, &error);
                 savepoint.rollback().await?;
             }
             Err(error) => return Err(error),

@@ -16,6 +16,7 @@ use uuid::Uuid;
 
 use super::config::CaptureConfig;
 use super::event::{Event, Origin, RowKey, is_valid_name};
+use super::position::Position;
 use crate::db::row::DEFECT_HEADER;
 
 /// The maximum capacity that each buffer keeps when the batch is cleared for reuse.
@@ -57,6 +58,11 @@ impl Batch {
     /// Counts the defects in `range`.
     pub(super) fn count_defects(&self, range: Range<usize>) -> usize {
         self.entries[range].iter().filter(|entry| entry.is_defect).count()
+    }
+
+    /// Returns the stream position that is reached with the last event in `range`, which must not be empty.
+    pub(super) fn position_after(&self, range: &Range<usize>) -> Position {
+        self.entries[range.end - 1].origin.position
     }
 
     /// Whether an event has a due time. Only `insert.sql` can store such a batch, not `COPY`.

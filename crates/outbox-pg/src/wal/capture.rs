@@ -2,7 +2,8 @@
 //!
 //! Once a second, the task reads the state that is stored in the database and that of the slot. It then acts on the
 //! [`Situation`]: it waits for an operator, watches the relay that holds the slot, or acquires the slot and streams.
-//! While it streams, a `Reader` decodes the WAL into batches and a `Writer` stores them.
+//! While it streams, a `Reader` decodes the WAL into batches and a `Writer` stores them. The *WAL sender* is the server
+//! process behind the task's replication connection, and tells which server that leads to.
 //!
 //! If the task finds a *gap*, a part of the WAL whose events may be missing, it stores the gap. That halts every relay
 //! until an operator accepts it. Any other error closes the connections, and the task starts over.
@@ -28,7 +29,7 @@ use super::health::CaptureHealth;
 use super::position::{Checkpoint, Position};
 use super::probe::is_decoding_error;
 use super::source::{ReplicationSession, SlotSnapshot, StartOutcome, WalSender};
-use super::state::{CaptureState, NO_SENDER, Observed, Stored, lock_row};
+use super::state::{CaptureState, Observed, Stored, begin_with_row_locked};
 use super::stream::Reader;
 use super::writer::Writer;
 use crate::admin::check::Finding;
@@ -145,12 +146,7 @@ impl Capture {
                         next_cleanup_check = Instant::now() + CLEANUP_CHECK_INTERVAL;
                     }
                 }
-                Situation::SlotIsFree => match Box::pin(self.compete_for_slot(&mut conn, &observed)).await {
-                    Err(error) if error.kind() == CaptureErrorKind::Gap => {
-                        Box::pin(self.store_gap_and_replace_lost_slot(&mut conn)).await?;
-                    }
-                    other => other?,
-                },
+                Situation::SlotIsFree => self.stream_or_store_gap(&mut conn, &observed).await?,
             }
 
             sleep(POLL_INTERVAL).await;
@@ -176,10 +172,20 @@ impl Capture {
         Ok(())
     }
 
-    /// Tries to acquire the slot. The relay that wins it copies events until an error occurs, and the others return.
-    async fn compete_for_slot(&mut self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
+    /// Streams for as long as possible. If a gap prevents or ends the stream, stores it.
+    async fn stream_or_store_gap(&mut self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
+        let result = Box::pin(self.acquire_and_stream(conn, observed)).await;
+
+        if result.as_ref().is_err_and(|error| error.kind() == CaptureErrorKind::Gap) {
+            return Box::pin(self.store_gap_and_replace_lost_slot(conn)).await;
+        }
+        result
+    }
+
+    /// Acquires the slot and copies events until an error occurs. Returns `Ok` if another relay has acquired it first.
+    async fn acquire_and_stream(&mut self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
         let mut replication = self.endpoints.connect_replication().await?;
-        let settings = self.prepare_stream(conn, observed, &replication.sender).await?;
+        let settings = self.prepare_stream(conn, observed, &replication.wal_sender).await?;
 
         match replication.start_streaming(&self.config.slot, settings.start.position.lsn).await? {
             StartOutcome::Streaming => Box::pin(self.copy_events(conn, replication, settings)).await,
@@ -192,24 +198,27 @@ impl Capture {
         &mut self,
         conn: &mut PgConnection,
         observed: &Observed,
-        sender: &WalSender,
+        wal_sender: &WalSender,
     ) -> Result<StreamSettings> {
-        observed.require_same_server(sender)?;
-        observed.require_no_gap(Some(sender))?;
+        observed.require_same_server(wal_sender)?;
+        observed.require_no_gap_for(wal_sender)?;
 
-        let report = checks::run(conn, &self.schema, &self.config, &sender.application_name, Purpose::Stream).await?;
-
-        // Rows in the WAL so far may be older than a column that was added later, so they may lack it. But if a mapped
-        // column is missing even now, the mapping is wrong, and no row gets that allowance.
-        let columns_required =
-            if report.lacks_column { ColumnsRequired::Always } else { ColumnsRequired::From(observed.flush_lsn) };
+        let report =
+            checks::run(conn, &self.schema, &self.config, &wal_sender.application_name, Purpose::Stream).await?;
+        let columns_required = if report.lacks_column {
+            // The table lacks a mapped column even now. Older rows may still have it, as before a rename, so the stream
+            // starts. The first row without the column halts it.
+            ColumnsRequired::Always
+        } else {
+            // A row that is already in the WAL may be older than a mapped column, and is allowed to lack it.
+            ColumnsRequired::From(observed.flush_lsn)
+        };
 
         let warnings = report.require_no_errors()?;
         self.log_new_warnings(warnings);
 
-        // The slot may advance to the stored position only once the stream has passed the commit that stored it. That
-        // commit's own position is unknown, but it lies before the current end of the WAL.
-        let start = Checkpoint { position: observed.stored.position, committed_by: observed.flush_lsn };
+        // The stored position has been committed, so that commit lies before the current end of the WAL.
+        let start = Checkpoint { position: observed.stored.position, commit_lsn_bound: observed.flush_lsn };
         let bypasses_pooler = self.endpoints.bypasses_pooler(conn).await?;
         Ok(StreamSettings { start, columns_required, bypasses_pooler })
     }
@@ -227,15 +236,15 @@ impl Capture {
 
         // Another relay could have advanced the stored position or the slot before this one acquired the slot, so
         // verify both again before copying anything.
-        let mut writer = Writer::new(conn, &self.schema, config, &replication.sender, health, start, bypasses_pooler);
+        let mut writer =
+            Writer::new(conn, &self.schema, config, &replication.wal_sender, health, start, bypasses_pooler);
         writer.run_checks().await?;
-
-        // If an error has halted capture at this very position, the halt remains until capture gets past it. This start
-        // is then only a retry, and is not worth logging.
-        health.record_streaming_at(start.position);
         self.logged_outage = None;
-        let is_still_halted = health.halted().is_some();
-        if !is_still_halted {
+
+        // Recording the start clears a halt, unless an error has halted capture at this very position. Such a start is
+        // only a retry, and is not worth logging.
+        health.record_streaming_at(start.position);
+        if health.halted().is_none() {
             tracing::info!(slot = config.slot, position = %start.position.lsn, "capture started");
         }
 
@@ -269,10 +278,10 @@ impl Capture {
     /// Reports that capture is halted by a stored gap, and keeps checking for worse causes. If the slot is lost in the
     /// meantime, the stored reason is updated so that the operator learns of the data loss.
     async fn recheck_stored_gap(&self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
-        let current_reason = observed.describe_gap(NO_SENDER);
-        self.health.record_halt(&CaptureError::gap(current_reason.as_deref().unwrap_or_default()));
+        let current_reason = observed.describe_stored_gap();
+        self.health.record_halt(&CaptureError::gap(&current_reason));
 
-        let is_stored_reason_current = observed.stored.gap_reason == current_reason;
+        let is_stored_reason_current = observed.stored.gap_reason.as_ref() == Some(&current_reason);
         if is_stored_reason_current && !observed.slot_is_lost() {
             return Ok(());
         }
@@ -289,7 +298,7 @@ impl Capture {
         let mut replication = self.endpoints.connect_replication().await?;
         replication.lock_out_slot_changes(&self.schema).await?;
 
-        let state_with_gap = with_timeout(CALL_TIMEOUT, self.store_gap(conn, &replication.sender)).await?;
+        let state_with_gap = with_timeout(CALL_TIMEOUT, self.store_gap(conn, &replication.wal_sender)).await?;
         if let Some(observed) = state_with_gap
             && observed.slot_is_lost()
         {
@@ -300,29 +309,29 @@ impl Capture {
 
     /// Locks the `capture_position` row, checks again for a gap and stores it. Returns the state that showed the gap,
     /// or `None` if there is no gap.
-    async fn store_gap(&self, conn: &mut PgConnection, sender: &WalSender) -> Result<Option<Observed>> {
-        let mut transaction = lock_row(conn, &self.schema, CALL_TIMEOUT).await?;
+    async fn store_gap(&self, conn: &mut PgConnection, wal_sender: &WalSender) -> Result<Option<Observed>> {
+        let mut transaction = begin_with_row_locked(conn, &self.schema, CALL_TIMEOUT).await?;
         let observed = Observed::load(&mut transaction, &self.schema).await?;
-        observed.require_same_server(sender)?;
+        observed.require_same_server(wal_sender)?;
         observed.stored.require_slot_name(&self.config.slot)?;
 
         // If this relay has seen capture running, it knows a time up to which no event is missing.
         let complete_until = self.health.complete_until();
-        let Some(reason) = observed.describe_gap_with_time(Some(sender), complete_until.as_deref()) else {
+        let Some(reason) = observed.describe_gap_with_time(wal_sender, complete_until.as_deref()) else {
             transaction.rollback().await?;
             return Ok(None);
         };
-        let error = CaptureError::gap(&reason);
 
         // Discard a stored position that does not refer to this server's WAL, as after a restore. Otherwise capture
         // would later resume from it and skip events.
-        let is_valid = observed.stored_position_is_valid(sender);
+        let is_valid = observed.stored_position_is_valid(wal_sender);
         let position = if is_valid { observed.stored.position } else { Position::default() };
-        let row = Stored { state: CaptureState::Gap, gap_reason: Some(reason), position, ..observed.stored.clone() };
+        let row =
+            Stored { state: CaptureState::Gap, gap_reason: Some(reason.clone()), position, ..observed.stored.clone() };
         row.save(&mut transaction, &self.schema).await?;
         transaction.commit().await?;
 
-        self.health.record_halt(&error);
+        self.health.record_halt(&CaptureError::gap(&reason));
         Ok(Some(observed))
     }
 

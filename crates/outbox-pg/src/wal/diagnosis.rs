@@ -101,9 +101,9 @@ impl Diagnosis<'_> {
         }
 
         let replication = self.endpoints.connect_replication().await?;
-        observed.require_same_server(&replication.sender)?;
+        observed.require_same_server(&replication.wal_sender)?;
 
-        let application_name = &replication.sender.application_name;
+        let application_name = &replication.wal_sender.application_name;
         checks::run(conn, self.schema, self.config, application_name, Purpose::Status).await?.require_no_errors()?;
         Ok(())
     }
@@ -133,7 +133,7 @@ impl Diagnosis<'_> {
     /// only in the changes themselves, such as a row that was written before a column was renamed.
     async fn predict_halt(&self, conn: &mut PgConnection, start: Position, end: Lsn) -> Option<String> {
         let replication = self.endpoints.connect_replication().await.ok()?;
-        let sender_pid = replication.sender.pid;
+        let sender_pid = replication.wal_sender.pid;
         let halt = probe::predict_halt(replication, self.config, start, end).await;
 
         // The probe has held the slot, and the server releases it only after it has seen the connection close. Wait for

@@ -1,9 +1,9 @@
 //! Isolates an event that the server refuses to insert, so that the rest of its batch is still stored.
 //!
 //! The server's error does not say which event was at fault, so [`Parts`] bisects the batch. The caller inserts each
-//! range that [`Parts::next`] returns. If that fails and the error [`is_caused_by_event`], it calls
-//! [`Parts::schedule_retry`]. The event that is found is replaced by a *defect*, an unpublishable event that records
-//! the reason.
+//! range that [`Parts::next_range`] returns. If that fails and the error [`is_caused_by_event`], it calls
+//! [`Parts::halve_or_replace_event`]. The event that is found is replaced by a *defect*, an unpublishable event that
+//! records the reason.
 
 use std::ops::Range;
 
@@ -27,22 +27,23 @@ impl Parts {
         Self { rest: Some(0..batch.len()), size: Bisect::new(batch.len()) }
     }
 
-    /// Returns the next range to insert. It counts as inserted unless it is passed to [`Parts::schedule_retry`].
-    pub(super) fn next(&mut self) -> Option<Range<usize>> {
+    /// Returns the next range to insert. It counts as inserted unless it is passed to
+    /// [`Parts::halve_or_replace_event`].
+    pub(super) fn next_range(&mut self) -> Option<Range<usize>> {
         let Range { start, end } = self.rest.take()?;
         let split = end.min(start + self.size.size());
         if split < end {
             self.rest = Some(split..end);
         }
 
-        // Assume that the insert succeeds. If it fails, `schedule_retry` overwrites both `size` and `rest`.
+        // Assume that the insert succeeds. If it fails, `halve_or_replace_event` overwrites both `size` and `rest`.
         self.size.succeeded();
         Some(start..split)
     }
 
     /// Prepares to retry a range after the server rejected one of its values. A range of several events is halved, and
     /// a single event is replaced by a defect.
-    pub(super) fn schedule_retry(&mut self, batch: &mut Batch, range: Range<usize>, error: &CaptureError) {
+    pub(super) fn halve_or_replace_event(&mut self, batch: &mut Batch, range: Range<usize>, error: &CaptureError) {
         if range.len() == 1 {
             batch.replace_with_defect(range.start, &error.to_string());
         }

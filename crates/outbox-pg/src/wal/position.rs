@@ -66,10 +66,10 @@ impl Position {
 }
 
 /// A position that is stored in `capture_position`. It may be acknowledged to the server, which advances the slot, once
-/// the stream has reached `committed_by`.
+/// the stream has reached `commit_lsn_bound`.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Checkpoint {
     pub(super) position: Position,
     /// The commit that stored `position` lies at or before this LSN.
-    pub(super) committed_by: Lsn,
+    pub(super) commit_lsn_bound: Lsn,
 }

@@ -21,7 +21,7 @@ const OBJECT_IN_USE: &str = "55006";
 /// A replication connection, with the identity of the WAL sender that serves it.
 pub(super) struct ReplicationSession {
     pub(super) connection: Connection,
-    pub(super) sender: WalSender,
+    pub(super) wal_sender: WalSender,
 }
 
 impl ReplicationSession {
@@ -41,8 +41,8 @@ impl ReplicationSession {
 
             let [system_identifier] = connection.query_row("IDENTIFY_SYSTEM").await?;
             let [json] = connection.query_row(include_str!("sql/sender.sql")).await?;
-            let sender = serde_json::from_str(&json).map_err(|error| CaptureError::protocol(&error.to_string()))?;
-            Ok(Self { connection, sender: WalSender { system_identifier, ..sender } })
+            let wal_sender = serde_json::from_str(&json).map_err(|error| CaptureError::protocol(&error.to_string()))?;
+            Ok(Self { connection, wal_sender: WalSender { system_identifier, ..wal_sender } })
         })
         .await
     }
@@ -64,7 +64,7 @@ impl ReplicationSession {
         }
 
         // PostgreSQL 17 added `FAILOVER`, which lets standbys keep a copy of the slot.
-        let options = match (self.sender.major_version, snapshot) {
+        let options = match (self.wal_sender.major_version, snapshot) {
             (17.., SlotSnapshot::KeepForBackfill) => "(SNAPSHOT 'use', FAILOVER)",
             (17.., SlotSnapshot::Discard) => "(SNAPSHOT 'nothing', FAILOVER)",
             (_, SlotSnapshot::KeepForBackfill) => "USE_SNAPSHOT",

@@ -10,7 +10,8 @@
 //!   *detected* in the current state, and then *stored* in the row, where it stays until an operator accepts it.
 //! - The *fingerprint* is text that describes the publication and its tables. It is stored at setup, so a different
 //!   current value shows that the publication has changed.
-//! - The *sender* is the server process behind the caller's replication connection.
+//! - The *WAL sender* is the server process behind the caller's replication connection. A caller that has one can
+//!   detect two more gaps: that the server is another cluster, and that the slot is ahead while the caller holds it.
 
 use std::time::Duration;
 
@@ -25,11 +26,8 @@ use super::source::WalSender;
 use crate::db::schema::SchemaName;
 use crate::db::{session, statement};
 
-/// The value that disables a timeout of [`lock_row`] or [`begin_sql`].
+/// The value that disables a timeout of [`begin_with_row_locked`] or [`begin_sql`].
 pub(super) const NO_TIMEOUT: Duration = Duration::ZERO;
-
-/// The `sender` of a caller without a replication connection. The checks for a gap that need one are then skipped.
-pub(super) const NO_SENDER: Option<&WalSender> = None;
 
 /// The state of the `capture_position` row, the replication slot and the publication, read by one statement.
 #[derive(Debug, Deserialize)]
@@ -91,11 +89,11 @@ impl Observed {
 
     /// Fails if the replication connection leads to another database or server than this state came from. Different
     /// servers are only a temporary error, because that can happen briefly during a failover.
-    pub(super) fn require_same_server(&self, sender: &WalSender) -> Result<()> {
-        if self.database != sender.database {
+    pub(super) fn require_same_server(&self, wal_sender: &WalSender) -> Result<()> {
+        if self.database != wal_sender.database {
             return Err(CaptureError::refused("wal.url and database.url name different databases"));
         }
-        if self.server_started != sender.server_started {
+        if self.server_started != wal_sender.server_started {
             return Err(CaptureError::unavailable("wal.url and database.url lead to different servers"));
         }
         Ok(())
@@ -132,12 +130,12 @@ impl Observed {
     }
 
     /// Whether the stored position refers to this server's WAL. After a restore, it may not.
-    pub(super) fn stored_position_is_valid(&self, sender: &WalSender) -> bool {
-        !self.was_stored_by_other_cluster(sender) && !self.stored_position_is_beyond_wal()
+    pub(super) fn stored_position_is_valid(&self, wal_sender: &WalSender) -> bool {
+        !self.was_stored_by_other_cluster(wal_sender) && !self.stored_position_is_beyond_wal()
     }
 
-    fn was_stored_by_other_cluster(&self, sender: &WalSender) -> bool {
-        self.stored.system_identifier.as_ref() != Some(&sender.system_identifier)
+    fn was_stored_by_other_cluster(&self, wal_sender: &WalSender) -> bool {
+        self.stored.system_identifier.as_ref() != Some(&wal_sender.system_identifier)
     }
 
     fn stored_position_is_beyond_wal(&self) -> bool {
@@ -146,13 +144,13 @@ impl Observed {
 
     /// Whether the current state shows a gap, whether or not one is stored.
     pub(super) fn detects_gap(&self) -> bool {
-        self.detect_gap(NO_SENDER).is_some()
+        self.detect_gap(None).is_some()
     }
 
     /// Returns the most severe reason why events may be missing, if any. Capture must check this itself, because the
     /// server raises no error when a stream starts at the wrong position.
-    fn detect_gap(&self, sender: Option<&WalSender>) -> Option<Gap> {
-        if sender.is_some_and(|sender| self.was_stored_by_other_cluster(sender)) {
+    fn detect_gap(&self, wal_sender: Option<&WalSender>) -> Option<Gap> {
+        if wal_sender.is_some_and(|wal_sender| self.was_stored_by_other_cluster(wal_sender)) {
             return Some(Gap::OtherServer);
         }
         if self.stored_position_is_beyond_wal() {
@@ -167,12 +165,13 @@ impl Observed {
         // A slot that is ahead of the stored position can no longer send the events in between. But slots are not
         // transactional: if another relay holds the slot, it may have advanced both since this query's snapshot, which
         // still shows the old position. So compare them only if the slot is free or held by the caller.
-        let is_free_or_ours = slot.active_pid.is_none() || slot.active_pid == sender.map(|sender| sender.pid);
+        let is_free_or_ours =
+            slot.active_pid.is_none() || slot.active_pid == wal_sender.map(|wal_sender| wal_sender.pid);
         if is_free_or_ours && slot.confirmed.is_some_and(|confirmed| confirmed > self.stored.position.lsn) {
             return Some(Gap::SlotAhead);
         }
 
-        if self.fingerprint.is_none() || self.publication_was_replaced() {
+        if self.fingerprint.is_none() || self.publication_was_recreated() {
             return Some(Gap::PublicationDropped);
         }
         if self.publication_has_changed() {
@@ -182,26 +181,48 @@ impl Observed {
     }
 
     /// Returns the text that explains a stored or detected gap, or `None` if there is neither.
-    pub(super) fn describe_gap(&self, sender: Option<&WalSender>) -> Option<String> {
-        self.describe_gap_with_time(sender, None)
+    pub(super) fn describe_gap(&self) -> Option<String> {
+        self.gap_text(None, None)
     }
 
-    /// Like [`describe_gap`](Self::describe_gap), for a caller that may know when the gap began. `complete_until` is a
-    /// server time before which all committed events are known to be copied.
+    /// Like [`describe_gap`](Self::describe_gap), for a caller with a replication connection.
+    pub(super) fn describe_gap_for(&self, wal_sender: &WalSender) -> Option<String> {
+        self.gap_text(Some(wal_sender), None)
+    }
+
+    /// Like [`describe_gap_for`](Self::describe_gap_for), for a caller that may know when the gap began.
+    /// `complete_until` is a server time before which all committed events are known to be copied.
     pub(super) fn describe_gap_with_time(
         &self,
-        sender: Option<&WalSender>,
+        wal_sender: &WalSender,
         complete_until: Option<&str>,
     ) -> Option<String> {
-        let stored_reason = self.stored.gap_reason.as_deref().unwrap_or("no reason recorded");
+        self.gap_text(Some(wal_sender), complete_until)
+    }
 
-        match (self.stored.state, self.detect_gap(sender)) {
-            (CaptureState::Off, _) | (CaptureState::On, None) => None,
-            (CaptureState::On, Some(gap)) => {
+    /// Like [`describe_gap`](Self::describe_gap), for a caller that knows that a gap is stored.
+    pub(super) fn describe_stored_gap(&self) -> String {
+        self.stored_gap_text(None)
+    }
+
+    fn gap_text(&self, wal_sender: Option<&WalSender>, complete_until: Option<&str>) -> Option<String> {
+        match self.stored.state {
+            CaptureState::Off => None,
+            CaptureState::On => {
+                let gap = self.detect_gap(wal_sender)?;
                 Some(gap.reason(self.stored.position.lsn, &self.phrase_for_gap_start(complete_until)))
             }
-            (CaptureState::Gap, None) => Some(stored_reason.to_owned()),
-            (CaptureState::Gap, Some(gap)) => Some(gap.added_if_more_severe(stored_reason)),
+            CaptureState::Gap => Some(self.stored_gap_text(wal_sender)),
+        }
+    }
+
+    /// Returns the stored reason, together with any more severe cause that is detected now.
+    fn stored_gap_text(&self, wal_sender: Option<&WalSender>) -> String {
+        let stored_reason = self.stored.gap_reason.as_deref().unwrap_or("no reason recorded");
+
+        match self.detect_gap(wal_sender) {
+            Some(gap) => gap.added_if_more_severe(stored_reason),
+            None => stored_reason.to_owned(),
         }
     }
 
@@ -216,8 +237,16 @@ impl Observed {
     }
 
     /// Fails if a gap is stored, or if capture is on and one is detected.
-    pub(super) fn require_no_gap(&self, sender: Option<&WalSender>) -> Result<()> {
-        match self.describe_gap(sender) {
+    pub(super) fn require_no_gap(&self) -> Result<()> {
+        match self.describe_gap() {
+            Some(reason) => Err(CaptureError::gap(&reason)),
+            None => Ok(()),
+        }
+    }
+
+    /// Like [`require_no_gap`](Self::require_no_gap), for a caller with a replication connection.
+    pub(super) fn require_no_gap_for(&self, wal_sender: &WalSender) -> Result<()> {
+        match self.describe_gap_for(wal_sender) {
             Some(reason) => Err(CaptureError::gap(&reason)),
             None => Ok(()),
         }
@@ -239,7 +268,7 @@ impl Observed {
     }
 
     /// Whether the publication was dropped and created again.
-    pub(super) fn publication_was_replaced(&self) -> bool {
+    pub(super) fn publication_was_recreated(&self) -> bool {
         publication_oid(self.stored.fingerprint.as_deref()) != publication_oid(self.fingerprint.as_deref())
     }
 }
@@ -282,7 +311,12 @@ pub(super) struct Stored {
 }
 
 impl Stored {
-    /// Overwrites the row, in a transaction from [`lock_row`].
+    /// Returns this row with capture on at `position`.
+    pub(super) fn turned_on_at(self, position: Position) -> Self {
+        Self { state: CaptureState::On, position, ..self }
+    }
+
+    /// Overwrites the row, in a transaction from [`begin_with_row_locked`].
     pub(super) async fn save(&self, transaction: &mut PgConnection, schema: &SchemaName) -> Result<()> {
         statement::query(AssertSqlSafe(schema.sql(include_str!("sql/row_save.sql"))))
             .bind(self.position.lsn.to_string())
@@ -375,7 +409,7 @@ pub(super) fn begin_sql(statement_timeout: Duration, idle_timeout: Duration) -> 
 }
 
 /// Begins a transaction and locks the `capture_position` row, which is recreated if it is missing.
-pub(super) async fn lock_row<'c>(
+pub(super) async fn begin_with_row_locked<'c>(
     conn: &'c mut PgConnection,
     schema: &SchemaName,
     timeout: Duration,

@@ -278,7 +278,7 @@ impl PendingAck {
     /// Removes and returns the position to acknowledge, if the stream at `received` has passed the commit that stored
     /// it.
     fn take_if_safe(&mut self, received: Lsn) -> Option<Lsn> {
-        let checkpoint = self.checkpoint.take_if(|checkpoint| received >= checkpoint.committed_by)?;
+        let checkpoint = self.checkpoint.take_if(|checkpoint| received >= checkpoint.commit_lsn_bound)?;
         Some(checkpoint.position.lsn)
     }
 }
@@ -290,8 +290,8 @@ mod tests {
     #[test]
     fn wal_position_is_acknowledged_to_the_server_only_after_the_commit_that_stored_it_is_streamed_back() {
         let mut pending = PendingAck { checkpoint: None };
-        pending.record_stored(Checkpoint { position: Position::at(Lsn(10)), committed_by: Lsn(20) });
-        pending.record_stored(Checkpoint { position: Position::at(Lsn(15)), committed_by: Lsn(30) });
+        pending.record_stored(Checkpoint { position: Position::at(Lsn(10)), commit_lsn_bound: Lsn(20) });
+        pending.record_stored(Checkpoint { position: Position::at(Lsn(15)), commit_lsn_bound: Lsn(30) });
         assert_eq!([19, 20, 21].map(|received| pending.take_if_safe(Lsn(received))), [None, Some(Lsn(10)), None]);
     }
 }

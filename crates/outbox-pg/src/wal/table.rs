@@ -1,10 +1,13 @@
 //! The mapping of one captured table: its builder methods, its validation, and its form in the configuration file.
 //!
-//! A *field* is a part of an event, such as its ID or payload. A *source* says where a row holds the field's value. A
-//! mapping keeps sources in two places. A plain column name is kept in the struct field of that name, such as
-//! `payload`. Anything else (a JSON member, a constant, a fallback) is kept in `sources`, which takes precedence.
-//! `header_columns` and `header_sources` are divided in the same way. `source_ref` and `all_headers` combine the two
-//! places.
+//! A *field* is a part of an event, such as its ID or payload. A *source* says where a row holds the field's value.
+//!
+//! | Source | Kept for a field in | Kept for a header in |
+//! |---|---|---|
+//! | A plain column | The struct member of that name, such as `payload` | `header_columns` |
+//! | Anything else: a part of a column's JSON, a constant, a fallback | `sources` | `header_sources` |
+//!
+//! If both places have an entry, the second takes precedence. `source_ref` and `all_headers` apply that rule.
 //!
 //! A mapping also serves a *cut-over*, in which a trigger that `outbox-relay adopt` generates forwards the table's rows
 //! to the outbox, without capture.
@@ -184,39 +187,50 @@ impl TableMapping {
     #[must_use]
     pub fn with_header_column(mut self, header: impl Into<String>, column: impl Into<String>) -> Self {
         let header = header.into();
+
+        // An earlier entry in `header_sources` would override the column.
         self.header_sources.remove(&header);
         self.header_columns.insert(header, column.into());
         self
     }
 
-    /// Sets the source of a field. A whole column is stored in the struct field of that name, if there is one, and any
-    /// other source in [`sources`](Self::sources).
+    /// Sets the source of a field. A plain column is stored in the struct member of that name, if there is one, and
+    /// any other source in [`sources`](Self::sources).
     #[must_use]
     pub fn with_source(mut self, field: Field, source: FieldSource) -> Self {
+        let Some(column) = source.plain_column().map(str::to_owned) else {
+            self.sources.insert(field, source);
+            return self;
+        };
+
+        // An earlier entry in `sources` would override the column.
         self.sources.remove(&field);
-        match (field, source.plain_column().map(str::to_owned)) {
-            (Field::EventId, Some(column)) => self.event_id = column,
-            (Field::AggregateType, Some(column)) => self.aggregate_type = column,
-            (Field::AggregateId, Some(column)) => self.aggregate_id = column,
-            (Field::EventType, Some(column)) => self.event_type = column,
-            (Field::Payload, Some(column)) => self.payload = column,
-            (Field::CreatedAt, Some(column)) => self.created_at = Some(column),
-            (Field::Headers, Some(column)) => self.headers = Some(column),
-            (Field::ContentType, Some(column)) => self.content_type = Some(column),
-            _ => {
+        match field {
+            Field::EventId => self.event_id = column,
+            Field::AggregateType => self.aggregate_type = column,
+            Field::AggregateId => self.aggregate_id = column,
+            Field::EventType => self.event_type = column,
+            Field::Payload => self.payload = column,
+            Field::CreatedAt => self.created_at = Some(column),
+            Field::Headers => self.headers = Some(column),
+            Field::ContentType => self.content_type = Some(column),
+            // These two have no struct member of their own.
+            Field::DueAt | Field::TraceContext => {
                 self.sources.insert(field, source);
             }
         }
         self
     }
 
-    /// Adds a header. A whole column is stored in [`header_columns`](Self::header_columns), and any other source in
+    /// Adds a header. A plain column is stored in [`header_columns`](Self::header_columns), and any other source in
     /// [`header_sources`](Self::header_sources).
     #[must_use]
     pub fn with_header_source(mut self, header: impl Into<String>, source: FieldSource) -> Self {
         if let Some(column) = source.plain_column() {
             return self.with_header_column(header, column);
         }
+
+        // This overrides any earlier entry in `header_columns`, which can therefore stay.
         self.header_sources.insert(header.into(), source);
         self
     }
@@ -305,8 +319,11 @@ impl TableMapping {
         headers
     }
 
-    /// Returns the columns of the unique key by which copied rows are deleted after `retention`. Empty without
-    /// `retention`, and if the key would be the event ID but that is not a plain column.
+    /// Returns the columns of the unique key by which copied rows are deleted after `retention`.
+    ///
+    /// The result is empty in two cases:
+    /// - There is no `retention`.
+    /// - There is no `retention_key`, and its default, the event ID, is not a plain column.
     pub(crate) fn retention_key_columns(&self) -> Vec<&str> {
         if self.retention.is_none() {
             return Vec::new();
@@ -381,28 +398,15 @@ impl TableMapping {
     fn validate_settings(&self) -> Result<(), String> {
         self.validate_names()?;
         self.validate_sources()?;
-
-        require(
-            self.time_zone.as_deref().is_none_or(is_zone),
-            "has an invalid `time_zone`: write a name such as \"America/New_York\"",
-        )?;
-        require(
-            self.id_scope.as_ref().is_none_or(|scope| (1..=255).contains(&scope.len()) && !scope.contains('\0')),
-            "has an invalid `id_scope`: must be 1 to 255 bytes without NUL",
-        )?;
-
-        // `aggregate_id` always has a value, so it counts as set only if it differs from the default.
-        let has_aggregate = self.aggregate_id != DEFAULT_AGGREGATE_ID || self.sources.contains_key(&Field::AggregateId);
-        require(!(self.unordered && has_aggregate), UNORDERED_CONFLICT)?;
-
+        self.validate_time_zone()?;
+        self.validate_id_scope()?;
+        self.validate_unordered()?;
         self.validate_retention()
     }
 
     fn validate_names(&self) -> Result<(), String> {
         require(
-            self.name
-                .split_once('.')
-                .is_some_and(|(schema, table)| is_valid_identifier(schema) && is_valid_identifier(table)),
+            is_qualified_name(&self.name),
             "is not a valid `name`; write schema.table, such as \"public.outboxevent\"",
         )?;
         require(
@@ -418,6 +422,7 @@ impl TableMapping {
                 .map_err(|problem| format!("has an invalid `{}`: {problem}", field.name()))?;
         }
 
+        // The messages name the key of the configuration file, where `header_columns` holds every kind of source.
         for (header, source) in self.all_headers() {
             // Capture marks malformed rows with `DEFECT_HEADER`, so a mapping must not set it.
             let is_usable = !header.is_empty() && header != DEFECT_HEADER;
@@ -429,6 +434,27 @@ impl TableMapping {
 
         if let Some(filter) = &self.filter {
             filter.validate().map_err(|problem| format!("has an invalid `filter`: {problem}"))?;
+        }
+        Ok(())
+    }
+
+    fn validate_time_zone(&self) -> Result<(), String> {
+        let Some(zone) = &self.time_zone else { return Ok(()) };
+        require(is_zone(zone), "has an invalid `time_zone`: write a name such as \"America/New_York\"")
+    }
+
+    fn validate_id_scope(&self) -> Result<(), String> {
+        let Some(scope) = &self.id_scope else { return Ok(()) };
+
+        let is_valid = (1..=255).contains(&scope.len()) && !scope.contains('\0');
+        require(is_valid, "has an invalid `id_scope`: must be 1 to 255 bytes without NUL")
+    }
+
+    fn validate_unordered(&self) -> Result<(), String> {
+        // `aggregate_id` always has a value, so it counts as set only if it differs from the default.
+        let has_aggregate = self.aggregate_id != DEFAULT_AGGREGATE_ID || self.sources.contains_key(&Field::AggregateId);
+        if self.unordered && has_aggregate {
+            return Err(UNORDERED_CONFLICT.to_owned());
         }
         Ok(())
     }
@@ -446,7 +472,7 @@ impl TableMapping {
 /// The source of a field, as it is kept in a [`TableMapping`].
 #[derive(Clone, Copy)]
 enum SourceRef<'a> {
-    /// The value of a struct field, such as `payload`.
+    /// The value of a struct member such as `payload`.
     ColumnName(&'a str),
     /// An entry of `sources`.
     Full(&'a FieldSource),
@@ -477,6 +503,12 @@ fn without_duplicates(columns: Vec<&str>) -> Vec<&str> {
     unique
 }
 
+/// Whether `name` has the form `schema.table`.
+fn is_qualified_name(name: &str) -> bool {
+    let Some((schema, table)) = name.split_once('.') else { return false };
+    is_valid_identifier(schema) && is_valid_identifier(table)
+}
+
 /// Whether `text` has the form of a time zone's name. Only the server knows whether the zone exists.
 pub(crate) fn is_zone(text: &str) -> bool {
     let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '/' | '_' | '+' | '-');
@@ -498,6 +530,7 @@ struct ConfigEntry {
     content_type: Option<FieldSource>,
     due_at: Option<FieldSource>,
     trace_context: Option<FieldSource>,
+    /// Holds every kind of source. A `TableMapping` divides them between its `header_columns` and `header_sources`.
     header_columns: BTreeMap<String, FieldSource>,
     tombstone_on_null: bool,
     tombstone_on_empty: bool,

@@ -5,8 +5,8 @@
 //! 1. Waits until the transactions that wrote the events are visible to other sessions.
 //! 2. Inserts the events and moves the position in `capture_position`, but only if that position is unchanged and this
 //!    relay still holds the slot. No event can therefore be copied twice.
-//! 3. Commits, and returns the batch with a `Checkpoint`: the stored position, and the WAL position by which it was
-//!    committed. The reader needs both to advance the slot.
+//! 3. Commits, and returns the batch with a `Checkpoint`: the stored position, and an upper bound on the LSN of that
+//!    commit. The reader needs both to advance the slot.
 //!
 //! Between batches, the writer looks for a *gap* (a part of the WAL whose events may be missing), repeats the setup
 //! checks, and runs *source clean-up*, which deletes copied rows from the source tables.
@@ -45,16 +45,13 @@ const MAX_VISIBILITY_PAUSE: Duration = Duration::from_millis(200);
 /// The slowest expected write rate. The timeout for storing a batch is extended by its size divided by this rate.
 const MIN_BYTES_PER_SECOND: u64 = 1024 * 1024;
 
-/// The range to pass to [`Writer::advance_and_insert`] if it should only move the position.
-const NO_EVENTS: Range<usize> = 0..0;
-
 /// The half of a stream that writes to the database.
 pub(super) struct Writer<'a> {
     conn: &'a mut PgConnection,
     schema: &'a SchemaName,
     config: &'a CaptureConfig,
     /// The server process that streams to this relay, and so holds the slot.
-    sender: &'a WalSender,
+    wal_sender: &'a WalSender,
     health: &'a CaptureHealth,
     cleanup: Cleanup<'a>,
     /// The statement that inserts events and moves the stored position.
@@ -72,7 +69,7 @@ impl<'a> Writer<'a> {
         conn: &'a mut PgConnection,
         schema: &'a SchemaName,
         config: &'a CaptureConfig,
-        sender: &'a WalSender,
+        wal_sender: &'a WalSender,
         health: &'a CaptureHealth,
         start: Checkpoint,
         bypasses_pooler: bool,
@@ -81,7 +78,7 @@ impl<'a> Writer<'a> {
             conn,
             schema,
             config,
-            sender,
+            wal_sender,
             health,
             advance_and_insert_sql: insert_sql(schema, config, include_str!("sql/advance.sql")),
             cleanup: Cleanup::new(schema, config, health),
@@ -140,7 +137,7 @@ impl<'a> Writer<'a> {
         let observed = self.load_verified_state().await?;
         self.health.record_progress(&observed, self.config.idle_checkpoint);
 
-        checks::run(self.conn, self.schema, self.config, &self.sender.application_name, Purpose::Stream)
+        checks::run(self.conn, self.schema, self.config, &self.wal_sender.application_name, Purpose::Stream)
             .await?
             .require_no_errors()?;
 
@@ -155,13 +152,13 @@ impl<'a> Writer<'a> {
     /// Reads the stored state. Fails if another process has changed it or if events may be missing.
     async fn load_verified_state(&mut self) -> Result<Observed> {
         let observed = Observed::load(self.conn, self.schema).await?;
-        observed.require_same_server(self.sender)?;
+        observed.require_same_server(self.wal_sender)?;
         observed.stored.require_on_and_matching(self.config)?;
         if observed.stored.position != self.checkpoint.position {
             return Err(superseded());
         }
 
-        observed.require_no_gap(Some(self.sender))?;
+        observed.require_no_gap_for(self.wal_sender)?;
         Ok(observed)
     }
 
@@ -173,7 +170,7 @@ impl<'a> Writer<'a> {
         // Clean-up must not delete rows during a gap, and one may have opened since the last check.
         self.load_verified_state().await?;
         let interval = self.check_interval();
-        self.cleanup.run(self.conn, self.sender, interval).await
+        self.cleanup.run(self.conn, self.wal_sender, interval).await
     }
 
     /// Stores the batch and the position `end`, normally in one transaction.
@@ -184,26 +181,41 @@ impl<'a> Writer<'a> {
         let timeout = CALL_TIMEOUT + Duration::from_secs(batch.size_in_bytes() as u64 / MIN_BYTES_PER_SECOND);
 
         let mut parts = Parts::of(batch);
-        while let Some(range) = parts.next() {
-            // Only the last part may store `end`. An earlier one moves the position as far as its own last event.
-            let position = if range.end == batch.len() { end } else { batch.get(range.end - 1).origin.position };
+        while let Some(range) = parts.next_range() {
+            // Only the last range may store `end`. An earlier one moves the position as far as its own last event.
+            let position = if range.end == batch.len() { end } else { batch.position_after(&range) };
 
-            self.begin_when_visible(batch, timeout).await?;
-            match with_timeout(timeout, self.insert_and_commit(batch, range.clone(), position)).await {
-                Ok(checkpoint) => {
+            match self.write_range(batch, range.clone(), position, timeout).await? {
+                Outcome::Committed(checkpoint) => {
                     self.checkpoint = checkpoint;
                     self.health.record_copied(range.len(), batch.count_defects(range));
                     self.health.record_streaming_at(position);
                 }
-                Err(error) if is_caused_by_event(&error, batch, &range) => {
-                    parts.schedule_retry(batch, range, &error);
-                    self.roll_back().await?;
-                }
-                // The caller drops the connection, which ends the transaction.
-                Err(error) => return Err(error),
+                Outcome::EventRejected(error) => parts.halve_or_replace_event(batch, range, &error),
             }
         }
         Ok(())
+    }
+
+    /// Stores the events in `range` and the position `to`, in one transaction.
+    async fn write_range(
+        &mut self,
+        batch: &Batch,
+        range: Range<usize>,
+        to: Position,
+        timeout: Duration,
+    ) -> Result<Outcome> {
+        self.begin_when_visible(batch, timeout).await?;
+
+        match with_timeout(timeout, self.insert_and_commit(batch, range.clone(), to)).await {
+            Ok(checkpoint) => Ok(Outcome::Committed(checkpoint)),
+            Err(error) if is_caused_by_event(&error, batch, &range) => {
+                self.roll_back().await?;
+                Ok(Outcome::EventRejected(error))
+            }
+            // The caller of `run` drops the connection, which ends the transaction.
+            Err(error) => Err(error),
+        }
     }
 
     /// Begins a transaction once all source transactions of the batch are visible to other sessions.
@@ -228,7 +240,7 @@ impl<'a> Writer<'a> {
     /// Inserts the events in `range`, stores the position `to` and commits the open transaction.
     async fn insert_and_commit(&mut self, batch: &Batch, range: Range<usize>, to: Position) -> Result<Checkpoint> {
         if suits_bulk_insert(batch, &range) {
-            self.advance_and_insert(batch, NO_EVENTS, to).await?;
+            self.advance(to).await?;
             self.bulk_insert(batch, range.clone()).await?;
         } else {
             self.advance_and_insert(batch, range.clone(), to).await?;
@@ -238,8 +250,14 @@ impl<'a> Writer<'a> {
         // so it can never delete one whose event was not committed.
         self.cleanup.record_keys(self.conn, batch, range).await?;
 
-        let committed_by = self.commit().await?;
-        Ok(Checkpoint { position: to, committed_by })
+        let commit_lsn_bound = self.commit().await?;
+        Ok(Checkpoint { position: to, commit_lsn_bound })
+    }
+
+    /// Moves the stored position to `to`.
+    async fn advance(&mut self, to: Position) -> Result<()> {
+        let no_events = Batch::default();
+        self.advance_and_insert(&no_events, 0..0, to).await
     }
 
     /// Moves the stored position to `to` and inserts the events in `range`, in one statement.
@@ -256,8 +274,8 @@ impl<'a> Writer<'a> {
             .bind(from.items_done)
             .bind(to.lsn.to_string())
             .bind(to.items_done)
-            .bind(self.sender.pid)
-            .bind(self.sender.server_started)
+            .bind(self.wal_sender.pid)
+            .bind(self.wal_sender.server_started)
             .bind(&self.config.message_prefix);
 
         let result = self.conn.execute(query).await?;
@@ -317,18 +335,28 @@ pub(super) struct Receipt {
     pub(super) checkpoint: Checkpoint,
 }
 
-/// Builds the statement that inserts a batch. `guard_template` is the SQL that precedes `insert.sql`: a `WITH` query
-/// that must return a row for the insert to happen.
-pub(super) fn insert_sql(schema: &SchemaName, config: &CaptureConfig, guard_template: &str) -> Arc<str> {
-    // Events that are due later go to the table `scheduled`. That part is left out unless a table has due times, so
-    // that the relay otherwise needs no privilege on `scheduled`.
-    let has_due_times = config.tables.iter().any(|table| table.source(Field::DueAt).is_some());
-    let insert_scheduled: Arc<str> =
-        if has_due_times { schema.sql(include_str!("sql/insert_scheduled.sql")) } else { Arc::default() };
+/// How a transaction that inserts events has ended.
+enum Outcome {
+    Committed(Checkpoint),
+    /// The server has rejected a value in one of the events, and the transaction is rolled back.
+    EventRejected(CaptureError),
+}
 
-    let guard = schema.sql(guard_template);
-    let insert = filled(&schema.sql(include_str!("sql/insert.sql")), &[("{delayed}", &insert_scheduled)]);
-    format!("{guard}{insert}").into()
+/// Builds the statement that inserts a batch. `permit_template` is its beginning: a `WITH` query called `permit`, which
+/// may also move the stored position. The events are inserted only if that query returns a row.
+pub(super) fn insert_sql(schema: &SchemaName, config: &CaptureConfig, permit_template: &str) -> Arc<str> {
+    // Events that are due later go to the table `scheduled`. That part is left out unless a table can have such events,
+    // so that the relay otherwise needs no privilege on `scheduled`.
+    let can_schedule = config.tables.iter().any(|table| table.source(Field::DueAt).is_some());
+    let insert_scheduled: Arc<str> =
+        if can_schedule { schema.sql(include_str!("sql/insert_scheduled.sql")) } else { Arc::default() };
+
+    let insert_template = schema.sql(include_str!("sql/insert.sql"));
+    let replacements = [("{insert_scheduled}", &*insert_scheduled)];
+    let insert = filled(&insert_template, &replacements);
+
+    let permit = schema.sql(permit_template);
+    format!("{permit}{insert}").into()
 }
 
 /// Whether to insert the events in `range` with `COPY`, which pays off only for many events.
@@ -360,10 +388,11 @@ struct Snapshot {
 impl Snapshot {
     /// Parses the form `xmin:xmax:running,…`.
     fn parse(text: &str) -> Option<Self> {
-        let mut xids = text.split_terminator([':', ',']).map(stream_xid);
-        let _xmin = xids.next().flatten()?;
-        let xmax = xids.next().flatten()?;
-        let running = xids.collect::<Option<_>>()?;
+        let (_xmin, rest) = text.split_once(':')?;
+        let (xmax, running) = rest.split_once(':')?;
+
+        let xmax = stream_xid(xmax)?;
+        let running = running.split_terminator(',').map(stream_xid).collect::<Option<_>>()?;
         Some(Self { xmax, running })
     }
 

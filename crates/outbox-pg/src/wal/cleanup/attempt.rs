@@ -27,8 +27,8 @@ impl<'a> Attempt<'a> {
     }
 
     /// Runs one clean-up transaction. Fails only if the connection does.
-    pub(super) async fn run(mut self, conn: &mut PgConnection, sender: &WalSender) -> Result<Outcome> {
-        let reason = match self.delete(conn, sender).await {
+    pub(super) async fn run(mut self, conn: &mut PgConnection, wal_sender: &WalSender) -> Result<Outcome> {
+        let reason = match self.delete(conn, wal_sender).await {
             Ok(outcome) => return Ok(outcome),
             Err(error) => recover_from_refusal(conn, error).await?.message,
         };
@@ -40,7 +40,7 @@ impl<'a> Attempt<'a> {
         Ok(Outcome::Refused(reason))
     }
 
-    async fn delete(&mut self, conn: &mut PgConnection, sender: &WalSender) -> sqlx::Result<Outcome> {
+    async fn delete(&mut self, conn: &mut PgConnection, wal_sender: &WalSender) -> sqlx::Result<Outcome> {
         let mut transaction = begin(conn, self.idle_timeout).await?;
 
         let outcome = match Target::inspect(&mut transaction, self.schema, self.table).await? {
@@ -50,7 +50,7 @@ impl<'a> Attempt<'a> {
             }
             Some(target) => {
                 let target = self.target.insert(target);
-                Outcome::Deleted(target.delete_due(&mut transaction, sender).await?)
+                Outcome::Deleted(target.delete_due(&mut transaction, wal_sender).await?)
             }
         };
 

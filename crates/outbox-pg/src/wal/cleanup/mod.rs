@@ -72,16 +72,21 @@ impl<'a> Cleanup<'a> {
     }
 
     /// Runs one clean-up transaction for the table that is due first. If that leaves no rows to delete, the table is
-    /// due again after `interval`. It deletes nothing unless `sender`, the server process that streams to this relay,
-    /// still holds the slot.
+    /// due again after `interval`. It deletes nothing unless `wal_sender`, the server process that streams to this
+    /// relay, still holds the slot.
     ///
     /// Fails only if the connection does. After an error or cancellation, drop the connection.
-    pub(super) async fn run(&mut self, conn: &mut PgConnection, sender: &WalSender, interval: Duration) -> Result<()> {
+    pub(super) async fn run(
+        &mut self,
+        conn: &mut PgConnection,
+        wal_sender: &WalSender,
+        interval: Duration,
+    ) -> Result<()> {
         let Some(schedule) = self.schedules.iter_mut().min_by_key(|schedule| schedule.due) else { return Ok(()) };
 
         let started = Instant::now();
         let attempt = Attempt::new(self.schema, schedule.table, idle_timeout(self.config));
-        match with_timeout(CALL_TIMEOUT, attempt.run(conn, sender)).await? {
+        match with_timeout(CALL_TIMEOUT, attempt.run(conn, wal_sender)).await? {
             Outcome::Deleted(deleted) => {
                 self.health.record_deleted(deleted.rows);
 

@@ -69,18 +69,22 @@ impl<'a> Target<'a> {
         }))
     }
 
-    /// Deletes the oldest records that are due, and then their source rows. Deletes nothing unless `sender`, the server
-    /// process that streams to this relay, still holds the replication slot.
+    /// Deletes the oldest records that are due, and then their source rows. Deletes nothing unless `wal_sender`, the
+    /// server process that streams to this relay, still holds the replication slot.
     ///
     /// Call it only if there is neither a `table_problem` nor a `role_problem`.
-    pub(super) async fn delete_due(&self, transaction: &mut PgConnection, sender: &WalSender) -> sqlx::Result<Deleted> {
+    pub(super) async fn delete_due(
+        &self,
+        transaction: &mut PgConnection,
+        wal_sender: &WalSender,
+    ) -> sqlx::Result<Deleted> {
         let taken: Taken = statement::query_as(self.sql(include_str!("../sql/cleanup_take.sql")))
             .bind(self.oid)
             .bind(self.retention_seconds())
             .bind(i64::from(MAX_KEYS))
             .bind(self.table.retention_key_columns())
-            .bind(sender.pid)
-            .bind(sender.server_started)
+            .bind(wal_sender.pid)
+            .bind(wal_sender.server_started)
             .fetch_one(&mut *transaction)
             .await?;
         let reached_limit = taken.key_count >= i64::from(MAX_KEYS);

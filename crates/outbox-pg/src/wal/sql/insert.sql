@@ -22,5 +22,5 @@ captured AS NOT MATERIALIZED (
     FROM captured
    WHERE EXISTS (SELECT FROM permit) AND NOT is_later
    ORDER BY place
-){delayed}
+){insert_scheduled}
 SELECT true FROM permit
