@@ -1,4 +1,7 @@
 //! Checks whether a database is configured correctly for an outbox.
+//!
+//! [`facts`] runs the queries, and [`Facts::findings`] then turns their results into errors and warnings. In the names
+//! of this module, a *right* is a PostgreSQL privilege.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -7,7 +10,8 @@ use sqlx::postgres::PgRow;
 use sqlx::{Connection as _, PgConnection, Row as _};
 
 use crate::SchemaName;
-use crate::db::{sequence, session, statement};
+use crate::db::sequence::{self, is_true};
+use crate::db::{session, statement};
 use crate::layout::{self, Layout};
 use crate::migrate::{self, MigrateError, MigrationStatus};
 
@@ -22,47 +26,43 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
     let mut tx = session::begin_query(conn).await?;
     let conn = &mut *tx;
 
-    let server = statement::query(include_str!("sql/check_server.sql")).fetch_one(&mut *conn).await?;
-    let role: String = server.try_get("role")?;
-    let in_recovery: bool = server.try_get("in_recovery")?;
+    let server = ServerFacts::read(conn).await?;
+    let table = TableFacts::read(conn, schema).await?;
+    let missing_rights = MissingRightRow::read_all(conn, schema).await?;
 
-    let table = table_facts(conn, schema).await?;
-    let missing_rights = missing_privileges(conn, schema, &role).await?;
-
-    // Read `_sqlx_migrations` only with the required privileges, because a permission error would abort the
-    // transaction.
-    let can_read_migrations = !missing_rights.iter().any(MissingRight::hides_migrations);
+    // Read `_sqlx_migrations` only if the role may, because a permission error would abort the transaction.
+    let can_read_migrations = !missing_rights.iter().any(MissingRightRow::hides_migrations);
     let migrations = if can_read_migrations { Some(migrate::status(conn, schema).await?) } else { None };
 
     // A replica is reported as an error in any case, so its data is not checked.
-    let data = if table.is_some() && !in_recovery {
-        DataFacts::read(conn, schema, migrations.as_ref()).await?
+    let has_events_table = table.is_some();
+    let data_problems = if has_events_table && !server.in_recovery {
+        DataProblem::find_all(conn, schema, migrations.as_ref()).await?
     } else {
-        DataFacts::default()
+        Vec::new()
     };
 
     let layout = layout::read(conn, schema).await?;
     tx.commit().await?;
 
-    let max_prepared_transactions: i32 = server.try_get("max_prepared_transactions")?;
-    let version: i32 = server.try_get("version")?;
+    let missing_rights = missing_rights.into_iter().map(|row| row.describe(schema, &server.role)).collect();
     Ok(Facts {
-        allows_prepare: max_prepared_transactions > 0 && !layout.is_citus(),
-        layout,
-        lacks_config_row: data.lacks_config_row,
-        data_problems: data.into_problems(schema),
-        server_major: u32::try_from(version / 10_000).unwrap_or(0),
-        in_recovery,
-        read_only: server.try_get("read_only")?,
-        synchronous_commit: server.try_get("synchronous_commit")?,
-        encoding: server.try_get("encoding")?,
-        fsync: server.try_get("fsync")?,
-        role,
-        database: server.try_get("database")?,
+        server_major: server.major_version,
+        in_recovery: server.in_recovery,
+        read_only: server.read_only,
+        synchronous_commit: server.synchronous_commit,
+        encoding: server.encoding,
+        fsync: server.fsync,
+        allows_prepare: server.max_prepared_transactions > 0 && !layout.is_citus(),
+        role: server.role,
+        database: server.database,
         schema: schema.quoted().to_owned(),
         migrations,
         table,
         missing_rights,
+        data_problems: data_problems.iter().map(|problem| problem.message(schema.quoted())).collect(),
+        has_empty_config: data_problems.contains(&DataProblem::EmptyConfig),
+        layout,
     })
 }
 
@@ -95,17 +95,17 @@ pub async fn partition_publications(conn: &mut PgConnection, schema: &SchemaName
 pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) -> Result<bool, sqlx::Error> {
     // Take an advisory lock with a random key on one connection, and look for it from the other. Such a lock is visible
     // only within its own database.
-    let mark = fastrand::i64(..);
-    let mut marking = one.begin().await?;
-    statement::query(include_str!("sql/check_mark.sql")).bind(mark).execute(&mut *marking).await?;
+    let lock_key = fastrand::i64(..);
+    let mut holder_tx = one.begin().await?;
+    statement::query(include_str!("sql/check_mark.sql")).bind(lock_key).execute(&mut *holder_tx).await?;
 
-    let query = statement::query_scalar(include_str!("sql/check_marked.sql")).bind(mark);
-    let mut other = session::begin_query(other).await?;
-    let is_marked = query.fetch_one(&mut *other).await?;
-    other.commit().await?;
+    let query = statement::query_scalar(include_str!("sql/check_marked.sql")).bind(lock_key);
+    let mut other_tx = session::begin_query(other).await?;
+    let is_lock_visible = query.fetch_one(&mut *other_tx).await?;
+    other_tx.commit().await?;
 
-    marking.rollback().await?;
-    Ok(is_marked)
+    holder_tx.rollback().await?;
+    Ok(is_lock_visible)
 }
 
 /// The database settings and schema state that [`Facts::findings`] evaluates.
@@ -135,16 +135,15 @@ pub struct Facts {
     pub schema: String,
     /// The migration status, or `None` if the role cannot read it.
     pub migrations: Option<MigrationStatus>,
-    /// The properties of the outbox's tables, sequence and functions, or `None` if the tables do not exist.
+    /// The properties of the table `events` and of the outbox's other objects, or `None` if `events` does not exist.
     pub table: Option<TableFacts>,
     /// Privileges that a relay needs and this role lacks.
     #[doc(alias = "missing_privileges")]
     pub missing_rights: Vec<MissingRight>,
     /// Problems with stored data, such as an id sequence that is behind its table. Each message includes the fix.
     pub data_problems: Vec<String>,
-    /// The table `config_in_force`, whose single row records the active routes, is empty. `data_problems` has the
-    /// message too, but `blockers` must tell this problem from the others there.
-    lacks_config_row: bool,
+    /// Whether `data_problems` includes `DataProblem::EmptyConfig`, the only one of them that stops every relay.
+    has_empty_config: bool,
     /// The kind of database that holds the outbox: plain PostgreSQL, or a distributed one such as Citus.
     layout: Layout,
 }
@@ -158,10 +157,10 @@ impl Facts {
     pub fn blockers(&self) -> Vec<String> {
         let mut blockers = Vec::new();
         if let Some(table) = &self.table {
-            blockers.extend(table.sequence_problem(&self.schema));
+            blockers.extend(table.sequence_settings_problem(&self.schema));
         }
-        if self.lacks_config_row {
-            blockers.push(empty_config_problem(&self.schema));
+        if self.has_empty_config {
+            blockers.push(DataProblem::EmptyConfig.message(&self.schema));
         }
         blockers
     }
@@ -173,7 +172,7 @@ impl Facts {
         self.check_server(&mut findings);
         self.check_migrations(&mut findings);
         findings.extend(self.data_problems.iter().map(Finding::error));
-        self.check_privileges(&mut findings);
+        self.check_rights(&mut findings);
         if let Some(table) = &self.table {
             self.check_events_table(table, &mut findings);
             self.check_other_objects(table, &mut findings);
@@ -222,16 +221,16 @@ impl Facts {
         }
     }
 
-    fn check_privileges(&self, findings: &mut Vec<Finding>) {
-        for MissingRight { right: privilege, object, grant } in &self.missing_rights {
-            findings.push(Finding::error(format!("role {} lacks {privilege} ON {object}: {grant}", self.role)));
+    fn check_rights(&self, findings: &mut Vec<Finding>) {
+        for MissingRight { right, object, grant } in &self.missing_rights {
+            findings.push(Finding::error(format!("role {} lacks {right} ON {object}: {grant}", self.role)));
         }
     }
 
     /// Checks the sequence, primary key, rules and triggers of `events`.
     fn check_events_table(&self, table: &TableFacts, findings: &mut Vec<Finding>) {
         let schema = &self.schema;
-        if let Some(problem) = table.sequence_problem(schema) {
+        if let Some(problem) = table.sequence_settings_problem(schema) {
             findings.push(Finding::error(problem));
         }
 
@@ -331,7 +330,7 @@ impl Facts {
     }
 }
 
-/// Properties of the outbox's tables, and of the sequence and functions that belong to them.
+/// Properties of the table `events` and its sequence, and of the outbox's other tables and functions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TableFacts {
@@ -351,7 +350,7 @@ pub struct TableFacts {
     pub row_security: Vec<String>,
     /// A logical subscription writes into `events`.
     pub is_subscriber: bool,
-    /// Whether inserts notify idle relays.
+    /// `events` has the *doorbell*, the trigger by which inserts wake idle relays. No finding depends on it.
     pub has_doorbell: bool,
     /// Unlogged tables: a crash of the server empties them.
     pub unlogged: Vec<String>,
@@ -362,7 +361,15 @@ pub struct TableFacts {
 }
 
 impl TableFacts {
-    /// Decodes the row of `check_table.sql`.
+    /// Returns `None` if `events` does not exist.
+    async fn read(conn: &mut PgConnection, schema: &SchemaName) -> Result<Option<Self>, sqlx::Error> {
+        statement::query(include_str!("sql/check_table.sql"))
+            .bind(schema.as_str())
+            .try_map(|row| Self::from_row(&row))
+            .fetch_optional(conn)
+            .await
+    }
+
     fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
         Ok(Self {
             sequence_increment: row.try_get("sequence_increment")?,
@@ -381,7 +388,7 @@ impl TableFacts {
     }
 
     /// Checks that the id sequence hands out ids in insert order, which the relay relies on to skip no event.
-    fn sequence_problem(&self, schema: &str) -> Option<String> {
+    fn sequence_settings_problem(&self, schema: &str) -> Option<String> {
         match (self.sequence_increment, self.sequence_cache) {
             (Some(1), Some(1)) if !self.sequence_cycles => None,
             (Some(increment), Some(cache)) => {
@@ -407,29 +414,6 @@ pub struct MissingRight {
     pub object: String,
     /// The statement that grants it.
     pub grant: String,
-}
-
-impl MissingRight {
-    /// Decodes a row of `check_rights.sql`.
-    fn from_row(row: &PgRow, schema: &SchemaName, role: &str) -> Result<Self, sqlx::Error> {
-        let privilege: String = row.try_get(0)?;
-        let kind: &str = row.try_get(1)?;
-        let relation: Option<&str> = row.try_get(2)?;
-
-        let object = match relation {
-            Some(relation) => format!("{kind} {}.{relation}", schema.quoted()),
-            None => format!("{kind} {}", schema.quoted()),
-        };
-        let grant = format!("GRANT {privilege} ON {object} TO {role};");
-        Ok(Self { right: privilege, object, grant })
-    }
-
-    /// Whether the lack of this privilege keeps the role from reading the table `_sqlx_migrations`.
-    fn hides_migrations(&self) -> bool {
-        let is_on_schema = self.object.starts_with("SCHEMA ");
-        let is_on_migrations_table = self.object.ends_with("._sqlx_migrations");
-        is_on_schema || is_on_migrations_table
-    }
 }
 
 /// The severity of a finding.
@@ -471,56 +455,110 @@ impl fmt::Display for Finding {
     }
 }
 
-/// What is wrong with the rows in the outbox's tables.
-#[derive(Default)]
-struct DataFacts {
-    /// A message for each table whose ids are ahead of its sequence.
-    sequence_problems: Vec<String>,
-    lacks_config_row: bool,
+/// The server's version and settings, and the session's role and database.
+struct ServerFacts {
+    major_version: u32,
+    in_recovery: bool,
+    read_only: bool,
+    synchronous_commit: String,
+    encoding: String,
+    fsync: bool,
+    max_prepared_transactions: i32,
+    role: String,
+    database: String,
 }
 
-impl DataFacts {
-    async fn read(
+impl ServerFacts {
+    async fn read(conn: &mut PgConnection) -> Result<Self, sqlx::Error> {
+        let row = statement::query(include_str!("sql/check_server.sql")).fetch_one(conn).await?;
+        let version: i32 = row.try_get("version")?;
+
+        Ok(Self {
+            major_version: u32::try_from(version / 10_000).unwrap_or(0),
+            in_recovery: row.try_get("in_recovery")?,
+            read_only: row.try_get("read_only")?,
+            synchronous_commit: row.try_get("synchronous_commit")?,
+            encoding: row.try_get("encoding")?,
+            fsync: row.try_get("fsync")?,
+            max_prepared_transactions: row.try_get("max_prepared_transactions")?,
+            role: row.try_get("role")?,
+            database: row.try_get("database")?,
+        })
+    }
+}
+
+/// A row of `check_rights.sql`.
+struct MissingRightRow {
+    right: String,
+    /// `SCHEMA`, `TABLE` or `SEQUENCE`.
+    kind: String,
+    /// The name of the table or sequence, or `None` for the schema.
+    relation: Option<String>,
+}
+
+impl MissingRightRow {
+    async fn read_all(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Self>, sqlx::Error> {
+        let query = statement::query_as(include_str!("sql/check_rights.sql")).bind(schema.as_str());
+        let rows: Vec<(String, String, Option<String>)> = query.fetch_all(conn).await?;
+        Ok(rows.into_iter().map(|(right, kind, relation)| Self { right, kind, relation }).collect())
+    }
+
+    /// Whether the lack of this right keeps the role from reading the table `_sqlx_migrations`.
+    fn hides_migrations(&self) -> bool {
+        self.kind == "SCHEMA" || self.relation.as_deref() == Some("_sqlx_migrations")
+    }
+
+    /// Adds the object's full name, and the statement that grants the right to `role`.
+    fn describe(self, schema: &SchemaName, role: &str) -> MissingRight {
+        let Self { right, kind, relation } = self;
+
+        let object = match relation {
+            Some(relation) => format!("{kind} {}.{relation}", schema.quoted()),
+            None => format!("{kind} {}", schema.quoted()),
+        };
+        let grant = format!("GRANT {right} ON {object} TO {role};");
+        MissingRight { right, object, grant }
+    }
+}
+
+/// Something that is wrong with the rows in the outbox's tables.
+#[derive(PartialEq, Eq)]
+enum DataProblem {
+    /// A table's ids are ahead of its sequence.
+    SequenceBehind { message: String },
+    /// The table `config_in_force` lacks its single row, which records the active routes.
+    EmptyConfig,
+}
+
+impl DataProblem {
+    async fn find_all(
         conn: &mut PgConnection,
         schema: &SchemaName,
         migrations: Option<&MigrationStatus>,
-    ) -> Result<Self, sqlx::Error> {
-        let is_current = migrations.is_some_and(MigrationStatus::is_current);
-        let sequence_problems = sequence::problems(conn, schema, is_current).await?;
+    ) -> Result<Vec<Self>, sqlx::Error> {
+        let mut problems = Vec::new();
 
-        // This yields `false` if the table or a privilege is missing, which other checks report.
-        let is_row_missing_sql = schema.sql(include_str!("sql/check_config_row.sql"));
-        let lacks_config_row = sequence::is_true(conn, &is_row_missing_sql).await?;
-
-        Ok(Self { sequence_problems, lacks_config_row })
-    }
-
-    fn into_problems(self, schema: &SchemaName) -> Vec<String> {
-        let mut problems = self.sequence_problems;
-        if self.lacks_config_row {
-            problems.push(empty_config_problem(schema.quoted()));
+        let is_schema_current = migrations.is_some_and(MigrationStatus::is_current);
+        for message in sequence::problems(conn, schema, is_schema_current).await? {
+            problems.push(Self::SequenceBehind { message });
         }
-        problems
+
+        // This query yields `false` if the table or a right is missing, which other checks report.
+        let empty_config_query = schema.sql(include_str!("sql/check_config_row.sql"));
+        if is_true(conn, &empty_config_query).await? {
+            problems.push(Self::EmptyConfig);
+        }
+
+        Ok(problems)
     }
-}
 
-async fn table_facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Option<TableFacts>, sqlx::Error> {
-    statement::query(include_str!("sql/check_table.sql"))
-        .bind(schema.as_str())
-        .try_map(|row| TableFacts::from_row(&row))
-        .fetch_optional(conn)
-        .await
-}
-
-async fn missing_privileges(
-    conn: &mut PgConnection,
-    schema: &SchemaName,
-    role: &str,
-) -> Result<Vec<MissingRight>, sqlx::Error> {
-    let rows = statement::query(include_str!("sql/check_rights.sql")).bind(schema.as_str()).fetch_all(conn).await?;
-    rows.iter().map(|row| MissingRight::from_row(row, schema, role)).collect()
-}
-
-fn empty_config_problem(schema: &str) -> String {
-    format!("{schema}.config_in_force is empty, so no relay can start: run `outbox-relay migrate up`")
+    /// Returns the problem and its fix. `schema` is the quoted name.
+    fn message(&self, schema: &str) -> String {
+        match self {
+            Self::SequenceBehind { message } => message.clone(),
+            Self::EmptyConfig => {
+                format!("{schema}.config_in_force is empty, so no relay can start: run `outbox-relay migrate up`")
+            }
+        }
+    }
 }

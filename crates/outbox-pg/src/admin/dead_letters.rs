@@ -7,7 +7,7 @@ use futures_util::TryStreamExt as _;
 use outbox_core::EventId;
 use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::query::Query;
-use sqlx::{AssertSqlSafe, PgConnection, Postgres, Row as _};
+use sqlx::{Arguments as _, AssertSqlSafe, PgConnection, Postgres, Row as _};
 
 use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
@@ -26,7 +26,14 @@ pub const MAX_GROUPED: u32 = 200_000;
 /// The maximum number of groups that [`patterns`] holds in memory. Further errors count only towards the total.
 const MAX_PATTERNS: usize = 10_000;
 
-/// A group of dead letters that share one error.
+/// Locks dead letters and returns their sizes. It supports every filter, and reads payloads and error texts.
+const LOCK_SQL: &str = include_str!("sql/dead_letters_lock.sql");
+
+/// Locks dead letters without reading payloads or error texts. It supports only the filters that
+/// [`suits_discard_lock`] accepts.
+const DISCARD_LOCK_SQL: &str = include_str!("sql/dead_letters_discard_lock.sql");
+
+/// A reason why events were dead-lettered: one error, and the number of dead letters that have it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Reason {
@@ -58,9 +65,9 @@ pub struct DeadLetter {
     pub attempts: u32,
     /// The kind of the final error.
     pub kind: String,
-    /// The text of the final error.
+    /// The text of the final error, by which [`reasons`] groups dead letters.
     pub reason: String,
-    /// Its age: the time since it was dead-lettered, by the database clock.
+    /// The time since it was dead-lettered, by the database clock.
     pub since: Duration,
 }
 
@@ -80,7 +87,7 @@ pub struct Body {
     pub created_at: SystemTime,
 }
 
-/// Which event id a redriven or replayed event gets.
+/// The policy for the event id of a redriven or replayed event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Redriven {
     /// Keeps the id. Consumers that have already seen it drop the event, as do NATS and SQS FIFO within their
@@ -123,13 +130,17 @@ pub async fn reasons(
     tx.commit().await?;
 
     let groups = rows.iter().map(Reason::from_row).collect::<Result<_, _>>()?;
-
-    // In every row, the total of all groups follows the group's own columns.
     let total = match rows.first() {
-        Some(row) => to_count(row.try_get(Reason::COLUMNS)?),
+        Some(row) => total_of_all_groups(row)?,
         None => 0,
     };
-    Ok((groups, grouped_count(total)))
+    Ok((groups, capped_total(total)))
+}
+
+/// Decodes the last column of `dead_letters_reasons.sql`, which is the same in every row.
+fn total_of_all_groups(row: &PgRow) -> Result<u64, sqlx::Error> {
+    let last_column = row.len() - 1;
+    Ok(unsigned(row.try_get(last_column)?))
 }
 
 /// Like [`reasons`], but groups errors that differ only in words with digits, such as sizes and request IDs. In
@@ -143,9 +154,9 @@ pub async fn patterns(
     selector: &Selector,
     limit: u32,
 ) -> Result<(Vec<Reason>, Count), sqlx::Error> {
-    // This statement ignores `limit`, and returns a group for each distinct error. Only after they are merged by
-    // pattern is it known which are the largest. They are merged as a stream, because there can be very many.
-    let query = grouping_query(schema, include_str!("sql/dead_letters_errors.sql"), selector, limit)?;
+    // Fetch the group of every distinct error, because the largest patterns are known only after merging them. They are
+    // merged as a stream, because there can be very many.
+    let query = grouping_query(schema, include_str!("sql/dead_letters_errors.sql"), selector, MAX_GROUPED)?;
 
     let mut patterns = Patterns::default();
     let mut tx = session::begin_query(conn).await?;
@@ -156,7 +167,7 @@ pub async fn patterns(
     drop(rows);
     tx.commit().await?;
 
-    let total = grouped_count(patterns.total);
+    let total = capped_total(patterns.total);
     Ok((patterns.largest(limit.max(1) as usize), total))
 }
 
@@ -167,8 +178,11 @@ fn grouping_query<'q>(
     selector: &Selector,
     max_groups: u32,
 ) -> Result<Query<'q, Postgres, PgArguments>, sqlx::Error> {
-    // Such a statement has no pages, so its $1 is the number of dead letters to read instead of the id to start after.
-    let arguments = selector.arguments(MAX_GROUPED.into(), max_groups)?;
+    let mut arguments = PgArguments::default();
+    arguments.add(i64::from(MAX_GROUPED)).map_err(sqlx::Error::Encode)?;
+    arguments.add(i64::from(max_groups)).map_err(sqlx::Error::Encode)?;
+    selector.bind_conditions(&mut arguments).map_err(sqlx::Error::Encode)?;
+
     Ok(statement::query_with(AssertSqlSafe(Selector::sql(schema, template)), arguments))
 }
 
@@ -199,7 +213,7 @@ pub async fn size(conn: &mut PgConnection, schema: &SchemaName, event_id: EventI
     let sql = schema.sql(include_str!("sql/dead_letters_size.sql"));
     let query = statement::query(AssertSqlSafe(sql)).bind(event_id.as_uuid());
     let (bytes,): (i64,) = session::fetch_one(conn, query).await?;
-    Ok(to_count(bytes))
+    Ok(unsigned(bytes))
 }
 
 /// Moves dead letters with ids above `after` back to the end of `events`, keeping their relative order and resetting
@@ -220,7 +234,7 @@ pub async fn redrive(
 ) -> Result<Changed, sqlx::Error> {
     let change = Change {
         action: "dead-letters redrive",
-        select_sql: include_str!("sql/dead_letters_lock.sql"),
+        select_sql: LOCK_SQL,
         change_sql: include_str!("sql/dead_letters_redrive.sql"),
         extra_parameter: ExtraParameter::AssignsNewIds(id_policy == Redriven::NewId),
         limit: limit.clamp(1, MAX_CHANGED),
@@ -239,13 +253,9 @@ pub async fn discard(
     operator: &Operator,
     after: i64,
 ) -> Result<Changed, sqlx::Error> {
-    // The general statement reads payloads and error texts, which a relay's role may not. Relays call this function to
-    // expire old dead letters, so use the restricted statement whenever it supports the selector.
-    let select_sql = if has_only_basic_filters(selector) {
-        include_str!("sql/dead_letters_discard_lock.sql")
-    } else {
-        include_str!("sql/dead_letters_lock.sql")
-    };
+    // Relays call this function to expire old dead letters, and their role is not allowed to read payloads or error
+    // texts. So avoid `LOCK_SQL` unless the selector needs it.
+    let select_sql = if suits_discard_lock(selector) { DISCARD_LOCK_SQL } else { LOCK_SQL };
 
     let change = Change {
         action: "dead-letters discard",
@@ -257,8 +267,8 @@ pub async fn discard(
     change.apply(conn, schema, selector, operator, after).await
 }
 
-/// Whether the selector sets none of the filters that `dead_letters_discard_lock.sql` ignores.
-const fn has_only_basic_filters(selector: &Selector) -> bool {
+/// Whether the selector sets none of the filters that [`DISCARD_LOCK_SQL`] ignores.
+const fn suits_discard_lock(selector: &Selector) -> bool {
     selector.error.is_none()
         && selector.error_pattern.is_none()
         && selector.event_id_suffix.is_none()
@@ -307,25 +317,22 @@ impl Patterns {
 }
 
 /// A total that has reached [`MAX_GROUPED`] is only a lower bound.
-fn grouped_count(rows: u64) -> Count {
+fn capped_total(rows: u64) -> Count {
     Count { rows, exact: rows < u64::from(MAX_GROUPED) }
 }
 
 /// Converts a count or a size from SQL, which is never negative.
-const fn to_count(number: i64) -> u64 {
+const fn unsigned(number: i64) -> u64 {
     number.unsigned_abs()
 }
 
 impl Reason {
-    /// The number of columns that `from_row` reads.
-    const COLUMNS: usize = 4;
-
     /// Decodes a row of `dead_letters_reasons.sql` or `dead_letters_errors.sql`.
     fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
         Ok(Self {
             kind: row.try_get(0)?,
             error: row.try_get(1)?,
-            events: to_count(row.try_get(2)?),
+            events: unsigned(row.try_get(2)?),
             last_at: system_time(row.try_get(3)?),
         })
     }

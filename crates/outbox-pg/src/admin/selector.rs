@@ -167,9 +167,14 @@ impl Selector {
         let mut arguments = PgArguments::default();
         arguments.add(after).map_err(sqlx::Error::Encode)?;
         arguments.add(i64::from(limit)).map_err(sqlx::Error::Encode)?;
-        self.bind_filters(&mut arguments).map_err(sqlx::Error::Encode)?;
-        self.bind_route(&mut arguments).map_err(sqlx::Error::Encode)?;
+        self.bind_conditions(&mut arguments).map_err(sqlx::Error::Encode)?;
         Ok(arguments)
+    }
+
+    /// Binds $3 to $18. The caller has bound $1 and $2, to which its statement may give a meaning of its own.
+    pub(super) fn bind_conditions(&self, arguments: &mut PgArguments) -> Result<(), BoxDynError> {
+        self.bind_filters(arguments)?;
+        self.bind_route(arguments)
     }
 
     /// Binds $3 to $12, which `matches.sql` reads. A NULL matches every event.

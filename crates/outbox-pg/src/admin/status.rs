@@ -1,4 +1,8 @@
 //! Inexpensive queries for backlog and relay ownership.
+//!
+//! A *route* selects the events for one publisher. Aggregates hash into 64 *buckets*, which the relays of a route
+//! divide among themselves. A relay owns its buckets for as long as it renews its *lease*. The *fingerprint* is a hash
+//! of a relay's routes, and only one fingerprint is *in force* at a time.
 
 use std::time::Duration;
 
@@ -15,6 +19,9 @@ use crate::{Role, SchemaName};
 
 /// The limit for exact counts. Larger counts are estimated or capped, to bound database load.
 pub const COUNT_LIMIT: u64 = 10_000;
+
+/// The `above` with which [`pending`] counts all events, because row ids start at 1.
+const ALL_IDS: i64 = 0;
 
 /// A number of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,7 +60,7 @@ pub struct RouteOwner {
     pub buckets: u64,
     /// The time until the lease expires, by the database clock. Zero if it has expired, `None` without a relay.
     pub lease_left: Option<Duration>,
-    /// How many owners in a row stopped without releasing a bucket, as in a crash. The maximum over these buckets.
+    /// How many owners in a row have died, that is, stopped without releasing a bucket. The maximum over these buckets.
     #[doc(alias = "crashes")]
     pub deaths: u32,
     /// The fingerprint of the relay's routes, if it is still registered. The relay is on standby unless this equals
@@ -61,7 +68,7 @@ pub struct RouteOwner {
     pub fingerprint: Option<String>,
     /// The relay's last health report, or `None` if it sends none or uses a format that this version cannot read.
     pub condition: Option<Condition>,
-    /// The time since the relay reported `condition`.
+    /// How long ago the relay told its `condition`.
     #[doc(alias = "report_age")]
     pub told_ago: Option<Duration>,
 }
@@ -74,8 +81,8 @@ pub struct Status {
     pub migrations: MigrationStatus,
     /// The owners of each route, including live relays without buckets.
     pub owners: Vec<RouteOwner>,
-    /// The fingerprint of the active routes; only relays with this fingerprint may own buckets. `None` before the first
-    /// relay has run.
+    /// The fingerprint of the routes that are in force; only relays with this fingerprint may own buckets. `None`
+    /// before the first relay has run.
     #[doc(alias = "active_fingerprint")]
     pub in_force: Option<String>,
     /// Events that are committed but not yet acknowledged by the broker.
@@ -114,7 +121,7 @@ pub enum StatusError {
     Denied {
         /// The table that could not be read.
         object: &'static str,
-        /// Advice on the `GRANT` that fixes the error, as a phrase that follows the mention of the role.
+        /// Advice on the `GRANT` that fixes the error.
         grant: String,
         /// The database error.
         #[source]
@@ -133,7 +140,7 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
     let mut tx = session::begin_query(conn).await?;
     let conn = &mut *tx;
 
-    let migrations = migrate::status(conn, schema).await.map_err(|error| denied(error, schema, "_sqlx_migrations"))?;
+    let migrations = migrate::status(conn, schema).await.map_err(error_reading(schema, "_sqlx_migrations"))?;
     if migrations.is_foreign() {
         return Err(StatusError::Foreign(MigrateError::Foreign { schema: schema.quoted().to_owned() }));
     }
@@ -141,14 +148,17 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
         return Err(StatusError::Unprepared { schema: schema.to_string(), pending: migrations.pending });
     }
 
-    let owners = owners(conn, schema).await.map_err(|error| denied(error, schema, "buckets"))?;
-    let in_force = active_fingerprint(conn, schema).await.map_err(|error| denied(error, schema, "config_in_force"))?;
-    let pending = pending(conn, schema, 0).await.map_err(|error| denied(error, schema, "events"))?;
-    let scheduled = scheduled(conn, schema).await.map_err(|error| denied(error, schema, "scheduled"))?;
-    let overdue = overdue(conn, schema).await?; // also reads `scheduled`, which the role has just read
-    let failing = retry_counts(conn, schema).await.map_err(|error| denied(error, schema, "retries"))?;
-    let dead_letters = dead_letters(conn, schema).await.map_err(|error| denied(error, schema, "dead_letters"))?;
-    let order_at_commit = migrate::order::is_enabled(conn, schema).await?; // reads only the catalog
+    let owners = owners(conn, schema).await.map_err(error_reading(schema, "buckets"))?;
+    let in_force = fingerprint_in_force(conn, schema).await.map_err(error_reading(schema, "config_in_force"))?;
+
+    let pending = pending(conn, schema, ALL_IDS).await.map_err(error_reading(schema, "events"))?;
+    let scheduled = scheduled(conn, schema).await.map_err(error_reading(schema, "scheduled"))?;
+    let overdue = overdue(conn, schema).await?;
+
+    let retry_counts = retry_counts(conn, schema).await.map_err(error_reading(schema, "retries"))?;
+    let dead_letters = dead_letters(conn, schema).await.map_err(error_reading(schema, "dead_letters"))?;
+
+    let order_at_commit = migrate::order::is_enabled(conn, schema).await?;
 
     tx.commit().await?;
     Ok(Status {
@@ -158,8 +168,8 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
         pending,
         scheduled,
         overdue,
-        retries: failing.retrying,
-        blocked: failing.blocked,
+        retries: retry_counts.retrying,
+        blocked: retry_counts.blocked,
         dead_letters,
         order_at_commit,
     })
@@ -199,35 +209,43 @@ pub async fn has_work(conn: &mut PgConnection, schema: &SchemaName) -> Result<bo
 /// Returns the database error.
 #[doc(hidden)]
 pub async fn has_overdue(conn: &mut PgConnection, schema: &SchemaName, age: Duration) -> Result<bool, sqlx::Error> {
-    let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/status_overdue.sql"))));
-    let (has_overdue,) = session::fetch_one(conn, query.bind(age.as_secs_f64())).await?;
+    let exists_sql = schema.sql(include_str!("sql/status_overdue.sql"));
+    let query = statement::query(AssertSqlSafe(exists_sql)).bind(age.as_secs_f64());
+    let (has_overdue,) = session::fetch_one(conn, query).await?;
     Ok(has_overdue)
 }
 
 /// Returns for how long the first scheduled event has been due, or zero.
 pub(crate) async fn overdue(conn: &mut PgConnection, schema: &SchemaName) -> Result<Duration, sqlx::Error> {
-    let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/status_due.sql"))));
-    let (micros,) = session::fetch_one(conn, query).await?;
-    Ok(duration(micros))
+    let time_due_sql = schema.sql(include_str!("sql/status_due.sql"));
+    let (micros_due,) = session::fetch_one(conn, statement::query(AssertSqlSafe(time_due_sql))).await?;
+    Ok(duration(micros_due))
 }
 
-/// Returns two counts, each capped at [`COUNT_LIMIT`]:
-/// 1. The *events* that have failed, which is [`Status::retries`] plus [`Status::blocked`].
-/// 2. The *aggregates* that are blocked.
+/// Summarizes the table `retries` as `(failed_events, blocked_aggregates)`, each capped at [`COUNT_LIMIT`]. The failed
+/// events are [`Status::retries`] plus [`Status::blocked`].
 ///
 /// # Errors
 /// Returns the database error.
 pub async fn retries(conn: &mut PgConnection, schema: &SchemaName) -> Result<(Count, Count), sqlx::Error> {
     let RetryCounts { retrying, blocked, blocked_aggregates } = retry_counts(conn, schema).await?;
 
-    // All three counts come from one scan, so they are either all exact or all capped.
-    let failing = Count { rows: (retrying.rows + blocked.rows).min(COUNT_LIMIT), exact: retrying.exact };
-    Ok((failing, blocked_aggregates))
+    let failed_rows = retrying.rows + blocked.rows;
+    let failed_events = Count { rows: failed_rows.min(COUNT_LIMIT), exact: retrying.exact && blocked.exact };
+    Ok((failed_events, blocked_aggregates))
 }
 
 async fn retry_counts(conn: &mut PgConnection, schema: &SchemaName) -> Result<RetryCounts, sqlx::Error> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/status_retries.sql"))));
-    session::fetch_one(conn, query.bind(COUNT_LIMIT.cast_signed())).await
+    let (scanned, retrying, blocked, blocked_aggregates) =
+        session::fetch_one(conn, query.bind(COUNT_LIMIT.cast_signed())).await?;
+
+    let scanned = capped(scanned);
+    Ok(RetryCounts {
+        retrying: count_among(scanned, retrying),
+        blocked: count_among(scanned, blocked),
+        blocked_aggregates: count_among(scanned, blocked_aggregates),
+    })
 }
 
 /// Counts the dead letters, up to [`COUNT_LIMIT`].
@@ -248,8 +266,8 @@ async fn scheduled(conn: &mut PgConnection, schema: &SchemaName) -> Result<Count
     Ok(capped(rows))
 }
 
-/// Returns the fingerprint (a hash) of the active routes, or `None` if no relay has run yet.
-async fn active_fingerprint(conn: &mut PgConnection, schema: &SchemaName) -> Result<Option<String>, sqlx::Error> {
+/// Returns `None` if no relay has run yet.
+async fn fingerprint_in_force(conn: &mut PgConnection, schema: &SchemaName) -> Result<Option<String>, sqlx::Error> {
     let query = statement::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/status_in_force.sql"))));
     let fingerprint: Option<Option<String>> = query.fetch_optional(conn).await?;
     Ok(fingerprint.flatten())
@@ -270,9 +288,9 @@ impl RouteOwner {
         let version = row.try_get(3)?;
         let buckets = unsigned(row.try_get(4)?);
         let lease_left_micros: Option<i64> = row.try_get(5)?;
-        let crashes: i32 = row.try_get(6)?;
+        let deaths: i32 = row.try_get(6)?;
         let fingerprint = row.try_get(7)?;
-        let report_age_micros: Option<i64> = row.try_get(8)?;
+        let told_ago_micros: Option<i64> = row.try_get(8)?;
         let condition_json: Option<&str> = row.try_get(9)?;
 
         Ok(Self {
@@ -282,10 +300,10 @@ impl RouteOwner {
             version,
             buckets,
             lease_left: lease_left_micros.map(duration),
-            deaths: u32::try_from(crashes).unwrap_or(0),
+            deaths: u32::try_from(deaths).unwrap_or(0),
             fingerprint,
             condition: condition_json.and_then(Condition::from_json),
-            told_ago: report_age_micros.map(duration),
+            told_ago: told_ago_micros.map(duration),
         })
     }
 }
@@ -301,47 +319,46 @@ struct PendingRow {
 
 impl FromRow<'_, PgRow> for PendingRow {
     fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
+        let (counted, estimated, first, age_micros): (i64, i64, Option<i64>, Option<i64>) = FromRow::from_row(row)?;
+
         Ok(Self {
-            counted: capped(row.try_get(0)?),
-            estimated: unsigned(row.try_get(1)?),
-            first: row.try_get(2)?,
-            oldest_age: row.try_get::<Option<i64>, _>(3)?.map(duration),
+            counted: capped(counted),
+            estimated: unsigned(estimated),
+            first,
+            oldest_age: age_micros.map(duration),
         })
     }
 }
 
-/// The row of `status_retries.sql`.
+/// The contents of the table `retries`, which has a row for each failed event.
 struct RetryCounts {
+    /// Events that wait for their next attempt.
     retrying: Count,
+    /// Events that wait for an operator.
     blocked: Count,
+    /// The aggregates of the `blocked` events.
     blocked_aggregates: Count,
 }
 
-impl FromRow<'_, PgRow> for RetryCounts {
-    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        // One scan yields all counts, so none is exact if that scan has reached its limit.
-        let scanned = capped(row.try_get(0)?);
-        let exact = scanned.exact;
-
-        Ok(Self {
-            retrying: Count { exact, ..capped(row.try_get(1)?) },
-            blocked: Count { exact, ..capped(row.try_get(2)?) },
-            blocked_aggregates: Count { exact, ..capped(row.try_get(3)?) },
-        })
+/// Returns a function that converts the error of a query on `table`. A missing privilege gets advice on the `GRANT`.
+fn error_reading(schema: &SchemaName, table: &'static str) -> impl FnOnce(sqlx::Error) -> StatusError {
+    move |source| {
+        if sqlstate::INSUFFICIENT_PRIVILEGE.matches(&source) {
+            StatusError::Denied { object: table, grant: grant_advice(schema, table), source }
+        } else {
+            StatusError::Database(source)
+        }
     }
 }
 
-/// Adds the `GRANT` for the table `object` if the error is a missing privilege.
-fn denied(source: sqlx::Error, schema: &SchemaName, object: &'static str) -> StatusError {
-    if !sqlstate::INSUFFICIENT_PRIVILEGE.matches(&source) {
-        return StatusError::Database(source);
-    }
-
+/// Completes the message "this role may not read `table`: …" with two remedies. The role can be made a member of the
+/// outbox's reader role, or be given the privileges directly.
+fn grant_advice(schema: &SchemaName, table: &str) -> String {
     let reader = Role::Reader.of(schema);
     let quoted = schema.quoted();
+
     // tidy: exempt from the lint against SQL in Rust files, because this text is only advice for the operator
-    let grant = format!("GRANT {reader} TO it, or USAGE ON SCHEMA {quoted} and SELECT ON {quoted}.{object}");
-    StatusError::Denied { object, grant, source }
+    format!("GRANT {reader} TO it, or USAGE ON SCHEMA {quoted} and SELECT ON {quoted}.{table}")
 }
 
 /// Converts the result of a statement that counts up to [`COUNT_LIMIT`] + 1 rows. The extra row shows that the count is
@@ -349,6 +366,11 @@ fn denied(source: sqlx::Error, schema: &SchemaName, object: &'static str) -> Sta
 pub(crate) fn capped(rows: i64) -> Count {
     let rows = unsigned(rows);
     Count { rows: rows.min(COUNT_LIMIT), exact: rows <= COUNT_LIMIT }
+}
+
+/// Converts a count that was taken among the `scanned` rows. It is exact only if the scan has covered the whole table.
+fn count_among(scanned: Count, rows: i64) -> Count {
+    Count { rows: unsigned(rows).min(COUNT_LIMIT), exact: scanned.exact }
 }
 
 /// Clamps negative values to zero.

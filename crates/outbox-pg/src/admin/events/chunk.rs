@@ -8,8 +8,9 @@
 use std::time::SystemTime;
 
 use outbox_core::EventId;
-use sqlx::postgres::PgRow;
-use sqlx::{Arguments as _, AssertSqlSafe, FromRow, PgConnection, Row as _};
+use sqlx::error::BoxDynError;
+use sqlx::postgres::{PgArguments, PgRow};
+use sqlx::{Arguments as _, AssertSqlSafe, FromRow, PgConnection};
 
 use super::cursor::{Cursor, NO_PARTITION, Table};
 use super::record::{Content, Record, State};
@@ -22,10 +23,11 @@ use crate::db::statement;
 /// The `state` of a query that accepts events in every state.
 const ANY_STATE: Option<State> = None;
 
-// A chunk of row ids covers `MIN_ROWS` existing rows, and then `EXTRA_IDS` further ids, whether or not they are in use.
-// Counting rows lets it cross any stretch of unused ids in one step. Adding ids makes it large without counting more.
-const MIN_ROWS: i64 = 1_000;
-const EXTRA_IDS: i64 = 50_000;
+// To find the start of a chunk of row ids, go back 1,000 existing rows from its end, and then 50,000 more ids.
+/// Going back by rows crosses any stretch of unused ids in one step, but has to read those rows.
+const ROWS_BACK: i64 = 1_000;
+/// Going back by ids reads nothing, and so enlarges the chunk at no cost.
+const IDS_BACK: i64 = 50_000;
 
 /// The number of disk blocks in one chunk of the history: 2 MiB with the default block size.
 const HISTORY_BLOCKS: i64 = 256;
@@ -62,14 +64,7 @@ impl Chunk {
             Table::History => end - HISTORY_BLOCKS * POSITIONS_PER_BLOCK,
             // These tables have an index on the event id, so one chunk can cover the whole table.
             Table::DeadLetters | Table::Scheduled if !selector.event_ids.is_empty() => 0,
-            _ => {
-                // Find the id that lies `MIN_ROWS` rows before `end`. If there is none, the chunk covers the rest.
-                let template = schema.sql(include_str!("sql/chunk.sql"));
-                let sql = filled(&template, &[("{table}", table.name())]);
-                let query = statement::query_scalar(AssertSqlSafe(sql)).bind(end).bind(MIN_ROWS);
-                let lowest_id: Option<i64> = query.fetch_optional(conn).await?;
-                lowest_id.map_or(0, |id| id.saturating_sub(EXTRA_IDS))
-            }
+            _ => start_of_id_range(conn, schema, table, end).await?,
         };
         Ok(Self { table, partition, start: start.max(0), end })
     }
@@ -83,7 +78,10 @@ impl Chunk {
         state: Option<State>,
         limit: u32,
     ) -> Result<Vec<Record>, sqlx::Error> {
-        let rows = self.query(conn, schema, include_str!("sql/search.sql"), selector, state, limit).await?;
+        let sql = self.sql(schema, include_str!("sql/search.sql"));
+        let arguments = self.arguments(selector, state, limit).map_err(sqlx::Error::Encode)?;
+
+        let rows = statement::query_with(AssertSqlSafe(sql), arguments).fetch_all(conn).await?;
         rows.iter().map(|row| Record::from_row(row, self.table, self.partition)).collect()
     }
 
@@ -107,35 +105,57 @@ impl Chunk {
         event_id: EventId,
         max_length: u32,
     ) -> Result<Content, sqlx::Error> {
-        // This statement returns one row at most, and applies its limit to the length of the values instead.
         let selector = Selector::default().with_event_ids([event_id]);
-        let rows = self.query(conn, schema, include_str!("sql/content.sql"), &selector, ANY_STATE, max_length).await?;
+        let sql = self.sql(schema, include_str!("sql/content.sql"));
+        let arguments = self.arguments(&selector, ANY_STATE, max_length).map_err(sqlx::Error::Encode)?;
 
+        let rows = statement::query_with(AssertSqlSafe(sql), arguments).fetch_all(conn).await?;
         let row = rows.first().ok_or(sqlx::Error::RowNotFound)?;
         Content::from_row(row)
     }
 
-    /// Runs a statement on the rows of this chunk, which it gets as the subquery `{source}`.
-    async fn query(
+    /// Completes a statement with the selector's conditions, and with the subquery that yields this chunk's rows.
+    fn sql(self, schema: &SchemaName, template: &str) -> String {
+        let with_conditions = Selector::sql(schema, template);
+        let rows_subquery = schema.sql(self.table.source());
+        filled(&with_conditions, &[("{source}", &*rows_subquery)])
+    }
+
+    /// Binds the parameters that `search.sql` and `content.sql` share. `result_size` bounds what they return: the
+    /// number of rows for the first, and the length of each value for the second.
+    fn arguments(
         self,
-        conn: &mut PgConnection,
-        schema: &SchemaName,
-        template: &str,
         selector: &Selector,
         state: Option<State>,
-        limit: u32,
-    ) -> Result<Vec<PgRow>, sqlx::Error> {
-        let with_conditions = Selector::sql(schema, template);
-        let subquery = schema.sql(self.table.source());
-        let sql = filled(&with_conditions, &[("{source}", &*subquery)]);
+        result_size: u32,
+    ) -> Result<PgArguments, BoxDynError> {
+        let mut arguments = PgArguments::default();
+        arguments.add(self.end)?; // $1
+        arguments.add(i64::from(result_size))?; // $2
+        selector.bind_conditions(&mut arguments)?; // $3 to $18
+        arguments.add(self.start)?; // $19
+        arguments.add(state.map(State::as_str))?; // $20
+        arguments.add(i64::from(self.partition))?; // $21
+        Ok(arguments)
+    }
+}
 
-        // The statement takes the chunk's end, the limit and the selector's values, and then these three.
-        let mut arguments = selector.arguments(self.end, limit)?;
-        arguments.add(self.start).map_err(sqlx::Error::Encode)?;
-        arguments.add(state.map(State::as_str)).map_err(sqlx::Error::Encode)?;
-        arguments.add(i64::from(self.partition)).map_err(sqlx::Error::Encode)?;
+/// Returns the start of the chunk of row ids that ends at `end`. It can be negative.
+async fn start_of_id_range(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    table: Table,
+    end: i64,
+) -> Result<i64, sqlx::Error> {
+    let template = schema.sql(include_str!("sql/chunk.sql"));
+    let sql = filled(&template, &[("{table}", table.name())]);
+    let query = statement::query_scalar(AssertSqlSafe(sql)).bind(end).bind(ROWS_BACK);
+    let id_rows_back: Option<i64> = query.fetch_optional(conn).await?;
 
-        statement::query_with(AssertSqlSafe(sql), arguments).fetch_all(conn).await
+    match id_rows_back {
+        Some(id) => Ok(id.saturating_sub(IDS_BACK)),
+        // Too few rows are left, so the chunk covers all of them.
+        None => Ok(0),
     }
 }
 
@@ -170,21 +190,14 @@ pub(super) async fn scans(
 }
 
 /// Returns a scan for each history partition that has yet to be searched, and that can have matching events.
-///
-/// `partitions` are the dated ones from the newest to the oldest, followed by the default partition.
 fn history_scans(partitions: &[Partition], selector: &Selector, resume: Option<Cursor>) -> Vec<Scan> {
-    // The partitions before the cursor's have already been searched. If the cursor's partition has been purged, this
-    // counts all of them. The older ones have then been purged too, but the default partition has yet to be searched.
-    let searched = match resume {
-        Some(cursor) => partitions.iter().take_while(|partition| partition.oid != cursor.partition).count(),
-        None => 0,
+    let unsearched = match resume {
+        Some(cursor) => partitions_from(cursor, partitions),
+        None => partitions,
     };
 
     let mut scans = Vec::new();
-    for (index, partition) in partitions.iter().enumerate() {
-        if index < searched && !partition.is_default() {
-            continue;
-        }
+    for partition in unsearched {
         let Some(selector) = partition.narrow(selector) else { continue };
 
         let end = partition.blocks * POSITIONS_PER_BLOCK;
@@ -195,6 +208,20 @@ fn history_scans(partitions: &[Partition], selector: &Selector, resume: Option<C
         scans.push(Scan { cursor: Cursor { table: Table::History, partition: partition.oid, position }, selector });
     }
     scans
+}
+
+/// Returns the partitions that a search has not finished when it is at `cursor`.
+///
+/// `partitions` are in the order of the search: the dated ones from the newest to the oldest, and then the default one.
+fn partitions_from(cursor: Cursor, partitions: &[Partition]) -> &[Partition] {
+    let dated_count = partitions.iter().filter(|partition| !partition.is_default()).count();
+    let (dated, default) = partitions.split_at(dated_count);
+
+    match dated.iter().position(|partition| partition.oid == cursor.partition) {
+        Some(index) => &partitions[index..],
+        // The cursor is in the default partition, or else its partition has been purged, along with all older ones.
+        None => default,
+    }
 }
 
 /// A partition of the history, from `partitions.sql`. The default partition has no time bounds.
@@ -213,12 +240,8 @@ impl Partition {
 
     /// Limits the selector to this partition's time range. Returns `None` if the two ranges do not overlap.
     fn narrow(&self, selector: &Selector) -> Option<Selector> {
-        // Take the later start and the earlier end. `None` means no bound, and is less than any time.
-        let since = selector.since.max(self.begins);
-        let before = match (selector.before, self.ends) {
-            (Some(before), Some(ends)) => Some(before.min(ends)),
-            (before, ends) => before.or(ends),
-        };
+        let since = tighter_bound(selector.since, self.begins, SystemTime::max);
+        let before = tighter_bound(selector.before, self.ends, SystemTime::min);
 
         match (since, before) {
             (Some(since), Some(before)) if since >= before => None,
@@ -229,15 +252,26 @@ impl Partition {
 
 impl FromRow<'_, PgRow> for Partition {
     fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        let begins_micros: Option<i64> = row.try_get(2)?;
-        let ends_micros: Option<i64> = row.try_get(3)?;
+        let (oid, blocks, begins_micros, ends_micros): (i64, i64, Option<i64>, Option<i64>) = FromRow::from_row(row)?;
 
         Ok(Self {
-            // The query returns the OID as a `bigint`, so it always fits.
-            oid: u32::try_from(row.try_get::<i64, _>(0)?).unwrap_or_default(),
-            blocks: row.try_get(1)?,
+            // The query has cast the OID to a `bigint`, so it always fits.
+            oid: u32::try_from(oid).unwrap_or_default(),
+            blocks,
             begins: begins_micros.map(system_time),
             ends: ends_micros.map(system_time),
         })
+    }
+}
+
+/// Combines two time bounds, of which `None` is unbounded. If both are set, `choose` picks one.
+fn tighter_bound(
+    one: Option<SystemTime>,
+    other: Option<SystemTime>,
+    choose: fn(SystemTime, SystemTime) -> SystemTime,
+) -> Option<SystemTime> {
+    match (one, other) {
+        (Some(one), Some(other)) => Some(choose(one, other)),
+        (bound, None) | (None, bound) => bound,
     }
 }
