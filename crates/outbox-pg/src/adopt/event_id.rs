@@ -6,7 +6,7 @@
 //!
 //! Lists of names have the best one first. They match in any naming convention, and `*` is a wildcard.
 
-use super::aggregate::AGGREGATE_ID;
+use super::aggregate::AGGREGATE_ID_NAMES;
 use super::guess::{Evidence, Guess};
 use super::search::Search;
 use super::table::{Column, Table};
@@ -35,7 +35,7 @@ pub(super) fn guess(search: &mut Search<'_>) -> Option<Guess> {
     }
 
     // Explain why a column with the most obvious name was passed over.
-    if let Some(other) = search.find_by_name_alone(&["event_id", "message_id"])
+    if let Some(other) = search.find_column(&["event_id", "message_id"])
         && other.name != column.name
     {
         search.add_note(format!(
@@ -59,11 +59,13 @@ fn best_column<'t>(search: &Search<'t>) -> Option<&'t Column> {
     let is_unique = |column: &Column| is_constrained(table, column) || looks_unique(table, column);
 
     search
-        .find_best(EVENT_ID, |column| column.can_hold_identifier() && is_unique(column))
+        .find_column_where(EVENT_ID, |column| column.can_hold_identifier() && is_unique(column))
         .or_else(|| search.unclaimed().find(|column| table.is_primary_key(column)))
         .or_else(|| search.unclaimed().find(|column| column.can_hold_identifier() && is_constrained(table, column)))
         .or_else(|| {
-            search.find_best(EVENT_ID, |column| column.can_hold_identifier() && differs_in_each_row(table, column))
+            search.find_column_where(EVENT_ID, |column| {
+                column.can_hold_identifier() && differs_in_each_row(table, column)
+            })
         })
 }
 
@@ -87,7 +89,7 @@ fn differs_in_each_row(table: &Table, column: &Column) -> bool {
 fn own_uuid<'t>(search: &Search<'t>) -> Option<&'t Column> {
     search
         .unclaimed()
-        .filter(|column| column.not_null && column.holds_only_uuids() && !column.is_named(AGGREGATE_ID))
+        .filter(|column| column.not_null && column.holds_only_uuids() && !column.is_named(AGGREGATE_ID_NAMES))
         .find(|column| belongs_to_row(search.table, column))
 }
 
@@ -109,7 +111,7 @@ fn belongs_to_row(table: &Table, column: &Column) -> bool {
 fn note_unproven_uuid(search: &mut Search<'_>) {
     let candidate = search
         .unclaimed()
-        .filter(|column| column.holds_only_uuids() && !column.is_named(AGGREGATE_ID))
+        .filter(|column| column.holds_only_uuids() && !column.is_named(AGGREGATE_ID_NAMES))
         .find(|column| column.is_unique || column.is_named(&["delivery_*", "*guid"]));
 
     if let Some(column) = candidate {

@@ -30,8 +30,7 @@ impl Guess {
     }
 
     pub(super) fn member(member: &JsonMember<'_>) -> Self {
-        let reason = format!("by name, and all {} sampled rows have this member", member.values.len());
-        Self { source: member.source(), evidence: Evidence::weak(reason) }
+        Self { source: member.source(), evidence: Evidence::named_member(member) }
     }
 }
 
@@ -50,6 +49,11 @@ impl Evidence {
 
     pub(super) fn weak(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), is_weak: true }
+    }
+
+    /// Returns the evidence for a JSON member that was chosen by its name.
+    pub(super) fn named_member(member: &JsonMember<'_>) -> Self {
+        Self::weak(format!("by name, and all {} sampled rows have this member", member.values.len()))
     }
 
     pub(super) fn with_remark(self, remark: &str) -> Self {

@@ -18,6 +18,12 @@ use super::table::{Column, Table};
 /// The text of the boolean true in a sampled row.
 const SAMPLED_TRUE: &str = "t";
 
+/// What may follow a word such as `sent` in a name that has no separators, as in `sentat`.
+const SENT_WORD_SUFFIXES: &[&str] = &["", "at", "on", "date", "time", "atutc", "onutc"];
+
+/// The names of flags that have no separator before such a word.
+const SENT_FLAG_NAMES: &[&str] = &["isprocessed", "ispublished", "issent"];
+
 /// Returns how the old relay works, if the table leaves no doubt about it.
 pub(super) fn infer(table: &Table) -> Option<OldRelay> {
     let Marker { column, pending, published } = certain_marker(table)?;
@@ -32,8 +38,9 @@ pub(super) fn infer(table: &Table) -> Option<OldRelay> {
 pub(super) fn certain_marker(table: &Table) -> Option<Marker<'_>> {
     match clues(table).as_slice() {
         [Clue::FrameworkMarker { marker, .. }] => Some(*marker),
-        // In the table of a known framework, a column's name alone is not enough to go by.
-        [Clue::SentTime(column)] if known_framework(table).is_none() => Some(Marker::sent_time(column)),
+        // A framework may mean something else by such a name. MassTransit's `SentTime` is the creation time.
+        [Clue::SentTime(_)] if known_framework(table).is_some() => None,
+        [Clue::SentTime(column)] => Some(Marker::sent_time(column)),
         _ => None,
     }
 }
@@ -125,19 +132,23 @@ fn clue_from_name(column: &Column) -> Option<Clue<'_>> {
 
 /// Whether the column's name and type suggest a status or a flag.
 fn looks_like_status(column: &Column) -> bool {
-    let is_status = column.is_named(&["*status*", "*state"]) && !column.is_named(&["tracestate"]) && !column.is_json();
+    // `tracestate` matches `*state`, but is a header of W3C Trace Context.
+    let has_status_name = column.is_named(&["*status*", "*state"]) && !column.is_named(&["tracestate"]);
+    let is_status = has_status_name && !column.is_json();
+
     let is_flag = column.is_boolean() && column.is_named(&["*pending", "*publish*", "*process*"]);
     is_status || is_flag || name_means_published(column)
 }
 
 /// Whether the column's name contains a word such as `sent`, even without a separator, as in `sentat` or `issent`.
 fn name_means_published(column: &Column) -> bool {
-    let has_sent_word = names::words(&column.name).iter().any(|word| {
-        let mut suffixes = SENT_WORDS.iter().filter_map(|&sent| word.strip_prefix(sent));
-        suffixes.any(|suffix| matches!(suffix, "" | "at" | "on" | "date" | "time" | "atutc" | "onutc"))
-    });
+    let has_sent_word = names::words(&column.name).iter().any(|word| is_sent_word_with_suffix(word));
+    has_sent_word || column.is_named(SENT_FLAG_NAMES)
+}
 
-    has_sent_word || column.is_named(&["isprocessed", "ispublished", "issent"])
+/// Whether `word` is one of the `SENT_WORDS`, followed by one of the [`SENT_WORD_SUFFIXES`].
+fn is_sent_word_with_suffix(word: &str) -> bool {
+    SENT_WORDS.iter().filter_map(|&sent| word.strip_prefix(sent)).any(|suffix| SENT_WORD_SUFFIXES.contains(&suffix))
 }
 
 /// Returns the columns that seem to record when a row was sent, although their names could also mean when it is due, as
@@ -157,30 +168,41 @@ fn is_ambiguous_sent_time(table: &Table, column: &Column) -> bool {
     let now = table.sampled_at.as_str();
     let has_past_times_only = column.has_any_value() && column.values().all(|time| time <= now);
 
-    // If the table has a marker too, a time of sending must be set in exactly the published rows.
-    let markers: Vec<&Column> = table.columns.iter().filter(|other| clue_from_name(other).is_some()).collect();
-    let agrees_with_markers = markers.is_empty() || markers.iter().any(|marker| is_set_when_published(column, marker));
+    has_past_times_only && fits_possible_markers(table, column)
+}
 
-    has_past_times_only && agrees_with_markers
+/// Whether `time_column` agrees with at least one column that looks like a marker, or the table has none.
+fn fits_possible_markers(table: &Table, time_column: &Column) -> bool {
+    let candidates: Vec<&Column> = table.columns.iter().filter(|column| clue_from_name(column).is_some()).collect();
+    if candidates.is_empty() {
+        return true;
+    }
+
+    candidates.iter().any(|candidate| is_set_exactly_when_published(time_column, candidate))
 }
 
 fn is_nullable_without_default(column: &Column) -> bool {
     !column.not_null && column.default.is_none()
 }
 
-/// Whether `column` is set in exactly those sampled rows that `marker` shows as published. A sample in which every row
-/// has it set does not count as evidence.
-fn is_set_when_published(column: &Column, marker: &Column) -> bool {
-    let has_unset_rows = column.sample.contains(&None);
-    let mut rows = column.sample.iter().zip(&marker.sample);
+/// Whether `time_column` is set in exactly those sampled rows that `marker_column` shows as published.
+fn is_set_exactly_when_published(time_column: &Column, marker_column: &Column) -> bool {
+    // A sample in which every row has the time set is no evidence.
+    if !time_column.sample.contains(&None) {
+        return false;
+    }
 
-    has_unset_rows && rows.all(|(time, mark)| time.is_some() == value_means_published(marker, mark.as_deref()))
+    time_column.sample.iter().zip(&marker_column.sample).all(|(time, marker_value)| {
+        let is_set = time.is_some();
+        let is_published = value_means_published(marker_column, marker_value.as_deref());
+        is_set == is_published
+    })
 }
 
-/// Whether this value of `marker` means published: any time, the boolean true, or a word such as `sent`.
-fn value_means_published(marker: &Column, value: Option<&str>) -> bool {
+/// Whether this value of `marker_column` means published: any time, the boolean true, or a word such as `sent`.
+fn value_means_published(marker_column: &Column, value: Option<&str>) -> bool {
     let Some(value) = value else { return false };
-    marker.is_timestamp() || value == SAMPLED_TRUE || is_sent_word(value)
+    marker_column.is_timestamp() || value == SAMPLED_TRUE || is_sent_word(value)
 }
 
 fn is_sent_word(value: &str) -> bool {

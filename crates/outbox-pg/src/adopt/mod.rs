@@ -17,11 +17,14 @@
 //! ```
 
 mod aggregate;
+mod aggregate_id;
+mod aggregate_type;
 mod catalog;
 mod caveats;
 mod cutover;
 mod error;
 mod event_id;
+mod event_type;
 mod guess;
 mod infer;
 mod initial_value;

@@ -39,15 +39,15 @@ impl<'t> Search<'t> {
     }
 
     /// Returns the unclaimed column with the best name among those that `fits` accepts.
-    pub(super) fn find_best(&self, patterns: &[&str], fits: impl Fn(&Column) -> bool) -> Option<&'t Column> {
+    pub(super) fn find_column_where(&self, patterns: &[&str], fits: impl Fn(&Column) -> bool) -> Option<&'t Column> {
         self.unclaimed()
             .filter(|column| column.is_named(patterns) && fits(column))
             .min_by_key(|column| names::rank(&column.name, patterns))
     }
 
     /// Returns the unclaimed column with the best name, whatever it holds.
-    pub(super) fn find_by_name_alone(&self, patterns: &[&str]) -> Option<&'t Column> {
-        self.find_best(patterns, |_| true)
+    pub(super) fn find_column(&self, patterns: &[&str]) -> Option<&'t Column> {
+        self.find_column_where(patterns, |_| true)
     }
 
     /// Removes `column` from the unclaimed ones.
@@ -55,9 +55,13 @@ impl<'t> Search<'t> {
         self.unclaimed.retain(|other| other.name != column.name);
     }
 
-    /// Claims the column that [`find_best`](Self::find_best) returns.
-    pub(super) fn claim_best(&mut self, patterns: &[&str], fits: impl Fn(&Column) -> bool) -> Option<&'t Column> {
-        let column = self.find_best(patterns, fits)?;
+    /// Claims the column that [`find_column_where`](Self::find_column_where) returns.
+    pub(super) fn claim_column_where(
+        &mut self,
+        patterns: &[&str],
+        fits: impl Fn(&Column) -> bool,
+    ) -> Option<&'t Column> {
+        let column = self.find_column_where(patterns, fits)?;
         self.claim(column);
         Some(column)
     }

@@ -8,6 +8,7 @@
 //! - A rollback may have to rebuild the row of an unpublished event. For each mapped column, `columns` says which part
 //!   of the event *preserves* it, that is, holds its whole value: `{"name": "body", "field": "payload", …}`.
 
+use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::adopt::table::{Column, Table};
@@ -18,6 +19,9 @@ const BOOL_OID: u32 = 16;
 const BYTEA_OID: u32 = 17;
 const JSON_OID: u32 = 114;
 const JSONB_OID: u32 = 3802;
+
+/// The document's key for the sources of additional headers. As in the configuration file, they need not be columns.
+const HEADERS_KEY: &str = "header_columns";
 
 /// If several fields preserve a column, a rollback restores it from the first of them in this order.
 const RESTORE_PRIORITY: [Field; 10] = [
@@ -53,24 +57,15 @@ impl<'a> Encoder<'a> {
     /// Returns the mapping as the SQL functions expect it.
     pub(super) fn mapping_json(&self) -> Map<String, Value> {
         let mapping = self.mapping;
-        let columns = self.columns.iter().map(|column| self.encode_column(column)).collect();
-        let headers =
-            mapping.all_headers().into_iter().map(|(name, source)| (name, self.encode_source(&source))).collect();
+        let columns: Vec<_> = self.columns.iter().map(|column| self.encode_column(column)).collect();
 
         let mut document = Map::new();
         document.insert("name".into(), json!(mapping.name));
-        document.insert("columns".into(), Value::Array(columns));
-        document.insert("header_columns".into(), Value::Object(headers));
+        document.insert("columns".into(), json!(columns));
         document.insert("tombstone_on_null".into(), json!(mapping.tombstone_on_null));
         document.insert("tombstone_on_empty".into(), json!(mapping.tombstone_on_empty));
-
         if let Some(zone) = &mapping.time_zone {
             document.insert("time_zone".into(), json!(zone));
-        }
-
-        // An ID that is not a UUID is hashed into one. `id_scope` and `id_salt` are further inputs of that hash.
-        if let Some(scope) = &mapping.id_scope {
-            document.insert("id_scope".into(), json!(scope));
         }
 
         for field in Field::ALL {
@@ -79,9 +74,18 @@ impl<'a> Encoder<'a> {
             }
         }
 
+        let headers =
+            mapping.all_headers().into_iter().map(|(name, source)| (name, self.encode_source(&source))).collect();
+        document.insert(HEADERS_KEY.into(), Value::Object(headers));
+
+        // An ID that is not a UUID is hashed into one. `id_scope` and `id_salt` are further inputs of that hash.
+        if let Some(scope) = &mapping.id_scope {
+            document.insert("id_scope".into(), json!(scope));
+        }
         if let Some(column) = &mapping.id_salt {
             document.insert("id_salt".into(), self.encode_source(&FieldSource::column(column)));
         }
+
         if let Some(filter) = &mapping.filter {
             document.insert("filter".into(), self.encode_source(&filter.source()));
             document.insert("equals".into(), json!(filter.equals));
@@ -118,48 +122,59 @@ impl<'a> Encoder<'a> {
 
     /// Encodes a source and its fallbacks as an array, in the order in which they are tried.
     fn encode_source(&self, source: &FieldSource) -> Value {
-        source.with_fallbacks().map(|alternative| self.encode_alternative(alternative)).collect()
+        source.with_fallbacks().map(|alternative| json!(self.encode_alternative(alternative))).collect()
     }
 
-    /// Encodes one source without its fallbacks. Keys that do not apply are left out, because the SQL tests for their
-    /// presence.
-    fn encode_alternative(&self, source: &FieldSource) -> Value {
-        // A constant has no column, and so no cell.
-        let column_name = source.column.as_deref();
-        let index = column_name.and_then(|name| self.columns.iter().position(|column| column.name == name));
-        let is_large_object = column_name.is_some_and(|name| self.large_object == Some(name));
+    /// Encodes one source without its fallbacks.
+    fn encode_alternative<'s>(&self, source: &'s FieldSource) -> EncodedSource<'s> {
+        let mut encoded = EncodedSource {
+            column: source.column.as_deref(),
+            path: source.path.clone(),
+            value: source.value.as_deref(),
+            unit: source.epoch.map(microseconds_per_unit),
+            ..EncodedSource::default()
+        };
 
-        without_nulls(json!({
-            "column": column_name,
-            // SQL arrays start at 1.
-            "cell": index.map(|index| index + 1),
-            "kind": index.and_then(|index| kind_of(self.columns[index])),
-            "is_large": is_large_object.then_some(true),
-            "path": (!source.path.is_empty()).then_some(&source.path),
-            "value": source.value,
-            "unit": source.epoch.map(microseconds_per_unit),
-        }))
+        // A constant has no column, and so no cell.
+        if let Some(name) = &source.column
+            && let Some(index) = self.columns.iter().position(|column| column.name == *name)
+        {
+            encoded.cell = Some(index + 1);
+            encoded.kind = kind_of(self.columns[index]);
+            encoded.is_large = self.is_large_object(name);
+        }
+        encoded
     }
 
     /// Encodes a column, and where a rollback finds its value.
-    fn encode_column(&self, column: &Column) -> Value {
-        let epoch = self.preserving_field(column).and_then(|field| self.mapping.source(field)?.epoch);
+    fn encode_column<'c>(&self, column: &'c Column) -> EncodedColumn<'c> {
+        let preserved_in = self.preserved_in(column);
+        let epoch_unit = match preserved_in {
+            Some(PreservedIn::Field { epoch_unit, .. }) => epoch_unit,
+            _ => None,
+        };
 
-        without_nulls(json!({
-            "name": column.name,
-            "kind": kind_of(column),
-            "not_null": column.not_null,
-            "field": self.preserved_in(column).map(PreservedIn::mapping_key),
-            "unit": epoch.map(microseconds_per_unit),
-            "header": self.preserving_header(column),
-        }))
+        EncodedColumn {
+            name: &column.name,
+            kind: kind_of(column),
+            not_null: column.not_null,
+            preserved_in: preserved_in.map(PreservedIn::document_key),
+            unit: epoch_unit.map(microseconds_per_unit),
+            header: self.preserving_header(column),
+        }
     }
 
     /// Returns what preserves the column, or `None` if its value is lost.
     fn preserved_in(&self, column: &Column) -> Option<PreservedIn> {
-        if let Some(field) = self.preserving_field(column) {
-            Some(PreservedIn::Field(field))
-        } else if self.preserving_header(column).is_some() {
+        for field in RESTORE_PRIORITY {
+            if let Some(source) = self.mapping.source(field)
+                && self.preserves(&source, column)
+            {
+                return Some(PreservedIn::Field { field, epoch_unit: source.epoch });
+            }
+        }
+
+        if self.preserving_header(column).is_some() {
             Some(PreservedIn::Header)
         } else if self.is_fixed_by_filter(column) {
             Some(PreservedIn::Filter)
@@ -168,26 +183,24 @@ impl<'a> Encoder<'a> {
         }
     }
 
-    /// Returns the first field that preserves the column.
-    fn preserving_field(&self, column: &Column) -> Option<Field> {
-        RESTORE_PRIORITY
-            .into_iter()
-            .find(|&field| self.mapping.source(field).is_some_and(|source| self.reads_whole(&source, column)))
-    }
-
     /// Returns the name of the first header that preserves the column.
     fn preserving_header(&self, column: &Column) -> Option<String> {
-        let (name, _) = self.mapping.all_headers().into_iter().find(|(_, source)| self.reads_whole(source, column))?;
+        let (name, _) = self.mapping.all_headers().into_iter().find(|(_, source)| self.preserves(source, column))?;
         Some(name)
     }
 
     /// Whether the value of `source` is always the column's own value, and not a part of it, a fallback or the content
     /// of a large object.
-    fn reads_whole(&self, source: &FieldSource, column: &Column) -> bool {
-        source.column.as_ref() == Some(&column.name)
+    fn preserves(&self, source: &FieldSource, column: &Column) -> bool {
+        let name = column.name.as_str();
+        source.column.as_deref() == Some(name)
             && source.path.is_empty()
             && source.fallback.is_none()
-            && self.large_object != Some(&column.name)
+            && !self.is_large_object(name)
+    }
+
+    fn is_large_object(&self, column_name: &str) -> bool {
+        self.large_object == Some(column_name)
     }
 
     /// Whether the filter allows only one value in the column.
@@ -197,20 +210,66 @@ impl<'a> Encoder<'a> {
     }
 }
 
+/// A source in the document. Keys that do not apply are left out, because the SQL tests for their presence.
+#[derive(Default, Serialize)]
+struct EncodedSource<'a> {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    column: Option<&'a str>,
+    /// The column's index among the cells. SQL arrays start at 1.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cell: Option<usize>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<&'static str>,
+    /// Whether the column holds the OID of a large object.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    is_large: bool,
+    /// Selects a member of the column's JSON.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    path: Vec<String>,
+    /// A constant.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<&'a str>,
+    /// For a time that is a number since 1970, the microseconds per unit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unit: Option<u32>,
+}
+
+/// An entry of the document's `columns`. It too leaves out the keys that do not apply.
+#[derive(Serialize)]
+struct EncodedColumn<'a> {
+    name: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    kind: Option<&'static str>,
+    not_null: bool,
+    /// The document's key for the part of the mapping that preserves the column.
+    #[serde(rename = "field", skip_serializing_if = "Option::is_none")]
+    preserved_in: Option<&'static str>,
+    /// For a time that is a number since 1970, the microseconds per unit.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    unit: Option<u32>,
+    /// A header that preserves the column. A rollback uses it only if `preserved_in` is [`HEADERS_KEY`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    header: Option<String>,
+}
+
 /// Where a rollback finds a column's value.
 #[derive(Clone, Copy)]
 enum PreservedIn {
-    Field(Field),
+    Field {
+        field: Field,
+        /// Set if the field is a time, and the column holds it as a number since 1970.
+        epoch_unit: Option<Epoch>,
+    },
     Header,
     /// The mapping's filter allows only one value, so every forwarded row had that.
     Filter,
 }
 
 impl PreservedIn {
-    const fn mapping_key(self) -> &'static str {
+    const fn document_key(self) -> &'static str {
         match self {
-            Self::Field(field) => field.name(),
-            Self::Header => "header_columns",
+            Self::Field { field, .. } => field.name(),
+            Self::Header => HEADERS_KEY,
             Self::Filter => "filter",
         }
     }
@@ -232,17 +291,10 @@ const fn kind_of(column: &Column) -> Option<&'static str> {
     }
 }
 
-const fn microseconds_per_unit(epoch: Epoch) -> u32 {
-    match epoch {
+const fn microseconds_per_unit(epoch_unit: Epoch) -> u32 {
+    match epoch_unit {
         Epoch::Seconds => 1_000_000,
         Epoch::Milliseconds => 1_000,
         Epoch::Microseconds => 1,
     }
-}
-
-fn without_nulls(mut value: Value) -> Value {
-    if let Some(object) = value.as_object_mut() {
-        object.retain(|_, member| !member.is_null());
-    }
-    value
 }

@@ -12,9 +12,10 @@ use serde_json::{Map, Value, json};
 
 use super::encode::find_column;
 use super::quote::{identifier, json_literal, literal};
+use super::requeue;
 use crate::adopt::names::SENT_WORDS;
 use crate::adopt::table::{Column, Table};
-use crate::wal::{Field, TableMapping};
+use crate::wal::TableMapping;
 
 // The installed SQL functions paste the conditions into their statements, where rows have these names.
 /// Any row of the table.
@@ -23,62 +24,45 @@ const ROW: &str = "t";
 const OLD_ROW: &str = "($1)";
 /// The same row after the update, which is the second parameter.
 const NEW_ROW: &str = "($2)";
-/// A row that is being requeued.
-const REQUEUED_ROW: &str = "(r)";
 
 /// Names that suggest a count of attempts, such as `attempts`, `retries` or `retry_count`. `*` is a wildcard.
 const COUNTER_NAMES: &[&str] = &["*attempt*", "*retr*", "*tries", "*count"];
 
-/// A column's name, and its value in a published row.
-type PublishedValue = (String, String);
-
-/// A column's name, and its value in a pending row. `None` is NULL.
-type PendingValue = (String, Option<String>);
-
 /// Returns the name and value of each placeholder in the `marks.sql` templates, or explains why the lists do not fit
-/// the table.
+/// the table. Each list has pairs of a column's name and its value.
 pub(super) fn placeholders(
     table: &Table,
     mapping: &TableMapping,
-    published: &[PublishedValue],
-    pending: &[PendingValue],
+    published_pairs: &[(String, String)],
+    pending_pairs: &[(String, Option<String>)],
 ) -> Result<Vec<(&'static str, String)>, String> {
     require_plain_filter_column(table, mapping)?;
-    let pending_value_tests = pending_value_tests(table, pending)?;
-    let markers = markers(table, mapping, published, pending)?;
+    let pending_values = PendingValue::resolve_all(table, pending_pairs)?;
+    let published_values = PublishedValue::resolve_all(table, mapping, published_pairs)?;
+    let markers = find_markers(&published_values, &pending_values)?;
 
-    let any_published_sql = any_marker_sql(&markers, |marker| marker.published_sql(ROW));
-    let any_pending_sql = any_marker_sql(&markers, |marker| marker.pending_sql(ROW));
+    let is_published = any_marker_sql(&markers, |marker| marker.published_sql(ROW));
+    let is_pending = any_marker_sql(&markers, |marker| marker.pending_sql(ROW));
+    let is_reset = any_marker_sql(&markers, Marker::reset_sql);
+    let is_unsent = unsent_sql(&pending_values, &is_published);
 
-    // An update that makes a published row pending again asks for the row to be sent again.
-    let reset_sql = any_marker_sql(&markers, |marker| {
-        format!("{} AND {}", marker.published_sql(OLD_ROW), marker.pending_sql(NEW_ROW))
-    });
-
-    // A row with a third value, such as `status = 'sending'`, is neither pending nor published. The old relay may still
-    // be working on it, so it counts as unsent, like a pending one.
-    let unsent_sql = format!("{} OR ({any_published_sql}) IS NOT TRUE", pending_value_tests.join(" AND "));
-
-    let published_json: Map<String, Value> =
-        published.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
-    let pending_json: Map<String, Value> = pending.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
-
-    let ordering = match requeue_order_sql(table, mapping, published) {
+    let published_columns: Vec<&Column> = published_values.iter().map(|published| published.column).collect();
+    let requeue_order = match requeue::order_sql(table, mapping, &published_columns) {
         Some(sql) => literal(&sql),
         None => "NULL".to_owned(),
     };
 
     // The conditions are installed as string literals and parsed on each use, so that the columns' types can change.
     Ok(vec![
-        ("published", json_literal(&published_json)),
-        ("pending", json_literal(&pending_json)),
-        ("is_published", literal(&any_published_sql)),
-        ("is_pending", literal(&any_pending_sql)),
-        ("is_reset", literal(&reset_sql)),
-        ("is_unsent", literal(&unsent_sql)),
-        // The script uses these to catch a mistake, such as the value `sent` for a table whose rows say `done`.
+        ("published", json_literal(&json_object(published_pairs))),
+        ("pending", json_literal(&json_object(pending_pairs))),
+        ("is_published", literal(&is_published)),
+        ("is_pending", literal(&is_pending)),
+        ("is_reset", literal(&is_reset)),
+        ("is_unsent", literal(&is_unsent)),
+        ("requeue_order", requeue_order),
+        // This word list lets the script catch a mistake, such as the value `sent` for a table whose rows say `done`.
         ("published_words", literal(&SENT_WORDS.join(" "))),
-        ("ordering", ordering),
     ])
 }
 
@@ -93,82 +77,13 @@ fn require_plain_filter_column(table: &Table, mapping: &TableMapping) -> Result<
     Ok(())
 }
 
-/// Returns an SQL condition on [`ROW`] for each of the `pending` values that can be tested. A marker's always can.
-fn pending_value_tests(table: &Table, pending: &[PendingValue]) -> Result<Vec<String>, String> {
-    let mut conditions = Vec::new();
-    for (name, value) in pending {
-        let column = find_column(table, name)?;
-        match value.as_deref() {
-            None if column.not_null => {
-                return Err(format!("column {name:?} is never NULL; give its value with --pending COLUMN=VALUE"));
-            }
-            // `now` is a different time in every row, so it cannot be tested. It only tells a rollback what to write.
-            Some(value) if is_now(column, value) => {}
-            value => conditions.push(equals_sql(ROW, column, value)),
-        }
-    }
-    Ok(conditions)
-}
-
-/// Returns the SQL condition that `condition` holds for at least one marker.
-fn any_marker_sql(markers: &[Marker<'_>], condition: impl Fn(&Marker<'_>) -> String) -> String {
-    markers.iter().map(condition).collect::<Vec<_>>().join(" OR ")
-}
-
-/// A column whose value tells published rows from pending ones.
-struct Marker<'a> {
-    column: &'a Column,
-    published: &'a str,
-    pending: Option<&'a str>,
-}
-
-impl Marker<'_> {
-    /// Returns the SQL condition that `row` is pending.
-    fn pending_sql(&self, row: &str) -> String {
-        equals_sql(row, self.column, self.pending)
-    }
-
-    /// Returns the SQL condition that `row` is published.
-    fn published_sql(&self, row: &str) -> String {
-        let name = identifier(&self.column.name);
-
-        // In a time column, the old relay writes the time at which it sent each row. Any value other than the pending
-        // one therefore means published. The same goes for a number that starts as NULL.
-        match self.pending {
-            None if self.column.is_date_or_time() || self.column.is_number() => format!("{row}.{name} IS NOT NULL"),
-            Some(pending) if self.column.is_date_or_time() => format!("{row}.{name} <> {}", literal(pending)),
-            _ => equals_sql(row, self.column, Some(self.published)),
-        }
-    }
-
-    fn is_counter(&self) -> bool {
-        self.column.is_named(COUNTER_NAMES)
-    }
-}
-
-/// Returns the markers among the `published` columns. Fails if there is none.
-fn markers<'a>(
-    table: &'a Table,
-    mapping: &TableMapping,
-    published: &'a [PublishedValue],
-    pending: &'a [PendingValue],
+/// Returns the markers among the published columns. Fails if there is none.
+fn find_markers<'a>(
+    published_values: &[PublishedValue<'a>],
+    pending_values: &[PendingValue<'a>],
 ) -> Result<Vec<Marker<'a>>, String> {
-    let mut markers = Vec::new();
-    for (name, value) in published {
-        let column = find_column(table, name)?;
-        if mapping.columns().contains(&name.as_str()) {
-            return Err(format!("column {name:?} is used by the mapping, so it cannot also mark rows as published"));
-        }
-
-        // A column without a pending value is set by the trigger, but says nothing about a row.
-        let Some((_, pending_value)) = pending.iter().find(|(other, _)| other == name) else { continue };
-        let pending_value = pending_value.as_deref();
-
-        let identifies_pending_rows = pending_value.is_none_or(|pending| pending != value && !is_now(column, pending));
-        if identifies_pending_rows {
-            markers.push(Marker { column, published: value, pending: pending_value });
-        }
-    }
+    let mut markers: Vec<Marker<'a>> =
+        published_values.iter().filter_map(|published| Marker::of(published, pending_values)).collect();
 
     // A row can have any number of attempts, whether it is published or not. So a counter serves as a marker only if
     // there is no other.
@@ -183,6 +98,134 @@ fn markers<'a>(
     Ok(markers)
 }
 
+/// Returns the SQL condition that `condition` holds for at least one marker.
+fn any_marker_sql<'a>(markers: &[Marker<'a>], condition: impl Fn(&Marker<'a>) -> String) -> String {
+    markers.iter().map(condition).collect::<Vec<_>>().join(" OR ")
+}
+
+/// Returns the SQL condition that the old relay may still send [`ROW`]. That is so in two cases:
+/// - The row has all the pending values, which is how the user has described the rows that the old relay looks for.
+/// - No marker shows it as published. With a third value, such as `status = 'sending'`, the old relay may be at work on
+///   it.
+fn unsent_sql(pending_values: &[PendingValue<'_>], is_published: &str) -> String {
+    let conditions: Vec<String> = pending_values
+        .iter()
+        .filter(|pending| pending.is_testable())
+        .map(|pending| equals_sql(ROW, pending.column, pending.value))
+        .collect();
+    let has_all_pending_values = conditions.join(" AND ");
+
+    // `AND` binds more tightly than `OR`, so the first case needs no parentheses.
+    format!("{has_all_pending_values} OR ({is_published}) IS NOT TRUE")
+}
+
+/// A column, and its value in a published row.
+struct PublishedValue<'a> {
+    column: &'a Column,
+    value: &'a str,
+}
+
+impl<'a> PublishedValue<'a> {
+    /// Looks up the columns. Fails if one is missing, or is read by the mapping.
+    fn resolve_all(
+        table: &'a Table,
+        mapping: &TableMapping,
+        pairs: &'a [(String, String)],
+    ) -> Result<Vec<Self>, String> {
+        let mut values = Vec::new();
+        for (name, value) in pairs {
+            let column = find_column(table, name)?;
+            if mapping.columns().contains(&name.as_str()) {
+                return Err(format!(
+                    "column {name:?} is used by the mapping, so it cannot also mark rows as published"
+                ));
+            }
+            values.push(Self { column, value });
+        }
+        Ok(values)
+    }
+}
+
+/// A column, and its value in a pending row.
+struct PendingValue<'a> {
+    column: &'a Column,
+    /// `None` is NULL.
+    value: Option<&'a str>,
+}
+
+impl<'a> PendingValue<'a> {
+    /// Looks up the columns. Fails if one is missing, or cannot be NULL as its value requires.
+    fn resolve_all(table: &'a Table, pairs: &'a [(String, Option<String>)]) -> Result<Vec<Self>, String> {
+        let mut values = Vec::new();
+        for (name, value) in pairs {
+            let column = find_column(table, name)?;
+            if value.is_none() && column.not_null {
+                return Err(format!("column {name:?} is never NULL; give its value with --pending COLUMN=VALUE"));
+            }
+            values.push(Self { column, value: value.as_deref() });
+        }
+        Ok(values)
+    }
+
+    /// Whether rows can be tested for this value. They cannot for `now`, which is a different time in every row, and
+    /// only tells a rollback what to write.
+    fn is_testable(&self) -> bool {
+        let is_now = self.column.is_date_or_time() && self.value.is_some_and(|value| value.eq_ignore_ascii_case("now"));
+        !is_now
+    }
+}
+
+/// A column whose value tells published rows from pending ones.
+struct Marker<'a> {
+    column: &'a Column,
+    published_value: &'a str,
+    /// `None` is NULL.
+    pending_value: Option<&'a str>,
+}
+
+impl<'a> Marker<'a> {
+    /// Returns a marker if the `published` column also has a pending value, which is different and can be tested.
+    fn of(published: &PublishedValue<'a>, pending_values: &[PendingValue<'a>]) -> Option<Self> {
+        let column = published.column;
+        let pending = pending_values.iter().find(|pending| pending.column.name == column.name)?;
+
+        let values_differ = pending.value != Some(published.value);
+        if values_differ && pending.is_testable() {
+            Some(Self { column, published_value: published.value, pending_value: pending.value })
+        } else {
+            None
+        }
+    }
+
+    /// Returns the SQL condition that `row` is pending.
+    fn pending_sql(&self, row: &str) -> String {
+        equals_sql(row, self.column, self.pending_value)
+    }
+
+    /// Returns the SQL condition that `row` is published.
+    fn published_sql(&self, row: &str) -> String {
+        let name = identifier(&self.column.name);
+        let is_time = self.column.is_date_or_time();
+
+        match self.pending_value {
+            // The old relay writes the time at which it sent each row, so every time but the pending one counts.
+            Some(pending_time) if is_time => format!("{row}.{name} <> {}", literal(pending_time)),
+            // Likewise, if a time or a number starts as NULL, every value counts.
+            None if is_time || self.column.is_number() => format!("{row}.{name} IS NOT NULL"),
+            _ => equals_sql(row, self.column, Some(self.published_value)),
+        }
+    }
+
+    /// Returns the SQL condition that an update makes a published row pending, which asks for it to be sent again.
+    fn reset_sql(&self) -> String {
+        format!("{} AND {}", self.published_sql(OLD_ROW), self.pending_sql(NEW_ROW))
+    }
+
+    fn is_counter(&self) -> bool {
+        self.column.is_named(COUNTER_NAMES)
+    }
+}
+
 fn equals_sql(row: &str, column: &Column, value: Option<&str>) -> String {
     let name = identifier(&column.name);
     match value {
@@ -191,44 +234,6 @@ fn equals_sql(row: &str, column: &Column, value: Option<&str>) -> String {
     }
 }
 
-fn is_now(column: &Column, value: &str) -> bool {
-    column.is_date_or_time() && value.eq_ignore_ascii_case("now")
-}
-
-/// Returns the `ORDER BY` list for the *requeue*, an optional step after the cut-over that forwards the rows on which
-/// the old relay gave up. Returns `None` if there is nothing to order by.
-///
-/// It reproduces the order of insertion as well as possible: by a numeric primary key, or else by the creation time and
-/// then the primary key.
-fn requeue_order_sql(table: &Table, mapping: &TableMapping, published: &[PublishedValue]) -> Option<String> {
-    let is_serial = match table.primary_key.as_slice() {
-        [key] => table.column(key).is_some_and(Column::is_number),
-        _ => false,
-    };
-
-    let mut keys = Vec::new();
-    if !is_serial && let Some(column) = creation_time(table, mapping, published) {
-        keys.push(&column.name);
-    }
-    keys.extend(&table.primary_key);
-
-    let expressions: Vec<String> = keys.iter().map(|name| format!("{REQUEUED_ROW}.{}", identifier(name))).collect();
-    if expressions.is_empty() { None } else { Some(expressions.join(", ")) }
-}
-
-/// Returns the column that most likely holds the creation time.
-fn creation_time<'t>(table: &'t Table, mapping: &TableMapping, published: &[PublishedValue]) -> Option<&'t Column> {
-    if let Some(column) = table.column_of(mapping, Field::CreatedAt) {
-        return Some(column);
-    }
-
-    // Marking a row overwrites the `published` columns, so those cannot hold it.
-    let times: Vec<&Column> = table
-        .columns
-        .iter()
-        .filter(|column| column.is_date_or_time() && published.iter().all(|(name, _)| *name != column.name))
-        .collect();
-
-    let named = times.iter().find(|column| column.name.to_ascii_lowercase().starts_with("creat"));
-    named.or_else(|| times.iter().find(|column| column.not_null)).copied()
+fn json_object(pairs: &[(String, impl serde::Serialize)]) -> Map<String, Value> {
+    pairs.iter().map(|(name, value)| (name.clone(), json!(value))).collect()
 }

@@ -3,8 +3,8 @@
 //! that depends on the [`OldRelay`], which may mark the rows that it has sent, delete them, or read a replication slot.
 //!
 //! The script is assembled from templates with `{name}` placeholders. It installs fixed functions that interpret the
-//! mapping, in a schema that belongs to the table. The later steps (drain, requeue, rollback and clean-up) call those
-//! functions, so they act on the mapping that was installed.
+//! mapping. They are in the *cut-over schema*, of which each table has its own. The later steps (drain, requeue,
+//! rollback and clean-up) call those functions, so they act on the mapping that was installed.
 //!
 //! | Folder in `sql` | Contents |
 //! |---|---|
@@ -19,19 +19,23 @@
 mod encode;
 mod marks;
 mod quote;
+mod requeue;
 #[cfg(test)]
 mod tests;
 
 use sha2::{Digest as _, Sha256};
 
 use self::encode::Encoder;
-use self::quote::{identifier, json_literal, literal, render};
+use self::quote::{identifier, json_literal, literal, name_literal, render};
 use super::table::Table;
 use crate::db::schema::SchemaName;
 use crate::wal::TableMapping;
 
 /// PostgreSQL silently truncates longer identifiers.
 const MAX_NAME_BYTES: usize = 63;
+
+/// The `suffix` of a generated name that has none.
+const NO_SUFFIX: &str = "";
 
 /// The templates with which every script starts.
 const START_TEMPLATES: &[&str] = &[
@@ -72,7 +76,7 @@ const DRAIN: &str = include_str!("sql/steps/drain.sql");
 const REQUEUE: &str = include_str!("sql/steps/requeue.sql");
 const ROLLBACK_SLOT: &str = include_str!("sql/steps/rollback_slot.sql");
 const ROLLBACK: &str = include_str!("sql/steps/rollback.sql");
-const REJECT_INSERTS: &str = include_str!("sql/steps/retire.sql");
+const RETIRE: &str = include_str!("sql/steps/retire.sql");
 const CLEANUP: &str = include_str!("sql/steps/cleanup.sql");
 
 /// The SQL for each step of a cut-over. The table's owner runs all of them.
@@ -105,14 +109,9 @@ impl Cutover {
         forward_at: ForwardAt,
     ) -> Result<Self, String> {
         mapping.validate().map_err(|error| error.to_string())?;
+        let mapping = without_retention(mapping);
 
-        // Only WAL capture deletes rows after a retention. Remove those settings, so that the trigger does not read the
-        // columns of the retention key.
-        let mut mapping = mapping.clone();
-        mapping.retention = None;
-        mapping.retention_key.clear();
-
-        // The installed functions read the mapping as JSON.
+        // The encoder knows how the installed functions turn a row into an event, and an event back into a row.
         let encoder = Encoder::new(table, &mapping)?;
 
         let mut values = placeholders(schema, table, &mapping, &encoder, forward_at);
@@ -123,29 +122,29 @@ impl Cutover {
         let marks_rows = matches!(old, OldRelay::Marks { .. });
         let rollback_problem = if marks_rows { None } else { encoder.rollback_problem() };
 
-        let mut script = START_TEMPLATES.to_vec();
+        let mut script_templates = START_TEMPLATES.to_vec();
         if let Some(problem) = &rollback_problem {
             values.push(("warning", literal(problem)));
-            script.push(WARN);
+            script_templates.push(WARN);
         }
-        script.extend(match old {
+        script_templates.extend(match old {
             OldRelay::Marks { .. } => MARKS_TEMPLATES,
             OldRelay::Deletes => DELETES_TEMPLATES,
             OldRelay::Slot(_) => SLOT_TEMPLATES,
         });
-        script.push(COMMIT);
+        script_templates.push(COMMIT);
 
-        let rollback: &[&str] = match old {
+        let rollback_templates: &[&str] = match old {
             OldRelay::Marks { .. } | OldRelay::Deletes => &[STEP_BEGIN, ROLLBACK],
             OldRelay::Slot(_) => &[STEP_BEGIN, ROLLBACK_SLOT, ROLLBACK],
         };
 
         Ok(Self {
             // Blank lines separate the sections of this long script. The later steps are short, and have none.
-            script: render_all(&script, &values).join("\n"),
+            script: render_all(&script_templates, &values).join("\n"),
             drain: render(DRAIN, &values),
             requeue: marks_rows.then(|| render_all(&[STEP_BEGIN, REQUEUE], &values).concat()),
-            rollback: render_all(rollback, &values).concat(),
+            rollback: render_all(rollback_templates, &values).concat(),
             cleanup: render(CLEANUP, &values),
             rollback_problem,
         })
@@ -208,6 +207,15 @@ pub enum ForwardAt {
     Insert,
 }
 
+/// Removes the settings for deleting old rows from the table, which a cut-over never does. Otherwise the trigger would
+/// read the columns of the `retention_key` for nothing.
+fn without_retention(mapping: &TableMapping) -> TableMapping {
+    let mut mapping = mapping.clone();
+    mapping.retention = None;
+    mapping.retention_key.clear();
+    mapping
+}
+
 /// Returns the name and value of each placeholder that every cut-over has. A name that ends in `_literal` is a string
 /// literal that holds the object's name.
 fn placeholders(
@@ -218,37 +226,36 @@ fn placeholders(
     forward_at: ForwardAt,
 ) -> Vec<(&'static str, String)> {
     let qualified = |name: &str| format!("{}.{}", identifier(&table.schema), identifier(name));
-    let table_in_literal = format!("{}.{}", quote_for_literal(&table.schema), quote_for_literal(&table.name));
-    let functions_schema = functions_schema(table);
+    let cutover_schema = cutover_schema(table);
 
     // For `OldRelay::Slot`, the original table gets this name when an unlogged one replaces it.
-    let renamed_original = name_that_fits(table, &table.name, "_before");
+    let renamed_table = name_that_fits(table, &table.name, "_before");
 
     let timing = match forward_at {
         ForwardAt::Commit => "INITIALLY DEFERRED",
         ForwardAt::Insert => "NOT DEFERRABLE",
     };
 
-    // The clean-up step removes the trigger, after which no relay would read new rows. It therefore makes inserts fail.
-    // A mapping with a filter leaves some rows to the old relay, so there inserts must go on working.
-    let reject_inserts_sql = match mapping.filter {
+    // The clean-up step removes the trigger, after which no relay would read new rows. So it *retires* the table,
+    // which makes inserts fail. A mapping with a filter leaves some rows to the old relay, so its table stays in use.
+    let retire = match mapping.filter {
         Some(_) => String::new(),
-        None => render(REJECT_INSERTS, &[("table", qualified(&table.name))]),
+        None => render(RETIRE, &[("table", qualified(&table.name))]),
     };
 
     vec![
         ("timing", timing.to_owned()),
-        ("retire", reject_inserts_sql),
+        ("retire", retire),
         ("schema", outbox_schema.quoted().to_owned()),
         ("events_literal", outbox_schema.literal("events")),
         ("scheduled_literal", outbox_schema.literal("scheduled")),
-        ("cutover", identifier(&functions_schema)),
-        ("cutover_literal", literal(&quote_for_literal(&functions_schema))),
+        ("cutover", identifier(&cutover_schema)),
+        ("cutover_literal", name_literal(&[&cutover_schema])),
         ("table", qualified(&table.name)),
         ("table_name", identifier(&table.name)),
-        ("table_literal", literal(&table_in_literal)),
-        ("before", qualified(&renamed_original)),
-        ("before_name", identifier(&renamed_original)),
+        ("table_literal", name_literal(&[&table.schema, &table.name])),
+        ("renamed_table", qualified(&renamed_table)),
+        ("renamed_table_name", identifier(&renamed_table)),
         ("mapping", json_literal(&encoder.mapping_json())),
     ]
 }
@@ -284,17 +291,16 @@ fn push_commented_step(text: &mut String, title: &str, sql: &str) {
     }
 }
 
-/// Quotes an identifier for use inside a string literal. There, PostgreSQL does not accept the Unicode escapes that
-/// `identifier` may produce.
-fn quote_for_literal(name: &str) -> String {
-    format!("\"{}\"", name.replace('"', "\"\""))
-}
-
 /// Returns the name of the schema that holds the table's functions.
-fn functions_schema(table: &Table) -> String {
+fn cutover_schema(table: &Table) -> String {
     let stem = format!("cutover_{}", table.name);
-    // Tables in different schemas can have the same name, so only those in `public` get a name without a hash.
-    if table.schema == "public" { name_that_fits(table, &stem, "") } else { name_with_hash(table, &stem, "") }
+
+    if table.schema == "public" {
+        name_that_fits(table, &stem, NO_SUFFIX)
+    } else {
+        // Tables in different schemas can have the same name, and the hash tells them apart.
+        name_with_hash(table, &stem, NO_SUFFIX)
+    }
 }
 
 /// Joins `stem` and `suffix`, or returns a [`name_with_hash`] if the result is too long for an identifier.

@@ -21,6 +21,13 @@ pub(super) fn literal(text: &str) -> String {
     format!("{prefix}'{}'", literal_body(text))
 }
 
+/// Returns a string literal that holds the name of a database object, such as `'"schema"."table"'`.
+pub(super) fn name_literal(parts: &[&str]) -> String {
+    // Inside a string, PostgreSQL does not accept the Unicode escapes that `identifier` may produce.
+    let quoted: Vec<String> = parts.iter().map(|part| format!("\"{}\"", part.replace('"', "\"\""))).collect();
+    literal(&quoted.join("."))
+}
+
 /// Returns a JSON object as a string literal, with one member on each line.
 pub(super) fn json_literal(object: &Map<String, Value>) -> String {
     let lines: Vec<String> =

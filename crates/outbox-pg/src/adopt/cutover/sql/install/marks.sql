@@ -10,7 +10,7 @@ BEGIN
      INTO drained, waiting;
 END $$;
 
-CREATE FUNCTION {cutover}.requeue(ordering text DEFAULT {ordering}) RETURNS bigint LANGUAGE plpgsql AS $$
+CREATE FUNCTION {cutover}.requeue(ordering text DEFAULT {requeue_order}) RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   failed record;
   total bigint := 0;

@@ -6,4 +6,4 @@ LOCK TABLE {table};
 SET LOCAL client_min_messages = warning;
 DROP FUNCTION IF EXISTS {cutover}.new_table(), {cutover}.column_texts({table});
 DROP TABLE {table};
-ALTER TABLE {before} RENAME TO {table_name};
+ALTER TABLE {renamed_table} RENAME TO {table_name};
