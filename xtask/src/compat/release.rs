@@ -100,7 +100,8 @@ impl Release {
                 Command::new("git").args(["--git-dir=.git", "--work-tree=."]).args(arguments).current_dir(&checkout),
             )
         };
-        git(&["fetch", "--quiet"])?;
+        // The repository may have moved since it was cloned.
+        git(&["fetch", "--quiet", &root().to_string_lossy()])?;
         git(&["checkout", "--quiet", "--force", self.commit])?;
         git(&["clean", "--quiet", "--force", "-d"])?;
         Ok(checkout)
