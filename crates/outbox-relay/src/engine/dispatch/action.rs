@@ -100,7 +100,7 @@ fn remedy(error: &PublishError, purpose: &Purpose, topics_are_handlers: bool) ->
 }
 
 /// Returns a permanent failure if the event must not be published: its row is invalid, or it keeps crashing relays.
-pub(super) fn unpublishable(event: &Event) -> Option<StoreAction> {
+pub(super) fn action_if_unpublishable(event: &Event) -> Option<StoreAction> {
     if let Some(defect) = &event.defect {
         let kind = if defect.starts_with(Claimed::TOO_LARGE) { ErrorKind::Rejected.as_str() } else { "undecodable" };
         return Some(StoreAction::FailPermanently { kind, reason: defect.clone() });

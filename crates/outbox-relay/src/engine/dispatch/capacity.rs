@@ -64,14 +64,14 @@ impl Capacity {
         self.limit = self.limit.saturating_add(1).min(self.max);
     }
 
-    /// Makes the next refusal of a lone request a [`Refusal::Pause`], unless an acknowledgement comes first.
+    /// Makes the next refusal of a lone request a [`Reaction::Pause`], unless an acknowledgement comes first.
     pub(super) fn pause_at_next_refusal(&mut self) {
         self.acknowledged_at = None;
     }
 
-    /// Lowers the limit after a refusal, and returns what else it requires. `others` is the number of requests that are
+    /// Lowers the limit after a refusal, and returns how to react to it. `others` is the number of requests that are
     /// still in flight, and `delay` is the wait that the refusal asks for.
-    pub(super) fn record_refusal(&mut self, others: usize, delay: Option<Duration>, now: Instant) -> Refusal {
+    pub(super) fn record_refusal(&mut self, others: usize, delay: Option<Duration>, now: Instant) -> Reaction {
         self.lower_to(self.limit - 1);
         if matches!(self.growth, Growth::Fast) {
             self.growth = Growth::Slow { acks: 0 };
@@ -80,30 +80,30 @@ impl Capacity {
         let requested_delay = delay.filter(|delay| !delay.is_zero());
         let since_ack = self.acknowledged_at.map(|at| now - at);
         match (requested_delay, since_ack) {
-            (None, _) if others > 0 => Refusal::Excess,
-            (None, Some(since)) if since < RECENT_ACK => Refusal::TooSoon(since.clamp(MIN_REST, MAX_REST)),
+            (None, _) if others > 0 => Reaction::RetryEvent,
+            (None, Some(since)) if since < RECENT_ACK => Reaction::DelayRequests(since.clamp(MIN_REST, MAX_REST)),
             (Some(delay), _) if others > 0 => {
                 self.growth = Growth::Frozen { until: now + delay.saturating_mul(FREEZE_FACTOR).min(MAX_FREEZE) };
-                Refusal::Pause
+                Reaction::Pause
             }
             // Not even a single request is accepted, so this is an outage.
             _ => {
                 self.limit = 1;
                 self.growth = Growth::Fast;
-                Refusal::Pause
+                Reaction::Pause
             }
         }
     }
 }
 
-/// What a refused request means.
+/// What the caller must do about a refused request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Refusal {
-    /// Other requests are in flight, so the lower limit is enough.
-    Excess,
-    /// It was the only request, but another has just succeeded. The next one should wait this long.
-    TooSoon(Duration),
-    /// Nothing is accepted, or a delay was requested.
+pub(super) enum Reaction {
+    /// Retry the event after a short backoff. Other requests are in flight, so the lower limit is enough.
+    RetryEvent,
+    /// Start no request for this long. The refused request was the only one, but another had just succeeded.
+    DelayRequests(Duration),
+    /// Pause the destination or topic, because it accepts nothing or has asked for a delay.
     Pause,
 }
 
@@ -126,7 +126,7 @@ mod tests {
     fn burst_leaves_the_limit_at_the_accepted_requests_from_where_it_grows_slowly() {
         let (mut capacity, now) = (Capacity::new(32), Instant::now());
         for others in (4..32).rev() {
-            assert_eq!(capacity.record_refusal(others, None, now), Refusal::Excess);
+            assert_eq!(capacity.record_refusal(others, None, now), Reaction::RetryEvent);
         }
         (1..MIN_ACKS_PER_STEP).for_each(|_| capacity.record_ack(now));
         assert_eq!(capacity.limit(), 4);
@@ -138,8 +138,8 @@ mod tests {
     fn lone_refusals_become_an_outage_after_which_the_limit_returns_quickly() {
         let (mut capacity, now) = (Capacity::new(32), Instant::now());
         capacity.record_ack(now);
-        assert_eq!(capacity.record_refusal(0, None, now), Refusal::TooSoon(MIN_REST));
-        assert_eq!(capacity.record_refusal(0, None, now + RECENT_ACK), Refusal::Pause);
+        assert_eq!(capacity.record_refusal(0, None, now), Reaction::DelayRequests(MIN_REST));
+        assert_eq!(capacity.record_refusal(0, None, now + RECENT_ACK), Reaction::Pause);
         assert_eq!(capacity.limit(), 1);
         (0..40).for_each(|_| capacity.record_ack(now + RECENT_ACK));
         assert_eq!(capacity.limit(), 32);

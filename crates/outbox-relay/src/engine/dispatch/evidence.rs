@@ -1,4 +1,4 @@
-//! Decides whether an ambiguous failure is the fault of its event, its topic or the destination.
+//! Decides whether an event is to blame for an ambiguous failure. If not, `FailingTopics` decides what to pause.
 //!
 //! A failure is *ambiguous* if it could mean either a bad event or an outage, as with a timeout or HTTP 500. To *blame*
 //! the event is to count the failure as one of its attempts. An outage must use no attempts, so an event is blamed only
@@ -14,6 +14,10 @@
 //!
 //! A *fan-out* is a publisher that sends every event to several targets. If only one target fails, step 2 is also met
 //! when that target acknowledges another event on the same topic.
+//!
+//! The outcomes of one batch must be recorded in this order, so that its acknowledgements count when its failures are
+//! judged: [`Evidence::track_failing_topic`], then [`Evidence::record_ack`], then
+//! [`Evidence::record_ambiguous_failure`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,22 +25,14 @@ use std::time::Duration;
 use foldhash::HashMap;
 use tokio::time::Instant;
 
+use super::failing_topics::FailingTopics;
+use super::topics::PauseScope;
 use crate::RouteConfig;
 use crate::engine::acks::{Acks, CallNumber, LatestAcked};
 
-/// Once this many events of a topic fail in a row, those events wait until the topic recovers. Others are still sent.
-const PAUSE_FAILED_EVENTS_AFTER: usize = 5;
-
-/// Once this many events of a topic fail in a row, all its events wait. The number is high because healthy events may
-/// be queued behind hundreds of failing ones, and a paused topic tries only one event every few seconds.
-const PAUSE_ALL_EVENTS_AFTER: usize = 1_000;
-
-/// Once this many topics fail in a row, the destination is paused.
-const PAUSE_DESTINATION_AFTER: usize = 1_000;
-
-/// The limit on tracked events, and on tracked topics; each costs about 100 bytes. Ambiguous failures of an untracked
-/// event use no attempts.
-const MAX_ENTRIES: usize = 100_000;
+/// The limit on tracked events, each of which costs about 100 bytes. Ambiguous failures of an untracked event use no
+/// attempts.
+const MAX_EVENTS: usize = 100_000;
 
 /// An event's failure is forgotten this long after its latest possible retry. By then the event has usually been
 /// dead-lettered, deleted or moved to another relay.
@@ -54,14 +50,9 @@ pub(super) struct Evidence {
     next_prune: Instant,
     /// The call numbers and acknowledgements of all outboxes.
     acks: Arc<Acks>,
-    /// This outbox's latest call that was acknowledged, on any topic.
-    own_latest_acked_call: CallNumber,
-    /// The topics that have failed in a row, which means since `own_latest_acked_call` last changed.
-    failing_topics: FailingTopics,
     /// The events whose last publish failed, by row ID.
     events: HashMap<i64, FailingEvent>,
-    /// The topics that have failed recently.
-    topics: HashMap<Arc<str>, TrackedTopic>,
+    topics: FailingTopics,
 }
 
 impl Evidence {
@@ -71,10 +62,8 @@ impl Evidence {
             retention: config.retry_max + RETENTION_MARGIN,
             next_prune: now + PRUNE_INTERVAL,
             acks,
-            own_latest_acked_call: 0,
-            failing_topics: FailingTopics::default(),
             events: HashMap::default(),
-            topics: HashMap::default(),
+            topics: FailingTopics::default(),
         }
     }
 
@@ -93,17 +82,15 @@ impl Evidence {
 
     /// Whether another event was sent after this one last failed, and was acknowledged where this one failed.
     fn has_later_success(&self, event: &FailingEvent) -> bool {
-        let last_before_failure = event.latest_started_call;
+        let call = event.last_call_before_failure;
 
-        let on_same_topic = match &event.scope {
-            Scope::Topic(name) => {
-                self.topics.get(name).is_some_and(|topic| topic.latest_acked.is_after(last_before_failure))
-            }
-            Scope::Connection => self.acks.latest_acked().is_after(last_before_failure),
+        let in_same_scope = match &event.scope {
+            Scope::Topic(topic) => self.topics.has_ack_after(topic, call),
+            Scope::Connection => self.acks.latest_acked().is_after(call),
         };
-        let at_same_target = event.fan_out_acked.as_ref().is_some_and(|acked| acked.is_after(last_before_failure));
+        let at_same_target = event.target_acks.as_ref().is_some_and(|latest_acked| latest_acked.is_after(call));
 
-        on_same_topic || at_same_target
+        in_same_scope || at_same_target
     }
 
     pub(super) fn has_failed(&self, id: i64) -> bool {
@@ -115,23 +102,21 @@ impl Evidence {
         self.acks.tracks_topics()
     }
 
+    /// Whether so many topics have failed in a row that the whole destination should be paused.
     pub(super) fn is_destination_down(&self) -> bool {
-        self.failing_topics.count >= PAUSE_DESTINATION_AFTER
+        self.topics.is_destination_down()
+    }
+
+    /// Counts a topic as failing, and follows its acknowledgements from now on.
+    pub(super) fn track_failing_topic(&mut self, topic: &Arc<str>) {
+        self.topics.track(topic, &self.acks);
     }
 
     /// Records that event `id` was acknowledged in the call with this number. `topic` is `None` if it is not known, or
     /// not needed according to [`Evidence::needs_topics`].
     pub(super) fn record_ack(&mut self, id: i64, call: CallNumber, topic: Option<&str>, now: Instant) {
         self.acks.record(call, topic);
-
-        if call > self.own_latest_acked_call {
-            self.own_latest_acked_call = call;
-            self.failing_topics = FailingTopics { count: 0, generation: self.failing_topics.generation + 1 };
-        }
-        if let Some(topic) = topic.and_then(|name| self.topics.get_mut(name)) {
-            topic.latest_started_call_at_ack = self.acks.latest_started();
-            topic.failing_events = 0;
-        }
+        self.topics.record_ack(call, topic, &self.acks);
 
         self.events.remove(&id);
         self.prune(now);
@@ -144,89 +129,48 @@ impl Evidence {
         }
     }
 
-    /// Counts a topic as failing, and tracks its acknowledgements from now on. Call this before the acknowledgements of
-    /// the same batch are recorded, so that they count for the topic.
-    pub(super) fn record_topic_failure(&mut self, topic: &Arc<str>) {
-        if self.topics.len() >= MAX_ENTRIES && !self.topics.contains_key(topic) {
-            return;
-        }
-
-        let tracked = self
-            .topics
-            .entry(Arc::clone(topic))
-            .or_insert_with(|| TrackedTopic { latest_acked: self.acks.track_topic(topic), ..TrackedTopic::default() });
-
-        // Count each topic only once in a row of failures.
-        if tracked.counted_in_generation != Some(self.failing_topics.generation) {
-            tracked.counted_in_generation = Some(self.failing_topics.generation);
-            self.failing_topics.count += 1;
-        }
-    }
-
-    /// Records that event `id` had an ambiguous failure in the call with this number, and returns what should wait.
-    /// `fan_out_topic` is set if only one target of a fan-out failed, and is the event's topic at that target.
+    /// Records that event `id` had an ambiguous failure in the call with this number. Returns which of the topic's
+    /// events should be paused unless the event is blamed, or `None` if the topic may well work.
     ///
-    /// Call this after the acknowledgements of the same batch have been recorded.
+    /// `target_topic` is set if only one target of a fan-out failed, and is the event's topic at that target.
     pub(super) fn record_ambiguous_failure(
         &mut self,
         id: i64,
         call: CallNumber,
         topic: &Arc<str>,
-        fan_out_topic: Option<&str>,
+        target_topic: Option<&str>,
         now: Instant,
-    ) -> Verdict {
+    ) -> Option<PauseScope> {
         let has_failed_before = self.has_failed(id);
-        self.remember_failure(id, Scope::Topic(Arc::clone(topic)), now);
+        self.remember_failure(id, Scope::Topic(Arc::clone(topic)), target_topic, now);
+        self.prune(now);
 
-        if let Some(fan_out_topic) = fan_out_topic
-            && let Some(event) = self.events.get_mut(&id)
-        {
-            event.fan_out_acked = Some(self.acks.track_topic(&fan_out_topic.into()));
-        }
-
-        // The topic is missing if too many topics or events have failed to track them all. Nothing then shows that it
-        // works.
-        let Some(tracked) = self.topics.get_mut(topic) else { return Verdict::PauseFailedEvents };
-
-        let has_acked_since_call_began = tracked.latest_started_call_at_ack >= call;
-        if has_acked_since_call_began {
-            return Verdict::RetryEvent;
-        }
-
-        if !has_failed_before {
-            tracked.failing_events += 1;
-        }
-
-        if tracked.failing_events >= PAUSE_ALL_EVENTS_AFTER {
-            Verdict::PauseAllEvents
-        } else if has_failed_before || tracked.failing_events >= PAUSE_FAILED_EVENTS_AFTER {
-            Verdict::PauseFailedEvents
-        } else {
-            Verdict::RetryEvent
-        }
+        self.topics.record_event_failure(topic, call, has_failed_before)
     }
 
     /// Records a lost acknowledgement of an event that is suspected of breaking the connection.
-    pub(super) fn record_lost_ack(&mut self, id: i64, now: Instant) {
-        self.remember_failure(id, Scope::Connection, now);
+    pub(super) fn record_connection_failure(&mut self, id: i64, now: Instant) {
+        self.remember_failure(id, Scope::Connection, None, now);
+        self.prune(now);
     }
 
     /// Remembers the event's latest failure, unless it is a new event and too many are tracked.
-    fn remember_failure(&mut self, id: i64, scope: Scope, now: Instant) {
-        let first_failed_at = self.events.get(&id).map(|event| event.first_failed_at);
+    fn remember_failure(&mut self, id: i64, scope: Scope, target_topic: Option<&str>, now: Instant) {
+        let first_failed_at = match self.events.get(&id) {
+            Some(tracked) => tracked.first_failed_at,
+            None if self.events.len() >= MAX_EVENTS => return,
+            None => now,
+        };
 
-        if first_failed_at.is_some() || self.events.len() < MAX_ENTRIES {
-            let failing = FailingEvent {
-                first_failed_at: first_failed_at.unwrap_or(now),
-                last_failed_at: now,
-                latest_started_call: self.acks.latest_started(),
-                scope,
-                fan_out_acked: None,
-            };
-            self.events.insert(id, failing);
-        }
-
-        self.prune(now);
+        let target_acks = target_topic.map(|topic| self.acks.track_topic(&topic.into()));
+        let failing = FailingEvent {
+            first_failed_at,
+            last_failed_at: now,
+            last_call_before_failure: self.acks.latest_started(),
+            scope,
+            target_acks,
+        };
+        self.events.insert(id, failing);
     }
 
     /// Periodically forgets old failures, and the topics to which no remaining failure refers.
@@ -239,7 +183,7 @@ impl Evidence {
         self.events.retain(|_, event| now - event.last_failed_at < self.retention);
 
         let used: foldhash::HashSet<_> = self.events.values().filter_map(|event| event.scope.topic()).collect();
-        self.topics.retain(|name, _| used.contains(name));
+        self.topics.retain(&used);
         self.acks.prune();
     }
 }
@@ -254,18 +198,6 @@ impl Drop for Evidence {
     }
 }
 
-/// What should wait after an ambiguous failure for which the event is not blamed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// The topic may well work, so only this event waits briefly.
-    RetryEvent,
-    /// The same event has failed twice, or several have failed, with no acknowledgement on the topic in between. Events
-    /// that have not failed yet may still succeed.
-    PauseFailedEvents,
-    /// So many of the topic's events have failed in a row that all of them should wait.
-    PauseAllEvents,
-}
-
 /// An event whose last publish failed. This is not a field of the event, because the queue may drop the event from
 /// memory and read it again.
 #[derive(Debug)]
@@ -273,10 +205,11 @@ struct FailingEvent {
     first_failed_at: Instant,
     last_failed_at: Instant,
     /// The latest call that had started when the event last failed. Only a later call can be evidence against it.
-    latest_started_call: CallNumber,
+    last_call_before_failure: CallNumber,
     scope: Scope,
-    /// Set if only one target of a fan-out failed. It follows the acknowledgements on the event's topic at that target.
-    fan_out_acked: Option<Arc<LatestAcked>>,
+    /// Set if only one target of a fan-out failed. It is the latest acknowledged call on the event's topic at that
+    /// target, which `Acks` keeps up to date.
+    target_acks: Option<Arc<LatestAcked>>,
 }
 
 /// Where an event has failed, and therefore where another must be acknowledged before it is blamed.
@@ -296,27 +229,6 @@ impl Scope {
     }
 }
 
-/// A topic that has failed recently.
-#[derive(Debug, Default)]
-struct TrackedTopic {
-    /// Follows the acknowledgements of all outboxes on this topic.
-    latest_acked: Arc<LatestAcked>,
-    /// The latest call that had started when this topic's last acknowledgement arrived.
-    latest_started_call_at_ack: CallNumber,
-    /// How many events have begun to fail since this topic's last acknowledgement.
-    failing_events: usize,
-    /// The generation of [`FailingTopics`] in which this topic was last counted.
-    counted_in_generation: Option<u64>,
-}
-
-/// The number of topics that have failed in a row.
-#[derive(Debug, Default)]
-struct FailingTopics {
-    count: usize,
-    /// Increases whenever `count` starts again from zero.
-    generation: u64,
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -334,11 +246,11 @@ mod tests {
                 evidence.record_ack(id, call, Some(&topic), now);
                 return '.';
             }
-            evidence.record_topic_failure(&topic);
+            evidence.track_failing_topic(&topic);
             match evidence.record_ambiguous_failure(id, call, &topic, None, now) {
                 _ if would_blame => '!',
-                Verdict::RetryEvent => '.',
-                Verdict::PauseFailedEvents | Verdict::PauseAllEvents => 'p',
+                None => '.',
+                Some(_) => 'p',
             }
         };
         requests.chars().map(step).collect()
@@ -359,7 +271,7 @@ mod tests {
         let (now, topic) = (Instant::now(), Arc::from("topic"));
         let mut evidence = Evidence::new(&RouteConfig::new("r"), Arc::default(), now);
         let (failing, other) = (evidence.begin_call(), evidence.begin_call());
-        evidence.record_topic_failure(&topic);
+        evidence.track_failing_topic(&topic);
         evidence.record_ambiguous_failure(1, failing, &topic, None, now);
         evidence.record_ack(2, other, Some(&topic), now);
         assert!(!evidence.would_blame(1, now));
@@ -370,7 +282,7 @@ mod tests {
     fn success_of_another_outbox_on_the_same_topic_lets_an_event_use_an_attempt() {
         let (now, topic, acks) = (Instant::now(), Arc::from("topic"), Arc::<Acks>::default());
         let [mut quiet, mut other] = [(); 2].map(|()| Evidence::new(&RouteConfig::new("r"), Arc::clone(&acks), now));
-        quiet.record_topic_failure(&topic);
+        quiet.track_failing_topic(&topic);
         quiet.record_ambiguous_failure(1, quiet.begin_call(), &topic, None, now);
         other.record_ack(1, other.begin_call(), Some("another"), now);
         assert!(other.needs_topics() && !quiet.would_blame(1, now));
@@ -385,7 +297,7 @@ mod tests {
         let (now, topic, config) = (Instant::now(), Arc::from("topic"), RouteConfig::new("r"));
         let mut evidence = Evidence::new(&config, Arc::default(), now);
         let call = evidence.begin_call();
-        evidence.record_topic_failure(&topic);
+        evidence.track_failing_topic(&topic);
         evidence.record_ambiguous_failure(1, call, &topic, None, now);
         evidence.record_ack(2, call, None, now + config.retry_max + RETENTION_MARGIN);
         assert!(!evidence.has_failed(1) && !evidence.needs_topics());

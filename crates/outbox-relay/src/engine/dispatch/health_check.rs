@@ -28,9 +28,9 @@ impl HealthCheck {
         matches!(self.state, State::InFlight { .. } | State::Superseded)
     }
 
-    /// Whether a check has begun, and the destination has not responded to anything since.
-    pub(super) fn is_unanswered(&self) -> bool {
-        self.unanswered_since().is_some()
+    /// Whether a result would come too late to matter, because the destination has responded since the check began.
+    pub(super) fn is_superseded(&self) -> bool {
+        self.unanswered_since().is_none()
     }
 
     pub(super) fn is_overdue(&self, now: Instant) -> bool {

@@ -9,8 +9,8 @@ use outbox_core::{Envelope, Publisher};
 use crate::engine::event::Event;
 use crate::engine::task::panic_text;
 
-/// Renders the event's topic, or returns the text of the publisher's panic.
-pub(super) fn topic_or_panic<'a>(publisher: &'a dyn Publisher, event: &'a Envelope) -> Result<Cow<'a, str>, String> {
+/// Renders the event's topic. If the publisher panics, the error is the panic's message.
+pub(super) fn try_topic<'a>(publisher: &'a dyn Publisher, event: &'a Envelope) -> Result<Cow<'a, str>, String> {
     catch_unwind(AssertUnwindSafe(|| publisher.topic(event))).map_err(|panic| panic_text(&*panic))
 }
 
@@ -21,11 +21,11 @@ pub(super) fn topic_if_valid<'a>(publisher: &'a dyn Publisher, event: &'a Event)
     }
 
     // A panic is ignored here. The event then reaches `publish`, where a panic uses one of its attempts.
-    topic_or_panic(publisher, &event.envelope).ok()
+    try_topic(publisher, &event.envelope).ok()
 }
 
 pub(super) fn has_topic(publisher: &dyn Publisher, event: &Envelope, expected: &str) -> bool {
-    topic_or_panic(publisher, event).is_ok_and(|topic| topic == expected)
+    try_topic(publisher, event).is_ok_and(|topic| topic == expected)
 }
 
 /// Returns the event's topic at each target, if the publisher sends every event to several (a fan-out).

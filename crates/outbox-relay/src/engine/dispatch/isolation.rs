@@ -6,7 +6,7 @@
 //! | Two lost acknowledgements in a row | The event is a *connection suspect*, sent while nothing else is in flight |
 //! | The relay keeps crashing | The event is a *crash suspect*, and is likewise sent while nothing else is in flight |
 //!
-//! This module tracks the suspect that is being isolated. The dispatch stage drives the steps, which [`Phase`] lists.
+//! This module tracks the suspect that is being isolated. The dispatch stage drives it through each [`Phase`].
 //!
 //! If a connection suspect loses its acknowledgement even when sent alone, either the event or the destination is at
 //! fault. The event is kept here until a health check has shown which.
@@ -22,10 +22,9 @@ use outbox_core::{Buckets, Capabilities, Publisher, WriteBack};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use super::action::unpublishable;
+use super::action::action_if_unpublishable;
 use super::groups::Leader;
-use super::turns::Turns;
-use crate::engine::command::{LeaseGrant, MarkerResult, MarkerStatus, Purpose, StoreAction};
+use crate::engine::command::{Command, MarkerResult, MarkerStatus, Purpose, StoreAction};
 use crate::engine::context::Context;
 use crate::engine::event::Event;
 use crate::engine::recovery::Cleared;
@@ -37,41 +36,61 @@ const MARKER_RETRY: Duration = Duration::from_secs(1);
 /// Tracks the event that is published alone.
 #[derive(Debug)]
 pub(super) struct Isolation {
-    /// Decides when suspects are sent, and when the other events.
-    pub(super) turns: Turns,
     phase: Phase,
     /// A connection suspect that lost its acknowledgement even when sent alone.
     awaiting_health_check: Option<InFlight>,
 }
 
+/// How far isolation has got.
+///
+/// - A connection suspect goes from `Normal` to `SendingConnectionSuspect` and back.
+/// - A crash suspect goes from `Normal` through `Draining`, `Locking` and `Testing` back to `Normal`. That ends early
+///   if no suspect can be sent once the lock is held, or if the crash marker cannot be stored.
+///
+/// A crash suspect normally stays in the queue until the lock is held. It is *preselected* if it has left the queue
+/// earlier, because it was taken to test whether its paused topic has recovered.
+#[derive(Debug)]
+enum Phase {
+    /// No event is isolated, so any may be published.
+    Normal,
+    /// A connection suspect is in flight alone.
+    SendingConnectionSuspect { since: Instant },
+    /// Waiting for the other events in flight to finish.
+    Draining { preselected: Option<CrashSuspect> },
+    /// Waiting for the process-wide lock. A crash stops all routes, so it can be attributed to an event only if one
+    /// route tests at a time.
+    Locking { preselected: Option<CrashSuspect> },
+    /// The crash marker is being written, or the suspect is in flight. The outcome normally clears the marker.
+    /// `marker_undo` is for a pipeline that stops before there is an outcome.
+    Testing { _lock: OwnedMutexGuard<()>, marker_undo: WriteBack },
+}
+
 impl Isolation {
-    pub(super) fn new(window: usize) -> Self {
-        Self { turns: Turns::new(window), phase: Phase::Normal, awaiting_health_check: None }
+    pub(super) fn new() -> Self {
+        Self { phase: Phase::Normal, awaiting_health_check: None }
     }
 
     /// Whether an event is being isolated, so that no other event may be published.
     pub(super) fn is_isolating(&self) -> bool {
         !matches!(self.phase, Phase::Normal)
     }
+}
 
-    pub(super) fn is_isolating_crash(&self) -> bool {
-        matches!(self.phase, Phase::Draining(_) | Phase::Locking(_) | Phase::Testing { .. })
-    }
-
-    /// Whether a crash suspect waits for the other events in flight to finish.
-    pub(super) fn is_draining(&self) -> bool {
-        matches!(self.phase, Phase::Draining(_))
-    }
-
+/// Connection suspects.
+impl Isolation {
     pub(super) fn begin_connection_suspect(&mut self, now: Instant) {
         self.phase = Phase::SendingConnectionSuspect { since: now };
     }
 
-    pub(super) fn end_connection_suspect(&mut self, now: Instant) {
-        if let Phase::SendingConnectionSuspect { since } = self.phase {
-            self.phase = Phase::Normal;
-            self.turns.record_suspect_duration(now - since);
-        }
+    /// Lets other events be published again, and returns how long the suspect was in flight.
+    ///
+    /// A connection suspect that is also a crash suspect goes through the phases of the latter. This then does nothing,
+    /// and returns `None`.
+    pub(super) fn end_connection_suspect(&mut self, now: Instant) -> Option<Duration> {
+        let Phase::SendingConnectionSuspect { since } = self.phase else { return None };
+
+        self.phase = Phase::Normal;
+        Some(now - since)
     }
 
     /// Keeps a connection suspect until the next health check. If another was kept already, it is returned, and the
@@ -83,83 +102,95 @@ impl Isolation {
     pub(super) fn take_awaiting_health_check(&mut self) -> Option<InFlight> {
         self.awaiting_health_check.take()
     }
+}
 
-    /// Stops other events from being published, so that a crash suspect can follow. It is chosen once the lock is held.
-    pub(super) fn begin_draining(&mut self) {
-        self.phase = Phase::Draining(None);
+/// Crash suspects, in the order of the steps.
+impl Isolation {
+    /// Stops other events from being published, so that a crash suspect can follow.
+    pub(super) fn begin_draining(&mut self, preselected: Option<CrashSuspect>) {
+        self.phase = Phase::Draining { preselected };
     }
 
-    /// Like [`begin_draining`](Self::begin_draining), for a suspect that has left the queue already.
-    pub(super) fn begin_draining_for(&mut self, suspect: CrashSuspect) {
-        self.phase = Phase::Draining(Some(suspect));
+    /// Records that no event is in flight. If a crash suspect has waited for that, returns the request for the lock.
+    pub(super) fn on_drained(&mut self) -> Option<Command> {
+        let Phase::Draining { preselected } = &mut self.phase else { return None };
+
+        self.phase = Phase::Locking { preselected: preselected.take() };
+        Some(Command::LockCrashIsolation)
     }
 
-    /// Records that draining is complete, and that the process-wide lock is being requested.
-    pub(super) fn begin_locking(&mut self) {
-        if let Phase::Draining(chosen) = &mut self.phase {
-            self.phase = Phase::Locking(chosen.take());
-        }
+    pub(super) fn take_preselected(&mut self) -> Option<CrashSuspect> {
+        let Phase::Locking { preselected } = &mut self.phase else { return None };
+        preselected.take()
     }
 
-    /// Takes the suspect that was passed to [`begin_draining_for`](Self::begin_draining_for), if any.
-    pub(super) fn take_chosen_suspect(&mut self) -> Option<CrashSuspect> {
-        let Phase::Locking(chosen) = &mut self.phase else { return None };
-        chosen.take()
-    }
-
-    /// Keeps the lock and asks for the crash marker, unless the suspect must not be published.
+    /// Begins to test a suspect, and holds the lock until that is over. `publishable` has the buckets whose events may
+    /// be published now. If the suspect must not be published, isolation ends instead, and the lock is released.
     pub(super) fn on_locked(
         &mut self,
         cx: &mut Context<'_>,
-        lease: LeaseGrant,
+        publishable: Buckets,
         lock: OwnedMutexGuard<()>,
-        CrashSuspect { in_flight, purpose }: CrashSuspect,
+        suspect: CrashSuspect,
     ) -> Step {
-        if !may_publish(lease, &in_flight) {
+        let event = &suspect.in_flight.event;
+
+        if !publishable.contains(event.bucket) {
             self.end_crash_isolation();
-            cx.requeue(in_flight);
-            return Step::Cancel(purpose);
+            cx.requeue(suspect.in_flight);
+            return Step::SkipCall(suspect.purpose);
         }
 
-        if let Some(action) = unpublishable(&in_flight.event) {
+        if let Some(action) = action_if_unpublishable(event) {
             self.end_crash_isolation();
-            return Step::StoreAndCancel(CrashSuspect { in_flight, purpose }, action);
+            return Step::StoreAndSkipCall(suspect, action);
         }
 
-        self.phase = Phase::Testing { _lock: lock, marker_undo: in_flight.event.crash_marker_undo() };
-        Step::WriteMarker(CrashSuspect { in_flight, purpose })
+        self.phase = Phase::Testing { _lock: lock, marker_undo: event.crash_marker_undo() };
+        Step::WriteMarker(suspect)
     }
 
-    /// Handles the result of writing the crash marker. The event is published only if the marker has committed.
-    pub(super) fn on_marker_written(&mut self, cx: &mut Context<'_>, lease: LeaseGrant, marker: MarkerResult) -> Step {
+    /// Handles the result of writing the crash marker. The event is published only if the marker has committed, and its
+    /// bucket is still `publishable`. Otherwise isolation ends.
+    pub(super) fn on_marker_written(
+        &mut self,
+        cx: &mut Context<'_>,
+        publishable: Buckets,
+        marker: MarkerResult,
+    ) -> Step {
         let MarkerResult { mut in_flight, purpose, status } = marker;
 
-        let step = match status {
+        match status {
+            MarkerStatus::Stored if publishable.contains(in_flight.event.bucket) => {
+                in_flight.event.mark_crash();
+                Step::Publish(CrashSuspect { in_flight, purpose })
+            }
             MarkerStatus::Stored => {
                 in_flight.event.mark_crash();
-                if may_publish(lease, &in_flight) {
-                    return Step::Publish(CrashSuspect { in_flight, purpose });
-                }
-                Step::StoreAndCancel(CrashSuspect { in_flight, purpose }, StoreAction::ClearCrashMarker)
+                self.end_crash_isolation();
+                Step::StoreAndSkipCall(CrashSuspect { in_flight, purpose }, StoreAction::ClearCrashMarker)
             }
             MarkerStatus::EventGone => {
                 cx.remove(in_flight);
-                Step::Cancel(purpose)
+                self.end_crash_isolation();
+                Step::SkipCall(purpose)
             }
             MarkerStatus::NotStored => {
                 in_flight.event.not_before = Some(cx.now + MARKER_RETRY);
                 cx.requeue(in_flight);
-                Step::Cancel(purpose)
+                self.end_crash_isolation();
+                Step::SkipCall(purpose)
             }
-        };
-
-        self.end_crash_isolation();
-        step
+        }
     }
 
     /// Lets other events be published again, and releases the lock.
     pub(super) fn end_crash_isolation(&mut self) {
         self.phase = Phase::Normal;
+    }
+
+    pub(super) fn is_isolating_crash(&self) -> bool {
+        matches!(self.phase, Phase::Draining { .. } | Phase::Locking { .. } | Phase::Testing { .. })
     }
 
     /// The write-back that undoes the crash marker of the suspect that is being tested, if there is one.
@@ -183,54 +214,34 @@ pub(super) enum Step {
     WriteMarker(CrashSuspect),
     /// Publish the event, and call [`Isolation::end_crash_isolation`] when that returns.
     Publish(CrashSuspect),
-    /// The event is not published, because it has returned to the queue or is gone.
-    Cancel(Purpose),
-    /// The event is not published, and goes to the completion stage instead.
-    StoreAndCancel(CrashSuspect, StoreAction),
-}
-
-/// The step that isolation has reached.
-///
-/// - A connection suspect goes from `Normal` to `SendingConnectionSuspect` and back.
-/// - A crash suspect goes from `Normal` through `Draining`, `Locking` and `Testing` back to `Normal`. That ends early
-///   if no suspect can be sent once the lock is held, or if the crash marker cannot be stored.
-#[derive(Debug)]
-enum Phase {
-    /// No event is isolated, so any may be published.
-    Normal,
-    /// A connection suspect is in flight alone.
-    SendingConnectionSuspect { since: Instant },
-    /// Waiting for the other events in flight to finish. The suspect is set if it has left the queue already, which
-    /// happens when it was taken to test whether its paused topic has recovered.
-    Draining(Option<CrashSuspect>),
-    /// Waiting for the process-wide lock. A crash stops all routes, so it can be attributed to an event only if one
-    /// route tests at a time.
-    Locking(Option<CrashSuspect>),
-    /// The crash marker is being written, or the suspect is in flight. The outcome normally clears the marker.
-    /// `marker_undo` is for a pipeline that stops before there is an outcome.
-    Testing { _lock: OwnedMutexGuard<()>, marker_undo: WriteBack },
+    /// The event has returned to the queue or is gone, so there is no publish call. If that call would also have probed
+    /// a topic, as its purpose shows, the probe must be ended.
+    SkipCall(Purpose),
+    /// Pass the event to the completion stage with this action, and then go on as for `SkipCall`.
+    StoreAndSkipCall(CrashSuspect, StoreAction),
 }
 
 /// Records that the relay has survived a crash suspect, and stops suspecting others once enough have been tested.
 ///
 /// The event that caused the crash was in flight at the time. So it is enough to test as many of the oldest events as
-/// the publisher can have in flight. If each event type has its own handler, that many are tested per type.
-pub(super) fn clear_suspects_after(
+/// the publisher can have in flight.
+pub(super) fn record_survival(
     cx: &mut Context<'_>,
     survived: &Event,
     publisher: &dyn Publisher,
     capabilities: Capabilities,
 ) {
-    // Outside isolation, the event might have shared its request with others.
-    let events_per_request = Leader::of(survived, publisher, cx.config).map_or(1, |leader| leader.grouping.size);
-    let max_in_flight = match capabilities.max_requests {
+    let events_per_request = events_per_request(cx, survived, publisher);
+    let tests_needed = match capabilities.max_requests {
         Some(requests) => requests.saturating_mul(events_per_request),
         None => usize::MAX,
     };
 
+    // A consumer has a handler for each event type, and each handler needs that many tests.
     let event_type = survived.envelope.event_type.as_str();
-    let counted_type = if capabilities.topics_are_handlers { Some(event_type) } else { None };
-    match cx.recovery.record_passed_test(max_in_flight, counted_type) {
+    let handler = if capabilities.topics_are_handlers { Some(event_type) } else { None };
+
+    match cx.recovery.record_passed_test(tests_needed, handler) {
         Cleared::Nothing => {}
         Cleared::EventType => {
             tracing::info!(route = cx.config.name, event_type, "crash isolation finished for an event type");
@@ -243,7 +254,11 @@ pub(super) fn clear_suspects_after(
     }
 }
 
-/// Whether the lease allows publishing this event now.
-fn may_publish(lease: LeaseGrant, in_flight: &InFlight) -> bool {
-    lease.may_publish && lease.buckets.contains(in_flight.event.bucket)
+/// How many events a request with this event can have outside isolation: one, unless the event may lead a group of
+/// events that are handled in one transaction.
+fn events_per_request(cx: &Context<'_>, event: &Event, publisher: &dyn Publisher) -> usize {
+    match Leader::of(event, publisher, cx.config) {
+        Some(leader) => leader.grouping.size,
+        None => 1,
+    }
 }

@@ -4,16 +4,24 @@
 //! I/O itself. It produces commands for the executor, and `StoreAction`s for the completion stage. With each
 //! call it gets a `LeaseGrant`, which says whether the lease allows publishing.
 //!
+//! | Word | Meaning |
+//! |---|---|
+//! | Window | The limit on events that have been sent, and whose outcome is not stored yet |
+//! | Slot | A topic's right to one request in flight, if the destination takes requests instead of batches |
+//! | Hold | A reason why an event must wait for its topic: a pause, or the lack of a slot |
+//! | Quota | This outbox's share of the limits, if the process serves many outboxes |
+//! | Handler | A consumer's code for one event type. Its handlers are the topics of a consumer |
+//!
 //! A publish call is one of three kinds, in this order of priority:
 //!
 //! 1. A *suspect*, which is sent while nothing else is in flight. A connection suspect may be what breaks the
-//!    connection, and a crash suspect may be what crashes the relay.
+//!    connection, and a crash suspect may be what crashes the relay. Suspects and other events take *turns*.
 //! 2. A *probe*, which sends one event to a paused topic to see whether the topic has recovered.
 //! 3. An ordinary batch, with events of the aggregates that the queue has ready.
 //!
 //! A crash suspect takes several steps:
 //!
-//! 1. `start_suspect` stops all other publishing.
+//! 1. `start_suspect` begins *draining*, which stops all other publishing.
 //! 2. `poll` waits until nothing is in flight, and asks for a lock that keeps other routes from doing the same.
 //! 3. `on_crash_isolation_locked` asks for a *crash marker*: a crash that is stored against the event in advance.
 //! 4. `on_crash_marker_written` publishes the event.
@@ -21,12 +29,14 @@
 //!
 //! | Module | Decides |
 //! |---|---|
-//! | [`calls`], [`capacity`], [`slots`], [`offers`] | How many calls may be in flight, in total and for each topic |
+//! | [`calls`], [`requests`], [`capacity`] | How many calls may be in flight |
+//! | [`slots`], [`slow_handlers`], [`offers`] | How many of them each topic gets, and for which events |
 //! | [`batcher`], [`groups`], [`holds`] | Which events share a call, and which must wait for their topic |
-//! | [`outcomes`], [`action`], [`evidence`] | What a failure means for its event, its topic and the destination |
-//! | [`destination`], [`breaker`], [`health_check`] | Whether the destination is down |
+//! | [`outcomes`], [`action`] | What a failure means for its event, its topic and the destination |
+//! | [`evidence`], [`failing_topics`] | Which of those is at fault, if the error does not say |
+//! | [`destination`], [`breaker`], [`health_check`], [`outages`] | Whether the destination is down |
 //! | [`streak`] | Whether the failures point to this relay, and not to one bad event |
-//! | [`topics`] | Which topics are paused, and when to probe them |
+//! | [`topics`], [`probe_schedule`], [`probes`] | Which topics are paused, and when and how to probe them |
 //! | [`isolation`], [`turns`] | How and when a suspect is sent |
 //! | [`hints`], [`trace`] | Nothing: they query the publisher safely, and log outcomes |
 
@@ -37,14 +47,20 @@ mod calls;
 mod capacity;
 mod destination;
 mod evidence;
+mod failing_topics;
 mod groups;
 mod health_check;
 mod hints;
 mod holds;
 mod isolation;
 mod offers;
+mod outages;
 mod outcomes;
+mod probe_schedule;
+mod probes;
+mod requests;
 mod slots;
+mod slow_handlers;
 mod streak;
 mod topics;
 mod trace;
@@ -52,11 +68,11 @@ mod turns;
 
 use std::sync::Arc;
 
-use outbox_core::{Capabilities, Condition, PublishError, Publisher, WriteBack};
+use outbox_core::{Buckets, Capabilities, Condition, PublishError, Publisher, WriteBack};
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
-use self::action::unpublishable;
+use self::action::action_if_unpublishable;
 use self::batcher::Batcher;
 use self::calls::Calls;
 use self::destination::SILENT_AFTER;
@@ -64,23 +80,16 @@ pub(super) use self::destination::{Destination, IfSilent};
 use self::evidence::Evidence;
 use self::holds::Holds;
 use self::isolation::{CrashSuspect, Isolation, Step};
-use self::offers::Offers;
 use self::outcomes::OutcomeHandler;
-use self::topics::{MAX_PROBE_CALLS, PausedTopics, TopicKind};
-use self::turns::{Side, Waiting};
+use self::probes::{LoneProbe, Probes};
+use self::topics::{PausedTopics, TopicKind};
+use self::turns::{Side, Turns, Waiting};
 use super::command::{Command, LeaseGrant, MarkerResult, PauseKind, Published, Purpose, StoreAction};
 use super::context::Context;
 use super::event::BoxedEvent;
-use super::health::{Fault, FaultKind, Health};
+use super::health::Health;
 use super::window::InFlight;
 use crate::telemetry::{DestinationState, Gauges};
-
-/// One call that probes paused topics takes at most the limit on events in flight divided by this. Even if all such
-/// calls hang, half of that limit stays free.
-const PROBE_WINDOW_DIVISOR: usize = 2 * MAX_PROBE_CALLS;
-
-/// The maximum number of unresponsive topics that one publish call probes. A publisher may need a request for each.
-const MAX_PROBED_TOPICS: usize = 32;
 
 /// Takes events from the queue, and produces publish commands and the actions for the completion stage.
 #[derive(Debug)]
@@ -94,16 +103,21 @@ pub(super) struct Dispatch<'a> {
     calls: Calls,
     batcher: Batcher<'a>,
     isolation: Isolation,
+    turns: Turns,
     commands: Vec<Command>,
     store_actions: Vec<(InFlight, StoreAction)>,
 }
 
 impl<'a> Dispatch<'a> {
+    /// Creates the stage for a new lease. `destination` outlives leases, and keeps what earlier ones have learnt.
     pub(super) fn new(cx: &Context<'_>, publisher: &'a dyn Publisher, destination: &'a mut Destination) -> Self {
+        // A health check that the previous owner left unfinished must be repeated.
         destination.hand_over(cx.now);
+
         let capabilities = publisher.capabilities();
         cx.reporter.set_has_handlers(capabilities.topics_are_handlers);
 
+        // If the process serves many outboxes, the acknowledgements of each are evidence for all.
         let acks = match cx.quota.shared_route() {
             Some(route) => Arc::clone(&route.acks),
             None => Arc::default(),
@@ -117,7 +131,8 @@ impl<'a> Dispatch<'a> {
             evidence: Evidence::new(cx.config, acks, cx.now),
             calls: Calls::new(cx, capabilities),
             batcher: Batcher::new(publisher, capabilities),
-            isolation: Isolation::new(cx.config.window),
+            isolation: Isolation::new(),
+            turns: Turns::new(cx.config.window),
             commands: Vec::new(),
             store_actions: Vec::new(),
         }
@@ -151,11 +166,12 @@ impl<'a> Dispatch<'a> {
 
     /// Whether both the lease and the circuit breaker allow publishing.
     pub(super) fn may_publish(&self, grant: LeaseGrant) -> bool {
-        self.limited_by_breaker(grant).may_publish
+        grant.may_publish && self.destination.breaker.is_closed()
     }
 
-    fn limited_by_breaker(&self, grant: LeaseGrant) -> LeaseGrant {
-        grant.publishing_only_if(self.destination.breaker.is_closed())
+    /// The buckets whose events may be published now.
+    fn publishable_buckets(&self, grant: LeaseGrant) -> Buckets {
+        if self.may_publish(grant) { grant.buckets } else { Buckets::NONE }
     }
 
     /// The write-back that undoes the crash marker of the suspect that is being tested, if there is one.
@@ -163,31 +179,40 @@ impl<'a> Dispatch<'a> {
         self.isolation.crash_marker_undo()
     }
 
+    /// When the stage must be polled again, even if no response arrives.
     pub(super) fn deadlines(&self, now: Instant) -> [Option<Instant>; 5] {
-        [
-            self.destination.deadline(),
-            self.paused_topics.next_due(now),
-            self.isolation.turns.next_due(),
-            self.calls.slots().and_then(|slots| slots.next_stall(now)),
-            self.calls.no_request_before(),
-        ]
+        let health_check_due = self.destination.deadline();
+        let probe_due = self.paused_topics.next_due(now);
+        let turn_ends = self.turns.next_due();
+        let topic_counts_as_hanging = self.calls.slots().and_then(|slots| slots.next_stall(now));
+        let throttling_ends = self.calls.no_request_before();
+
+        [health_check_due, probe_due, turn_ends, topic_counts_as_hanging, throttling_ends]
     }
 
     /// Starts a health check of the destination, if the circuit breaker needs one or `extra` asks for one.
     pub(super) fn poll_health_check(&mut self, extra: ExtraChecks, now: Instant) {
-        let wants_extra_check = if self.calls.in_flight() == 0 {
-            extra.while_idle
-        } else {
-            // Only a broker's calls count as hanging. Handlers and webhooks may be slow, and a check would wait behind
-            // their requests.
-            let is_hanging = self.calls.is_destination_a_broker() && now - self.calls.busy_since() >= SILENT_AFTER;
-            extra.while_call_hangs && is_hanging
-        };
+        let policy = self.policy_for_silence(extra, now);
 
-        let if_silent = if wants_extra_check { IfSilent::Check } else { IfSilent::Wait };
-        let has_begun = self.destination.try_begin_check(if_silent, now);
+        let has_begun = self.destination.try_begin_check(policy, now);
         if has_begun {
             self.commands.push(Command::CheckHealth);
+        }
+    }
+
+    /// Decides whether the destination is checked now if it is *silent*: has not failed, but not responded lately.
+    fn policy_for_silence(&self, extra: ExtraChecks, now: Instant) -> IfSilent {
+        let is_idle = self.calls.in_flight() == 0;
+
+        // Only a broker's calls count as hanging. Handlers and webhooks may be slow, and a check would wait behind
+        // their requests.
+        let is_hanging =
+            !is_idle && self.calls.is_destination_a_broker() && now - self.calls.busy_since() >= SILENT_AFTER;
+
+        if (is_idle && extra.while_idle) || (is_hanging && extra.while_call_hangs) {
+            IfSilent::Check
+        } else {
+            IfSilent::Wait
         }
     }
 
@@ -196,29 +221,11 @@ impl<'a> Dispatch<'a> {
     pub(super) fn health(&self, now: Instant) -> Health {
         let mut health = self.destination.health(now);
         if health.fault.is_none() {
-            health.fault = self.topic_fault().or_else(|| self.handler_fault());
+            let streak = &self.destination.streak;
+            health.fault =
+                streak.topic_fault(&self.paused_topics).or_else(|| streak.handler_fault(&self.paused_topics));
         }
         health
-    }
-
-    /// Returns a fault if topics are paused and no topic is known to work. If one works, the paused topics have a
-    /// problem of their own, which another relay would have too.
-    fn topic_fault(&self) -> Option<Fault> {
-        let failures = &self.destination.failures;
-        if !failures.rules_out_bad_event() || failures.has_working_topic(&self.paused_topics) {
-            return None;
-        }
-
-        let cause = self.paused_topics.first_reason()?;
-        Some(Fault { cause, kind: FaultKind::Refused, handler: None })
-    }
-
-    /// Returns a fault if one of a consumer's handlers is down, even if the others work.
-    fn handler_fault(&self) -> Option<Fault> {
-        self.destination.failures.handler_outages().iter().find_map(|outage| {
-            let cause = self.paused_topics.reason(&outage.topic)?;
-            Some(Fault { cause, kind: FaultKind::Refused, handler: Some(outage.clone()) })
-        })
     }
 
     /// Starts the publish calls that are possible now.
@@ -228,25 +235,20 @@ impl<'a> Dispatch<'a> {
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, are_acks_deleted: bool) {
         self.start_calls(cx, grant);
 
-        if self.isolation.is_draining() && self.calls.in_flight() == 0 && are_acks_deleted {
-            self.isolation.begin_locking();
-            self.commands.push(Command::LockCrashIsolation);
+        if self.calls.in_flight() == 0 && are_acks_deleted {
+            self.commands.extend(self.isolation.on_drained());
         }
     }
 
     /// Starts calls until a limit is reached, or nothing is left to send.
     fn start_calls(&mut self, cx: &mut Context<'_>, grant: LeaseGrant) {
-        while self.may_publish(grant) && self.calls.has_capacity(cx.now) {
+        while self.can_start_call(cx, grant) {
             if let Some(limit) = self.calls.process_wide_limit() {
                 // The total must include the requests that this loop has started.
-                self.share_request_count(cx);
+                self.report_requests_to_other_outboxes(cx);
                 if cx.quota.requests_of_all_outboxes().is_some_and(|total| total >= limit) {
                     return;
                 }
-            }
-
-            if self.is_isolating() || cx.window.free_events() == 0 {
-                return;
             }
 
             let next = self.start_next_call(cx, grant);
@@ -256,18 +258,25 @@ impl<'a> Dispatch<'a> {
         }
     }
 
+    /// Whether this outbox's own state and limits allow another call.
+    fn can_start_call(&self, cx: &Context<'_>, grant: LeaseGrant) -> bool {
+        self.may_publish(grant)
+            && !self.is_isolating()
+            && self.calls.has_capacity(cx.now)
+            && cx.window.free_events() > 0
+    }
+
     /// Tries to start one call: a suspect, a probe or an ordinary batch.
     fn start_next_call(&mut self, cx: &mut Context<'_>, grant: LeaseGrant) -> Next {
-        // Some events may wait because their topic had too many requests in flight. Wake those whose topic can take
-        // another request, so that this call finds them.
-        let offers = self.calls.offer_free_slots(cx);
+        // Wake the events that wait for a slot which is now free, so that this call finds them.
+        let can_wake_more = self.calls.wake_events_for_free_slots(cx);
 
-        let waiting = waiting_events(cx);
-        if waiting != Waiting::NoSuspects {
+        // A suspect needs a moment with no call in flight, so probes that may hang become rarer while it waits.
+        if has_suspect(cx) {
             self.paused_topics.record_isolation_wait(cx.now);
         }
 
-        let side = self.isolation.turns.update(waiting, self.calls.in_flight(), cx.now);
+        let side = self.turns.update(waiting_events(cx), self.calls.in_flight(), cx.now);
         if side == Side::Suspects {
             return self.start_suspect(cx, grant);
         }
@@ -277,25 +286,21 @@ impl<'a> Dispatch<'a> {
             return Next::Continue;
         }
 
-        self.start_batch(cx, grant, offers)
-    }
-
-    /// Publishes an ordinary batch. `offers` says whether more events can be woken for the free requests of their
-    /// topics.
-    fn start_batch(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, offers: Offers) -> Next {
         let holds = Holds::new(self.publisher, &self.paused_topics, &self.evidence, &self.calls);
         let batch = self.batcher.take(cx, &self.calls, &holds);
-        if batch.is_empty() {
-            // A woken event may have turned out to be unable to go, for example because its topic is paused. Another
-            // round then wakes the next. If events are still ready, too many are in flight instead, and another round
-            // would not help.
-            let may_wake_another = offers == Offers::Remaining && !cx.queue.has_ready();
-            return if may_wake_another { Next::Continue } else { Next::Wait };
+        if !batch.is_empty() {
+            self.turns.record_others_sent(batch.len());
+            self.admit_and_send(cx, grant, batch, Purpose::Ordinary);
+            return Next::Continue;
         }
 
-        self.isolation.turns.record_others_sent(batch.len());
-        self.admit_and_send(cx, grant, batch, Purpose::Ordinary);
-        Next::Continue
+        // Events that are ready were left behind only because too many are in flight.
+        if cx.queue.has_ready() {
+            return Next::Wait;
+        }
+
+        // Any event that was woken has met another hold, but the next one may not.
+        if can_wake_more { Next::Continue } else { Next::Wait }
     }
 
     /// Sends a connection suspect, or else begins to isolate a crash suspect. Either must wait until no other call is
@@ -305,85 +310,52 @@ impl<'a> Dispatch<'a> {
             return Next::Wait;
         }
 
-        if !cx.queue.has_connection_suspect() {
-            self.isolation.begin_draining();
+        if cx.queue.has_connection_suspect() {
+            self.send_connection_suspect(cx, grant);
             return Next::Continue;
         }
 
-        // If no suspect can be taken, all of them now wait for their topics, so the next round finds none.
-        let holds = Holds::new(self.publisher, &self.paused_topics, &self.evidence, &self.calls);
-        if let Some(suspect) = cx.queue.take_connection_suspect(cx.now, |head| holds.paused_topic(head)) {
-            self.isolation.begin_connection_suspect(cx.now);
-            self.admit_and_send(cx, grant, vec![suspect], Purpose::ConnectionSuspect);
-        }
-        Next::Continue
+        // The suspect is a crash suspect. It is taken from the queue later, once the lock is held.
+        self.isolation.begin_draining(None);
+        Next::Wait
     }
 
-    /// Publishes one event to each due topic with this kind of pause, as far as one call allows.
+    /// Sends the next connection suspect. If none can be taken, all now wait for their paused topics, so the next round
+    /// of `start_calls` finds none.
+    fn send_connection_suspect(&mut self, cx: &mut Context<'_>, grant: LeaseGrant) {
+        let holds = Holds::new(self.publisher, &self.paused_topics, &self.evidence, &self.calls);
+        let Some(suspect) = cx.queue.take_connection_suspect(cx.now, |event| holds.paused_topic(event)) else { return };
+
+        self.isolation.begin_connection_suspect(cx.now);
+        self.admit_and_send(cx, grant, vec![suspect], Purpose::ConnectionSuspect);
+    }
+
+    /// Probes the due topics with this kind of pause: many in one call, and at most one more in a call of its own.
     fn start_probes(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, kind: PauseKind) {
-        let max_probes = self.max_probes_per_call(cx, kind);
-        let mut free_bytes = cx.config.max_batch_bytes.min(cx.config.window_bytes / PROBE_WINDOW_DIVISOR);
+        let Probes { batch, topics, lone } = Probes::take(cx, &mut self.paused_topics, &self.calls, kind);
 
-        let mut topics = Vec::new();
-        let mut batch = Vec::new();
-        while batch.len() < max_probes {
-            let Some(topic) = self.paused_topics.begin_probe(kind, cx.now) else { break };
-            let Some(head) = cx.queue.take_for_probe(&topic) else {
-                // No queued event is left to probe the topic with, so resume it. If it still fails, its next event
-                // pauses it again.
-                self.paused_topics.resume(&topic);
-                cx.queue.wake_paused(&topic, cx.now);
-                continue;
-            };
-
-            let needs_own_call =
-                cx.queue.is_crash_suspect(&head) || !head.suspicion.allows_batching() || head.bytes > free_bytes;
-            if needs_own_call {
-                self.probe_alone(cx, grant, kind, topic, head);
-                break;
-            }
-
-            free_bytes -= head.bytes;
-            topics.push(topic);
-            batch.push(head);
+        if let Some(probe) = lone {
+            self.start_lone_probe(cx, grant, kind, probe);
         }
 
-        // These events have left the queue, so they are sent even if `probe_alone` has begun to isolate a crash
-        // suspect. That suspect waits for this call like for any other.
+        // These events have left the queue, so they are sent even if the lone probe has begun draining. It waits for
+        // this call like for any other.
         if !batch.is_empty() {
             self.paused_topics.begin_call(kind, cx.now);
             self.admit_and_send(cx, grant, batch, Purpose::TopicProbe { kind, topics });
         }
     }
 
-    /// How many topics one call may probe, with one event each.
-    fn max_probes_per_call(&self, cx: &Context<'_>, kind: PauseKind) -> usize {
-        let max_topics = match kind {
-            // A broker that closes a channel over one refused event leaves the outcome of the others unknown.
-            PauseKind::Refused => 1,
-            // These topics share a call, because each call may run to its timeout.
-            PauseKind::Unresponsive => MAX_PROBED_TOPICS,
-        };
-
-        let part_of_window = (cx.config.window / PROBE_WINDOW_DIVISOR).max(1);
-        self.calls.max_events(cx, part_of_window.min(max_topics))
-    }
-
-    /// Probes a topic with an event that needs its own publish call.
-    fn probe_alone(
-        &mut self,
-        cx: &mut Context<'_>,
-        grant: LeaseGrant,
-        kind: PauseKind,
-        topic: Arc<str>,
-        event: BoxedEvent,
-    ) {
+    /// Sends a probe in a call of its own, or begins to isolate its event if that is a crash suspect.
+    fn start_lone_probe(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, kind: PauseKind, probe: LoneProbe) {
+        let LoneProbe { topic, event } = probe;
         let purpose = Purpose::TopicProbe { kind, topics: vec![topic] };
         self.paused_topics.begin_call(kind, cx.now);
 
         if cx.queue.is_crash_suspect(&event) {
+            // As for a suspect that waits in the queue, probes that may hang become rarer.
             self.paused_topics.record_isolation_wait(cx.now);
-            self.isolation.begin_draining_for(CrashSuspect { in_flight: cx.window.admit(event), purpose });
+            self.isolation.begin_draining(Some(CrashSuspect { in_flight: cx.window.admit(event), purpose }));
         } else {
             self.admit_and_send(cx, grant, vec![event], purpose);
         }
@@ -394,14 +366,14 @@ impl<'a> Dispatch<'a> {
         let mut batch = Vec::with_capacity(events.len());
         for event in events {
             let in_flight = cx.window.admit(event);
-            match unpublishable(&in_flight.event) {
+            match action_if_unpublishable(&in_flight.event) {
                 Some(action) => self.store_actions.push((in_flight, action)),
                 None => batch.push(in_flight),
             }
         }
 
         if batch.is_empty() {
-            self.finish_batch(cx, &purpose);
+            self.end_isolation_or_probes(cx, &purpose);
         } else {
             self.send(cx, grant, batch, purpose);
         }
@@ -409,15 +381,15 @@ impl<'a> Dispatch<'a> {
 
     /// Issues the command for one publish call.
     fn send(&mut self, cx: &Context<'_>, grant: LeaseGrant, mut batch: Vec<InFlight>, purpose: Purpose) {
-        let call = self.evidence.begin_call();
+        let call_number = self.evidence.begin_call();
         for InFlight { event, .. } in &mut batch {
             event.envelope.attempt = event.attempts.saturating_add(1);
-            event.call.number = call;
-            // Only what was known before the call may show that a timeout or similar is the event's own fault.
+            event.call.number = call_number;
+            // Decide now whether a timeout would use an attempt. Evidence that arrives during the call must not count.
             event.call.blame_on_failure = self.evidence.would_blame(event.id(), cx.now);
         }
 
-        self.calls.start(self.publisher, &mut batch, cx.now);
+        self.calls.record_start(self.publisher, &mut batch, cx.now);
         self.commands.push(Command::Publish { batch, purpose, lease_expires: grant.expires });
     }
 
@@ -428,26 +400,25 @@ impl<'a> Dispatch<'a> {
         grant: LeaseGrant,
         lock: OwnedMutexGuard<()>,
     ) {
-        let grant = self.limited_by_breaker(grant);
-
-        // If the suspect also probes a topic, `probe_alone` has chosen it already.
-        let chosen = self.isolation.take_chosen_suspect();
-        let Some(suspect) = chosen.or_else(|| self.take_crash_suspect(cx, grant)) else {
+        // If the suspect also probes a topic, `start_lone_probe` has taken it from the queue already.
+        let preselected = self.isolation.take_preselected();
+        let Some(suspect) = preselected.or_else(|| self.take_crash_suspect(cx, grant)) else {
             self.isolation.end_crash_isolation();
             return;
         };
 
-        let step = self.isolation.on_locked(cx, grant, lock, suspect);
+        let publishable = self.publishable_buckets(grant);
+        let step = self.isolation.on_locked(cx, publishable, lock, suspect);
         self.continue_crash_isolation(cx, grant, step);
     }
 
     fn take_crash_suspect(&self, cx: &mut Context<'_>, grant: LeaseGrant) -> Option<CrashSuspect> {
-        if !grant.may_publish || cx.window.free_events() == 0 {
+        if !self.may_publish(grant) || cx.window.free_events() == 0 {
             return None;
         }
 
         let holds = Holds::new(self.publisher, &self.paused_topics, &self.evidence, &self.calls);
-        let event = cx.queue.take_crash_suspect(cx.now, |head| holds.paused_topic(head))?;
+        let event = cx.queue.take_crash_suspect(cx.now, |event| holds.paused_topic(event))?;
 
         let purpose =
             if event.suspicion.is_connection_suspect() { Purpose::ConnectionSuspect } else { Purpose::Ordinary };
@@ -456,9 +427,8 @@ impl<'a> Dispatch<'a> {
 
     /// Publishes the crash suspect if its crash marker has been stored.
     pub(super) fn on_crash_marker_written(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, marker: MarkerResult) {
-        let grant = self.limited_by_breaker(grant);
-
-        let step = self.isolation.on_marker_written(cx, grant, marker);
+        let publishable = self.publishable_buckets(grant);
+        let step = self.isolation.on_marker_written(cx, publishable, marker);
         self.continue_crash_isolation(cx, grant, step);
     }
 
@@ -468,10 +438,10 @@ impl<'a> Dispatch<'a> {
                 self.store_actions.push((in_flight, StoreAction::WriteCrashMarker(purpose)));
             }
             Step::Publish(CrashSuspect { in_flight, purpose }) => self.send(cx, grant, vec![in_flight], purpose),
-            Step::Cancel(purpose) => self.finish_batch(cx, &purpose),
-            Step::StoreAndCancel(CrashSuspect { in_flight, purpose }, action) => {
+            Step::SkipCall(purpose) => self.end_isolation_or_probes(cx, &purpose),
+            Step::StoreAndSkipCall(CrashSuspect { in_flight, purpose }, action) => {
                 self.store_actions.push((in_flight, action));
-                self.finish_batch(cx, &purpose);
+                self.end_isolation_or_probes(cx, &purpose);
             }
         }
     }
@@ -486,13 +456,14 @@ impl<'a> Dispatch<'a> {
     ) {
         // The call stops counting as in flight now, but keeps its topic's slot until its outcomes have been handled.
         // They may lower the topic's limit or pause it, which decides whether the slot can go to another event.
-        let call = self.calls.end(&mut batch, &result);
+        let call = self.calls.record_response(&mut batch, &result);
 
-        // If this was a crash suspect, the relay has survived it. That counts only if the event was really sent.
         if let Some(suspect) = batch.iter().find(|in_flight| in_flight.event.has_crash_marker) {
             self.isolation.end_crash_isolation();
-            if !matches!(result, Published::LeaseExpired) {
-                isolation::clear_suspects_after(cx, &suspect.event, self.publisher, self.capabilities);
+
+            let was_sent = !matches!(result, Published::LeaseExpired);
+            if was_sent {
+                isolation::record_survival(cx, &suspect.event, self.publisher, self.capabilities);
             }
         }
 
@@ -507,7 +478,7 @@ impl<'a> Dispatch<'a> {
         }
 
         self.calls.release(cx, call, &self.paused_topics);
-        self.finish_batch(cx, purpose);
+        self.end_isolation_or_probes(cx, purpose);
     }
 
     fn outcome_handler(&mut self) -> OutcomeHandler<'_> {
@@ -524,21 +495,27 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Ends the isolation or the probes that a batch served, whether or not it was sent.
-    fn finish_batch(&mut self, cx: &mut Context<'_>, purpose: &Purpose) {
+    fn end_isolation_or_probes(&mut self, cx: &mut Context<'_>, purpose: &Purpose) {
         match purpose {
             Purpose::Ordinary => {}
-            Purpose::ConnectionSuspect => self.isolation.end_connection_suspect(cx.now),
+            Purpose::ConnectionSuspect => {
+                if let Some(took) = self.isolation.end_connection_suspect(cx.now) {
+                    self.turns.record_suspect_duration(took);
+                }
+            }
             Purpose::TopicProbe { kind, topics } => self.paused_topics.end_call(*kind, topics, cx.now, || cx.rng.f64()),
         }
     }
 
-    /// Handles the result of a health check. If a suspect has lost its acknowledgement although it was sent alone, the
-    /// check that the breaker asked for also shows whether the suspect or the destination was at fault.
+    /// Handles the result of a health check.
     pub(super) fn on_health_checked(&mut self, cx: &mut Context<'_>, result: Result<(), PublishError>) {
         let is_healthy = result.is_ok();
+
+        // Ask first, because recording the result changes the breaker's state.
         let was_for_breaker = self.destination.breaker_awaits_check();
         self.destination.record_check(result, cx.now, cx.rng.f64());
 
+        // A connection suspect may have opened the breaker. The check shows whether it or the destination was at fault.
         if was_for_breaker && let Some(suspect) = self.isolation.take_awaiting_health_check() {
             self.outcome_handler().judge_connection_suspect(cx, suspect, is_healthy);
         }
@@ -573,7 +550,7 @@ impl<'a> Dispatch<'a> {
     }
 
     /// Tells the other outboxes of the process how many requests this one has in flight.
-    pub(super) fn share_request_count(&self, cx: &mut Context<'_>) {
+    pub(super) fn report_requests_to_other_outboxes(&self, cx: &mut Context<'_>) {
         cx.quota.record_requests(self.calls.in_flight());
     }
 
@@ -597,9 +574,13 @@ impl<'a> Dispatch<'a> {
     }
 }
 
+fn has_suspect(cx: &Context<'_>) -> bool {
+    cx.queue.has_connection_suspect() || cx.queue.has_crash_suspect()
+}
+
 /// Which kinds of events the queue has to send. If it has both, they take turns.
 fn waiting_events(cx: &Context<'_>) -> Waiting {
-    if !cx.queue.has_connection_suspect() && !cx.queue.has_crash_suspect() {
+    if !has_suspect(cx) {
         Waiting::NoSuspects
     } else if cx.queue.has_ready() {
         Waiting::SuspectsAndOthers

@@ -13,7 +13,7 @@ use super::slots::Slots;
 use crate::engine::context::Context;
 use crate::engine::queue::WaitReason;
 
-/// Offers free slots to the keys that wait for them.
+/// Offers each slot that a handler releases to the keys that wait for it.
 #[derive(Debug, Default)]
 pub(super) struct SlotOffers {
     /// The handlers that have offered a released slot since the last request started. Only for routes whose requests
@@ -47,40 +47,33 @@ impl SlotOffers {
 
         cx.queue.wake_one(topic, cx.now);
     }
-
-    /// Visits each topic that has a wait list, and wakes one key if the topic has a free slot.
-    pub(super) fn offer_free_slots(cx: &mut Context<'_>, slots: &mut Slots) -> Offers {
-        // `offer_released_slot` may already have woken a key for a handler's free slot, and that key is still ready. If
-        // a second key were woken, it would find the slot taken and go to the back of the wait list. So handlers offer
-        // nothing here until the ready keys have been taken.
-        let must_postpone = slots.are_for_handlers() && cx.queue.has_ready();
-
-        let mut offers = Offers::Exhausted;
-        for topic in cx.queue.busy_or_slow_topics() {
-            slots.mark_if_stalled(&topic, cx.now);
-
-            if must_postpone && slots.has_free_slot(&topic) {
-                offers = Offers::Remaining;
-                continue;
-            }
-
-            let woken_keys = wake_keys_of(cx, slots, &topic);
-            if woken_keys > 0 {
-                offers = Offers::Remaining;
-            }
-        }
-
-        offers
-    }
 }
 
-/// Whether it is worth calling [`SlotOffers::offer_free_slots`] again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Offers {
-    /// A key was woken or an offer was postponed, so the next round may wake another key.
-    Remaining,
-    /// No waiting key can get a slot now.
-    Exhausted,
+/// Visits each topic that has a wait list, and wakes one key if the topic has a free slot.
+///
+/// Returns whether another round might wake more keys, which is so if this one has woken a key or postponed an offer.
+pub(super) fn offer_free_slots(cx: &mut Context<'_>, slots: &mut Slots) -> bool {
+    // `offer_released_slot` may already have woken a key for a handler's free slot, and that key is still ready. If a
+    // second key were woken, it would find the slot taken and go to the back of the wait list. So handlers offer
+    // nothing here until the ready keys have been taken.
+    let must_postpone = slots.are_for_handlers() && cx.queue.has_ready();
+
+    let mut can_wake_more = false;
+    for topic in cx.queue.busy_or_slow_topics() {
+        slots.mark_if_stalled(&topic, cx.now);
+
+        if must_postpone && slots.has_free_slot(&topic) {
+            can_wake_more = true;
+            continue;
+        }
+
+        let woken_keys = wake_keys_of(cx, slots, &topic);
+        if woken_keys > 0 {
+            can_wake_more = true;
+        }
+    }
+
+    can_wake_more
 }
 
 /// Wakes the keys on a topic's wait list that should not stay there, and returns their number.

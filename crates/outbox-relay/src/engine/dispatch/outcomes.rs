@@ -12,7 +12,8 @@
 //! `Evidence` judges it by the outcomes of other events.
 //!
 //! A *connection suspect* is an event that has lost two acknowledgements in a row. It may be what breaks the
-//! connection, so it is sent alone.
+//! connection, so it is sent alone. An event that may be crashing the relay is sent with a *crash marker*: a crash that
+//! is stored against it in advance, and must be cleared if the relay survives.
 //!
 //! A broker takes a batch in each call. A webhook takes one request, and so does a consumer, for which each topic is
 //! the *handler* of one event type.
@@ -25,12 +26,12 @@ use outbox_core::{Capabilities, ErrorKind, Outcome, PublishError, Publisher, Rec
 
 use super::action::{Action, Remedy, classify};
 use super::calls::Calls;
-use super::capacity::Refusal;
+use super::capacity::Reaction;
 use super::destination::Destination;
-use super::evidence::{Evidence, Verdict};
+use super::evidence::Evidence;
 use super::hints;
 use super::isolation::Isolation;
-use super::topics::{PauseChange, PausedTopics};
+use super::topics::{PauseChange, PauseScope, PausedTopics, TopicFailure};
 use super::trace::trace;
 use crate::engine::command::{PauseKind, Purpose, StoreAction};
 use crate::engine::context::Context;
@@ -45,8 +46,8 @@ const LOG_TARGET: &str = "outbox_relay::engine::dispatch";
 /// shows no problem until the event fails again. A short delay keeps that gap small.
 const MAX_DELAY_WITHOUT_ATTEMPT: Duration = Duration::from_secs(1);
 
-/// The retry delay of an event that is refused for the first time while others are accepted.
-const FIRST_REFUSAL_DELAY: Duration = Duration::from_millis(100);
+/// The maximum retry delay of an event that is throttled for the first time while others are accepted.
+const MAX_FIRST_THROTTLE_DELAY: Duration = Duration::from_millis(100);
 
 /// Handles one response. It borrows the parts of the dispatch stage that outcomes can change.
 pub(super) struct OutcomeHandler<'a> {
@@ -75,16 +76,15 @@ impl OutcomeHandler<'_> {
         let actions = classify(&batch, outcomes, purpose, self.capabilities, has_groups);
 
         let mut acks = Vec::with_capacity(batch.len());
-        let mut failures = Failures::default();
+        let mut failures = BatchFailures::default();
 
-        // Unambiguous failures come before the acknowledgements. They may pause a topic or the destination, and an
-        // acknowledgement in the same batch must not undo that. Requeued events return to the front of their
-        // aggregate's queue, so go from the last event to the first.
+        // Go from the last event to the first, because a requeued event returns to the front of its aggregate's queue.
         for (in_flight, action) in batch.into_iter().zip(actions).rev() {
             match action {
                 Action::Ack(receipt) => acks.push((in_flight, receipt)),
                 Action::Requeue => self.requeue(cx, in_flight),
                 Action::Defer => {
+                    // The publisher could not keep this many events of the aggregate in order, so send fewer next time.
                     cx.queue.lower_max_per_batch(in_flight.event.key);
                     self.requeue(cx, in_flight);
                 }
@@ -92,6 +92,7 @@ impl OutcomeHandler<'_> {
             }
         }
 
+        // Acknowledgements come after the failures above, because they must not undo a pause that those have caused.
         self.on_acks(cx, acks, &failures.topics);
 
         // Ambiguous failures come last, because an acknowledgement in the same batch shows that their topic works.
@@ -109,11 +110,12 @@ impl OutcomeHandler<'_> {
         }
     }
 
-    fn on_acks(&mut self, cx: &mut Context<'_>, acks: Vec<(InFlight, Receipt)>, failed_topics: &HashSet<String>) {
-        // One topic per call is enough to show that this relay can deliver, and rendering a topic allocates.
+    fn on_acks(&mut self, cx: &mut Context<'_>, acks: Vec<(InFlight, Receipt)>, failed_in_batch: &HashSet<String>) {
+        // One topic per call is enough to show that this relay can deliver, and rendering a topic allocates. If the
+        // publisher panics over the topic, the delivery still counts, under an empty name.
         if let Some((any_acked, _)) = acks.first() {
-            let topic = hints::topic_or_panic(self.publisher, &any_acked.event.envelope).unwrap_or_default();
-            self.destination.failures.record_delivery(&topic);
+            let topic = hints::try_topic(self.publisher, &any_acked.event.envelope).unwrap_or_default();
+            self.destination.streak.record_delivery(&topic);
         }
 
         for (in_flight, receipt) in acks {
@@ -122,7 +124,7 @@ impl OutcomeHandler<'_> {
 
             self.destination.record_ack(cx.now);
             cx.window.raise_limit();
-            self.record_working_topic(cx, &in_flight.event, failed_topics);
+            self.record_working_topic(cx, &in_flight.event, failed_in_batch);
 
             self.store_actions.push((in_flight, StoreAction::Settle));
         }
@@ -130,12 +132,16 @@ impl OutcomeHandler<'_> {
 
     /// Records an acknowledgement as evidence that the event's topic works. A paused topic resumes, unless it has also
     /// failed in this batch.
-    fn record_working_topic(&mut self, cx: &mut Context<'_>, event: &Event, failed_topics: &HashSet<String>) {
+    fn record_working_topic(&mut self, cx: &mut Context<'_>, event: &Event, failed_in_batch: &HashSet<String>) {
         // Rendering a topic allocates, so it is skipped while no topic has failed.
-        let has_failing_topics = !self.paused_topics.is_empty() || self.evidence.needs_topics();
-        let topic = if has_failing_topics { hints::topic_if_valid(self.publisher, event) } else { None };
-        self.evidence.record_ack(event.id(), event.call.number, topic.as_deref(), cx.now);
+        let needs_topic = !self.paused_topics.is_empty() || self.evidence.needs_topics();
+        if !needs_topic {
+            self.evidence.record_ack(event.id(), event.call.number, None, cx.now);
+            return;
+        }
 
+        let topic = hints::try_topic(self.publisher, &event.envelope).ok();
+        self.evidence.record_ack(event.id(), event.call.number, topic.as_deref(), cx.now);
         let Some(topic) = topic else { return };
 
         // A publisher that sends each event to several targets has a topic at each of them, and all have worked.
@@ -143,13 +149,16 @@ impl OutcomeHandler<'_> {
         self.evidence.record_fan_out_ack(event.call.number, &fan_out_topics);
 
         if let Some(paused) = self.paused_topics.find_paused(&topic)
-            && !failed_topics.contains(&*paused)
+            && !failed_in_batch.contains(&*paused)
         {
             self.resume_topic_unless_delayed(cx, &paused);
         }
     }
 
     /// Acts on one event's failure, and adds to `failures` what must wait for the rest of its batch.
+    ///
+    /// A throttled request first lowers the concurrency limit. If that is enough, nothing needs to pause, and `remedy`
+    /// is not applied.
     fn on_failure(
         &mut self,
         cx: &mut Context<'_>,
@@ -157,22 +166,22 @@ impl OutcomeHandler<'_> {
         purpose: &Purpose,
         remedy: Remedy,
         error: PublishError,
-        failures: &mut Failures,
+        failures: &mut BatchFailures,
     ) {
         cx.reporter.counters.recorded.count_failure(&in_flight.event.envelope.event_type, error.kind());
 
-        // If a request was throttled, sending fewer or later requests may be enough, so that nothing needs to pause.
         if error.kind() == ErrorKind::Throttled {
             match self.calls.on_throttled(self.publisher, &in_flight.event.envelope, &error, cx.now) {
-                Refusal::Excess => return self.retry_excess_request(cx, in_flight),
-                Refusal::TooSoon(_) => return self.requeue(cx, in_flight),
-                Refusal::Pause => {}
+                Reaction::RetryEvent => return self.retry_throttled(cx, in_flight),
+                Reaction::DelayRequests(_) => return self.requeue(cx, in_flight),
+                Reaction::Pause => {}
             }
         }
 
-        let failed_handler = self.failed_handler(&error);
-        failures.add(remedy, &error, failed_handler);
-        self.record_for_relay_health(&in_flight.event, remedy, &error, failed_handler);
+        failures.add(remedy, &error);
+        // A handler that fails has been reached, so the destination as a whole is available.
+        failures.has_destination_responded |= self.failed_handler(&error).is_some();
+        self.record_for_relay_health(&in_flight.event, remedy, &error);
 
         match remedy {
             Remedy::CountAttempt => self.store_actions.push((in_flight, StoreAction::CountAttempt(error))),
@@ -180,13 +189,7 @@ impl OutcomeHandler<'_> {
             Remedy::PauseTopic(kind) => self.on_topic_failure(cx, in_flight, kind, &error),
             Remedy::PauseDestination => self.on_destination_failure(cx, in_flight, purpose, &error),
             Remedy::JudgeByHealthCheck => self.on_suspect_lost_ack(cx, in_flight, purpose, &error),
-            Remedy::JudgeByOtherEvents => match self.render_topic(&in_flight.event) {
-                Ok(topic) => {
-                    self.evidence.record_topic_failure(&topic);
-                    failures.ambiguous.push(Ambiguous { in_flight, topic, error });
-                }
-                Err(panic) => self.blame_for_panic(in_flight, &panic),
-            },
+            Remedy::JudgeByOtherEvents => self.postpone_ambiguous(in_flight, error, failures),
         }
     }
 
@@ -196,30 +199,25 @@ impl OutcomeHandler<'_> {
     }
 
     /// Remembers a failure that may show that this relay is broken, so that another relay should take over.
-    fn record_for_relay_health(
-        &mut self,
-        event: &Event,
-        remedy: Remedy,
-        error: &PublishError,
-        failed_handler: Option<&str>,
-    ) {
-        let is_fault_of_event = matches!(remedy, Remedy::CountAttempt | Remedy::FailPermanently);
+    fn record_for_relay_health(&mut self, event: &Event, remedy: Remedy, error: &PublishError) {
+        // Every error of a handler matters, because it shows whether that handler is down or running.
+        if let Some(topic) = self.failed_handler(error) {
+            self.destination.streak.record_handler_failure(topic, error);
+            return;
+        }
 
-        match failed_handler {
-            // Every error of a handler matters, because it shows whether that handler is down or running.
-            Some(topic) => self.destination.failures.record_handler_failure(topic, error),
-            // The event would fail on any relay.
-            None if is_fault_of_event => {}
-            None => self.destination.failures.record_failure(event.id(), error),
+        let would_fail_on_any_relay = matches!(remedy, Remedy::CountAttempt | Remedy::FailPermanently);
+        if !would_fail_on_any_relay {
+            self.destination.streak.record_failure(event.id(), error);
         }
     }
 
-    /// Requeues an event that was refused because too many requests were in flight.
-    fn retry_excess_request(&mut self, cx: &mut Context<'_>, mut in_flight: InFlight) {
-        // Each refusal lowers the concurrency limit. An event that is always refused must not keep the limit down, so
-        // it waits longer from its second failure on.
-        let max_delay =
-            if in_flight.event.has_failed_without_attempt() { MAX_DELAY_WITHOUT_ATTEMPT } else { FIRST_REFUSAL_DELAY };
+    /// Requeues an event that was throttled because too many requests were in flight.
+    fn retry_throttled(&mut self, cx: &mut Context<'_>, mut in_flight: InFlight) {
+        // Each throttled request lowers the concurrency limit. An event that is always throttled must not keep the
+        // limit down, so it waits longer from its second backoff on.
+        let has_backed_off_before = in_flight.event.has_failed_without_attempt();
+        let max_delay = if has_backed_off_before { MAX_DELAY_WITHOUT_ATTEMPT } else { MAX_FIRST_THROTTLE_DELAY };
 
         back_off(cx, &mut in_flight.event, max_delay);
         self.requeue(cx, in_flight);
@@ -231,7 +229,7 @@ impl OutcomeHandler<'_> {
             self.resume_topic_unless_delayed(cx, &topic);
         }
 
-        // The relay has survived the publish, so the event is stored without any crashes.
+        // The relay has survived the publish, so this also clears any crash marker.
         in_flight.event.reset_crashes();
         let action = StoreAction::FailPermanently { kind: error.kind().as_str(), reason: error.report() };
         self.store_actions.push((in_flight, action));
@@ -239,20 +237,19 @@ impl OutcomeHandler<'_> {
 
     /// Pauses all events of the topic that an error names.
     fn on_topic_failure(&mut self, cx: &mut Context<'_>, in_flight: InFlight, kind: PauseKind, error: &PublishError) {
-        let topic = match self.render_topic(&in_flight.event) {
+        let topic = match hints::try_topic(self.publisher, &in_flight.event.envelope).map(Arc::<str>::from) {
             Ok(topic) => topic,
             Err(panic) => return self.blame_for_panic(in_flight, &panic),
         };
 
-        // An ambiguous error that gets here is a throttled topic. It pauses in any case, but it also counts among the
-        // failing topics, because the whole destination may be overloaded.
+        // An error that names a topic can still be ambiguous, because the whole destination may be overloaded.
         if error.is_ambiguous() {
-            self.evidence.record_topic_failure(&topic);
+            self.evidence.track_failing_topic(&topic);
             self.pause_destination_if_many_topics_fail(cx, error);
         }
 
         if error.topic() == Some(&topic) {
-            self.pause_topic(cx, in_flight, &topic, kind, Affected::AllEvents, error);
+            self.pause_topic(cx, in_flight, &topic, kind, PauseScope::AllEvents, error);
         } else {
             // The error names a topic other than the event's. Pausing that topic would not stop the event from being
             // resent, so pause the whole destination.
@@ -270,9 +267,9 @@ impl OutcomeHandler<'_> {
         error: &PublishError,
     ) {
         if error.kind() == ErrorKind::Unconfirmed {
-            record_lost_ack(&mut in_flight.event, purpose);
+            raise_connection_suspicion(&mut in_flight.event, purpose);
             if in_flight.event.suspicion.is_connection_suspect() {
-                self.evidence.record_lost_ack(in_flight.event.id(), cx.now);
+                self.evidence.record_connection_failure(in_flight.event.id(), cx.now);
             }
         }
 
@@ -288,18 +285,17 @@ impl OutcomeHandler<'_> {
         purpose: &Purpose,
         error: &PublishError,
     ) {
-        // Unless other events have succeeded since the suspect last failed, this may simply be an outage.
-        if !suspect.event.call.blame_on_failure {
+        if !has_evidence_against(&suspect.event) {
+            // This may simply be an outage.
             self.on_destination_failure(cx, suspect, purpose, error);
             return;
         }
 
-        record_lost_ack(&mut suspect.event, purpose);
-        self.evidence.record_lost_ack(suspect.event.id(), cx.now);
+        raise_connection_suspicion(&mut suspect.event, purpose);
+        self.evidence.record_connection_failure(suspect.event.id(), cx.now);
 
-        // Open the breaker without reporting an outage. That causes the health check for `judge_connection_suspect`.
-        let jitter = cx.rng.f64();
-        self.destination.breaker.trip(cx.now, jitter);
+        // The result of this health check goes to `judge_connection_suspect`.
+        self.destination.pause_until_checked(cx.now, cx.rng.f64());
 
         // Only one suspect can wait for that check.
         if let Some(replaced) = self.isolation.keep_until_health_check(suspect) {
@@ -307,7 +303,8 @@ impl OutcomeHandler<'_> {
         }
     }
 
-    /// Handles that suspect once the health check has ended. It uses an attempt only if the destination is healthy.
+    /// Judges a connection suspect that lost its acknowledgement although it was sent alone, by the health check that
+    /// followed. The suspect uses an attempt only if the destination is healthy.
     pub(super) fn judge_connection_suspect(
         &mut self,
         cx: &mut Context<'_>,
@@ -325,42 +322,54 @@ impl OutcomeHandler<'_> {
         self.store_actions.push((suspect, StoreAction::CountAttempt(error)));
     }
 
+    /// Keeps an ambiguous failure in `failures`, to be judged after the acknowledgements of its batch.
+    fn postpone_ambiguous(&mut self, in_flight: InFlight, error: PublishError, failures: &mut BatchFailures) {
+        let topic = match hints::try_topic(self.publisher, &in_flight.event.envelope).map(Arc::<str>::from) {
+            Ok(topic) => topic,
+            Err(panic) => return self.blame_for_panic(in_flight, &panic),
+        };
+
+        self.evidence.track_failing_topic(&topic);
+        failures.ambiguous.push(Ambiguous { in_flight, topic, error });
+    }
+
     /// Blames the event for an ambiguous failure if the evidence allows it. Otherwise delays the event or pauses its
     /// topic.
-    fn on_ambiguous(&mut self, cx: &mut Context<'_>, failure: Ambiguous) {
-        let Ambiguous { mut in_flight, topic, error } = failure;
-        let event = &mut in_flight.event;
+    fn on_ambiguous(&mut self, cx: &mut Context<'_>, mut failure: Ambiguous) {
+        let event = &mut failure.in_flight.event;
+        clear_connection_suspicion(event);
 
-        let verdict = self.evidence.record_ambiguous_failure(
+        // The failure is recorded even if the event is blamed, because the event's next failure is judged by it.
+        let pause_unless_blamed = self.evidence.record_ambiguous_failure(
             event.id(),
             event.call.number,
-            &topic,
-            error.destination_topic(),
+            &failure.topic,
+            failure.error.destination_topic(),
             cx.now,
         );
-        // The failure did not break the connection for other events, so there is no need to send this one alone.
-        event.suspicion.record_topic_failure();
 
-        // `Evidence` decided when the event was sent whether this failure would be the event's fault. The failure is
-        // recorded above even so, because the event's next failure is judged by it.
-        if event.call.blame_on_failure {
-            self.store_actions.push((in_flight, StoreAction::CountAttempt(as_fault_of_event(error))));
-            return;
+        if has_evidence_against(event) {
+            self.store_actions.push((failure.in_flight, StoreAction::CountAttempt(as_fault_of_event(failure.error))));
+        } else {
+            self.retry_or_pause(cx, failure, pause_unless_blamed);
         }
+    }
 
+    /// Handles an ambiguous failure for which the event is not blamed. `pause` is what the evidence calls for.
+    fn retry_or_pause(&mut self, cx: &mut Context<'_>, failure: Ambiguous, pause: Option<PauseScope>) {
+        let Ambiguous { in_flight, topic, error } = failure;
         self.pause_destination_if_many_topics_fail(cx, &error);
 
         let is_ack_lost = error.kind() == ErrorKind::Unconfirmed;
         let kind = if is_ack_lost { PauseKind::Unresponsive } else { PauseKind::Refused };
 
-        // A topic is stalled if none of its requests has had a response for a while.
+        // A topic is stalled if none of its requests has had a response for a while. It then pauses in any case.
         let is_topic_stalled = is_ack_lost && self.calls.slots().is_some_and(|slots| slots.is_stalled(&topic));
-        match verdict {
-            Verdict::RetryEvent if !is_topic_stalled => self.retry_without_attempt(cx, in_flight, &error),
-            Verdict::RetryEvent | Verdict::PauseFailedEvents => {
-                self.pause_topic(cx, in_flight, &topic, kind, Affected::FailedEvents, &error);
-            }
-            Verdict::PauseAllEvents => self.pause_topic(cx, in_flight, &topic, kind, Affected::AllEvents, &error),
+        let pause = if is_topic_stalled { pause.or(Some(PauseScope::FailedEvents)) } else { pause };
+
+        match pause {
+            Some(scope) => self.pause_topic(cx, in_flight, &topic, kind, scope, &error),
+            None => self.retry_without_attempt(cx, in_flight, &error),
         }
     }
 
@@ -384,11 +393,6 @@ impl OutcomeHandler<'_> {
         }
     }
 
-    /// Asks the publisher for the event's topic. If the publisher panics, the error is the panic's message.
-    fn render_topic(&self, event: &Event) -> Result<Arc<str>, String> {
-        hints::topic_or_panic(self.publisher, &event.envelope).map(Arc::from)
-    }
-
     /// Counts a panic of the publisher as one of the event's attempts.
     fn blame_for_panic(&mut self, mut in_flight: InFlight, panic: &str) {
         in_flight.event.suspicion.record_panic();
@@ -404,7 +408,7 @@ impl OutcomeHandler<'_> {
         mut in_flight: InFlight,
         topic: &str,
         kind: PauseKind,
-        affected: Affected,
+        scope: PauseScope,
         error: &PublishError,
     ) {
         if !self.paused_topics.has_room_for(topic) {
@@ -413,11 +417,8 @@ impl OutcomeHandler<'_> {
             return;
         }
 
-        let change = self.paused_topics.pause_for_error(topic, kind, error, cx.now, || cx.rng.f64());
-        if affected == Affected::AllEvents {
-            self.paused_topics.extend_to_all_events(topic);
-        }
-
+        let failure = TopicFailure::new(kind, scope, error);
+        let change = self.paused_topics.pause(topic, failure, cx.now, || cx.rng.f64());
         if change == PauseChange::Started && cx.reporter.take_log_permit(LogKind::Topics, cx.now) {
             tracing::warn!(
                 target: LOG_TARGET,
@@ -428,14 +429,13 @@ impl OutcomeHandler<'_> {
             );
         }
 
-        // The failure is the topic's, so this event did not break the connection.
-        in_flight.event.suspicion.record_topic_failure();
+        clear_connection_suspicion(&mut in_flight.event);
         self.requeue(cx, in_flight);
     }
 
     /// Ends a topic's pause, unless the topic has asked for a delay that is not over.
     fn resume_topic_unless_delayed(&mut self, cx: &mut Context<'_>, topic: &Arc<str>) {
-        if self.paused_topics.is_delayed(topic, cx.now) {
+        if self.paused_topics.is_in_requested_delay(topic, cx.now) {
             return;
         }
 
@@ -466,8 +466,8 @@ impl OutcomeHandler<'_> {
         }
     }
 
-    /// Returns an event to the queue without using an attempt. If the event was suspected of crashing the relay, a
-    /// crash was stored against it in advance. The completion stage then clears that first, and requeues it afterwards.
+    /// Returns an event to the queue without using an attempt. If it has a crash marker, the completion stage clears
+    /// that first, and requeues the event afterwards.
     pub(super) fn requeue(&mut self, cx: &mut Context<'_>, in_flight: InFlight) {
         if in_flight.event.has_crash_marker {
             self.store_actions.push((in_flight, StoreAction::ClearCrashMarker));
@@ -479,7 +479,7 @@ impl OutcomeHandler<'_> {
 
 /// What the failures of one batch leave to be done after its acknowledgements.
 #[derive(Default)]
-struct Failures {
+struct BatchFailures {
     ambiguous: Vec<Ambiguous>,
     /// The topics that failed. An acknowledgement in the same batch does not resume them.
     topics: HashSet<String>,
@@ -488,10 +488,10 @@ struct Failures {
     has_destination_throttled: bool,
 }
 
-impl Failures {
-    fn add(&mut self, remedy: Remedy, error: &PublishError, failed_handler: Option<&str>) {
-        // A destination that fails a specific event or handler is available, even if it acknowledges nothing.
-        self.has_destination_responded |= remedy == Remedy::CountAttempt || failed_handler.is_some();
+impl BatchFailures {
+    fn add(&mut self, remedy: Remedy, error: &PublishError) {
+        // A destination that fails a specific event is available, even if it acknowledges nothing.
+        self.has_destination_responded |= remedy == Remedy::CountAttempt;
         self.has_destination_throttled |= error.kind() == ErrorKind::Throttled && error.topic().is_none();
 
         if remedy != Remedy::JudgeByOtherEvents
@@ -509,20 +509,24 @@ struct Ambiguous {
     error: PublishError,
 }
 
-/// Which events of a paused topic wait.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Affected {
-    /// Only those that have failed, because they may be at fault instead of the topic.
-    FailedEvents,
-    AllEvents,
+/// Whether it was known, before the event was sent, that a failure would be its own fault. That is normally because it
+/// has failed before, and other events have succeeded since.
+fn has_evidence_against(event: &Event) -> bool {
+    event.call.blame_on_failure
 }
 
-fn record_lost_ack(event: &mut Event, purpose: &Purpose) {
+/// Records a lost acknowledgement, which brings the event closer to being a connection suspect.
+fn raise_connection_suspicion(event: &mut Event, purpose: &Purpose) {
     if purpose.is_topic_probe() {
         event.suspicion.record_lost_ack_of_probe();
     } else {
         event.suspicion.record_lost_ack();
     }
+}
+
+/// Records a failure on the event's topic that has left the connection intact, so the event need not be sent alone.
+fn clear_connection_suspicion(event: &mut Event) {
+    event.suspicion.record_topic_failure();
 }
 
 /// Returns the error to store for an ambiguous failure that has proved to be the event's fault.
@@ -537,5 +541,6 @@ fn as_fault_of_event(error: PublishError) -> PublishError {
 /// Delays an event by at most `max` after a failure that uses no attempt.
 fn back_off(cx: &mut Context<'_>, event: &mut Event, max: Duration) {
     let delay = cx.config.retry_initial.min(max);
-    event.backoff_until = Some(cx.now + delay.mul_f64(0.5 + cx.rng.f64() / 2.0));
+    let jitter_factor = 0.5 + cx.rng.f64() / 2.0;
+    event.backoff_until = Some(cx.now + delay.mul_f64(jitter_factor));
 }

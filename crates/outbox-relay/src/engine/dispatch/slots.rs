@@ -1,14 +1,17 @@
 //! Limits the concurrent requests of each topic, so that a topic that is slow or hangs cannot occupy them all.
 //!
-//! A *slot* is the right to one request in flight. A topic starts with few slots, and gains one with each response
-//! while its events are waiting. The dispatch stage asks for [`Slots::wait_reason`] before it sends an event, takes a
-//! slot when the request starts, and releases it when the request ends.
+//! A *slot* is the right to one request in flight. The dispatch stage asks for [`Slots::wait_reason`] before it sends
+//! an event, takes a slot when the request starts, and releases it when the request ends.
 //!
-//! For a consumer, each topic is the *handler* of one event type. There are few handlers, so each starts with all its
-//! slots. To leave room for the quick ones, all slow handlers together get only as many slots as one topic may have.
+//! A topic's number of slots is the lower of two numbers, and neither exceeds [`Slots::max_slots`]:
+//!
+//! - Its *earned* slots. It starts with few, and gains one with each response while its events are waiting.
+//! - Its `Capacity`, which falls when the topic throttles a request.
+//!
+//! For a consumer, each topic is the *handler* of one event type. There are few handlers, so each starts with its
+//! maximum. A slow handler must also stay within the `SlowHandlerLimit`, which all slow handlers share.
 
 use std::collections::{BTreeMap, VecDeque};
-use std::num::NonZeroU32;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,7 +19,8 @@ use foldhash::HashMap;
 use outbox_core::{Capabilities, ErrorKind};
 use tokio::time::Instant;
 
-use super::capacity::{Capacity, Refusal};
+use super::capacity::{Capacity, Reaction};
+use super::slow_handlers::SlowHandlerLimit;
 use super::topics::TopicKind;
 use crate::RouteConfig;
 use crate::engine::command::Published;
@@ -41,12 +45,12 @@ const MAX_IDLE_TOPICS: usize = 10_000;
 /// The request slots of all topics.
 #[derive(Debug)]
 pub(super) struct Slots {
-    /// The limit on the requests of all topics together.
-    total: usize,
-    /// The most slots that one topic can have. All slow handlers together have the same limit.
-    per_topic: usize,
-    /// The configured limits of individual topics, which replace `per_topic`.
-    configured: BTreeMap<String, usize>,
+    /// The most slots that a topic can have, unless it is in `configured_max`.
+    default_max: usize,
+    /// The maximum of each topic for which one is configured.
+    configured_max: BTreeMap<String, usize>,
+    /// Present only if the topics are handlers.
+    slow_handler_limit: Option<SlowHandlerLimit>,
     kind: TopicKind,
     /// Topics with requests in flight.
     active: HashMap<Arc<str>, Topic>,
@@ -57,11 +61,21 @@ pub(super) struct Slots {
 impl Slots {
     /// Returns `None` unless the publisher limits the requests per topic.
     pub(super) fn new(capabilities: Capabilities, config: &RouteConfig) -> Option<Self> {
+        let max_requests = capabilities.max_requests?;
+        let default_max = capabilities.max_requests_per_topic?.max(1);
+
+        let kind = TopicKind::of(capabilities);
+        let slow_handler_limit = match kind {
+            TopicKind::Address => None,
+            // All slow handlers together get only as many slots as one handler may have.
+            TopicKind::Handler => SlowHandlerLimit::new(default_max, max_requests),
+        };
+
         Some(Self {
-            total: capabilities.max_requests?,
-            per_topic: capabilities.max_requests_per_topic?.max(1),
-            configured: config.topic_concurrency.clone(),
-            kind: TopicKind::of(capabilities),
+            default_max,
+            configured_max: config.topic_concurrency.clone(),
+            slow_handler_limit,
+            kind,
             active: HashMap::default(),
             idle: HashMap::default(),
         })
@@ -92,47 +106,29 @@ impl Slots {
         self.wait_reason(name).is_none()
     }
 
-    /// Whether the topic has reached its own limit, or its part of the limit that the slow handlers share.
     fn is_full(&self, name: &str, topic: &Topic) -> bool {
-        if topic.in_flight.len() >= topic.limit() {
+        let has_own_slot = topic.in_flight.len() < topic.slots();
+        let may_start_request = has_own_slot && self.is_within_slow_handler_limit(name, topic);
+        !may_start_request
+    }
+
+    /// Whether the limit that all slow handlers share lets this topic start another request.
+    fn is_within_slow_handler_limit(&self, name: &str, topic: &Topic) -> bool {
+        let Some(limit) = self.slow_handler_limit else { return true };
+
+        // A configured maximum replaces the shared limit for its handler. If that handler is slow, its requests still
+        // count below, against the other slow handlers.
+        if self.configured_max.contains_key(name) || !topic.may_be_slow() {
             return true;
         }
 
-        self.shares_slow_limit(name, topic) && self.has_used_part_of_slow_limit(topic)
+        let slow_handlers = self.active.values().filter(|handler| handler.may_be_slow());
+        limit.allows_request(topic.in_flight.len(), slow_handlers.map(|handler| handler.in_flight.len()))
     }
 
-    /// How many requests all slow handlers together may have.
-    fn slow_limit(&self) -> usize {
-        self.per_topic
-    }
-
-    /// Whether the topic is a handler that is held to [`slow_limit`](Self::slow_limit).
-    fn shares_slow_limit(&self, name: &str, topic: &Topic) -> bool {
-        let reserves_slots_for_quick_handlers = self.are_for_handlers() && self.slow_limit() < self.total;
-        reserves_slots_for_quick_handlers && !self.configured.contains_key(name) && topic.may_be_slow()
-    }
-
-    /// Whether the limit that all slow handlers share denies this one another slot.
-    fn has_used_part_of_slow_limit(&self, topic: &Topic) -> bool {
-        let slow_requests: usize = self.possibly_slow_topics().map(|topic| topic.in_flight.len()).sum();
-        if slow_requests < self.slow_limit() {
-            return false;
-        }
-
-        // The shared limit is reached, but other handlers may hold more than their fair part, and running calls are
-        // never interrupted. So a handler with less than its part may exceed the limit until those calls end. It still
-        // leaves the very last slot to the quick handlers.
-        let fair_part = self.slow_limit() / self.possibly_slow_topics().count().max(1);
-        let would_take_last_slot = slow_requests + 1 >= self.total;
-        topic.in_flight.len() >= fair_part || would_take_last_slot
-    }
-
-    fn possibly_slow_topics(&self) -> impl Iterator<Item = &Topic> {
-        self.active.values().filter(|topic| topic.may_be_slow())
-    }
-
+    /// The most slots that the topic can have.
     fn max_slots(&self, name: &str) -> usize {
-        self.configured.get(name).copied().unwrap_or(self.per_topic)
+        self.configured_max.get(name).copied().unwrap_or(self.default_max)
     }
 
     fn initial_slots(&self, name: &str) -> usize {
@@ -170,42 +166,42 @@ impl Slots {
         }
     }
 
-    /// Lowers the limit of a topic that has throttled a request, and returns what else the refusal requires. `delay` is
-    /// the wait that the topic has asked for. The refused request must still hold its slot.
-    pub(super) fn record_refusal(&mut self, name: &str, delay: Option<Duration>, now: Instant) -> Refusal {
-        // Without a limit to lower, only pausing the topic helps.
-        let Some(topic) = self.active.get_mut(name) else { return Refusal::Pause };
+    /// Lowers the capacity of a topic that has throttled a request, and returns how to react. `delay` is the wait that
+    /// the topic has asked for. The refused request must still hold its slot.
+    pub(super) fn record_refusal(&mut self, name: &str, delay: Option<Duration>, now: Instant) -> Reaction {
+        // Without a capacity to lower, only pausing the topic helps.
+        let Some(topic) = self.active.get_mut(name) else { return Reaction::Pause };
 
         // The capacity starts at the maximum. It must fall from the number of slots that the topic really has.
         topic.capacity.lower_to(topic.earned_slots);
 
         let other_requests = topic.in_flight.len() - 1;
-        match topic.capacity.record_refusal(other_requests, delay, now) {
-            // The topic's only request came too soon after the previous one. The remedy would be to wait a few
-            // milliseconds, but only the destination as a whole can do that. The event is instead retried like one of
-            // too many concurrent requests, and the topic pauses if it refuses again.
-            Refusal::TooSoon(_) => {
-                topic.capacity.pause_at_next_refusal();
-                Refusal::Excess
-            }
-            refusal => refusal,
+        let reaction = topic.capacity.record_refusal(other_requests, delay, now);
+
+        // Requests can be delayed only for the whole destination, not for one topic. So the event is retried instead,
+        // and the topic pauses if it refuses again.
+        if matches!(reaction, Reaction::DelayRequests(_)) {
+            topic.capacity.pause_at_next_refusal();
+            return Reaction::RetryEvent;
         }
+
+        reaction
     }
 
-    /// Frees the slot of a request, which also ends a stall, and adjusts the topic's number of slots.
+    /// Frees the slot of a request, which also ends a stall, and adjusts the topic's earned slots.
     pub(super) fn release(&mut self, name: &str, request: EndedRequest, has_waiting_events: bool, now: Instant) {
         let Some((name, mut topic)) = self.active.remove_entry(name) else { return };
         let was_stalled = topic.is_stalled;
         topic.end_request(request, now);
 
-        let needs_more_slots = has_waiting_events || was_stalled;
-        topic.earned_slots = match request.reply {
-            Reply::Acknowledged | Reply::Failed if needs_more_slots => {
-                topic.earned_slots.saturating_add(1).min(self.max_slots(&name))
-            }
-            Reply::Missing if was_stalled => self.initial_slots(&name),
-            _ => topic.earned_slots,
-        };
+        // Any response earns a slot if the topic is short of them. After a stall without one, the topic starts over.
+        let has_responded = request.reply != Reply::Missing;
+        let is_short_of_slots = has_waiting_events || was_stalled;
+        if has_responded && is_short_of_slots {
+            topic.earned_slots = topic.earned_slots.saturating_add(1).min(self.max_slots(&name));
+        } else if !has_responded && was_stalled {
+            topic.earned_slots = self.initial_slots(&name);
+        }
 
         if topic.in_flight.is_empty() {
             self.remember_idle(name, topic);
@@ -263,14 +259,15 @@ struct Topic {
 }
 
 impl Topic {
-    fn limit(&self) -> usize {
+    /// How many requests the topic may have in flight now.
+    fn slots(&self) -> usize {
         self.earned_slots.min(self.capacity.limit())
     }
 
     /// Ends the oldest request, and adds its duration per event to the average.
     fn end_request(&mut self, request: EndedRequest, now: Instant) {
         let started = self.in_flight.pop_front().unwrap_or(now);
-        let took = (now - started) / request.timed_events.get();
+        let took = (now - started) / request.events;
         let average = self.average_duration.unwrap_or(took);
         self.average_duration = Some((average * (SMOOTHING - 1) + took) / SMOOTHING);
 
@@ -295,31 +292,31 @@ impl Topic {
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EndedRequest {
     pub(super) reply: Reply,
-    /// The number of events among which the request's duration is divided. It exceeds 1 only if a consumer has handled
-    /// several events in one transaction.
-    timed_events: NonZeroU32,
+    /// The number of events that the request has handled, at least 1. There are more only if a consumer handles several
+    /// events in one transaction.
+    events: u32,
 }
 
 impl EndedRequest {
     pub(super) fn of(result: &Published) -> Self {
         let Published::Outcomes(outcomes) = result else {
-            return Self { reply: Reply::Missing, timed_events: NonZeroU32::MIN };
+            return Self { reply: Reply::Missing, events: 1 };
         };
 
         // The first event stands for the whole request.
         let reply = match outcomes.first() {
             Some(Ok(_)) => Reply::Acknowledged,
-            Some(Err(error)) if error.kind() != ErrorKind::Unconfirmed => Reply::Failed,
-            _ => Reply::Missing,
+            Some(Err(error)) if error.kind() == ErrorKind::Unconfirmed => Reply::Missing,
+            Some(Err(_)) => Reply::Failed,
+            None => Reply::Missing,
         };
 
         // If nothing was acknowledged, the transaction was rolled back. That says little about any one of its events,
         // so the duration is spread over them all.
         let acknowledged = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
-        let events = if acknowledged == 0 { outcomes.len() } else { acknowledged };
-        let timed_events = NonZeroU32::new(u32::try_from(events).unwrap_or(u32::MAX)).unwrap_or(NonZeroU32::MIN);
+        let events = if acknowledged == 0 { outcomes.len().max(1) } else { acknowledged };
 
-        Self { reply, timed_events }
+        Self { reply, events: u32::try_from(events).unwrap_or(u32::MAX) }
     }
 }
 
@@ -346,7 +343,7 @@ mod tests {
     /// Ends a request with one event, and returns whether the topic had been stalled.
     fn release(slots: &mut Slots, topic: &str, reply: Reply, has_waiting_events: bool, now: Instant) -> bool {
         let was_stalled = slots.is_stalled(topic);
-        slots.release(topic, EndedRequest { reply, timed_events: NonZeroU32::MIN }, has_waiting_events, now);
+        slots.release(topic, EndedRequest { reply, events: 1 }, has_waiting_events, now);
         was_stalled
     }
 

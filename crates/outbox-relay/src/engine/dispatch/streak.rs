@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use outbox_core::{ErrorKind, PublishError};
 
 use super::topics::PausedTopics;
-use crate::engine::health::HandlerOutage;
+use crate::engine::health::{Fault, FaultKind, HandlerOutage};
 use crate::engine::shared::SharedRoute;
 
 /// Failures that a bad event could cause count against the relay once this many events have had one.
@@ -111,8 +111,28 @@ impl FailureStreak {
         self.has_conclusive_failure || self.failed_events.len() >= FAILING_EVENTS
     }
 
-    /// Whether the topic that worked last is not paused, so that the paused ones have a problem of their own.
-    pub(super) fn has_working_topic(&self, topics: &PausedTopics) -> bool {
+    /// Returns a reason to hand over if topics are paused and no topic is known to work. If one works, the paused
+    /// topics have a problem of their own, which another relay would have too.
+    pub(super) fn topic_fault(&self, topics: &PausedTopics) -> Option<Fault> {
+        let may_be_one_bad_event = !self.rules_out_bad_event();
+        if may_be_one_bad_event || self.has_working_topic(topics) {
+            return None;
+        }
+
+        let cause = topics.first_reason()?;
+        Some(Fault { cause, kind: FaultKind::Refused, handler: None })
+    }
+
+    /// Returns a reason to hand over if one of a consumer's handlers is down, even if the others work.
+    pub(super) fn handler_fault(&self, topics: &PausedTopics) -> Option<Fault> {
+        self.handler_outages.iter().find_map(|outage| {
+            let cause = topics.reason(&outage.topic)?;
+            Some(Fault { cause, kind: FaultKind::Refused, handler: Some(outage.clone()) })
+        })
+    }
+
+    /// Whether the topic that worked last is not paused.
+    fn has_working_topic(&self, topics: &PausedTopics) -> bool {
         self.last_topic().as_ref().is_some_and(|topic| topics.find_paused(topic).is_none())
     }
 

@@ -1,58 +1,47 @@
-//! Tracks the paused topics, and schedules their probes.
+//! Tracks the paused topics.
 //!
 //! The dispatch stage pauses a topic that refuses events or does not respond. The topic's events then wait, while other
-//! topics go on. After a backoff the stage *probes* the topic by publishing one of its events. An acknowledgement
-//! resumes the topic, and a failure prolongs the pause.
+//! topics go on. After a *backoff* the stage *probes* the topic by publishing one of its events. An acknowledgement
+//! resumes the topic, and a failure prolongs the pause. A topic may also *request a delay*, as with `Retry-After`. It
+//! is then neither probed nor resumed before that is over.
 //!
 //! One publish call can probe several topics. For each such call, the stage goes through these methods:
 //!
 //! 1. [`PausedTopics::due_probe`] says which kind of pause is due.
-//! 2. [`PausedTopics::begin_probe`] hands out the topics, one by one.
+//! 2. [`PausedTopics::take_due_topic`] hands out the topics, one by one.
 //! 3. [`PausedTopics::begin_call`] and [`PausedTopics::end_call`] surround the call.
 //!
-//! The two kinds of pause have separate schedules, because a probe of a refused topic fails at once, whereas a probe of
-//! an unresponsive topic hangs until its timeout. Each `jitter` is a random number in 0..1 that shortens a backoff.
+//! For a consumer, each topic is the *handler* of one event type. Each `jitter` is a random number in 0..1 that
+//! shortens a backoff.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Backoff, Capabilities, PublishError};
 use tokio::time::Instant;
 
+use super::probe_schedule::ProbeSchedule;
 use crate::engine::command::PauseKind;
 use crate::engine::event::due_at;
 use crate::telemetry::problem::describe_pause;
 
-/// The first pause of a topic; doubles up to the route's `probe_max`.
+/// The first backoff of a topic; doubles up to the route's `probe_max`.
 const INITIAL_PAUSE: Duration = Duration::from_millis(250);
 
-/// The same if the topic is a consumer's handler, where each probe calls a dependency that is down.
+/// The first backoff of a handler. It is longer, because each probe calls a dependency that is down.
 const INITIAL_HANDLER_PAUSE: Duration = Duration::from_secs(1);
 
 /// The limit on paused topics, since a template with aggregate IDs can produce any number. Beyond it, the whole
 /// destination is paused.
 pub(super) const MAX_PAUSED_TOPICS: usize = 10_000;
 
-/// The limit on concurrent probe calls, which leaves publish calls free for healthy topics. It applies to each kind of
-/// pause separately, so that probes that hang do not delay those that fail at once.
-pub(super) const MAX_PROBE_CALLS: usize = 4;
-
-/// An event that must be published alone (*isolated*) waits until no call is in flight, and frequent probes of
-/// unresponsive topics could keep it waiting for ever. So if such an event has recently waited, those probes are this
-/// far apart.
-const UNRESPONSIVE_PROBE_INTERVAL: Duration = Duration::from_secs(60);
-
 /// The paused topics. A paused topic is probed with one event at a time.
 #[derive(Debug)]
 pub(super) struct PausedTopics {
     paused: BTreeMap<Arc<str>, PausedTopic>,
-    refused: Probes,
-    unresponsive: Probes,
-    /// When the last probe of unresponsive topics started.
-    last_unresponsive_probe: Option<Instant>,
-    /// When an event was last waiting to be published alone.
-    last_isolation_wait: Option<Instant>,
+    /// Has an entry for each paused topic whose probe is not in flight.
+    schedule: ProbeSchedule,
     backoff: Backoff,
     topic_kind: TopicKind,
 }
@@ -66,101 +55,84 @@ impl PausedTopics {
 
         Self {
             paused: BTreeMap::new(),
-            refused: Probes::default(),
-            unresponsive: Probes::default(),
-            last_unresponsive_probe: None,
-            last_isolation_wait: None,
+            schedule: ProbeSchedule::default(),
             backoff: Backoff::new(initial, probe_max),
             topic_kind,
         }
     }
 
-    /// Pauses a topic or prolongs its pause, for at least as long as the error asks.
-    pub(super) fn pause_for_error(
+    /// Pauses a topic, or prolongs its pause.
+    pub(super) fn pause(
         &mut self,
         topic: &str,
-        kind: PauseKind,
-        error: &PublishError,
+        failure: TopicFailure,
         now: Instant,
         mut jitter: impl FnMut() -> f64,
     ) -> PauseChange {
-        let change = self.pause(topic, kind, &error.report(), now, jitter());
-        if let Some(delay) = error.retry_delay() {
-            self.delay(topic, due_at(delay, now), now, jitter());
-        }
+        let TopicFailure { kind, scope, reason, requested_delay, awaits_handler } = failure;
+        let backoff_jitter = jitter();
 
-        self.set_awaits_handler(topic, error.awaits_handler());
-        change
-    }
-
-    /// Pauses a topic, or prolongs its pause after a probe.
-    fn pause(&mut self, topic: &str, kind: PauseKind, reason: &str, now: Instant, jitter: f64) -> PauseChange {
-        // Increase the backoff only once per probe. Events that were already in flight when the topic was paused do not
-        // increase it when they fail.
-        if self.paused.get(topic).is_some_and(|paused| paused.is_backing_off(now)) {
-            return PauseChange::Continued;
-        }
-
-        let Some((name, mut paused)) = self.remove(topic) else {
-            self.schedule_probe(topic.into(), PausedTopic::new(kind, reason, now), now, jitter);
-            return PauseChange::Started;
+        let existing = self.take(topic);
+        let change = match &existing {
+            Some(paused) if paused.kind == kind || paused.is_backing_off(now) => PauseChange::Continued,
+            _ => PauseChange::Started,
         };
 
-        let change = if paused.kind == kind { PauseChange::Continued } else { PauseChange::Started };
-        paused.failures = paused.failures.saturating_add(1);
-        paused.kind = kind;
-        reason.clone_into(&mut paused.reason);
+        let mut paused = match existing {
+            None => {
+                let probe_due = now + self.backoff.jittered(1, backoff_jitter);
+                PausedTopic::new(topic, kind, reason, now, probe_due)
+            }
+            // The backoff grows only once per probe, and not for events that were in flight when the topic was paused.
+            Some(paused) if paused.is_backing_off(now) => paused,
+            Some(mut paused) => {
+                paused.record_failed_probe(kind, reason);
+                paused.back_off(self.backoff, now, backoff_jitter);
+                paused
+            }
+        };
 
-        self.schedule_probe(name, paused, now, jitter);
+        // A requested delay applies in all three cases, and replaces the time of the next probe.
+        if let Some(delay) = requested_delay {
+            paused.requested_delay_ends = paused.requested_delay_ends.max(due_at(delay, now));
+            paused.back_off(self.backoff, now, jitter());
+        }
+
+        paused.applies_to_all_events |= scope == PauseScope::AllEvents;
+        paused.awaits_handler = awaits_handler;
+        self.insert(paused);
         change
     }
 
-    /// Keeps a paused topic from being probed or resumed before `until`, because it has asked for that delay.
-    fn delay(&mut self, topic: &str, until: Instant, now: Instant, jitter: f64) {
-        if let Some((name, mut paused)) = self.remove(topic) {
-            paused.not_before = paused.not_before.max(until);
-            self.schedule_probe(name, paused, now, jitter);
+    /// Resumes a topic, and returns whether it was paused.
+    pub(super) fn resume(&mut self, topic: &str) -> bool {
+        self.take(topic).is_some()
+    }
+
+    /// Takes a paused topic out of the map and the schedule. To change it, [`insert`](Self::insert) it again.
+    fn take(&mut self, topic: &str) -> Option<PausedTopic> {
+        let paused = self.paused.remove(topic)?;
+        if let ProbeState::Scheduled(due) = paused.probe {
+            self.schedule.remove(paused.kind, due, &paused.name);
         }
+        Some(paused)
     }
 
-    pub(super) fn is_delayed(&self, topic: &str, now: Instant) -> bool {
-        self.paused.get(topic).is_some_and(|paused| now < paused.not_before)
-    }
-
-    /// Extends a topic's pause to all its events, including those that have not failed.
-    pub(super) fn extend_to_all_events(&mut self, topic: &str) {
-        if let Some(paused) = self.paused.get_mut(topic) {
-            paused.applies_to_all_events = true;
+    /// Adds a paused topic to the map and the schedule.
+    fn insert(&mut self, paused: PausedTopic) {
+        if let ProbeState::Scheduled(due) = paused.probe {
+            self.schedule.insert(paused.kind, due, &paused.name);
         }
+        self.paused.insert(Arc::clone(&paused.name), paused);
     }
 
+    pub(super) fn is_in_requested_delay(&self, topic: &str, now: Instant) -> bool {
+        self.paused.get(topic).is_some_and(|paused| now < paused.requested_delay_ends)
+    }
+
+    /// Whether the topic is paused with [`PauseScope::AllEvents`].
     pub(super) fn applies_to_all_events(&self, topic: &str) -> bool {
         self.paused.get(topic).is_some_and(|paused| paused.applies_to_all_events)
-    }
-
-    /// Schedules the topic's next probe, with a backoff that grows with its consecutive failures.
-    fn schedule_probe(&mut self, name: Arc<str>, mut paused: PausedTopic, now: Instant, jitter: f64) {
-        let due = paused.not_before.max(now + self.backoff.jittered(paused.failures, jitter));
-        paused.probe = Probe::Scheduled(due);
-
-        self.probes_mut(paused.kind).schedule.insert((due, Arc::clone(&name)));
-        self.paused.insert(name, paused);
-    }
-
-    fn probes_mut(&mut self, kind: PauseKind) -> &mut Probes {
-        match kind {
-            PauseKind::Refused => &mut self.refused,
-            PauseKind::Unresponsive => &mut self.unresponsive,
-        }
-    }
-
-    /// Removes a paused topic and its scheduled probe.
-    fn remove(&mut self, topic: &str) -> Option<(Arc<str>, PausedTopic)> {
-        let (name, paused) = self.paused.remove_entry(topic)?;
-        if let Probe::Scheduled(due) = paused.probe {
-            self.probes_mut(paused.kind).schedule.remove(&(due, Arc::clone(&name)));
-        }
-        Some((name, paused))
     }
 
     /// Whether the topic can be paused without exceeding [`MAX_PAUSED_TOPICS`].
@@ -181,57 +153,38 @@ impl PausedTopics {
         self.paused.get_key_value(topic).map(|(name, _)| Arc::clone(name))
     }
 
-    /// Resumes a topic, and returns whether it was paused.
-    pub(super) fn resume(&mut self, topic: &str) -> bool {
-        self.remove(topic).is_some()
-    }
-
-    /// Records that an event is waiting to be published alone, which makes probes of unresponsive topics less frequent.
+    /// Records that an event waits to be published while no call is in flight. Probes that may hang then become less
+    /// frequent, so that they do not keep it waiting.
     pub(super) fn record_isolation_wait(&mut self, now: Instant) {
-        self.last_isolation_wait = Some(now);
+        self.schedule.record_isolation_wait(now);
     }
 
-    /// Returns the kind of pause whose topics should be probed now, or `None` if no probe may start. If both kinds are
-    /// due, the one that has been due for longer goes first.
+    /// When the next probe becomes due.
+    pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
+        self.schedule.next_due(now)
+    }
+
+    /// Returns the kind of pause whose topics should be probed now, or `None` if no probe may start.
     pub(super) fn due_probe(&self, now: Instant) -> Option<PauseKind> {
-        let unresponsive =
-            if self.must_leave_gap_for_isolation(now) { None } else { self.unresponsive.startable_since(now) };
-        let refused = self.refused.startable_since(now);
-
-        match (refused, unresponsive) {
-            (Some(refused), Some(unresponsive)) if unresponsive < refused => Some(PauseKind::Unresponsive),
-            (Some(_), _) => Some(PauseKind::Refused),
-            (None, Some(_)) => Some(PauseKind::Unresponsive),
-            (None, None) => None,
-        }
+        self.schedule.due_kind(now)
     }
 
-    /// Whether unresponsive topics must not be probed yet, so that an event can be published alone.
-    fn must_leave_gap_for_isolation(&self, now: Instant) -> bool {
-        let has_event_waited = self.last_isolation_wait.is_some_and(|at| now - at < UNRESPONSIVE_PROBE_INTERVAL);
-        let has_probed_recently = self.last_unresponsive_probe.is_some_and(|at| now - at < UNRESPONSIVE_PROBE_INTERVAL);
-        has_event_waited && has_probed_recently
-    }
-
-    /// Returns a topic whose probe is due and marks it as being probed.
-    pub(super) fn begin_probe(&mut self, kind: PauseKind, now: Instant) -> Option<Arc<str>> {
-        let name = self.probes_mut(kind).pop_due(now)?;
+    /// Takes a topic whose probe is due from the schedule, and marks that probe as in flight.
+    pub(super) fn take_due_topic(&mut self, kind: PauseKind, now: Instant) -> Option<Arc<str>> {
+        let name = self.schedule.pop_due(kind, now)?;
         if let Some(paused) = self.paused.get_mut(&name) {
-            paused.probe = Probe::InFlight;
+            paused.probe = ProbeState::InFlight;
         }
         Some(name)
     }
 
     /// Records the start of a probe call.
     pub(super) fn begin_call(&mut self, kind: PauseKind, now: Instant) {
-        self.probes_mut(kind).calls += 1;
-        if kind == PauseKind::Unresponsive {
-            self.last_unresponsive_probe = Some(now);
-        }
+        self.schedule.begin_call(kind, now);
     }
 
-    /// Records the end of a probe call, after its outcomes have resumed or paused its topics. A topic that is still
-    /// marked as being probed got no result, and is probed again after the same delay.
+    /// Records the end of a probe call, after its outcomes have resumed or paused its topics. A topic whose probe is
+    /// still marked as in flight got no result, and is probed again after the same backoff.
     pub(super) fn end_call(
         &mut self,
         kind: PauseKind,
@@ -239,32 +192,20 @@ impl PausedTopics {
         now: Instant,
         mut jitter: impl FnMut() -> f64,
     ) {
-        let probes = self.probes_mut(kind);
-        probes.calls = probes.calls.saturating_sub(1);
+        self.schedule.end_call(kind);
 
-        // If all probed topics have recovered, this call did not hang. That lifts the interval between probes of
-        // unresponsive topics, whichever kind of pause the call was for.
-        if !topics.iter().any(|topic| self.paused.contains_key(topic)) {
-            self.last_unresponsive_probe = None;
+        // The schedule leaves a gap after probes because they may hang. This call did not, if its topics work again.
+        let have_all_resumed = topics.iter().all(|topic| !self.paused.contains_key(topic));
+        if have_all_resumed {
+            self.schedule.end_gap();
         }
 
         for topic in topics {
-            let lacks_result = self.paused.get(topic).is_some_and(|paused| paused.probe == Probe::InFlight);
-            if lacks_result && let Some((name, paused)) = self.remove(topic) {
-                self.schedule_probe(name, paused, now, jitter());
+            let lacks_result = self.paused.get(topic).is_some_and(|paused| paused.probe == ProbeState::InFlight);
+            if lacks_result && let Some(mut paused) = self.take(topic) {
+                paused.back_off(self.backoff, now, jitter());
+                self.insert(paused);
             }
-        }
-    }
-
-    /// When the next probe is due. Overdue probes are ignored: something else blocks them, so a timer would only cause
-    /// a busy loop.
-    pub(super) fn next_due(&self, now: Instant) -> Option<Instant> {
-        [self.refused.next_due(), self.unresponsive.next_due()].into_iter().flatten().filter(|due| *due > now).min()
-    }
-
-    fn set_awaits_handler(&mut self, topic: &str, awaits_handler: bool) {
-        if let Some(paused) = self.paused.get_mut(topic) {
-            paused.awaits_handler = awaits_handler;
         }
     }
 
@@ -281,17 +222,17 @@ impl PausedTopics {
     /// Describes each paused topic with its reason. Those that only wait for a handler come last, where they hide no
     /// real failure.
     pub(super) fn reasons(&self) -> impl Iterator<Item = String> {
-        let failing = self.paused.iter().filter(|(_, paused)| !paused.awaits_handler);
-        let awaiting_handler = self.paused.iter().filter(|(_, paused)| paused.awaits_handler);
-        failing.chain(awaiting_handler).map(|(name, paused)| self.describe(name, paused))
+        let failing = self.paused.values().filter(|paused| !paused.awaits_handler);
+        let awaiting_handler = self.paused.values().filter(|paused| paused.awaits_handler);
+        failing.chain(awaiting_handler).map(|paused| self.describe(paused))
     }
 
     /// The topic with the reason, if it is paused.
     pub(super) fn reason(&self, topic: &str) -> Option<String> {
-        self.paused.get(topic).map(|paused| self.describe(topic, paused))
+        self.paused.get(topic).map(|paused| self.describe(paused))
     }
 
-    fn describe(&self, name: &str, PausedTopic { reason, .. }: &PausedTopic) -> String {
+    fn describe(&self, PausedTopic { name, reason, .. }: &PausedTopic) -> String {
         match self.topic_kind {
             TopicKind::Address => describe_pause(name, reason),
             TopicKind::Handler => format!("event type `{name}`: {reason}"),
@@ -314,10 +255,40 @@ impl TopicKind {
     }
 }
 
+/// A failure that pauses a topic.
+#[derive(Debug)]
+pub(super) struct TopicFailure {
+    kind: PauseKind,
+    scope: PauseScope,
+    reason: String,
+    requested_delay: Option<Duration>,
+    awaits_handler: bool,
+}
+
+impl TopicFailure {
+    pub(super) fn new(kind: PauseKind, scope: PauseScope, error: &PublishError) -> Self {
+        Self {
+            kind,
+            scope,
+            reason: error.report(),
+            requested_delay: error.retry_delay(),
+            awaits_handler: error.awaits_handler(),
+        }
+    }
+}
+
+/// Which events of a paused topic wait.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PauseScope {
+    /// Only those that have failed, because they may be at fault instead of the topic.
+    FailedEvents,
+    AllEvents,
+}
+
 /// What a failure has done to its topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PauseChange {
-    /// The topic was not paused before, or had the other kind of pause.
+    /// The topic was not paused before, or its kind of pause has changed.
     Started,
     Continued,
 }
@@ -325,99 +296,89 @@ pub(super) enum PauseChange {
 /// The state of one paused topic.
 #[derive(Debug)]
 struct PausedTopic {
-    probe: Probe,
-    /// The end of the delay that the topic has asked for.
-    not_before: Instant,
+    name: Arc<str>,
+    kind: PauseKind,
+    reason: String,
+    probe: ProbeState,
+    /// This is in the past unless the topic has requested a delay.
+    requested_delay_ends: Instant,
     /// The number of consecutive failures, which sets the backoff.
     failures: u32,
-    kind: PauseKind,
-    /// Whether the pause applies to all of the topic's events. If not, only events that have already failed wait,
-    /// because they may be at fault instead of the topic.
+    /// Whether any of those failures had [`PauseScope::AllEvents`].
     applies_to_all_events: bool,
-    reason: String,
     /// The consumer has no handler for this event type, and waits for a deploy that brings one. That is no failure.
     awaits_handler: bool,
 }
 
 impl PausedTopic {
-    fn new(kind: PauseKind, reason: &str, now: Instant) -> Self {
+    fn new(name: &str, kind: PauseKind, reason: String, now: Instant, probe_due: Instant) -> Self {
         Self {
-            probe: Probe::Scheduled(now),
-            not_before: now,
-            failures: 1,
+            name: name.into(),
             kind,
+            reason,
+            probe: ProbeState::Scheduled(probe_due),
+            requested_delay_ends: now,
+            failures: 1,
             applies_to_all_events: false,
-            reason: reason.to_owned(),
             awaits_handler: false,
         }
     }
 
+    fn record_failed_probe(&mut self, kind: PauseKind, reason: String) {
+        self.failures = self.failures.saturating_add(1);
+        self.kind = kind;
+        self.reason = reason;
+    }
+
+    /// Sets the next probe to the end of the backoff or of the requested delay, whichever is later.
+    fn back_off(&mut self, backoff: Backoff, now: Instant, jitter: f64) {
+        let backoff_ends = now + backoff.jittered(self.failures, jitter);
+        self.probe = ProbeState::Scheduled(backoff_ends.max(self.requested_delay_ends));
+    }
+
     fn is_backing_off(&self, now: Instant) -> bool {
-        matches!(self.probe, Probe::Scheduled(due) if now < due)
+        matches!(self.probe, ProbeState::Scheduled(due) if now < due)
     }
 }
 
 /// The progress of a topic's next probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Probe {
-    /// It is due at this time, and the topic is in the schedule.
+enum ProbeState {
+    /// It is due at this time.
     Scheduled(Instant),
-    /// It has begun, and the topic has left the schedule.
     InFlight,
-}
-
-/// The probes for one [`PauseKind`].
-#[derive(Debug, Default)]
-struct Probes {
-    /// The topics that await a probe, ordered by its due time, so that only the first entry needs checking.
-    schedule: BTreeSet<(Instant, Arc<str>)>,
-    /// The number of probe calls in flight.
-    calls: usize,
-}
-
-impl Probes {
-    fn next_due(&self) -> Option<Instant> {
-        self.schedule.first().map(|(due, _)| *due)
-    }
-
-    /// Returns when the next probe became due, if it may start now.
-    fn startable_since(&self, now: Instant) -> Option<Instant> {
-        let due = self.next_due()?;
-        (due <= now && self.calls < MAX_PROBE_CALLS).then_some(due)
-    }
-
-    fn pop_due(&mut self, now: Instant) -> Option<Arc<str>> {
-        if self.next_due()? > now {
-            return None;
-        }
-        self.schedule.pop_first().map(|(_, name)| name)
-    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::engine::dispatch::probe_schedule::{ISOLATION_GAP, MAX_PROBE_CALLS};
 
     const MAX: Duration = Duration::from_secs(2);
+
+    fn failure(kind: PauseKind, reason: &str) -> TopicFailure {
+        let scope = PauseScope::FailedEvents;
+        TopicFailure { kind, scope, reason: reason.to_owned(), requested_delay: None, awaits_handler: false }
+    }
 
     #[test]
     fn topic_is_paused_probed_and_resumed() {
         let now = Instant::now();
         let mut topics = PausedTopics::new(MAX, TopicKind::Address);
-        assert_eq!(topics.pause("a", PauseKind::Refused, "no route", now, 1.0), PauseChange::Started);
+        assert_eq!(topics.pause("a", failure(PauseKind::Refused, "no route"), now, || 1.0), PauseChange::Started);
         assert_eq!(
-            topics.pause("a", PauseKind::Refused, "no route", now, 1.0),
+            topics.pause("a", failure(PauseKind::Refused, "no route"), now, || 1.0),
             PauseChange::Continued,
             "a response that was already in flight does not pause the topic again"
         );
         assert_eq!(topics.next_due(now), Some(now + INITIAL_PAUSE));
-        assert!(topics.begin_probe(PauseKind::Refused, now).is_none());
-        assert_eq!(topics.begin_probe(PauseKind::Refused, now + INITIAL_PAUSE).as_deref(), Some("a"));
-        assert!(topics.begin_probe(PauseKind::Refused, now + MAX).is_none(), "one probe at a time");
+        assert!(topics.take_due_topic(PauseKind::Refused, now).is_none());
+        assert_eq!(topics.take_due_topic(PauseKind::Refused, now + INITIAL_PAUSE).as_deref(), Some("a"));
+        assert!(topics.take_due_topic(PauseKind::Refused, now + MAX).is_none(), "one probe at a time");
         topics.end_call(PauseKind::Refused, &["a".into()], now, || 1.0);
         assert_eq!(topics.next_due(now), Some(now + INITIAL_PAUSE), "the same delay applies again");
-        assert_eq!(topics.begin_probe(PauseKind::Refused, now + INITIAL_PAUSE).as_deref(), Some("a"));
-        topics.pause("a", PauseKind::Refused, "still no route", now, 1.0);
+        assert_eq!(topics.take_due_topic(PauseKind::Refused, now + INITIAL_PAUSE).as_deref(), Some("a"));
+        topics.pause("a", failure(PauseKind::Refused, "still no route"), now, || 1.0);
         topics.end_call(PauseKind::Refused, &["a".into()], now, || 1.0);
         assert_eq!(topics.next_due(now), Some(now + 2 * INITIAL_PAUSE));
         assert_eq!((topics.len(), topics.first_reason()), (1, Some("topic `a`: still no route".to_owned())));
@@ -427,10 +388,10 @@ mod tests {
     #[test]
     fn topic_that_waits_for_a_handler_hides_no_failing_one() {
         let mut topics = PausedTopics::new(MAX, TopicKind::Address);
-        topics.pause("a", PauseKind::Refused, "no handler", Instant::now(), 1.0);
-        topics.set_awaits_handler("a", true);
+        let no_handler = TopicFailure { awaits_handler: true, ..failure(PauseKind::Refused, "no handler") };
+        topics.pause("a", no_handler, Instant::now(), || 1.0);
         assert!(topics.all_await_handler());
-        topics.pause("b", PauseKind::Refused, "denied", Instant::now(), 1.0);
+        topics.pause("b", failure(PauseKind::Refused, "denied"), Instant::now(), || 1.0);
         assert!(!topics.all_await_handler());
         assert_eq!((topics.len(), topics.first_reason()), (2, Some("topic `b`: denied".to_owned())));
     }
@@ -441,27 +402,27 @@ mod tests {
         let mut topics = PausedTopics::new(MAX, TopicKind::Address);
         assert_eq!(topics.due_probe(now), None);
         for topic in ["a", "b", "c", "d", "e"] {
-            topics.pause(topic, PauseKind::Unresponsive, "no confirm", now, 1.0);
+            topics.pause(topic, failure(PauseKind::Unresponsive, "no confirm"), now, || 1.0);
         }
         let due = now + INITIAL_PAUSE;
         for _ in 0..MAX_PROBE_CALLS {
             assert_eq!(topics.due_probe(due), Some(PauseKind::Unresponsive));
-            assert!(topics.begin_probe(PauseKind::Unresponsive, due).is_some());
+            assert!(topics.take_due_topic(PauseKind::Unresponsive, due).is_some());
             topics.begin_call(PauseKind::Unresponsive, due);
         }
         assert_eq!(topics.due_probe(due), None, "the fifth probe exceeds the call limit");
         topics.end_call(PauseKind::Unresponsive, &["a".into()], due, || 1.0);
         assert_eq!(topics.due_probe(due), Some(PauseKind::Unresponsive));
         topics.record_isolation_wait(due);
-        assert_eq!(topics.due_probe(due + UNRESPONSIVE_PROBE_INTERVAL / 2), None, "probes yield to isolated events");
-        topics.pause("missing", PauseKind::Refused, "no route", due, 1.0);
+        assert_eq!(topics.due_probe(due + ISOLATION_GAP / 2), None, "probes yield to isolated events");
+        topics.pause("missing", failure(PauseKind::Refused, "no route"), due, || 1.0);
         assert_eq!(
             topics.due_probe(due + INITIAL_PAUSE),
             Some(PauseKind::Refused),
             "probes of refused topics are fast and need not yield"
         );
         assert!(topics.resume("missing"));
-        assert_eq!(topics.due_probe(due + UNRESPONSIVE_PROBE_INTERVAL), Some(PauseKind::Unresponsive));
+        assert_eq!(topics.due_probe(due + ISOLATION_GAP), Some(PauseKind::Unresponsive));
         assert!(topics.resume("b"));
         topics.end_call(PauseKind::Unresponsive, &["b".into()], due, || 1.0);
         assert_eq!(

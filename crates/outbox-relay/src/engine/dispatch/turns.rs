@@ -17,15 +17,15 @@ const MAX_TURN: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Turns {
     /// The most events that can be in flight. The turn of the other events may end once this many have been sent.
-    window: usize,
+    max_in_flight: usize,
     state: State,
     /// How long the last suspect was in flight. The next turn of the other events lasts at least as long.
     last_suspect_took: Duration,
 }
 
 impl Turns {
-    pub(super) fn new(window: usize) -> Self {
-        Self { window, state: State::NoSuspects, last_suspect_took: Duration::ZERO }
+    pub(super) fn new(max_in_flight: usize) -> Self {
+        Self { max_in_flight, state: State::NoSuspects, last_suspect_took: Duration::ZERO }
     }
 
     /// Passes the turn on if that is due, and returns whose it is now. A side keeps its turn while the other has
@@ -67,11 +67,11 @@ impl Turns {
         Side::Suspects
     }
 
-    /// The turn of the other events is over after a full window of them or after [`TURN`], but never sooner than the
+    /// The turn of the other events is over after `max_in_flight` of them or after [`TURN`], but never sooner than the
     /// last suspect took.
     fn is_over(&self, turn: TurnOfOthers, now: Instant) -> bool {
         let elapsed = now - turn.since;
-        elapsed >= self.last_suspect_took && (turn.sent >= self.window || elapsed >= TURN)
+        elapsed >= self.last_suspect_took && (turn.sent >= self.max_in_flight || elapsed >= TURN)
     }
 
     pub(super) fn record_others_sent(&mut self, count: usize) {

@@ -7,8 +7,8 @@
 //! | `Dispatch` | Publishes queued events, and decides what each outcome means |
 //! | `Completion` | Stores the outcomes: *settles* (deletes) acknowledged events, and writes failures back |
 //!
-//! A pipeline that must stop starts no new work, and waits for the calls in flight. One reason to stop is that this
-//! relay cannot deliver. It then *yields* its buckets to a relay that can.
+//! A pipeline that must stop starts no new work, and waits for the calls in flight. One reason to stop is a *fault*:
+//! a sign, found by dispatch, that this relay cannot deliver. The relay then *yields* its buckets to one that can.
 //!
 //! In *crash isolation*, an event that may have crashed a relay is published alone. A *crash marker* is stored first,
 //! which counts a crash against the event in advance.
@@ -42,11 +42,12 @@ pub(super) struct Pipeline<'a> {
     refresh: Refresh,
     dispatch: Dispatch<'a>,
     completion: Completion,
+    /// Decides whether the relay yields. It outlives the pipeline, because yielding ends the lease.
     yielding: &'a mut Yielding,
     /// Whether the relay had a fault at the last poll.
     had_fault: bool,
-    /// Whether an event was in crash isolation or waited for it at the last poll.
-    had_crash_suspect: bool,
+    /// Whether operators are told that an event is in crash isolation, or waits for it.
+    reports_crash_suspect: bool,
     /// Set once the pipeline is stopping.
     stop: Option<Stop>,
     /// When a stopping pipeline ends even if calls are still in flight.
@@ -73,7 +74,7 @@ impl<'a> Pipeline<'a> {
             completion: Completion::new(),
             yielding,
             had_fault: false,
-            had_crash_suspect: false,
+            reports_crash_suspect: false,
             stop: None,
             grace_ends: None,
         }
@@ -94,9 +95,18 @@ impl<'a> Pipeline<'a> {
         self.announce_new_fault();
         self.adapt_limits();
 
-        self.poll_stages(commands);
-        self.dispatch.share_request_count(&mut self.cx);
+        if self.is_running() {
+            self.poll_while_running(commands);
+        } else {
+            self.poll_while_stopping(commands);
+        }
+
+        // The outboxes of one process have a common limit on requests.
+        self.dispatch.report_requests_to_other_outboxes(&mut self.cx);
+
+        self.dispatch.clear_outage_if_empty(&self.cx);
         self.update_status();
+        self.announce_crash_suspect();
 
         let stop = self.stop?;
         if !self.has_finished_stopping() {
@@ -115,6 +125,17 @@ impl<'a> Pipeline<'a> {
         self.had_fault = has_fault;
     }
 
+    /// Reports when crash isolation begins or ends. Operators see the route's report as of its last renewal, so that
+    /// brings the next one forward.
+    fn announce_crash_suspect(&mut self) {
+        let has_crash_suspect = self.has_crash_suspect();
+        if has_crash_suspect != self.reports_crash_suspect {
+            self.reports_crash_suspect = has_crash_suspect;
+            self.cx.reporter.set_isolates_crash(has_crash_suspect);
+            self.lease.renew_soon();
+        }
+    }
+
     /// Adapts the limits that depend on how many other pipelines are running.
     fn adapt_limits(&mut self) {
         // The outboxes of one process divide the memory among those that are busy.
@@ -125,56 +146,76 @@ impl<'a> Pipeline<'a> {
         self.completion.set_pipelines(self.lease.relays() * routes);
     }
 
-    /// Collects the commands of all stages. While the store backs off after a failure, it gets only lease renewals. A
-    /// stopping pipeline only renews its lease and stores outcomes.
-    fn poll_stages(&mut self, commands: &mut Vec<Command>) {
-        let is_store_ready = self.cx.now >= self.cx.store_ready_at();
-        let may_start_store_work = is_store_ready && self.is_running();
+    /// Collects the commands of all stages.
+    fn poll_while_running(&mut self, commands: &mut Vec<Command>) {
+        let is_store_ready = self.is_store_ready();
 
-        commands.extend(self.poll_renewal());
+        self.poll_renewal(commands);
         if is_store_ready {
-            commands.extend(self.poll_settle());
-        }
-
-        // The rebalance comes before dispatch and fetch, because it may take buckets out of their grant.
-        if may_start_store_work {
+            self.poll_settle(commands);
+            // The rebalance comes before dispatch and fetch, because it may take buckets out of their grant.
             self.poll_rebalance(commands);
         }
         let grant = self.grant();
 
         // Dispatch comes before the write-backs, because it may add some, such as a crash marker.
-        if self.is_running() {
-            self.poll_dispatch(grant);
-        }
+        self.run_dispatch(grant);
         if is_store_ready {
-            commands.extend(self.completion.poll_write(self.cx.now, self.lease.ownership()));
+            self.poll_write_backs(commands);
         }
         commands.extend(self.dispatch.take_commands());
 
         // Reads come last, because they depend on the space that dispatch has left in the queue.
-        if may_start_store_work {
+        if is_store_ready {
             commands.extend(self.lease.poll_recovery(&mut self.cx));
-            commands.extend(self.refresh.poll(&mut self.cx));
-
-            let can_publish = self.dispatch.may_publish(grant);
-            commands.extend(self.fetch.poll(&mut self.cx, grant, can_publish));
+            self.poll_reads(grant, commands);
         }
     }
 
-    fn poll_renewal(&mut self) -> Option<Command> {
+    /// Collects only the commands that keep the lease and finish the work that has begun.
+    fn poll_while_stopping(&mut self, commands: &mut Vec<Command>) {
+        self.poll_renewal(commands);
+        if self.is_store_ready() {
+            self.poll_settle(commands);
+            self.poll_write_backs(commands);
+        }
+
+        // Dispatch may have issued commands in reply to a response, before the pipeline began to stop.
+        commands.extend(self.dispatch.take_commands());
+    }
+
+    /// While the store backs off after a failure, it is not ready, and gets only lease renewals.
+    fn is_store_ready(&self) -> bool {
+        self.cx.now >= self.cx.store_ready_at()
+    }
+
+    fn poll_renewal(&mut self, commands: &mut Vec<Command>) {
         if self.stop == Some(Stop::LeaseLost) {
-            return None;
+            return;
         }
 
-        let ownership = self.lease.poll_renewal(&mut self.cx)?;
-        Some(Command::RenewLease { ownership, condition: self.dispatch.condition(&self.cx) })
+        if let Some(ownership) = self.lease.poll_renewal(&mut self.cx) {
+            commands.push(Command::RenewLease { ownership, condition: self.dispatch.condition(&self.cx) });
+        }
     }
 
-    fn poll_settle(&mut self) -> Option<Command> {
+    fn poll_settle(&mut self, commands: &mut Vec<Command>) {
         // A stop, a release of buckets and crash isolation each wait for the settles, so those are not delayed then.
         let is_releasing = !self.lease.buckets_to_release().is_empty();
         let is_urgent = !self.is_running() || is_releasing || self.has_crash_suspect();
-        self.completion.poll_settle(&self.cx, is_urgent)
+        commands.extend(self.completion.poll_settle(&self.cx, is_urgent));
+    }
+
+    fn poll_write_backs(&mut self, commands: &mut Vec<Command>) {
+        commands.extend(self.completion.poll_write(self.cx.now, self.lease.ownership()));
+    }
+
+    fn poll_reads(&mut self, grant: LeaseGrant, commands: &mut Vec<Command>) {
+        commands.extend(self.refresh.poll(&mut self.cx));
+
+        // Fetch reads less often while the lease or the circuit breaker keeps events from being published.
+        let can_publish = self.dispatch.may_publish(grant);
+        commands.extend(self.fetch.poll(&mut self.cx, grant, can_publish));
     }
 
     fn poll_rebalance(&mut self, commands: &mut Vec<Command>) {
@@ -188,18 +229,20 @@ impl<'a> Pipeline<'a> {
         commands.extend(self.lease.poll_release(&mut self.cx));
     }
 
-    fn poll_dispatch(&mut self, grant: LeaseGrant) {
+    /// Lets dispatch start health checks and publish calls. It keeps their commands until they are taken.
+    fn run_dispatch(&mut self, grant: LeaseGrant) {
         self.cx.queue.update_states(self.cx.now);
 
-        // A process that serves many outboxes does not know its peers, because they join an outbox only when needed.
-        let may_have_peers = self.lease.relays() > 1 || self.cx.quota.shared_route().is_some();
+        // A health check during a call that hangs is worthwhile only if another relay could take over. A process that
+        // serves many outboxes must assume so, because its peers join an outbox only when needed.
+        let serves_many_outboxes = self.cx.quota.shared_route().is_some();
+        let may_have_peers = self.lease.relays() > 1 || serves_many_outboxes;
         let extra_checks = ExtraChecks { while_idle: self.yielding.needs_checks(), while_call_hangs: may_have_peers };
         self.dispatch.poll_health_check(extra_checks, self.cx.now);
 
-        // Until a read has ruled out a failover, the queued events may be obsolete.
-        let grant = grant.publishing_only_if(!self.fetch.awaits_failover_check());
-        let are_acks_deleted = self.completion.is_settled();
-        self.dispatch.poll(&mut self.cx, grant, are_acks_deleted);
+        // Until a read has ruled out a failover of the database, the queued events may be obsolete.
+        let dispatch_grant = grant.publishing_only_if(!self.fetch.awaits_failover_check());
+        self.dispatch.poll(&mut self.cx, dispatch_grant, self.completion.is_settled());
         self.forward_store_actions();
     }
 
@@ -236,7 +279,9 @@ impl<'a> Pipeline<'a> {
         }
 
         self.cx.reporter.set_isolates_crash(false);
-        self.cx.reporter.on_pipeline_stopped(self.cx.window.stuck_events());
+
+        let acked_but_not_deleted = self.cx.window.stuck_events();
+        self.cx.reporter.on_pipeline_stopped(acked_but_not_deleted);
     }
 
     /// Returns when to poll again if no response arrives first. Past deadlines are ignored: their work is blocked until
@@ -258,10 +303,9 @@ impl<'a> Pipeline<'a> {
     pub(super) fn handle(&mut self, response: Response, now: Instant) {
         self.cx.now = now;
 
-        // On a consumer's route, any failure may be a sign of a database failover, which a read must rule out before
-        // more events are published.
-        let checks_for_failover = self.cx.config.reads_after_failure;
-        if checks_for_failover && response.may_indicate_failover() {
+        // Some routes take any failure as a sign of a database failover, and rule that out by a read before they
+        // publish more events.
+        if self.cx.config.reads_after_failure && response.may_indicate_failover() {
             self.fetch.request_failover_check();
         }
 
@@ -387,7 +431,7 @@ impl<'a> Pipeline<'a> {
     pub(super) fn route_report(&self) -> RouteReport {
         let mut report = RouteReport::default();
         report.locked = self.cx.reporter.locked_events() as u64;
-        report.isolates_crash = self.had_crash_suspect;
+        report.isolates_crash = self.reports_crash_suspect;
         report.paused_topics = self.dispatch.paused_topic_reasons().take(RouteReport::MAX_TOPICS).collect();
         // The field is optional only because older relays do not report it.
         report.awaits_handler = Some(self.dispatch.awaits_handler());
@@ -414,7 +458,8 @@ impl<'a> Pipeline<'a> {
         self.fetch.wake(now);
     }
 
-    /// Brings the queue up to date. If nothing is left to send, the last settles then start without their usual delay.
+    /// Helps the pipeline to become [idle](Self::is_idle) soon. Settles normally *linger* to form larger batches, which
+    /// is pointless once nothing is left to send.
     pub(super) fn hurry_to_idle(&mut self, now: Instant) {
         self.cx.queue.update_states(now);
 
@@ -431,9 +476,15 @@ impl<'a> Pipeline<'a> {
             && (self.is_paused() || (self.has_read_everything() && self.has_sent_everything()))
     }
 
+    /// Whether no read is in flight, and none is needed until the next wakeup.
     fn has_read_everything(&self) -> bool {
+        let is_reading = self.fetch.reading_since().is_some();
+        if is_reading {
+            return false;
+        }
+
         let has_caught_up = self.fetch.is_asleep() && self.fetch.is_lane_up_to_date(self.grant());
-        (has_caught_up || self.buckets().is_empty()) && self.fetch.reading_since().is_none()
+        has_caught_up || self.buckets().is_empty()
     }
 
     /// Whether the queued events, if there are any, all wait for a stored retry or an operator.
@@ -451,25 +502,16 @@ impl<'a> Pipeline<'a> {
         self.cx.reporter.record_heartbeat(self.cx.now);
         self.cx.reporter.track_read(self.fetch.reading_since(), self.cx.now);
 
-        self.dispatch.clear_outage_if_empty(&self.cx);
         self.dispatch.report(&self.cx);
-
-        // Operators see the route's report as of its last renewal, so a change brings the next one forward.
-        let has_crash_suspect = self.has_crash_suspect();
-        if has_crash_suspect != self.had_crash_suspect {
-            self.had_crash_suspect = has_crash_suspect;
-            self.cx.reporter.set_isolates_crash(has_crash_suspect);
-            self.lease.renew_soon();
-        }
-
         self.update_gauges();
     }
 
-    /// The names of the gauges are public, and therefore differ from those used here.
     fn update_gauges(&self) {
         let cx = &self.cx;
         let gauges = &cx.reporter.gauges;
+
         Gauges::set(&gauges.in_flight, cx.window.events());
+        // A queued event is stuck if it may wait for long, such as for a retry or a paused topic.
         Gauges::set(&gauges.waiting, cx.queue.stuck().events);
         Gauges::set(&gauges.spilled_aggregates, cx.queue.spilled_aggregates());
         Gauges::set(&gauges.refused_write_backs, self.completion.rejected_writes());

@@ -1,0 +1,132 @@
+//! Decides when an *outage* of the destination begins and ends, as operators see it in the status and the log.
+//!
+//! A health check proves only that the destination is reachable: it passes despite a full queue, a closed pipe or lost
+//! acknowledgements. An outage therefore normally lasts until an event is acknowledged. A check that passes is enough
+//! in these cases:
+//!
+//! - The outage is a connection failure. If publishing then fails again, checks are no longer trusted to end one.
+//! - A check revealed the outage in the first place.
+//! - The relay has got a new lease since, and may have no event to send.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use outbox_core::{ErrorKind, PublishError};
+use tokio::time::Instant;
+
+use crate::engine::shared::SharedRoute;
+use crate::telemetry::{Counters, OutageLog};
+
+/// Tracks, logs and counts the outages of one destination.
+#[derive(Debug)]
+pub(super) struct Outages {
+    current: Option<Outage>,
+    /// When an outage last began or ended.
+    changed_at: Instant,
+    /// Whether a health check may end the next connection failure. It may not if a check has ended an outage, and no
+    /// event has been acknowledged since.
+    trusts_checks: bool,
+    log: Arc<Mutex<OutageLog>>,
+    counters: Arc<Counters>,
+}
+
+impl Outages {
+    pub(super) fn new(route_name: &str, counters: &Arc<Counters>, now: Instant) -> Self {
+        Self {
+            current: None,
+            changed_at: now,
+            trusts_checks: true,
+            log: Arc::new(Mutex::new(OutageLog::new("the destination", route_name))),
+            counters: Arc::clone(counters),
+        }
+    }
+
+    /// Uses one log for all outboxes of the route, so that an outage is logged once instead of once each.
+    pub(super) fn share_with(&mut self, route: &SharedRoute) {
+        let shared_log = route.outage_log.get_or_init(|| Arc::clone(&self.log));
+        self.log = Arc::clone(shared_log);
+    }
+
+    pub(super) fn log(&self) -> MutexGuard<'_, OutageLog> {
+        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The latest error of the current outage, or `None` if there is no outage.
+    pub(super) fn error(&self) -> Option<&PublishError> {
+        self.current.as_ref().map(|outage| &outage.error)
+    }
+
+    /// How long the destination has been in its current state, failing or healthy.
+    pub(super) fn time_in_state(&self, now: Instant) -> Duration {
+        now.saturating_duration_since(self.changed_at)
+    }
+
+    pub(super) fn record_failed_publish(&mut self, error: PublishError, now: Instant) {
+        let is_connection_failure = error.kind() == ErrorKind::Unavailable;
+        let ended_by = if is_connection_failure && self.trusts_checks { EndedBy::CheckOrAck } else { EndedBy::Ack };
+        self.begin_or_continue(Outage { error, ended_by }, now);
+    }
+
+    pub(super) fn record_failed_check(&mut self, error: PublishError, now: Instant) {
+        self.begin_or_continue(Outage { error, ended_by: EndedBy::CheckOrAck }, now);
+    }
+
+    /// Begins this outage. If there is one already, that takes only the new error, and keeps its own `ended_by`.
+    fn begin_or_continue(&mut self, outage: Outage, now: Instant) {
+        self.log().record_failure(now, outage.error.kind().as_str(), &outage.error.report());
+
+        if let Some(current) = &mut self.current {
+            current.error = outage.error;
+            return;
+        }
+
+        Counters::increment(&self.counters.outages, 1);
+        self.changed_at = now;
+        self.current = Some(outage);
+    }
+
+    pub(super) fn record_passed_check(&mut self, now: Instant) {
+        if self.current.as_ref().is_some_and(|outage| outage.ended_by == EndedBy::CheckOrAck) {
+            self.end(now);
+            self.trusts_checks = false;
+        }
+    }
+
+    pub(super) fn record_ack(&mut self, now: Instant) {
+        self.end(now);
+        self.trusts_checks = true;
+    }
+
+    /// Makes a health check that passes enough to end the current outage, if there is one.
+    pub(super) fn let_check_end_current(&mut self) {
+        if let Some(outage) = &mut self.current {
+            outage.ended_by = EndedBy::CheckOrAck;
+            self.trusts_checks = true;
+        }
+    }
+
+    /// Ends the current outage, if there is one.
+    pub(super) fn end(&mut self, now: Instant) {
+        if self.current.is_some() {
+            self.current = None;
+            self.changed_at = now;
+            self.log().record_success(now);
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Outage {
+    /// The latest error.
+    error: PublishError,
+    ended_by: EndedBy,
+}
+
+/// What shows that an outage is over.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EndedBy {
+    /// Only an acknowledged event.
+    Ack,
+    /// A health check that passes is enough.
+    CheckOrAck,
+}
