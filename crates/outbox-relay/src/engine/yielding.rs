@@ -1,25 +1,26 @@
 //! Decides when a relay *yields*: leaves its buckets (its part of the route's events) to a relay that can deliver, and
 //! when it takes them back. The pipeline calls [`Yielding::update`] after each lease renewal.
 //!
-//! A *fault* is a reason why this relay delivers nothing. A *peer* is another relay with the same routes, and a
-//! *substitute* is a relay that could deliver instead of this one. A relay is *refused* if its health checks pass but
-//! its events fail, as with HTTP 401. Only sending an event shows whether a refusal is over, so the relay takes its
-//! buckets back on trial.
+//! | Word | Meaning |
+//! |---|---|
+//! | Fault | A reason why this relay delivers nothing |
+//! | Refusal | A fault in which health checks pass but events fail, as with HTTP 401 |
+//! | Handler | A consumer's code for one event type. One handler that is down is a refusal, even if the others work |
+//! | Peer | Another relay with the same routes |
+//! | Substitute | A relay that could deliver instead of this one |
 //!
-//! | From | When | To |
-//! |---|---|---|
-//! | `Serving` | It has had a fault and a substitute, for [`YIELD_AFTER`] if it owns buckets | `Yielded` |
-//! | `Yielded` | Its health checks have passed for [`RETURN_BACKOFF`], or no relay does better | `Serving` |
-//! | `Yielded` | The same, after a refusal, unless that is a handler's outage which the peers have too | `OnTrial` |
-//! | `OnTrial` | It has a fault again, and yielding would help | `Yielded` |
-//! | `OnTrial` | It has a fault again, and yielding would not help | `Serving` |
-//! | `OnTrial` | An event is acknowledged, or none fails for [`TRIAL`] and the trial need not go on | `Serving` |
-//! | Any | A peer that can deliver has paused the same topic for the same reason | `Serving` |
+//! A peer *serves* if it takes buckets, *works* if it can deliver, *fails* if it reports a fault, and *publishes* if it
+//! has delivered an event since its previous report.
+//!
+//! A relay has one of three roles:
+//!
+//! 1. It is `Serving` until it has had both a fault and a substitute, for [`YIELD_AFTER`] if it owns buckets.
+//! 2. It has then `Yielded`, until the fault seems to be gone and a backoff is over, or no relay does better.
+//! 3. Only sending an event shows whether a refusal is over, so after one it takes its buckets back `OnTrial`. It
+//!    yields again at once if it fails, and is `Serving` if it delivers.
 //!
 //! The difficulty is a fault that all relays have. A relay that sends nothing seems to work, so the buckets would move
 //! back and forth. [`Yielding`] therefore remembers the faults that have proved to be shared.
-//!
-//! A consumer has a handler for each event type. One handler that is down is a refusal, even if the others work.
 //!
 //! The order of events does not depend on these decisions, because yielding ends the pipeline as an expired lease does.
 
@@ -52,17 +53,14 @@ pub(super) struct Yielding {
     role: Role,
     substitute: Option<Substitute>,
     has_failing_peer: bool,
-    /// How often in a row this relay has given up buckets. It sets the backoff before the relay returns.
-    yields_in_a_row: u32,
-    /// When this relay last stopped yielding.
-    returned_at: Option<Instant>,
+    backoff: ReturnBackoff,
     record: DeliveryRecord,
 
     /// The description of a paused topic that a working peer has reported too, so it is no fault of this relay.
     shared_topic_pause: Option<String>,
     /// This relay yielded because it was refused, the peer that took over was refused too, and no relay has delivered
     /// since. Whichever relay has the events is refused, so yielding again would only move them back and forth.
-    is_refusal_shared: bool,
+    were_all_refused: bool,
 }
 
 impl Yielding {
@@ -71,11 +69,10 @@ impl Yielding {
             role: SERVING,
             substitute: None,
             has_failing_peer: false,
-            yields_in_a_row: 0,
-            returned_at: None,
+            backoff: ReturnBackoff { yields_in_a_row: 0, returned_at: None },
             record: DeliveryRecord { deliveries: 0, failed_handler: None },
             shared_topic_pause: None,
-            is_refusal_shared: false,
+            were_all_refused: false,
         }
     }
 
@@ -89,72 +86,145 @@ impl Yielding {
         self.has_failing_peer || self.has_yielded()
     }
 
-    /// Chooses the role after a lease renewal, by the table above.
+    /// Chooses the role after a lease renewal.
     pub(super) fn update(&mut self, own: &Health, peers: &Peers, owns_buckets: bool, now: Instant) {
+        // These compare with the previous renewal, so they come before any change.
+        let has_delivered = self.record.has_delivered_since(own);
+        let is_any_relay_failing = peers.any_fails || self.unresolved_fault(own).is_some();
+
         self.has_failing_peer = peers.any_fails;
         self.substitute = find_substitute(own, peers);
+        self.record.update(own, is_any_relay_failing, now);
 
-        let has_any_relay_a_fault = peers.any_fails || self.unresolved_fault(own).is_some();
-        let record = self.record.next(own, has_any_relay_a_fault, now);
-        let previous_record = std::mem::replace(&mut self.record, record);
-        let renewal = Renewal { peers, owns_buckets, has_delivered: previous_record.has_delivered_since(own), now };
+        // This comes before the choice of the role, because a fault that is shared is no reason to yield.
+        self.update_shared_faults(own, peers, has_delivered);
 
-        self.forget_shared_faults(renewal);
-        let role = match self.topic_pause_shared_with(own, peers) {
-            Some(cause) => {
-                self.shared_topic_pause = Some(cause);
-                SERVING
-            }
-            None => self.role.clone(),
-        };
-
-        self.role = self.next_role(role, self.current_unshared_fault(own).cloned(), renewal);
+        let renewal = Renewal { fault: self.current_unshared_fault(own), peers, owns_buckets, has_delivered, now };
+        let next = self.next_role(renewal);
+        self.change_role(next, renewal);
     }
 
-    /// Returns the role that follows `role`. `fault` is the current one, unless a working peer has had it too.
-    fn next_role(&mut self, role: Role, fault: Option<Fault>, renewal: Renewal<'_>) -> Role {
-        let Renewal { peers, has_delivered, now, .. } = renewal;
-        let has_shared_refusal = self.is_refusal_shared && fault.as_ref().is_some_and(Fault::is_refusal);
-        let would_yielding_help = self.substitute.is_some() && !has_delivered && !has_shared_refusal;
-        let can_others_take_buckets = peers.any_serves || self.substitute.is_some();
-
-        match (role, fault) {
-            (Role::Serving { replaceable_since }, Some(fault)) if would_yielding_help => {
-                self.wait_or_yield(fault, replaceable_since.unwrap_or(now), renewal)
-            }
-            (Role::Serving { .. }, _) => SERVING,
-
-            (Role::Yielded { fault: earlier, .. }, Some(fault)) if can_others_take_buckets => {
-                Role::Yielded { fault: fault.following(&earlier), backoff_since: None }
-            }
-            // Either the fault has gone, or this relay must take the buckets back even with it.
-            (Role::Yielded { fault, backoff_since }, _) => {
-                self.wait_or_return(fault, backoff_since.unwrap_or(now), peers, now)
-            }
-
-            (Role::OnTrial { .. }, Some(fault)) if would_yielding_help => self.yield_for(fault, renewal),
-            (Role::OnTrial { fault, until }, None) if !has_delivered => self.continue_trial(fault, until, now),
-            // The relay has delivered, or has a fault that yielding would not cure.
-            (Role::OnTrial { .. }, _) => SERVING,
+    /// Forgets the shared faults that a delivery has ended, and looks for a new one.
+    fn update_shared_faults(&mut self, own: &Health, peers: &Peers, has_delivered: bool) {
+        if has_delivered || peers.any_publishes {
+            self.were_all_refused = false;
         }
-    }
-
-    /// Forgets the faults that other relays had too, once a delivery shows that they are over.
-    fn forget_shared_faults(&mut self, renewal: Renewal<'_>) {
-        if renewal.has_delivered || renewal.peers.any_publishes {
-            self.is_refusal_shared = false;
-        }
-        if renewal.has_delivered {
+        if has_delivered {
             self.shared_topic_pause = None;
         }
+
+        // If a working peer has paused the same topic for the same reason, the topic is at fault, and not this relay.
+        // The cause of such a fault is the text with which every relay reports the paused topic.
+        let Some(fault) = self.unresolved_fault(own) else { return };
+        if peers.paused_topics.contains(&fault.cause) {
+            self.shared_topic_pause = Some(fault.cause.clone());
+            self.role = SERVING;
+        }
     }
 
-    /// If this relay's fault is a paused topic that a working peer has paused for the same reason, returns its
-    /// description. The topic is then at fault, and not this relay.
-    fn topic_pause_shared_with(&self, own: &Health, peers: &Peers) -> Option<String> {
-        // The cause of such a fault is the text with which every relay reports the paused topic.
-        let cause = &self.unresolved_fault(own)?.cause;
-        peers.paused_topics.contains(cause).then(|| cause.clone())
+    fn next_role(&self, renewal: Renewal<'_>) -> Role {
+        match &self.role {
+            Role::Serving { replaceable_since } => self.next_when_serving(*replaceable_since, renewal),
+            Role::Yielded { fault, backoff_since } => self.next_when_yielded(fault, *backoff_since, renewal),
+            Role::OnTrial { fault, until } => self.next_when_on_trial(fault, *until, renewal),
+        }
+    }
+
+    fn next_when_serving(&self, replaceable_since: Option<Instant>, renewal: Renewal<'_>) -> Role {
+        let Some(current) = renewal.fault else { return SERVING };
+        if !self.would_yielding_help(current, renewal) {
+            return SERVING;
+        }
+
+        let since = replaceable_since.unwrap_or(renewal.now);
+        if renewal.owns_buckets && renewal.now - since < YIELD_AFTER {
+            return Role::Serving { replaceable_since: Some(since) };
+        }
+
+        Role::Yielded { fault: current.clone(), backoff_since: None }
+    }
+
+    /// `earlier` is the fault for which the relay has yielded.
+    fn next_when_yielded(&self, earlier: &Fault, backoff_since: Option<Instant>, renewal: Renewal<'_>) -> Role {
+        let Renewal { peers, now, .. } = renewal;
+
+        let can_others_take_buckets = peers.any_serves || self.substitute.is_some();
+        if can_others_take_buckets && let Some(current) = renewal.fault {
+            // The current fault replaces the earlier one, except that an unreachable destination stays marked as such.
+            return Role::Yielded { fault: current.clone().following(earlier), backoff_since: None };
+        }
+
+        // Either the fault has gone, or this relay must take the buckets back even with it. It first waits out its
+        // backoff if another relay delivers meanwhile, or if it would only be refused like the others.
+        let are_all_refused = self.are_all_refused(earlier, peers);
+        let is_waiting_harmless = self.substitute.is_some() || are_all_refused;
+        let backoff_since = backoff_since.unwrap_or(now);
+        if is_waiting_harmless && self.backoff.is_running(backoff_since, now) {
+            return Role::Yielded { fault: earlier.clone(), backoff_since: Some(backoff_since) };
+        }
+
+        // Health checks show when an unreachable destination is back, so only a refusal needs a trial.
+        if !earlier.is_refusal() {
+            return SERVING;
+        }
+
+        // A relay on trial is unready as soon as it has a substitute. If a handler is down on all relays and then
+        // recovers, the first relay to succeed would thus make all others unready. So that case gets no trial.
+        if earlier.handler.is_some() && are_all_refused {
+            return SERVING;
+        }
+
+        Role::OnTrial { fault: earlier.clone(), until: now + TRIAL }
+    }
+
+    /// `earlier` is the fault for which the relay had yielded.
+    fn next_when_on_trial(&self, earlier: &Fault, until: Instant, renewal: Renewal<'_>) -> Role {
+        match renewal.fault {
+            Some(current) if self.would_yielding_help(current, renewal) => {
+                Role::Yielded { fault: current.clone(), backoff_since: None }
+            }
+            Some(_) => SERVING,
+            None if renewal.has_delivered => SERVING,
+            None if renewal.now < until || self.must_extend_trial(earlier) => {
+                Role::OnTrial { fault: earlier.clone(), until }
+            }
+            None => SERVING,
+        }
+    }
+
+    /// Whether a trial without any event must go on after its time, so that failing peers do not yield to this relay in
+    /// the mistaken belief that it can deliver.
+    fn must_extend_trial(&self, earlier: &Fault) -> bool {
+        let is_only_candidate = self.substitute.is_none();
+        // A relay that remembers a failed handler does not claim that it can deliver, even after its trial.
+        let would_claim_to_deliver = earlier.handler.is_none();
+        is_only_candidate && would_claim_to_deliver
+    }
+
+    fn would_yielding_help(&self, current: &Fault, renewal: Renewal<'_>) -> bool {
+        let would_substitute_be_refused = self.were_all_refused && current.is_refusal();
+        self.substitute.is_some() && !renewal.has_delivered && !would_substitute_be_refused
+    }
+
+    /// Whether this relay has yielded because it was refused, a peer that serves is refused too, and no relay does
+    /// better.
+    fn are_all_refused(&self, earlier: &Fault, peers: &Peers) -> bool {
+        earlier.is_refusal() && peers.any_is_refused && self.substitute.is_none()
+    }
+
+    /// Takes the next role, and remembers if the relay thereby yields its buckets or takes them back.
+    fn change_role(&mut self, next: Role, renewal: Renewal<'_>) {
+        match (&self.role, &next) {
+            (Role::Yielded { .. }, Role::Yielded { .. }) => {}
+            (_, Role::Yielded { .. }) => self.backoff.record_yield(renewal.owns_buckets, renewal.now),
+            (Role::Yielded { fault: earlier, .. }, _) => {
+                self.backoff.record_return(renewal.now);
+                self.were_all_refused = self.are_all_refused(earlier, renewal.peers);
+            }
+            _ => {}
+        }
+
+        self.role = next;
     }
 
     /// Updates the role of a relay that gets no buckets, because the active relays have different routes.
@@ -175,11 +245,18 @@ impl Yielding {
     pub(super) fn fill_in_report(&self, own: &Health, report: &mut RouteReport) {
         let fault = self.unresolved_fault(own);
         report.fault = fault.map(|fault| fault.cause.clone());
-        report.can_deliver = Some(own.is_known && fault.is_none() && self.record.failed_handler.is_none());
-        report.is_refused = match fault {
-            Some(fault) => fault.is_refusal(),
-            None => self.record.failed_handler.is_some(),
-        };
+
+        if let Some(fault) = fault {
+            report.can_deliver = Some(false);
+            report.is_refused = fault.is_refusal();
+        } else if self.record.failed_handler.is_some() {
+            report.can_deliver = Some(false);
+            report.is_refused = true;
+        } else {
+            // Until a health check or a publish has completed, the relay does not know whether it can deliver.
+            report.can_deliver = Some(own.is_known);
+            report.is_refused = false;
+        }
 
         report.has_yielded = self.has_yielded();
         report.has_yielded_all_routes = self.has_yielded() && self.substitute == Some(Substitute::OtherRoutes);
@@ -214,76 +291,10 @@ impl Yielding {
     fn current_unshared_fault<'a>(&self, own: &'a Health) -> Option<&'a Fault> {
         own.fault.as_ref().filter(|fault| self.shared_topic_pause.as_ref() != Some(&fault.cause))
     }
-
-    /// Decides for a serving relay that has had both a fault and a substitute `since` that instant.
-    fn wait_or_yield(&mut self, fault: Fault, since: Instant, renewal: Renewal<'_>) -> Role {
-        if renewal.owns_buckets && renewal.now - since < YIELD_AFTER {
-            return Role::Serving { replaceable_since: Some(since) };
-        }
-        self.yield_for(fault, renewal)
-    }
-
-    /// Decides for a relay on trial that has neither failed nor delivered.
-    fn continue_trial(&self, fault: Fault, until: Instant, now: Instant) -> Role {
-        // A relay whose trial has ended reports that it can deliver. If it had no event to prove that, failing peers
-        // would yield to it by mistake. So the trial goes on while no other relay can deliver. That is not needed after
-        // a handler's outage, because `failed_handler` keeps the relay from reporting that it can deliver.
-        let must_go_on = self.substitute.is_none() && fault.handler.is_none();
-        if now < until || must_go_on { Role::OnTrial { fault, until } } else { SERVING }
-    }
-
-    /// Decides for a yielded relay that has no current fault, or no relay to leave the buckets to. `fault` is why it
-    /// yielded.
-    fn wait_or_return(&mut self, fault: Fault, backoff_since: Instant, peers: &Peers, now: Instant) -> Role {
-        let are_all_refused = fault.is_refusal() && self.substitute.is_none() && peers.any_is_refused;
-
-        // Waiting makes sense only if another relay delivers meanwhile, or if this one would do no better.
-        let may_wait = self.substitute.is_some() || are_all_refused;
-        if may_wait && self.is_backing_off(backoff_since, now) {
-            return Role::Yielded { fault, backoff_since: Some(backoff_since) };
-        }
-
-        self.take_buckets_back(fault, are_all_refused, now)
-    }
-
-    fn is_backing_off(&self, backoff_since: Instant, now: Instant) -> bool {
-        self.yields_in_a_row > 0 && now - backoff_since < RETURN_BACKOFF.delay(self.yields_in_a_row)
-    }
-
-    /// Ends the yielding that began because of `fault`, and returns the new role.
-    fn take_buckets_back(&mut self, fault: Fault, are_all_refused: bool, now: Instant) -> Role {
-        self.returned_at = Some(now);
-        self.is_refusal_shared = are_all_refused;
-
-        // Health checks show when an unreachable destination is back, so only a refusal needs a trial.
-        if !fault.is_refusal() {
-            return SERVING;
-        }
-
-        // A relay on trial is unready as soon as it has a substitute. If a handler is down on all relays and then
-        // recovers, the first relay to succeed would thus make all others unready. So that case gets no trial.
-        if fault.handler.is_some() && are_all_refused {
-            return SERVING;
-        }
-
-        Role::OnTrial { fault, until: now + TRIAL }
-    }
-
-    fn yield_for(&mut self, fault: Fault, renewal: Renewal<'_>) -> Role {
-        if self.returned_at.is_some_and(|at| renewal.now - at >= RESET_AFTER) {
-            self.yields_in_a_row = 0;
-        }
-
-        // A relay without buckets has delayed no events, so its backoff need not grow.
-        if renewal.owns_buckets {
-            self.yields_in_a_row = self.yields_in_a_row.saturating_add(1);
-        }
-        Role::Yielded { fault, backoff_since: None }
-    }
 }
 
-/// The states in the table above.
-#[derive(Debug, Clone)]
+/// Whether the relay takes buckets.
+#[derive(Debug)]
 enum Role {
     /// The relay takes buckets. `replaceable_since` is when it began to have both a fault and a substitute.
     Serving { replaceable_since: Option<Instant> },
@@ -305,11 +316,44 @@ enum Substitute {
 /// What is known at one lease renewal.
 #[derive(Debug, Clone, Copy)]
 struct Renewal<'a> {
+    /// This relay's current fault, unless a working peer has had it too.
+    fault: Option<&'a Fault>,
     peers: &'a Peers,
     owns_buckets: bool,
     /// Whether this relay has delivered an event since the previous renewal.
     has_delivered: bool,
     now: Instant,
+}
+
+/// Decides how long a relay that has yielded waits before it takes its buckets back.
+#[derive(Debug)]
+struct ReturnBackoff {
+    /// How often in a row this relay has given up buckets.
+    yields_in_a_row: u32,
+    /// When this relay last stopped yielding.
+    returned_at: Option<Instant>,
+}
+
+impl ReturnBackoff {
+    fn record_yield(&mut self, owns_buckets: bool, now: Instant) {
+        if self.returned_at.is_some_and(|at| now - at >= RESET_AFTER) {
+            self.yields_in_a_row = 0;
+        }
+
+        // A relay without buckets has delayed no events, so its backoff need not grow.
+        if owns_buckets {
+            self.yields_in_a_row = self.yields_in_a_row.saturating_add(1);
+        }
+    }
+
+    fn record_return(&mut self, now: Instant) {
+        self.returned_at = Some(now);
+    }
+
+    /// Whether a backoff that began at `since` is not over yet.
+    fn is_running(&self, since: Instant, now: Instant) -> bool {
+        self.yields_in_a_row > 0 && now - since < RETURN_BACKOFF.delay(self.yields_in_a_row)
+    }
 }
 
 /// How this relay's deliveries stood at a lease renewal.
@@ -328,25 +372,28 @@ impl DeliveryRecord {
     /// handler counts, so that the successes of other handlers do not hide its outage.
     fn has_delivered_since(&self, own: &Health) -> bool {
         match &self.failed_handler {
-            Some(failed) => !own.handler_outages.contains(&failed.outage),
+            Some(failed) => failed.has_recovered(own),
             None => own.deliveries != self.deliveries,
         }
     }
 
-    /// Returns the record that follows this one. A failed handler stays in it until its outage ends, or until no relay
-    /// has had a fault for [`TRIAL`].
-    fn next(&self, own: &Health, has_any_relay_a_fault: bool, now: Instant) -> Self {
-        let failed_handler = if let Some(Fault { handler: Some(outage), .. }) = &own.fault {
-            Some(FailedHandler { outage: outage.clone(), forget_at: now + TRIAL })
-        } else if let Some(failed) = &self.failed_handler {
-            let forget_at = if has_any_relay_a_fault { now + TRIAL } else { failed.forget_at };
-            let is_remembered = own.handler_outages.contains(&failed.outage) && now < forget_at;
-            is_remembered.then(|| FailedHandler { outage: failed.outage.clone(), forget_at })
-        } else {
-            None
-        };
+    /// Brings the record up to date. A failed handler stays in it until it recovers, or until no relay has failed for
+    /// [`TRIAL`].
+    fn update(&mut self, own: &Health, is_any_relay_failing: bool, now: Instant) {
+        self.deliveries = own.deliveries;
 
-        Self { deliveries: own.deliveries, failed_handler }
+        if let Some(Fault { handler: Some(outage), .. }) = &own.fault {
+            self.failed_handler = Some(FailedHandler { outage: outage.clone(), forget_at: now + TRIAL });
+            return;
+        }
+
+        let Some(failed) = &mut self.failed_handler else { return };
+        if is_any_relay_failing {
+            failed.forget_at = now + TRIAL;
+        }
+        if failed.has_recovered(own) || now >= failed.forget_at {
+            self.failed_handler = None;
+        }
     }
 }
 
@@ -357,13 +404,19 @@ struct FailedHandler {
     forget_at: Instant,
 }
 
+impl FailedHandler {
+    /// An outage stays on the relay's list until a later call shows that the handler is running.
+    fn has_recovered(&self, own: &Health) -> bool {
+        !own.handler_outages.contains(&self.outage)
+    }
+}
+
 /// Returns the relay that could deliver instead of this one, if there is any.
 fn find_substitute(own: &Health, peers: &Peers) -> Option<Substitute> {
-    // A peer that is on trial still reports its earlier refusal, so it does not count as able to deliver. It
-    // nevertheless has a better chance than this relay, if this relay cannot even reach the destination.
-    let can_peer_deliver = peers.any_works;
+    // A peer that is on trial still reports its earlier refusal, so it does not count as working. It nevertheless
+    // has a better chance than this relay, if this relay cannot even reach the destination.
     let is_unreachable = own.fault.as_ref().is_some_and(|fault| fault.kind == FaultKind::Unreachable);
-    if can_peer_deliver || (is_unreachable && peers.any_is_refused) {
+    if peers.any_works || (is_unreachable && peers.any_is_refused) {
         return Some(Substitute::Peer);
     }
 
