@@ -34,13 +34,13 @@ pub struct PublishError {
     source: Option<Arc<dyn Error + Send + Sync>>,
     /// The topic at fault, as `Publisher::topic` names it. `None` means the whole destination.
     topic: Option<String>,
-    /// If a publisher sends each event to several destinations: the event's topic at the only one that failed.
+    /// See [`Self::with_destination_topic`].
     destination_topic: Option<Box<str>>,
     /// The response does not show whether the event, its topic or the destination is at fault.
     is_ambiguous: bool,
-    /// Nothing failed. The publisher held the event back to keep its aggregate in order. Only with `Unavailable`.
+    /// Nothing failed. The publisher held the event back to keep its aggregate in order; see [`Self::deferred`].
     is_deferred: bool,
-    /// Nothing is broken. The topic is paused until another process handles it. Used with `Misconfigured`.
+    /// Nothing is broken. The topic is paused until another process handles it; see [`Self::awaiting_handler`].
     awaits_handler: bool,
     /// Overrides the route's backoff.
     retry_delay: Option<Duration>,
@@ -99,8 +99,12 @@ impl PublishError {
         self
     }
 
-    /// For a publisher that sends each event to several destinations: if only one of them failed, names the event's
-    /// [topic there](crate::Publisher::destination_topics).
+    /// For a publisher that sends each event to several destinations. If exactly one of them failed, names the
+    /// [topic](crate::Publisher::destination_topics) that the event has at that destination.
+    ///
+    /// Suppose that an event goes to Kafka and to a webhook, and only the webhook answers with an
+    /// [ambiguous](Self::ambiguous) error. The relay then judges the failure by the other events with the same topic at
+    /// the webhook.
     #[must_use]
     pub fn with_destination_topic(mut self, topic: &str) -> Self {
         self.destination_topic = Some(topic.into());
@@ -112,7 +116,7 @@ impl PublishError {
     ///
     /// Applies to:
     /// - [`ErrorKind::Failed`] and [`ErrorKind::Misconfigured`].
-    /// - [`ErrorKind::Unconfirmed`], if no other event was affected.
+    /// - [`ErrorKind::Unconfirmed`], if only this event's request failed, and not a connection that others share.
     /// - [`ErrorKind::Throttled`], if the error names a topic.
     #[must_use]
     pub const fn ambiguous(mut self) -> Self {
@@ -214,17 +218,15 @@ impl PublishError {
     #[doc(hidden)]
     #[must_use]
     pub fn find_in(error: &(dyn Error + 'static)) -> Option<Self> {
-        search::first_formatted(|| {
-            for cause in causes(error) {
-                drop(cause.to_string());
-            }
-        })
+        search::find_by_formatting(error)
     }
 }
 
 impl fmt::Display for PublishError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // `find_in` relies on this to see through wrappers. It does nothing unless such a search is running.
         search::record_formatting(self);
+
         write!(f, "{}: {}", self.kind, self.detail)
     }
 }
@@ -304,8 +306,10 @@ pub(crate) fn sanitize(mut text: String, max_bytes: usize) -> String {
 /// forwards `Display`. So the search formats the outer error, and a `PublishError` reports itself when it is formatted.
 mod search {
     use std::cell::RefCell;
+    use std::error::Error;
 
     use super::PublishError;
+    use crate::causes::causes;
 
     thread_local! {
         static SEARCH: RefCell<Search> = const { RefCell::new(Search::Idle) };
@@ -317,10 +321,13 @@ mod search {
         Found(PublishError),
     }
 
-    /// Calls `format`, and returns a copy of the first `PublishError` that it formats.
-    pub(super) fn first_formatted(format: impl FnOnce()) -> Option<PublishError> {
+    /// Formats `error` and its causes, and returns a copy of the first `PublishError` that is formatted meanwhile.
+    pub(super) fn find_by_formatting(error: &(dyn Error + 'static)) -> Option<PublishError> {
         SEARCH.set(Search::Running);
-        format();
+        for cause in causes(error) {
+            // The text is not needed. Formatting a `PublishError` calls `record_formatting`.
+            drop(cause.to_string());
+        }
 
         match SEARCH.replace(Search::Idle) {
             Search::Found(error) => Some(error),

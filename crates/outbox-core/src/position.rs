@@ -82,10 +82,10 @@ pub struct Span {
     /// The first position. The consumer compares it with its stored position, to find messages that it has missed. If
     /// in doubt, give a later one: an earlier one could hide such messages, while a later one only causes duplicates.
     pub from: Position,
-    /// The position after the last.
+    /// The first position after this span.
     pub until: Position,
-    /// The position after the partition's last message, if known. If the consumer's stored position lies beyond it, the
-    /// consumer concludes that the partition was recreated.
+    /// The end of the whole partition, if known, which may be far beyond this span. If the consumer's stored position
+    /// lies beyond it, the consumer concludes that the partition was recreated.
     pub end: Option<Position>,
 }
 
@@ -119,7 +119,7 @@ pub struct Deletion {
 
 impl Deletion {
     /// Reports that the broker has deleted everything before `until`. The part from [`from`](Self::from) on had not
-    /// been received. For the last argument, see [`is_certain`](Self::is_certain).
+    /// been received. Pass `false` for `is_certain` if that part may have held no message for the subscription.
     pub fn new(partition: impl Into<String>, from: Option<Position>, until: Position, is_certain: bool) -> Self {
         Self { partition: partition.into(), from, until, is_certain }
     }
@@ -131,27 +131,27 @@ impl Deletion {
     #[doc(hidden)]
     #[must_use]
     pub fn first_lost(&self, stored: Option<Position>) -> Option<Position> {
-        let first_unread = match (self.from, stored) {
-            (Some(from), Some(stored)) if is_report_outdated(from, stored) => return None,
-            (Some(from), Some(stored)) => from.max(stored),
-            (Some(from), None) => from,
-            // The consumer has received nothing yet, so there is no sign that the range ever held a message.
-            (None, Some(stored)) if stored.is_start_of_timed_stream() => return None,
-            (None, Some(stored)) => stored,
-            (None, None) => return None,
-        };
+        if stored.is_some_and(|stored| self.is_inconclusive_on_redis(stored)) {
+            return None;
+        }
 
+        // Take the later of the two positions, or the only one that is known.
+        let first_unread = self.from.max(stored)?;
         if first_unread < self.until { Some(first_unread) } else { None }
     }
-}
 
-/// Whether a deletion that begins at `from` proves nothing any more, because the consumer has `stored` beyond `from`.
-///
-/// Timed positions (Redis) are not consecutive, so a range alone does not show that it held any message. The subscriber
-/// knows only that some messages after `from` are gone. If another subscriber has received and stored messages after
-/// `from` in the meantime, those may be all that there were.
-fn is_report_outdated(from: Position, stored: Position) -> bool {
-    from.is_timed() && stored > from
+    /// Whether the deleted range may have held no message beyond what the consumer has `stored`.
+    ///
+    /// Timed positions, which Redis has, are not consecutive. A range alone does not show that it held any message.
+    fn is_inconclusive_on_redis(&self, stored: Position) -> bool {
+        match self.from {
+            // The subscriber knows only that some messages after `from` are gone. If another subscriber has received
+            // and stored messages after `from` in the meantime, those may be all that there were.
+            Some(from) => from.is_timed() && stored > from,
+            // If the consumer has received nothing yet, there is no sign that the range ever held a message.
+            None => stored.is_start_of_timed_stream(),
+        }
+    }
 }
 
 /// The parts of a subscription that a batch accounts for.
@@ -224,13 +224,13 @@ pub enum Start {
     Configured,
     /// It fails, because the caller must first compare the log with its positions.
     Deferred,
-    /// It creates the subscription. If that is configured to start at the end of each partition, it starts at the
-    /// position beside the partition's log instead.
+    /// It creates the subscription. Each pair is a partition's log and a position in it. A subscription that is
+    /// configured to start at the end of each partition starts at these positions instead.
     At(Vec<(Log, Position)>),
 }
 
 impl Start {
-    /// Fails unless this setting permits the subscriber to create the subscription now.
+    /// Checks that the subscriber may create the subscription now.
     ///
     /// # Errors
     /// Fails for [`Start::Deferred`], with a message for operators.

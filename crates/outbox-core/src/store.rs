@@ -6,7 +6,10 @@
 //!
 //! Terms:
 //! - A *route* sends some of the events to one destination. Its aggregates are hashed into 64 *buckets*.
-//! - A relay owns its share of the buckets under a *lease*, which expires unless the relay renews it.
+//! - A relay owns its share of the buckets under a *lease*, which expires unless the relay renews it. As other relays
+//!   come and go, it *takes more* buckets or *gives* some *back*. When it stops, it *releases* the whole lease.
+//! - A bucket's *deaths* are the number of its owners in a row that have crashed. One of its events may be the cause.
+//! - A relay that delivers nothing reports a *fault*. It may then *yield*: leave all its buckets to the other relays.
 //! - Each change of a bucket's owner increases the bucket's *token*. A *fenced* write takes effect only if its token is
 //!   still current, so a relay whose lease has expired cannot overwrite the next owner's changes.
 //! - To *settle* an event is to delete its row after the broker has confirmed it.
@@ -45,7 +48,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Fails on a database error. The relay may still have joined, in which case its lease expires normally.
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError>;
 
-    /// Acquires more free buckets, up to the relay's share, and returns the full ownership. Does not extend the lease.
+    /// Takes more free buckets, up to the relay's share, and returns the full ownership. Does not extend the lease.
     ///
     /// If the response to an earlier call was lost, this relay owns buckets that it does not know about. The next call
     /// returns those too. No other relay can acquire them meanwhile.
@@ -62,17 +65,16 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Fails on a database error; the lease may or may not have been extended.
     async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError>;
 
-    /// Releases the given buckets, but keeps the others and stays in the route. Fenced by the ownership's tokens, so a
-    /// delayed call cannot release a reacquired bucket.
+    /// Gives some buckets back, but keeps the others and stays in the route. Fenced by the ownership's tokens, so a
+    /// delayed call cannot give back a bucket that the relay has taken again since.
     ///
     /// # Errors
-    /// Fails on a database error. The buckets may or may not have been released; acquire no more until a retry
-    /// succeeds.
+    /// Fails on a database error. The buckets may or may not have been given back; take no more until a retry succeeds.
     #[doc(alias = "release_buckets")]
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError>;
 
-    /// Releases all buckets and leaves the route, so the next relay need not wait for the lease to expire. This is a
-    /// clean exit, so the next owner finds each bucket's crash count ([`Ownership::deaths`]) at zero.
+    /// Ends the lease and leaves the route, so the next relay need not wait for the lease to expire. This is no crash,
+    /// so the next owner finds each bucket's [deaths](Ownership::deaths) at zero.
     ///
     /// # Errors
     /// Fails on a database error. The lease then expires normally.
@@ -93,9 +95,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Deletes confirmed events, and copies them to the store's *history* of published events if it keeps one. Unfenced
     /// and idempotent: a missing event is not an error. `route` only selects the connections to use.
     ///
-    /// Returns the row IDs of the events that it could **not** delete, because another session, such as an abandoned
-    /// transaction, has locked them. The call waits only briefly for such a lock, and deletes the other events. Retry
-    /// the locked ones after a backoff, with [`Confirmed::locked`] set.
+    /// Returns the row IDs of the locked events. Another session, such as an abandoned transaction, holds their rows,
+    /// so they remain. The call waits only briefly for such a lock, and deletes the other events. Retry the locked ones
+    /// after a backoff, with [`Confirmed::locked`] set.
     ///
     /// # Errors
     /// Fails on a database error. The events may or may not have been deleted; retry the call. Returns
@@ -127,10 +129,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         changes: &[WriteBack],
     ) -> Result<Vec<WriteBackStatus>, StoreError>;
 
-    /// Resets the crash counts of these buckets. Ignores buckets that this relay no longer owns.
+    /// Resets the [deaths](Ownership::deaths) of these buckets to zero. Ignores buckets that this relay no longer owns.
     ///
-    /// A bucket's crash count ([`Ownership::deaths`]) says how many of its owners in a row have crashed. One of its
-    /// events may be the cause. A new owner calls this once it has sent the suspect events and is still running.
+    /// A new owner calls this once it has sent the events that may have crashed its predecessors, and is still running.
     ///
     /// # Errors
     /// Fails on a database error; retry the call.
@@ -168,8 +169,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Returns what the route's last [`renew`](Self::renew) read about the other relays. Does no I/O.
     ///
-    /// A relay that reported a [fault](RouteReport::fault) uses this to decide whether to yield its buckets to them.
-    /// Any other relay reads only [`Peers::any_fails`], so the store may leave the rest unset. The default
+    /// A relay with a [fault](RouteReport::fault) uses this to decide whether to yield its buckets to them. A relay
+    /// without a fault reads only [`Peers::any_fails`], so the store may leave the rest unset. The default
     /// implementation reports no other relays, so a relay keeps its share.
     fn peers(&self, _route: &str) -> Peers {
         Peers::default()

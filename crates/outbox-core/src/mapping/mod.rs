@@ -9,8 +9,15 @@
 //! that format instead. If the consumer has a handler for the event's type, the aggregate type defaults to the one that
 //! the handler declares, and otherwise to the placeholder `*`.
 //!
-//! Event IDs are UUIDs, so any other ID is hashed into one. The hash includes a namespace, the *scope*, which keeps
-//! equal IDs of unrelated producers apart. By default the scope is the topic, or for a position the broker's address.
+//! Three settings need more words than their fields have:
+//!
+//! - `id_scope`. Event IDs are UUIDs, so any other ID is hashed into one. The hash includes a namespace, the *scope*,
+//!   which keeps equal IDs of unrelated producers apart. By default the scope is the topic, or for a position the
+//!   broker's address. This setting replaces both.
+//! - `content_type`. By default, it is the message's content type, or else a guess from the payload. If it is mapped, a
+//!   payload that is a JSON string loses its quotes.
+//! - `always`. A stream processor may transform a relay's message and copy its headers. The result still looks like the
+//!   relay's, so it would bypass the mapping without this setting.
 //!
 //! ```
 //! use outbox_core::mapping::{Field, MessageMapping, Part};
@@ -182,27 +189,32 @@ fn check_chain(name: &str, field: &Field) -> Result<(), String> {
         return Err(format!("has more than {MAX_FALLBACKS} fallbacks"));
     }
 
-    field.chain().try_for_each(|alternative| check_alternative(name, alternative))
+    for alternative in field.chain() {
+        if alternative.path.len() > MAX_STEPS {
+            return Err(format!("has a `path` of more than {MAX_STEPS} steps"));
+        }
+        check_suits_key(name, alternative)?;
+        check_part(alternative)?;
+    }
+    Ok(())
 }
 
-/// Checks the field itself or one of its fallbacks.
-fn check_alternative(name: &str, field: &Field) -> Result<(), String> {
-    if field.path.len() > MAX_STEPS {
-        return Err(format!("has a `path` of more than {MAX_STEPS} steps"));
+/// Applies the rules that hold only for certain keys of the mapping.
+fn check_suits_key(name: &str, field: &Field) -> Result<(), &'static str> {
+    match (name, &field.part) {
+        // `until` cuts a text value at a given character. A payload is always taken whole.
+        ("payload", _) if field.until.is_some() => Err("takes no `until`"),
+        ("event_id", Part::Value(_) | Part::Topic) => {
+            Err("cannot be a constant or the topic, because every later message would be dropped as a duplicate")
+        }
+        ("aggregate_id", Part::Position) => Err("cannot be the position; to give up order, set `unordered = true`"),
+        _ => Ok(()),
     }
+}
 
-    // `until` cuts a text value at a given character. A payload is always taken whole.
-    if name == "payload" && field.until.is_some() {
-        return Err("takes no `until`".into());
-    }
-
+/// Checks that the field's part can be read as the field says.
+fn check_part(field: &Field) -> Result<(), String> {
     match &field.part {
-        Part::Value(_) | Part::Topic if name == "event_id" => {
-            Err("cannot be a constant or the topic, because every later message would be dropped as a duplicate".into())
-        }
-        Part::Position if name == "aggregate_id" => {
-            Err("cannot be the position; to give up order, set `unordered = true`".into())
-        }
         Part::Value(_) | Part::Topic | Part::Position if !field.path.is_empty() => {
             Err("has a `path`, which reads only the body, the key or a header".into())
         }

@@ -70,6 +70,16 @@ impl Filter {
     pub fn overlaps(&self, other: &Self) -> bool {
         lists_overlap(&self.aggregate_type, &other.aggregate_type) && lists_overlap(&self.event_type, &other.event_type)
     }
+
+    /// Whether this filter's event types include all those of `other`.
+    pub(super) fn covers_event_types_of(&self, other: &Self) -> bool {
+        // An empty list stands for every event type.
+        if other.event_type.is_empty() {
+            return self.event_type.is_empty();
+        }
+
+        other.event_type.iter().all(|pattern| list_covers(&self.event_type, pattern))
+    }
 }
 
 /// Formats the filter in configuration file syntax.

@@ -1,7 +1,8 @@
 //! The ordered routes of a relay. Each event goes to the first route that matches it.
 //!
 //! A *route* has a name and a `Filter`, which selects events by their aggregate type and event type. [`Routes`] is the
-//! validated list, and a [`Selection`] is one route within it.
+//! validated list, and a [`Selection`] is one route within it. A route's *place* is its index in the list, and it
+//! *takes* the events that it is the first to match.
 
 mod filter;
 mod pattern;
@@ -14,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::Errors;
 
 pub use self::filter::Filter;
-use self::filter::{list_covers, lists_overlap};
+use self::filter::lists_overlap;
 pub use self::pattern::{InvalidPattern, Pattern};
 pub use self::validation::InvalidRoutes;
 use self::validation::validate;
@@ -25,6 +26,15 @@ pub const MAX_ROUTES: usize = 32;
 
 /// The maximum number of patterns in one list. PostgreSQL compares each row with them one by one.
 pub const MAX_PATTERNS: usize = 100;
+
+/// One route: a filter with a name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Named {
+    name: String,
+    #[serde(default, rename = "match")]
+    filter: Filter,
+}
 
 /// The ordered routes of a relay. An event goes only to the first route whose filter matches it.
 ///
@@ -72,14 +82,14 @@ impl Routes {
         Some(Selection { routes: self.clone(), index })
     }
 
-    /// Returns the index of the first route that matches these types, if any.
+    /// Returns the place of the route that takes events of these types, if any.
     #[must_use]
     #[doc(alias = "index_of")]
     pub fn place_of(&self, aggregate_type: &str, event_type: &str) -> Option<usize> {
         self.0.iter().position(|route| route.filter.matches(aggregate_type, event_type))
     }
 
-    /// Whether the routes together match all events, so that no event can be left without a route.
+    /// Whether there is a catch-all route, so that no event can be left without a route.
     #[must_use]
     pub fn match_all(&self) -> bool {
         self.0.iter().any(|route| route.filter.matches_all())
@@ -106,6 +116,16 @@ impl Routes {
     /// destinations have a queue of their own. If the routes are equal, the result therefore blames the queues.
     #[must_use]
     pub fn difference(&self, in_force: &Self) -> String {
+        if self == in_force {
+            return "the queued destinations differ".to_owned();
+        }
+
+        let changes = self.changes_since(in_force);
+        if changes.is_empty() { "the same routes in a different order".to_owned() } else { changes.join("; ") }
+    }
+
+    /// Describes each route that was added, changed or removed.
+    fn changes_since(&self, in_force: &Self) -> Vec<String> {
         let mut parts = Vec::new();
 
         for Named { name, filter } in &*self.0 {
@@ -124,13 +144,7 @@ impl Routes {
             }
         }
 
-        if self == in_force {
-            parts.push("the queued destinations differ".to_owned());
-        } else if parts.is_empty() {
-            parts.push("the same routes in a different order".to_owned());
-        }
-
-        parts.join("; ")
+        parts
     }
 
     fn filter_of(&self, name: &str) -> Option<&Filter> {
@@ -179,14 +193,14 @@ impl Selection {
         &self.routes
     }
 
-    /// The zero-based route index.
+    /// The route's zero-based index in the list.
     #[must_use]
     #[doc(alias = "index")]
     pub const fn place(&self) -> usize {
         self.index
     }
 
-    /// Whether the route receives events of these types.
+    /// Whether this route is the first to match events of these types.
     #[must_use]
     #[doc(alias = "matches")]
     pub fn takes(&self, aggregate_type: &str, event_type: &str) -> bool {
@@ -194,26 +208,14 @@ impl Selection {
     }
 }
 
-/// One route, which is a named filter.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Named {
-    name: String,
-    #[serde(default, rename = "match")]
-    filter: Filter,
-}
-
 /// Whether two routes with these filters may receive different event types of the same aggregate.
 fn may_split(earlier: &Filter, later: &Filter) -> bool {
-    // If the earlier route matches every event type that the later one matches, it takes all of those events for any
-    // aggregate that both match, and the later route gets none. An empty list matches every type.
-    let covers_event_types = if later.event_type.is_empty() {
-        earlier.event_type.is_empty()
-    } else {
-        later.event_type.iter().all(|pattern| list_covers(&earlier.event_type, pattern))
-    };
+    // For any aggregate that both match, the earlier route then takes all events, and leaves none for the later one.
+    if earlier.covers_event_types_of(later) {
+        return false;
+    }
 
-    !covers_event_types && lists_overlap(&earlier.aggregate_type, &later.aggregate_type)
+    lists_overlap(&earlier.aggregate_type, &later.aggregate_type)
 }
 
 #[cfg(test)]

@@ -1,6 +1,8 @@
 //! CloudEvents 1.0 encoding: the attributes of an event, in binary and structured content modes.
 //!
 //! *Binary* mode sends the attributes as headers, and *structured* mode sends them in one JSON object with the payload.
+//! A `Message` has two lists of headers: `system` for those that the format adds, and `own` for the event's own.
+//!
 //! A *forwarded* event was itself received as another producer's CloudEvent. Its original attributes are stored as
 //! headers with the prefix `ce-`, and are sent in place of generated ones.
 //!
@@ -99,15 +101,16 @@ impl CloudEvents {
     /// Renders one event. `prefix` is what the protocol puts before an attribute's name in a header.
     pub(super) fn render<'a>(&self, event: &'a Envelope, prefix: &str) -> Message<'a> {
         if !is_forwarded(event) {
-            return self.message(event, self.attributes(event), prefix);
+            return self.message_in_mode(event, self.generated_attributes(event), prefix);
         }
 
-        let mut message = self.message(event, received_attributes(event), prefix);
+        let mut message = self.message_in_mode(event, received_attributes(event), prefix);
         message.own.retain(|(name, _)| !is_forwarding_header(name));
         message
     }
 
-    fn message<'a>(&self, event: &'a Envelope, attributes: Vec<Attribute<'a>>, prefix: &str) -> Message<'a> {
+    /// Builds a message in the configured mode, or in structured mode if the payload requires that.
+    fn message_in_mode<'a>(&self, event: &'a Envelope, attributes: Vec<Attribute<'a>>, prefix: &str) -> Message<'a> {
         // In binary mode, consumers would mistake a payload that is itself a CloudEvent for the outer event.
         if self.mode == CloudEventsMode::Structured || is_structured(event.payload.content_type()) {
             structured_message(event, &attributes, prefix)
@@ -117,7 +120,7 @@ impl CloudEvents {
     }
 
     /// Returns all attributes except `datacontenttype`, in a fixed order.
-    fn attributes<'a>(&self, event: &'a Envelope) -> Vec<Attribute<'a>> {
+    fn generated_attributes<'a>(&self, event: &'a Envelope) -> Vec<Attribute<'a>> {
         let mut attributes = vec![
             ("specversion", Cow::Borrowed("1.0")),
             ("id", Cow::Owned(event.event_id.to_string())),
@@ -179,6 +182,9 @@ fn is_forwarded(event: &Envelope) -> bool {
 }
 
 /// Whether a header of a forwarded event only marks it as such, or holds an attribute with which it was received.
+///
+/// The event also keeps the headers of the original message. If that came through AMQP, it has attributes under both
+/// prefixes.
 fn is_forwarding_header(name: &str) -> bool {
     name == FORWARDED_HEADER || is_attribute(name, STORED_PREFIX) || is_attribute(name, AMQP_PREFIX)
 }
@@ -248,15 +254,15 @@ fn is_forbidden(c: char) -> bool {
 
 /// Builds a message whose headers hold the attributes, and whose body is the payload.
 fn binary_message<'a>(event: &'a Envelope, attributes: Vec<Attribute<'a>>, prefix: &str) -> Message<'a> {
-    let format_headers: Vec<FormatHeader<'a>> =
+    let system: Vec<FormatHeader<'a>> =
         attributes.into_iter().map(|(name, value)| (Cow::Owned(format!("{prefix}{name}")), value)).collect();
-    let event_headers = non_attribute_headers(event, prefix, &format_headers);
+    let own = non_attribute_headers(event, prefix, &system);
 
     Message {
         body: event.payload.data().clone(),
         content_type: Cow::Borrowed(event.payload.content_type()),
-        system: format_headers,
-        own: event_headers,
+        system,
+        own,
     }
 }
 
@@ -270,7 +276,8 @@ fn structured_message<'a>(event: &'a Envelope, attributes: &[Attribute<'_>], pre
     }
 }
 
-/// Returns the event's headers, except those that a consumer would read as CloudEvents attributes.
+/// Returns the event's headers, except those that a consumer would read as CloudEvents attributes, and those that have
+/// the same name as one of `format_headers`.
 fn non_attribute_headers<'a>(
     event: &'a Envelope,
     prefix: &str,
@@ -305,16 +312,11 @@ fn json_envelope(attributes: &[Attribute<'_>], payload: &Payload) -> Vec<u8> {
     let data_bytes = if json.is_some() { data.len() } else { data.len().div_ceil(3) * 4 };
     let mut out = Vec::with_capacity(data_bytes + USUAL_ATTRIBUTE_BYTES);
 
-    // The first member is preceded by the object's opening brace, and every other one by a comma.
-    let mut separator = b'{';
-    for (name, value) in attributes {
-        out.push(separator);
+    // The object opens with the first attribute, and the data follows the last.
+    let content_type = encode_optional(payload.content_type()).map(|value| ("datacontenttype", value));
+    for (index, (name, value)) in attributes.iter().chain(content_type.as_ref()).enumerate() {
+        out.push(if index == 0 { b'{' } else { b',' });
         push_attribute(&mut out, name, value);
-        separator = b',';
-    }
-    if let Some(content_type) = encode_optional(payload.content_type()) {
-        out.push(separator);
-        push_attribute(&mut out, "datacontenttype", &content_type);
     }
 
     match json {
