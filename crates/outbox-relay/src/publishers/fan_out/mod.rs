@@ -67,8 +67,8 @@ pub struct FanOut {
     /// What all destinations guarantee.
     capabilities: Capabilities,
     progress: Progress,
-    /// The route's `publish_timeout`, if it is known.
-    timeout: Option<Duration>,
+    /// The route's `publish_timeout`, or [`NO_TIMEOUT`] if that is not known.
+    timeout: Duration,
 }
 
 impl FanOut {
@@ -99,7 +99,7 @@ impl FanOut {
             capabilities = combine::capabilities(capabilities, destination.publisher.capabilities());
         }
 
-        Ok(Self { destinations, capabilities, progress: Progress::default(), timeout: None })
+        Ok(Self { destinations, capabilities, progress: Progress::default(), timeout: NO_TIMEOUT })
     }
 
     /// Tells the fan-out its route's [`publish_timeout`](crate::RouteConfig::publish_timeout). A destination that hangs
@@ -107,7 +107,7 @@ impl FanOut {
     /// call and its error names no destination.
     #[must_use]
     pub const fn with_publish_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = Some(timeout);
+        self.timeout = timeout;
         self
     }
 
@@ -125,9 +125,9 @@ impl FanOut {
                     failed_aggregates.insert(aggregate);
                     Err(error)
                 }
-                // An ordered call must not confirm an event after an earlier one of its aggregate has failed. That can
-                // happen because `progress` has a limited size. If it has evicted only the earlier event's
-                // acknowledgement, that event alone was sent again.
+                // An ordered call must not confirm an event if an earlier one of its aggregate has failed. Consider a
+                // destination that has acknowledged both. If `progress` was full and has evicted the first
+                // acknowledgement, the first event is sent again alone. It may then fail, while the second is complete.
                 None if is_ordered && failed_aggregates.contains(&aggregate) => Err(PublishError::deferred()),
                 None => Ok(acks.receipt()),
             };
@@ -143,26 +143,27 @@ impl FanOut {
     async fn collect_responses(&self, events: &[Envelope], method: Method) -> Vec<Responses<'_>> {
         let earlier_acks = self.progress.recall(events);
         let calls = (0..self.destinations.len()).map(|index| self.send(index, events, &earlier_acks, method));
-        let results = join_all(calls).await;
+        let by_destination = join_all(calls).await;
 
-        let mut responses: Vec<_> =
+        let mut by_event: Vec<_> =
             earlier_acks.into_iter().map(|acks| Responses { acks, failures: Vec::new() }).collect();
-        for (destination_index, result) in results.into_iter().enumerate() {
+        for (destination_index, call_result) in by_destination.into_iter().enumerate() {
             let destination = &self.destinations[destination_index];
+            let Sent { event_indexes, outcomes } = match call_result {
+                Ok(sent) => sent,
+                // The panic was caught so that the other destinations could finish. Passing it on now makes the relay
+                // resend each event alone, to find the one that causes it.
+                Err(BatchPanic { message }) => resume_unwind(Box::new(message)),
+            };
 
-            // A destination's panic was caught so that the others could finish. Passing it on now makes the relay
-            // resend each event alone, to find the one that causes it.
-            let sent = result.unwrap_or_else(|BatchPanic { message }| resume_unwind(Box::new(message)));
-
-            for (event_index, outcome) in sent.event_indexes.into_iter().zip(sent.outcomes) {
-                let response = &mut responses[event_index];
+            for (event_index, outcome) in event_indexes.into_iter().zip(outcomes) {
                 match outcome {
-                    Ok(receipt) => response.acks.insert(destination_index, &receipt),
-                    Err(error) => response.failures.push(Failure { destination, error }),
+                    Ok(receipt) => by_event[event_index].acks.insert(destination_index, &receipt),
+                    Err(error) => by_event[event_index].failures.push(Failure { destination, error }),
                 }
             }
         }
-        responses
+        by_event
     }
 
     /// Sends one destination the events that it has not acknowledged. `earlier_acks` has one entry per event.
@@ -180,7 +181,7 @@ impl FanOut {
         }
 
         let batch = select(events, &event_indexes);
-        let limit = self.timeout.map_or(NO_TIMEOUT, |timeout| timeout.saturating_sub(TIMEOUT_MARGIN));
+        let limit = just_before(self.timeout);
         let outcomes = self.destinations[destination_index].publish(&batch, method, limit).await?;
 
         // Remember these at once, because the relay may cancel the call while another destination is still busy.
@@ -195,21 +196,24 @@ impl FanOut {
         let mut errors = Vec::with_capacity(failures.len());
         for Failure { destination, mut error } in failures {
             // An ambiguous error, such as HTTP 500, may be the fault of the event or of the destination. The relay
-            // decides by whether other events succeed there, so it needs to know which destination it was. An error can
-            // name only one, so it names none if several have failed.
+            // decides by whether other events succeed on the same topic of that destination, so it needs that topic. An
+            // error has room for only one, so it gets none if several destinations have failed.
             if is_only_failure && error.is_ambiguous() {
                 error = error.with_destination_topic(&destination.labelled_topic(event));
             }
 
             error = self.translate_topic_to_pause(error, event, destination);
+
+            // For the operator, the message starts with the destination's name.
             errors.push(destination.label(error));
         }
 
         combine::errors(errors)
     }
 
-    /// An error can ask the relay to pause the event's topic. A destination calls that `orders`, for example, but the
-    /// relay knows only the fan-out's name for it, such as `old: orders, new: orders`.
+    /// If the error asks the relay to pause the event's topic, replaces the destination's topic with the fan-out's.
+    ///
+    /// The relay knows only the latter. For example, `orders` becomes `old: orders, new: orders`.
     fn translate_topic_to_pause(&self, error: PublishError, event: &Envelope, failed: &Destination) -> PublishError {
         let pauses_topic_of_event = error.topic().is_some_and(|paused| failed.publisher.topic(event) == paused);
         if pauses_topic_of_event { error.with_topic(self.topic(event)) } else { error }
@@ -258,7 +262,7 @@ impl Publisher for FanOut {
     }
 
     async fn check(&self) -> Result<(), PublishError> {
-        let limit = self.timeout.unwrap_or(NO_TIMEOUT).min(MAX_PROBE_TIMEOUT).saturating_sub(TIMEOUT_MARGIN);
+        let limit = just_before(self.timeout.min(MAX_PROBE_TIMEOUT));
         let results = join_all(self.destinations.iter().map(|destination| destination.check(limit))).await;
 
         let errors = results.into_iter().filter_map(Result::err).collect();
@@ -325,6 +329,11 @@ pub(crate) fn check_name<'a>(name: &str, earlier: impl IntoIterator<Item = &'a s
     }
 
     Ok(())
+}
+
+/// Returns the time limit for one destination, in a call that the relay cancels after `relay_timeout`.
+const fn just_before(relay_timeout: Duration) -> Duration {
+    relay_timeout.saturating_sub(TIMEOUT_MARGIN)
 }
 
 /// Returns the events at these ascending indexes, without copying them if that is all of them.
