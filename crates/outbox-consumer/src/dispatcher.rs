@@ -22,7 +22,7 @@ use outbox_core::{
     Backoff, Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt,
 };
 use outbox_pg::Outbox;
-use outbox_pg::inbox::LocalQueue;
+use outbox_pg::inbox::{HandledType, LocalQueue};
 use outbox_relay::source::Admission as _;
 use outbox_relay::{GroupRules as _, HandlerError, WAITING_FOR_HANDLER};
 use sqlx::PgTransaction;
@@ -33,12 +33,12 @@ use crate::admission::TypeRecord;
 use crate::chain::Chain;
 use crate::context::Context;
 use crate::failure::{classify, is_conflict, outage_cause, removal_error, unavailable};
-use crate::group::{Group, GroupFailure, GroupPolicy, Handled, Removal};
+use crate::group::{Group, GroupFailure, GroupPolicy, GroupRunner, Handled, Removal};
 use crate::registry::Chains;
 use crate::span;
 use crate::transactions::{Transactions, TxInfo, server_timeout_for};
 
-/// How often a transaction is repeated after a serialization failure or a deadlock, before that uses an attempt.
+/// The number of retries after a serialization failure or a deadlock. The next such conflict uses an attempt.
 const CONFLICT_RETRIES: u32 = 5;
 const CONFLICT_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(100));
 
@@ -54,10 +54,10 @@ pub(crate) struct Dispatcher<S> {
     pub(crate) group_policy: GroupPolicy,
     /// The event types that this and other versions of the consumer handle.
     pub(crate) type_record: Arc<TypeRecord>,
-    /// For direct connections, with named prepared statements.
+    /// For connections that lead directly to the database server. These use named prepared statements.
     pub(crate) direct_tables: Tables,
-    /// For connections through a transaction pooler, which rules those out.
-    pub(crate) pooled_tables: Tables,
+    /// For connections through a transaction pooler, such as PgBouncer, which rules out named prepared statements.
+    pub(crate) pooler_tables: Tables,
     pub(crate) concurrency: usize,
 }
 
@@ -67,10 +67,14 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
     /// The relay has formed the batch by the same rules, but they must be checked again. A handler may have become too
     /// slow for groups since, and the type of a redriven message is known only once it is decoded on its way here.
     fn chains_of_group(&self, events: &[Envelope]) -> Vec<&Arc<Chain<S>>> {
-        let mut chains = Vec::new();
-        for (index, event) in events[..self.group_policy.max_size(events)].iter().enumerate() {
+        let max_size = self.group_policy.max_size(events);
+        let [first, others @ ..] = &events[..max_size] else { return Vec::new() };
+        let Some(first_chain) = self.chains.of(first) else { return Vec::new() };
+
+        let mut chains = vec![first_chain];
+        for event in others {
             let Some(chain) = self.chains.of(event) else { break };
-            if index > 0 && !self.chains.may_share(&events[0], event) {
+            if !self.chains.may_share(first, event) {
                 break;
             }
             chains.push(chain);
@@ -172,11 +176,11 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             Ok(begun) => begun,
             Err(outage) => return GroupOutcome::Outage(outage),
         };
-        let work = Box::pin(self.call_group_and_commit(&group, &events[0], tx, &tx_info));
+        let work = Box::pin(self.call_group_and_commit(&group, tx, &tx_info));
 
         match abort_on_failover(&tx_info, work).await {
             Ok(handled) => {
-                handled.record_metrics(chains, started.elapsed());
+                group.record_success(&handled, started.elapsed());
                 GroupOutcome::Handled(handled)
             }
             Err(Abort::Failover(outage)) => GroupOutcome::Outage(outage),
@@ -190,7 +194,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
                     return GroupOutcome::Outage(unavailable(cause));
                 }
 
-                failure.report(chains);
+                group.record_rollback(&failure);
                 GroupOutcome::RolledBack
             }
         }
@@ -200,21 +204,22 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
     async fn call_group_and_commit(
         &self,
         group: &Group<'_, S>,
-        first: &Envelope,
         tx: PgTransaction<'static>,
         tx_info: &TxInfo,
     ) -> Result<Handled, GroupFailure> {
+        // A context always has an event. Before each call, the runner replaces it with the events of that call.
         let Tables { queue, outbox } = self.tables(tx_info);
-        let mut cx = self.context(first, tx, outbox);
+        let mut cx = self.context(group.first_event(), tx, outbox);
 
-        let handled = self.group_policy.run_unless_blocked(group, &mut cx, queue, tx_info.host.locks()).await?;
+        let runner = GroupRunner::new(group, &mut cx, queue);
+        let handled = runner.run(self.group_policy.is_serial(), tx_info.host.locks()).await?;
         if handled.removal == Removal::AlreadyGone {
             return Ok(handled);
         }
 
         match self.transactions.commit(cx.tx, tx_info).await {
             Ok(()) => Ok(handled),
-            Err(error) => Err(GroupFailure { error: error.into(), suspects: handled.indexes }),
+            Err(error) => Err(GroupFailure { error: error.into(), suspect_indexes: handled.indexes }),
         }
     }
 
@@ -223,15 +228,18 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         let mut conn = self.transactions.pool.acquire().await.map_err(unavailable)?;
         let types_of_all_versions = self.type_record.recorded(&mut conn).await.map_err(unavailable)?;
 
-        let topic = self.topic(event);
+        Err(self.missing_handler_error(event, &types_of_all_versions).with_topic(self.topic(event)))
+    }
+
+    fn missing_handler_error(&self, event: &Envelope, types_of_all_versions: &[HandledType]) -> PublishError {
         if self.type_record.is_retired((&event.aggregate_type, &event.event_type)) {
-            return Err(PublishError::new(ErrorKind::Rejected, "the event's handler is retired").with_topic(topic));
+            return PublishError::new(ErrorKind::Rejected, "the event's handler is retired");
         }
 
         let known = types_of_all_versions
             .iter()
             .find(|known| known.aggregate_type == event.aggregate_type && known.event_type == event.event_type);
-        let error = match known {
+        match known {
             // Another version that is still running has the handler, so pause this type until that takes the event.
             Some(known) if known.is_live => {
                 PublishError::new(ErrorKind::Misconfigured, WAITING_FOR_HANDLER).awaiting_handler()
@@ -243,12 +251,12 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
             ),
             // Nothing is known about other versions, so this is an ordinary failure, which is retried.
             None => PublishError::new(ErrorKind::Failed, "this version of the consumer has no handler for the event"),
-        };
-        Err(error.with_topic(topic))
+        }
     }
 
-    /// Reports the `decided` outcomes, each with its event's index, and defers all other events.
-    fn report(&self, events: &[Envelope], decided: Vec<(usize, Outcome)>) -> PublishReport {
+    /// Reports the `decided` outcomes, each with its event's index, and defers all other events. An event that has an
+    /// outcome is no longer suspected of making groups fail.
+    fn conclude(&self, events: &[Envelope], decided: Vec<(usize, Outcome)>) -> PublishReport {
         let has_undecided = decided.len() != events.len();
 
         let mut report = PublishReport::unfilled(events.len());
@@ -258,11 +266,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         }
 
         if has_undecided {
-            let deferred = PublishError::deferred();
-            for index in 0..events.len() {
-                // `set` does not replace an existing outcome.
-                report.set(index, Err(deferred.clone()));
-            }
+            defer_unfilled(&mut report);
         }
         report
     }
@@ -273,7 +277,7 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
 
     /// Returns the handles that suit the transaction's connection.
     fn tables(&self, tx_info: &TxInfo) -> &Tables {
-        if tx_info.host.is_pooled() { &self.pooled_tables } else { &self.direct_tables }
+        if tx_info.host.is_pooled() { &self.pooler_tables } else { &self.direct_tables }
     }
 
     fn context(&self, event: &Envelope, tx: PgTransaction<'static>, outbox: &Arc<Outbox>) -> Context<S> {
@@ -316,17 +320,18 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
         let chains = self.chains_of_group(events);
         if chains.len() < 2 {
             let outcome = self.handle_alone_in_span(first).await;
-            return self.report(events, vec![(0, outcome)]);
+            return self.conclude(events, vec![(0, outcome)]);
         }
 
         match Box::pin(self.handle_group(&events[..chains.len()], &chains)).await {
             GroupOutcome::Handled(Handled { indexes, removal }) => {
                 let outcomes = indexes.into_iter().map(|index| (index, Ok(removal.receipt()))).collect();
-                self.report(events, outcomes)
+                self.conclude(events, outcomes)
             }
-            GroupOutcome::RolledBack => PublishReport::all_failed(events.len(), &PublishError::deferred()),
-            // One event is enough to report the outage, which pauses all handlers.
-            GroupOutcome::Outage(error) => self.report(events, vec![(0, Err(error))]),
+            GroupOutcome::RolledBack => self.conclude(events, Vec::new()),
+            // One event is enough to report the outage, which pauses all handlers. The other events stay suspects if
+            // the failure has made them so.
+            GroupOutcome::Outage(error) => self.conclude(events, vec![(0, Err(error))]),
         }
     }
 
@@ -374,6 +379,15 @@ async fn abort_on_failover<T, E>(tx_info: &TxInfo, work: impl Future<Output = Re
     match tx_info.host.unless_replaced(work).await {
         Ok(result) => result.map_err(Abort::Failure),
         Err(error) => Err(Abort::Failover(unavailable(error))),
+    }
+}
+
+/// Defers each event that has no outcome yet.
+fn defer_unfilled(report: &mut PublishReport) {
+    let deferred = PublishError::deferred();
+    for index in 0..report.len() {
+        // `set` does not replace an existing outcome.
+        report.set(index, Err(deferred.clone()));
     }
 }
 

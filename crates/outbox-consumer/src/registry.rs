@@ -107,7 +107,7 @@ impl<S: 'static> Registry<S> {
     }
 
     /// Returns the kinds that have a handler.
-    pub(crate) fn kinds(&self) -> Vec<TypeNames> {
+    pub(crate) fn handled_types(&self) -> Vec<TypeNames> {
         self.by_kind.keys().copied().collect()
     }
 
@@ -124,7 +124,7 @@ impl<S: 'static> Registry<S> {
 
     /// Builds the chain of each kind.
     pub(crate) fn into_chains(self, consumer: &str, settings: ChainSettings) -> Chains<S> {
-        let all_kinds = self.kinds();
+        let all_kinds = self.handled_types();
         let needs_transaction_per_event =
             self.wrappers.iter().any(|wrapper| matches!(wrapper.scope, WrapperScope::OneEvent));
 

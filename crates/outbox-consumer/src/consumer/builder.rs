@@ -1,9 +1,7 @@
-//! Configures a consumer, and assembles it from three parts:
+//! Collects and validates a consumer's handlers and settings.
 //!
-//! 1. A `Source` receives from the broker and stores the events in the *local queue*, which is an outbox in the
-//!    consumer's own schema.
-//! 2. An embedded relay reads that queue, through one *route* that holds the limits and the retry settings.
-//! 3. A `Dispatcher` is that route's publisher. It runs each event's *chain*: the wrappers and handlers of its type.
+//! A consumer stores the events that it receives in its *local queue*, a table in its database. An embedded relay reads
+//! that queue and calls the handlers, through one *route* that holds the limits and the retry settings.
 
 use std::fmt;
 use std::hash::Hash;
@@ -11,33 +9,23 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{ConfigError, Decode, Envelope, Errors, Subscriber, TypeNames};
-use outbox_pg::inbox::{HandlerPool, Inbox, LocalQueue};
-use outbox_pg::{Outbox, Partition, PgConfig, SchemaName, ServerFence};
-use outbox_relay::source::{IntakeHealth, Source, SourceConfig};
-use outbox_relay::{HandlerError, PgRelay, PgRelayBuilder, RouteConfig};
+use outbox_core::{ConfigError, Decode, Envelope, Errors, Subscriber};
+use outbox_pg::PgConfig;
+use outbox_pg::inbox::Inbox;
+use outbox_relay::source::SourceConfig;
+use outbox_relay::{HandlerError, PgRelayBuilder, RouteConfig};
 use sqlx::PgPool;
 
 use super::Consumer;
-use super::route::{default_route, fit_to_handlers};
-use crate::admission::TypeRecord;
+use super::assembly::{HandlerSettings, Parts, RelaySettings, assemble};
+use super::route::default_route;
 use crate::chain::{Next, WrapperScope};
 use crate::context::Context;
-use crate::dispatcher::{Dispatcher, Tables};
-use crate::group::GroupPolicy;
 use crate::handler::{Handler, HandlerFn};
-use crate::health::{ConsumerHealth, HandlerMetrics};
+use crate::health::ConsumerHealth;
 use crate::message::{MappingResult, Message};
 use crate::options::{CONCURRENCY_RANGE, DEFAULT_TIMEOUT, HandlerOptions, timeout_problem};
-use crate::registry::{ChainSettings, Chains, Registry};
-use crate::sharing::Mode;
-use crate::transactions::{Transactions, server_timeout_for};
-
-const DEFAULT_CONCURRENCY: u32 = 8;
-
-/// The default concurrency exceeds the highest limit of any one handler by this much, so that other event types still
-/// get connections.
-const RESERVED_CONNECTIONS: u32 = 2;
+use crate::registry::Registry;
 
 /// How long an event waits for a version of the consumer that can handle it.
 const DEFAULT_HANDLER_WAIT: Duration = Duration::from_secs(300);
@@ -49,17 +37,8 @@ const GROUP_SIZE_RANGE: RangeInclusive<u32> = 1..=1_000;
 pub struct ConsumerBuilder<S = ()> {
     source: SourceConfig,
     database: PgConfig,
-    state: S,
-    handlers: Registry<S>,
-    retired: Vec<TypeNames>,
-    handler_wait: Duration,
-    route: RouteConfig,
-    pool: Option<PgPool>,
-    replica_name: Option<String>,
-    history: Option<Duration>,
-    concurrency: Option<u32>,
-    group_size: Option<u32>,
-    timeout: Duration,
+    handlers: HandlerSettings<S>,
+    relay: RelaySettings,
 }
 
 // The methods that take a handler or wrapper bound it twice. `AsyncFnOnce` states its signature, and `HandlerFn` also
@@ -69,21 +48,19 @@ pub struct ConsumerBuilder<S = ()> {
 // those lines are hints for that user.
 impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     pub(crate) fn new(name: String, database: PgConfig, subscriber: Box<dyn Subscriber>, state: S) -> Self {
-        Self {
-            route: default_route(&name),
-            source: SourceConfig::new(name, subscriber),
-            database,
+        let handlers = HandlerSettings {
+            registry: Registry::new(),
             state,
-            handlers: Registry::new(),
             retired: Vec::new(),
-            handler_wait: DEFAULT_HANDLER_WAIT,
+            wait: DEFAULT_HANDLER_WAIT,
             pool: None,
-            replica_name: None,
-            history: None,
             concurrency: None,
             group_size: None,
             timeout: DEFAULT_TIMEOUT,
-        }
+        };
+        let relay = RelaySettings { route: default_route(&name), replica_name: None, history: None };
+
+        Self { source: SourceConfig::new(name, subscriber), database, handlers, relay }
     }
 
     /// Also receives from another subscription, up to 16 in all. One that is down delays no other.
@@ -153,7 +130,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         F: AsyncFnOnce(E, &mut Context<S>) -> Result<(), Error>, // the event first, then the context, even if unused
         F: for<'a> HandlerFn<'a, E, S, Error> + Clone + Send + Sync + 'static,
     {
-        self.handlers.add(options, move |event, cx| HandlerFn::start(handler.clone(), event, cx));
+        self.handlers.registry.add(options, move |event, cx| HandlerFn::start(handler.clone(), event, cx));
         self
     }
 
@@ -205,7 +182,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         F: AsyncFnOnce(&[E], &mut Context<S>) -> Result<(), Error>, // the slice first, then the context, even if unused
         F: for<'a> HandlerFn<'a, &'a [E], S, Error> + Clone + Send + Sync + 'static,
     {
-        self.handlers.add_batch(options, move |events: Vec<E>, cx| {
+        self.handlers.registry.add_batch(options, move |events: Vec<E>, cx| {
             let handler = handler.clone();
             Box::pin(async move { HandlerFn::start(handler, events.as_slice(), cx).await })
         });
@@ -221,15 +198,15 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// calls run again, which does not count as an attempt for their events.
     #[must_use]
     pub const fn with_group_size(mut self, events: u32) -> Self {
-        self.group_size = Some(events);
+        self.handlers.group_size = Some(events);
         self
     }
 
-    /// Like [`handle`](Self::handle), for a type that implements [`Handler`] itself, or a closure that cannot be
-    /// cloned. For any other handler, use `handle`.
+    /// Registers a handler that [`handle`](Self::handle) does not accept: a type that implements [`Handler`] itself, or
+    /// a closure that cannot be cloned. The effect is the same.
     #[must_use]
     pub fn on<E: Decode>(mut self, handler: impl for<'a> Handler<'a, E, S>) -> Self {
-        self.handlers.add(HandlerOptions::default(), move |event, cx| handler.call(event, cx));
+        self.handlers.registry.add(HandlerOptions::default(), move |event, cx| handler.call(event, cx));
         self
     }
 
@@ -263,7 +240,9 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         F: AsyncFnOnce(Next<S>, &mut Context<S>) -> Result<(), Error>, // `Next` first, then the context
         F: for<'a> HandlerFn<'a, Next<S>, S, Error> + Clone + Send + Sync + 'static,
     {
-        self.handlers.wrap(WrapperScope::OneEvent, move |next, cx| HandlerFn::start(wrapper.clone(), next, cx));
+        self.handlers
+            .registry
+            .wrap(WrapperScope::OneEvent, move |next, cx| HandlerFn::start(wrapper.clone(), next, cx));
         self
     }
 
@@ -290,7 +269,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         F: for<'a> HandlerFn<'a, Next<S>, S, Error> + Clone + Send + Sync + 'static,
     {
         let have_equal_keys = Box::new(move |one: &Envelope, other: &Envelope| key(one) == key(other));
-        self.handlers.wrap(WrapperScope::EqualKeys(have_equal_keys), move |next, cx| {
+        self.handlers.registry.wrap(WrapperScope::EqualKeys(have_equal_keys), move |next, cx| {
             HandlerFn::start(wrapper.clone(), next, cx)
         });
         self
@@ -298,23 +277,25 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
 
     /// Declares that an earlier version's handler is gone for good.
     ///
-    /// This version dead-letters events of that type, as long as a replica with the handler may still be running. Once
-    /// none has run for the [handler wait](Self::with_handler_wait), new events of the type are skipped.
+    /// Events of that type are dead-lettered at first, and skipped once the handler has not run anywhere for the
+    /// [handler wait](Self::with_handler_wait). With the default wait, skipping begins 5 minutes after the last replica
+    /// with the handler has stopped.
     #[must_use]
     pub fn retire(mut self, aggregate_type: &'static str, event_type: &'static str) -> Self {
-        self.retired.push((aggregate_type, event_type));
+        self.handlers.retired.push((aggregate_type, event_type));
         self
     }
 
     /// Sets how long events wait after the last replica with their handler has stopped, before they are dead-lettered.
     /// An event with an unknown enum value waits as long for a version that can read it.
     ///
-    /// From 1 s to 30 days; default 5 minutes. Below 2 minutes, give every version the same value. A replica reports
-    /// that it is running only four times per its own wait, or every 30 s if that is more often, so a version with a
-    /// much shorter wait would take it for stopped.
+    /// From 1 s to 30 days; default 5 minutes. Below 2 minutes, give every version the same value.
+    ///
+    /// The reason is that a replica reports that it is running every 30 s, or every quarter of its wait if that is
+    /// shorter. One with a wait of 60 s reports every 15 s, so a version with a wait of 10 s would take it for stopped.
     #[must_use]
     pub const fn with_handler_wait(mut self, wait: Duration) -> Self {
-        self.handler_wait = wait;
+        self.handlers.wait = wait;
         self
     }
 
@@ -330,7 +311,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// than the highest [`HandlerOptions::concurrency`] if that is more.
     #[must_use]
     pub const fn with_concurrency(mut self, handlers: u32) -> Self {
-        self.concurrency = Some(handlers);
+        self.handlers.concurrency = Some(handlers);
         self
     }
 
@@ -338,7 +319,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// statements and for shutdown follow it.
     #[must_use]
     pub const fn with_timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.handlers.timeout = timeout;
         self
     }
 
@@ -354,7 +335,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// ignored.
     #[must_use]
     pub fn with_route(mut self, adjust: impl FnOnce(RouteConfig) -> RouteConfig) -> Self {
-        self.route = adjust(self.route);
+        self.relay.route = adjust(self.relay.route);
         self
     }
 
@@ -362,7 +343,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// opens one, which follows a failover between the hosts of the connection string and uses its password source.
     #[must_use]
     pub fn with_pool(mut self, pool: PgPool) -> Self {
-        self.pool = Some(pool);
+        self.handlers.pool = Some(pool);
         self
     }
 
@@ -370,7 +351,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// name.
     #[must_use]
     pub fn with_replica_name(mut self, name: impl Into<String>) -> Self {
-        self.replica_name = Some(name.into());
+        self.relay.replica_name = Some(name.into());
         self
     }
 
@@ -379,7 +360,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// `history`.
     #[must_use]
     pub const fn with_history(mut self, keep: Duration) -> Self {
-        self.history = Some(keep);
+        self.relay.history = Some(keep);
         self
     }
 
@@ -429,119 +410,36 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             return Err(problems);
         }
 
-        self.assemble().map_err(|error| vec![error])
-    }
-
-    /// Creates the source, the dispatcher and the relay between them. The settings must be valid.
-    fn assemble(mut self) -> Result<Parts, ConfigError> {
-        let name = self.source.name.clone();
-
-        // Handlers write to the service's own outbox, while the source and the relay work on the local queue.
-        let service_schema = self.database.schema.clone();
-        let queue_schema =
-            SchemaName::new(format!("consumer_{name}")).map_err(|error| ConfigError::new("name", error.to_string()))?;
-
-        // The relay and the handlers share this fence. It keeps a handler from committing on another database server
-        // than the one from which the relay has read its event.
-        let fence = ServerFence::default();
-        let tables = Tables {
-            queue: self.local_queue(queue_schema.clone(), fence.clone()),
-            outbox: Arc::new(Outbox::new(service_schema)),
-        };
-
-        let chain_settings = self.chain_settings();
-        let queue_database = self.database.with_schema(queue_schema.clone());
-        let type_record =
-            Arc::new(TypeRecord::new(self.handlers.kinds(), self.retired, queue_schema, self.handler_wait));
-        let chains = Arc::new(self.handlers.into_chains(&name, chain_settings));
-        let metrics = Arc::new(HandlerMetrics::new(name.clone(), &chains));
-
-        let concurrency = self.concurrency.unwrap_or_else(|| default_concurrency(&chains));
-        let pool = HandlerPool::new(&queue_database, self.pool, concurrency, server_timeout_for(self.timeout))?;
-        let route = fit_to_handlers(self.route, &chains, concurrency, self.group_size);
-
-        let dispatcher = Dispatcher {
-            name: name.clone(),
-            chains,
-            state: Arc::new(self.state),
-            transactions: Transactions::new(pool),
-            group_policy: GroupPolicy::default(),
-            type_record: Arc::clone(&type_record),
-            pooled_tables: tables.for_pooler(),
-            direct_tables: tables,
-            concurrency: concurrency as usize,
-        };
-
-        // The source admits only events whose type the record lists, for this or another version of the consumer.
-        self.source.admission = Some(Arc::<TypeRecord>::clone(&type_record));
-        let source = Source::new(&queue_database, self.source)?;
-        let source_health = source.health();
-
-        // `publish` only registers the route with its publisher. Nothing runs yet.
-        let mut relay = PgRelay::builder(queue_database)
-            .with_name(self.replica_name.unwrap_or(name))
-            .with_source(source)
-            .publish(route, Arc::new(dispatcher));
-        if let Some(keep) = self.history {
-            relay = relay.with_history(keep, Partition::Day);
-        }
-        Ok(Parts { relay: relay.for_consumer(fence).with_component(metrics), source_health, type_record })
-    }
-
-    fn local_queue(&self, schema: SchemaName, fence: ServerFence) -> LocalQueue {
-        let queue = LocalQueue::new(&self.source.inbox, &self.source.name, schema).with_server_fence(fence);
-        if self.history.is_some() { queue.with_history() } else { queue }
-    }
-
-    fn chain_settings(&self) -> ChainSettings {
-        let has_groups = self.group_size.is_some_and(|size| size > 1);
-        ChainSettings {
-            default_timeout: self.timeout,
-            default_group_mode: if has_groups { Mode::Grouped } else { Mode::Alone },
-            wait_for_newer_version: self.handler_wait,
-        }
+        assemble(self.database, self.source, self.handlers, self.relay).map_err(|error| vec![error])
     }
 
     fn problems(&self) -> Vec<ConfigError> {
-        let handled = self.handlers.kinds();
+        let handled = self.handlers.registry.handled_types();
         let mut problems = self.source.problems();
 
         if handled.is_empty() {
             // The method `on` stands for all those that register a handler.
             problems.push(ConfigError::new("on", "register at least one handler"));
         }
-        if self.concurrency.is_some_and(|total| !CONCURRENCY_RANGE.contains(&total)) {
+        if self.handlers.concurrency.is_some_and(|total| !CONCURRENCY_RANGE.contains(&total)) {
             problems.push(ConfigError::new("concurrency", "must be 1 to 1,000"));
         }
-        if self.group_size.is_some_and(|size| !GROUP_SIZE_RANGE.contains(&size)) {
+        if self.handlers.group_size.is_some_and(|size| !GROUP_SIZE_RANGE.contains(&size)) {
             problems.push(ConfigError::new("group_size", "must be 1 to 1,000"));
         }
-        problems.extend(timeout_problem(self.timeout));
-        if self.retired.iter().any(|names| handled.contains(names)) {
+        problems.extend(timeout_problem(self.handlers.timeout));
+        if self.handlers.retired.iter().any(|names| handled.contains(names)) {
             problems.push(ConfigError::new("retire", "a retired type must have no handler"));
         }
-        if !HANDLER_WAIT_RANGE_SECONDS.contains(&self.handler_wait.as_secs()) {
+        if !HANDLER_WAIT_RANGE_SECONDS.contains(&self.handlers.wait.as_secs()) {
             problems.push(ConfigError::new("handler_wait", "must be 1s to 30 days"));
         }
 
         // The default concurrency grows with the handlers' own, so without a setting they may have any valid one.
-        let max_handler_concurrency = self.concurrency.unwrap_or(*CONCURRENCY_RANGE.end());
-        problems.extend(self.handlers.problems(max_handler_concurrency));
+        let max_handler_concurrency = self.handlers.concurrency.unwrap_or(*CONCURRENCY_RANGE.end());
+        problems.extend(self.handlers.registry.problems(max_handler_concurrency));
         problems
     }
-}
-
-/// A consumer whose relay is not built yet.
-struct Parts {
-    relay: PgRelayBuilder,
-    source_health: Arc<IntakeHealth>,
-    type_record: Arc<TypeRecord>,
-}
-
-/// Returns how many handlers run at once if the user has not set that.
-fn default_concurrency<S>(chains: &Chains<S>) -> u32 {
-    let highest = chains.iter().filter_map(|(_, chain)| chain.options.concurrency).max().unwrap_or_default();
-    DEFAULT_CONCURRENCY.max(highest + RESERVED_CONNECTIONS)
 }
 
 /// Lets [`ServiceBuilder::consumer`](outbox_relay::service::ServiceBuilder::consumer) run the consumer.
@@ -574,6 +472,7 @@ impl<S> fmt::Debug for ConsumerBuilder<S> {
 mod tests {
     use outbox_testkit::memory::MemoryQueue;
 
+    use super::super::assembly::default_concurrency;
     use super::super::route::{fit_limits, fit_window};
     use super::*;
     use crate::HandlerResult;
@@ -594,10 +493,10 @@ mod tests {
     fn limits_follow_the_handlers_unless_they_are_set() {
         let minute = Duration::from_secs(60);
         let consumer = builder(&[HandlerOptions::default().with_timeout(minute).with_concurrency(20)]);
-        let settings = consumer.chain_settings();
-        let chains = consumer.handlers.into_chains("test", settings);
+        let settings = consumer.handlers.chain_settings();
+        let chains = consumer.handlers.registry.into_chains("test", settings);
         assert_eq!(default_concurrency(&chains), 22);
-        let route = fit_limits(consumer.route, &chains);
+        let route = fit_limits(consumer.relay.route, &chains);
         assert!(route.shutdown_grace > minute && route.publish_timeout > 2 * minute);
         assert_eq!(fit_limits(route.with_shutdown_grace(minute / 6), &chains).shutdown_grace, minute / 6);
     }

@@ -1,5 +1,6 @@
 //! A relay that receives events into its outbox, and whose publisher calls the handlers.
 
+mod assembly;
 pub(crate) mod builder;
 mod route;
 

@@ -43,7 +43,7 @@ pub(super) fn default_route(consumer: &str) -> RouteConfig {
 pub(super) fn fit_to_handlers<S: Send + Sync + 'static>(
     route: RouteConfig,
     chains: &Arc<Chains<S>>,
-    concurrency: u32,
+    concurrency: usize,
     group_size: Option<u32>,
 ) -> RouteConfig {
     let shares_transactions = chains.iter().any(|(_, chain)| chain.shares_transactions());
@@ -51,7 +51,7 @@ pub(super) fn fit_to_handlers<S: Send + Sync + 'static>(
         if shares_transactions { group_size.unwrap_or(DEFAULT_EVENTS_PER_TRANSACTION) as usize } else { 1 };
 
     let route = fit_limits(route, chains);
-    let route = fit_window(route, concurrency as usize * events_per_transaction);
+    let route = fit_window(route, concurrency * events_per_transaction);
 
     // This is the only route of the local queue, so it must select every event, whatever filter the user has set.
     route.with_filter(Filter::default()).with_groups(events_per_transaction, Arc::<Chains<S>>::clone(chains))
