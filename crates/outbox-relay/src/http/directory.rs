@@ -7,6 +7,9 @@
 //! In a service, a *top-level* outbox is one that the application writes to, or a consumer's outbox of received events.
 //! Each can have *queues*: outboxes into which its relay copies the events for one destination, so that this
 //! destination delays no other.
+//!
+//! A *configured* outbox is one that the router was given. A request can also come across queues that are not
+//! configured, because relays with another configuration have recorded them in the database.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -29,8 +32,8 @@ pub(crate) struct Directory {
     pub(super) deployment: Deployment,
     /// `None` if the API connects with the relay's settings.
     pub(super) rewrite_login: Option<RewriteLogin>,
-    /// What this process's configuration says about its outboxes, such as their routes. It applies only where no
-    /// running relay has reported.
+    /// What this process's configuration says about its outboxes, such as their routes. Running relays store the same
+    /// facts in the database, so this is only the fallback for when none has.
     pub(super) shared_config: Arc<LocalConfig>,
     /// Replaces `shared_config` for the outboxes with these names. Tenants all use `shared_config`.
     pub(super) config_by_name: HashMap<String, Arc<LocalConfig>>,
@@ -38,8 +41,9 @@ pub(crate) struct Directory {
 
 impl Directory {
     pub(super) fn new(deployment: Deployment) -> Self {
-        let has_tenants = matches!(deployment, Deployment::Tenants(_));
-        let shared_config = Arc::new(LocalConfig { takes_turns: has_tenants, ..LocalConfig::default() });
+        // Tenants *take turns*: each has a relay only while it has work.
+        let takes_turns = matches!(deployment, Deployment::Tenants(_));
+        let shared_config = Arc::new(LocalConfig { takes_turns, ..LocalConfig::default() });
 
         Self { deployment, rewrite_login: None, shared_config, config_by_name: HashMap::new() }
     }
@@ -72,23 +76,22 @@ impl Directory {
 
     /// Returns the routes of the configured outboxes, if their relays run in this process.
     pub(super) fn routes(&self) -> impl Iterator<Item = &RouteHealth> {
-        self.relays_in_process().iter().flat_map(|relay| relay.health.relay.routes())
+        self.members_in_process().iter().flat_map(|member| member.health.relay.routes())
     }
 
-    /// Returns the relay of a configured outbox, if it runs in this process.
+    /// Returns the member of the service that relays a configured outbox, if it runs in this process.
     pub(super) fn relay_of(&self, outbox: &Outbox) -> Option<&Member> {
         if !self.is_configured(outbox) {
             return None;
         }
-        self.relays_in_process().iter().find(|relay| relay.name == outbox.name)
+        self.members_in_process().iter().find(|member| member.name == outbox.name)
     }
 
-    fn relays_in_process(&self) -> &[Member] {
+    fn members_in_process(&self) -> &[Member] {
         if let RelayLocation::InProcess(health) = self.relay_location() { health.members() } else { &[] }
     }
 
-    /// Returns the outboxes that the router was given. Tenants are not among them. Nor are the queues of relays with
-    /// another configuration, which a request may find recorded in the database.
+    /// Returns the outboxes that the router was given. Tenants are discovered, and so are not among them.
     pub(super) fn configured_outboxes(&self) -> &[Outbox] {
         match &self.deployment {
             Deployment::Single { outbox, .. } => std::slice::from_ref(outbox),
@@ -160,7 +163,7 @@ impl Directory {
         // The facts about the outbox's relay that only this process knows.
         let process_state = match self.tenants() {
             Some(tenants) => tenants.process_state(&outbox.name),
-            None => self.relay_of(outbox).map(|relay| relay.health.process_state()).unwrap_or_default(),
+            None => self.relay_of(outbox).map(|member| member.health.process_state()).unwrap_or_default(),
         };
 
         AdminService::new(Some(database), Limits::HTTP, self.local_config(outbox)).with_process_state(process_state)
@@ -168,7 +171,7 @@ impl Directory {
 
     /// Returns what this process's configuration says about an outbox.
     pub(super) fn local_config(&self, outbox: &Outbox) -> Arc<LocalConfig> {
-        // A configuration for one outbox is complete: it already has that outbox's `subject`.
+        // An entry of `config_by_name` is complete, with its `subject`. It is not for a tenant of the same name.
         if !self.has_tenants()
             && let Some(own) = self.config_by_name.get(&outbox.name)
         {
@@ -188,14 +191,14 @@ impl Directory {
 
         // `outbox.kind` is not enough here, because a router for a single outbox is not told whether that outbox is a
         // consumer's. So a consumer is recognized by the name of its schema, `consumer_NAME`.
-        if let Some(consumer) = Subject::of_consumer_schema(outbox.database.schema.as_str()) {
-            return consumer;
+        if let Some(subject) = Subject::of_consumer_schema(outbox.database.schema.as_str()) {
+            return subject;
         }
 
-        // What remains is an outbox that the application writes to. If there is a default outbox, it is this one, and
-        // commands need not name it.
-        let name = if self.default_outbox().is_some() { None } else { Some(outbox.name.clone()) };
-        Subject { outbox: name, consumer: None }
+        // What remains is an outbox that the application writes to. Commands need to name it only if there are several
+        // of those, in which case none is the default.
+        let needs_flag = self.default_outbox().is_none();
+        Subject { outbox: if needs_flag { Some(outbox.name.clone()) } else { None }, consumer: None }
     }
 }
 
@@ -225,21 +228,21 @@ pub(crate) struct Outbox {
 
 impl Outbox {
     /// Returns the outbox that one of a service's relays delivers.
-    pub(super) fn of_relay(relay: &Member) -> Self {
-        let kind = match &relay.queue {
+    pub(super) fn of_relay(member: &Member) -> Self {
+        let kind = match &member.queue {
             Some(queue) => OutboxKind::Queue(queue.clone()),
-            None if relay.is_consumer() => OutboxKind::Consumer,
+            None if member.is_consumer() => OutboxKind::Consumer,
             None => OutboxKind::Main,
         };
-        Self { name: relay.name.clone(), kind, database: relay.database.clone() }
+        Self { name: member.name.clone(), kind, database: member.database.clone() }
     }
 
     pub(super) const fn is_queue(&self) -> bool {
         matches!(self.kind, OutboxKind::Queue(_))
     }
 
-    /// Whether both are the same outbox. The name alone is not enough: the database also records the queues of relays
-    /// with another configuration, and such a queue may have the name of one of our outboxes.
+    /// Whether both are the same outbox. The name alone is not enough, because a queue that is not configured may have
+    /// the name of a configured outbox.
     pub(super) fn is_same_as(&self, other: &Self) -> bool {
         self.name == other.name && self.kind == other.kind
     }

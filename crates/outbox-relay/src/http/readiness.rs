@@ -3,7 +3,8 @@
 //! The body has two shapes. [`SingleBody`] describes one outbox. [`MultiBody`] adds a summary of all outboxes, and is
 //! used for a service with several outboxes and for *tenants* (outboxes that are discovered at run time).
 //!
-//! A *queue* is an outbox that holds the events of one destination.
+//! A *queue* is an outbox that holds the events of one destination. *Capture* copies events from the write-ahead log
+//! into an outbox.
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
@@ -24,18 +25,14 @@ pub(super) fn body(directory: &Directory, unready_reason: Option<String>) -> Res
     let ready = unready_reason.is_none();
 
     match directory.relay_location() {
-        // Without relays there are no routes, so only the top level can give the reason.
+        // Without a relay in this process, there are no routes to list.
         RelayLocation::OtherProcesses => {
-            let body = SingleBody {
-                ready,
-                reason: unready_reason,
-                routes: single_routes(directory),
-                notices: Notices::of(directory),
-            };
+            let body = SingleBody { ready, reason: unready_reason, routes: Vec::new(), notices: Notices::default() };
             Json(body).into_response()
         }
-        // Each route gives its own reason, so the top level gives only one that no route has.
-        RelayLocation::InProcess(_) if has_one_outbox_besides_queues(directory) => {
+        // `unready_reason` may be that of a route. In this shape, only the route's own entry gives such a reason, so
+        // the top level looks for any other.
+        RelayLocation::InProcess(_) if uses_single_shape(directory) => {
             let reason = default_relay(directory).and_then(reason_beyond_routes);
             let body = SingleBody { ready, reason, routes: single_routes(directory), notices: Notices::of(directory) };
             Json(body).into_response()
@@ -59,14 +56,21 @@ pub(super) fn body(directory: &Directory, unready_reason: Option<String>) -> Res
     }
 }
 
-/// Whether the router serves a single outbox, or a service that consists of one outbox and its queues.
-fn has_one_outbox_besides_queues(directory: &Directory) -> bool {
+/// Whether the router serves a single outbox, or a service that consists of one outbox and at least one queue.
+///
+/// A service without queues has the shape for several outboxes, even if it has only one.
+fn uses_single_shape(directory: &Directory) -> bool {
+    if directory.is_single() {
+        return true;
+    }
+
     let has_queues = directory.configured_outboxes().iter().any(Outbox::is_queue);
-    directory.is_single() || (has_queues && directory.top_level_outboxes().len() == 1)
+    has_queues && directory.top_level_outboxes().len() == 1
 }
 
-/// Sends the keys in alphabetical order. A JSON `Value` sorts them, whereas a struct keeps the order of its fields.
-fn with_sorted_keys(body: &impl Serialize) -> Response {
+/// Sends a [`MultiBody`], whose keys are in alphabetical order, unlike those of a [`SingleBody`]. Converting it to a
+/// JSON `Value` sorts them.
+fn with_sorted_keys(body: &MultiBody<'_, impl Serialize>) -> Response {
     Json(json!(body)).into_response()
 }
 
@@ -82,6 +86,7 @@ fn reason_beyond_routes(relay: &PgRelayHealth) -> Option<String> {
         return Some("shutting down".to_owned());
     }
 
+    // Capture that is halted, and so needs an operator, is one kind of capture problem.
     if relay.capture_problem().is_some() {
         let reason = if relay.capture_halted().is_some() { "capture is halted" } else { "capture is not running" };
         return Some(reason.to_owned());
@@ -169,15 +174,16 @@ struct RouteState {
     route: String,
     ready: bool,
     /// Whether this relay owns any buckets, which are shares of the route's events. Does not affect readiness.
-    owner: bool,
+    #[serde(rename = "owner")]
+    is_owner: bool,
     buckets: usize,
     /// Set while waiting for relays with different routes to stop. Does not affect readiness.
     #[serde(skip_serializing_if = "Option::is_none")]
     standby: Option<String>,
     /// The number of published events that the relay cannot delete, because another session has locked their rows. The
     /// relay stays ready until they use up its limit on events in flight.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    locked: Option<usize>,
+    #[serde(rename = "locked", skip_serializing_if = "Option::is_none")]
+    locked_events: Option<usize>,
 }
 
 impl RouteState {
@@ -185,10 +191,10 @@ impl RouteState {
         Self {
             route: route.name().to_owned(),
             ready: status.not_ready().is_none(),
-            owner: status.owner,
+            is_owner: status.owner,
             buckets: status.buckets,
             standby: status.standby.clone(),
-            locked: (status.locked > 0).then_some(status.locked),
+            locked_events: (status.locked > 0).then_some(status.locked),
         }
     }
 }

@@ -5,8 +5,8 @@
 //!    page whose form `console.js` submits again.
 //! 3. After the last batch, `apply` shows the result.
 //!
-//! The server keeps no state between these requests. The form's URL carries the filter, the position (`after`) and the
-//! [`Progress`] so far.
+//! The server keeps no state between these requests. The form's URL carries the filter, the ID of the last row that was
+//! handled (`after`), and the [`Progress`] so far.
 //!
 //! The preview adds an upper time bound (`before`) to the filter. Events that fail later are therefore not affected,
 //! and resubmitting a form is harmless. One action gets that bound later: see [`is_bounded_at_first_batch`].
@@ -18,7 +18,7 @@ use maud::{Markup, html};
 
 use super::format;
 use super::layout::{Page, Reply};
-use super::operations::Operation;
+use super::operations::{Operation, event_url};
 use super::params::{FILTERS, Params, SELECTED};
 use super::session::User;
 use super::widgets::{Icon, ReasonPolicy, Tone, empty_page, notice, reason_field, text, text_with_code};
@@ -28,7 +28,7 @@ use crate::http::api::{ApiError, BatchResult, OutboxCall};
 
 /// Counts the events that a change would affect, and asks for a confirmation.
 pub(super) async fn confirm(call: OutboxCall, Extension(user): Extension<User>, params: Params) -> Reply {
-    // The middleware requires this role only for POST requests, such as that of `apply`.
+    // This is a GET request, and the middleware requires the write role only for POST requests.
     user.role.require_write()?;
     let operation = Operation::requested(&params)?;
     let filter = params.to_filter()?;
@@ -58,12 +58,11 @@ pub(super) async fn apply(call: OutboxCall, Extension(user): Extension<User>, mu
     let is_first_batch = params.get("done").is_none();
 
     if is_first_batch && is_bounded_at_first_batch(operation) {
-        let preview = call.run(call.admin().preview(operation.action, params.to_filter()?)).await?;
-        params = params.with("before", preview.before);
+        params = bound_to_now(&call, operation, &params).await?;
     }
 
     let change = requested_change(&params, &user)?;
-    let keeps_event_id = !operation.deletes() && !change.new_id;
+    let assigns_new_ids = change.new_id;
 
     let batch = match call.apply_batch(operation.action, change).await {
         Ok(batch) => batch,
@@ -80,7 +79,10 @@ pub(super) async fn apply(call: OutboxCall, Extension(user): Extension<User>, mu
             let next_params = progress.write_to(&params).with("after", next);
             Ok(progress_page(operation, &next_params, &progress, None))
         }
-        None => Ok(result_page(operation, &params, &progress, keeps_event_id)),
+        None => {
+            let keeps_event_id = !operation.deletes() && !assigns_new_ids;
+            Ok(result_page(operation, &params, &progress, keeps_event_id))
+        }
     }
 }
 
@@ -92,6 +94,12 @@ fn is_bounded_at_first_batch(operation: &Operation) -> bool {
     operation.action == Action::RetryNow
 }
 
+/// Adds the upper time bound to `params`. A preview determines it, by the database clock, and its count is not used.
+async fn bound_to_now(call: &OutboxCall, operation: &Operation, params: &Params) -> Result<Params, Page> {
+    let preview = call.run(call.admin().preview(operation.action, params.to_filter()?)).await?;
+    Ok(params.with("before", preview.before))
+}
+
 /// The totals of the batches so far. Each request passes them to the next in its parameters.
 struct Progress {
     /// The preview's count, if it was exact.
@@ -100,8 +108,8 @@ struct Progress {
     done: u64,
     /// The number of events that were skipped as invalid.
     skipped: u64,
-    /// Why the last of those was skipped.
-    last_skip_reason: Option<String>,
+    /// Why the database rejected the last of those. `None` until an event has been skipped.
+    rejection: Option<String>,
 }
 
 impl Progress {
@@ -110,36 +118,43 @@ impl Progress {
             total: params.parse("total")?,
             done: params.parse("done")?.unwrap_or(0),
             skipped: params.parse("skipped")?.unwrap_or(0),
-            last_skip_reason: params.get_owned("rejection"),
+            rejection: params.get_owned("rejection"),
         })
     }
 
     /// Returns a copy of `params` with what has changed. `total` stays as the confirmation form has set it.
     fn write_to(&self, params: &Params) -> Params {
         let params = params.with("done", self.done);
-        match &self.last_skip_reason {
-            Some(reason) => params.with("skipped", self.skipped).with("rejection", reason),
-            None => params,
-        }
+        let Some(rejection) = &self.rejection else {
+            // No event has been skipped, which is what `read_from` assumes if these parameters are missing.
+            return params;
+        };
+        params.with("skipped", self.skipped).with("rejection", rejection)
     }
 
     fn add(&mut self, batch: &BatchResult) {
         self.done = self.done.saturating_add(batch.affected);
         self.skipped = self.skipped.saturating_add(batch.skipped.len() as u64);
         if let Some(reason) = batch.skipped.last() {
-            self.last_skip_reason = Some(reason.clone());
+            self.rejection = Some(reason.clone());
         }
     }
 }
 
 fn requested_change(params: &Params, user: &User) -> Result<Change, Page> {
+    let new_id = params.parse("new_id")?.unwrap_or(false);
+    let filter = params.to_filter()?;
+
+    // A change that continues an earlier one must give the last row that was handled, and the time at which the first
+    // batch began, so that all batches leave out the same new events. The filter's upper bound serves as that time.
+    let last_row_id = params.parse("after")?.unwrap_or(0);
+    let began_at = params.require("before")?;
+
     Ok(Change {
-        new_id: params.parse("new_id")?.unwrap_or(false),
-        filter: params.to_filter()?,
-        // The ID of the last row that the previous batch has handled.
-        after: params.parse("after")?.unwrap_or(0),
-        // Every batch has the same time bound.
-        until: Some(params.require("before")?),
+        new_id,
+        filter,
+        after: last_row_id,
+        until: Some(began_at),
         reason: Some(params.require("reason")?),
         actor: Some(user.actor()),
         ..Change::default()
@@ -285,12 +300,12 @@ fn result_page(operation: &Operation, params: &Params, progress: &Progress, keep
     let list_url = match operation.action {
         // The console discards pending events only if they are unrouted, and the routes page lists those.
         Action::DiscardEvents => "routes".to_owned(),
-        _ => operation.return_url(&Params::default()),
+        _ => operation.list_url(&Params::default()),
     };
     let links = html! {
         .actions {
-            @if keeps_event_id && params.get("event_id").is_some() {
-                a.button.primary href=(operation.return_url(params)) { "View event" }
+            @if keeps_event_id {
+                @if let Some(id) = params.get("event_id") { a.button.primary href=(event_url(id)) { "View event" } }
             }
             a.button href=(list_url) { "Back to the list" }
         }
@@ -298,7 +313,7 @@ fn result_page(operation: &Operation, params: &Params, progress: &Progress, keep
 
     let title = format!("{} {}", event_count(progress.done), operation.past_tense);
     let body = html! {
-        @if let Some(reason) = &progress.last_skip_reason { (skipped_notice(progress.skipped, reason)) }
+        @if let Some(reason) = &progress.rejection { (skipped_notice(progress.skipped, reason)) }
         .card { (empty_page(Tone::Good, Icon::Check, &title, links)) }
     };
     Page::new(operation.verb, body)

@@ -12,7 +12,7 @@ use outbox_pg::events::State;
 
 use super::event_cells::{PUBLISHED, link, route_link, state_badge, tone};
 use super::layout::{Page, Reply};
-use super::locate::{Searched, Standing};
+use super::locate::{KnownResult, Standing};
 use super::params::Params;
 use super::places::Places;
 use super::session::User;
@@ -107,7 +107,7 @@ async fn look_up(
         OwnSearch::Missing(_) => Standing::Absent,
         OwnSearch::Incomplete(error) => Standing::Unknown(error.message.clone()),
     };
-    let places = Box::pin(Places::find(reader, id, Some(Searched { outbox, standing: &standing }))).await;
+    let places = Box::pin(Places::find(reader, id, Some(KnownResult { outbox, standing: &standing }))).await;
     Ok(Lookup { here, places })
 }
 

@@ -20,11 +20,10 @@ use crate::admin::routes::{Destination, Route};
 use crate::http::directory::{Outbox, OutboxKind};
 use crate::http::survey::OutboxReader;
 
-/// Returns each origin, followed by its destinations. If the caller has already searched one outbox, `searched` avoids
-/// a second search.
-pub(super) async fn places(reader: &mut OutboxReader<'_>, id: EventId, searched: Option<Searched<'_>>) -> Vec<Place> {
+/// Returns each origin, followed by its destinations. The outbox in `known` is not searched again.
+pub(super) async fn places(reader: &mut OutboxReader<'_>, id: EventId, known: Option<KnownResult<'_>>) -> Vec<Place> {
     let origins = reader.directory().top_level_outboxes();
-    let mut search = Search { reader, id, searched };
+    let mut search = Search { reader, id, known };
 
     let mut places = Vec::new();
     for origin_outbox in origins {
@@ -38,10 +37,7 @@ pub(super) async fn places(reader: &mut OutboxReader<'_>, id: EventId, searched:
             origin.standing = Standing::Passed;
         }
 
-        // If the routes cannot be read, the places are still shown, without the destinations that have no queue.
-        let read_routes =
-            search.reader.read_with_timeout(origin_outbox, |admin| Box::pin(admin.routes_without_backlog()));
-        let routes = read_routes.await.map(|routes| routes.items).unwrap_or_default();
+        let routes = search.routes_of(origin_outbox).await;
         let destinations = destination_places(&origin, queues, &routes);
 
         places.push(origin);
@@ -52,7 +48,7 @@ pub(super) async fn places(reader: &mut OutboxReader<'_>, id: EventId, searched:
 
 /// An outbox that the caller has already searched, and the result.
 #[derive(Clone, Copy)]
-pub(super) struct Searched<'a> {
+pub(super) struct KnownResult<'a> {
     pub(super) outbox: &'a Outbox,
     pub(super) standing: &'a Standing,
 }
@@ -118,7 +114,7 @@ pub(super) enum Standing {
 struct Search<'a, 'directory> {
     reader: &'a mut OutboxReader<'directory>,
     id: EventId,
-    searched: Option<Searched<'a>>,
+    known: Option<KnownResult<'a>>,
 }
 
 impl Search<'_, '_> {
@@ -128,27 +124,40 @@ impl Search<'_, '_> {
         let place = self.in_outbox(outbox).await;
 
         // A console that serves a single outbox is not told whether that outbox is a consumer's.
-        let is_consumer = place.kind == PlaceKind::Consumer;
-        let may_be_consumer = is_consumer || self.reader.directory().is_single();
-        if !may_be_consumer || !place.is_absent() {
-            return place;
-        }
+        let may_have_inbox = place.kind == PlaceKind::Consumer || self.reader.directory().is_single();
+        if place.is_absent() && may_have_inbox { self.look_in_inbox(outbox, place).await } else { place }
+    }
 
+    /// Updates the `place` of an origin that does not hold the event with what its inbox says, if it has one.
+    async fn look_in_inbox(&mut self, outbox: &Outbox, place: Place) -> Place {
         let id = self.id;
         let receipt = self.reader.read_with_timeout(outbox, move |admin| Box::pin(admin.received_at(id))).await;
-        match receipt {
-            Ok(Some(received_at)) => {
-                // The event may have arrived just after the first search. It has been handled only if it is still
-                // absent.
-                let standing = match self.read_standing(outbox).await {
-                    Standing::Absent => Standing::Received(received_at),
-                    other => other,
-                };
-                Place { kind: PlaceKind::Consumer, standing, ..place }
+
+        let received_at = match receipt {
+            Ok(Some(received_at)) => received_at,
+            Ok(None) => return place,
+            Err(error) if place.kind == PlaceKind::Consumer => {
+                return Place { standing: Standing::Unknown(error.message), ..place };
             }
-            Err(error) if is_consumer => Place { standing: Standing::Unknown(error.message), ..place },
-            // An error is ignored if the outbox is not known to be a consumer's.
-            Ok(None) | Err(_) => place,
+            // The outbox is not known to be a consumer's, so it may well have no inbox to read.
+            Err(_) => return place,
+        };
+
+        // The event may have arrived just after the first search. It has been handled only if it is still absent.
+        let standing = match self.read_standing(outbox).await {
+            Standing::Absent => Standing::Received(received_at),
+            other => other,
+        };
+
+        // Only a consumer has an inbox, so the kind is now certain.
+        Place { kind: PlaceKind::Consumer, standing, ..place }
+    }
+
+    /// Returns no routes if they cannot be read. The places are then shown without the destinations that have no queue.
+    async fn routes_of(&mut self, origin: &Outbox) -> Vec<Route> {
+        match self.reader.read_with_timeout(origin, |admin| Box::pin(admin.routes_without_backlog())).await {
+            Ok(list) => list.items,
+            Err(_) => Vec::new(),
         }
     }
 
@@ -171,8 +180,8 @@ impl Search<'_, '_> {
 
     /// Searches the tables of one outbox, unless the caller already has.
     async fn in_outbox(&mut self, outbox: &Outbox) -> Place {
-        let standing = match self.searched {
-            Some(searched) if searched.outbox.is_same_as(outbox) => searched.standing.clone(),
+        let standing = match self.known {
+            Some(known) if known.outbox.is_same_as(outbox) => known.standing.clone(),
             _ => self.read_standing(outbox).await,
         };
 
@@ -195,17 +204,20 @@ impl Search<'_, '_> {
     }
 }
 
-/// Returns a place for each destination of the event's route. `queues` are the origin's queues, which have already been
-/// searched. If the route or its destinations are not known, the result is just `queues`.
+/// Returns a place for each named destination of the event's route. Only a route that fans out has such destinations,
+/// so a route's single destination gets no place.
+///
+/// `queues` are the origin's queues, which have already been searched. If the route or its destinations are not known,
+/// the result is just `queues`.
 fn destination_places(origin: &Place, mut queues: Vec<Place>, routes: &[Route]) -> Vec<Place> {
     let Some(route) = event_route(origin, &queues, routes) else { return queues };
 
-    // No running relay has reported where the route publishes to.
-    if route.addresses().is_empty() {
+    // Only a running relay reports where a route publishes to.
+    let are_destinations_known = !route.addresses().is_empty();
+    if !are_destinations_known {
         return queues;
     }
 
-    // `fan_out` has the named destinations, and is empty for a route with a single one.
     let mut places = Vec::new();
     for destination in &route.fan_out {
         // Take the destination's queue out of `queues`, if it has one.
@@ -232,10 +244,12 @@ fn destination_places(origin: &Place, mut queues: Vec<Place>, routes: &[Route]) 
 
 /// Returns the event's route. If the event has left the outbox, that is the route of a queue that has it.
 fn event_route<'a>(origin: &Place, queues: &[Place], routes: &'a [Route]) -> Option<&'a Route> {
-    routes.iter().find(|route| match origin.event() {
-        Some(event) => event.route.as_ref() == Some(&route.name),
-        None => queues.iter().any(|queue| queue.has_record() && route.fans_out_to(&queue.name)),
-    })
+    if let Some(event) = origin.event() {
+        let name = event.route.as_ref()?;
+        return routes.iter().find(|route| route.name == *name);
+    }
+
+    routes.iter().find(|route| queues.iter().any(|queue| queue.has_record() && route.fans_out_to(&queue.name)))
 }
 
 /// Infers the standing at a destination that holds no copy of the event, from the standing at its origin.

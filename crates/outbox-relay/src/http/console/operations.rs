@@ -106,10 +106,14 @@ impl Operation {
 
     /// Returns the page from which the operation was started: the event's page, or else the list with the same filters.
     pub(super) fn return_url(&self, params: &Params) -> String {
-        if let Some(id) = params.get("event_id") {
-            return Params::of("event_id", id).url("event");
+        match params.get("event_id") {
+            Some(id) => event_url(id),
+            None => self.list_url(params),
         }
+    }
 
+    /// Returns the list of the events that the operation applies to, with the filters in `params`.
+    pub(super) fn list_url(&self, params: &Params) -> String {
         match self.state {
             State::Dead => params.only_filters().url("dead-letters"),
             state => params.only_filters().with("state", state.as_str()).url("events"),
@@ -130,6 +134,10 @@ impl Operation {
     fn accepts(&self, selection: &Params) -> bool {
         self.action != Action::DiscardEvents || selection.get("unrouted") == Some("true")
     }
+}
+
+pub(super) fn event_url(event_id: &str) -> String {
+    Params::of("event_id", event_id).url("event")
 }
 
 /// Links to the operations that the user may apply to the selected events.

@@ -9,7 +9,7 @@ use outbox_core::{EventId, rfc3339_micros};
 
 use super::event_cells;
 use super::layout::Page;
-use super::locate::{self, Place, PlaceKind, Searched, Standing};
+use super::locate::{self, KnownResult, Place, PlaceKind, Standing};
 use super::params::Params;
 use super::widgets::{Tone, badge, card, heading, indent, linked, notice, table, text, text_with_code, time};
 use crate::http::survey::OutboxReader;
@@ -22,9 +22,9 @@ pub(super) struct Places {
 }
 
 impl Places {
-    /// Searches every place. If the caller has already searched one outbox, `searched` has that result.
-    pub(super) async fn find(reader: &mut OutboxReader<'_>, id: EventId, searched: Option<Searched<'_>>) -> Self {
-        Self { id, all: locate::places(reader, id, searched).await }
+    /// Searches every place. If the caller has already searched one outbox, `known` has that result.
+    pub(super) async fn find(reader: &mut OutboxReader<'_>, id: EventId, known: Option<KnownResult<'_>>) -> Self {
+        Self { id, all: locate::places(reader, id, known).await }
     }
 
     /// Whether any place holds the event, or has a record of receiving it.
