@@ -69,7 +69,7 @@ impl Gate {
         };
 
         match event {
-            Some(event) if !self.decoder.maps_always() => !is_handled(admission.handled(), event),
+            Some(event) if !self.decoder.remaps_own_messages() => !is_handled(admission.handled(), event),
             // The type is not known before the mapping has read the message.
             _ => true,
         }
@@ -83,16 +83,20 @@ impl Gate {
         }
     }
 
+    /// Names this gate's subscription in a message that has just been received. If the message is dead-lettered and
+    /// redriven, that name selects the gate that decodes it again.
+    pub(super) fn set_origin(&self, delivery: &mut Delivery) {
+        if let Delivery::Undecodable(message) = delivery {
+            message.origin.subscription.clone_from(&self.decoder.subscription);
+        }
+    }
+
     /// Returns what to store for a message, or `None` to skip it.
     pub(super) fn decode_or_skip(&self, delivery: Delivery, recorded: &[HandledType]) -> Option<Decoded> {
         let handled = self.admission.as_ref().map(|admission| admission.handled()).unwrap_or_default();
 
-        let decoded = match self.decoder.rebuild_message_for_mapping(delivery) {
-            Delivery::Undecodable(message) => {
-                self.decoder.decode(message, |event_type| aggregate_types(event_type, handled, recorded))?
-            }
-            event => event.into(),
-        };
+        let decoded =
+            self.decoder.decode_delivery(delivery, |event_type| aggregate_types(event_type, handled, recorded))?;
 
         if let Some(admission) = &self.admission
             && let Delivery::Event(event) = &decoded.delivery

@@ -16,9 +16,9 @@ pub(super) enum IntakeError {
     #[error("broker: {0}")]
     Broker(#[from] SubscribeError),
 
-    /// A batch was given back, because it may be from another log than the last survey saw.
+    /// A batch was given back, because it may be from another stream or topic than the last survey saw.
     #[error("broker: the stream or topic may have changed; checking it again")]
-    LogChanged,
+    StreamChanged,
 
     /// Another consumer has the subscription or the schema.
     #[error("{0}")]

@@ -11,7 +11,9 @@ use futures_util::future::join_all;
 use outbox_core::SourceReport;
 use outbox_pg::inbox::Gap;
 
+use super::clash::Clash;
 use super::subscription::SubscriptionHealth;
+use super::upkeep::Upkeep;
 use crate::metrics::Family;
 use crate::metrics::intake::{DUPLICATES, LAG, RECEIVED, RECEIVING, UNHANDLED};
 use crate::problems::{Code, Component, Problem};
@@ -19,14 +21,24 @@ use crate::problems::{Code, Component, Problem};
 /// The health of all subscriptions of one consumer.
 #[derive(Debug)]
 pub struct IntakeHealth {
-    pub(super) name: String,
+    name: String,
     /// At least one.
     pub(super) subscriptions: Vec<Arc<SubscriptionHealth>>,
     /// Set while a renamed or removed consumer has left events behind that nothing handles.
-    pub(super) stranded: Arc<Mutex<Option<Problem>>>,
+    stranded: Arc<Mutex<Option<Problem>>>,
 }
 
 impl IntakeHealth {
+    pub(super) fn new(name: &str, subscriptions: &[Arc<SubscriptionHealth>], upkeep: &Upkeep) -> Self {
+        Self { name: name.to_owned(), subscriptions: subscriptions.to_vec(), stranded: Arc::clone(&upkeep.stranded) }
+    }
+
+    /// Reports that different redriven events had the same ID. They can come from several subscriptions, so this is
+    /// simply reported for the first subscription.
+    pub(super) fn report_clash_in_redrive(&self, clash: Clash) {
+        self.subscriptions[0].mapping_problems.report_clash(clash);
+    }
+
     /// Returns why no events are being received from one of the subscriptions.
     #[must_use]
     pub fn problem(&self) -> Option<String> {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use outbox_core::{Backoff, Coverage, Delivery, Position, Progress, Start, Subscriber};
+use outbox_core::{Backoff, Coverage, Delivery, Position, Progress, Subscriber};
 use outbox_pg::inbox::HandledType;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -43,7 +43,10 @@ const OUTAGE_TOO_LONG: Duration = Duration::from_secs(30);
 /// give messages to the abandoned request, and withhold them from the other replicas until a timeout.
 const RECEIVE_GRACE: Duration = Duration::from_secs(2);
 
-/// How long shutdown waits for the current batch to be acknowledged, and for the subscriber to close.
+/// How long shutdown waits for the current batch to be stored and acknowledged.
+const STORE_GRACE: Duration = Duration::from_secs(5);
+
+/// How long shutdown waits for the subscriber to close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Receives from one subscription, a batch at a time.
@@ -133,7 +136,7 @@ impl Intake {
         };
 
         let deliveries = with_grace(stop, RECEIVE_GRACE, self.receive(batch_size)).await?;
-        with_grace(stop, CLOSE_TIMEOUT, self.store_and_acknowledge(deliveries)).await
+        with_grace(stop, STORE_GRACE, self.store_and_acknowledge(deliveries)).await
     }
 
     /// Clears the subscription's problem, unless messages have been waiting at the broker for too long.
@@ -176,20 +179,14 @@ impl Intake {
             let queued = self.count_queued().await?;
             self.room.record_count(queued);
 
-            // Without a pause, a nearly full queue would be counted again after every few events. Handlers only free
-            // more places during the pause, so the count is still safe to use after it.
+            // Pause if the queue is full or nearly full. Otherwise it would be counted again after every few events.
+            // Handlers only free more places during the pause, so the count is still safe to use after it.
             if self.room.is_nearly_used_up() {
                 sleep(FULL_INTERVAL).await;
             }
 
             if self.room.is_used_up() && started.elapsed() > FULL_TOO_LONG {
-                self.health.is_full.store(true, Relaxed);
-
-                // Prefetched messages go back to the broker, because holding them for long could reorder them.
-                let has_released = self.subscriber.release().await;
-                if has_released {
-                    self.room.record_release();
-                }
+                self.on_queue_full_too_long().await;
                 return Err(IntakeError::QueueFull { limit: self.room.limit() });
             }
 
@@ -198,6 +195,16 @@ impl Intake {
 
         self.health.is_full.store(false, Relaxed);
         Ok(())
+    }
+
+    /// Reports the full queue, and returns prefetched messages to the broker, because holding them could reorder them.
+    async fn on_queue_full_too_long(&mut self) {
+        self.health.is_full.store(true, Relaxed);
+
+        let has_released = self.subscriber.release().await;
+        if has_released {
+            self.room.record_release();
+        }
     }
 
     /// Counts the events in the local queue, up to its limit.
@@ -218,33 +225,42 @@ impl Intake {
     /// Runs a survey and its checkpoint, if they are due. This finds lost and deleted messages even if no later one
     /// arrives.
     async fn survey_if_due(&mut self) -> Result<(), IntakeError> {
-        while self.schedule.is_survey_due(Instant::now()) {
-            let survey = self.subscriber.progress().await;
-            let after_survey = self.schedule.record_survey(survey.as_ref().ok(), Instant::now());
-            match survey {
-                Ok(progress) => self.record_progress(progress).await,
-                Err(error) => self.health.on_failed_survey(&error),
-            }
+        if !self.schedule.is_survey_due(Instant::now()) {
+            return Ok(());
+        }
 
-            if after_survey == AfterSurvey::SkipCheckpoint || !self.tracker.has_positions() {
-                break;
-            }
-
-            match self.checkpoint_tolerating_failure().await? {
-                Next::Continue => break,
+        loop {
+            match self.survey_once().await? {
+                Next::Continue => return Ok(()),
                 Next::Rewind(positions) => return self.rewind_for_lost_commits(&positions).await,
-                // The survey was already out of date, so the loop repeats it.
-                Next::Survey => self.schedule.request_survey_and_checkpoint(),
+                // Repeat the survey, and make sure that a checkpoint follows it again.
+                Next::StaleSurvey => self.schedule.request_survey_and_checkpoint(),
             }
         }
-        Ok(())
+    }
+
+    /// Runs a survey, and then a checkpoint if one is needed.
+    async fn survey_once(&mut self) -> Result<Next, DatabaseError> {
+        let survey = self.subscriber.progress().await;
+        let after_survey = self.schedule.record_survey(survey.as_ref().ok(), Instant::now());
+        match survey {
+            Ok(progress) => self.record_progress(progress).await,
+            Err(error) => self.health.on_failed_survey(&error),
+        }
+
+        if after_survey == AfterSurvey::SkipCheckpoint || !self.tracker.has_positions() {
+            return Ok(Next::Continue);
+        }
+        self.checkpoint_tolerating_failure().await
     }
 
     /// Records a survey's result. After the first one, warns if a database failover could lose events for good.
     async fn record_progress(&mut self, progress: Progress) {
         let is_first = !self.health.has_surveyed();
-        // A subscriber that reports nothing has `can_rewind` unset too, so the flag counts only beside a known lag.
-        let cannot_rewind = !progress.can_rewind && progress.lag.is_some();
+
+        // A subscriber that does not implement surveys leaves every field unset, so its `can_rewind` means nothing.
+        let implements_surveys = progress.lag.is_some();
+        let cannot_rewind = implements_surveys && !progress.can_rewind;
 
         self.tracker.on_survey(&progress);
         self.health.on_survey(progress);
@@ -263,8 +279,8 @@ impl Intake {
                 Ok(next)
             }
             Err(error) => {
-                self.withdraw_if_outage_lasts(started).await;
-                if self.has_withdrawn {
+                let has_withdrawn = self.withdraw_if_outage_lasts(started).await;
+                if has_withdrawn {
                     return Err(error);
                 }
 
@@ -287,7 +303,9 @@ impl Intake {
                 Ok(next)
             }
             Checkpoint::TableUnusable => {
-                let unrecorded_deletions = self.tracker.continue_without_marks();
+                self.tracker.on_table_unusable();
+
+                let unrecorded_deletions = self.tracker.take_unrecorded_deletions();
                 self.health.on_table_unusable(&unrecorded_deletions);
                 Ok(Next::Continue)
             }
@@ -296,26 +314,33 @@ impl Intake {
 
     /// Rewinds to the stored positions, because the database may have lost the messages after them.
     async fn rewind_for_lost_commits(&mut self, positions: &[(String, Position)]) -> Result<(), IntakeError> {
-        self.health.log_rewind(positions);
+        self.health.warn_of_rewind(positions);
         self.subscriber.rewind(positions).await.map_err(IntakeError::Broker)
     }
 
     /// Rewinds to the start of the current batch, so that it is received again after a new survey.
-    async fn rewind_for_new_survey(&mut self, coverage: &Coverage) -> Result<(), IntakeError> {
+    ///
+    /// Returns the error that ends the round, even if rewinding succeeds. Until the survey shows whether the stream or
+    /// topic has changed, that is the subscription's problem, and the next round waits for a backoff.
+    async fn rewind_for_stale_survey(&mut self, coverage: &Coverage) -> IntakeError {
         self.schedule.request_survey_and_checkpoint();
 
         let starts: Vec<_> = coverage.spans.iter().map(|span| (span.partition.clone(), span.from)).collect();
-        self.subscriber.rewind(&starts).await.map_err(IntakeError::Broker)
+        match self.subscriber.rewind(&starts).await {
+            Ok(()) => IntakeError::StreamChanged,
+            Err(error) => IntakeError::Broker(error),
+        }
     }
 
     /// Receives a batch. If the broker lacks the subscription, the subscriber creates it where the tracker says.
     async fn receive(&mut self, batch_size: usize) -> Result<Vec<Delivery>, IntakeError> {
-        let start = self.tracker.take_start();
-        if matches!(start, Start::At(_)) {
-            // The last survey has found no subscription, so creating one makes it out of date.
+        // Creating the subscription makes the last survey, which has found none, out of date.
+        if self.tracker.is_about_to_create_subscription() {
             self.schedule.request_survey_and_checkpoint();
         }
-        self.subscriber.set_start(start);
+
+        // The tracker's start positions are valid for this one call only.
+        self.subscriber.set_start(self.tracker.take_start());
 
         let received = self.subscriber.receive(batch_size).await;
         if received.is_err() {
@@ -331,44 +356,48 @@ impl Intake {
         let received = deliveries.len() as u64;
         self.schedule.record_batch(received);
 
-        // This has a span for each partition: the range of positions that the batch accounts for.
+        // The *coverage* has a span for each partition: the range of positions that the batch accounts for.
         let reported_coverage = self.subscriber.coverage();
         let batch = self.decode(deliveries).await?;
 
-        let coverage = match self.tracker.coverage_to_store(&reported_coverage) {
+        // The database gets a copy whose spans leave out deleted messages, and which identifies each stream or topic.
+        let coverage_to_store = match self.tracker.coverage_to_store(&reported_coverage) {
             Ok(coverage) => coverage,
-            Err(StaleSurvey) => {
-                self.rewind_for_new_survey(&reported_coverage).await?;
-                return Err(IntakeError::LogChanged);
-            }
+            Err(StaleSurvey) => return Err(self.rewind_for_stale_survey(&reported_coverage).await),
         };
 
-        // The same batch is retried, because receiving another first could store an aggregate's later events too early.
-        let mut was_refused = false;
-        let mut failures = 0;
-        let new_events = loop {
-            let started = Instant::now();
-            match self.try_store(&batch, &coverage, was_refused).await {
-                Ok(Attempt::Stored { new_events }) => break new_events,
-                // This needs no backoff. The next attempt begins with a checkpoint, which either moves the stored
-                // positions to the start of the batch or ends this loop.
-                Ok(Attempt::Refused) => was_refused = true,
-                Ok(Attempt::MustRewind(positions)) => return self.rewind_for_lost_commits(&positions).await,
-                Ok(Attempt::NeedsSurvey) => {
-                    self.rewind_for_new_survey(&coverage).await?;
-                    return Err(IntakeError::LogChanged);
-                }
-                Err(error) => {
-                    failures += 1;
-                    self.back_off_or_withdraw(started, failures, error).await?;
-                }
-            }
+        let new_events = match self.store_with_retries(&batch, &coverage_to_store).await? {
+            BatchOutcome::Stored { new_events } => new_events,
+            BatchOutcome::Rewind(positions) => return self.rewind_for_lost_commits(&positions).await,
+            BatchOutcome::StaleSurvey => return Err(self.rewind_for_stale_survey(&coverage_to_store).await),
         };
 
         let counts = Counts { received, duplicates: batch.len() - new_events, skipped: received - batch.len() };
         self.record_stored_batch(counts, &reported_coverage);
 
         self.subscriber.acknowledge().await.map_err(IntakeError::Broker)
+    }
+
+    /// Tries to store a batch until that has an outcome. Fails only if this replica withdraws.
+    ///
+    /// The same batch is retried, because receiving another first could store an aggregate's later events too early.
+    async fn store_with_retries(&mut self, batch: &Batch, coverage: &Coverage) -> Result<BatchOutcome, DatabaseError> {
+        let mut was_refused = false;
+        let mut failures = 0;
+
+        loop {
+            let started = Instant::now();
+            match self.try_store(batch, coverage, was_refused).await {
+                Ok(Attempt::Done(outcome)) => return Ok(outcome),
+                // This needs no backoff. The next attempt begins with a checkpoint, which either moves the stored
+                // positions to the start of the batch or ends this loop.
+                Ok(Attempt::Refused) => was_refused = true,
+                Err(error) => {
+                    failures += 1;
+                    self.back_off_or_withdraw(started, failures, error).await?;
+                }
+            }
+        }
     }
 
     /// Updates the stall detection, the room and the counters after a batch has been stored.
@@ -413,10 +442,7 @@ impl Intake {
 
     /// Returns what to store for a message, or `None` to skip it.
     fn decode_or_skip(&self, mut delivery: Delivery, types_of_all_versions: &[HandledType]) -> Option<Decoded> {
-        // If the message is dead-lettered and redriven, this name selects the mapping that decodes it again.
-        if let Delivery::Undecodable(message) = &mut delivery {
-            message.origin.subscription.clone_from(&self.gate.decoder.subscription);
-        }
+        self.gate.set_origin(&mut delivery);
 
         let decoded = self.gate.decode_or_skip(delivery, types_of_all_versions);
         self.health.mapping_problems.record_message(decoded.as_ref().map(|decoded| &decoded.delivery));
@@ -437,14 +463,14 @@ impl Intake {
         if was_refused || self.tracker.has_unrecorded_deletions() {
             match self.checkpoint().await? {
                 Next::Continue => {}
-                Next::Rewind(positions) => return Ok(Attempt::MustRewind(positions)),
-                Next::Survey => return Ok(Attempt::NeedsSurvey),
+                Next::Rewind(positions) => return Ok(Attempt::Done(BatchOutcome::Rewind(positions))),
+                Next::StaleSurvey => return Ok(Attempt::Done(BatchOutcome::StaleSurvey)),
             }
         }
 
         let has_nothing_to_store = batch.len() == 0 && coverage.spans.is_empty();
         if has_nothing_to_store {
-            return Ok(Attempt::Stored { new_events: 0 });
+            return Ok(Attempt::Done(BatchOutcome::Stored { new_events: 0 }));
         }
 
         // A batch without events still advances the stored positions. Otherwise, acknowledging its skipped messages
@@ -453,7 +479,7 @@ impl Intake {
             Insertion::Stored { new_events } => {
                 self.failing_since = None;
                 self.tracker.on_stored(&coverage.spans);
-                Ok(Attempt::Stored { new_events })
+                Ok(Attempt::Done(BatchOutcome::Stored { new_events }))
             }
             Insertion::Refused => Ok(Attempt::Refused),
         }
@@ -474,8 +500,8 @@ impl Intake {
             self.health.set_problem(error.to_string());
         }
 
-        self.withdraw_if_outage_lasts(started).await;
-        if self.has_withdrawn {
+        let has_withdrawn = self.withdraw_if_outage_lasts(started).await;
+        if has_withdrawn {
             return Err(error);
         }
 
@@ -484,26 +510,28 @@ impl Intake {
     }
 
     /// Records the failure of a database call that began at `started`, and withdraws if calls have failed for too long.
-    async fn withdraw_if_outage_lasts(&mut self, started: Instant) {
+    /// Returns whether this replica has withdrawn.
+    async fn withdraw_if_outage_lasts(&mut self, started: Instant) -> bool {
         let failing_since = self.failing_since.get_or_insert(started);
         if failing_since.elapsed() < OUTAGE_TOO_LONG {
-            return;
+            return false;
         }
 
-        // If the replica stays after all, the next failure starts the timer again.
+        // Restart the timer, so that withdrawing is considered at most once per `OUTAGE_TOO_LONG`.
         self.failing_since = None;
 
         // If the database works and only this batch fails, it would fail on the other replicas too. Withdrawing
         // would just use up the deliveries that the broker allows for its messages.
         if self.database.probe().await.is_ok() {
-            return;
+            return false;
         }
 
-        // A subscriber leaves only if it holds a part of the subscription that other replicas cannot otherwise take.
+        // The subscriber declines if the other replicas can receive all messages even while it stays.
         self.has_withdrawn = self.subscriber.withdraw().await;
         if self.has_withdrawn {
             self.health.on_withdrawal();
         }
+        self.has_withdrawn
     }
 }
 
@@ -516,14 +544,20 @@ enum Interruption {
 
 /// The result of one attempt to store a batch.
 enum Attempt {
-    /// The batch can be acknowledged. `new_events` excludes duplicates.
-    Stored { new_events: u64 },
+    Done(BatchOutcome),
     /// The database stored nothing, because the batch does not continue from the stored positions.
     Refused,
-    /// The database may have lost earlier messages, which must first be received again from these positions.
-    MustRewind(Vec<(String, Position)>),
-    /// The stream or topic may have changed since the last survey.
-    NeedsSurvey,
+}
+
+/// What has become of a batch.
+enum BatchOutcome {
+    /// It can be acknowledged. `new_events` excludes duplicates.
+    Stored { new_events: u64 },
+    /// It was not stored. The database may have lost earlier messages, which must first be received again from these
+    /// positions.
+    Rewind(Vec<(String, Position)>),
+    /// It was not stored, because the stream or topic may have changed since the last survey.
+    StaleSurvey,
 }
 
 /// Runs `call`, but gives up once `grace` has passed since `stop` was cancelled.

@@ -30,17 +30,17 @@ pub(super) async fn begin_locked_and_switch_keys<'a>(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum FormerAggregate {
     /// The subject, up to 0.1.3.
-    OfTextKey(String),
+    ReplacedByTextKey(String),
     /// The subject or source, up to 0.1.4.
-    OfBinaryKey(String),
+    ReplacedByBinaryKey(String),
 }
 
 impl FormerAggregate {
     /// Returns the ID, unless the queue has switched to this kind of key.
     pub(super) fn id_unless_switched(&self, switched: SwitchedKeys) -> Option<&str> {
         match self {
-            Self::OfTextKey(id) if !switched.text => Some(id),
-            Self::OfBinaryKey(id) if !switched.binary => Some(id),
+            Self::ReplacedByTextKey(id) if !switched.text => Some(id),
+            Self::ReplacedByBinaryKey(id) if !switched.binary => Some(id),
             _ => None,
         }
     }

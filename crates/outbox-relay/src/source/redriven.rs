@@ -6,7 +6,7 @@
 //! the decoded event.
 //!
 //! A consumer can have several *sources*, each a subscription with its own format and mapping. A source's *gate*
-//! decodes its messages, and skips those that no handler wants.
+//! decodes its messages, and skips the event types that no deployed version of the consumer handles.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -16,29 +16,32 @@ use outbox_core::{
     BrokerObject, Capabilities, Delivery, DestinationStats, Envelope, ErrorKind, Provision, ProvisionError,
     PublishError, PublishReport, Publisher, Receipt, StoreError, Undecodable,
 };
-use outbox_pg::inbox::{HandledType, HandlerPool, LocalQueue};
+use outbox_pg::inbox::{HandledType, LocalQueue};
+use sqlx::PgConnection;
 use tokio::sync::Mutex;
 
 use super::admission::Gate;
 use super::clash;
 use super::decoder::Decoded;
+use super::gate_choice::{AmbiguousSource, choose_gate};
 use super::health::IntakeHealth;
 use super::inserter::commit;
-use super::order::begin_locked_and_switch_keys;
+use super::order::{SwitchedKeys, begin_locked_and_switch_keys};
+use super::pool::Pool;
 use crate::publishers::method::Method;
 
 /// Asks the operator to configure only the source that received the message, and then to redrive it again.
 const AMBIGUOUS: &str = "the message's source is unknown, and several sources read it differently; redrive it while \
                          the consumer has only its source";
 
-/// A route's publisher, except for redriven messages. It replaces those in the queue with their decoded events.
+/// A route's publisher, except for placeholders. It replaces those in the queue with their decoded events.
 #[derive(Debug)]
 pub(super) struct Redecoder {
     pub(super) inner: Arc<dyn Publisher>,
     /// One for each source, and at least one. All of them accept the same event types.
     pub(super) gates: Vec<Arc<Gate>>,
     pub(super) health: Arc<IntakeHealth>,
-    pub(super) pool: Arc<HandlerPool>,
+    pub(super) pool: Arc<Pool>,
     pub(super) queue: LocalQueue,
     /// The pool has one connection, and a long wait for it would count as an outage. Concurrent calls therefore wait
     /// for this lock instead.
@@ -48,7 +51,7 @@ pub(super) struct Redecoder {
 impl Redecoder {
     /// Replaces the queue's placeholders with their events, oldest first, until `placeholder` is gone.
     ///
-    /// A message's aggregate is unknown until it is decoded, so any earlier message could be its predecessor.
+    /// A placeholder's true aggregate is unknown until it is decoded, so any earlier one could be its predecessor.
     async fn replace_up_to(&self, placeholder: &Envelope) -> Result<(), StoreError> {
         let _guard = self.connection_lock.lock().await;
         loop {
@@ -62,41 +65,58 @@ impl Redecoder {
     /// Replaces the oldest placeholders with their events in one transaction, unless `placeholder` is already gone.
     async fn replace_oldest(&self, placeholder: &Envelope) -> Result<Step, StoreError> {
         let mut conn = self.pool.acquire().await?;
-        // All gates accept the same event types, so any of them can read those.
+
+        // These are the event types that any deployed version handles. They are the same for all gates.
         let handled_types = self.gates[0].types_of_all_versions(&mut conn).await?;
 
-        let (mut tx, switched_keys) = begin_locked_and_switch_keys(&self.queue, &mut conn).await?;
+        // After an upgrade, a queue switches to ordering CloudEvents by their keys as soon as that is safe.
+        // `key_ordering` says whether it has, which decides the aggregate of such an event.
+        let (mut tx, key_ordering) = begin_locked_and_switch_keys(&self.queue, &mut conn).await?;
+
+        // This deletes the oldest placeholders and returns their messages. It takes none once `placeholder` is gone.
         let messages = self.queue.take_redriven(&mut tx, placeholder).await?;
-        let step = if messages.is_empty() { Step::PlaceholderGone } else { Step::ReplacedSome };
+        let is_placeholder_gone = messages.is_empty();
 
-        let mut decoded: Vec<Decoded> =
-            messages.into_iter().filter_map(|message| decode_or_skip(&self.gates, message, &handled_types)).collect();
-
-        // As on receipt, different events that have the same ID get distinct ones. The messages can come from several
-        // sources, so such a clash is simply reported under the first.
-        if let Some(clash) = clash::replace_shared_ids(&self.queue, &mut tx, &mut decoded).await? {
-            self.health.subscriptions[0].mapping_problems.report_clash(clash);
-        }
-
-        // A CloudEvent's aggregate depends on whether the queue has switched to ordering by keys.
-        let deliveries: Vec<Delivery> =
-            decoded.into_iter().map(|message| message.into_delivery(switched_keys)).collect();
-        self.queue.store_redriven(&mut tx, &deliveries).await?;
+        // Commit even if there are no messages, because the transaction may have made the switch.
+        self.decode_and_store(&mut tx, messages, &handled_types, key_ordering).await?;
         commit(tx).await?;
-        Ok(step)
+
+        Ok(if is_placeholder_gone { Step::PlaceholderGone } else { Step::ReplacedSome })
     }
 
-    /// Decodes the redriven messages of a batch, and publishes its other events.
+    /// Decodes the messages of deleted placeholders, and stores the results in the queue.
+    async fn decode_and_store(
+        &self,
+        tx: &mut PgConnection,
+        messages: Vec<Undecodable>,
+        handled_types: &[HandledType],
+        key_ordering: SwitchedKeys,
+    ) -> Result<(), StoreError> {
+        let mut decoded: Vec<Decoded> =
+            messages.into_iter().filter_map(|message| decode_or_skip(&self.gates, message, handled_types)).collect();
+
+        // As on receipt, different events that have the same ID get distinct ones, and operators are told.
+        if let Some(clash) = clash::replace_shared_ids(&self.queue, tx, &mut decoded).await? {
+            self.health.report_clash_in_redrive(clash);
+        }
+
+        let deliveries: Vec<Delivery> =
+            decoded.into_iter().map(|message| message.into_delivery(key_ordering)).collect();
+        self.queue.store_redriven(tx, &deliveries).await?;
+        Ok(())
+    }
+
+    /// Replaces the placeholders of a batch, and publishes its other events.
     ///
-    /// Each redriven message is an aggregate of its own, so taking them out of a batch reorders nothing.
+    /// Each placeholder is an aggregate of its own, so taking them out of a batch reorders nothing.
     async fn decode_and_publish(&self, events: &[Envelope], method: Method) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
         let mut others = Vec::new();
         let mut other_indexes = Vec::new();
 
         for (index, event) in events.iter().enumerate() {
-            if LocalQueue::is_redriven_message(event) {
-                // The message is done once it is replaced. Its event is a new row, which the relay publishes later.
+            if is_placeholder(event) {
+                // A placeholder is done once it is replaced. Its event is a new row, which the relay publishes later.
                 // The future is large, so it is kept on the heap, here and in the callers.
                 let replaced = Box::pin(self.replace_up_to(event)).await;
                 report.set(index, replaced.map(|()| Receipt::confirmed()).map_err(unavailable));
@@ -135,76 +155,8 @@ fn decode_or_skip(gates: &[Arc<Gate>], mut message: Undecodable, handled_types: 
     }
 }
 
-/// Returns the gate with which to decode a message.
-///
-/// If several sources may have received the message, each tries to decode it. All that can must get the same result,
-/// because the wrong source's mapping could skip the message or give it the wrong aggregate.
-fn choose_gate<'a>(gates: &'a [Arc<Gate>], message: &Undecodable) -> Result<&'a Gate, AmbiguousSource> {
-    let possible = gates_of_possible_sources(gates, message);
-    if let [only] = possible[..] {
-        return Ok(only);
-    }
-
-    let mut readings = Vec::new();
-    for &gate in &possible {
-        // The result is only compared, so the handlers' aggregate types, which all sources share, are left out.
-        match gate.decoder.decode(message.clone(), |_event_type| Vec::new()) {
-            Some(Decoded { delivery: Delivery::Undecodable(_), .. }) => {}
-            event => readings.push(Reading { gate, event }),
-        }
-    }
-
-    let Some(last) = readings.last() else {
-        // No source can read the message, so the first one gives the reason.
-        return Ok(possible[0]);
-    };
-
-    let do_all_agree = readings.iter().all(|reading| reading.event == last.event);
-    if do_all_agree { Ok(last.gate) } else { Err(AmbiguousSource) }
-}
-
-/// Several sources may have received a message, and they read it differently.
-struct AmbiguousSource;
-
-/// What one source makes of a message that it can read.
-struct Reading<'a> {
-    gate: &'a Gate,
-    /// `None` if the source skips the message, which must agree with the other sources too.
-    event: Option<Decoded>,
-}
-
-/// Returns the gates of the sources that may have received a message, at least one.
-///
-/// A message names its subscription, but that name may have changed since, and releases up to 0.1.4 stored none. The
-/// next best evidence is a subscription that names the message's topic. Failing that, it may be any source.
-fn gates_of_possible_sources<'a>(gates: &'a [Arc<Gate>], message: &Undecodable) -> Vec<&'a Gate> {
-    let mut of_subscription = Vec::new();
-    let mut of_topic = Vec::new();
-    for gate in gates {
-        let Some(subscription) = gate.decoder.subscription.as_deref() else { continue };
-        if message.origin.subscription.as_deref() == Some(subscription) {
-            of_subscription.push(&**gate);
-        } else if names_topic(subscription, message) {
-            of_topic.push(&**gate);
-        }
-    }
-
-    if !of_subscription.is_empty() {
-        of_subscription
-    } else if !of_topic.is_empty() {
-        of_topic
-    } else {
-        gates.iter().map(|gate| &**gate).collect()
-    }
-}
-
-/// Whether a subscription's name contains the message's topic.
-///
-/// A subscriber describes its subscription only by that name, such as ``Kafka group `billing` of topic `a,b` `` or
-/// `SQS queue https://host/account/orders`. The topics are what stands between backticks, commas and slashes.
-fn names_topic(subscription: &str, message: &Undecodable) -> bool {
-    let Some(topic) = message.origin.topic.as_deref() else { return false };
-    subscription.split(['`', ',', '/']).any(|name| name == topic)
+fn is_placeholder(event: &Envelope) -> bool {
+    LocalQueue::is_redriven_message(event)
 }
 
 fn unavailable(error: StoreError) -> PublishError {
@@ -235,7 +187,7 @@ impl Publisher for Redecoder {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        if events.iter().any(LocalQueue::is_redriven_message) {
+        if events.iter().any(is_placeholder) {
             return Box::pin(self.decode_and_publish(events, Method::Publish)).await;
         }
         self.inner.publish(events).await
@@ -246,7 +198,7 @@ impl Publisher for Redecoder {
     }
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
-        if events.iter().any(LocalQueue::is_redriven_message) {
+        if events.iter().any(is_placeholder) {
             return Box::pin(self.decode_and_publish(events, Method::PublishInOrder)).await;
         }
         self.inner.publish_in_order(events).await

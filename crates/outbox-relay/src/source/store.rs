@@ -3,7 +3,10 @@
 //! - The *local queue* is the table in which received events wait for their handlers.
 //! - A *position* says how far a partition has been stored. The statement that inserts a batch advances it too, and
 //!   *refuses* the whole batch if that does not continue from the position.
-//! - A *checkpoint* compares the positions with the broker's, and corrects them.
+//! - A *checkpoint* compares the positions with the broker's, and corrects them as the *tracker* proposes.
+//! - In *direct mode*, an insert needs fewer round trips, but has no timeout while it waits for a locked table. It is
+//!   used only after a first insert has succeeded on the same connection. A failed call drops its connection, so every
+//!   retry has the timeout, and retries cannot pile up behind a lock.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +14,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use outbox_core::{Coverage, StoreError, StoreErrorKind};
 use outbox_pg::inbox::{
-    Advance, FailoverWatch, HandledType, HandlerPool, LocalQueue, SubscriptionKey, has_asynchronous_standby,
+    Advance, FailoverWatch, HandledType, LocalQueue, Positions, SubscriptionKey, has_asynchronous_standby,
 };
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::{Instant, timeout};
@@ -20,7 +23,8 @@ use super::admission::Gate;
 use super::database::{Batch, Checkpoint, Database, DatabaseError, Insertion};
 use super::inserter::Inserter;
 use super::misfits::MappingProblems;
-use super::tracker::Tracker;
+use super::pool::Pool;
+use super::tracker::{Proposal, Tracker};
 
 /// The timeout for a database call. It exceeds the 20 s for which storing may wait for another replica.
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -31,35 +35,37 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The local queue and a connection to it.
 #[derive(Debug)]
 pub(super) struct Store {
-    pool: Arc<HandlerPool>,
+    pool: Arc<Pool>,
     queue: LocalQueue,
     subscription: SubscriptionKey,
     /// `false` while the table of positions is missing or the role may not use it.
     can_store_positions: bool,
-    /// `true` until a checkpoint finds that no replica of an old release, which stores no positions, has run recently.
-    may_have_old_replicas: bool,
+    /// Whether a replica of an earlier release has received recently. Such a replica is *untracked*: it stores no
+    /// positions. This is assumed at first, and each checkpoint asks again until the answer is no.
+    has_untracked_replica: bool,
     connected: Option<Connected>,
-    /// When receiving last needed the connection. The checks that follow a survey of the broker do not count.
+    /// When the connection was last needed. `checkpoint` and `has_asynchronous_standby` do not count, because they also
+    /// run while no messages arrive.
     last_needed: Instant,
     inserter: Inserter,
 }
 
 impl Store {
-    pub(super) fn new(pool: Arc<HandlerPool>, queue: LocalQueue, subscription: SubscriptionKey) -> Self {
+    pub(super) fn new(pool: Arc<Pool>, queue: LocalQueue, subscription: SubscriptionKey) -> Self {
         Self {
             pool,
             queue,
             subscription,
             can_store_positions: true,
-            may_have_old_replicas: true,
+            has_untracked_replica: true,
             connected: None,
             last_needed: Instant::now(),
             inserter: Inserter::default(),
         }
     }
 
-    /// Reads the positions, and writes the corrections that the tracker proposes.
-    async fn revise_positions(
+    /// Runs a checkpoint, unless the table of positions is unusable.
+    async fn checkpoint_on(
         &mut self,
         connection: &mut PgConnection,
         tracker: &Tracker,
@@ -70,40 +76,46 @@ impl Store {
             return Ok(Checkpoint::TableUnusable);
         }
 
-        if self.may_have_old_replicas {
-            self.may_have_old_replicas = self.queue.has_untracked_replica(connection, &self.subscription.name).await?;
+        if self.has_untracked_replica {
+            self.has_untracked_replica = self.queue.has_untracked_replica(connection, &self.subscription.name).await?;
         }
 
-        // `revise` reads and writes the positions in one transaction, and calls `decide` in between. The callback also
-        // saves its proposal, which the caller needs once it has committed.
-        let mut saved_proposal = None;
-        let decide = |stored_positions| {
-            let proposal = tracker.propose(stored_positions, self.may_have_old_replicas);
-            saved_proposal.insert(proposal).revision()
-        };
-        positions.revise(connection, &self.subscription, decide).await?;
-
-        // `revise` cannot succeed without calling `decide`.
-        let proposal = saved_proposal.expect("the positions were revised");
+        let proposal = revise(&positions, connection, &self.subscription, tracker, self.has_untracked_replica).await?;
         let gaps = positions.gaps(connection).await?;
         Ok(Checkpoint::Committed { proposal, gaps })
     }
 
-    /// Inserts a batch. If that fails because the table of positions is unusable, the caller's retry does without it.
-    async fn insert_or_stop_storing_positions(
+    /// Makes one attempt to insert a batch and to advance the positions.
+    async fn insert_on(
         &mut self,
         connection: &mut PgConnection,
         batch: &Batch,
-        advance: Option<Advance<'_>>,
+        coverage: &Coverage,
         mapping_problems: &MappingProblems,
     ) -> Result<Insertion, StoreError> {
-        let result = self.inserter.insert(&self.queue, connection, batch, advance, mapping_problems).await;
+        let advance = if self.can_store_positions { advance_over(coverage, &self.subscription) } else { None };
 
-        let lacks_table_or_privilege = result.as_ref().is_err_and(|error| error.kind() == StoreErrorKind::Unprepared);
-        if lacks_table_or_privilege && self.queue.positions().is_unusable(connection).await? {
+        match self.inserter.insert(&self.queue, connection, batch, advance, mapping_problems).await {
+            Ok(insertion) => Ok(insertion),
+            Err(error) => {
+                self.stop_storing_positions_if_at_fault(connection, error.kind()).await?;
+                Err(error)
+            }
+        }
+    }
+
+    /// Finds out whether an insert has failed because the table of positions is unusable. If so, later inserts do
+    /// without that table, so the intake's retry can succeed.
+    async fn stop_storing_positions_if_at_fault(
+        &mut self,
+        connection: &mut PgConnection,
+        failure: StoreErrorKind,
+    ) -> Result<(), StoreError> {
+        // `Unprepared` means that the database is not set up: it lacks a table, or the role lacks a privilege.
+        if failure == StoreErrorKind::Unprepared && self.queue.positions().is_unusable(connection).await? {
             self.can_store_positions = false;
         }
-        result
+        Ok(())
     }
 
     /// Runs `call` on the connection, and gives up after a timeout or a failover. The connection is kept only if the
@@ -113,7 +125,13 @@ impl Store {
         call: impl AsyncFnOnce(&mut Self, &mut PgConnection) -> Result<T, StoreError>,
     ) -> Result<T, DatabaseError> {
         let Connected { mut connection, watch, has_inserted } = with_timeout(self.take_connection()).await?;
-        let output = with_timeout(async { watch.unless_replaced(call(self, &mut connection)).await? }).await?;
+
+        let call_unless_failover = async {
+            // The outer error is that of a failover, and the inner one is the call's own.
+            watch.unless_replaced(call(self, &mut connection)).await.flatten()
+        };
+        let output = with_timeout(call_unless_failover).await?;
+
         self.connected = Some(Connected { connection, watch, has_inserted });
         Ok(output)
     }
@@ -126,7 +144,7 @@ impl Store {
             return Ok(connected);
         }
 
-        // A new connection starts without direct mode; see `choose_mode_after_first_insert`.
+        // A connection's first insert never uses direct mode.
         self.queue.set_direct(false);
 
         let mut connection = self.pool.connect().await?;
@@ -134,10 +152,7 @@ impl Store {
         Ok(Connected { connection, watch, has_inserted: false })
     }
 
-    /// Turns on the queue's *direct mode* after a connection's first insert, unless it leads through a pooler.
-    ///
-    /// Direct mode saves round trips, but waits for a locked table without a timeout, so retries could pile up behind
-    /// one. They do not, because a failed call drops its connection, and the retry is then a first insert again.
+    /// Turns on direct mode after a connection's first insert, unless the connection leads through a pooler.
     async fn choose_mode_after_first_insert(&mut self) {
         let Some(connected) = &mut self.connected else { return };
         if connected.has_inserted {
@@ -145,8 +160,9 @@ impl Store {
         }
         connected.has_inserted = true;
 
-        let is_direct = self.with_connection(async |store, connection| store.pool.is_direct(connection).await).await;
-        self.queue.set_direct(is_direct.unwrap_or(false));
+        let bypasses_pooler =
+            self.with_connection(async |store, connection| store.pool.is_direct(connection).await).await;
+        self.queue.set_direct(bypasses_pooler.unwrap_or(false));
     }
 }
 
@@ -176,15 +192,15 @@ impl Database for Store {
         // Prefer the open connection. It may have been closed while it was idle, so a failure falls through.
         if self.connected.is_some() {
             let result =
-                self.with_connection(async |store, connection| store.revise_positions(connection, tracker).await).await;
+                self.with_connection(async |store, connection| store.checkpoint_on(connection, tracker).await).await;
             if result.is_ok() {
                 return result;
             }
         }
 
-        // Borrow a connection, so that the checkpoints of an idle consumer do not keep one open.
+        // `briefly` lends a connection for this one call, so that the checkpoints of an idle consumer keep none open.
         let pool = Arc::clone(&self.pool);
-        with_timeout(pool.briefly(async |connection| self.revise_positions(connection, tracker).await)).await
+        with_timeout(pool.briefly(async |connection| self.checkpoint_on(connection, tracker).await)).await
     }
 
     async fn insert(
@@ -195,15 +211,9 @@ impl Database for Store {
     ) -> Result<Insertion, DatabaseError> {
         self.last_needed = Instant::now();
 
-        let subscription = self.subscription.clone();
-        let advance = if self.can_store_positions && !coverage.spans.is_empty() {
-            Some(Advance { subscription: &subscription, spans: &coverage.spans, logs: &coverage.identities })
-        } else {
-            None
-        };
         let insertion = self
             .with_connection(async |store, connection| {
-                store.insert_or_stop_storing_positions(connection, batch, advance, mapping_problems).await
+                store.insert_on(connection, batch, coverage, mapping_problems).await
             })
             .await?;
 
@@ -234,8 +244,40 @@ struct Connected {
     has_inserted: bool,
 }
 
+/// Reads the positions and writes the tracker's corrections, in one transaction. Returns the committed proposal.
+async fn revise(
+    positions: &Positions,
+    connection: &mut PgConnection,
+    subscription: &SubscriptionKey,
+    tracker: &Tracker,
+    has_untracked_replica: bool,
+) -> Result<Proposal, StoreError> {
+    // `Positions::revise` calls `decide` between its read and its write, but returns nothing of the result.
+    let mut saved_proposal = None;
+    let decide = |stored_positions| {
+        let proposal = tracker.propose(stored_positions, has_untracked_replica);
+        let revision = proposal.revision();
+        saved_proposal = Some(proposal);
+        revision
+    };
+    positions.revise(connection, subscription, decide).await?;
+
+    // `revise` cannot succeed without calling `decide`.
+    Ok(saved_proposal.expect("the positions were revised"))
+}
+
+/// Returns how a batch advances the positions, or `None` if its subscriber reports none.
+fn advance_over<'a>(coverage: &'a Coverage, subscription: &'a SubscriptionKey) -> Option<Advance<'a>> {
+    if coverage.spans.is_empty() {
+        return None;
+    }
+
+    // Both `logs` and `identities` say from which stream or topic each partition was read.
+    Some(Advance { subscription, spans: &coverage.spans, logs: &coverage.identities })
+}
+
 /// Whether the consumer has ever received a message. Opens a connection of its own.
-pub(super) async fn has_received(pool: &HandlerPool, queue: &LocalQueue) -> Result<bool, DatabaseError> {
+pub(super) async fn has_received(pool: &Pool, queue: &LocalQueue) -> Result<bool, DatabaseError> {
     with_timeout(async { queue.has_received(&mut pool.connect().await?, None).await }).await
 }
 

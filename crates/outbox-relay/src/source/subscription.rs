@@ -174,7 +174,7 @@ impl SubscriptionHealth {
     /// Records a checkpoint, which has written `committed`, and logs its new gaps. `open_gaps` are all those that no
     /// operator has acknowledged yet.
     pub(super) fn on_checkpoint(&self, committed: &Proposal, open_gaps: Vec<Gap>) {
-        for new_gap in committed.new_gaps() {
+        for new_gap in committed.jumps() {
             self.log_gap(new_gap);
         }
 
@@ -250,7 +250,7 @@ impl SubscriptionHealth {
     }
 
     /// Logs that the subscriber goes back to these positions.
-    pub(super) fn log_rewind(&self, positions: &[(String, Position)]) {
+    pub(super) fn warn_of_rewind(&self, positions: &[(String, Position)]) {
         for (partition, position) in positions {
             tracing::warn!(
                 consumer = self.consumer,

@@ -14,13 +14,14 @@ use std::time::Duration;
 
 use outbox_core::unstable::{causes, join_causes};
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{HandlerPool, Inbox, directory};
+use outbox_pg::inbox::{Inbox, directory};
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::{sleep, timeout};
 
 use super::admission::Admission;
 use super::claims::{Claims, SchemaAccess};
 use super::config::SourceConfig;
+use super::pool::Pool;
 use super::stranded::find_stranded;
 use super::subscription::SubscriptionHealth;
 use super::tables::Tables;
@@ -44,7 +45,7 @@ type ErrorText = String;
 /// The startup, periodic and shutdown work of one replica of a consumer.
 #[derive(Debug)]
 pub(super) struct Upkeep {
-    pool: Arc<HandlerPool>,
+    pool: Arc<Pool>,
     /// The tables to create. `None` if the user creates them.
     tables: Option<Tables>,
     claims: Claims,
@@ -66,7 +67,7 @@ impl Upkeep {
         config: &SourceConfig,
         schema: &SchemaName,
         tables: Option<Tables>,
-        pool: Arc<HandlerPool>,
+        pool: Arc<Pool>,
         subscriptions: &[Arc<SubscriptionHealth>],
     ) -> Self {
         Self {

@@ -14,9 +14,9 @@ pub(super) type HandledAggregateTypes<'f, 'a> = &'f dyn Fn(&str) -> Vec<&'a str>
 /// different aggregate types, and lose their order.
 pub(super) fn choose_by_handler<'a>(
     event_type: &str,
-    handled: HandledAggregateTypes<'_, 'a>,
+    handled_aggregate_types: HandledAggregateTypes<'_, 'a>,
 ) -> Result<&'a str, Reason> {
-    match handled(event_type).as_slice() {
+    match handled_aggregate_types(event_type).as_slice() {
         [] => Ok(ANY_AGGREGATE),
         [only] => Ok(*only),
         several => {

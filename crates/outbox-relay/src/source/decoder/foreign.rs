@@ -21,7 +21,7 @@ pub(super) struct ForeignReader<'f, 'a> {
     pub(super) format: &'f Format,
     pub(super) mapping: Option<&'f MessageMapping>,
     pub(super) cloudevent_parsing: Parsing,
-    pub(super) handled: HandledAggregateTypes<'f, 'a>,
+    pub(super) handled_aggregate_types: HandledAggregateTypes<'f, 'a>,
 }
 
 impl ForeignReader<'_, '_> {
@@ -48,7 +48,8 @@ impl ForeignReader<'_, '_> {
         if *self.format == Format::Debezium {
             return self.read_debezium_record(mapping, message);
         }
-        MappedReader { mapping, message, cloudevent: None, default_aggregate_type: None }.read(self.handled)
+        MappedReader { mapping, message, cloudevent: None, default_aggregate_type: None }
+            .read(self.handled_aggregate_types)
     }
 
     const fn expects_cloudevents(&self) -> bool {
@@ -70,7 +71,7 @@ impl ForeignReader<'_, '_> {
         json::check_limits(&message.body)?;
 
         let default_aggregate_type = debezium::aggregate_type(message);
-        MappedReader { mapping, message, cloudevent: None, default_aggregate_type }.read(self.handled)
+        MappedReader { mapping, message, cloudevent: None, default_aggregate_type }.read(self.handled_aggregate_types)
     }
 
     fn read_cloudevent(&self, cloudevent: &CloudEvent<'_>) -> Result<Decoded, Reason> {
@@ -88,7 +89,10 @@ impl ForeignReader<'_, '_> {
     fn read_unmapped_cloudevent(&self, cloudevent: &CloudEvent<'_>) -> Result<Decoded, Reason> {
         let aggregate_type = match cloudevent.attribute("aggregatetype") {
             Some(declared) => declared,
-            None => aggregate_type::choose_by_handler(cloudevent.attribute("type").unwrap_or_default(), self.handled)?,
+            None => aggregate_type::choose_by_handler(
+                cloudevent.attribute("type").unwrap_or_default(),
+                self.handled_aggregate_types,
+            )?,
         };
         Ok(cloudevent.read(self.format, aggregate_type, self.cloudevent_parsing)?)
     }
@@ -102,7 +106,7 @@ impl ForeignReader<'_, '_> {
 
         let message = cloudevent.message;
         let reader = MappedReader { mapping, message, cloudevent: Some(event), default_aggregate_type: declared_type };
-        let mut mapped = reader.read(self.handled)?;
+        let mut mapped = reader.read(self.handled_aggregate_types)?;
 
         // Earlier releases gave some CloudEvents another aggregate ID, which an upgraded consumer keeps for a while so
         // that no events are reordered. That is irrelevant if the mapping chooses the aggregate ID.

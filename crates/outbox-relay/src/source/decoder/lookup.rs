@@ -27,15 +27,34 @@ pub(super) fn find_even_if_empty<'a>(field: &'a Field, message: &'a RawMessage) 
     find(field, message).or_else(|| field.chain().find_map(|field| read(field, message)))
 }
 
+/// Like [`find`], for a field that must have a value. `name` is its key in the mapping.
+pub(super) fn require<'a>(
+    name: &'static str,
+    field: &'a Field,
+    message: &'a RawMessage,
+) -> Result<Found<'a>, MissingField> {
+    find(field, message).ok_or_else(|| MissingField::new(name, field, message))
+}
+
+/// Returns the text of a field, unless the mapping leaves the field out or the message has no value for it.
+pub(super) fn optional_text(field: Option<&Field>, message: &RawMessage) -> Option<String> {
+    Some(find(field?, message)?.text())
+}
+
 /// A value in a message.
 pub(super) struct Found<'a> {
     /// The field of the chain that has selected the value.
-    pub(super) selected_by: &'a Field,
+    selected_by: &'a Field,
     /// JSON text if the field has a path.
     pub(super) bytes: &'a [u8],
 }
 
-impl Found<'_> {
+impl<'a> Found<'a> {
+    /// Returns the part of the message that has the value.
+    pub(super) const fn part(&self) -> &'a Part {
+        &self.selected_by.part
+    }
+
     /// Returns the content of a JSON string that a path has selected.
     pub(super) fn unquoted(&self) -> Option<String> {
         if self.is_json() { json::string(self.bytes) } else { None }
@@ -59,6 +78,7 @@ impl Found<'_> {
         text
     }
 
+    /// Whether a JSON path has selected the value. Otherwise it is a whole part of the message.
     pub(super) fn is_json(&self) -> bool {
         !self.selected_by.path.is_empty()
     }

@@ -70,9 +70,9 @@ pub(super) enum Reason {
 }
 
 impl Reason {
-    /// Prefers the subscriber's reason to this one. A redriven message has no reason from the subscriber.
-    pub(super) fn or_subscribers_reason(self, message: &RawMessage) -> Self {
-        if message.reason.is_empty() { self } else { Self::Reported(message.reason.clone()) }
+    /// Returns why the subscriber could not decode the message. A redriven message has no such reason.
+    pub(super) fn from_subscriber(message: &RawMessage) -> Option<Self> {
+        if message.reason.is_empty() { None } else { Some(Self::Reported(message.reason.clone())) }
     }
 
     /// The reason after a mapping function has failed too. Advice to add a mapping is left out, because there is one.

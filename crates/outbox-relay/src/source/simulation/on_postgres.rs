@@ -47,7 +47,7 @@ async fn transcript(database: &mut dyn Database) -> Vec<String> {
             let Checkpoint::Committed { proposal, .. } = database.checkpoint(&tracker).await.unwrap() else {
                 panic!("the table of positions is unusable");
             };
-            results.push(format!("{:?}", proposal.new_gaps()));
+            results.push(format!("{:?}", proposal.jumps()));
             results.push(format!("{:?} {:?}", tracker.adopt(proposal), tracker.positions()));
         } else {
             let ids = (0..random.u8(..3)).map(|_| EventId::from_uuid(Uuid::from_u128(random.u128(..200))));

@@ -12,11 +12,11 @@ use super::partition::{Conditions, MarkDraft, precedes_first_batch};
 use super::report::PendingRanges;
 
 /// A partition for which a subscription has no mark yet.
-pub(super) struct UnmarkedPartition<'a> {
+pub(super) struct UnmarkedPartition<'a, 'm> {
     pub(super) partition: &'a str,
     pub(super) subscription: &'a str,
-    /// The subscription's marks in its other partitions.
-    pub(super) other_marks: &'a BTreeMap<&'a str, &'a Mark>,
+    /// The subscription's furthest mark in each of its other partitions.
+    pub(super) furthest_marks: &'m BTreeMap<&'a str, &'a Mark>,
     /// What the broker holds, by partition.
     pub(super) logs: &'a BTreeMap<String, Log>,
     pub(super) ranges: &'a PendingRanges,
@@ -25,7 +25,7 @@ pub(super) struct UnmarkedPartition<'a> {
     pub(super) conditions: Conditions<'a>,
 }
 
-impl<'a> UnmarkedPartition<'a> {
+impl<'a> UnmarkedPartition<'a, '_> {
     /// Creates the mark. `cursor` is the subscription's place in the partition. Returns `None` if nothing shows it.
     pub(super) fn first_mark(&self, cursor: Cursor) -> Option<MarkDraft<'a>> {
         let next_to_read = match cursor {
@@ -38,7 +38,7 @@ impl<'a> UnmarkedPartition<'a> {
         let log_start = self.logs.get(self.partition).map_or(Position::new(0), |log| log.start);
         let first_available = log_start.min(next_to_read);
 
-        if !self.other_marks.is_empty() {
+        if !self.furthest_marks.is_empty() {
             return Some(self.first_mark_of_added_partition(first_available));
         }
 
@@ -53,7 +53,7 @@ impl<'a> UnmarkedPartition<'a> {
         let first_expected = self.skip_expired(first_available);
         let mut draft = self.mark_at(first_expected);
         if first_expected < next_to_read {
-            draft.advance_with_gap(next_to_read, JumpKind::PossibleGap);
+            draft.jump_to(next_to_read, JumpKind::PossibleGap);
         }
         Some(draft)
     }
@@ -70,7 +70,7 @@ impl<'a> UnmarkedPartition<'a> {
         let mut draft = if self.is_of_subscribed_topic() {
             // All messages of the new partition were meant for the consumer, so any that are gone may be a gap.
             let mut draft = self.mark_at(Position::new(0));
-            draft.advance_with_gap(first_available, JumpKind::PossibleGap);
+            draft.jump_to(first_available, JumpKind::PossibleGap);
             draft
         } else {
             // An added topic may have had messages before it was subscribed to, and their expiry is no gap.
@@ -78,7 +78,8 @@ impl<'a> UnmarkedPartition<'a> {
         };
 
         // If the database server has just changed, the partition may not be new: a restore may have lost its mark.
-        let has_server_changed = self.other_marks.values().all(|other| other.server != self.conditions.current_server);
+        let has_server_changed =
+            self.furthest_marks.values().all(|other| other.server != self.conditions.current_server);
         if has_server_changed {
             draft.set_unchecked();
         }
@@ -89,7 +90,7 @@ impl<'a> UnmarkedPartition<'a> {
     fn is_of_subscribed_topic(&self) -> bool {
         let logs = self.logs;
         let identity = lineage::identity(logs, self.partition);
-        identity.is_some() && self.other_marks.keys().any(|other| lineage::identity(logs, other) == identity)
+        identity.is_some() && self.furthest_marks.keys().any(|other| lineage::identity(logs, other) == identity)
     }
 
     fn mark_at(&self, stored_until: Position) -> MarkDraft<'a> {

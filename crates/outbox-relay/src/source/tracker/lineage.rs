@@ -21,7 +21,7 @@ pub(in crate::source) struct SubscriptionNames {
 }
 
 /// Returns the marks of the subscription `names.own`, under its current and former names.
-pub(super) fn own_marks<'a>(
+pub(super) fn marks_under_all_names<'a>(
     names: &SubscriptionNames,
     marks: &'a Marks,
     logs: &BTreeMap<String, Log>,
@@ -58,7 +58,7 @@ pub(super) fn furthest_marks<'a>(
     let rank = |mark: &Mark| (mark.stored_until, mark.subscription == names.own);
 
     let mut furthest: BTreeMap<&str, &Mark> = BTreeMap::new();
-    for mark in own_marks(names, marks, logs) {
+    for mark in marks_under_all_names(names, marks, logs) {
         if furthest.get(mark.partition.as_str()).is_none_or(|other| rank(other) < rank(mark)) {
             furthest.insert(&mark.partition, mark);
         }

@@ -1,9 +1,10 @@
 //! Tracks how far a subscription's messages are stored, so that none is skipped unnoticed. The caller does the I/O.
 //!
-//! - A *log* is the sequence of messages that the broker holds for one partition.
+//! - A *log* is the sequence of messages that the broker holds for one partition. Recreating it changes its identity.
 //! - A *mark* is the stored position in one log. Every earlier message was stored, or was recorded as a gap.
-//! - A *span* is a range of a log that the subscriber has read.
-//! - A *survey* reads each log's bounds, and the subscription's place in it, from the broker.
+//! - A batch's `Coverage` lists its *spans*, the ranges of the logs that it was read from, and any deleted ranges.
+//! - A *survey* reads each log's bounds, and the subscription's place in it, from the broker. Its result is a
+//!   `Progress`.
 //! - A *checkpoint* is a transaction that compares the last survey or batch with the marks, and corrects them.
 //!
 //! Usually, a batch starts at its marks, and the statement that stores it also advances them. A checkpoint is needed
@@ -15,6 +16,7 @@
 
 mod first_mark;
 mod lineage;
+mod log_change;
 mod partition;
 mod report;
 mod rule;
@@ -24,12 +26,12 @@ mod stall;
 use std::collections::BTreeMap;
 
 use outbox_core::{Coverage, Deletion, Log, Position, Progress, Span, Start};
-use outbox_pg::inbox::{Jump, Marks, Revision};
+use outbox_pg::inbox::{Jump, Mark, Marks, Revision};
 
 pub(super) use self::lineage::SubscriptionNames;
 pub(super) use self::partition::StaleSurvey;
 use self::report::{PendingRanges, Report, Survey};
-use self::rule::{Decision, Input, Trigger};
+use self::rule::{Decision, Input};
 pub(super) use self::schedule::{AfterSurvey, Schedule};
 pub(super) use self::stall::{STALL_TIMEOUT, Stall, StallDetector};
 
@@ -42,7 +44,7 @@ pub(super) struct Tracker {
     /// What the next checkpoint must account for.
     pending: PendingRanges,
     /// The marks as of the last checkpoint, advanced by the batches that this process has stored since.
-    marks: Marks,
+    cached_marks: Marks,
     /// Whether the subscriber has ever shown that its broker has positions. Without them, no checkpoint is needed.
     has_positions: bool,
     /// What the next receive call does if the subscription does not exist at the broker:
@@ -59,7 +61,7 @@ impl Tracker {
             names,
             last_survey: None,
             pending: PendingRanges::default(),
-            marks: Marks::default(),
+            cached_marks: Marks::default(),
             has_positions: false,
             start: Start::Deferred,
         }
@@ -71,15 +73,19 @@ impl Tracker {
 
     /// Returns the logs by partition, as of the last survey.
     pub(super) fn logs(&self) -> &BTreeMap<String, Log> {
-        static NO_LOGS: BTreeMap<String, Log> = BTreeMap::new();
-        self.last_survey.as_ref().map_or(&NO_LOGS, |survey| &survey.logs)
+        logs_of(self.last_survey.as_ref())
     }
 
-    /// Returns the stored position of each partition, which changes whenever any process receives from it.
+    /// Returns the stored position of each partition. What other processes have stored shows only after a checkpoint.
     pub(super) fn positions(&self) -> BTreeMap<String, Position> {
         // A renamed subscription has marks under several names. The furthest one counts.
-        let marks = lineage::furthest_marks(&self.names, &self.marks, self.logs());
+        let marks = lineage::furthest_marks(&self.names, &self.cached_marks, self.logs());
         marks.values().map(|mark| (mark.partition.clone(), mark.stored_until)).collect()
+    }
+
+    /// Whether the last survey has found no subscription, and a checkpoint has since chosen where to create it.
+    pub(super) const fn is_about_to_create_subscription(&self) -> bool {
+        matches!(self.start, Start::At(_))
     }
 
     /// Returns what the next receive call does about a missing subscription. Positions go out of date, so `Start::At`
@@ -94,24 +100,19 @@ impl Tracker {
     /// Takes note of a survey, for the next checkpoint.
     pub(super) fn on_survey(&mut self, progress: &Progress) {
         // If the subscriber reports logs, a checkpoint must first decide where a missing subscription starts.
-        let reports_logs = !progress.logs.is_empty();
-        self.start = if reports_logs { Start::Deferred } else { Start::Configured };
+        self.start = if progress.logs.is_empty() { Start::Configured } else { Start::Deferred };
+        self.has_positions |= shows_positions(progress);
 
-        // Rewinding means going back to a position, so a subscriber that can do it has positions.
-        self.has_positions |= reports_logs || progress.can_rewind || !progress.coverage.spans.is_empty();
-
-        // A recreated log has a new identity. Forget its pending deletions, which are ranges of the old log.
         let survey = Survey::of(progress);
-        let earlier = self.last_survey.take().unwrap_or_default();
-        self.pending.deletions.retain(|Deletion { partition, .. }| {
-            lineage::identity(&earlier.logs, partition) == lineage::identity(&survey.logs, partition)
-        });
+        let earlier_logs = logs_of(self.last_survey.as_ref());
+        self.pending.forget_deletions_of_recreated_logs(earlier_logs, &survey.logs);
 
-        self.last_survey = Some(survey);
         self.pending.record_survey(&progress.coverage);
+        self.last_survey = Some(survey);
     }
 
-    /// Returns the spans and log identities to store with a batch, given those that the subscriber has `reported`.
+    /// Returns the coverage to store with a batch. Unlike the one that the subscriber has `reported`, its spans leave
+    /// out deleted messages, and it has the identity of every surveyed log.
     ///
     /// Fails if the batch is from another log than the last survey saw, as after a topic was recreated. The caller must
     /// then discard the batch, and survey again.
@@ -119,12 +120,15 @@ impl Tracker {
         let mut coverage = start_after_deletions(reported.clone());
 
         for (partition, log) in self.logs() {
-            let Some(surveyed) = &log.identity else { continue };
+            let Some(surveyed_identity) = &log.identity else { continue };
 
-            // A batch that does not name its log is taken to be from the surveyed one.
-            let batch_identity = coverage.identities.entry(partition.clone()).or_insert_with(|| surveyed.clone());
-            if batch_identity != surveyed {
-                return Err(StaleSurvey);
+            match reported.identities.get(partition) {
+                Some(batch_identity) if batch_identity == surveyed_identity => {}
+                Some(_) => return Err(StaleSurvey),
+                // A batch that does not name its log is taken to be from the surveyed one.
+                None => {
+                    coverage.identities.insert(partition.clone(), surveyed_identity.clone());
+                }
             }
         }
 
@@ -143,9 +147,9 @@ impl Tracker {
         !self.pending.deletions.is_empty()
     }
 
-    /// Advances this process's copy of the marks, as storing a batch has done in the database.
+    /// Advances the cached marks, as storing a batch has done in the database.
     pub(super) fn on_stored(&mut self, spans: &[Span]) {
-        for mark in self.marks.rows.iter_mut().filter(|mark| mark.subscription == self.names.own) {
+        for mark in self.cached_marks.rows.iter_mut().filter(|mark| mark.subscription == self.names.own) {
             if let Some(span) = spans.iter().find(|span| span.partition == mark.partition) {
                 mark.stored_until = mark.stored_until.max(span.until);
             }
@@ -154,39 +158,40 @@ impl Tracker {
 
     /// Decides how `current_marks`, which a checkpoint has just read, must change.
     ///
-    /// `is_upgrading` is whether an old release, which moves no marks, has recently had the subscription.
+    /// `is_upgrading` is whether an earlier release, which moves no marks, has recently had the subscription.
     pub(super) fn propose(&self, current_marks: Marks, is_upgrading: bool) -> Proposal {
-        let trigger = match self.pending.reported_by {
-            // A mark that does not fit the survey can mean that the log was replaced, or just that another process has
-            // moved the mark since. This process's copy is older than the survey, so it shows which is the case.
-            Report::Survey => Trigger::Survey { marks_before: &self.marks },
-            Report::Batch => Trigger::Batch,
-        };
         let input = Input {
-            trigger,
+            all_marks: &current_marks,
             names: &self.names,
             logs: self.logs(),
             has_surveyed: self.last_survey.is_some(),
             ranges: &self.pending,
-            keeps_messages: self.last_survey.as_ref().is_none_or(|survey| survey.keeps_messages),
+            drops_acknowledged: self.last_survey.as_ref().is_some_and(|survey| !survey.keeps_messages),
             is_upgrading,
         };
 
-        Proposal { decision: rule::decide(&input, &current_marks), marks: current_marks }
+        let decision = match self.pending.reported_by {
+            // Another process may have moved a mark since the survey. The cached marks are from before the survey, so
+            // only if they do not fit it either has the log really changed.
+            Report::Survey => rule::decide_after_survey(&input, &self.cached_marks),
+            Report::Batch => rule::decide_before_batch(&input),
+        };
+        Proposal { marks: current_marks, decision }
     }
 
     /// Adopts a proposal that has committed.
     pub(super) fn adopt(&mut self, proposal: Proposal) -> Next {
-        self.marks = proposal.marks;
+        // Do this even if the survey was stale, so that the next one is compared with marks from just before it.
+        self.cached_marks = proposal.marks;
+
         let Decision { revision, rewind_to, create_at } = match proposal.decision {
             Ok(decision) => decision,
-            Err(StaleSurvey) => return Next::Survey,
+            Err(StaleSurvey) => return Next::StaleSurvey,
         };
 
-        // Repeat the changes that the checkpoint has written on this process's copy of the marks.
+        // Repeat the checkpoint's writes on the cached marks.
         for mark in revision.marks {
-            self.marks.rows.retain(|old| old.subscription != mark.subscription || old.partition != mark.partition);
-            self.marks.rows.push(mark);
+            upsert(&mut self.cached_marks, mark);
         }
         self.pending.deletions.clear();
 
@@ -198,10 +203,14 @@ impl Tracker {
     }
 
     /// Goes on without marks, because their table is missing or not writable. A missing subscription is then created as
-    /// configured. Returns the deletions that cannot be recorded.
-    pub(super) fn continue_without_marks(&mut self) -> Vec<Deletion> {
+    /// configured.
+    pub(super) fn on_table_unusable(&mut self) {
         self.start = Start::Configured;
-        self.marks = Marks::default();
+        self.cached_marks = Marks::default();
+    }
+
+    /// Removes and returns the deletions that no checkpoint has recorded.
+    pub(super) fn take_unrecorded_deletions(&mut self) -> Vec<Deletion> {
         std::mem::take(&mut self.pending.deletions)
     }
 }
@@ -213,7 +222,7 @@ pub(super) enum Next {
     /// Discard any batch, and receive these partitions again from these positions.
     Rewind(Vec<(String, Position)>),
     /// Discard any batch and survey again, because the last survey is out of date.
-    Survey,
+    StaleSurvey,
 }
 
 /// What a checkpoint is about to write. The tracker adopts it only once the transaction has committed.
@@ -226,7 +235,7 @@ pub(super) struct Proposal {
 }
 
 impl Proposal {
-    /// Returns the marks and gaps to write.
+    /// Returns the marks and jumps to write.
     pub(super) fn revision(&self) -> Revision {
         match &self.decision {
             Ok(decision) => decision.revision.clone(),
@@ -234,8 +243,8 @@ impl Proposal {
         }
     }
 
-    /// Returns the ranges that the marks jump over although their messages were not stored.
-    pub(super) fn new_gaps(&self) -> &[Jump] {
+    /// Returns the ranges that the marks jump over although their messages were not stored. Each becomes a gap.
+    pub(super) fn jumps(&self) -> &[Jump] {
         match &self.decision {
             Ok(decision) => &decision.revision.jumps,
             Err(StaleSurvey) => &[],
@@ -244,8 +253,25 @@ impl Proposal {
 
     /// Whether the table of marks has been migrated to hold each log's identity.
     pub(super) const fn has_identity_column(&self) -> bool {
+        // The table's column `log` holds only the identity of a log.
         self.marks.stores_logs
     }
+}
+
+fn logs_of(survey: Option<&Survey>) -> &BTreeMap<String, Log> {
+    static NO_LOGS: BTreeMap<String, Log> = BTreeMap::new();
+    survey.map_or(&NO_LOGS, |survey| &survey.logs)
+}
+
+/// Whether a survey shows that the broker has positions. Logs and spans consist of them, and rewinding goes to one.
+fn shows_positions(progress: &Progress) -> bool {
+    !progress.logs.is_empty() || !progress.coverage.spans.is_empty() || progress.can_rewind
+}
+
+/// Adds a mark, in place of any with the same subscription and partition.
+fn upsert(marks: &mut Marks, mark: Mark) {
+    marks.rows.retain(|old| (&old.subscription, &old.partition) != (&mark.subscription, &mark.partition));
+    marks.rows.push(mark);
 }
 
 /// Moves the start of each span past the messages that the broker has deleted.

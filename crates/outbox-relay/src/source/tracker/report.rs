@@ -9,8 +9,10 @@ use std::collections::BTreeMap;
 
 use outbox_core::{Coverage, Cursor, Deletion, Log, Progress, Span};
 
+use super::lineage;
+
 /// The result of a survey.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Survey {
     /// By partition.
     pub(super) logs: BTreeMap<String, Log>,
@@ -65,6 +67,18 @@ impl PendingRanges {
         self.reported_by = Report::Batch;
         self.empty_spans = coverage.spans.iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect();
         self.add_deletions(&coverage.deletions);
+    }
+
+    /// Forgets the deletions in each partition whose log has another identity than in the `earlier` survey. That log
+    /// was recreated, and they are ranges of the old one.
+    pub(super) fn forget_deletions_of_recreated_logs(
+        &mut self,
+        earlier: &BTreeMap<String, Log>,
+        current: &BTreeMap<String, Log>,
+    ) {
+        self.deletions.retain(|Deletion { partition, .. }| {
+            lineage::identity(earlier, partition) == lineage::identity(current, partition)
+        });
     }
 
     fn add_deletions(&mut self, deletions: &[Deletion]) {

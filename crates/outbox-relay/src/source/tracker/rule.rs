@@ -1,19 +1,15 @@
 //! Compares a consumer's stored positions with its broker's, so that no message is skipped unnoticed. No I/O.
 //!
-//! - A *log* is the sequence of messages that the broker holds for one partition. It has an identity, which changes if
-//!   its stream or topic is recreated.
-//! - A *mark* is the stored position in one log. Every earlier message was stored, or lies in a gap.
-//! - A *gap* is a range that a mark has passed although its messages were not stored. Operators are told of it.
-//! - A *survey* reads each log's bounds, and the subscription's place in it (its *cursor*), from the broker.
-//! - The subscriber also reports *ranges*: *deletions* by the broker, and *empty spans* that hold no message to store.
-//!
-//! The tracker calls [`decide`] after a survey, and for a batch that cannot be stored as it is. Suppose that the mark
-//! is 100 and the subscriber goes on at 130:
+//! A *log* is the sequence of messages that the broker holds for one partition, and a *mark* is the position in it up
+//! to which the database has stored them. Suppose that the mark is 100 and the subscriber goes on at 130:
 //!
 //! - Just after a restart, failover or restore, the database may have lost the commits that stored 100 to 129. The
 //!   subscriber *rewinds*: it receives again from 100.
 //! - Otherwise, the cause may be an operator, a former primary that still accepts writes, or a deletion that the
-//!   subscriber could not see. They look alike, so the mark moves to 130 and a possible gap is recorded.
+//!   subscriber could not see. They look alike, so the mark *jumps* to 130, and operators are told of a possible gap.
+//!
+//! The comparison is made after each *survey*, which reads the logs' bounds and the subscription's place in them from
+//! the broker. It is also made for a batch that cannot be stored as it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,55 +18,63 @@ use outbox_pg::inbox::{Mark, Marks, Revision};
 
 use super::first_mark::UnmarkedPartition;
 use super::lineage::{self, SubscriptionNames};
-use super::partition::{Conditions, MarkDraft, StaleSurvey, is_subscription_missing};
+use super::log_change::{is_for_other_log, is_subscription_missing, log_identity};
+use super::partition::{Conditions, MarkDraft, StaleSurvey};
 use super::report::PendingRanges;
 
-/// Decides how the marks change, and where the subscriber continues. `all_marks` are those of all the consumer's
-/// subscriptions.
-pub(super) fn decide(input: &Input<'_>, all_marks: &Marks) -> Result<Decision, StaleSurvey> {
-    let comparison = Comparison::new(input, all_marks);
-    let mut decision = Decision::default();
-
-    match input.trigger {
-        Trigger::Survey { marks_before } => {
-            // After a change of the database server, each log's end in the survey is taken as the limit of what the
-            // former server can have lost. That holds only if the survey began after the change.
-            if marks_before.server != all_marks.server {
-                return Err(StaleSurvey);
-            }
-
-            let own_marks_before = lineage::furthest_marks(input.names, marks_before, input.logs);
-            let mut partitions = input.partitions_with_ranges();
-            partitions.extend(input.logs.keys().map(String::as_str));
-
-            for partition in partitions {
-                comparison.decide_after_survey(partition, own_marks_before.get(partition).copied(), &mut decision)?;
-            }
-        }
-        Trigger::Batch => {
-            for partition in input.partitions_with_ranges() {
-                comparison.decide_before_batch(partition, &mut decision)?;
-            }
-        }
+/// Decides how a survey changes the marks, and where the subscriber continues. `marks_before_survey` are the marks that
+/// this process knew before it asked the broker.
+///
+/// Fails if the survey may be out of date, and must be repeated.
+pub(super) fn decide_after_survey(input: &Input<'_>, marks_before_survey: &Marks) -> Result<Decision, StaleSurvey> {
+    // A survey counts only if it began after the last change of the database server. An earlier one may not have seen
+    // all the messages that the former server has lost.
+    if marks_before_survey.server != input.all_marks.server {
+        return Err(StaleSurvey);
     }
 
-    Ok(decision)
+    let furthest_before_survey = lineage::furthest_marks(input.names, marks_before_survey, input.logs);
+    let mut partitions = input.partitions_with_ranges();
+    partitions.extend(input.logs.keys().map(String::as_str));
+
+    let mut comparison = Comparison::new(input);
+    for partition in partitions {
+        match input.logs.get(partition) {
+            Some(log) => comparison.add_surveyed_log(log, furthest_before_survey.get(partition).copied())?,
+            None => comparison.add_partition_without_log(partition),
+        }
+    }
+    Ok(comparison.decision)
 }
 
-/// What the subscriber has reported, in a survey or with a batch.
+/// Decides how the marks must change before a batch is stored, or where the subscriber rewinds to instead.
+///
+/// Fails if the batch may be from a log that the last survey has not seen.
+pub(super) fn decide_before_batch(input: &Input<'_>) -> Result<Decision, StaleSurvey> {
+    let mut comparison = Comparison::new(input);
+    for partition in input.partitions_with_ranges() {
+        comparison.add_partition_of_batch(partition)?;
+    }
+    Ok(comparison.decision)
+}
+
+/// What the database holds, and what the subscriber has reported.
 #[derive(Debug)]
 pub(super) struct Input<'a> {
-    pub(super) trigger: Trigger<'a>,
+    /// The marks of all the consumer's subscriptions, as they are now.
+    pub(super) all_marks: &'a Marks,
     /// The subscription's name, and those of the consumer's other subscriptions.
     pub(super) names: &'a SubscriptionNames,
     /// The logs as of the last survey, by partition.
     pub(super) logs: &'a BTreeMap<String, Log>,
     /// `false` until a survey has succeeded.
     pub(super) has_surveyed: bool,
+    /// The ranges that the broker has deleted, and the *empty spans*. An empty span has no message to store, but says
+    /// at which position the subscriber continues.
     pub(super) ranges: &'a PendingRanges,
-    /// Whether the broker keeps messages after they were acknowledged.
-    pub(super) keeps_messages: bool,
-    /// Whether an old release, which stores messages without moving the marks, has run recently.
+    /// Whether the broker is known to drop messages once they are acknowledged.
+    pub(super) drops_acknowledged: bool,
+    /// Whether an earlier release, which stores messages without moving the marks, has run recently.
     pub(super) is_upgrading: bool,
 }
 
@@ -83,19 +87,10 @@ impl Input<'_> {
     }
 }
 
-/// Why a decision is needed.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Trigger<'a> {
-    /// A survey has just run. `marks_before` are the marks that this process knew before it asked the broker.
-    Survey { marks_before: &'a Marks },
-    /// A batch is about to be stored.
-    Batch,
-}
-
-/// What the caller of [`decide`] must do.
+/// What the caller must do.
 #[derive(Debug, Default)]
 pub(super) struct Decision {
-    /// The marks and gaps to write to the database.
+    /// The changed marks and their jumps, to write to the database.
     pub(super) revision: Revision,
     /// The partitions that the subscriber must receive again, each with the position to go back to.
     pub(super) rewind_to: Vec<(String, Position)>,
@@ -103,153 +98,164 @@ pub(super) struct Decision {
     pub(super) create_at: Vec<(Log, Position)>,
 }
 
-/// The subscriber's report, beside the marks that it is compared with.
+/// Builds a [`Decision`], one partition at a time.
 struct Comparison<'a> {
     input: &'a Input<'a>,
-    /// The marks of all the consumer's subscriptions.
-    all_marks: &'a Marks,
-    /// This subscription's marks, by partition.
-    own_marks: BTreeMap<&'a str, &'a Mark>,
+    /// This subscription's marks, by partition. If it was renamed, it has several in each, and the furthest counts.
+    furthest_marks: BTreeMap<&'a str, &'a Mark>,
     conditions: Conditions<'a>,
+    decision: Decision,
 }
 
 impl<'a> Comparison<'a> {
-    fn new(input: &'a Input<'a>, all_marks: &'a Marks) -> Self {
-        // A renamed subscription has marks under several names. The furthest one counts.
-        let own_marks = lineage::furthest_marks(input.names, all_marks, input.logs);
+    fn new(input: &'a Input<'a>) -> Self {
+        let furthest_marks = lineage::furthest_marks(input.names, input.all_marks, input.logs);
+
+        let Marks { server, stores_logs: has_identity_column, .. } = input.all_marks;
         let conditions = Conditions {
-            current_server: &all_marks.server,
-            has_identity_column: all_marks.stores_logs,
-            expects_subscription_ahead: !input.keeps_messages || input.is_upgrading,
+            current_server: server,
+            has_identity_column: *has_identity_column,
+            // Both such a broker and an earlier release move the subscription without moving the marks.
+            expects_subscription_ahead: input.drops_acknowledged || input.is_upgrading,
         };
 
-        Self { input, all_marks, own_marks, conditions }
+        Self { input, furthest_marks, conditions, decision: Decision::default() }
     }
 
-    /// Adds what a survey means for one partition to `decision`.
-    fn decide_after_survey(
-        &self,
-        partition: &str,
-        mark_before_survey: Option<&Mark>,
-        decision: &mut Decision,
-    ) -> Result<(), StaleSurvey> {
-        let Some(log) = self.input.logs.get(partition) else {
-            // The survey has only ranges for this partition.
-            if let Some(mut draft) = self.stored_or_first_mark(partition, Cursor::Unknown) {
-                self.apply_ranges(partition, &mut draft, decision);
-                self.add_to_revision(partition, draft, &mut decision.revision);
-            }
-            return Ok(());
-        };
-
+    /// Decides for a partition whose log the survey has read.
+    fn add_surveyed_log(&mut self, log: &'a Log, mark_before_survey: Option<&Mark>) -> Result<(), StaleSurvey> {
         if self.is_new_with_backlog(log) {
             // Store no mark yet. If the oldest messages expired before the first batch, a mark at the log's start would
             // report them as a gap. The first batch creates the mark instead.
-            decision.create_at.push((log.clone(), log.start));
+            self.decision.create_at.push((log.clone(), log.start));
             return Ok(());
         }
 
-        let Some(mut draft) = self.stored_or_first_mark(partition, log.cursor) else { return Ok(()) };
+        let Some(mut draft) = self.draft_mark(&log.partition, log.cursor) else { return Ok(()) };
         draft.apply_survey(log, mark_before_survey)?;
-        self.apply_ranges(partition, &mut draft, decision);
+        self.apply_ranges(&log.partition, &mut draft);
 
         if is_subscription_missing(log) {
-            decision.create_at.push((log.clone(), draft.mark.stored_until));
+            self.decision.create_at.push((log.clone(), draft.mark.stored_until));
         }
 
-        self.add_to_revision(partition, draft, &mut decision.revision);
+        self.add_to_revision(&log.partition, draft);
         Ok(())
     }
 
-    /// Adds what must happen in one partition before a batch is stored to `decision`.
-    fn decide_before_batch(&self, partition: &str, decision: &mut Decision) -> Result<(), StaleSurvey> {
-        // The subscription may have moved since the last survey, so its place is unknown.
-        let Some(mut draft) = self.stored_or_first_mark(partition, Cursor::Unknown) else { return Ok(()) };
+    /// Decides for a partition for which the survey has only ranges.
+    fn add_partition_without_log(&mut self, partition: &'a str) {
+        let Some(mut draft) = self.draft_mark(partition, Cursor::Unknown) else { return };
 
-        if self.may_be_from_other_log(partition, &draft) {
+        self.apply_ranges(partition, &mut draft);
+        self.add_to_revision(partition, draft);
+    }
+
+    /// Decides for a partition of a batch that is about to be stored.
+    fn add_partition_of_batch(&mut self, partition: &'a str) -> Result<(), StaleSurvey> {
+        // The subscription may have moved since the last survey, so its place is unknown.
+        let Some(mut draft) = self.draft_mark(partition, Cursor::Unknown) else { return Ok(()) };
+
+        if self.may_be_from_other_log(partition, &draft.mark) {
             return Err(StaleSurvey);
         }
 
-        self.apply_ranges(partition, &mut draft, decision);
-        self.add_to_revision(partition, draft, &mut decision.revision);
+        self.apply_ranges(partition, &mut draft);
+        self.add_to_revision(partition, draft);
         Ok(())
     }
 
-    /// Moves a mark over its partition's deletions and empty span, or has the subscriber rewind to the mark.
-    fn apply_ranges(&self, partition: &str, draft: &mut MarkDraft<'_>, decision: &mut Decision) {
+    /// Moves a mark past the deleted messages, and on to where the subscriber continues. If the database may have lost
+    /// the messages in between, has the subscriber rewind to the mark instead.
+    fn apply_ranges(&mut self, partition: &str, draft: &mut MarkDraft<'_>) {
         for deletion in self.input.ranges.deletions_in(partition) {
             draft.apply_deletion(deletion);
         }
 
         let Some(span) = self.input.ranges.empty_span_in(partition) else { return };
         if draft.must_rewind(span) {
-            decision.rewind_to.push((partition.to_owned(), draft.mark.stored_until));
+            self.decision.rewind_to.push((partition.to_owned(), draft.mark.stored_until));
         } else {
             draft.apply_empty_span(span);
         }
     }
 
-    /// Whether the subscription is yet to be created, and will start at the beginning of a log that has messages.
+    /// Whether the subscription has no mark in any partition, and will be created at the beginning of a log that has
+    /// messages.
     fn is_new_with_backlog(&self, log: &Log) -> bool {
+        let has_never_stored = self.furthest_marks.is_empty();
         // The cursor of a missing subscription is where its configuration would have it start.
         let would_start_at_beginning = log.cursor == Cursor::Missing(log.start);
-        self.own_marks.is_empty() && would_start_at_beginning && log.start < log.end
+        let has_messages = log.start < log.end;
+
+        has_never_stored && would_start_at_beginning && has_messages
     }
 
-    /// Whether a batch may come from another log than the partition's mark is for, as after a topic was recreated.
-    fn may_be_from_other_log(&self, partition: &str, draft: &MarkDraft<'_>) -> bool {
+    /// Whether a batch may come from another log than the partition's mark is for. A log gets a new *identity* when
+    /// its stream or topic is recreated, and surveys read that.
+    fn may_be_from_other_log(&self, partition: &str, mark: &Mark) -> bool {
+        if !self.input.has_surveyed {
+            // Any stored identity has yet to be compared with the broker's.
+            return self.furthest_marks.values().any(|stored| log_identity(stored).is_some());
+        }
+
         if let Some(surveyed) = self.input.logs.get(partition) {
-            return draft.is_for_other_log(surveyed);
+            return is_for_other_log(mark, surveyed);
         }
 
-        // The marks have identities, but there is no survey yet to compare them with.
-        let marks_have_identities = self.own_marks.values().any(|mark| mark.log.is_some());
-        if marks_have_identities && !self.input.has_surveyed {
-            return true;
-        }
+        // The last survey has not seen this partition. A new one can identify its log, if the broker has identities.
+        self.broker_reports_identities()
+    }
 
-        // If the last survey has identified other partitions' logs, this partition was added since, and only a new
-        // survey can identify its log. Otherwise the broker reports no identities, and there is nothing to compare.
+    fn broker_reports_identities(&self) -> bool {
         self.input.logs.values().any(|log| log.identity.is_some())
     }
 
-    /// Returns a draft of the partition's stored mark, or else of its first one. Returns `None` if there is no mark,
-    /// and nothing shows where the first one belongs.
-    fn stored_or_first_mark<'s>(&'s self, partition: &'s str, cursor: Cursor) -> Option<MarkDraft<'s>> {
-        let Some(&stored) = self.own_marks.get(partition) else {
-            let unmarked = UnmarkedPartition {
-                partition,
-                subscription: &self.input.names.own,
-                other_marks: &self.own_marks,
-                logs: self.input.logs,
-                ranges: self.input.ranges,
-                is_upgrading: self.input.is_upgrading,
-                conditions: self.conditions,
-            };
-            return unmarked.first_mark(cursor);
-        };
-
-        // The mark may have been stored under a former name of the subscription.
-        let mark = Mark { subscription: self.input.names.own.clone(), ..stored.clone() };
-        Some(MarkDraft::new(mark, self.conditions))
+    /// Returns a changeable copy of the partition's stored mark, or else its first mark. `cursor` is the subscription's
+    /// place in the partition. Returns `None` if there is no mark, and nothing shows where the first one belongs.
+    fn draft_mark(&self, partition: &'a str, cursor: Cursor) -> Option<MarkDraft<'a>> {
+        match self.furthest_marks.get(partition) {
+            Some(&stored) => {
+                // The mark may have been stored under a former name of the subscription.
+                let mark = Mark { subscription: self.input.names.own.clone(), ..stored.clone() };
+                Some(MarkDraft::new(mark, self.conditions))
+            }
+            None => self.first_mark(partition, cursor),
+        }
     }
 
-    /// Adds a draft's gaps to what is written to the database, and its mark if that has changed.
-    fn add_to_revision(&self, partition: &str, draft: MarkDraft<'_>, revision: &mut Revision) {
-        let MarkDraft { mark, gaps, was_reset, .. } = draft;
+    fn first_mark(&self, partition: &'a str, cursor: Cursor) -> Option<MarkDraft<'a>> {
+        let unmarked = UnmarkedPartition {
+            partition,
+            subscription: &self.input.names.own,
+            furthest_marks: &self.furthest_marks,
+            logs: self.input.logs,
+            ranges: self.input.ranges,
+            is_upgrading: self.input.is_upgrading,
+            conditions: self.conditions,
+        };
+        unmarked.first_mark(cursor)
+    }
+
+    /// Adds a draft's jumps to what is written to the database, and its mark if that has changed.
+    fn add_to_revision(&mut self, partition: &str, draft: MarkDraft<'_>) {
+        let MarkDraft { mark, jumps, was_reset, .. } = draft;
+        let revision = &mut self.decision.revision;
 
         // If the log was recreated or truncated, the marks under the subscription's former names must be reset too.
         // They are positions in the old log, and one of them could otherwise count as the furthest.
         if was_reset {
-            for former in lineage::own_marks(self.input.names, self.all_marks, self.input.logs) {
+            for former in lineage::marks_under_all_names(self.input.names, self.input.all_marks, self.input.logs) {
                 if former.partition == partition && former.subscription != mark.subscription {
                     revision.marks.push(Mark { subscription: former.subscription.clone(), ..mark.clone() });
                 }
             }
         }
 
-        revision.jumps.extend(gaps);
-        if self.own_marks.get(partition).copied() != Some(&mark) {
+        revision.jumps.extend(jumps);
+
+        let has_changed = self.furthest_marks.get(partition).copied() != Some(&mark);
+        if has_changed {
             revision.marks.push(mark);
         }
     }

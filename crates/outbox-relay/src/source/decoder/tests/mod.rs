@@ -2,6 +2,7 @@ mod mapping;
 #[cfg(feature = "cli")]
 mod recipes;
 
+use outbox_core::wire::Received;
 use outbox_core::{NewEvent, Origin, Undecodable};
 
 use super::function::Mapping;

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use outbox_core::mapping::MessageMapping;
 use outbox_core::wire::{Format, Received};
-use outbox_core::{Decoding, Delivery, Envelope, MessageTemplate, NewEvent, Origin, Payload, Undecodable};
+use outbox_core::{Decoding, Envelope, MessageTemplate, NewEvent, Origin, Payload, Undecodable};
 use serde::Deserialize;
 
-use super::super::Decoder;
+use super::super::{Decoder, own};
 use super::{decode, raw};
 
 const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guides/other-producers.md");
@@ -126,9 +126,8 @@ fn mapping_unwraps_what_the_route_of_its_recipe_has_wrapped() {
         let original = published(heading);
         // A subscriber such as that of `memory:` keeps no original.
         let read = Format::Plain.read(original.headers.clone(), original.body.clone(), "").unwrap();
-        let Delivery::Undecodable(rebuilt) = decoder.rebuild_message_for_mapping(Delivery::Event(read)) else {
-            panic!("{heading} does not map the relay's own messages");
-        };
+        assert!(decoder.mapping_reads_own_messages(), "{heading} does not map the relay's own messages");
+        let rebuilt = own::rebuild_message(read);
 
         for message in [original, rebuilt] {
             let event = decode(&decoder, message).unwrap();
