@@ -8,8 +8,8 @@ use std::collections::BTreeSet;
 use outbox_core::{Pattern, RouteReport};
 use outbox_pg::routes::Routing;
 
+use super::filter::Filter;
 use super::local::{LocalConfig, LocalDestination, reports};
-use super::request::Filter;
 use crate::publishers::fan_out::DESCRIPTION_PREFIX;
 
 /// The recipients of the events that an operator is about to send again.

@@ -11,9 +11,9 @@ use outbox_pg::wal::{
     CaptureAdmin, CaptureError, CaptureState, CaptureStatus, DebeziumOutput, InitProgress, Lsn, Start,
 };
 
+use super::attribution::ensure_auditable;
 use super::check::{Finding, Grade};
 use super::error::{AdminError, ErrorCode, INSUFFICIENT_PRIVILEGE, Result};
-use super::request::ensure_auditable;
 
 /// Sets up, inspects and removes capture. Separate from `AdminService` because it also uses a replication connection.
 #[derive(Debug)]

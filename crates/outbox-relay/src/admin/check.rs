@@ -33,11 +33,11 @@ pub(crate) struct Requirements<'a> {
     pub(crate) expires_dead_letters: bool,
     /// Whether the relay copies events from the write-ahead log.
     pub(crate) captures: bool,
-    /// How often the relay polls for missed notifications. `None` if it does not use the doorbell.
+    /// `Some` if the relay uses the doorbell. It is then the interval at which it polls for missed notifications.
     pub(crate) doorbell_fallback: Option<Duration>,
-    /// The settings of `database.url`.
+    /// The connection settings of `database.url`, which leads to the *main* database. An outbox may be in another.
     pub(crate) relay_login: Option<&'a PgConfig>,
-    /// The login of the HTTP API, if it is served.
+    /// The connection settings of the HTTP API, if it is served.
     pub(crate) api_login: Option<&'a PgConfig>,
 }
 
@@ -56,10 +56,57 @@ pub(crate) enum Connections {
     All,
 }
 
+/// One line in the output of `check`.
+#[derive(Debug, Serialize)]
+pub(crate) struct Finding {
+    /// What was checked, such as `database` or `capture`.
+    pub(crate) about: &'static str,
+    pub(crate) severity: Grade,
+    pub(crate) text: String,
+    /// The outbox that the finding concerns, if there are many.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) outbox: Option<String>,
+}
+
+impl Finding {
+    pub(crate) const fn new(about: &'static str, severity: Grade, text: String) -> Self {
+        Self { about, severity, text, outbox: None }
+    }
+
+    fn database_warning(text: impl Into<String>) -> Self {
+        Self::new("database", Grade::Warning, text.into())
+    }
+
+    fn database_error(text: impl Into<String>) -> Self {
+        Self::new("database", Grade::Error, text.into())
+    }
+
+    /// Converts a finding of the `outbox_pg` crate.
+    pub(super) fn from_pg(about: &'static str, found: pg_check::Finding) -> Self {
+        let severity = if found.severity == pg_check::Severity::Error { Grade::Error } else { Grade::Warning };
+        Self::new(about, severity, found.text)
+    }
+}
+
+impl From<AdminError> for Finding {
+    fn from(error: AdminError) -> Self {
+        Self::database_error(error.message)
+    }
+}
+
+/// The severity of a [`Finding`]. Unlike the `Severity` of `outbox_pg`, it can also say that a check has passed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Grade {
+    Ok,
+    Warning,
+    Error,
+}
+
 /// Checks that a relay with these requirements could run on the database.
 ///
-/// Fails if the database's setup cannot be read. Each `check_…` step that returns findings instead of a `Result`
-/// reports its own failure as a finding, so that the other steps still run.
+/// Fails if the database cannot be reached, or if its layout, facts or publications cannot be read. Any other check
+/// reports its own failure as a finding, so that the remaining ones still run.
 pub(super) async fn check_database(
     database: &mut Database,
     requirements: &Requirements<'_>,
@@ -79,7 +126,7 @@ pub(super) async fn check_database(
     if requirements.captures
         && let Some(problem) = layout.capture_problem()
     {
-        findings.push(Finding::new("database", Grade::Error, problem));
+        findings.push(Finding::database_error(problem));
     }
     if requirements.keeps_history {
         findings.extend(check_publications(connection, schema).await?);
@@ -103,21 +150,22 @@ fn summary(facts: &Facts) -> Finding {
 /// Reports what is wrong in `facts`, and with the *cut-overs*: the triggers that forward new rows from an application's
 /// earlier outbox table to this outbox.
 async fn check_schema(facts: &Facts, connection: &mut PgConnection, schema: &SchemaName) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let mut pg_findings = facts.findings();
+    let mut findings = from_pg_findings(facts.findings());
     match check_cutovers(connection, schema).await {
-        Ok(of_cutovers) => pg_findings.extend(of_cutovers),
-        Err(error) => findings.push(warning(format!("cut-overs: {}", with_causes(&error)))),
+        Ok(of_cutovers) => findings.extend(from_pg_findings(of_cutovers)),
+        Err(error) => findings.insert(0, Finding::database_warning(format!("cut-overs: {}", with_causes(&error)))),
     }
-
-    findings.extend(pg_findings.into_iter().map(|found| Finding::from_pg("database", found)));
     findings
+}
+
+fn from_pg_findings(findings: Vec<pg_check::Finding>) -> Vec<Finding> {
+    findings.into_iter().map(|found| Finding::from_pg("database", found)).collect()
 }
 
 /// Warns of each logical replication publication whose subscribers would stop when the history gets a new partition.
 async fn check_publications(connection: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Finding>> {
     let warnings = run_query(schema, pg_check::partition_publications(connection, schema)).await?;
-    Ok(warnings.into_iter().map(warning).collect())
+    Ok(warnings.into_iter().map(Finding::database_warning).collect())
 }
 
 /// Checks that the doorbell trigger exists exactly if the relay uses it, and that it cannot break two-phase commits.
@@ -125,16 +173,18 @@ fn check_doorbell_trigger(requirements: &Requirements<'_>, facts: &Facts) -> Opt
     let has_trigger = facts.table.as_ref()?.has_doorbell;
 
     match (requirements.uses_doorbell(), has_trigger) {
-        (true, false) => Some(warning(
+        (true, false) => Some(Finding::database_warning(
             "relay.wakeup is \"doorbell\", but the doorbell trigger is missing or disabled, so an idle relay polls: \
              if it was removed on purpose, set relay.wakeup = \"poll\"; otherwise run \
              `outbox-relay migrate up --doorbell`",
         )),
-        (false, true) => Some(warning(
+        (false, true) => Some(Finding::database_warning(
             "relay.wakeup is \"poll\", but producers still run the doorbell trigger: run `outbox-relay migrate up \
              --no-doorbell` if no other relay uses it",
         )),
-        (true, true) if requirements.has_producers && facts.allows_prepare => Some(warning(PREPARE_WITH_DOORBELL)),
+        (true, true) if requirements.has_producers && facts.allows_prepare => {
+            Some(Finding::database_warning(PREPARE_WITH_DOORBELL))
+        }
         _ => None,
     }
 }
@@ -161,14 +211,16 @@ async fn missing_retention_privileges(
     if requirements.keeps_history {
         let for_history = run_query(schema, retention::missing_rights(connection, schema)).await?;
         for privilege in for_history {
-            warnings.push(warning(format!("this role cannot maintain history partitions: {privilege}")));
+            let text = format!("this role cannot maintain history partitions: {privilege}");
+            warnings.push(Finding::database_warning(text));
         }
     }
 
     if requirements.expires_dead_letters {
         let for_dead_letters = run_query(schema, retention::missing_rights_to_dead_letters(connection, schema)).await?;
         for privilege in for_dead_letters {
-            warnings.push(warning(format!("this role cannot delete expired dead letters: {privilege}")));
+            let text = format!("this role cannot delete expired dead letters: {privilege}");
+            warnings.push(Finding::database_warning(text));
         }
     }
     Ok(warnings)
@@ -183,19 +235,25 @@ async fn check_api_login(
     let relay = requirements.relay_login?;
     let api = requirements.api_login?;
 
-    // There is nothing to compare if this outbox is in another database than `database.url`, or if both logins are one.
-    let overrides_database_name = outbox_config.dbname.is_some();
-    let is_in_another_database = outbox_config.url != relay.url || overrides_database_name;
-    if is_in_another_database || api.url == relay.url {
+    // There is nothing to compare if both logins are one, or if `connection` leads to another database anyway.
+    let has_separate_url = api.url != relay.url;
+    if !has_separate_url || !is_in_main_database(outbox_config, relay) {
         return None;
     }
 
-    let text = match reaches_same_database(api, connection).await {
-        Ok(true) => return None,
-        Ok(false) => "points to a different database than database.url; the API would act on the wrong events".into(),
-        Err(error) => error.message,
-    };
-    Some(Finding::new("database", Grade::Error, format!("admin.database_url: {text}")))
+    match reaches_same_database(api, connection).await {
+        Ok(true) => None,
+        Ok(false) => Some(Finding::database_error(
+            "admin.database_url: points to a different database than database.url; the API would act on the wrong \
+             events",
+        )),
+        Err(error) => Some(Finding::database_error(format!("admin.database_url: {}", error.message))),
+    }
+}
+
+/// Whether an outbox uses the URL of `main` as it is, without overriding the database's name.
+fn is_in_main_database(outbox: &PgConfig, main: &PgConfig) -> bool {
+    outbox.url == main.url && outbox.dbname.is_none()
 }
 
 async fn reaches_same_database(login: &PgConfig, connection: &mut PgConnection) -> Result<bool> {
@@ -206,7 +264,7 @@ async fn reaches_same_database(login: &PgConfig, connection: &mut PgConnection) 
 /// Checks that the connection that listens for the doorbell can be opened, if the relay uses the doorbell. If the
 /// trigger exists, also checks that notifications arrive on it.
 async fn check_listener(requirements: &Requirements<'_>, config: &PgConfig, facts: &Facts) -> Option<Finding> {
-    let fallback = requirements.doorbell_fallback?;
+    let poll_interval = requirements.doorbell_fallback?;
 
     if let Err(error) = connect(&listener_config(config)).await {
         return Some(listener_warning(config, &error));
@@ -218,7 +276,7 @@ async fn check_listener(requirements: &Requirements<'_>, config: &PgConfig, fact
     }
 
     // `new` rejects only invalid settings, which are not the subject of this check.
-    let Ok(doorbell) = Doorbell::new(config, fallback) else { return None };
+    let Ok(doorbell) = Doorbell::new(config, poll_interval) else { return None };
     match doorbell.check().await {
         Ok(()) => None,
         Err(error) => Some(listener_warning(config, &error)),
@@ -238,46 +296,7 @@ fn listener_config(config: &PgConfig) -> PgConfig {
 
 fn listener_warning(config: &PgConfig, error: &dyn Display) -> Finding {
     let key = if config.listen_url.is_some() { "database.listen_url" } else { "database.url" };
-    warning(format!("{key}: {error}; until this is fixed, an idle relay polls"))
-}
-
-/// One line in the output of `check`.
-#[derive(Debug, Serialize)]
-pub(crate) struct Finding {
-    /// What was checked, such as `database` or `capture`.
-    pub(crate) about: &'static str,
-    pub(crate) severity: Grade,
-    pub(crate) text: String,
-    /// The outbox that the finding concerns, if there are many.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub(crate) outbox: Option<String>,
-}
-
-impl Finding {
-    pub(crate) const fn new(about: &'static str, severity: Grade, text: String) -> Self {
-        Self { about, severity, text, outbox: None }
-    }
-
-    /// Converts a finding of the `outbox_pg` crate.
-    pub(super) fn from_pg(about: &'static str, found: pg_check::Finding) -> Self {
-        let severity = if found.severity == pg_check::Severity::Error { Grade::Error } else { Grade::Warning };
-        Self::new(about, severity, found.text)
-    }
-}
-
-impl From<AdminError> for Finding {
-    fn from(error: AdminError) -> Self {
-        Self::new("database", Grade::Error, error.message)
-    }
-}
-
-/// The severity of a [`Finding`], which may also say that a check has passed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize)]
-#[serde(rename_all = "lowercase")]
-pub(crate) enum Grade {
-    Ok,
-    Warning,
-    Error,
+    Finding::database_warning(format!("{key}: {error}; until this is fixed, an idle relay polls"))
 }
 
 /// Replaces all but the first few findings with their number and a hint.
@@ -290,9 +309,5 @@ pub(crate) fn shorten(findings: &mut Vec<Finding>, hint: &str) {
     // Put the errors first, so that at least one remains. They decide the exit code.
     let (errors, others): (Vec<_>, Vec<_>) = findings.drain(..).partition(|finding| finding.severity == Grade::Error);
     findings.extend(errors.into_iter().chain(others).take(MAX_FINDINGS));
-    findings.push(warning(format!("{omitted} more findings; {hint}")));
-}
-
-fn warning(text: impl Into<String>) -> Finding {
-    Finding::new("database", Grade::Warning, text.into())
+    findings.push(Finding::database_warning(format!("{omitted} more findings; {hint}")));
 }

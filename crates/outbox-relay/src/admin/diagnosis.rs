@@ -5,7 +5,6 @@
 //! An event belongs to one of 64 *buckets*. Its *owner* is the relay that has leased that bucket on its route. A
 //! *tenant* is one of many outboxes of a process. It has a relay only while it has work, and is asleep otherwise.
 
-use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::EventId;
@@ -16,7 +15,8 @@ use utoipa::ToSchema;
 
 use super::cause::{Cause, Wording};
 use super::local::LocalConfig;
-use crate::problems::{Code, Problem, Subject, relays};
+use crate::command_line;
+use crate::problems::{Advice, Code, Problem, Subject, relays};
 
 /// An event younger than this is more likely to be in flight than delayed by a paused topic or a row lock.
 const NORMAL_DELAY: Duration = Duration::from_secs(2);
@@ -47,9 +47,9 @@ impl OutboxFacts<'_> {
             _ => self.diagnose_pending_or_retrying(event),
         };
 
-        let mut diagnosis = diagnosis.with_specific_advice(Some(&self.local.subject), self.route(event));
-        if let Some(command) = diagnosis.suggested_command(event.event_id) {
-            diagnosis.remedy += &self.local.add_command_flags(&command);
+        let mut diagnosis = diagnosis.with_specific_advice(Some(self.local.subject.as_ref()), self.route(event));
+        if let Some(hint) = diagnosis.command_hint(event.event_id) {
+            diagnosis.remedy = format!("{} {}", diagnosis.remedy, self.local.add_command_flags(&hint));
         }
         Some(diagnosis)
     }
@@ -89,7 +89,7 @@ impl OutboxFacts<'_> {
     }
 
     fn diagnose_owned(&self, event: &Record, route: &str, owner: &Member) -> Diagnosis {
-        let problems = relays::of_member(&self.routing, owner);
+        let problems = relays::problems_of_member(&self.routing, owner);
 
         let outages = [Code::BrokerUnavailable, Code::DatabaseError, Code::RelayLate];
         if let Some(outage) = diagnose_first_problem(&problems, &outages) {
@@ -162,9 +162,10 @@ impl OutboxFacts<'_> {
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct Diagnosis {
     pub(crate) cause: Cause,
-    // The cause in a few words, for JSON. It is the same for every outbox.
+    // The cause in a few words, such as "Destination unavailable". It is for JSON, and the same for every outbox.
     pub(crate) summary: &'static str,
-    /// The cause in a few words, for the console and the command line. For a consumer, it speaks of the handler.
+    /// What the console and the command line show in place of `summary`. The two differ only if the outbox belongs to a
+    /// consumer, which passes events to a handler: the example above then becomes "Handler is down".
     #[serde(skip)]
     pub(crate) title: &'static str,
     /// The underlying error, or the operator's reason for a pause.
@@ -189,38 +190,40 @@ impl Diagnosis {
     pub(super) fn from_problem(problem: &Problem) -> Option<Self> {
         let cause = Cause::from_code(problem.code)?;
 
-        // A detail is an underlying error. The text of these two problems is only an observation.
-        let error_text = &problem.cause;
-        let detail = if matches!(cause, Cause::NoRelay | Cause::Rebalancing) { None } else { Some(error_text) };
+        // `detail` is for an underlying error, but the text of a problem may be only an observation.
+        let problem_text = &problem.cause;
+        let is_observation = matches!(cause, Cause::NoRelay | Cause::Rebalancing);
+        let detail = if is_observation { None } else { Some(problem_text) };
 
-        Some(Self::new(cause, detail).with_specific_advice(problem.subject.as_ref(), problem.scope.route.as_deref()))
+        Some(Self::new(cause, detail).with_specific_advice(problem.subject.as_deref(), problem.scope.route.as_deref()))
     }
 
     /// Rewords the title and the remedy for one outbox and route, if the cause shares its wording with a problem code.
     /// `subject` names the outbox, and its consumer if it has one.
-    fn with_specific_advice(self, subject: Option<&Arc<Subject>>, route: Option<&str>) -> Self {
+    fn with_specific_advice(self, subject: Option<&Subject>, route: Option<&str>) -> Self {
         let Wording::SameAs(code) = self.cause.wording() else { return self };
 
-        let example = example_problem(code, subject, route);
-        Self { title: example.title(), remedy: example.remedy(), ..self }
+        let advice = Advice::new(code, subject, route);
+        let outbox = subject.and_then(|subject| subject.outbox.as_deref());
+        Self { title: advice.title(), remedy: command_line::complete(&advice.remedy(), outbox), ..self }
     }
 
-    /// Returns a sentence to append to the remedy, with a command that acts on the event `id`.
-    fn suggested_command(&self, id: EventId) -> Option<String> {
-        let sentence = match (self.cause, self.behind) {
+    /// Returns the sentences that follow the remedy, and name the commands that act on the event `id`.
+    fn command_hint(&self, id: EventId) -> Option<String> {
+        let hint = match (self.cause, self.behind) {
             (Cause::DeadLetter, _) => {
-                format!(" To redrive it, run `outbox-relay dead-letters redrive --event-id {id}`.")
+                format!("To redrive it, run `outbox-relay dead-letters redrive --event-id {id}`.")
             }
             (Cause::Blocked, _) => format!(
-                " To retry it, run `outbox-relay blocked retry --event-id {id}`. \
+                "To retry it, run `outbox-relay blocked retry --event-id {id}`. \
                  To skip it, run `outbox-relay blocked skip --event-id {id}`."
             ),
-            // This remedy ends with "retry it now".
-            (Cause::Backoff, _) => format!(" To do so, run `outbox-relay retries now --event-id {id}`."),
-            (Cause::BehindEvent, Some(earlier)) => format!(" See `outbox-relay events show {earlier}`."),
+            // This follows "If the cause is fixed, retry it now."
+            (Cause::Backoff, _) => format!("To do so, run `outbox-relay retries now --event-id {id}`."),
+            (Cause::BehindEvent, Some(earlier)) => format!("See `outbox-relay events show {earlier}`."),
             _ => return None,
         };
-        Some(sentence)
+        Some(hint)
     }
 }
 
@@ -228,12 +231,4 @@ impl Diagnosis {
 fn diagnose_first_problem(problems: &[Problem], codes: &[Code]) -> Option<Diagnosis> {
     let problem = problems.iter().find(|problem| codes.contains(&problem.code))?;
     Diagnosis::from_problem(problem)
-}
-
-/// Returns a problem that has only what its title and remedy depend on: a code, an outbox and a route.
-fn example_problem(code: Code, subject: Option<&Arc<Subject>>, route: Option<&str>) -> Problem {
-    let mut problem = Problem::new(code, "");
-    problem.scope.route = route.map(str::to_owned);
-    problem.subject = subject.cloned();
-    problem
 }

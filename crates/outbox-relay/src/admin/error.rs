@@ -128,6 +128,11 @@ fn fix_for_query(sqlstate: Option<&str>, schema: &SchemaName) -> Option<String> 
     Some(fix)
 }
 
+/// Rejects `field` with `message` unless the condition holds.
+pub(super) fn ensure(condition: bool, field: &'static str, message: &str) -> Result<()> {
+    if condition { Ok(()) } else { Err(AdminError::invalid(field, message)) }
+}
+
 fn grant_advice(role: Role, schema: &SchemaName, grantee: &str) -> String {
     let role = role.of(schema);
     format!("GRANT {role} to {grantee} (`outbox-relay migrate roles` prints it; reapply it after an upgrade)")

@@ -7,19 +7,23 @@
 //! that is earlier. The operator has not seen later events. Also, an event that the job sends again could otherwise
 //! fail or be published, and then be selected a second time.
 //!
+//! `read!(database, function, arguments…)` calls `function(connection, schema, arguments…)` in a read-only transaction.
 //! The futures of the queries are large, so they are boxed to keep the callers' futures small.
 
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
 use outbox_core::{Routes, rfc3339_micros};
 use outbox_pg::operator::{Operator, Selector};
 use outbox_pg::{blocked, dead_letters, events, retention, retries, scheduled};
 
+use super::attribution::to_operator;
+use super::change::{Action, BEFORE_FIRST_ROW, Change};
 use super::database::{Database, read, run_query};
-use super::error::Result;
+use super::error::{Result, ensure};
 use super::progress::{Batch, Progress};
-use super::request::{Action, BEFORE_FIRST_ROW, Change, ensure, operator};
-use super::resend::{Context, Resender, scan_history};
+use super::redrive::Redriver;
+use super::replay::{Replayer, scan_history};
+use super::resend::Context;
 use super::response::{Count, Preview};
 
 /// An [`Action`] on the selected events. Call [`step`](Self::step) until `progress().next` is `None`.
@@ -33,8 +37,10 @@ pub(crate) struct Job {
     /// The actor and the reason, for the audit log.
     operator: Operator,
     dry_run: bool,
-    /// Does the work of a redrive or a replay.
-    resender: Resender,
+    /// Used only if the action is a redrive.
+    redriver: Redriver,
+    /// Used only if the action is a replay.
+    replayer: Replayer,
     progress: Progress,
 }
 
@@ -47,26 +53,25 @@ impl Job {
         now: SystemTime,
         routes: Option<Routes>,
     ) -> Result<Self> {
-        let resender = Resender::new(&change);
+        let redriver = Redriver::new(&change);
+        let replayer = Replayer::new(&change);
 
-        // A job that continues an earlier one counts as having begun when that one did.
-        let began = change.parse_until()?.unwrap_or(now);
-        ensure(began <= now, "until", "must not be in the future; use the value from the previous response")?;
+        // A job that continues an earlier one counts as having begun when that one did. The response says when that
+        // was, in its field `until`, and the request that continues the job repeats it.
+        let began_at = change.earlier_job_began_at()?.unwrap_or(now);
+        ensure(began_at <= now, "until", "must not be in the future; use the value from the previous response")?;
+
+        let mut progress = Progress { next: Some(change.after), ..Progress::default() };
+        if action != Action::PurgeHistory {
+            progress.until = Some(began_at);
+        }
 
         let mut selector = change.filter.resolve(now, routes)?;
-        let mut progress = Progress { next: Some(change.after), ..Progress::default() };
-
-        let cutoff = if action == Action::PurgeHistory {
-            // A purge goes by its filter alone. `Change::validate` has required `before`.
-            selector.before.unwrap_or(SystemTime::UNIX_EPOCH)
-        } else {
-            progress.until = Some(began);
-            selector.before.map_or(began, |before| before.min(began))
-        };
+        let cutoff = choose_cutoff(action, selector.before, began_at);
         selector.before = Some(cutoff);
 
-        let operator = operator(change.actor, change.reason);
-        Ok(Self { database, action, selector, cutoff, operator, dry_run: change.dry_run, resender, progress })
+        let operator = to_operator(change.reason, change.actor);
+        Ok(Self { database, action, selector, cutoff, operator, dry_run: change.dry_run, redriver, replayer, progress })
     }
 
     pub(crate) const fn progress(&self) -> &Progress {
@@ -77,11 +82,12 @@ impl Job {
         self.cutoff
     }
 
-    /// Returns the fix to suggest for the rows in `progress().rejected`.
+    /// Returns advice on how to fix the rows in `progress().rejected`. Only a replay or a redrive has such rows.
     pub(crate) fn fix(&self) -> &'static str {
-        match self.action {
-            Action::Replay => "fix the rows in the history table, or the constraint, then replay them",
-            _ => "fix the rows in the dead_letters table, then redrive them",
+        if self.action == Action::Replay {
+            "fix the rows in the history table, or the constraint, then replay them"
+        } else {
+            "fix the rows in the dead_letters table, then redrive them"
         }
     }
 
@@ -89,10 +95,7 @@ impl Job {
     /// which offers every action but a purge.
     pub(super) async fn preview(mut self) -> Result<Preview> {
         let count = if matches!(self.action, Action::Redrive | Action::Discard) {
-            // One page holds few dead letters. The query that groups them counts far more, so take its total.
-            let max_groups = 1;
-            let (_groups, total) = read!(self.database, dead_letters::reasons, &self.selector, max_groups).await?;
-            Count::from(total)
+            self.count_dead_letters().await?
         } else {
             let first_batch = Box::pin(self.count_batch(BEFORE_FIRST_ROW)).await?;
             Count { rows: first_batch.affected, exact: first_batch.next.is_none() }
@@ -101,15 +104,22 @@ impl Job {
         Ok(Preview { count, since: self.selector.since.map(rfc3339_micros), before: rfc3339_micros(self.cutoff) })
     }
 
+    /// Counts far more dead letters than one batch holds, by taking the total of the query that groups them by error.
+    async fn count_dead_letters(&mut self) -> Result<Count> {
+        let max_groups = 1;
+        let (_groups, total) = read!(self.database, dead_letters::reasons, &self.selector, max_groups).await?;
+        Ok(Count::from(total))
+    }
+
     /// Processes one batch. After an error or cancellation, the batch may or may not have committed.
     pub(crate) async fn step(&mut self) -> Result<()> {
-        let Some(after) = self.progress.next else { return Ok(()) };
+        let Some(after_id) = self.progress.next else { return Ok(()) };
 
-        self.progress.batch_started = Some(Instant::now());
+        self.progress.restart_batch_clock();
         let batch = if self.dry_run {
-            Box::pin(self.count_batch(after)).await?
+            Box::pin(self.count_batch(after_id)).await?
         } else {
-            Box::pin(self.apply_batch(after)).await?
+            Box::pin(self.apply_batch(after_id)).await?
         };
 
         self.progress.affected += batch.affected;
@@ -117,35 +127,36 @@ impl Job {
         Ok(())
     }
 
-    /// Counts one batch of the events with IDs above `after`, without changing them.
-    async fn count_batch(&mut self, after: i64) -> Result<Batch> {
+    /// Counts one batch of the events with row IDs above `after_id`, without changing them.
+    async fn count_batch(&mut self, after_id: i64) -> Result<Batch> {
         let selector = &self.selector;
 
         match self.action {
             Action::RetryNow => {
-                let rows = read!(self.database, retries::list, selector, after, retries::MAX_CHANGED).await?;
+                let rows = read!(self.database, retries::list, selector, after_id, retries::MAX_CHANGED).await?;
                 Ok(count_page(&rows, retries::MAX_CHANGED, |row| row.id))
             }
             Action::RetryBlocked | Action::SkipBlocked => {
-                let rows = read!(self.database, blocked::list, selector, after, blocked::MAX_CHANGED).await?;
+                let rows = read!(self.database, blocked::list, selector, after_id, blocked::MAX_CHANGED).await?;
                 Ok(count_page(&rows, blocked::MAX_CHANGED, |row| row.id))
             }
             Action::Redrive | Action::Discard => {
-                let rows = read!(self.database, dead_letters::list, selector, after, dead_letters::MAX_CHANGED).await?;
+                let rows =
+                    read!(self.database, dead_letters::list, selector, after_id, dead_letters::MAX_CHANGED).await?;
                 Ok(count_page(&rows, dead_letters::MAX_CHANGED, |row| row.id))
             }
             Action::DiscardEvents => {
-                let counted = read!(self.database, events::count_undelivered, selector, after).await?;
+                let counted = read!(self.database, events::count_undelivered, selector, after_id).await?;
                 Ok(Batch::from(counted))
             }
             Action::CancelScheduled => {
-                let rows = read!(self.database, scheduled::list, selector, after, scheduled::MAX_CHANGED).await?;
+                let rows = read!(self.database, scheduled::list, selector, after_id, scheduled::MAX_CHANGED).await?;
                 Ok(count_page(&rows, scheduled::MAX_CHANGED, |row| row.id))
             }
             Action::Replay => {
                 let limits = self.database.limits;
                 let (conn, schema) = self.database.ensure_open().await?;
-                let rows = scan_history(conn, schema, selector, after, limits).await?;
+                let rows = scan_history(conn, schema, selector, after_id, limits).await?;
                 Ok(count_page(&rows, limits.scan_rows, |row| row.id))
             }
             // One query counts all batches of a purge, but it stops counting at a limit.
@@ -157,44 +168,61 @@ impl Job {
         }
     }
 
-    /// Changes one batch of the events with IDs above `after`.
-    async fn apply_batch(&mut self, after: i64) -> Result<Batch> {
+    /// Changes one batch of the events with row IDs above `after_id`.
+    async fn apply_batch(&mut self, after_id: i64) -> Result<Batch> {
         let limits = self.database.limits;
         let selector = &self.selector;
         let operator = &self.operator;
         let progress = &mut self.progress;
         let (conn, schema) = self.database.ensure_open().await?;
 
-        let changed = match self.action {
-            Action::RetryNow => run_query(schema, retries::retry_now(conn, schema, selector, operator, after)).await?,
-            Action::RetryBlocked => run_query(schema, blocked::retry(conn, schema, selector, operator, after)).await?,
-            Action::SkipBlocked => run_query(schema, blocked::skip(conn, schema, selector, operator, after)).await?,
-            Action::Discard => {
-                run_query(schema, dead_letters::discard(conn, schema, selector, operator, after)).await?
+        match self.action {
+            Action::RetryNow => {
+                run_query(schema, retries::retry_now(conn, schema, selector, operator, after_id)).await.map(Batch::from)
             }
+            Action::RetryBlocked => {
+                run_query(schema, blocked::retry(conn, schema, selector, operator, after_id)).await.map(Batch::from)
+            }
+            Action::SkipBlocked => {
+                run_query(schema, blocked::skip(conn, schema, selector, operator, after_id)).await.map(Batch::from)
+            }
+            Action::Discard => run_query(schema, dead_letters::discard(conn, schema, selector, operator, after_id))
+                .await
+                .map(Batch::from),
             Action::DiscardEvents => {
-                run_query(schema, events::discard(conn, schema, selector, operator, after)).await?
+                run_query(schema, events::discard(conn, schema, selector, operator, after_id)).await.map(Batch::from)
             }
             Action::CancelScheduled => {
-                run_query(schema, scheduled::cancel(conn, schema, selector, operator, after)).await?
+                run_query(schema, scheduled::cancel(conn, schema, selector, operator, after_id)).await.map(Batch::from)
             }
             Action::Redrive => {
                 let mut cx = Context { conn, schema, limits, selector, operator, progress };
-                return self.resender.redrive(&mut cx, after).await;
+                self.redriver.run_batch(&mut cx, after_id).await
             }
             Action::Replay => {
                 let mut cx = Context { conn, schema, limits, selector, operator, progress };
-                return self.resender.replay(&mut cx, after).await;
+                self.replayer.run_batch(&mut cx, after_id).await
             }
             Action::PurgeHistory => {
-                let purged = run_query(schema, retention::purge(conn, schema, self.cutoff, operator, after)).await?;
+                let purged = run_query(schema, retention::purge(conn, schema, self.cutoff, operator, after_id)).await?;
                 if purged.partition.is_some() {
                     progress.dropped_partitions += 1;
                 }
-                return Ok(Batch { affected: purged.events, next: purged.next });
+                Ok(Batch { affected: purged.events, next: purged.next })
             }
-        };
-        Ok(Batch::from(changed))
+        }
+    }
+}
+
+/// Returns the end of the time range that a job selects. `filter_end` is the filter's `before`.
+fn choose_cutoff(action: Action, filter_end: Option<SystemTime>, began_at: SystemTime) -> SystemTime {
+    match (action, filter_end) {
+        // A purge goes by its filter alone.
+        (Action::PurgeHistory, Some(end)) => end,
+        // `Change::validate` rejects this case. The earliest cutoff would select nothing.
+        (Action::PurgeHistory, None) => SystemTime::UNIX_EPOCH,
+        (_, Some(end)) => end.min(began_at),
+        (_, None) => began_at,
     }
 }
 

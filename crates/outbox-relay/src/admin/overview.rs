@@ -15,7 +15,8 @@ use super::error::Result;
 use super::local::LocalConfig;
 use super::response::Status;
 use super::routes::RouteList;
-use crate::problems::rules::{self, ProcessState, StoredState};
+use crate::problems::rules;
+use crate::problems::state::{ProcessState, StoredState};
 use crate::problems::{Code, Problem};
 
 /// The result of reading the state of capture. It is `Ok(None)` if the outbox does not use capture.

@@ -5,12 +5,13 @@ use std::time::Duration;
 use outbox_pg::routes::{self, Routing};
 use tokio::time::{Instant, sleep};
 
+use super::attribution::{length_warnings, to_operator};
 use super::database::{Database, read, run_query};
 use super::error::{AdminError, ErrorCode, Result};
 use super::escape::excerpt;
 use super::local::LocalConfig;
-use super::request::{self, BACKFILL_REASON, RouteChange, length_warnings};
-use super::routes::{RouteChanged, active_routes, outdated_relays};
+use super::request::{BACKFILL_REASON, RouteChange};
+use super::routes::{RouteChanged, active_routes, outdated_relay_warnings};
 
 /// How long to wait for relays to see a pause. They read it when they renew their lease, every 5 s by default.
 const PAUSE_WAIT: Duration = Duration::from_secs(7);
@@ -40,7 +41,7 @@ pub(super) async fn store_change(
     }
 
     let warnings = length_warnings(change.reason.as_deref(), change.actor.as_deref());
-    let operator = request::operator(change.actor, change.reason);
+    let operator = to_operator(change.reason, change.actor);
     let (conn, schema) = database.ensure_open().await?;
     let changed = if change.paused {
         run_query(schema, routes::pause(conn, schema, route, &operator)).await?
@@ -62,7 +63,7 @@ pub(super) async fn wait_for_relays(database: &mut Database, route: &str) -> Res
 
         if unaware.is_empty() || Instant::now() >= deadline {
             // A relay that is too old to obey a pause is not waited for, but gets a warning too.
-            return Ok([outdated_relays(&routing, route), unaware].concat());
+            return Ok([outdated_relay_warnings(&routing, route), unaware].concat());
         }
         sleep(PAUSE_POLL_INTERVAL).await;
     }

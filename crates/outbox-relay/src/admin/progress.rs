@@ -25,6 +25,11 @@ pub(crate) struct Progress {
 }
 
 impl Progress {
+    /// Counts the duration of the current batch from now.
+    pub(super) fn restart_batch_clock(&mut self) {
+        self.batch_started = Some(Instant::now());
+    }
+
     pub(super) fn record_rejection(&mut self, event_id: EventId, reason: &str) {
         self.rejected.push(format!("{event_id}: {reason}"));
     }
@@ -45,6 +50,11 @@ impl Batch {
 
     pub(super) const fn continuing_after(id: i64, affected: u64) -> Self {
         Self { affected, next: Some(id) }
+    }
+
+    /// The next batch includes the row `id`.
+    pub(super) const fn continuing_at(id: i64, affected: u64) -> Self {
+        Self::continuing_after(id.saturating_sub(1), affected)
     }
 }
 

@@ -3,6 +3,13 @@
 //!
 //! The input is a `Routing`: the active routes, their pauses and their *members*, which are the live relays. Each
 //! member stores a *report* with every lease renewal, and a route's figures combine the reports of its members.
+//!
+//! In a report and in a [`Route`], there are two kinds of destination:
+//!
+//! | Meaning | In a report | In a `Route` |
+//! |---|---|---|
+//! | The *address* that a relay publishes to, as text | `destination` | `destinations` |
+//! | The named [`Destination`]s of a route that fans out | `destinations` | `fan_out` |
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Add as _;
@@ -14,7 +21,7 @@ use utoipa::ToSchema;
 
 use super::cause::Cause;
 use super::diagnosis::Diagnosis;
-use super::local::reports;
+use super::local;
 use super::response::Count;
 use crate::problems::{Code, Problem, relays};
 
@@ -42,7 +49,7 @@ pub(crate) struct Route {
     pub(crate) events_per_second: Option<f64>,
     /// Where the relays publish to. More than one means that their configurations differ.
     pub(crate) destinations: Vec<String>,
-    // If one process serves many outboxes, they share its publishers, and so the figures of their destinations.
+    // The outboxes of one process share its publishers, so a destination's figures cannot be told apart by outbox.
     /// Each destination of a route that fans out. With many outboxes, its state and rate cover all of them.
     pub(crate) fan_out: Vec<Destination>,
     /// Whether the events of an aggregate wait for each other; null until a relay has reported.
@@ -131,6 +138,13 @@ impl RouteList {
         }
     }
 
+    /// Lists the routes without counting their events.
+    pub(super) fn without_backlog(routing: &Routing) -> Self {
+        let backlog = [];
+        let exact = false;
+        Self::new(routing, &backlog, exact)
+    }
+
     /// Replaces the figures of the queued destination `name` with those of its *queue*, the separate outbox from which
     /// it is delivered. The route's own reports cover only the copying of events into that queue.
     pub(crate) fn set_queue_figures(&mut self, name: &str, queue: &QueueFigures) {
@@ -194,6 +208,7 @@ impl Route {
         &self.destinations
     }
 
+    /// Whether a relay is too old to obey the route's pause. A route has no warnings about anything else.
     pub(crate) const fn has_relay_ignoring_pause(&self) -> bool {
         !self.warnings.is_empty()
     }
@@ -208,16 +223,17 @@ impl Route {
             actor: pause.actor.clone(),
             since: rfc3339_micros(pause.since),
         });
-        let warnings = if pause.is_some() { outdated_relays(routing, name) } else { Vec::new() };
+        let warnings = if pause.is_some() { outdated_relay_warnings(routing, name) } else { Vec::new() };
 
-        // The relays may disagree. Events can wait for each other if one relay keeps them in order, but the history is
-        // complete only if every relay writes it.
-        let reports: Vec<&RouteReport> = reports(routing, name).collect();
-        let any_is_ordered = reports.iter().any(|report| report.is_ordered);
-        let all_keep_history = reports.iter().all(|report| report.keeps_history);
+        // The relays may disagree. Events can wait for each other if any relay keeps them in order, but the history is
+        // complete only if all relays write it. Without a report, neither is known.
+        let reports: Vec<&RouteReport> = local::reports(routing, name).collect();
+        let ordered = reports.iter().map(|report| report.is_ordered).reduce(|one, other| one || other);
+        let keeps_history = reports.iter().map(|report| report.keeps_history).reduce(|one, other| one && other);
 
         // A relay that cannot deliver yields its events to the others. Its destinations are then left out.
         let publishing: Vec<&RouteReport> = reports.iter().copied().filter(|report| !report.has_yielded).collect();
+        let addresses = sorted_distinct(publishing.iter().map(|report| &report.destination));
 
         Self {
             name: name.to_owned(),
@@ -225,10 +241,10 @@ impl Route {
             pending,
             relays: routing.members.iter().filter(|member| member.route == name && !member.is_standby).count(),
             events_per_second: reports.iter().map(|report| per_second(report.published_per_minute)).reduce(f64::add),
-            destinations: sorted_distinct(publishing.iter().map(|report| &report.destination)),
+            destinations: addresses,
             fan_out: Destination::combine(&publishing),
-            ordered: if reports.is_empty() { None } else { Some(any_is_ordered) },
-            keeps_history: if reports.is_empty() { None } else { Some(all_keep_history) },
+            ordered,
+            keeps_history,
             paused_topics: sorted_distinct(reports.iter().flat_map(|report| &report.paused_topics)),
             pause,
             problem: None,
@@ -251,21 +267,30 @@ impl Destination {
     fn combine(reports: &[&RouteReport]) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
         for reported in reports.iter().flat_map(|report| &report.destinations) {
-            let events_per_second = per_second(reported.acknowledged_per_minute);
-            let Some(known) = all.iter_mut().find(|known| known.name == reported.name) else {
-                let name = reported.name.clone();
-                all.push(Self { name, up: reported.is_up, events_per_second, queued: None, problem: None });
-                continue;
+            let destination = Self {
+                name: reported.name.clone(),
+                up: reported.is_up,
+                events_per_second: per_second(reported.acknowledged_per_minute),
+                queued: None,
+                problem: None,
             };
 
-            known.events_per_second += events_per_second;
-            known.up = match (known.up, reported.is_up) {
-                (Some(false), _) | (_, Some(false)) => Some(false),
-                (Some(true), _) | (_, Some(true)) => Some(true),
-                (None, None) => None,
-            };
+            match all.iter_mut().find(|known| known.name == destination.name) {
+                Some(known) => known.merge(&destination),
+                None => all.push(destination),
+            }
         }
         all
+    }
+
+    /// Adds what another relay reports about the same destination.
+    fn merge(&mut self, other: &Self) {
+        self.events_per_second += other.events_per_second;
+        self.up = match (self.up, other.up) {
+            (Some(false), _) | (_, Some(false)) => Some(false),
+            (Some(true), _) | (_, Some(true)) => Some(true),
+            (None, None) => None,
+        };
     }
 }
 
@@ -285,7 +310,7 @@ pub(super) fn active_routes(routing: &Routing) -> impl Iterator<Item = (&str, &F
 }
 
 /// Warnings for the route's relays that are too old to obey a pause.
-pub(super) fn outdated_relays(routing: &Routing, route: &str) -> Vec<String> {
+pub(super) fn outdated_relay_warnings(routing: &Routing, route: &str) -> Vec<String> {
     routing
         .members
         .iter()

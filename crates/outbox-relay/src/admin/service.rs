@@ -15,39 +15,42 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{EventId, NewEvent, Routes};
-use outbox_pg::events::{Copies, Receipt, Search, count_copies, erase};
+use outbox_pg::events::{Copies, Receipt, Search};
 use outbox_pg::inbox::directory;
 use outbox_pg::layout::{self, Layout};
 use outbox_pg::migrate::{self, MigrationStatus};
-use outbox_pg::operator::{self, Selector};
+use outbox_pg::operator::Selector;
 use outbox_pg::queues::{self, Contents, Queue, RecordedQueue};
 use outbox_pg::routes::Routing;
-use outbox_pg::{PgConfig, SchemaName, audit, blocked, dead_letters, retries, routes, scheduled, status};
+use outbox_pg::{PgConfig, SchemaName, audit, blocked, dead_letters, retries, scheduled};
 use sqlx::PgConnection;
 
+use super::attribution::to_operator;
 use super::audience::Audience;
+use super::change::{Action, Change};
 #[cfg(feature = "cli")]
 use super::check::{Connections, Finding, Requirements, check_database};
 use super::database::{Database, Limits, read, run_query, scan};
 use super::error::{AdminError, ErrorCode, Result};
 use super::events::{self, Event, EventDetail, EventList};
+use super::filter::Filter;
 use super::job::Job;
 use super::local::LocalConfig;
 use super::overview::{CaptureRead, OverviewReader};
-use super::request::{
-    self, Action, Change, Due, EventQuery, Filter, Grouping, Page, RouteChange, TriggerChange, parse_cursor,
-    parse_state,
-};
+use super::request::{Due, EventQuery, Grouping, Page, RouteChange, TriggerChange, parse_cursor, parse_state};
 use super::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Preview, Reasons, ScheduledEvent, Status, WaitingEvent,
     WholeDeadLetter,
 };
 use super::routes::{RouteChanged, RouteList};
 use super::{enqueue, pause};
-use crate::problems::rules::ProcessState;
+use crate::problems::state::ProcessState;
 
 /// The most groups that [`AdminService::reasons`] returns.
 const MAX_REASONS: u32 = 100;
+
+/// The number of events in each state, and the leases, as one query returns them.
+type Counts = outbox_pg::status::Status;
 
 /// Runs operations on one outbox. It has its own connection, which it opens only once a request has proved valid.
 #[derive(Debug)]
@@ -60,6 +63,7 @@ pub(crate) struct AdminService {
 }
 
 impl AdminService {
+    /// `config` is `None` if no database URL is configured. Every operation that needs the database then fails.
     pub(crate) fn new(config: Option<PgConfig>, limits: Limits, local: Arc<LocalConfig>) -> Self {
         Self { database: Database::new(config, limits), local, process: ProcessState::default() }
     }
@@ -88,15 +92,16 @@ impl AdminService {
     /// Returns the time by the database clock.
     pub(crate) async fn now(&mut self) -> Result<SystemTime> {
         let (connection, schema) = self.database.ensure_open().await?;
-        run_query(schema, operator::now(connection)).await
+        run_query(schema, outbox_pg::operator::now(connection)).await
     }
 }
 
-// The state of the outbox.
+// The state of the outbox. These methods go from the most complete and costly to the cheapest.
 impl AdminService {
-    /// Returns the status and the routes, each with its problems.
+    /// Returns the outbox's status and its routes, both with their problems.
     pub(crate) async fn overview(&mut self) -> Result<(Status, RouteList)> {
-        Box::pin(self.overview_with(None)).await
+        let capture = None;
+        Box::pin(self.overview_with(capture)).await
     }
 
     /// Like [`overview`](Self::overview), for a caller that may have read the state of change data capture itself. The
@@ -105,20 +110,20 @@ impl AdminService {
         self.overview_reader().read_status_and_routes(capture).await
     }
 
-    /// Returns the first half of the [`overview`](Self::overview).
+    /// Returns the outbox's status, with its problems. Finding those takes the whole [`overview`](Self::overview).
     pub(crate) async fn status(&mut self) -> Result<Status> {
         let (status, _routes) = self.overview().await?;
         Ok(status)
     }
 
-    /// Returns only the event counts and the leases, which costs less than [`status`](Self::status).
-    pub(crate) async fn counts(&mut self) -> Result<status::Status> {
-        read!(self.database, status::status).await
+    /// Returns only the event counts and the leases, without looking for problems.
+    pub(crate) async fn counts(&mut self) -> Result<Counts> {
+        read!(self.database, outbox_pg::status::status).await
     }
 
     /// Whether a scheduled event has been due for longer than `age`.
     pub(crate) async fn has_overdue(&mut self, age: Duration) -> Result<bool> {
-        read!(self.database, status::has_overdue, age).await
+        read!(self.database, outbox_pg::status::has_overdue, age).await
     }
 
     /// Checks that the outbox can be read.
@@ -132,14 +137,14 @@ impl AdminService {
     }
 }
 
-// Routes.
+// Routes. A `Routing` is what the database stores about them, and a `RouteList` is what an operator sees.
 impl AdminService {
-    /// Returns the active routes, their pauses and their live relays, as the database stores them.
+    /// Returns the active routes, their pauses and their live relays.
     pub(crate) async fn routing(&mut self) -> Result<Routing> {
-        read!(self.database, routes::list).await
+        read!(self.database, outbox_pg::routes::list).await
     }
 
-    /// Lists the routes for an operator, each with its backlog and its most urgent problem.
+    /// Lists the routes, each with its backlog and its most urgent problem.
     pub(crate) async fn routes(&mut self) -> Result<RouteList> {
         self.overview_reader().read_routes().await
     }
@@ -147,8 +152,7 @@ impl AdminService {
     /// Like [`routes`](Self::routes), but without backlogs or problems, which costs less.
     pub(crate) async fn routes_without_backlog(&mut self) -> Result<RouteList> {
         let routing = self.routing().await?;
-        let is_backlog_exact = false;
-        Ok(RouteList::new(&routing, &[], is_backlog_exact))
+        Ok(RouteList::without_backlog(&routing))
     }
 
     /// Pauses or resumes a route. After a pause, waits for the route's relays to see it.
@@ -185,10 +189,11 @@ impl AdminService {
         Box::pin(events::list(&mut self.database, &self.local, &search)).await
     }
 
-    /// Returns one event in detail. `location` is where a search found it, which saves a scan unless it has moved.
-    pub(crate) async fn event(&mut self, id: EventId, location: Option<&str>) -> Result<EventDetail> {
-        let location = parse_cursor("at", location)?;
-        Box::pin(events::show(&mut self.database, &self.local, id, location)).await
+    /// Returns one event in detail. `at` is the cursor at which a search found it, which saves a scan unless the event
+    /// has moved.
+    pub(crate) async fn event(&mut self, id: EventId, at: Option<&str>) -> Result<EventDetail> {
+        let at = parse_cursor("at", at)?;
+        Box::pin(events::show(&mut self.database, &self.local, id, at)).await
     }
 
     /// Returns an event without its content, or `None` if a complete search did not find it.
@@ -212,48 +217,58 @@ impl AdminService {
         }
     }
 
-    /// Counts the dead letters by their error.
+    /// Groups the dead letters by their error, and counts each group.
     pub(crate) async fn reasons(&mut self, filter: Filter, grouping: Grouping) -> Result<Reasons> {
         let selector = self.selector(filter).await?;
         let groups = match grouping {
             Grouping::Exact => read!(self.database, dead_letters::reasons, &selector, MAX_REASONS).await?,
             Grouping::Normalized => read!(self.database, dead_letters::patterns, &selector, MAX_REASONS).await?,
         };
-        Ok(groups.into())
+        Ok(Reasons::from(groups))
     }
 
     /// Lists audit records, newest first. `after` is the last ID of the previous page.
     pub(crate) async fn audit(&mut self, after: Option<i64>, limit: u32) -> Result<Items<AuditEntry>> {
-        Ok(read!(self.database, audit::list, after, limit).await?.into())
+        let rows = read!(self.database, audit::list, after, limit).await?;
+        Ok(Items::from(rows))
     }
 
+    /// Lists one page of the events that wait for a retry.
     pub(crate) async fn retries(&mut self, filter: Filter, page: Page) -> Result<Items<WaitingEvent>> {
         let selector = self.selector(filter).await?;
-        Ok(read!(self.database, retries::list, &selector, page.after, page.limit).await?.into())
+        let rows = read!(self.database, retries::list, &selector, page.after, page.limit).await?;
+        Ok(Items::from(rows))
     }
 
+    /// Lists one page of the blocked events, which wait for an operator.
     pub(crate) async fn blocked(&mut self, filter: Filter, page: Page) -> Result<Items<BlockedEvent>> {
         let selector = self.selector(filter).await?;
-        Ok(read!(self.database, blocked::list, &selector, page.after, page.limit).await?.into())
+        let rows = read!(self.database, blocked::list, &selector, page.after, page.limit).await?;
+        Ok(Items::from(rows))
     }
 
+    /// Lists one page of the scheduled events.
     pub(crate) async fn scheduled(&mut self, filter: Filter, page: Page) -> Result<Items<ScheduledEvent>> {
         let selector = self.selector(filter).await?;
-        Ok(read!(self.database, scheduled::list, &selector, page.after, page.limit).await?.into())
+        let rows = read!(self.database, scheduled::list, &selector, page.after, page.limit).await?;
+        Ok(Items::from(rows))
     }
 
+    /// Lists one page of the dead letters, without their payloads.
     pub(crate) async fn dead_letters(&mut self, filter: Filter, page: Page) -> Result<Items<DeadLetter>> {
         let selector = self.selector(filter).await?;
-        Ok(read!(self.database, dead_letters::list, &selector, page.after, page.limit).await?.into())
+        let rows = read!(self.database, dead_letters::list, &selector, page.after, page.limit).await?;
+        Ok(Items::from(rows))
     }
 
-    /// Returns several items if the event was dead-lettered more than once.
+    /// Returns the dead letter of one event in full, with its payload. There are several items if the event was
+    /// dead-lettered more than once.
     pub(crate) async fn dead_letter(&mut self, id: EventId) -> Result<Items<WholeDeadLetter>> {
         let bytes = read!(self.database, dead_letters::size, id).await?;
-        let limit = self.database.limits.payload_bytes;
-        if bytes > limit {
+        let max_bytes = self.database.limits.payload_bytes;
+        if bytes > max_bytes {
             let message = format!(
-                "event_id: {id} is {bytes} bytes, over the API limit of {limit}; use \
+                "event_id: {id} is {bytes} bytes, over the API limit of {max_bytes}; use \
                  `outbox-relay dead-letters show {id}`"
             );
             return Err(AdminError::new(ErrorCode::TooLarge, self.local.add_command_flags(&message)));
@@ -263,7 +278,7 @@ impl AdminService {
         if rows.is_empty() {
             return Err(AdminError::new(ErrorCode::NotFound, format!("no dead letter has the event id {id}")));
         }
-        Ok(rows.into())
+        Ok(Items::from(rows))
     }
 
     /// Validates a filter and converts it for the queries. An age, such as `1h`, becomes a time by the database clock.
@@ -286,9 +301,9 @@ impl AdminService {
 impl AdminService {
     /// Counts the events that an action would change.
     pub(crate) async fn preview(self, action: Action, filter: Filter) -> Result<Preview> {
-        // A change without conditions is rejected unless `all` confirms it. Counting is harmless, so confirm it here.
-        let filter = Filter { all: !filter.has_conditions(), ..filter };
-        let job = self.start(action, Change { filter, dry_run: true, ..Change::default() }).await?;
+        // Counting is harmless, so the operator need not confirm a filter that selects all events.
+        let dry_run = Change { filter: filter.confirmed(), dry_run: true, ..Change::default() };
+        let job = self.start(action, dry_run).await?;
         Box::pin(job.preview()).await
     }
 
@@ -298,7 +313,7 @@ impl AdminService {
         Ok(Audience::new(&routing, &self.local, filter))
     }
 
-    /// Validates a change and determines which events it selects. Nothing changes until [`Job::step`] is called.
+    /// Validates a change, and starts a job at its first row. The caller advances the job with [`Job::step`].
     pub(crate) async fn start(mut self, action: Action, change: Change) -> Result<Job> {
         change.validate(action)?;
         let now = self.now().await?;
@@ -306,21 +321,24 @@ impl AdminService {
         Job::new(self.database, action, change, now, routes)
     }
 
-    /// Deletes the selected events in every state, or only counts them in a dry run. The counts go to `erased`, so that
-    /// the caller also has them if a later table fails.
+    /// Deletes the selected events in every state, or only counts them in a dry run.
+    ///
+    /// A deletion adds to `erased` table by table, so that the caller also has the counts if a later table fails. A dry
+    /// run has a single result, which replaces `erased`.
     pub(crate) async fn erase(&mut self, change: Change, erased: &mut Copies) -> Result<()> {
+        // Erasing has no `Action` of its own. Like `DiscardEvents`, it deletes events, so the same rules apply.
         change.validate(Action::DiscardEvents)?;
         let selector = self.selector(change.filter).await?;
-        let limit = self.database.limits.scan_timeout;
+        let timeout = self.database.limits.scan_timeout;
 
         let (conn, schema) = self.database.ensure_open().await?;
         if change.dry_run {
-            *erased = scan(schema, count_copies(conn, schema, &selector, limit)).await?;
+            *erased = scan(schema, outbox_pg::events::count_copies(conn, schema, &selector, timeout)).await?;
             return Ok(());
         }
 
-        let operator = request::operator(change.actor, change.reason);
-        scan(schema, erase(conn, schema, &selector, &operator, limit, erased)).await
+        let operator = to_operator(change.reason, change.actor);
+        scan(schema, outbox_pg::events::erase(conn, schema, &selector, &operator, timeout, erased)).await
     }
 
     /// Writes all events in one transaction.
@@ -339,7 +357,9 @@ impl AdminService {
 
     /// Applies pending migrations, without a client-side timeout, and returns their versions.
     pub(crate) async fn migrate(&mut self) -> Result<Vec<i64>> {
+        // The layout is needed only to explain an error: a migration may fail because of the kind of database.
         let layout = self.layout().await?;
+
         let (connection, schema) = self.database.ensure_open().await?;
         migrate::up(connection, schema)
             .await

@@ -18,7 +18,7 @@ use utoipa::ToSchema;
 use uuid::Uuid;
 
 use super::subscription::Subscription;
-use crate::problems::rules::StoredState;
+use crate::problems::state::StoredState;
 use crate::problems::{Problem, ProblemJson, relays};
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -188,7 +188,7 @@ struct ConditionSchema {
 
 fn first_problem(routing: &Routing, relay_id: Uuid) -> Option<Problem> {
     let relay = routing.members.iter().find(|relay| relay.id == relay_id)?;
-    relays::of_member(routing, relay).into_iter().next()
+    relays::problems_of_member(routing, relay).into_iter().next()
 }
 
 fn seconds(duration: Option<Duration>) -> Option<f64> {

@@ -134,16 +134,16 @@ mod tests {
         let (health, shutdown) = (relay.health().routes()[0].clone(), CancellationToken::new());
         let database = outbox_pg::PgConfig::new("postgres://127.0.0.1/a");
         let sampler = outbox_pg::Sampler::new(&database).expect("valid");
-        let (doorbell, figures, retention) = (None, sampler.latest(), None);
+        let (doorbell, sample_handle, retention) = (None, sampler.latest(), None);
         let probes = PgRelayHealth {
             subject: None,
             name: "relay".into(),
-            is_sampled: false,
+            has_database_metrics: false,
             components: Arc::default(),
             relay: relay.health(),
             shutdown: shutdown.clone(),
             doorbell,
-            figures,
+            sample_handle,
             retention,
             capture: None,
         };

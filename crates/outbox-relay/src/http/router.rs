@@ -165,7 +165,11 @@ impl Charts {
     fn of_relays(health: &ServiceHealth) -> Vec<Self> {
         let relays = health.members().iter();
         relays
-            .map(|relay| Self { outbox: relay.name.clone(), figures: relay.health.figures.clone(), sampler: None })
+            .map(|relay| Self {
+                outbox: relay.name.clone(),
+                figures: relay.health.sample_handle.clone(),
+                sampler: None,
+            })
             .collect()
     }
 }

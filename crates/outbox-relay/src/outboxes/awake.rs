@@ -43,7 +43,7 @@ pub(super) struct RelayFactory {
     pub(super) keeps_history: bool,
     pub(super) sleep_after: Duration,
     /// Counts the busy outboxes of this process. Each relay reports its own outbox through a `Candidate`.
-    pub(super) load: Load,
+    load: Load,
     /// Lets only one outbox at a time test whether an event crashes the process.
     isolation_lock: Arc<Mutex<()>>,
     /// Lets only [`MAX_STARTING`] relays start at once.
@@ -79,34 +79,39 @@ impl RelayFactory {
         self.routes.iter().map(|route| (&route.config, &route.publisher))
     }
 
-    /// Builds the relay of an outbox, and returns its health and the future that runs it. Fails only for routes that
-    /// were not validated.
+    pub(super) fn busy_outbox_count(&self) -> u32 {
+        self.load.busy()
+    }
+
+    /// Returns how many relays have asked another process to hand an outbox over, and have no answer yet.
+    pub(super) fn pending_claim_count(&self) -> u32 {
+        self.load.claims()
+    }
+
+    /// Builds the relay of an outbox. Fails only for routes that were not validated.
     pub(super) fn build(
         &self,
-        outbox: &Arc<str>,
-        database: &Database,
-        schema: &SchemaName,
-        bell: &Bell,
+        outbox: WakingOutbox<'_>,
         reason: StartReason,
         stop: CancellationToken,
-    ) -> Result<(RelayHealth, impl Future<Output = StopReason> + use<>), String> {
+    ) -> Result<BuiltRelay<impl Future<Output = StopReason> + use<>>, String> {
         let candidate = self.load.candidate();
         if reason == StartReason::Claim {
             candidate.set_usage(Usage::Claimed);
         }
 
-        let mut store = database.shared_store(schema, &self.name).with_candidate(Arc::clone(&candidate));
+        let mut store = outbox.database.shared_store(outbox.schema, &self.name).with_candidate(Arc::clone(&candidate));
         if self.keeps_history {
             store = store.with_history();
         }
 
-        let relay = self.build_relay(outbox, store, bell)?;
+        let relay = self.build_relay(outbox.name, store, outbox.commit_signal)?;
         let health = relay.health();
 
         // A span at the error level is enabled whatever the log filter, so every message names its outbox.
-        let span = tracing::error_span!("outbox", outbox = &**outbox);
+        let span = tracing::error_span!("outbox", outbox = &**outbox.name);
         let running = run(relay, Arc::clone(&self.starting), candidate, self.sleep_after, reason, stop);
-        Ok((health, running.instrument(span)))
+        Ok(BuiltRelay { health, run: running.instrument(span) })
     }
 
     fn build_relay(&self, outbox: &Arc<str>, store: PgStore, bell: &Bell) -> Result<Relay, String> {
@@ -130,6 +135,23 @@ impl RelayFactory {
             .build_for_outbox(outbox, &self.isolation_lock, &shared_routes, bell.scheduled())
             .map_err(|errors| errors.to_string())
     }
+}
+
+/// An outbox that is about to get a relay.
+#[derive(Clone, Copy)]
+pub(super) struct WakingOutbox<'a> {
+    pub(super) name: &'a Arc<str>,
+    pub(super) database: &'a Database,
+    pub(super) schema: &'a SchemaName,
+    /// The database's watcher tells the relay of each commit through this.
+    pub(super) commit_signal: &'a Bell,
+}
+
+/// A relay that has yet to be started.
+pub(super) struct BuiltRelay<F> {
+    pub(super) health: RelayHealth,
+    /// The future that runs the relay.
+    pub(super) run: F,
 }
 
 /// One route, which the relay of every outbox has.

@@ -12,7 +12,7 @@ use outbox_pg::outboxes::{Budget, WatcherOptions};
 use super::awake::RelayFactory;
 use super::discovery::Discovery;
 use super::health::{Board, PgOutboxesHealth};
-use super::jobs::RetentionPolicy;
+use super::retention::RetentionPolicy;
 use super::supervisor::Supervisor;
 use super::{PgOutboxes, defaults};
 use crate::RouteConfig;

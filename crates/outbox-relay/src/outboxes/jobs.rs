@@ -9,23 +9,21 @@
 //! The futures of the database calls are large, so they are boxed.
 
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use outbox_core::{ConfigError, ErrorKind, Publisher};
-use outbox_pg::outboxes::{Budget, Database, Remains};
-use outbox_pg::{Partition, PgConfig, Retention, SchemaName};
+use outbox_core::{ErrorKind, Publisher};
+use outbox_pg::SchemaName;
+use outbox_pg::outboxes::{Database, Remains};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
-use tracing::Instrument as _;
 
 use super::health::{DestinationCheck, PgOutboxesHealth, ReadableOutbox};
 use super::id::OutboxId;
+use super::retention::{RetentionPolicy, run_retention};
 use crate::RouteConfig;
-use crate::metrics::RetentionFigures;
 use crate::problems::room::CapacityWatch;
 
 /// The interval between checks of a destination. It is also the timeout of a check.
@@ -46,12 +44,6 @@ const LAYOUT_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay before the first of those rounds. At startup no outbox has been read yet, so a round would visit none.
 const FIRST_LAYOUT_DELAY: Duration = Duration::from_secs(2);
 
-const RETENTION_INTERVAL: Duration = Duration::from_secs(3_600);
-const RETENTION_RETRY: Duration = Duration::from_secs(60);
-
-/// How often retention looks for outboxes that are new or due.
-const RETENTION_SCAN: Duration = Duration::from_secs(2);
-
 /// Starts every job. The jobs report to `health`, and run until `tasks` is shut down.
 pub(super) fn spawn_all(
     tasks: &mut JoinSet<()>,
@@ -63,12 +55,9 @@ pub(super) fn spawn_all(
         tasks.spawn(check_destination(index, config.name.clone(), Arc::clone(publisher), health.clone()));
     }
 
-    // Warn before a destination is full.
     let capacity_watch = CapacityWatch::new(routes.iter().map(|(_, publisher)| publisher));
     health.lock_board().set_capacity_watch(Arc::clone(&capacity_watch));
-    tasks.spawn(async {
-        capacity_watch.watch().await;
-    });
+    tasks.spawn(check_capacity(capacity_watch));
 
     tasks.spawn(inspect_late_outboxes(health.clone()));
     tasks.spawn(check_layouts(health.clone()));
@@ -79,7 +68,7 @@ pub(super) fn spawn_all(
 /// Reports whether the destination of the route at `index` is reachable.
 async fn check_destination(index: usize, route: String, publisher: Arc<dyn Publisher>, health: PgOutboxesHealth) {
     loop {
-        // A failing destination does not make the process unready while an operator has paused its route.
+        // The board needs to know about a pause, because a failure on a paused route does not make the process unready.
         let check = match destination_problem(publisher.as_ref()).await {
             None => DestinationCheck::Passed,
             Some(error) => {
@@ -87,7 +76,11 @@ async fn check_destination(index: usize, route: String, publisher: Arc<dyn Publi
                 if is_paused { DestinationCheck::FailedWhilePaused(error) } else { DestinationCheck::Failed(error) }
             }
         };
-        let interval = if matches!(check, DestinationCheck::Failed(_)) { RECHECK_INTERVAL } else { CHECK_INTERVAL };
+
+        let interval = match check {
+            DestinationCheck::Failed(_) => RECHECK_INTERVAL,
+            DestinationCheck::Passed | DestinationCheck::FailedWhilePaused(_) => CHECK_INTERVAL,
+        };
 
         health.lock_board().record_destination_check(index, check);
         sleep(interval).await;
@@ -109,9 +102,12 @@ async fn destination_problem(publisher: &dyn Publisher) -> Option<String> {
     }
 }
 
-/// Whether an operator has paused the route on every outbox that can be read.
+/// Whether an operator has paused the route on every outbox that can be read, of which there is at least one.
 async fn is_paused_everywhere(route: &str, health: &PgOutboxesHealth) -> bool {
     let readable = health.lock_board().readable_outboxes();
+    if readable.is_empty() {
+        return false;
+    }
 
     for outbox in readable.values() {
         let is_paused = Box::pin(outbox.database.is_paused(&outbox.schema, route)).await.unwrap_or(false);
@@ -120,7 +116,12 @@ async fn is_paused_everywhere(route: &str, health: &PgOutboxesHealth) -> bool {
         }
     }
 
-    !readable.is_empty()
+    true
+}
+
+/// Asks the publishers periodically whether a destination is nearly full. The board reads the answer from `capacity`.
+async fn check_capacity(capacity: Arc<CapacityWatch>) {
+    capacity.watch().await;
 }
 
 /// Reads the routes, relays and backlog of each outbox whose events are late, so that the board can tell why.
@@ -182,19 +183,18 @@ fn group_by_database(outboxes: HashMap<OutboxId, ReadableOutbox>) -> Vec<Databas
     groups.into_values().collect()
 }
 
-/// Counts the events that are left in outboxes which are no longer served, because they were removed or got other
-/// settings. It reads one at a time.
+/// Counts the events that remain in outboxes which are no longer served, because they were removed or got new settings.
 async fn check_removed(health: PgOutboxesHealth) {
     loop {
         let started = Instant::now();
         let due = health.lock_board().removed.due(started);
 
-        for removed in due {
-            // Other settings may still lead to the same outbox, as after a change of password. `Remains::read` checks
-            // that with the current settings, and then counts no event as left behind.
-            let current_config = health.lock_board().config_of_successor(&removed.name, &removed.config);
-            let left_behind = Box::pin(Remains::read(health.budget(), &removed.config, current_config.as_ref())).await;
-            health.lock_board().removed.on_read(removed.id, left_behind, Instant::now());
+        for outbox in due {
+            // A *successor* is a served outbox that has taken this one's place. The two may be the same, as after a
+            // change of password. `Remains::read` checks that, and then counts no event as remaining.
+            let successor = health.lock_board().config_of_successor(&outbox.name, &outbox.config);
+            let remains = Box::pin(Remains::read(health.budget(), &outbox.config, successor.as_ref())).await;
+            health.lock_board().removed.on_read(outbox.id, remains, Instant::now());
         }
 
         pause_after_round(started, MIN_ROUND_PAUSE).await;
@@ -204,91 +204,4 @@ async fn check_removed(health: PgOutboxesHealth) {
 async fn pause_after_round(started: Instant, at_least: Duration) {
     let pause = started.elapsed() * PAUSE_FACTOR;
     sleep(pause.max(at_least)).await;
-}
-
-/// Deletes expired history and dead letters from each outbox that can be read, hourly and one outbox at a time.
-async fn run_retention(policy: RetentionPolicy, health: PgOutboxesHealth) {
-    if policy.history.is_none() && policy.dead_letters.is_none() {
-        return;
-    }
-
-    let mut jobs: HashMap<OutboxId, RetentionJob> = HashMap::new();
-    let mut figures = RetentionFigures::default();
-
-    loop {
-        let readable = health.lock_board().readable_outboxes();
-        jobs.retain(|id, _| readable.contains_key(id));
-
-        for (id, outbox) in readable {
-            let job = match jobs.entry(id) {
-                Entry::Occupied(entry) => entry.into_mut(),
-                Entry::Vacant(entry) => {
-                    // This fails only for invalid connection settings, and an outbox with those is not served.
-                    let Ok(retention) = policy.retention_for(&outbox.database.config(&outbox.schema)) else { continue };
-                    entry.insert(RetentionJob { retention, due: Instant::now() })
-                }
-            };
-
-            if job.due <= Instant::now() {
-                job.run(&outbox.name, health.budget(), &mut figures).await;
-            }
-        }
-
-        // Report the outbox whose retention is the furthest behind.
-        figures.age = jobs.values().map(|job| job.retention.health().age()).max().unwrap_or_default();
-        health.lock_board().retention = Some(figures);
-
-        sleep(RETENTION_SCAN).await;
-    }
-}
-
-/// How long published events and dead letters are kept.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct RetentionPolicy {
-    pub(super) history: Option<(Duration, Partition)>,
-    pub(super) dead_letters: Option<Duration>,
-}
-
-impl RetentionPolicy {
-    fn retention_for(self, config: &PgConfig) -> Result<Retention, ConfigError> {
-        let mut retention = Retention::new(config)?;
-
-        if let Some((keep, partition)) = self.history {
-            retention = retention.with_history(keep, partition);
-        }
-        if let Some(keep) = self.dead_letters {
-            retention = retention.with_dead_letters(keep);
-        }
-
-        Ok(retention)
-    }
-}
-
-/// The retention of one outbox, and when it runs next.
-struct RetentionJob {
-    retention: Retention,
-    due: Instant,
-}
-
-impl RetentionJob {
-    /// Runs once, schedules the next run, and adds the deleted rows to `figures`.
-    async fn run(&mut self, outbox: &str, budget: &Budget, figures: &mut RetentionFigures) {
-        // This handle shows the current totals over all runs, so only their increase is added to `figures`.
-        let totals = self.retention.health();
-        let published_before = totals.published();
-        let dead_letters_before = totals.dead_letters();
-
-        // Retention opens its own connection, so room for one is reserved in the process's connection limit.
-        let _reservation = budget.reserve().await;
-
-        // A span at the error level is enabled whatever the log filter, so every message names its outbox.
-        let run = self.retention.run_once().instrument(tracing::error_span!("outbox", outbox));
-        let is_complete = Box::pin(run).await;
-
-        let interval = if is_complete { RETENTION_INTERVAL } else { RETENTION_RETRY };
-        self.due = Instant::now() + interval;
-
-        figures.published += totals.published() - published_before;
-        figures.dead_letters += totals.dead_letters() - dead_letters_before;
-    }
 }

@@ -36,6 +36,7 @@ mod jobs;
 mod monitor;
 mod ownership;
 mod relay_status;
+mod retention;
 mod supervisor;
 
 use std::pin::pin;
@@ -51,7 +52,7 @@ pub(crate) use self::defaults::{DISCOVERY_INTERVAL, MAX_CONNECTIONS, POLL_INTERV
 use self::discovery::Source;
 pub use self::discovery::{Discovery, Listing};
 pub use self::health::{OutboxState, OutboxStatus, PgOutboxesHealth};
-use self::jobs::RetentionPolicy;
+use self::retention::RetentionPolicy;
 use self::supervisor::Supervisor;
 use crate::RouteConfig;
 pub use crate::engine::NAME_HEADER;

@@ -12,13 +12,12 @@
 //!
 //! The supervisor records all of this on the *board*, from which health checks and metrics are read.
 
-use std::collections::hash_map::Entry;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ConfigError, Publisher};
-use outbox_pg::outboxes::{Backlog, Database, Notice, Watcher, WatcherOptions};
+use outbox_pg::outboxes::{Budget, Database, Notice, Watcher, WatcherOptions};
 use outbox_pg::{PgConfig, SchemaName};
 use tokio::sync::mpsc;
 use tokio::task::{self, JoinError, JoinSet};
@@ -26,7 +25,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-use super::awake::RelayFactory;
+use super::awake::{BuiltRelay, RelayFactory, WakingOutbox};
 use super::claims::ClaimLimiter;
 use super::discovery::{DatabaseKey, ListResult, ListedOutbox, SettingsResult, merge};
 use super::health::{CauseLog, PgOutboxesHealth};
@@ -48,8 +47,10 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 pub(super) struct Supervisor {
     relay_factory: RelayFactory,
     watcher_options: WatcherOptions,
-    /// Gives access to the board, and to the limit on database connections (the *budget*).
+    /// The handle to the board.
     health: PgOutboxesHealth,
+    /// The limit on database connections, which all outboxes share.
+    budget: Budget,
     /// Logs the outboxes' failures once per cause.
     failure_log: CauseLog,
     /// Unbounded, because its senders are paced by their own database calls.
@@ -64,7 +65,7 @@ pub(super) struct Supervisor {
     relay_tasks: JoinSet<StopReason>,
     /// The relays in `relay_tasks`, by their outbox.
     relays: HashMap<OutboxId, RunningRelay>,
-    /// Whether no route of this process was known to fail at the last [`check_delivery`](Self::check_delivery).
+    /// True unless a route was failing at the last [`refresh_can_deliver`](Self::refresh_can_deliver).
     can_deliver: bool,
     claim_limiter: ClaimLimiter,
 }
@@ -81,6 +82,7 @@ impl Supervisor {
         Self {
             relay_factory,
             watcher_options,
+            budget: health.budget().clone(),
             health,
             failure_log: CauseLog::default(),
             sender,
@@ -134,14 +136,22 @@ impl Supervisor {
 
     /// Does the periodic work, which needs no timer of its own because the loop runs at least once per [`HEARTBEAT`].
     fn do_housekeeping(&mut self) {
-        self.failure_log.observe(Instant::now(), || groups::by_cause(&self.health.problems()));
+        self.log_changed_failures();
         self.health.lock_board().record_heartbeat();
+        self.maintain_connections();
+        self.refresh_can_deliver();
+    }
 
-        let budget = self.health.budget();
-        self.health.lock_board().check_connection_shortage(budget, self.databases.len());
-        budget.expire_idle();
+    fn log_changed_failures(&mut self) {
+        // The log looks at the failures only periodically, and calls this when it does.
+        let failures_by_cause = || groups::by_cause(&self.health.problems());
+        self.failure_log.observe(Instant::now(), failures_by_cause);
+    }
 
-        self.check_delivery();
+    /// Warns if there are too few connections for the databases, and closes those that have been idle for long.
+    fn maintain_connections(&self) {
+        self.health.lock_board().check_connection_shortage(&self.budget, self.databases.len());
+        self.budget.expire_idle();
     }
 
     async fn stop_relays(&mut self) {
@@ -163,9 +173,9 @@ impl Supervisor {
         let _ = timeout(CLOSE_TIMEOUT, all_ended).await;
     }
 
-    /// Updates `can_deliver`. A process that cannot deliver must take no outbox from another: it pauses its claims, and
-    /// its watchers stop asking for relays on outboxes whose owners are failing.
-    fn check_delivery(&mut self) {
+    /// Updates `can_deliver` from the board. A process that cannot deliver must take no outbox from another, so this
+    /// pauses its claims, and tells its watchers not to replace failing owners.
+    fn refresh_can_deliver(&mut self) {
         let can_deliver = self.health.lock_board().can_deliver();
         if !can_deliver {
             self.claim_limiter.pause(Instant::now());
@@ -174,7 +184,7 @@ impl Supervisor {
         if self.can_deliver != can_deliver {
             self.can_deliver = can_deliver;
             for watched in self.databases.values() {
-                watched.watcher.replace_failing_owners(can_deliver);
+                watched.set_may_replace_failing_owners(can_deliver);
             }
         }
     }
@@ -192,34 +202,45 @@ impl Supervisor {
         }
     }
 
-    /// Makes the served outboxes equal to the listed ones.
+    /// Makes the served outboxes equal to the listed ones. One that has moved is removed, and then added again.
     fn reconcile(&mut self) {
-        let served: HashMap<Arc<str>, OutboxId> =
-            self.outboxes.iter().map(|(id, outbox)| (Arc::clone(&outbox.name), *id)).collect();
-
         // If an outbox is listed under two names, `merge` keeps the one under which it is served.
-        let listed = merge(self.listed_by_source.iter().flatten(), |name| served.contains_key(name));
+        let served_names = self.served_names();
+        let listed = merge(self.listed_by_source.iter().flatten(), |name| served_names.contains(name));
 
-        // Remove the outboxes that are gone or have moved. Those that have moved are added again below.
-        let mut unchanged = HashSet::new();
-        for (name, id) in served {
-            if let Some(Ok(config)) = listed.get(&*name)
-                && self.is_served_at(id, config)
-            {
-                unchanged.insert(name);
-            } else {
-                self.remove(id);
-            }
+        for id in self.find_outdated(&listed) {
+            self.remove(id);
         }
 
-        let new_or_moved = listed.into_iter().filter(|(name, _)| !unchanged.contains(name.as_str()));
+        let remaining_names = self.served_names();
+        let new_or_moved = listed.into_iter().filter(|(name, _)| !remaining_names.contains(name.as_str()));
         self.add_all(new_or_moved);
+
+        // Stop the watchers that have no outbox left.
         self.databases.retain(|_, watched| !watched.outboxes.is_empty());
     }
 
+    fn served_names(&self) -> HashSet<Arc<str>> {
+        self.outboxes.values().map(|outbox| Arc::clone(&outbox.name)).collect()
+    }
+
+    /// Returns the served outboxes that are no longer listed, now have invalid settings, or have moved.
+    fn find_outdated(&self, listed: &BTreeMap<String, SettingsResult>) -> Vec<OutboxId> {
+        let mut outdated = Vec::new();
+        for (&id, outbox) in &self.outboxes {
+            let is_current = match listed.get(outbox.name.as_ref()) {
+                Some(Ok(config)) => self.is_served_at(outbox, config),
+                Some(Err(_)) | None => false,
+            };
+            if !is_current {
+                outdated.push(id);
+            }
+        }
+        outdated
+    }
+
     /// Whether a served outbox is in the database and schema that `config` names.
-    fn is_served_at(&self, id: OutboxId, config: &PgConfig) -> bool {
-        let outbox = &self.outboxes[&id];
+    fn is_served_at(&self, outbox: &ServedOutbox, config: &PgConfig) -> bool {
         outbox.schema == config.schema && self.databases[&outbox.database_id].key == Database::key(config)
     }
 
@@ -247,29 +268,36 @@ impl Supervisor {
 
     /// Starts to watch an outbox. The first outbox of a database also starts that database's watcher.
     fn add(&mut self, name: Arc<str>, config: &PgConfig) -> Result<(), ConfigError> {
-        let key = Database::key(config);
-        let database_id = self.find_database(&key).unwrap_or_else(|| self.ids.next_database());
-        let watched = match self.databases.entry(database_id) {
-            Entry::Occupied(entry) => entry.into_mut(),
-            Entry::Vacant(entry) => {
-                let database = Database::new(config, self.health.budget())?;
-
-                let notify = forward_notices(self.sender.clone(), database_id);
-                let (watcher, task) = Watcher::new(database.clone(), self.watcher_options, notify);
-                watcher.replace_failing_owners(self.can_deliver);
-
-                self.watcher_tasks.spawn(task.instrument(tracing::error_span!("database", of_outbox = &*name)));
-                entry.insert(WatchedDatabase { key, database, watcher, outboxes: HashMap::new() })
-            }
+        let database_id = match self.find_database(&Database::key(config)) {
+            Some(database_id) => database_id,
+            None => self.watch_database(&name, config)?,
         };
 
         let id = self.ids.next_outbox();
-        watched.outboxes.insert(config.schema.clone(), id);
-        watched.watcher.add(config.schema.clone());
+        let schema = &config.schema;
+        if let Some(watched) = self.databases.get_mut(&database_id) {
+            watched.outboxes.insert(schema.clone(), id);
+            watched.watcher.add(schema.clone());
+            self.health.lock_board().add(id, &name, &watched.database, schema);
+        }
 
-        self.health.lock_board().add(id, &name, &watched.database, &config.schema);
-        self.outboxes.insert(id, ServedOutbox { name, database_id, schema: config.schema.clone() });
+        self.outboxes.insert(id, ServedOutbox { name, database_id, schema: schema.clone() });
         Ok(())
+    }
+
+    /// Starts the watcher of the database in `config`. Its log messages name the database after its `first_outbox`.
+    fn watch_database(&mut self, first_outbox: &str, config: &PgConfig) -> Result<DatabaseId, ConfigError> {
+        let database_id = self.ids.next_database();
+        let database = Database::new(config, &self.budget)?;
+
+        let notify = forward_notices(self.sender.clone(), database_id);
+        let (watcher, task) = Watcher::new(database.clone(), self.watcher_options, notify);
+        let watched = WatchedDatabase { key: Database::key(config), database, watcher, outboxes: HashMap::new() };
+        watched.set_may_replace_failing_owners(self.can_deliver);
+
+        self.watcher_tasks.spawn(task.instrument(tracing::error_span!("database", of_outbox = first_outbox)));
+        self.databases.insert(database_id, watched);
+        Ok(database_id)
     }
 
     fn find_database(&self, key: &DatabaseKey) -> Option<DatabaseId> {
@@ -300,21 +328,26 @@ impl Supervisor {
         let Some(&id) = watched.outboxes.get(schema) else { return };
 
         match &notice {
-            // The outbox has work. Start a relay even if this process cannot deliver, because there may be no other
-            // process. Such a last resort first waits briefly, in case there is one.
-            Notice::Ready => {
-                self.check_delivery();
-                let reason = if self.can_deliver { StartReason::Work } else { StartReason::LastResort };
-                self.start_relay(id, reason);
+            Notice::Ready => self.on_work(id),
+            Notice::Seen { backlog, is_leased: true } => {
+                // `rank` is the load of the outbox's owner. It is reported only for a busy outbox, and no other is
+                // worth claiming.
+                if let Some(owner_load) = backlog.rank {
+                    self.consider_claim(id, owner_load);
+                }
             }
-            // Some process owns the outbox. It has a `rank` only if it is busy, and only then is it worth claiming.
-            Notice::Seen { backlog: Backlog { rank: Some(owner_load), .. }, is_leased: true } => {
-                self.consider_claim(id, *owner_load);
-            }
-            Notice::Seen { .. } | Notice::Failed(_) => {}
+            Notice::Seen { is_leased: false, .. } | Notice::Failed(_) => {}
         }
 
         self.health.lock_board().record_notice(id, notice);
+    }
+
+    /// Starts a relay on an outbox that has work. It does so even if this process cannot deliver, as a last resort,
+    /// because there may be no other process.
+    fn on_work(&mut self, id: OutboxId) {
+        self.refresh_can_deliver();
+        let reason = if self.can_deliver { StartReason::Work } else { StartReason::LastResort };
+        self.start_relay(id, reason);
     }
 
     /// Claims a busy outbox if its owner, which has `owner_load` other busy outboxes, is busier than this process.
@@ -323,17 +356,23 @@ impl Supervisor {
             return;
         }
 
-        let own_load = self.relay_factory.load.busy();
-        let pending_claims = self.relay_factory.load.claims();
+        let own_load = self.relay_factory.busy_outbox_count();
+        let pending_claims = self.relay_factory.pending_claim_count();
         if !self.claim_limiter.should_claim(owner_load, own_load, pending_claims, Instant::now()) {
             return;
         }
 
-        // A process that only observes has no routes, and one that has just started does not know if it can deliver.
-        if self.relay_factory.has_routes() && self.health.lock_board().has_checked_destinations() {
-            tracing::debug!(outbox = &*self.outboxes[&id].name, "claiming the outbox from a busier process");
-            self.start_relay(id, StartReason::Claim);
+        // A process without routes only observes.
+        if !self.relay_factory.has_routes() {
+            return;
         }
+        // A process that has just started does not know yet whether it can deliver.
+        if !self.health.lock_board().has_checked_destinations() {
+            return;
+        }
+
+        tracing::debug!(outbox = &*self.outboxes[&id].name, "claiming the outbox from a busier process");
+        self.start_relay(id, StartReason::Claim);
     }
 
     /// Starts a relay on an outbox, unless it has one.
@@ -344,14 +383,14 @@ impl Supervisor {
 
         let ServedOutbox { name, database_id, schema } = &self.outboxes[&id];
         let WatchedDatabase { database, watcher, .. } = &self.databases[database_id];
-        // The watcher tells the relay of each commit through this `Bell`.
-        let bell = watcher.attach(schema.clone());
+        let commit_signal = watcher.attach(schema.clone());
+        let outbox = WakingOutbox { name, database, schema, commit_signal: &commit_signal };
         let stop = CancellationToken::new();
 
-        match self.relay_factory.build(name, database, schema, &bell, reason, stop.clone()) {
-            Ok((health, run_relay)) => {
-                self.health.lock_board().record_relay_started(id, health);
-                let task_id = self.relay_tasks.spawn(run_relay).id();
+        match self.relay_factory.build(outbox, reason, stop.clone()) {
+            Ok(BuiltRelay { health: relay_health, run }) => {
+                self.health.lock_board().record_relay_started(id, relay_health);
+                let task_id = self.relay_tasks.spawn(run).id();
                 self.relays.insert(id, RunningRelay { task_id, stop });
             }
             Err(problem) => self.return_to_watcher(id, StopReason::Failed(problem)),
@@ -425,6 +464,13 @@ struct WatchedDatabase {
     database: Database,
     watcher: Watcher,
     outboxes: HashMap<SchemaName, OutboxId>,
+}
+
+impl WatchedDatabase {
+    /// Sets whether the watcher also reports work on an outbox that another process owns, but fails to deliver.
+    fn set_may_replace_failing_owners(&self, may_replace: bool) {
+        self.watcher.replace_failing_owners(may_replace);
+    }
 }
 
 struct ServedOutbox {

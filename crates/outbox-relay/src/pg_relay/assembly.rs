@@ -3,9 +3,18 @@
 //!
 //! Terms:
 //! - A *consumer* is a relay with a *source*, which receives messages from a broker into the relay's outbox.
+//!   Its routes usually pass the events to a *handler*: an HTTP endpoint, or Rust code in this process.
 //! - A *queue* is a second outbox, into which a route copies the events for one destination.
+//! - A *leftover* is a queue that an earlier configuration had. A *drain* is a temporary relay that empties one.
 //! - A *component* is a task beside the routes whose problems count towards the relay's health.
-//! - A *fence* remembers which database server a route has last read from, to detect a failover.
+//!
+//! # Failovers under a consumer
+//!
+//! A database failover can undo what a consumer's handler has committed, and so bring its event back. A consumer's
+//! routes have two safeguards against that:
+//! 1. A *fence* remembers which server a route has last read from. The route deletes events only on that server, and
+//!    Rust handlers commit only there.
+//! 2. After a failure, a route reads the outbox again, so that no later event overtakes one that has come back.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,14 +30,12 @@ use tokio_util::sync::CancellationToken;
 use super::destination::Target;
 use super::health::PgRelayHealth;
 use super::leftovers::{BuildDrain, Leftovers};
-use super::schema_claim::SchemaClaim;
+use super::role::Role;
 use super::spans::with_spans;
 use super::validation::{check_retention_period, route_error};
 use super::{BackgroundJobs, PgRelay};
 use crate::problems::room::CapacityWatch;
 use crate::problems::{Components, Subject};
-#[cfg(feature = "source")]
-use crate::source::Source;
 use crate::{Relay, RouteConfig, RouteError};
 
 /// A relay's settings, apart from its routes and components.
@@ -36,40 +43,36 @@ use crate::{Relay, RouteConfig, RouteError};
 pub(super) struct Settings {
     pub(super) database: PgConfig,
     pub(super) inherited: Inherited,
-    /// Route names, each with a description of its destination.
-    pub(super) destination_descriptions: Vec<(String, String)>,
+    pub(super) role: Role,
+    pub(super) recipient: Recipient,
+    /// Route names, each with the user's description of where the route publishes to.
+    pub(super) route_descriptions: Vec<(String, String)>,
     pub(super) history: Option<(Duration, Partition)>,
     /// Set if the relay shares its connections with the other relays of a service.
     pub(super) shared_connections: Option<SharedConnections>,
-    /// Set if the relay calls the handlers of a Rust consumer. After a failover, the fence keeps them from committing
-    /// on a server that the route has not read.
-    pub(super) handlers_fence: Option<ServerFence>,
     /// How problems and printed commands name the outbox.
     pub(super) subject: Option<Subject>,
     #[cfg(feature = "wal")]
     pub(super) capture: Option<CaptureConfig>,
-    #[cfg(feature = "source")]
-    pub(super) source: Option<Source>,
 }
 
 impl Settings {
-    pub(super) const fn new(database: PgConfig, inherited: Inherited) -> Self {
+    pub(super) const fn new(database: PgConfig, inherited: Inherited, role: Role) -> Self {
         Self {
             database,
             inherited,
-            destination_descriptions: Vec::new(),
+            role,
+            recipient: Recipient::Publishers,
+            route_descriptions: Vec::new(),
             history: None,
             shared_connections: None,
-            handlers_fence: None,
             subject: None,
             #[cfg(feature = "wal")]
             capture: None,
-            #[cfg(feature = "source")]
-            source: None,
         }
     }
 
-    /// Builds the relay. `drain_builders` build the relays that empty the former queues of its destinations.
+    /// Builds the relay. `drain_builders` has an entry for each destination that may have a leftover.
     pub(super) fn assemble(
         self,
         routes: Vec<(RouteConfig, Target)>,
@@ -79,19 +82,21 @@ impl Settings {
         let parts = self.build_parts(&routes, drain_builders).map_err(|error| vec![error])?;
         let routes = self.build_routes(routes, &parts.queues).map_err(|error| vec![error])?;
 
+        // This component warns when a publisher reports that its destination is nearly full.
         let capacity_watch = CapacityWatch::new(routes.iter().map(|route| &route.publisher));
         let mut engine = self.build_engine(routes, &parts)?;
 
-        // The engine stores the components' problems in the database, where `outbox-relay status` finds them.
+        // The engine will store the components' problems in the database, where `outbox-relay status` finds them.
         let components = all_components(user_components, &parts, &capacity_watch);
         engine.report_problems(Arc::<Components>::clone(&components));
-        let health = self.build_health(&engine, &parts, components);
+
+        let stop = CancellationToken::new();
+        let health = self.build_health(&engine, &parts, components, stop.clone());
 
         Ok(PgRelay {
             engine,
             store: parts.store,
             leftovers: parts.leftovers,
-            schema_claim: self.inherited.schema_claim,
             jobs: BackgroundJobs {
                 capacity_watch,
                 doorbell: parts.doorbell,
@@ -100,23 +105,12 @@ impl Settings {
                 #[cfg(feature = "wal")]
                 capture: parts.capture,
             },
-            #[cfg(feature = "source")]
-            source: self.source,
-            stop: health.shutdown.clone(),
+            role: self.role,
+            stop,
             health,
             #[cfg(feature = "admin")]
             database: self.database,
         })
-    }
-
-    /// Whether this relay is a consumer, or delivers the queue of a consumer's destination.
-    const fn delivers_received_events(&self) -> bool {
-        self.inherited.schema_claim.is_some()
-    }
-
-    /// Whether the routes call a consumer's handlers in this process, and not a webhook or a broker.
-    const fn calls_rust_handlers(&self) -> bool {
-        self.handlers_fence.is_some()
     }
 
     fn build_parts(
@@ -125,12 +119,11 @@ impl Settings {
         drain_builders: HashMap<String, BuildDrain>,
     ) -> Result<Parts, ConfigError> {
         let mut store = self.build_store(routes)?;
-        let destinations = routes.iter().flat_map(|(route, target)| target.describe_for_store(&route.name)).collect();
-        let queues = store.set_destinations(destinations)?;
+        let queues = register_destinations(&mut store, routes)?;
 
-        // From now on, the source runs its periodic checks on the store's idle connections.
         #[cfg(feature = "source")]
-        if let Some(source) = &self.source {
+        if let Some(source) = self.role.source() {
+            // The source borrows the store's idle connections for its periodic checks.
             source.borrow_from(&store);
         }
 
@@ -160,18 +153,17 @@ impl Settings {
                 .map_err(|error| route_error(RouteError { route: Some(index), error }))?;
 
             #[cfg(feature = "source")]
-            if let Some(source) = &self.source {
+            if let Some(source) = self.role.source() {
                 publisher = source.with_redecoding(publisher);
             }
 
-            // A Rust consumer opens its own tracing spans.
-            if !self.calls_rust_handlers() {
+            // Rust handlers open their own tracing spans.
+            if matches!(self.recipient, Recipient::Publishers) {
                 publisher = with_spans(publisher, &config.name);
             }
 
-            // A failover can undo what a handler has committed, and so bring its event back. That event must not be
-            // overtaken, so after a failure, a consumer's route rules out a failover by reading the outbox again.
-            config.reads_after_failure = self.delivers_received_events();
+            // This is the second safeguard against failovers.
+            config.reads_after_failure = self.role.belongs_to_consumer();
             built.push(EngineRoute { config, publisher });
         }
 
@@ -182,14 +174,15 @@ impl Settings {
         let mut builder = Relay::builder(Arc::<PgStore>::clone(&parts.store));
 
         // The engine promotes scheduled events that are due (moves them to the outbox) as often as the relay polls.
-        let poll_interval = match self.inherited.wakeup {
+        let promotion_interval = match self.inherited.wakeup {
             WakeupMode::Doorbell { fallback } => Some(fallback),
             WakeupMode::Poll => routes.first().map(|route| route.config.poll_interval),
         };
-        if let Some(interval) = poll_interval {
+        if let Some(interval) = promotion_interval {
             builder = builder.promoting_every(interval);
         }
 
+        // Both calls add the route. Without the doorbell to wake it, it polls.
         for EngineRoute { config, publisher } in routes {
             builder = match &parts.doorbell {
                 Some(doorbell) => builder.route_with_wakeup(config, publisher, doorbell.wakeup()),
@@ -200,24 +193,28 @@ impl Settings {
         builder.build().map_err(|errors| errors.into_iter().map(route_error).collect())
     }
 
-    fn build_health(&self, engine: &Relay, parts: &Parts, components: Arc<Components>) -> PgRelayHealth {
-        // A Rust consumer has no configuration file that names it, so its name is derived from its schema.
-        let subject = if self.calls_rust_handlers() {
-            Subject::of_consumer_schema(self.database.schema.as_str())
-        } else {
-            self.subject.clone()
+    fn build_health(
+        &self,
+        engine: &Relay,
+        parts: &Parts,
+        components: Arc<Components>,
+        stop: CancellationToken,
+    ) -> PgRelayHealth {
+        let subject = match self.recipient {
+            Recipient::Publishers => self.subject.clone(),
+            // Such a consumer has no configuration file that names it, so its name is derived from its schema.
+            Recipient::RustHandlers { .. } => Subject::of_consumer_schema(self.database.schema.as_str()),
         };
 
         PgRelayHealth {
             name: self.inherited.name.as_str().into(),
             subject: subject.map(Arc::new),
-            is_sampled: self.inherited.database_metrics,
+            has_database_metrics: self.inherited.database_metrics,
             components,
             relay: engine.health(),
-            shutdown: CancellationToken::new(),
+            shutdown: stop,
             doorbell: parts.doorbell.as_ref().map(Doorbell::health),
-            // A handle that always shows the sampler's latest counts.
-            figures: parts.sampler.latest(),
+            sample_handle: parts.sampler.latest(),
             retention: parts.retention.as_ref().map(Retention::health),
             #[cfg(feature = "wal")]
             capture: parts.capture.as_ref().map(Capture::health),
@@ -236,17 +233,14 @@ impl Settings {
             None => PgStore::new(&self.database, &self.inherited.name)?,
         };
 
-        for (route, description) in &self.destination_descriptions {
+        for (route, description) in &self.route_descriptions {
             store = store.with_destination(route, description);
         }
 
-        // A failover can lose a handler's changes and bring their event back. With a fence, a route cannot delete that
-        // event on the new server until it has read from there.
-        if self.delivers_received_events() {
+        // This is the first safeguard against failovers.
+        if self.role.belongs_to_consumer() {
             for (route, _) in routes {
-                // Rust handlers share the route's fence. Without them, each route gets a new one of its own.
-                let fence = self.handlers_fence.clone().unwrap_or_default();
-                store = store.with_server_fence(&route.name, fence);
+                store = store.with_server_fence(&route.name, self.recipient.fence_for_route());
             }
         }
 
@@ -311,8 +305,25 @@ pub(super) struct Inherited {
     pub(super) dead_letter_retention: Option<Duration>,
     pub(super) database_metrics: bool,
     pub(super) crash_detection: bool,
-    /// Set for a consumer, which must verify that the schema is its own before any relay delivers from it.
-    pub(super) schema_claim: Option<SchemaClaim>,
+}
+
+/// What a relay's routes pass their events to.
+#[derive(Debug)]
+pub(super) enum Recipient {
+    /// Brokers or webhooks.
+    Publishers,
+    /// The handlers of a consumer, which run in this process.
+    RustHandlers { fence: ServerFence },
+}
+
+impl Recipient {
+    /// Returns the fence that a route shares with its handlers, or else a new one for that route alone.
+    fn fence_for_route(&self) -> ServerFence {
+        match self {
+            Self::RustHandlers { fence } => fence.clone(),
+            Self::Publishers => ServerFence::default(),
+        }
+    }
 }
 
 /// How an idle route learns of new events.
@@ -328,7 +339,7 @@ pub(super) enum WakeupMode {
 /// The store and the background jobs that surround a relay's engine.
 struct Parts {
     store: Arc<PgStore>,
-    /// Empties the queues of earlier configurations.
+    /// Runs the drains.
     leftovers: Arc<Leftovers>,
     queues: Arc<Queues>,
     retention: Option<Retention>,
@@ -344,6 +355,12 @@ struct Parts {
 struct EngineRoute {
     config: RouteConfig,
     publisher: Arc<dyn Publisher>,
+}
+
+/// Tells the store about every destination of the routes. Returns the queues that it sets up for them.
+fn register_destinations(store: &mut PgStore, routes: &[(RouteConfig, Target)]) -> Result<Arc<Queues>, ConfigError> {
+    let destinations = routes.iter().flat_map(|(route, target)| target.describe_for_store(&route.name)).collect();
+    store.set_destinations(destinations)
 }
 
 /// Appends the relay's own components to the user's.

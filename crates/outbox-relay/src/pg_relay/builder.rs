@@ -19,10 +19,10 @@ use outbox_pg::{Partition, PgConfig, ServerFence, SharedConnections};
 use tokio_util::sync::CancellationToken;
 
 use super::PgRelay;
-use super::assembly::{Inherited, Settings, WakeupMode};
+use super::assembly::{Inherited, Recipient, Settings, WakeupMode};
 use super::destination::{Destination, Target, queue_of, queue_route};
 use super::leftovers::{BuildDrain, BuiltDrain};
-#[cfg(feature = "source")]
+use super::role::Role;
 use super::schema_claim::SchemaClaim;
 #[cfg(feature = "cli")]
 pub(crate) use super::validation::RETENTION_PERIODS;
@@ -53,13 +53,16 @@ impl PgRelayBuilder {
             dead_letter_retention: None,
             database_metrics: true,
             crash_detection: true,
-            schema_claim: None,
         };
-        Self::inheriting(database, defaults)
+        Self::inheriting(database, defaults, Role::Ordinary)
     }
 
-    fn inheriting(database: PgConfig, inherited: Inherited) -> Self {
-        Self { settings: Settings::new(database, inherited), routes: Vec::new(), components: Components::default() }
+    fn inheriting(database: PgConfig, inherited: Inherited, role: Role) -> Self {
+        Self {
+            settings: Settings::new(database, inherited, role),
+            routes: Vec::new(),
+            components: Components::default(),
+        }
     }
 
     /// Sets how problems name the outbox.
@@ -110,7 +113,7 @@ impl PgRelayBuilder {
     /// [`PgStore::with_destination`](outbox_pg::PgStore::with_destination).
     #[must_use]
     pub fn with_destination(mut self, route: impl Into<String>, description: impl Into<String>) -> Self {
-        self.settings.destination_descriptions.push((route.into(), description.into()));
+        self.settings.route_descriptions.push((route.into(), description.into()));
         self
     }
 
@@ -173,8 +176,7 @@ impl PgRelayBuilder {
     #[must_use]
     pub fn with_source(mut self, source: Source) -> Self {
         self.components.add(source.health());
-        self.settings.inherited.schema_claim = Some(SchemaClaim::default());
-        self.settings.source = Some(source);
+        self.settings.role = Role::Consumer { source: Box::new(source), claim: SchemaClaim::default() };
         self
     }
 
@@ -183,7 +185,7 @@ impl PgRelayBuilder {
     #[doc(hidden)]
     #[must_use]
     pub fn for_consumer(mut self, fence: ServerFence) -> Self {
-        self.settings.handlers_fence = Some(fence);
+        self.settings.recipient = Recipient::RustHandlers { fence };
         self
     }
 
@@ -253,6 +255,7 @@ impl PgRelayBuilder {
         QueueRelaySettings {
             database: self.settings.database.clone().with_schema(queue.schema().clone()),
             inherited: self.settings.inherited.clone(),
+            consumer_claim: self.settings.role.consumer_claim().cloned(),
             route: queue_route(route, &destination.name),
             publisher: Arc::clone(&destination.publisher),
         }
@@ -271,7 +274,7 @@ impl PgRelayBuilder {
 
     #[cfg(feature = "source")]
     pub(crate) const fn source(&self) -> Option<&Source> {
-        self.settings.source.as_ref()
+        self.settings.role.source()
     }
 
     /// Builds the relay without connecting.
@@ -302,13 +305,16 @@ impl PgRelayBuilder {
 struct QueueRelaySettings {
     database: PgConfig,
     inherited: Inherited,
+    /// Set if the queue is a consumer's.
+    consumer_claim: Option<SchemaClaim>,
     route: RouteConfig,
     publisher: Arc<dyn Publisher>,
 }
 
 impl QueueRelaySettings {
     fn builder(&self) -> PgRelayBuilder {
-        PgRelayBuilder::inheriting(self.database.clone(), self.inherited.clone())
+        let role = Role::of_queue_relay(self.consumer_claim.clone());
+        PgRelayBuilder::inheriting(self.database.clone(), self.inherited.clone(), role)
             .publish(self.route.clone(), Arc::clone(&self.publisher))
     }
 

@@ -38,7 +38,8 @@ pub struct Destination {
     pub(super) name: String,
     pub(super) publisher: Arc<dyn Publisher>,
     pub(super) is_queued: bool,
-    /// Identifies the destination better than its publisher's description does, which leaves out the server.
+    /// The server and the place that the events go to, which the binary takes from its configuration. The store
+    /// recognizes a destination by this, or else by its publisher's description, which leaves out the server.
     pub(crate) address: Option<String>,
 }
 
@@ -67,12 +68,15 @@ pub(crate) enum Target {
         address: Option<String>,
     },
     FanOut(Vec<Destination>),
-    /// A fan-out that the binary has built itself, to wrap it in the route's transforms. No destination is queued.
+    /// A fan-out that is already built, because the binary wraps it in the route's transforms. It has no queued
+    /// destination.
     #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the binary builds a fan-out itself"))]
     BuiltFanOut {
+        /// Used only to list and describe the destinations.
         destinations: Vec<Destination>,
+        /// The wrapped fan-out, which the route calls.
         publisher: Arc<dyn Publisher>,
-        /// The switch through which `publisher` calls each destination. They are not attached to any queues yet.
+        /// The switch through which `publisher` calls each destination. They have yet to be attached to the queues.
         switches: Vec<Arc<Switch>>,
     },
 }
@@ -98,22 +102,15 @@ impl Target {
     /// out which of them had a queue.
     pub(super) fn describe_for_store(&self, route: &str) -> Vec<Configured> {
         match self {
-            Self::Publisher { publisher, address } => {
-                // A single publisher goes by its route's name. It may also be a `FanOut` that the user has built, whose
-                // destinations have names of their own. Those names are known only from its statistics, and are listed
-                // in addition to the route's.
-                let statistics = publisher.destination_stats();
-                let names = statistics.iter().map(|of_destination| of_destination.name()).chain([route]);
-
-                names
-                    .map(|name| Configured {
-                        route: route.to_owned(),
-                        name: name.to_owned(),
-                        description: description(publisher.as_ref(), address.as_deref()),
-                        is_queued: false,
-                    })
-                    .collect()
-            }
+            Self::Publisher { publisher, address } => destination_names(publisher.as_ref(), route)
+                .into_iter()
+                .map(|name| Configured {
+                    route: route.to_owned(),
+                    name,
+                    description: description(publisher.as_ref(), address.as_deref()),
+                    is_queued: false,
+                })
+                .collect(),
             Self::FanOut(destinations) | Self::BuiltFanOut { destinations, .. } => destinations
                 .iter()
                 .map(|destination| Configured {
@@ -159,27 +156,36 @@ impl Target {
     }
 }
 
-/// Returns the queue of the destination `name`. Fails unless the name is unique.
+/// Checks that the destination `name` can have a queue beside the outbox in `schema`, and describes that queue.
 ///
 /// `all_names` has the names of the relay's routes and destinations, including this one.
 pub(crate) fn queue_of<'a>(
-    outbox: &SchemaName,
+    schema: &SchemaName,
     name: &str,
     all_names: impl IntoIterator<Item = &'a str>,
 ) -> Result<Queue, ConfigError> {
     let uses_of_name = all_names.into_iter().filter(|other| *other == name).count();
-    if name == outbox.as_str() || uses_of_name > 1 {
+    if name == schema.as_str() || uses_of_name > 1 {
         let problem =
             format!("`{name}` names a queue, so it must differ from the schema, routes and other destinations");
         return Err(ConfigError::new("name", problem));
     }
 
-    Queue::new(outbox, name)
+    Queue::new(schema, name)
 }
 
 /// Returns the settings of the route that delivers a queue. It has the destination's name.
 pub(crate) fn queue_route(route: &RouteConfig, name: &str) -> RouteConfig {
     RouteConfig { name: name.to_owned(), filter: Filter::default(), ..route.clone() }
+}
+
+/// Returns the names under which the store knows a route's single publisher. The last is that of the route.
+///
+/// There are more if the publisher is a `FanOut` that the user has built. Only its statistics name its destinations.
+fn destination_names(publisher: &dyn Publisher, route: &str) -> Vec<String> {
+    let mut names: Vec<String> = publisher.destination_stats().iter().map(|stats| stats.name().to_owned()).collect();
+    names.push(route.to_owned());
+    names
 }
 
 /// Returns the destination's address, or else its publisher's description. A publisher may be the user's code, so a

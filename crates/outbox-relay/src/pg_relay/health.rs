@@ -12,8 +12,8 @@ use outbox_pg::{DoorbellHealth, Figures, LatestFigures, RetentionHealth};
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::{self, DatabaseFigures, Outside, RetentionFigures};
-use crate::problems::rules::{self, ProcessState, StoredState};
-use crate::problems::{Code, Components, Problem, Subject};
+use crate::problems::state::{ProcessState, StoredState};
+use crate::problems::{Code, Components, Problem, Subject, rules};
 use crate::{RelayHealth, RouteHealth};
 
 /// A route is stuck if its loop has not run for this long. Exceeds the 20 s limit on database calls during a takeover.
@@ -29,10 +29,10 @@ pub struct PgRelayHealth {
     pub(crate) shutdown: CancellationToken,
     /// `None` when polling.
     pub(crate) doorbell: Option<DoorbellHealth>,
-    /// The latest sample.
-    pub(crate) figures: LatestFigures,
-    /// Whether a background job updates `figures`. If not, a missing sample is no problem.
-    pub(crate) is_sampled: bool,
+    /// Always shows the latest sample.
+    pub(crate) sample_handle: LatestFigures,
+    /// Whether a background job takes samples. If not, a missing sample is no problem.
+    pub(crate) has_database_metrics: bool,
     /// The other tasks that count towards readiness, problems and metrics.
     pub(crate) components: Arc<Components>,
     /// `None` if no retention period is set.
@@ -75,11 +75,11 @@ impl PgRelayHealth {
     /// need [database metrics](crate::PgRelayBuilder::with_database_metrics).
     #[must_use]
     pub fn problems(&self) -> Vec<Problem> {
-        let figures = self.figures.get();
+        let figures = self.sample_handle.get();
         let mut process = self.process_state();
 
         let has_sample = figures.routing.is_some() && figures.pending.is_some();
-        if self.is_sampled && !has_sample {
+        if self.has_database_metrics && !has_sample {
             process.problems.push(Problem::new(Code::Stale, "there is no recent sample of the database"));
         }
 
@@ -132,7 +132,7 @@ impl PgRelayHealth {
     pub fn metrics(&self) -> String {
         let outside = Outside {
             listener_up: self.doorbell.as_ref().map(DoorbellHealth::is_listening),
-            database: self.figures.get().into(),
+            database: self.sample_handle.get().into(),
             retention: self.retention.as_ref().map(RetentionFigures::from),
             #[cfg(feature = "wal")]
             capture: self.capture.as_ref().map(Into::into),

@@ -112,28 +112,32 @@ impl Leftovers {
         }
     }
 
-    /// Returns a problem for each queued destination that the active relays have, and this configuration renames.
+    /// Warns of renamed destinations before this relay takes over, while it is still on standby.
     ///
-    /// This relay is then on standby, waiting for the active ones to stop. The problem makes it unready, so a rolling
-    /// deploy halts before it stops the relays that can still deliver the queue.
-    fn problems_of_renamed_queues(&self) -> Vec<Problem> {
+    /// The active relays may have a queued destination to which this configuration gives another name. If this relay
+    /// took over, that queue would become a leftover in the state [`State::HoldingRoute`]. The problem makes this relay
+    /// unready, so a rolling deploy halts before it stops the relays that can still deliver the queue.
+    fn rename_problems(&self) -> Vec<Problem> {
         self.queues.renamed().iter().map(|name| renamed_problem(name)).collect()
     }
 
     /// Says whether a leftover is stranded, cannot be delivered, or is being drained.
     fn problem_of(&self, leftover: &Leftover) -> Option<Problem> {
         let name = leftover.queue.name();
-        let pending = rules::events(leftover.contents.events);
+        let event_count = rules::events(leftover.contents.events); // such as "3 events"
 
-        let waiting = match State::of(leftover) {
-            State::StillReceiving => format!("`{name}` stays queued until its queue is empty, and it has {pending}"),
-            State::HoldingRoute(route) => format!("route `{route}` waits for {pending} in the queue of `{name}`"),
+        // A cause has up to three parts: the situation, what keeps the queue from draining, and a hint.
+        let situation = match State::of(leftover) {
+            State::StillReceiving => {
+                format!("`{name}` stays queued until its queue is empty, and it has {event_count}")
+            }
+            State::HoldingRoute(route) => format!("route `{route}` waits for {event_count} in the queue of `{name}`"),
             State::Stranded => return stranded_problem(leftover),
         };
         let hint = list_hint(name);
 
         if !self.drain_builders.contains_key(name) {
-            let cause = format!("{waiting}, and has no destination of that name to send them to; {hint}");
+            let cause = format!("{situation}, and has no destination of that name to send them to; {hint}");
             return Some(Problem::new(Code::QueueStuck, cause));
         }
 
@@ -141,8 +145,8 @@ impl Leftovers {
         let obstacle = drain_problems.iter().find(|problem| problem.is_error() || problem.code == Code::RoutePaused);
 
         Some(match obstacle {
-            Some(obstacle) => Problem::new(Code::QueueStuck, format!("{waiting} ({hint}): {obstacle}")),
-            None => Problem::new(Code::QueueDraining, format!("{waiting}; {hint}")),
+            Some(obstacle) => Problem::new(Code::QueueStuck, format!("{situation} ({hint}): {obstacle}")),
+            None => Problem::new(Code::QueueDraining, format!("{situation}; {hint}")),
         })
     }
 
@@ -154,12 +158,12 @@ impl Leftovers {
 impl Component for Leftovers {
     /// Problems with the same code are joined into one.
     fn problems(&self) -> Vec<Problem> {
-        let of_renames = self.problems_of_renamed_queues();
+        let rename_problems = self.rename_problems();
         let leftovers = self.queues.leftovers();
-        let of_leftovers = leftovers.iter().filter_map(|leftover| self.problem_of(leftover));
+        let leftover_problems = leftovers.iter().filter_map(|leftover| self.problem_of(leftover));
 
         let mut problems: Vec<Problem> = Vec::new();
-        for problem in of_leftovers.chain(of_renames) {
+        for problem in leftover_problems.chain(rename_problems) {
             match problems.iter_mut().find(|earlier| earlier.code == problem.code) {
                 Some(earlier) => earlier.cause = format!("{}; {}", earlier.cause, problem.cause),
                 None => problems.push(problem),
@@ -171,14 +175,14 @@ impl Component for Leftovers {
     /// Returns the problem that makes the relay unready. A queue that still receives events holds up no route, so an
     /// outage of its destination does not count, just as with a configured queue.
     fn not_ready(&self) -> Option<Problem> {
-        let of_renames = self.problems_of_renamed_queues();
+        let rename_problems = self.rename_problems();
         let leftovers = self.queues.leftovers();
 
         leftovers
             .iter()
             .filter(|leftover| State::of(leftover) != State::StillReceiving)
             .filter_map(|leftover| self.problem_of(leftover))
-            .chain(of_renames)
+            .chain(rename_problems)
             .find(Problem::is_error)
     }
 }
@@ -195,7 +199,8 @@ enum State<'a> {
     /// Its destination is still configured, without a queue. The route goes on copying events into the queue until the
     /// queue is empty, and publishes directly from then on.
     StillReceiving,
-    /// Its destination now has another name. The routes to it, of which this is the first, wait until it is empty.
+    /// Its destination now has another name. The routes to that destination wait until the queue is empty. This names
+    /// the first such route.
     HoldingRoute(&'a str),
     /// Nothing waits for it, but it may still have events or dead letters.
     Stranded,
@@ -203,7 +208,8 @@ enum State<'a> {
 
 impl<'a> State<'a> {
     fn of(leftover: &'a Leftover) -> Self {
-        if leftover.is_filled {
+        let receives_copies = leftover.is_filled;
+        if receives_copies {
             return Self::StillReceiving;
         }
 

@@ -6,6 +6,8 @@
 //! - The *background jobs*, such as retention, run beside the engine. Delivery continues if one of them panics.
 //! - The *source* exists only in a consumer. It receives messages from a broker into the outbox.
 //!
+//! A consumer starts by *claiming* its schema, which verifies that the events in it are not another consumer's.
+//!
 //! At shutdown, one token (`stop`) stops the engine, and its child tokens stop the leftovers and the source.
 //! The background jobs are aborted once the engine has stopped.
 //!
@@ -16,6 +18,7 @@ pub(crate) mod builder;
 pub(crate) mod destination;
 pub(crate) mod health;
 mod leftovers;
+mod role;
 mod schema_claim;
 mod spans;
 pub(crate) mod validation;
@@ -33,7 +36,7 @@ use tokio_util::task::AbortOnDropHandle;
 use self::builder::PgRelayBuilder;
 use self::health::PgRelayHealth;
 use self::leftovers::Leftovers;
-use self::schema_claim::SchemaClaim;
+use self::role::Role;
 use crate::observer::ObserverSender;
 use crate::problems::room::CapacityWatch;
 #[cfg(feature = "source")]
@@ -63,12 +66,8 @@ pub struct PgRelay {
     engine: Relay,
     store: Arc<PgStore>,
     leftovers: Arc<Leftovers>,
-    /// Signals that a consumer has verified that its schema is its own. Set for the consumer, and for the relays of its
-    /// destinations' queues.
-    schema_claim: Option<SchemaClaim>,
     jobs: BackgroundJobs,
-    #[cfg(feature = "source")]
-    source: Option<Source>,
+    role: Role,
     /// Cancelled when shutdown begins. `health` has a clone, through which it reports the relay as unready.
     stop: CancellationToken,
     health: PgRelayHealth,
@@ -98,7 +97,7 @@ impl PgRelay {
 
     #[cfg(feature = "source")]
     pub(crate) const fn source_mut(&mut self) -> Option<&mut Source> {
-        self.source.as_mut()
+        self.role.source_mut()
     }
 
     pub(crate) fn add_observer(&mut self, sender: &ObserverSender) {
@@ -120,53 +119,52 @@ impl PgRelay {
         Box::pin(self.prepare_and_deliver(shutdown.into_future()))
     }
 
-    #[cfg_attr(not(feature = "source"), expect(unused_mut, reason = "only a source is taken out"))]
+    /// Delivers once the relay's role allows it, unless `shutdown` completes first.
     async fn prepare_and_deliver<T>(mut self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
         let mut shutdown = pin!(shutdown);
 
-        // A consumer first creates its tables and claims its schema.
-        #[cfg(feature = "source")]
-        if let Some(source) = self.source.take() {
-            tokio::select! {
-                output = &mut shutdown => return Ok(output),
-                () = source.claim_schema() => {}
-            }
-            if let Some(claim) = &self.schema_claim {
+        match std::mem::take(&mut self.role) {
+            Role::Ordinary => self.deliver(shutdown).await,
+
+            // A consumer creates its tables and claims its schema, and then lets the relays of its queues start.
+            #[cfg(feature = "source")]
+            Role::Consumer { source, claim } => {
+                tokio::select! {
+                    output = &mut shutdown => return Ok(output),
+                    () = source.claim_schema() => {}
+                }
                 claim.confirm();
+                self.receive_and_deliver(*source, shutdown).await
             }
 
-            return self.receive_and_deliver(source, shutdown).await;
-        }
-
-        // The relay of a consumer's queue waits for that claim, because until then the events in the queue may be
-        // another consumer's.
-        if let Some(claim) = &self.schema_claim {
-            tokio::select! {
-                output = &mut shutdown => return Ok(output),
-                () = claim.wait() => {}
+            // The relay of a consumer's queue waits for that claim.
+            Role::ConsumerQueue { claim } => {
+                tokio::select! {
+                    output = &mut shutdown => return Ok(output),
+                    () = claim.wait() => {}
+                }
+                self.deliver(shutdown).await
             }
         }
-
-        self.deliver(shutdown).await
     }
 
     /// Runs the source beside `deliver`, and stops the source when delivery ends.
     #[cfg(feature = "source")]
     async fn receive_and_deliver<T>(self, source: Source, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
-        let stop_intake = self.stop.child_token();
+        let stop_source = self.stop.child_token();
         let deliver = async {
             // The guard stops the source however delivery ends, even with an error.
-            let _stop_on_exit = stop_intake.drop_guard_ref();
+            let _stop_on_exit = stop_source.drop_guard_ref();
             Box::pin(self.deliver(shutdown)).await
         };
 
-        let (result, ()) = tokio::join!(deliver, Box::pin(source.run(&stop_intake)));
+        let (result, ()) = tokio::join!(deliver, Box::pin(source.run(&stop_source)));
         result
     }
 
     /// Runs the engine, the leftovers task and the background jobs, until `shutdown` completes or the engine fails.
     async fn deliver<T>(self, shutdown: impl Future<Output = T>) -> Result<T, RunError> {
-        let jobs = self.jobs.spawn();
+        let tasks = self.jobs.spawn();
 
         let mut running = pin!(run_engine_and_leftovers(self.engine, &self.leftovers, &self.stop));
         let result = tokio::select! {
@@ -178,47 +176,39 @@ impl PgRelay {
             }
         };
 
-        clean_up(jobs, &self.store).await;
+        clean_up(tasks, &self.store).await;
         result
     }
 
-    /// Publishes until no event is due, for `outbox-relay run --until-idle`. See [`Relay::run_until_idle`].
+    /// Publishes until no event is due, for `outbox-relay run --until-idle`. The result says whether it got that far,
+    /// or why it ended earlier. See [`Relay::run_until_idle`].
     ///
-    /// Publishing starts only when `captured` completes, so that capture can copy its events from the write-ahead log
-    /// first. Retention runs once meanwhile. The doorbell is not used, because the relay never sleeps.
+    /// Publishing starts only when `capture_done` completes, so that capture can copy its events from the write-ahead
+    /// log first. Retention runs once meanwhile. The doorbell is not used, because the relay never sleeps.
     /// Unlike `run`, this runs neither a source nor the leftovers task, and waits for no schema claim.
     #[cfg(feature = "cli")]
     pub(crate) async fn run_until_idle(
         self,
-        captured: impl Future<Output = ()>,
+        capture_done: impl Future<Output = ()>,
         shutdown: impl Future<Output = ()>,
     ) -> Result<crate::Rest, RunError> {
-        let stop = &self.stop;
+        let BackgroundJobs { capture, retention, .. } = self.jobs;
 
-        let mut jobs = JoinSet::new();
-        if let Some(capture) = self.jobs.capture {
-            jobs.spawn(supervised(capture.run(), "capture panicked; this relay captures nothing until a restart"));
+        let mut tasks = JoinSet::new();
+        if let Some(capture) = capture {
+            tasks.spawn(supervised(capture.run(), "capture panicked; this relay captures nothing until a restart"));
         }
 
-        let run_retention = run_retention_once(self.jobs.retention, stop);
-        let publish = async {
-            stop.run_until_cancelled(captured).await;
-            self.engine.run_until_idle(stop.cancelled()).await
-        };
-        let mut running = Box::pin(async {
-            let (result, ()) = tokio::join!(publish, run_retention);
-            result
-        });
-
+        let mut running = Box::pin(run_engine_and_retention_once(self.engine, retention, capture_done, &self.stop));
         let result = tokio::select! {
             result = &mut running => result,
             () = shutdown => {
-                stop.cancel();
+                self.stop.cancel();
                 running.await
             }
         };
 
-        clean_up(jobs, &self.store).await;
+        clean_up(tasks, &self.store).await;
         result
     }
 }
@@ -284,6 +274,23 @@ async fn run_engine_and_leftovers(
     result
 }
 
+/// Runs the engine from `capture_done` until it is idle, and retention beside it. `stop` interrupts both.
+#[cfg(feature = "cli")]
+async fn run_engine_and_retention_once(
+    engine: Relay,
+    retention: Option<Retention>,
+    capture_done: impl Future<Output = ()>,
+    stop: &CancellationToken,
+) -> Result<crate::Rest, RunError> {
+    let run_engine = async {
+        stop.run_until_cancelled(capture_done).await;
+        engine.run_until_idle(stop.cancelled()).await
+    };
+
+    let (result, ()) = tokio::join!(run_engine, run_retention_once(retention, stop));
+    result
+}
+
 /// Runs retention once, if it is configured, unless `stop` interrupts it.
 #[cfg(feature = "cli")]
 async fn run_retention_once(retention: Option<Retention>, stop: &CancellationToken) {
@@ -297,8 +304,8 @@ async fn run_retention_once(retention: Option<Retention>, stop: &CancellationTok
 }
 
 /// Aborts the background jobs, and closes the database connections.
-async fn clean_up(mut jobs: JoinSet<()>, store: &PgStore) {
-    jobs.shutdown().await;
+async fn clean_up(mut tasks: JoinSet<()>, store: &PgStore) {
+    tasks.shutdown().await;
 
     if tokio::time::timeout(CLOSE_TIMEOUT, store.close()).await.is_err() {
         tracing::warn!("database connections did not close within {CLOSE_TIMEOUT:?}");
@@ -319,12 +326,14 @@ async fn supervised(job: impl Future<Output = Infallible> + Send + 'static, cons
 mod tests {
     #[tokio::test]
     async fn panic_of_each_background_task_is_logged() {
-        let log = tempfile::NamedTempFile::new().unwrap();
-        let _guard =
-            tracing::subscriber::set_default(tracing_subscriber::fmt().with_writer(log.reopen().unwrap()).finish());
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(file.reopen().unwrap()).finish();
+        let _guard = tracing::subscriber::set_default(subscriber);
+
         let tasks = ["first", "second"].map(|name| super::supervised(async { panic!("a defect") }, name));
         tokio::task::JoinSet::from_iter(tasks).join_all().await;
-        let log = std::fs::read_to_string(log).unwrap();
+
+        let log = std::fs::read_to_string(file).unwrap();
         assert!(log.contains("first") && log.contains("second"), "{log}");
     }
 }

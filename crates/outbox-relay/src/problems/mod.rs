@@ -8,17 +8,22 @@
 //! # }
 //! ```
 
+#[cfg(feature = "wal")]
+mod capture;
 mod component;
+mod delays;
 pub(crate) mod groups;
+mod ownership;
 pub(crate) mod relays;
 pub(crate) mod room;
 pub(crate) mod rules;
+pub(crate) mod state;
 
 pub use self::component::Component;
 pub(crate) use self::component::Components;
 #[cfg(feature = "cli")]
 pub(crate) use crate::telemetry::problem::ConsumerSubject;
-#[cfg(feature = "admin")]
-pub(crate) use crate::telemetry::problem::ProblemJson;
 pub(crate) use crate::telemetry::problem::Subject;
+#[cfg(feature = "admin")]
+pub(crate) use crate::telemetry::problem::{Advice, ProblemJson};
 pub use crate::telemetry::problem::{Code, Problem, Scope, Severity};

@@ -21,7 +21,7 @@ pub(crate) const fn any_has_run(routing: &Routing) -> bool {
 }
 
 /// Returns the problems that a relay has stored with its lease.
-pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
+pub(crate) fn problems_of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
     let Member { route, name, condition, .. } = member;
     let report = member.report.clone().unwrap_or_default();
     let mut problems = Vec::new();
@@ -49,7 +49,7 @@ pub(crate) fn of_member(routing: &Routing, member: &Member) -> Vec<Problem> {
 }
 
 /// Returns the problems of a route in this process. A database or destination that has yet to be checked is not listed.
-pub(super) fn of_status(relay: &str, route: &str, status: &RouteStatus) -> Vec<Problem> {
+pub(super) fn problems_in_status(relay: &str, route: &str, status: &RouteStatus) -> Vec<Problem> {
     let mut delivery: Vec<Problem> = status.problems().filter(|problem| !problem.is_start_up).collect();
     if status.locked > 0 {
         delivery.push(rows_locked(relay, status.locked as u64));

@@ -143,12 +143,12 @@ impl Member {
 
     /// Returns the event counts that were last read from the database. A missing count is zero.
     fn backlog(&self) -> Backlog {
-        let counts = DatabaseFigures::from(self.health.figures.get());
+        let counts = DatabaseFigures::from(self.health.sample_handle.get());
 
         let mut backlog = Backlog::default();
         backlog.pending = counts.pending.unwrap_or_default();
         backlog.oldest_age = counts.oldest_pending_age.unwrap_or_default();
-        backlog.overdue = self.health.figures.get().overdue.unwrap_or_default();
+        backlog.overdue = self.health.sample_handle.get().overdue.unwrap_or_default();
         backlog.retrying = counts.retries_waiting.unwrap_or_default();
         backlog.blocked = counts.blocked_aggregates.unwrap_or_default();
         backlog.dead_letters = counts.dead_letters.unwrap_or_default();

@@ -5,8 +5,10 @@
 //!
 //! Terms:
 //! - A *source* lists outboxes, for example with a query.
-//! - A *probe* is a periodic read of an outbox's event counts.
+//! - A *probe* is a periodic read of an outbox's event counts. `poll_interval` is the shortest time between two.
 //! - An *inspection* is a deeper read of an outbox whose events are late, to find out why.
+//! - An *invalid* outbox has a name or settings that are rejected, so it is never served. A *failing* one is served,
+//!   but its probe or its relay has an error.
 //!
 //! The relays of all outboxes have the same routes, in the same order, so a route is identified by its index.
 
@@ -34,13 +36,17 @@ use crate::outboxes::id::OutboxId;
 use crate::outboxes::relay_status::{self, has_fault, is_owner};
 use crate::problems::Component as _;
 use crate::problems::room::CapacityWatch;
-use crate::problems::rules::{self, ProcessState};
-use crate::problems::{Code, Problem};
+use crate::problems::state::ProcessState;
+use crate::problems::{Code, Problem, rules};
 use crate::telemetry::{LogLimit, MESSAGES_PER_PERIOD};
 use crate::{RelayHealth, RouteHealth};
 
-/// An outbox's counts are stale once they are older than two probe intervals by this much.
+/// An outbox's counts are too old to trust after this many probe intervals, plus [`STALE_MARGIN`].
+const STALE_AFTER_PROBES: u32 = 2;
 const STALE_MARGIN: Duration = Duration::from_secs(60);
+
+/// With few outboxes, the time between two probes of an outbox is at most this many times `poll_interval`.
+const MAX_POLL_INTERVALS_PER_PROBE: u32 = 2;
 
 /// With many outboxes, each is probed less often: the interval is at least this much times their number.
 const PROBE_PACE: Duration = Duration::from_millis(10);
@@ -50,7 +56,7 @@ const PROBE_PACE: Duration = Duration::from_millis(10);
 pub(in crate::outboxes) struct Board {
     /// The outboxes that are served.
     entries: HashMap<OutboxId, Entry>,
-    /// Outboxes that are not served because of their names or settings, each with the reason.
+    /// The names of the invalid outboxes, each with the reason.
     invalid: BTreeMap<String, String>,
     /// The relays that are running, by their outbox.
     running: HashMap<OutboxId, RelayHealth>,
@@ -61,13 +67,13 @@ pub(in crate::outboxes) struct Board {
     poll_interval: Duration,
     /// When the supervisor's loop last ran.
     heartbeat: Option<Instant>,
-    /// Reports that the process has too few database connections.
+    /// Whether the process has too few database connections.
     connection_shortage: Shortage,
-    /// Reports destinations that are nearly full.
+    /// Whether any destination is nearly full.
     capacity_watch: Arc<CapacityWatch>,
     /// Limits the warnings about invalid outboxes.
     invalid_log_limit: LogLimit,
-    /// Reports the events that removed outboxes have left behind.
+    /// The outboxes that are no longer served, and may still have events.
     pub(in crate::outboxes) removed: Removed,
     /// Whether a task that watches a database for work has failed.
     has_watcher_crashed: bool,
@@ -140,7 +146,7 @@ impl Board {
         }
     }
 
-    /// Replaces the list of outboxes that cannot be served, given as names and reasons.
+    /// Replaces the list of invalid outboxes, given as names and reasons.
     pub(in crate::outboxes) fn set_invalid(&mut self, invalid: Vec<(String, String)>) {
         for (outbox, error) in &invalid {
             let is_new = self.invalid.get(outbox) != Some(error);
@@ -296,31 +302,45 @@ impl Board {
             }
         }
 
-        // A single outbox that works keeps the process ready.
-        let mut failures = Vec::new();
-        for (id, entry) in &self.entries {
-            match self.failure_of(*id, entry) {
-                Some(failure) => failures.push(failure),
-                None => return None,
-            }
-        }
-
-        // A process without any outbox is ready too, unless it has been given invalid ones.
-        let example = failures.first().or_else(|| self.invalid.values().next())?;
-        Some(format!("every outbox is failing; one of them: {example}"))
+        self.example_if_all_outboxes_fail().map(|example| format!("every outbox is failing; one of them: {example}"))
     }
 
-    /// Returns why this process cannot serve an outbox. Readiness depends only on this, and not on the outbox's other
-    /// problems, such as dead letters.
-    fn failure_of(&self, id: OutboxId, entry: &Entry) -> Option<String> {
-        if let Some(cause) = &entry.probe_error {
-            return Some(cause.clone());
+    /// Returns the error of one outbox, if there are outboxes and all of them are failing or invalid.
+    fn example_if_all_outboxes_fail(&self) -> Option<String> {
+        if self.entries.is_empty() {
+            return self.invalid.values().next().cloned();
         }
 
-        match self.running.get(&id) {
-            Some(relay) => relay_status::problem(relay),
-            None => entry.relay_error.clone(),
+        let mut example = None;
+        for (id, entry) in &self.entries {
+            let failure = self.failure_of(*id, entry);
+            let works = failure.is_none();
+            if works {
+                return None;
+            }
+            example = example.or(failure);
         }
+        example
+    }
+
+    /// Returns why an outbox is failing. Readiness depends only on this, and not on the outbox's other problems, such
+    /// as dead letters.
+    fn failure_of(&self, id: OutboxId, entry: &Entry) -> Option<String> {
+        if let Some(problem) = self.recorded_failure(id, entry) {
+            return Some(problem.cause);
+        }
+        self.running.get(&id).and_then(relay_status::problem)
+    }
+
+    /// Returns the error of the outbox's last probe, or else that of its last relay, unless a new one is running.
+    fn recorded_failure(&self, id: OutboxId, entry: &Entry) -> Option<Problem> {
+        if let Some(cause) = &entry.probe_error {
+            return Some(Problem::new(Code::DatabaseError, cause));
+        }
+        if self.running.contains_key(&id) {
+            return None;
+        }
+        entry.relay_error.as_ref().map(|cause| Problem::new(Code::NoRelay, cause))
     }
 
     #[cfg(feature = "admin")]
@@ -361,19 +381,12 @@ impl Board {
         problems.extend(self.removed.problems());
         problems.extend(self.capacity_watch.problems());
 
-        // A source or destination that has yet to be checked makes the process unready, but is not known to fail. So it
-        // is listed as `Stale`, the code for "health is unknown".
-        for problem in &mut problems {
-            if problem.is_start_up {
-                problem.code = Code::Stale;
-            }
-        }
-
+        mark_unchecked_as_unknown(&mut problems);
         rules::sort(&mut problems);
         problems
     }
 
-    /// Returns the status of every outbox, including those that cannot be served.
+    /// Returns the status of every outbox, including the invalid ones.
     pub(super) fn statuses(&self) -> Vec<OutboxStatus> {
         let stale_after = self.stale_after();
         let mut statuses = Vec::new();
@@ -398,10 +411,8 @@ impl Board {
     /// Returns the age at which an outbox's event counts are too old to trust.
     fn stale_after(&self) -> Duration {
         let outboxes = u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
-
-        // An outbox is probed at least at every second poll, unless there are too many outboxes for that.
-        let probe_interval = (2 * self.poll_interval).max(PROBE_PACE * outboxes);
-        2 * probe_interval + STALE_MARGIN
+        let probe_interval = (MAX_POLL_INTERVALS_PER_PROBE * self.poll_interval).max(PROBE_PACE * outboxes);
+        STALE_AFTER_PROBES * probe_interval + STALE_MARGIN
     }
 
     #[cfg(feature = "admin")]
@@ -412,23 +423,24 @@ impl Board {
         }
     }
 
-    /// Returns what only this process knows about an outbox: the status of its relay, and why it cannot be served.
+    /// Returns what only this process knows about an outbox: the status of its relay, and any recorded failure.
     fn process_state(&self, id: OutboxId, entry: &Entry) -> ProcessState {
-        let relay = self.running.get(&id);
-        let mut state = match relay {
+        let mut state = match self.running.get(&id) {
             Some(relay) => ProcessState::of(&self.relay_name, relay),
             None => ProcessState::default(),
         };
-
-        if let Some(cause) = &entry.probe_error {
-            state.problems.push(Problem::new(Code::DatabaseError, cause));
-        } else if relay.is_none()
-            && let Some(cause) = &entry.relay_error
-        {
-            state.problems.push(Problem::new(Code::NoRelay, cause));
-        }
-
+        state.problems.extend(self.recorded_failure(id, entry));
         state
+    }
+}
+
+/// A source or destination that has yet to be checked has a placeholder problem (`is_start_up`). It is not known to
+/// fail, so this gives it the code for "health is unknown", which is `Stale`.
+fn mark_unchecked_as_unknown(problems: &mut [Problem]) {
+    for problem in problems {
+        if problem.is_start_up {
+            problem.code = Code::Stale;
+        }
     }
 }
 

@@ -13,8 +13,8 @@ use outbox_pg::{PgConfig, SchemaName};
 use tokio::time::Instant;
 
 use super::status::OutboxState;
-use crate::problems::rules::{self, ProcessState, StoredState};
-use crate::problems::{Code, Problem};
+use crate::problems::state::{ProcessState, StoredState};
+use crate::problems::{Code, Problem, rules};
 
 /// An event younger than this is probably in flight.
 const NORMAL_DELAY: Duration = Duration::from_secs(2);

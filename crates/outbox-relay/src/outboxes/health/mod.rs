@@ -28,6 +28,8 @@ pub use self::status::{OutboxState, OutboxStatus};
 use crate::metrics::outboxes::{MAX_NAMED, OutboxFigures, render};
 use crate::metrics::{DatabaseFigures, Outside};
 use crate::pg_relay::health::STUCK_AFTER;
+#[cfg(feature = "admin")]
+use crate::problems::state::ProcessState;
 use crate::problems::{Problem, groups, rules};
 
 /// The health and metrics of a [`PgOutboxes`](super::PgOutboxes). Cheap to clone; never accesses a database or a
@@ -86,7 +88,7 @@ impl PgOutboxesHealth {
 
     /// Returns what only this process knows about an outbox, such as the status of its relay here.
     #[cfg(feature = "admin")]
-    pub(crate) fn process_state(&self, name: &str) -> rules::ProcessState {
+    pub(crate) fn process_state(&self, name: &str) -> ProcessState {
         self.lock_board().process_state_by_name(name)
     }
 

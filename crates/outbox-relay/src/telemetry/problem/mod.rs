@@ -1,13 +1,16 @@
 //! One problem of an outbox, and how it is worded for operators, as text and as JSON.
 //!
-//! Two fields say what a problem affects. Its *scope* is part of the JSON, and names an outbox only in a list that
-//! covers many. Its *subject* is used only for wording: it says how a command selects the outbox, and whether the
-//! outbox is a consumer's local queue. If it is, the destination is usually the consumer's handler, and the text says
-//! so.
+//! As a line of text, a problem has three parts:
 //!
-//! As a line of text, a problem reads `code (place): description`. The *place* is the scope without its default names,
-//! and the *description* is the cause as an operator should see it.
+//! ```text
+//! broker_unavailable (outbox eu, route orders): connection refused
+//! └──── code ──────┘  └─────── place ───────┘   └─ description ──┘
+//! ```
+//!
+//! The place comes from the field `scope`, and the description from the field `cause`. The field `subject` only adjusts
+//! the wording, for example to speak of a consumer's handler instead of a broker.
 
+mod advice;
 mod code;
 mod subject;
 
@@ -18,9 +21,10 @@ use std::time::SystemTime;
 use outbox_core::rfc3339_micros;
 use serde::{Serialize, Serializer};
 
+pub(crate) use self::advice::Advice;
 pub use self::code::{Code, Severity};
 pub(crate) use self::subject::{ConsumerSubject, Subject};
-use crate::command_line::{self, STOCK_NAME, quoted};
+use crate::command_line::{self, STOCK_NAME};
 
 /// The name of a route whose configuration gives none.
 const DEFAULT_ROUTE: &str = "default";
@@ -55,28 +59,68 @@ pub struct Problem {
     pub(crate) subject: Option<Arc<Subject>>,
 }
 
+// Creating a problem.
 impl Problem {
     /// Creates a problem of the whole outbox. The cause is stored and shown to operators, so it must contain no secret.
     pub fn new(code: Code, cause: impl Into<String>) -> Self {
         Self { code, scope: Scope::default(), since: None, cause: cause.into(), is_start_up: false, subject: None }
     }
 
+    /// Creates the placeholder that a destination, or a source of outboxes, has until its first check.
+    pub(crate) fn not_checked(code: Code) -> Self {
+        Self { is_start_up: true, ..Self::new(code, "not checked yet") }
+    }
+
+    /// Creates the problem of `count` paused topics. `example` is the text of [`describe_pause`] for one of them.
+    ///
+    /// `awaits_handler` means that they do not fail, but only wait for a version of the consumer that handles them.
+    pub(crate) fn of_paused_topics(count: u64, example: &str, awaits_handler: bool) -> Self {
+        let code = if awaits_handler { Code::HandlerMissing } else { Code::TopicPaused };
+        let cause = if count > 1 { format!("{example} (one of {count} that are paused)") } else { example.to_owned() };
+        Self::new(code, cause)
+    }
+
+    pub(crate) fn on_route(mut self, route: &str) -> Self {
+        self.scope.route = Some(route.to_owned());
+        self
+    }
+
+    pub(crate) fn on_relay(mut self, relay: &str) -> Self {
+        self.scope.relay = Some(relay.to_owned());
+        self
+    }
+
+    /// Sets `since`, the time at which the problem began.
+    pub(crate) fn starting(self, since: Option<SystemTime>) -> Self {
+        Self { since, ..self }
+    }
+}
+
+// Its effect on the process.
+impl Problem {
+    pub(crate) fn is_error(&self) -> bool {
+        self.code.severity() == Severity::Error
+    }
+
+    /// Whether a process that has this problem is unready.
+    ///
+    /// `RelayYielded` is only a warning, because other relays deliver the events. The relay that has yielded must still
+    /// be unready, or a rolling deploy would go on to replace the working relays with failing ones.
+    pub(crate) fn prevents_readiness(&self) -> bool {
+        self.is_error() || self.code == Code::RelayYielded
+    }
+}
+
+// Its wording.
+impl Problem {
     /// Returns what an operator should do. Its commands select the problem's outbox.
     #[must_use]
     pub fn remedy(&self) -> String {
-        let route = self.scope.route.as_deref();
-        let text = match route {
-            Some(route) if self.code == Code::RoutePaused => resume_advice(route),
-            _ => {
-                let for_consumer = self.consumer().and_then(|consumer| consumer.remedy(self.code, route));
-                for_consumer.unwrap_or(self.code.remedy()).to_owned()
-            }
-        };
-
-        self.add_flags_to_commands(&text)
+        self.add_flags_to_commands(&self.advice().remedy())
     }
 
-    /// Adds `--outbox` and the configuration's flags to the commands that a cause or a remedy quotes.
+    /// Adds `--outbox` to the commands that a cause or a remedy quotes. `command_line::complete` also adds the flags
+    /// that this process was started with, such as `--config`.
     fn add_flags_to_commands(&self, text: &str) -> String {
         // A subject without an outbox means that commands act on this outbox by default, so they need no flag.
         let outbox = match &self.subject {
@@ -89,35 +133,16 @@ impl Problem {
     /// Returns the summary of the problem's code, or one that says "handler" if a consumer's handler has failed.
     #[cfg(feature = "admin")]
     pub(crate) fn title(&self) -> &'static str {
-        match self.handler_failure() {
-            Some(HandlerFailure::Down { .. }) => "Handler is down",
-            Some(HandlerFailure::OneFailing { .. }) => "A handler is failing",
-            None => self.code.summary(),
-        }
+        self.advice().title()
     }
 
     /// Returns the consumer that has the problem, if the outbox is a consumer's local queue.
     pub(crate) fn consumer(&self) -> Option<&ConsumerSubject> {
-        // A running consumer reports this code for the schema that a removed or renamed consumer has left behind. The
-        // subject is then the reporter, and not the consumer that has the problem.
-        if self.code == Code::OutboxStranded {
-            return None;
-        }
-        self.subject.as_ref()?.consumer.as_ref()
+        self.advice().consumer()
     }
 
-    /// Returns how a consumer's handler has failed, if that is the problem.
-    fn handler_failure(&self) -> Option<HandlerFailure<'_>> {
-        let consumer = self.consumer()?;
-        if !consumer.calls_handler(self.scope.route.as_deref()) {
-            return None;
-        }
-
-        match self.code {
-            Code::BrokerUnavailable => Some(HandlerFailure::Down { consumer: &consumer.name }),
-            Code::TopicPaused => Some(HandlerFailure::OneFailing { consumer: &consumer.name }),
-            _ => None,
-        }
+    fn advice(&self) -> Advice<'_> {
+        Advice::new(self.code, self.subject.as_deref(), self.scope.route.as_deref())
     }
 
     /// Returns the route if its name is worth showing, because the user chose it: it is neither the default nor the
@@ -155,58 +180,17 @@ impl Problem {
             return self.scope.outbox.as_ref().map(|outbox| format!("outbox {outbox}"));
         };
 
-        let is_named_in_description = self.handler_failure().is_some();
+        let is_named_in_description = self.advice().handler_failure().is_some();
         if is_named_in_description { None } else { Some(format!("consumer {}", consumer.name)) }
     }
 
     /// Returns the cause, with flags added to its commands. If a handler has failed, a phrase that says so comes first.
     pub(crate) fn description(&self) -> String {
         let cause = self.add_flags_to_commands(&self.cause);
-        match self.handler_failure() {
+        match self.advice().handler_failure() {
             Some(failure) => format!("{failure}: {cause}"),
             None => cause,
         }
-    }
-
-    /// Creates the problem of `count` paused topics, of which `example` describes one, as [`describe_pause`] does.
-    ///
-    /// `awaits_handler` means that they do not fail, but only wait for a version of the consumer that handles them.
-    pub(crate) fn of_paused_topics(count: u64, example: &str, awaits_handler: bool) -> Self {
-        let code = if awaits_handler { Code::HandlerMissing } else { Code::TopicPaused };
-        let cause = if count > 1 { format!("{example} (one of {count} that are paused)") } else { example.to_owned() };
-        Self::new(code, cause)
-    }
-
-    /// Whether a process that has this problem is unready.
-    ///
-    /// `RelayYielded` is only a warning, because other relays deliver the events. The relay that has yielded must still
-    /// be unready, or a rolling deploy would go on to replace the working relays with failing ones.
-    pub(crate) fn prevents_readiness(&self) -> bool {
-        self.is_error() || self.code == Code::RelayYielded
-    }
-
-    pub(crate) fn is_error(&self) -> bool {
-        self.code.severity() == Severity::Error
-    }
-
-    /// Creates the placeholder that a destination, or a source of outboxes, has until its first check.
-    pub(crate) fn not_checked(code: Code) -> Self {
-        Self { is_start_up: true, ..Self::new(code, "not checked yet") }
-    }
-
-    pub(crate) fn on_route(mut self, route: &str) -> Self {
-        self.scope.route = Some(route.to_owned());
-        self
-    }
-
-    pub(crate) fn on_relay(mut self, relay: &str) -> Self {
-        self.scope.relay = Some(relay.to_owned());
-        self
-    }
-
-    /// Sets `since`, the time at which the problem began.
-    pub(crate) fn starting(self, since: Option<SystemTime>) -> Self {
-        Self { since, ..self }
     }
 }
 
@@ -237,6 +221,7 @@ pub struct Scope {
     pub relay: Option<String>,
 }
 
+/// Names every field that is set. The text of a [`Problem`] differs from this, by leaving out default names.
 impl fmt::Display for Scope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts = Vec::new();
@@ -278,32 +263,6 @@ impl Serialize for Problem {
         };
         json.serialize(serializer)
     }
-}
-
-/// The failure of a consumer's handler, which displays as a phrase for operators.
-enum HandlerFailure<'a> {
-    /// The consumer can handle no event at all.
-    Down { consumer: &'a str },
-    /// The handler of one event type fails.
-    OneFailing { consumer: &'a str },
-}
-
-impl fmt::Display for HandlerFailure<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Down { consumer } => write!(f, "the handler of consumer `{consumer}` is down"),
-            Self::OneFailing { consumer } => write!(f, "a handler of consumer `{consumer}` is failing"),
-        }
-    }
-}
-
-/// The remedy for a route that an operator has paused. It says that the pause does not count against any event's
-/// `max_attempts`.
-fn resume_advice(route: &str) -> String {
-    format!(
-        "Waiting uses no attempts. Once the pause is no longer needed, run `outbox-relay routes resume {}`.",
-        quoted(route)
-    )
 }
 
 /// Names a relay, unless it has the default name.

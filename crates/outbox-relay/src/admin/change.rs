@@ -1,0 +1,151 @@
+//! Defines and validates a request for a bulk change to events. It does no I/O.
+//!
+//! An [`Action`] says what to do. A [`Change`] says to which events, with which options, and who asks for it. A `Job`
+//! then applies it in batches, in row ID order.
+//!
+//! The HTTP API applies one batch per request. The next request *continues* the job, by passing `after` and `until`
+//! from the previous response.
+
+use std::time::SystemTime;
+
+use outbox_core::parse_rfc3339;
+use outbox_pg::SchemaName;
+
+use super::attribution::{ensure_auditable, length_warnings};
+use super::error::{AdminError, Result, ensure};
+use super::escape::excerpt;
+use super::filter::Filter;
+
+/// The value of [`Change::after`] for a job that continues no earlier one.
+pub(super) const BEFORE_FIRST_ROW: i64 = 0;
+
+/// What a bulk change does to the selected events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Action {
+    /// Ends the backoff of events that wait for a retry.
+    RetryNow,
+    RetryBlocked,
+    /// Turns blocked events into dead letters, so that their aggregates can continue.
+    SkipBlocked,
+    /// Moves dead letters back to the outbox.
+    Redrive,
+    /// Deletes dead letters, and no other events.
+    Discard,
+    /// Deletes events that are pending, retrying or blocked.
+    DiscardEvents,
+    CancelScheduled,
+    /// Sends published events again, from the history.
+    Replay,
+    PurgeHistory,
+}
+
+impl Action {
+    /// Whether a destination may get events that it has had before.
+    pub(crate) const fn sends_again(self) -> bool {
+        matches!(self, Self::Redrive | Self::Replay)
+    }
+}
+
+/// The selection and the options of a bulk change.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Change {
+    pub(crate) filter: Filter,
+    pub(crate) dry_run: bool,
+
+    // To continue an earlier job:
+    /// The ID of the last row that it has handled, or else [`BEFORE_FIRST_ROW`].
+    pub(crate) after: i64,
+    /// The time at which it began, as a timestamp. Later events are left out.
+    pub(crate) until: Option<String>,
+
+    // For a redrive or a replay:
+    /// Whether the events get new IDs.
+    pub(crate) new_id: bool,
+    /// Lowers the number of events per transaction.
+    pub(crate) batch_size: Option<u32>,
+    /// The schema of a destination's queue. A replay copies the events there, and not back to the outbox.
+    pub(crate) into: Option<SchemaName>,
+
+    // For the audit log:
+    pub(crate) reason: Option<String>,
+    pub(crate) actor: Option<String>,
+}
+
+impl Change {
+    pub(crate) fn validate(&self, action: Action) -> Result<()> {
+        self.filter.validate()?;
+        ensure_auditable(self.reason.as_deref(), self.actor.as_deref())?;
+
+        // A purge selects by time alone, and needs no reason, so none of the checks below applies to it.
+        if action == Action::PurgeHistory {
+            return ensure(self.filter.before.is_some(), "before", "is missing; specify a cutoff, such as 30d");
+        }
+
+        self.validate_continuation()?;
+        self.validate_selection(action)?;
+        self.validate_reason(action)
+    }
+
+    /// Returns the faults of the reason or actor that do not prevent the change.
+    pub(crate) fn warnings(&self, action: Action) -> Vec<String> {
+        let mut warnings = length_warnings(self.reason.as_deref(), self.actor.as_deref());
+        if action == Action::Discard && self.has_blank_reason() {
+            warnings.push("reason: is blank; give a reason for permanently deleting dead letters".to_owned());
+        }
+        warnings
+    }
+
+    /// Parses `until`, the time at which the job that this change continues began.
+    pub(super) fn earlier_job_began_at(&self) -> Result<Option<SystemTime>> {
+        let Some(text) = &self.until else { return Ok(None) };
+        match parse_rfc3339(text) {
+            Some(time) => Ok(Some(time)),
+            None => Err(AdminError::invalid("until", format!("`{}` is not an RFC 3339 timestamp", excerpt(text)))),
+        }
+    }
+
+    /// A job that continues an earlier one must know when that began, to leave out the same new events.
+    fn validate_continuation(&self) -> Result<()> {
+        let began_at = self.earlier_job_began_at()?;
+        if self.after != BEFORE_FIRST_ROW {
+            ensure(began_at.is_some(), "until", "is required with `after`; use the value from the previous response")?;
+        }
+        Ok(())
+    }
+
+    fn validate_selection(&self, action: Action) -> Result<()> {
+        let filter = &self.filter;
+        if action == Action::Replay {
+            ensure(filter.kind.is_none(), "kind", "published events have no error kind")?;
+            ensure(filter.error.is_none(), "error", "published events have no error")?;
+            ensure(filter.error_pattern.is_none(), "error_pattern", "published events have no error")?;
+        }
+
+        ensure(filter.all || filter.has_conditions(), "all", "is required when no event filter is given")
+    }
+
+    /// Requires a reason for permanently deleting dead letters or undelivered events.
+    fn validate_reason(&self, action: Action) -> Result<()> {
+        if self.dry_run {
+            return Ok(());
+        }
+
+        let is_given = self.reason.is_some();
+        match action {
+            // Existing scripts may pass a blank reason here, so `warnings` reports that instead.
+            Action::Discard => {
+                ensure(is_given, "reason", "is missing; give a reason for permanently deleting dead letters")
+            }
+            Action::DiscardEvents => {
+                let is_non_blank = is_given && !self.has_blank_reason();
+                ensure(is_non_blank, "reason", "is missing; give a reason for permanently deleting events")
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a reason is given, but has only whitespace.
+    fn has_blank_reason(&self) -> bool {
+        self.reason.as_ref().is_some_and(|reason| reason.trim().is_empty())
+    }
+}

@@ -1,0 +1,89 @@
+//! Finds the routes whose events no relay is responsible for. It does no I/O.
+//!
+//! A route's events are divided into 64 *buckets*. A relay *owns* the buckets that it has leased. It is *active* unless
+//! it is on standby, where it gets none. One outbox among many *sleeps* while it has no work, and then needs no relay.
+
+use std::time::{Duration, SystemTime};
+
+use outbox_core::Buckets;
+
+use super::state::{ProcessState, StoredState, Subset};
+use crate::telemetry::problem::{Code, Problem};
+
+/// A sleeping outbox should have a relay within this time of its first event.
+const WAKE_WITHIN: Duration = Duration::from_secs(10);
+
+/// Returns a problem for each route whose buckets lack an owner, or one for the outbox if no relay has ever run.
+pub(super) fn problems(stored: &StoredState, process: &ProcessState, now: SystemTime) -> Vec<Problem> {
+    let mut problems = Vec::new();
+    if stored.has_relay_run() {
+        problems.extend(stored.route_names().filter_map(|route| route_problem(stored, process, route)));
+    } else {
+        problems.extend(never_run_problem(stored, process));
+    }
+
+    // Each of them counts from when the oldest event began to wait.
+    let waiting_since = if stored.oldest_age.is_zero() { None } else { now.checked_sub(stored.oldest_age) };
+    for problem in &mut problems {
+        problem.since = waiting_since;
+    }
+    problems
+}
+
+fn never_run_problem(stored: &StoredState, process: &ProcessState) -> Option<Problem> {
+    // The routes are not stored yet, so every event counts as unrouted.
+    let needs_relay = !stored.may_sleep || should_have_woken(stored, Subset::Unrouted);
+    if needs_relay && !process.runs_relay() { Some(Problem::new(Code::NoRelay, "no relay has run yet")) } else { None }
+}
+
+fn route_problem(stored: &StoredState, process: &ProcessState, route: &str) -> Option<Problem> {
+    let problem = match Ownership::of(route, stored, process) {
+        Ownership::Complete => return None,
+        Ownership::Partial { unowned } => Problem::new(Code::Rebalancing, format!("{unowned} buckets have no owner")),
+        Ownership::NoActiveRelay if route_needs_relay(stored, route) => {
+            Problem::new(Code::NoRelay, "no relay has a lease on the route")
+        }
+        Ownership::NoActiveRelay => return None,
+    };
+    Some(problem.on_route(route))
+}
+
+/// How many of a route's buckets have an owner.
+enum Ownership {
+    Complete,
+    /// The route has an active relay, but this many buckets, possibly all, have no owner.
+    Partial {
+        unowned: usize,
+    },
+    NoActiveRelay,
+}
+
+impl Ownership {
+    fn of(route: &str, stored: &StoredState, process: &ProcessState) -> Self {
+        let members: Vec<_> = stored.active_members(route).collect();
+        let own_status = process.active_status(route);
+        if members.is_empty() && own_status.is_none() {
+            return Self::NoActiveRelay;
+        }
+
+        // The database's figure may be older than this process's, so take the higher.
+        let in_database: usize = members.iter().map(|member| member.buckets.len()).sum();
+        let in_process = own_status.map_or(0, |status| status.buckets);
+        let owned = in_database.max(in_process);
+
+        if owned < Buckets::COUNT { Self::Partial { unowned: Buckets::COUNT - owned } } else { Self::Complete }
+    }
+}
+
+fn route_needs_relay(stored: &StoredState, route: &str) -> bool {
+    if !stored.may_sleep {
+        return true;
+    }
+    !stored.is_paused(route) && should_have_woken(stored, Subset::OfRoute(route))
+}
+
+/// Whether these events, or an overdue scheduled event, should have woken a sleeping outbox by now. Events that wait
+/// for a retry or an operator do not wake it.
+fn should_have_woken(stored: &StoredState, subset: Subset<'_>) -> bool {
+    stored.overdue > WAKE_WITHIN || stored.longest_wait(subset).is_some_and(|wait| wait > WAKE_WITHIN)
+}
