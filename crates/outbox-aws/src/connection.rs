@@ -1,12 +1,14 @@
 //! Validates the connection settings and builds a client's parts: credentials, and plain HTTP or rustls with `ring`.
 //!
-//! The SQS and SNS crates each copy their connection keys into [`Settings`], and then take three steps:
-//! 1. [`Settings::destination`] chooses the region and endpoint.
-//! 2. [`Settings::parts`] adds the credentials and the HTTP client.
-//! 3. The crate builds its SDK's client from the [`Parts`].
+//! The SQS and SNS crates each copy their connection keys into [`Settings`], and then take these steps:
+//! 1. [`Settings::credentials`] takes the credentials from the configured access key, or [`Settings::provider`] takes
+//!    them from the application.
+//! 2. [`Settings::destination`] chooses the region and endpoint.
+//! 3. [`Settings::parts`] combines those with an HTTP client. The crate builds its SDK's client from the [`Parts`].
+//! 4. The crate applies the [`Overrides`] to each request, in place of that client's retry and timeout settings.
 //!
-//! The user should see all configuration errors at once. Each of the two methods therefore takes the errors that the
-//! caller has found so far, and returns them with its own.
+//! The user should see as many configuration errors at once as possible. Steps 2 and 3 therefore run even if the caller
+//! has already found errors. They take that list, append their own errors, and fail if the list is not empty.
 
 use std::fmt;
 use std::path::Path;
@@ -41,7 +43,7 @@ pub struct Settings<'a> {
 }
 
 impl Settings<'_> {
-    /// Returns a credentials provider for the access key in these settings, if there is one.
+    /// Returns the configured access key as a credentials provider, or `None` if no complete key is configured.
     #[must_use]
     pub fn credentials(&self) -> Option<SharedCredentialsProvider> {
         let id = self.access_key_id?;
@@ -51,7 +53,7 @@ impl Settings<'_> {
         Some(SharedCredentialsProvider::new(key))
     }
 
-    /// Wraps a credentials provider that the application supplies instead of an access key.
+    /// Accepts the application's own credentials provider, which takes the place of an access key.
     ///
     /// # Errors
     /// Fails if the configuration also contains an access key.
@@ -65,11 +67,13 @@ impl Settings<'_> {
         Ok(SharedCredentialsProvider::new(credentials))
     }
 
-    /// Validates the settings and selects the endpoint: `endpoint_url`, or else `default_endpoint`.
+    /// Validates the settings, and combines `region` with the endpoint: `endpoint_url`, or else `default_endpoint`.
     ///
     /// # Errors
-    /// Returns `region_errors`, which the caller found when it chose the region, followed by the errors found here.
-    /// They never include credentials. Always fails if `region` is `None`, so the list can be empty.
+    /// Returns `region_errors`, followed by the errors in these settings. They never include credentials.
+    ///
+    /// Also fails if `region` is `None`, but adds no error for that. The caller reports the cause, either in
+    /// `region_errors` or as an invalid queue URL or topic ARN.
     pub fn destination(
         &self,
         region: Option<String>,
@@ -78,30 +82,29 @@ impl Settings<'_> {
     ) -> Result<Destination, Vec<ConfigError>> {
         let mut errors = region_errors;
 
-        let endpoint = match self.endpoint_url {
-            Some(url) if Url::parse(url).is_none() => {
-                let problem = "must look like https://host:port, without user, password or spaces";
-                errors.push(ConfigError::new("endpoint_url", problem));
-                None
-            }
-            Some(url) => Some(url.to_owned()),
-            None => default_endpoint,
-        };
-
-        let is_plain_http = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
-        if is_plain_http && self.ca_file.is_some() {
+        let endpoint = self.choose_endpoint(default_endpoint, &mut errors);
+        let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
+        if plain && self.ca_file.is_some() {
             errors.push(ConfigError::new("ca_file", "must not be set for an http:// endpoint"));
         }
-
         self.check_access_key(&mut errors);
-        if !errors.is_empty() {
-            return Err(errors);
-        }
 
-        // A region is missing without an error only if the queue URL or topic ARN, which names it, is invalid. The
-        // caller reports that itself, so there is nothing to add.
-        let Some(region) = region else { return Err(Vec::new()) };
-        Ok(Destination { region, endpoint, plain: is_plain_http })
+        match region {
+            Some(region) if errors.is_empty() => Ok(Destination { region, endpoint, plain }),
+            _ => Err(errors),
+        }
+    }
+
+    /// Returns `endpoint_url` if it is set, and otherwise `default`. An invalid URL adds an error and gives `None`.
+    fn choose_endpoint(&self, default: Option<String>, errors: &mut Vec<ConfigError>) -> Option<String> {
+        let Some(url) = self.endpoint_url else { return default };
+
+        if Url::parse(url).is_none() {
+            let problem = "must look like https://host:port, without user, password or spaces";
+            errors.push(ConfigError::new("endpoint_url", problem));
+            return None;
+        }
+        Some(url.to_owned())
     }
 
     fn check_access_key(&self, errors: &mut Vec<ConfigError>) {
@@ -113,11 +116,15 @@ impl Settings<'_> {
         }
     }
 
-    /// Assembles a client's parts. The only I/O is reading `ca_file`.
+    /// Assembles a client's parts from the results of [`Self::destination`] and of choosing the credentials. The only
+    /// I/O is reading `ca_file`.
     ///
     /// # Errors
-    /// Returns `other_errors`, which concern the caller's other settings, followed by the errors in `destination`. Also
-    /// fails without credentials, or if `ca_file` is unreadable or contains no valid certificates.
+    /// Returns `other_errors`, which concern the caller's other settings, followed by the first of these that applies:
+    /// 1. The errors in `destination`. They already report an incomplete access key.
+    /// 2. An error for missing credentials.
+    ///
+    /// Reads `ca_file` only if there is no error so far. Fails if it is unreadable or contains no valid certificates.
     pub fn parts(
         &self,
         destination: Result<Destination, Vec<ConfigError>>,
@@ -125,27 +132,22 @@ impl Settings<'_> {
         other_errors: Vec<ConfigError>,
     ) -> Result<Parts, Vec<ConfigError>> {
         let mut errors = other_errors;
-
-        let destination = match destination {
-            Ok(destination) => destination,
-            Err(destination_errors) => {
-                errors.extend(destination_errors);
-                return Err(errors);
+        match &destination {
+            Err(destination_errors) => errors.extend_from_slice(destination_errors),
+            Ok(_) if credentials.is_none() => {
+                let problem = "must be set together with secret_access_key, unless a credentials provider is used";
+                errors.push(ConfigError::new("access_key_id", problem));
             }
-        };
-
-        let Some(credentials) = credentials else {
-            let problem = "must be set together with secret_access_key, unless a credentials provider is used";
-            errors.push(ConfigError::new("access_key_id", problem));
-            return Err(errors);
-        };
-
-        if !errors.is_empty() {
-            return Err(errors);
+            Ok(_) => {}
         }
 
-        let http_client = http_client(self.ca_file, destination.plain).map_err(|error| vec![error])?;
-        Ok(Parts { destination, credentials, http_client })
+        match (destination, credentials) {
+            (Ok(destination), Some(credentials)) if errors.is_empty() => {
+                let http_client = http_client(self.ca_file, destination.plain).map_err(|error| vec![error])?;
+                Ok(Parts { destination, credentials, http_client })
+            }
+            _ => Err(errors),
+        }
     }
 }
 
@@ -162,7 +164,7 @@ pub struct Destination {
     pub region: String,
     /// `None` selects the SDK's default endpoint for the region.
     pub endpoint: Option<String>,
-    /// Whether the endpoint uses `http://`.
+    /// Whether the endpoint uses plain `http://`, without TLS.
     pub plain: bool,
 }
 
@@ -183,7 +185,7 @@ impl fmt::Debug for Parts {
     }
 }
 
-/// The settings that are applied to every request, even with a client supplied by the application.
+/// The settings that each request uses instead of its client's, even if the application has supplied that client.
 #[derive(Debug, Clone)]
 pub struct Overrides {
     /// SDK retries are disabled. After a lost response, they would create duplicates that the relay cannot count and
@@ -202,9 +204,10 @@ impl Overrides {
     }
 }
 
-fn http_client(ca_file: Option<&Path>, is_plain_http: bool) -> Result<SharedHttpClient, ConfigError> {
+/// Builds the HTTP client. It has TLS unless `plain` is set.
+fn http_client(ca_file: Option<&Path>, plain: bool) -> Result<SharedHttpClient, ConfigError> {
     let builder = aws_smithy_http_client::Builder::new();
-    if is_plain_http {
+    if plain {
         return Ok(builder.build_http());
     }
 

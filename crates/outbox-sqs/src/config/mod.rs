@@ -219,7 +219,13 @@ impl SqsConfig {
     /// Returns the region that signs requests: `region`, or else the region in `queue_url`.
     #[must_use]
     pub fn signing_region(&self) -> Option<&str> {
-        self.region.as_deref().or_else(|| aws_region(&Url::parse(&self.queue_url)?))
+        self.region.as_deref().or_else(|| self.region_in_url())
+    }
+
+    /// Returns the region that `queue_url` names, if it is a valid AWS URL.
+    fn region_in_url(&self) -> Option<&str> {
+        let url = Url::parse(&self.queue_url)?;
+        aws_region(&url)
     }
 
     /// Returns the last segment of `queue_url`. Unlike `Url::parse`, it also finds a name in an invalid URL.
@@ -273,31 +279,28 @@ impl SqsConfig {
     /// Validates the connection settings and resolves the region and endpoint. Error messages never include
     /// credentials.
     pub(crate) fn resolve_destination(&self) -> Result<Destination, Vec<ConfigError>> {
-        let mut region_errors = Vec::new();
-        let region = match self.check_region() {
-            Ok(()) => self.signing_region().map(str::to_owned),
-            Err(problem) => {
-                region_errors.push(ConfigError::new("region", problem));
-                None
-            }
-        };
+        let settings = self.connection_settings();
+        let default_endpoint = Url::parse(&self.queue_url).and_then(|url| custom_endpoint(&url));
 
-        // `destination` prefers `endpoint_url` to the endpoint in the queue's URL, and fails without a region.
-        let endpoint_in_url = Url::parse(&self.queue_url).and_then(|url| custom_endpoint(&url));
-        self.connection_settings().destination(region, endpoint_in_url, region_errors)
+        match self.check_region() {
+            Ok(()) => settings.destination(self.signing_region().map(str::to_owned), default_endpoint, Vec::new()),
+            // This call fails too. It returns the region's error together with any in the other connection settings.
+            Err(problem) => settings.destination(None, default_endpoint, vec![ConfigError::new("region", problem)]),
+        }
     }
 
     /// Checks that `region` and `queue_url` agree, and that one of them names a region unless the URL is invalid.
     fn check_region(&self) -> Result<(), String> {
-        let region_in_url = Url::parse(&self.queue_url).and_then(|url| aws_region(&url));
+        // Add no region error for an invalid queue URL, which `validate_publish_settings` already reports.
+        if self.region.is_none() && !is_queue_url(&self.queue_url) {
+            return Ok(());
+        }
 
-        match (self.region.as_deref(), region_in_url) {
+        match (self.region.as_deref(), self.region_in_url()) {
             (Some(""), _) => Err("must not be empty".to_owned()),
             (Some(given), Some(found)) if given != found => {
                 Err(format!("must match the region in queue_url, `{found}`, got `{given}`"))
             }
-            // Add no region error for an invalid queue URL, which `validate_publish_settings` already reports.
-            (None, None) if !names_a_queue(&self.queue_url) => Ok(()),
             (None, None) => Err("must be set because queue_url contains no region".to_owned()),
             _ => Ok(()),
         }
@@ -311,7 +314,7 @@ fn check_queue_url(url: &str) -> Result<(), String> {
     if url.len() > MAX_URL_BYTES {
         return Err(format!("must be at most {MAX_URL_BYTES} bytes, got {}", url.len()));
     }
-    if !names_a_queue(url) {
+    if !is_queue_url(url) {
         let example = "https://sqs.eu-west-1.amazonaws.com/123456789012/orders";
         return Err(format!("must be the URL of a queue such as {example}"));
     }
@@ -319,7 +322,7 @@ fn check_queue_url(url: &str) -> Result<(), String> {
 }
 
 /// Whether the URL is valid and ends with a name.
-fn names_a_queue(url: &str) -> bool {
+fn is_queue_url(url: &str) -> bool {
     Url::parse(url).is_some_and(|url| !url.last_segment.is_empty())
 }
 

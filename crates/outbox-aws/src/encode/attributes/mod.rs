@@ -8,11 +8,11 @@
 //! A message has four kinds of header:
 //! - *Content* headers give the body's type and encoding. They are never packed.
 //! - *System* headers come from the message format.
-//! - *Route* headers are added by the route's configuration, and *event* headers by the producer. Together they are the
-//!   *custom* headers.
+//! - *Route* headers are added by the route's configuration. If a message packs any header, it also packs all of
+//!   these, including those that have an attribute.
+//! - *Event* headers are added by the producer.
 //!
-//! The free attributes go first to the system headers that identify the event, then to route headers, then to the other
-//! system headers such as `created-at`, and last to event headers.
+//! Route and event headers together are the *custom* headers.
 //!
 //! The emulators do not enforce the rules of AWS, so the unit tests of this module cover them.
 
@@ -38,7 +38,8 @@ const CONTENT_TYPE: &str = "content-type";
 /// The attribute that marks a body as encoded in [`BASE64`].
 pub(crate) const CONTENT_ENCODING: &str = "content-encoding";
 pub(crate) const BASE64: &str = "base64";
-/// Tracing tools expect these headers as attributes, so they are kept out of [`PACKED_ATTRIBUTE`] if there is room.
+/// Tracing tools expect these headers as attributes. On SQS, they are therefore the only event headers that stay out of
+/// [`PACKED_ATTRIBUTE`] if there is room. On SNS, they come last, after the headers that a filter policy may read.
 const TRACE_CONTEXT: [&str; 2] = ["traceparent", "tracestate"];
 /// This system header has the same value as `ce-subject`, so filter policies do not need it.
 const PARTITION_KEY: &str = "ce-partitionkey";
@@ -76,10 +77,10 @@ pub(crate) fn attributes(
     route_header_names: &[String],
     rules: Rules,
 ) -> Result<Vec<Attribute>, PublishError> {
-    let mut system = system_headers(message);
+    let system = system_headers(message);
     let content = content_headers(message, rules);
-    // The message format calls the custom headers the event's own.
-    let mut custom = message.own.clone();
+    // `own` holds both the route headers and the event headers.
+    let custom = message.own.clone();
 
     let all_can_be_attributes = custom.iter().all(|header| rules.can_be_attribute(*header));
     if all_can_be_attributes && system.len() + content.len() + custom.len() <= MAX_ATTRIBUTES {
@@ -87,12 +88,6 @@ pub(crate) fn attributes(
         return Ok(headers.map(|header| rules.encode(header)).collect());
     }
 
-    // Headers get attributes in order until the room runs out, so move those that a filter policy needs least to the
-    // end. The sort is stable, and `false` sorts first.
-    if rules.must_be_filterable {
-        system.sort_by_key(|(name, _)| *name == PARTITION_KEY);
-        custom.sort_by_key(|(name, _)| is_trace_context(name));
-    }
     let (route_headers, event_headers): (Vec<_>, Vec<_>) =
         custom.into_iter().partition(|(name, _)| route_header_names.iter().any(|route| route == name));
 
@@ -124,7 +119,7 @@ fn content_headers<'a>(message: &'a Message<'_>, rules: Rules) -> Vec<Header<'a>
     headers
 }
 
-/// Divides the headers of a message between attributes of their own and [`PACKED_ATTRIBUTE`].
+/// Decides which headers of a message get attributes of their own, and which go into [`PACKED_ATTRIBUTE`].
 struct Layout<'a> {
     rules: Rules,
     /// The number of attributes that `system` and `custom` can take together. They never hold more.
@@ -138,25 +133,42 @@ struct Layout<'a> {
 }
 
 impl<'a> Layout<'a> {
+    /// Fills `room` in three steps. In each, the headers get attributes in order until the room runs out.
+    /// 1. System headers come first.
+    /// 2. Route headers follow. They displace system headers that do not identify the event, such as `created-at`.
+    /// 3. Event headers get what is left.
     fn new(
-        mut system: Vec<Header<'a>>,
+        system: Vec<Header<'a>>,
         route_headers: Vec<Header<'a>>,
         event_headers: Vec<Header<'a>>,
         room: usize,
         rules: Rules,
     ) -> Self {
-        // Start with the system headers, and pack those that exceed `room`.
-        let excess = system.split_off(room.min(system.len()));
-        let mut layout = Self { rules, room, system, custom: Vec::new(), packed: excess.into_iter().collect() };
-
+        let mut layout = Self { rules, room, system: Vec::new(), custom: Vec::new(), packed: BTreeMap::new() };
+        layout.add_system_headers(system);
         layout.add_route_headers(route_headers);
         layout.add_event_headers(event_headers);
         layout
     }
 
+    /// Makes attributes of the first system headers. Packs those beyond `room`, even if they identify the event.
+    fn add_system_headers(&mut self, mut headers: Vec<Header<'a>>) {
+        if self.rules.must_be_filterable {
+            move_to_end(&mut headers, |name| name == PARTITION_KEY);
+        }
+
+        let excess = headers.split_off(self.room.min(headers.len()));
+        self.packed.extend(excess);
+        self.system = headers;
+    }
+
     /// Makes attributes of as many route headers as possible, because a route sets them for consumers that do not read
     /// [`PACKED_ATTRIBUTE`]. Also packs all of them, so a consumer that does read it finds them there either way.
     fn add_route_headers(&mut self, mut headers: Vec<Header<'a>>) {
+        if self.rules.must_be_filterable {
+            move_to_end(&mut headers, is_trace_context);
+        }
+
         self.packed.extend(headers.iter().copied());
         headers.retain(|header| self.rules.can_be_attribute(*header));
 
@@ -174,7 +186,11 @@ impl<'a> Layout<'a> {
     /// Gives the remaining room to the event headers that need an attribute, and packs the others. If the message must
     /// be filterable, all of them need one, because a filter policy may read any. Otherwise only the trace context
     /// does.
-    fn add_event_headers(&mut self, headers: Vec<Header<'a>>) {
+    fn add_event_headers(&mut self, mut headers: Vec<Header<'a>>) {
+        if self.rules.must_be_filterable {
+            move_to_end(&mut headers, is_trace_context);
+        }
+
         for (name, value) in headers {
             let has_room = self.system.len() + self.custom.len() < self.room;
             let needs_attribute = self.rules.must_be_filterable || is_trace_context(name);
@@ -234,6 +250,12 @@ impl Rules {
         }
         Ok((PACKED_ATTRIBUTE.to_owned(), json))
     }
+}
+
+/// Moves the headers whose names match to the end, and otherwise keeps the order.
+fn move_to_end(headers: &mut [Header<'_>], matches: impl Fn(&str) -> bool) {
+    // The sort is stable, and `false` sorts first.
+    headers.sort_by_key(|(name, _)| matches(name));
 }
 
 fn is_trace_context(name: &str) -> bool {
