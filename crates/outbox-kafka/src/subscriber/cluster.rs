@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::config::KafkaSubscriberConfig;
 use super::offsets::{self, Offsets, Topic, Topics};
-use super::positions::{self, Positions};
+use super::positions;
 use crate::connection::connect_client;
 
 /// The bits of the ACL operations `Read` and `Describe` in a topic's authorized operations.
@@ -48,10 +48,7 @@ pub(super) async fn progress(
     let topics = fetch_topics(&admin, config).await?;
     let offsets = read_offsets(&admin, config, &topics, config.connection.connect_timeout).await?;
 
-    // A subscriber that is not a member has no positions and no assigned partitions.
-    let mut progress = Positions::default().progress(&offsets, &[]);
-    progress.logs = positions::to_logs(&topics, &offsets, config.start_from_now);
-    Ok(progress)
+    Ok(positions::group_progress(&topics, &offsets, config.start_from_now))
 }
 
 /// Implements `start_from_now`: commits the end of each partition for a group that has no offsets yet.

@@ -78,6 +78,7 @@ impl JoinDelay {
 }
 
 /// What a new member should do after one check of the group.
+#[derive(PartialEq, Eq)]
 pub(super) enum JoinAdvice {
     Join,
     /// Check again before joining.

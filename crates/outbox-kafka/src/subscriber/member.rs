@@ -1,7 +1,10 @@
 //! One membership in a Kafka consumer group. The subscriber holds one from its first receive until it leaves the group.
 //!
 //! A member polls the client into a buffer, and returns those records in *batches*. The caller stores each batch and
-//! then has the member commit its offsets. `Positions` tracks which offsets the last batch covers.
+//! then has the member commit its offsets.
+//!
+//! The caller also stores which offsets a batch *covers*, so that it can detect lost records. That range includes
+//! offsets that hold no record, such as transaction markers. `Positions` tracks it for each partition.
 //!
 //! After any error, the subscriber must leave the group and start a new member. The client may have read past records
 //! that were never committed, and only a new member starts again at the committed offsets.
@@ -39,6 +42,9 @@ const HEARTBEATS_PER_SESSION: u32 = 6;
 /// The timeout for reading the group's members or offsets. It is short, because a partition without a leader delays the
 /// answer, and must not hold up the reading of the others.
 const GROUP_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// The timeout for one check during a join delay. A check first pauses, as an empty poll does, and then queries the
+/// group.
+const JOIN_CHECK_TIMEOUT: Duration = POLL_TIMEOUT.saturating_add(GROUP_QUERY_TIMEOUT);
 /// The compressed size of a fetch from one broker. The broker still returns a first record batch that is larger.
 const FETCH_BYTES: i32 = 1024 * 1024;
 
@@ -66,8 +72,10 @@ impl Member {
     /// Connects and subscribes to the topics. If another member may be dead, subscribing is left to a later
     /// [`next_batch`](Self::next_batch).
     ///
-    /// `start` matters only with `start_from_now`, for a group that has no offsets. It may forbid starting the group
-    /// yet, or name the positions that take the place of "now".
+    /// If `start_from_now` is set and the group has no offsets, `start` decides where the group begins:
+    /// - `Configured`: at the end of each partition.
+    /// - `At`: at the positions that the caller has stored.
+    /// - `Deferred`: nowhere yet. Joining fails, because the caller must first check its stored positions.
     pub(super) async fn join(
         config: &KafkaSubscriberConfig,
         msk_iam: Option<&AuthConfig>,
@@ -133,13 +141,8 @@ impl Member {
     ) -> Result<Vec<ConsumerRecord>, SubscribeError> {
         self.positions.discard_batch();
 
-        if let Some(join_delay) = &mut self.join_delay {
-            let partitions = offsets::partitions(&self.topics);
-            let check =
-                Box::pin(join_delay.check_group(&self.admin, &config.group, &partitions, config.session_timeout));
-            // A check that fails or times out also ends the delay.
-            let advice = timeout(POLL_TIMEOUT + GROUP_QUERY_TIMEOUT, check).await;
-            if matches!(advice, Ok(Ok(JoinAdvice::Wait))) {
+        if self.join_delay.is_some() {
+            if self.check_join_delay(config).await == JoinAdvice::Wait {
                 return Ok(Vec::new());
             }
 
@@ -154,7 +157,20 @@ impl Member {
         Ok(self.take_batch(max))
     }
 
-    /// Fills the empty buffer, and checks the topics when that is due.
+    /// Checks the group once, to find out whether this member must still wait before it subscribes.
+    async fn check_join_delay(&mut self, config: &KafkaSubscriberConfig) -> JoinAdvice {
+        let Some(join_delay) = &mut self.join_delay else { return JoinAdvice::Join };
+
+        let partitions = offsets::partitions(&self.topics);
+        let check = Box::pin(join_delay.check_group(&self.admin, &config.group, &partitions, config.session_timeout));
+        match timeout(JOIN_CHECK_TIMEOUT, check).await {
+            Ok(Ok(advice)) => advice,
+            // As in `join`, do not wait for a group that cannot be inspected.
+            _ => JoinAdvice::Join,
+        }
+    }
+
+    /// Fills the empty buffer. Whenever a topic check is due, also updates the positions of idle partitions.
     async fn refill_buffer(&mut self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
         let context = format!("cannot receive in consumer group `{}`", config.group);
         let limit = POLL_TIMEOUT + config.connection.confirm_timeout;
@@ -163,21 +179,32 @@ impl Member {
 
         // The client retries failed fetches and joins internally, so an outage looks like an empty poll. Checking the
         // topics needs a response from the cluster, which turns such an outage into an error.
-        if self.buffered.is_empty() || Instant::now() >= self.next_topic_check {
-            self.check_topics_unchanged(config).await?;
-            self.next_topic_check = Instant::now() + TOPIC_CHECK_INTERVAL;
-            self.record_idle_positions().await;
+        let is_topic_check_due = self.buffered.is_empty() || Instant::now() >= self.next_topic_check;
+        if !is_topic_check_due {
+            return Ok(());
         }
+        self.check_topics_unchanged(config).await?;
+
+        // The check has just shown that the client's positions do not belong to a recreated topic.
+        self.record_idle_positions().await;
         Ok(())
     }
 
-    async fn check_topics_unchanged(&self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
+    /// Fails if a topic has changed since this member joined. Otherwise schedules the next check.
+    async fn check_topics_unchanged(&mut self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
         if cluster::fetch_topics(&self.admin, config).await? != self.topics {
             return Err(SubscribeError::new(
                 "a topic was recreated or its partition count changed; rejoining the consumer group",
             ));
         }
+
+        self.next_topic_check = Instant::now() + TOPIC_CHECK_INTERVAL;
         Ok(())
+    }
+
+    /// Makes the topic check due, so that it runs after the current poll.
+    fn request_topic_check(&mut self) {
+        self.next_topic_check = Instant::now();
     }
 
     /// Takes up to `max` buffered records, stopping once they reach [`MAX_RECEIVE_BYTES`].
@@ -211,49 +238,50 @@ impl Member {
                 self.positions.on_assigned(assigned, &committed);
             }
 
-            let Err(KrafkaError::NoOffset { partitions }) = polled else { return polled };
+            let without_offset: Vec<TopicPartition> = match polled {
+                Ok(records) => return Ok(records),
+                Err(KrafkaError::NoOffset { partitions }) => {
+                    partitions.into_iter().map(|(topic, index)| TopicPartition::new(topic, index)).collect()
+                }
+                Err(error) => return Err(error),
+            };
 
-            // The offsets may be invalid because the topic was recreated, so have the topics checked after this poll.
-            self.next_topic_check = Instant::now();
-            let partitions: Vec<_> =
-                partitions.into_iter().map(|(topic, index)| TopicPartition::new(topic, index)).collect();
-            self.restart_at_earliest(&partitions).await?;
+            // The offsets may be invalid because the topic was recreated.
+            self.request_topic_check();
+            self.restart_at_earliest(&without_offset).await?;
         }
     }
 
     /// Moves each of the partitions to its earliest offset, and records any unread offsets that this skips.
     async fn restart_at_earliest(&mut self, partitions: &[TopicPartition]) -> krafka::Result<()> {
         let earliest_offsets = offsets::list(&self.admin, partitions, OffsetSpec::Earliest).await?;
-        // `lag` also returns the client's position in each partition, which the seek overwrites.
-        let before_seek = self.consumer.lag().await;
+        let before_seek = self.client_positions().await;
         self.consumer.seek_many(&earliest_offsets).await?;
 
         for (partition, earliest) in earliest_offsets {
-            let invalid_offset = before_seek.get(&partition).and_then(|lag| lag.position);
+            let invalid_offset = before_seek.get(&partition).copied();
             self.positions.on_restart(partition, invalid_offset, earliest);
         }
         Ok(())
     }
 
-    /// Records the client's position in each assigned partition that has no buffered records. The client may have
-    /// passed offsets there that hold no record, such as transaction markers, and the batch should cover those too.
+    /// Records the client's position in each *idle* partition, which is one without buffered records. The client may
+    /// have passed offsets there that hold no record, and the batch should cover those too.
     async fn record_idle_positions(&mut self) {
-        let mut idle = self.consumer.lag().await;
+        let mut client_positions = self.client_positions().await;
         for record in &self.buffered {
-            idle.remove(&TopicPartition::new(&*record.topic, record.partition));
+            client_positions.remove(&partition_of(record));
         }
 
-        for (partition, lag) in idle {
-            if let Some(position) = lag.position {
-                self.positions.on_idle(partition, position);
-            }
+        for (idle_partition, position) in client_positions {
+            self.positions.on_idle(idle_partition, position);
         }
     }
 
     /// Commits the offsets of the last batch.
     pub(super) async fn commit(&mut self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
-        // This moves the resume offsets before the commit has succeeded. If it fails, this member is discarded.
-        let offsets = self.positions.take_offsets_to_commit();
+        // The positions advance before the commit has succeeded. That is safe, because an error ends this member.
+        let offsets = self.positions.advance_past_batch();
 
         let context = format!("cannot commit the offsets of consumer group `{}`", config.group);
         let commit = Box::pin(self.consumer.commit_offsets(offsets));
@@ -265,50 +293,56 @@ impl Member {
     /// `resume_at` has positions by partition name, such as `orders/3`. An assigned partition that it names moves to
     /// that position instead.
     pub(super) async fn rewind(&mut self, resume_at: &[(String, Position)]) -> Result<(), SubscribeError> {
-        // Later inserts overwrite earlier ones. Going through the buffer backwards therefore leaves each partition's
-        // lowest offset. The last batch precedes the buffer, so its offsets then replace those.
-        let mut offsets = HashMap::new();
-        for record in self.buffered.drain(..).rev() {
-            offsets.insert(TopicPartition::new(&*record.topic, record.partition), record.offset);
-        }
-        offsets.extend(self.positions.batch_starts());
-        self.positions.discard_batch();
+        let mut offsets = self.discard_uncommitted();
 
-        let resume_at: HashMap<&str, Position> =
-            resume_at.iter().map(|(name, position)| (name.as_str(), *position)).collect();
-        for partition in self.assigned_partitions().await {
-            if let Some(position) = resume_at.get(positions::partition_name(&partition).as_str()) {
-                let offset = positions::to_offset(*position);
-                self.positions.set_resume_offset(partition.clone(), offset);
-                offsets.insert(partition, offset);
-            }
+        for (partition, offset) in offsets_by_name(resume_at, self.assigned_partitions().await) {
+            self.positions.set_resume_offset(partition.clone(), offset);
+            offsets.insert(partition, offset);
         }
 
         self.consumer.seek_many(&offsets).await.map_err(|error| SubscribeError::new(format!("cannot rewind: {error}")))
     }
 
-    /// Returns the partitions that are assigned to this member, for each of which the client reports a lag.
-    async fn assigned_partitions(&self) -> Vec<TopicPartition> {
-        self.consumer.lag().await.into_keys().collect()
+    /// Discards the last batch and the buffer. Returns the first discarded offset of each partition.
+    fn discard_uncommitted(&mut self) -> HashMap<TopicPartition, i64> {
+        let mut first_offsets: HashMap<_, _> = self.positions.batch_starts().collect();
+        self.positions.discard_batch();
+
+        // The buffer follows the batch, and has each partition's records in order.
+        for record in self.buffered.drain(..) {
+            first_offsets.entry(partition_of(&record)).or_insert(record.offset);
+        }
+        first_offsets
     }
 
     /// Describes how far the group and this member have read.
     pub(super) async fn progress(&self, config: &KafkaSubscriberConfig) -> Result<MemberProgress, SubscribeError> {
-        let topics = cluster::fetch_topics(&self.admin, config).await?;
-        // A recreated topic has a new ID, and the positions do not apply to it. An added partition leaves them valid,
-        // so compare only the IDs. Both maps are sorted by name.
-        let has_same_ids = topics.values().map(|topic| topic.id).eq(self.topics.values().map(|topic| topic.id));
-        if !has_same_ids {
+        // A recreated topic has a new ID, and the positions do not apply to it. An added partition leaves them valid.
+        let current_topics = cluster::fetch_topics(&self.admin, config).await?;
+        if !have_same_ids(&current_topics, &self.topics) {
             return Ok(MemberProgress::TopicRecreated);
         }
 
-        let offsets = cluster::read_offsets(&self.admin, config, &topics, GROUP_QUERY_TIMEOUT).await?;
-        let mut progress = self.positions.progress(&offsets, &self.assigned_partitions().await);
+        let offsets = cluster::read_offsets(&self.admin, config, &current_topics, GROUP_QUERY_TIMEOUT).await?;
+        let assigned = self.assigned_partitions().await;
+        Ok(MemberProgress::Known(self.positions.progress(&current_topics, &offsets, &assigned)))
+    }
 
-        // `start_from_now` no longer applies, because joining has given the group its starting offsets.
-        let starts_from_now = false;
-        progress.logs = positions::to_logs(&topics, &offsets, starts_from_now);
-        Ok(MemberProgress::Known(progress))
+    /// Returns the partitions that are assigned to this member. The client's lag report lists exactly those.
+    async fn assigned_partitions(&self) -> Vec<TopicPartition> {
+        self.consumer.lag().await.into_keys().collect()
+    }
+
+    /// Returns the offset that the client reads next in each assigned partition, where it has one. Its lag report
+    /// includes these.
+    async fn client_positions(&self) -> HashMap<TopicPartition, i64> {
+        let mut positions = HashMap::new();
+        for (partition, lag) in self.consumer.lag().await {
+            if let Some(position) = lag.position {
+                positions.insert(partition, position);
+            }
+        }
+        positions
     }
 
     /// Leaves the group without committing. If that fails, the session expires instead.
@@ -325,6 +359,30 @@ pub(super) enum MemberProgress {
     Known(Progress),
     /// A topic was recreated after the member joined, so its positions are invalid and it must leave the group.
     TopicRecreated,
+}
+
+fn partition_of(record: &ConsumerRecord) -> TopicPartition {
+    TopicPartition::new(&*record.topic, record.partition)
+}
+
+/// Returns an offset for each of `partitions` whose name has a position in `named`.
+fn offsets_by_name(named: &[(String, Position)], partitions: Vec<TopicPartition>) -> Vec<(TopicPartition, i64)> {
+    let by_name: HashMap<&str, Position> = named.iter().map(|(name, position)| (name.as_str(), *position)).collect();
+
+    let mut offsets = Vec::new();
+    for partition in partitions {
+        if let Some(position) = by_name.get(positions::partition_name(&partition).as_str()) {
+            offsets.push((partition, positions::to_offset(*position)));
+        }
+    }
+    offsets
+}
+
+/// Compares the topics' IDs in order, which works because both maps are sorted by name.
+fn have_same_ids(current: &Topics, at_join: &Topics) -> bool {
+    let current_ids = current.values().map(|topic| topic.id);
+    let ids_at_join = at_join.values().map(|topic| topic.id);
+    current_ids.eq(ids_at_join)
 }
 
 /// Applies a timeout to a step of joining the group. Like connecting, such a step gets twice `connect_timeout`.

@@ -120,7 +120,7 @@ impl Positions {
     }
 
     /// Ends the batch, moves each resume offset to the end of its range, and returns those offsets to commit.
-    pub(super) fn take_offsets_to_commit(&mut self) -> HashMap<TopicPartition, OffsetAndMetadata> {
+    pub(super) fn advance_past_batch(&mut self) -> HashMap<TopicPartition, OffsetAndMetadata> {
         let mut offsets = HashMap::with_capacity(self.batch.len());
         for (partition, covered) in self.batch.drain() {
             self.resume_offsets.insert(partition.clone(), covered.next.offset);
@@ -149,23 +149,18 @@ impl Positions {
         coverage
     }
 
-    /// Describes the state between two batches: the whole group's lag and deleted unread records, and how far this
-    /// member has read its `assigned` partitions. `reported` holds what the cluster reports for each partition.
+    /// Describes the state between two batches: the [`group_progress`], and how far this member has read its `assigned`
+    /// partitions. `reported` holds what the cluster reports for each partition.
     pub(super) fn progress(
         &self,
+        topics: &Topics,
         reported: &HashMap<TopicPartition, Offsets>,
         assigned: &[TopicPartition],
     ) -> Progress {
-        let mut progress = Progress::default();
-        progress.can_rewind = true;
+        // `start_from_now` no longer applies, because joining has given the group its starting offsets.
+        let starts_from_now = false;
+        let mut progress = group_progress(topics, reported, starts_from_now);
         progress.is_standby = assigned.is_empty();
-        progress.lag = Some(reported.values().map(|offsets| offsets.lag()).sum());
-
-        for (partition, offsets) in reported {
-            if let Some(deletion) = unread_deletion(partition, offsets.committed, offsets.start) {
-                progress.coverage.deletions.push(deletion);
-            }
-        }
 
         for partition in assigned {
             let Some(&next) = self.resume_offsets.get(partition) else { continue };
@@ -209,12 +204,33 @@ impl ConsumerRebalanceListener for Assignments {
     async fn on_partitions_revoked(&self, _: &[TopicPartition]) {}
 }
 
+/// Describes the whole group as a subscriber without partitions sees it: the lag, each partition's bounds, and any
+/// unread records that were deleted. `starts_from_now` is as for [`to_logs`].
+pub(super) fn group_progress(
+    topics: &Topics,
+    reported: &HashMap<TopicPartition, Offsets>,
+    starts_from_now: bool,
+) -> Progress {
+    let mut progress = Progress::default();
+    progress.can_rewind = true;
+    progress.is_standby = true;
+    progress.lag = Some(reported.values().map(|offsets| offsets.lag()).sum());
+    progress.logs = to_logs(topics, reported, starts_from_now);
+
+    for (partition, offsets) in reported {
+        if let Some(deletion) = unread_deletion(partition, offsets.committed, offsets.start) {
+            progress.coverage.deletions.push(deletion);
+        }
+    }
+    progress
+}
+
 /// Returns a `Log` for each partition, with its bounds and where the group stands in it.
 ///
 /// A partition without a committed offset is read from its start. There is one exception: if `starts_from_now` is set
 /// and the group has no offsets at all, its starting offsets have yet to be committed. It is then reported as missing,
 /// with the position at which it would start.
-pub(super) fn to_logs(topics: &Topics, offsets: &HashMap<TopicPartition, Offsets>, starts_from_now: bool) -> Vec<Log> {
+fn to_logs(topics: &Topics, offsets: &HashMap<TopicPartition, Offsets>, starts_from_now: bool) -> Vec<Log> {
     let starts_at_end = starts_from_now && offsets.values().all(|offsets| offsets.committed.is_none());
 
     let mut logs = Vec::with_capacity(offsets.len());
