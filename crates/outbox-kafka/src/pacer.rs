@@ -132,7 +132,7 @@ impl Pacer {
         let available = state.available_bytes();
 
         let mut bytes = 0;
-        let mut records = 0;
+        let mut record_count = 0;
         for size in sizes {
             // An empty window takes a record of any size, which could otherwise never be sent.
             let is_window_empty = state.reserved_bytes + bytes == 0;
@@ -141,14 +141,14 @@ impl Pacer {
                 break;
             }
             bytes += size;
-            records += 1;
+            record_count += 1;
         }
-        if records == 0 {
+        if record_count == 0 {
             return None;
         }
 
         state.reserved_bytes += bytes;
-        Some(Reservation { pacer: self, bytes, records })
+        Some(Reservation { pacer: self, bytes, record_count })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -163,13 +163,13 @@ enum WindowMode {
     Bypass,
 }
 
-/// Space in the send window for the first `records` of the records passed to [`Pacer::reserve`]. Dropping the
+/// Space in the send window for the first `record_count` of the records passed to [`Pacer::reserve`]. Dropping the
 /// reservation releases the space.
 #[derive(Debug)]
 pub(crate) struct Reservation<'a> {
     pacer: &'a Pacer,
     bytes: usize,
-    pub(crate) records: usize,
+    pub(crate) record_count: usize,
 }
 
 impl Drop for Reservation<'_> {
@@ -233,13 +233,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn in_flight_limit_adapts_to_recent_throughput() {
         let pacer = Pacer::new();
-        let records = || pacer.try_reserve(&SIZES, WindowMode::Enforce).unwrap().records;
+        let records = || pacer.try_reserve(&SIZES, WindowMode::Enforce).unwrap().record_count;
         assert_eq!(records(), 8);
         pacer.record_acknowledged(16 * 1024 * 1024);
         assert_eq!(records(), 32);
         tokio::time::advance(3 * QUOTA_PERIOD).await;
         assert_eq!(records(), 8);
-        assert_eq!(pacer.try_reserve(&[2 * MIN_WINDOW_BYTES; 2], WindowMode::Enforce).unwrap().records, 1);
+        assert_eq!(pacer.try_reserve(&[2 * MIN_WINDOW_BYTES; 2], WindowMode::Enforce).unwrap().record_count, 1);
     }
 
     #[tokio::test(start_paused = true)]
@@ -260,7 +260,7 @@ mod tests {
         assert!(pacer.reserve(&SIZES, deadline(), || is_throttled_after(&pacer, 2_000)).await.is_none());
         tokio::time::advance(THROTTLE_EXPIRY).await;
         assert_eq!(
-            pacer.reserve(&SIZES, deadline(), || is_throttled_after(&pacer, 2_000)).await.unwrap().records,
+            pacer.reserve(&SIZES, deadline(), || is_throttled_after(&pacer, 2_000)).await.unwrap().record_count,
             SIZES.len()
         );
     }

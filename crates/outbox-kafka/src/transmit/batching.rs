@@ -36,7 +36,7 @@ pub(super) fn queue_batches(
     }
 
     // Start with empty batches, so that the records of other calls take none of their space.
-    seal(producer);
+    flush_open_batches(producer);
 
     let mut batches = Batches::default();
     // For each item, the partition in whose batch it has been queued.
@@ -67,12 +67,12 @@ pub(super) fn queue_batches(
         }
     }
 
-    seal(producer);
+    flush_open_batches(producer);
 }
 
 /// Closes the open batches so that the client sends them. The first poll of a flush does this; awaiting the flush would
 /// also wait for the records of other calls.
-pub(super) fn seal(producer: &Producer) {
+pub(super) fn flush_open_batches(producer: &Producer) {
     let _ = producer.flush().now_or_never();
 }
 

@@ -12,7 +12,7 @@ use krafka::testing::{ApiKey, Control, FakeBroker};
 use tokio::task::unconstrained;
 use tokio::time::timeout;
 
-use super::batching::{MAX_ORDERED_RECORDS, seal};
+use super::batching::{MAX_ORDERED_RECORDS, flush_open_batches};
 
 const LINGER: Duration = Duration::from_secs(60);
 
@@ -43,9 +43,9 @@ fn batches(broker: &FakeBroker) -> Vec<usize> {
 async fn first_poll_of_a_flush_seals_only_earlier_records() {
     let (broker, producer) = start(LINGER).await;
     let mut handles = queue(&producer, 2);
-    seal(&producer);
+    flush_open_batches(&producer);
     handles.extend(queue(&producer, 3));
-    seal(&producer);
+    flush_open_batches(&producer);
     timeout(LINGER / 2, join_all(handles)).await.unwrap();
     assert_eq!(batches(&broker), [2, 3]);
 }
@@ -54,7 +54,7 @@ async fn first_poll_of_a_flush_seals_only_earlier_records() {
 #[tokio::test(start_paused = true)]
 async fn records_queued_without_yielding_form_one_batch() {
     let (broker, producer) = start(Duration::ZERO).await;
-    seal(&producer);
+    flush_open_batches(&producer);
     join_all(queue(&producer, MAX_ORDERED_RECORDS)).await;
     assert_eq!(batches(&broker), [MAX_ORDERED_RECORDS]);
 }

@@ -6,7 +6,8 @@
 //!   head.
 //! - An *ordered batch* is a Kafka record batch that holds a head and the items that follow it. Kafka stores a batch
 //!   entirely or not at all, so that is the only safe way to send an item before its predecessor is acknowledged.
-//! - A *wave* is a run of consecutive items that fit into the pacer's limit on unacknowledged bytes.
+//! - The *pacer* limits the unacknowledged bytes, and lowers that limit while a broker throttles this client.
+//! - A *wave* is a run of consecutive items that fit into the pacer's limit.
 //!
 //! A call sends one wave at a time. It hands the ordered batches and then the remaining heads to the Kafka client's
 //! queue, and waits for the outcomes. All other items are deferred: the relay sends them again, without counting a
@@ -27,7 +28,7 @@ use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
 use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout_at};
 
-use self::batching::{queue_batches, seal};
+use self::batching::{flush_open_batches, queue_batches};
 use self::failure::{is_delivery_timeout, not_sent, on_record_error};
 pub(crate) use self::wave::Item;
 use self::wave::{ItemState, QueueResult, Wave};
@@ -36,6 +37,7 @@ use crate::connection::{ProducerKind, Session, TopicVerifier};
 use crate::encode::batch_bytes;
 use crate::error::{Stage, classify};
 use crate::ordered::limits::Limits;
+use crate::pacer::Reservation;
 use crate::probe::probe_cluster;
 
 /// Sends the records and returns their outcomes in the same order. Records that are unfinished at `deadline` fail.
@@ -58,7 +60,8 @@ pub(crate) async fn transmit(
     let call = Call { session, limits, items, deadline, config };
     let mut outcomes = call.send_in_waves().await;
 
-    // Without a reading after every call, short delays would add up until the pacer took them for throttling.
+    // Tell the pacer for how long brokers have delayed this client. It measures that delay from one report to the next,
+    // so with rare reports, short delays would add up until it took them for throttling.
     session.record_throttle_delay();
 
     call.scope_timeouts_to_topics(&mut outcomes).await;
@@ -80,32 +83,22 @@ struct Call<'a> {
 impl Call<'_> {
     /// Sends one wave at a time, and returns the outcomes of all items.
     async fn send_in_waves(&self) -> Vec<Outcome> {
-        let &Self { session, items, deadline, config, .. } = self;
+        let &Self { session, items, .. } = self;
         let sizes: Vec<usize> = items.iter().map(|item| batch_bytes(&item.record)).collect();
-
-        // The latest time to start sending a wave. It leaves a whole `confirm_timeout` before the deadline, plus a
-        // `connect_timeout` for the health check that diagnoses missing acknowledgements.
-        let start_by = deadline - config.confirm_timeout - config.connect_timeout;
 
         let mut outcomes = Vec::with_capacity(items.len());
         let mut unusable = UnusableTopics::default();
         while outcomes.len() < items.len() {
-            // Reserve space for the next wave. The first wave is tried even if `start_by` has already passed.
-            let start = outcomes.len();
-            let reserved = if start == 0 || Instant::now() < start_by {
-                session.pacer.reserve(&sizes[start..], start_by, || session.measure_throttling()).await
-            } else {
-                None
-            };
-            let Some(reservation) = reserved else {
+            let first_item = outcomes.len();
+            let Some(reservation) = self.reserve_wave(&sizes, first_item).await else {
                 // Time has run out, so all remaining items fail without being sent.
                 outcomes.resize(items.len(), Err(not_sent(session)));
                 break;
             };
 
             // The reservation holds the space until the wave has its outcomes.
-            let end = start + reservation.records;
-            let wave = Wave { items: &items[start..end], sizes: &sizes[start..end], earlier: &outcomes };
+            let range = first_item..first_item + reservation.record_count;
+            let wave = Wave { items: &items[range.clone()], sizes: &sizes[range], earlier: &outcomes };
             let wave_outcomes = self.send_wave(&wave, &mut unusable).await;
 
             session.pacer.record_acknowledged(wave.acknowledged_bytes(&wave_outcomes));
@@ -115,6 +108,22 @@ impl Call<'_> {
         outcomes
     }
 
+    /// Waits until the pacer has space for a wave that begins with `first_item`. Returns `None` if it is too late to
+    /// send one, because earlier waves have used up the time or because the pacer had no space in time.
+    async fn reserve_wave(&self, sizes: &[usize], first_item: usize) -> Option<Reservation<'_>> {
+        let &Self { session, deadline, config, .. } = self;
+
+        // The latest time to start sending a wave. It leaves a whole `confirm_timeout` before the deadline, plus a
+        // `connect_timeout` for the health check that diagnoses missing acknowledgements.
+        let start_by = deadline - config.confirm_timeout - config.connect_timeout;
+
+        // The first wave is tried even if `start_by` has already passed.
+        if first_item > 0 && Instant::now() >= start_by {
+            return None;
+        }
+        session.pacer.reserve(&sizes[first_item..], start_by, || session.measure_throttling()).await
+    }
+
     /// Sends one wave and returns the outcomes of its items. Adds the topics that fail to `unusable`.
     async fn send_wave(&self, wave: &Wave<'_>, unusable: &mut UnusableTopics) -> Vec<Outcome> {
         let topics = usable_topics(wave.items.iter(), unusable);
@@ -122,12 +131,15 @@ impl Call<'_> {
         let failed_topics = verifier.verify_for_publish(topics).await;
         unusable.extend(failed_topics);
 
-        let mut states = wave.nothing_queued();
+        let mut states = wave.initial_states();
         self.queue_ordered_batches(wave, &mut states, unusable).await;
         self.queue_remaining_heads(wave, &mut states, unusable).await;
-        self.send_open_batches().await;
 
-        self.await_wave(wave, states).await
+        let WaveResult { mut outcomes, rejected_heads } = self.await_wave(wave, states).await;
+        if !rejected_heads.is_empty() {
+            self.resend_alone(wave.items, rejected_heads, &mut outcomes).await;
+        }
+        outcomes
     }
 
     /// Queues one ordered batch per partition, with as many items of each aggregate as fit.
@@ -144,38 +156,34 @@ impl Call<'_> {
 
     /// Queues each aggregate's head, unless it is already in an ordered batch.
     async fn queue_remaining_heads(&self, wave: &Wave<'_>, states: &mut [ItemState], unusable: &mut UnusableTopics) {
-        let heads: Vec<usize> = (0..wave.items.len())
-            .filter(|at| matches!(states[*at], ItemState::NotQueued) && wave.is_head(&wave.items[*at]))
-            .collect();
+        let mut heads = Vec::new();
+        for (index, item) in wave.items.iter().enumerate() {
+            if matches!(states[index], ItemState::NotQueued) && wave.is_head(item) {
+                heads.push(index);
+            }
+        }
 
-        let records = heads.iter().map(|at| (&wave.items[*at].record, wave.producer_kind(*at)));
-        let results = self.enqueue_all(records, unusable).await;
+        let records = heads.iter().map(|&index| (&wave.items[index].record, wave.producer_kind(index)));
+        let results = self.queue_and_flush(records, unusable).await;
 
-        for (at, result) in heads.into_iter().zip(results) {
-            states[at] = match result {
+        for (index, result) in heads.into_iter().zip(results) {
+            states[index] = match result {
                 Ok(handle) => ItemState::Queued(handle),
                 Err(error) => ItemState::Failed(error),
             };
         }
     }
 
-    /// Makes the batching producer send what it holds, instead of waiting for more records. If that producer cannot be
-    /// created, it holds nothing.
-    async fn send_open_batches(&self) {
-        if let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await {
-            seal(&producer);
-        }
-    }
-
-    /// Waits for the outcomes of a wave. An item that was not queued is deferred.
-    async fn await_wave(&self, wave: &Wave<'_>, states: Vec<ItemState>) -> Vec<Outcome> {
+    /// Waits for the outcomes of a wave. An item that was not queued is deferred. If a batch is rejected, this also
+    /// forgets its topic's cached size limit, which may have been lowered.
+    async fn await_wave(&self, wave: &Wave<'_>, states: Vec<ItemState>) -> WaveResult {
         let mut outcomes = Vec::with_capacity(wave.items.len());
         let mut rejected_heads = Vec::new();
 
-        for (at, state) in states.into_iter().enumerate() {
-            let item = &wave.items[at];
+        for (index, state) in states.into_iter().enumerate() {
+            let item = &wave.items[index];
             let verdict = match state {
-                ItemState::Queued(handle) => self.await_record(handle, &item.record, wave.stage(at)).await,
+                ItemState::Queued(handle) => self.await_record(handle, &item.record, wave.stage(index)).await,
                 ItemState::NotQueued => Verdict::Final(Err(PublishError::deferred())),
                 ItemState::Failed(error) => Verdict::Final(Err(error)),
             };
@@ -183,12 +191,11 @@ impl Call<'_> {
             match verdict {
                 Verdict::Final(outcome) => outcomes.push(outcome),
                 Verdict::BatchRejected(error) => {
-                    // The batch may have been rejected because the topic's size limit was lowered.
                     self.limits.invalidate(&item.record.topic);
 
-                    // A head is resent below. The items that follow it must wait for it, so they are deferred.
+                    // A head will be resent. The items that follow it must wait for it, so they are deferred.
                     if wave.is_head(item) {
-                        rejected_heads.push(at);
+                        rejected_heads.push(index);
                         outcomes.push(Err(error));
                     } else {
                         outcomes.push(Err(PublishError::deferred()));
@@ -197,32 +204,30 @@ impl Call<'_> {
             }
         }
 
-        if !rejected_heads.is_empty() {
-            self.resend_alone(wave.items, rejected_heads, &mut outcomes).await;
-        }
-        outcomes
+        WaveResult { outcomes, rejected_heads }
     }
 
     /// Resends each head of a rejected batch in a batch of its own, to identify the record at fault. The new outcome
     /// replaces the batch's error in `outcomes`.
+    ///
+    /// Errors in queueing are discarded, because they would claim that the record was never sent. The batch's error
+    /// then stays, and no topic becomes unusable for later waves.
     async fn resend_alone(&self, items: &[Item], heads: Vec<usize>, outcomes: &mut [Outcome]) {
-        let records = heads.iter().map(|at| (&items[*at].record, ProducerKind::Single));
-        let results = self.enqueue_all(records, &mut UnusableTopics::default()).await;
-        self.send_open_batches().await;
+        let records = heads.iter().map(|&index| (&items[index].record, ProducerKind::Single));
+        let results = self.queue_and_flush(records, &mut UnusableTopics::default()).await;
 
-        for (at, result) in heads.into_iter().zip(results) {
-            // An error in queueing would claim that the record was never sent. It was, so the batch's error stays.
+        for (index, result) in heads.into_iter().zip(results) {
             let Ok(handle) = result else { continue };
-            outcomes[at] = match self.await_record(handle, &items[at].record, Stage::InOwnBatch).await {
+            outcomes[index] = match self.await_record(handle, &items[index].record, Stage::InOwnBatch).await {
                 Verdict::Final(outcome) => outcome,
                 Verdict::BatchRejected(error) => Err(error),
             };
         }
     }
 
-    /// Hands records to the client in order, each through the given producer. Returns one result for each. A record
-    /// whose result is an error is never sent.
-    async fn enqueue_all(
+    /// Hands records to the client in order, each through the given producer, and has the client send them at once.
+    /// Returns one result for each. A record whose result is an error is never sent.
+    async fn queue_and_flush(
         &self,
         records: impl Iterator<Item = (&Record, ProducerKind)>,
         unusable: &mut UnusableTopics,
@@ -238,7 +243,7 @@ impl Call<'_> {
                 continue;
             }
 
-            let result = self.enqueue(record, kind).await;
+            let result = self.queue_record(record, kind).await;
             if let Err(error) = &result {
                 match error.kind() {
                     // Only this record is invalid.
@@ -254,10 +259,14 @@ impl Call<'_> {
             queued.push(result);
         }
 
+        // Only the batching producer waits for more records. If it cannot be created, it holds none.
+        if let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await {
+            flush_open_batches(&producer);
+        }
         queued
     }
 
-    async fn enqueue(&self, record: &Record, kind: ProducerKind) -> QueueResult {
+    async fn queue_record(&self, record: &Record, kind: ProducerKind) -> QueueResult {
         let producer = self.session.producer(kind, self.config).await?;
 
         match timeout_at(self.deadline, producer.enqueue(record.clone())).await {
@@ -307,10 +316,7 @@ impl Call<'_> {
         if !outcomes.iter().any(is_delivery_timeout) {
             return;
         }
-
-        // Any error other than `Unavailable` is a response too.
-        let Ok(probed) = timeout_at(self.deadline, probe_cluster(self.session, self.config)).await else { return };
-        if probed.is_err_and(|error| error.kind() == ErrorKind::Unavailable) {
+        if !self.cluster_responds().await {
             return;
         }
 
@@ -322,6 +328,24 @@ impl Call<'_> {
             }
         }
     }
+
+    /// Probes the cluster, at most until the deadline.
+    async fn cluster_responds(&self) -> bool {
+        match timeout_at(self.deadline, probe_cluster(self.session, self.config)).await {
+            Ok(Ok(_)) => true,
+            // Any error other than `Unavailable` is a response too.
+            Ok(Err(error)) => error.kind() != ErrorKind::Unavailable,
+            Err(_elapsed) => false,
+        }
+    }
+}
+
+/// The result of sending a wave once.
+struct WaveResult {
+    /// One for each item. A rejected head has its batch's error.
+    outcomes: Vec<Outcome>,
+    /// The indexes of the heads whose batch the broker has rejected.
+    rejected_heads: Vec<usize>,
 }
 
 /// What became of one record.

@@ -48,7 +48,7 @@ impl Wave<'_> {
     }
 
     /// Returns the initial state of each item.
-    pub(super) fn nothing_queued(&self) -> Vec<ItemState> {
+    pub(super) fn initial_states(&self) -> Vec<ItemState> {
         self.items.iter().map(|_| ItemState::NotQueued).collect()
     }
 
