@@ -42,7 +42,7 @@ impl NextAck {
             stream_seq: info.delivered.stream_seq,
             first_delivery_seq: None,
         };
-        Some(Self { method, ..Self::new(target, info.created.clone(), Confirmation::Await) })
+        Some(Self { method, ..Self::new(target, info.created.clone(), Confirmation::WaitForReply) })
     }
 
     /// Makes the next catch-up return all unacknowledged messages again.
@@ -74,9 +74,9 @@ impl AckTarget {
 /// Whether the reader waits for the server to confirm an acknowledgement.
 #[derive(Clone, Copy)]
 pub(super) enum Confirmation {
-    Await,
+    WaitForReply,
     /// Waiting would delay the next pull. If the acknowledgement is lost, the next one covers its messages too.
-    Skip,
+    FireAndForget,
 }
 
 /// The last acknowledgement that this subscriber has sent. It is kept only for a message's first delivery.

@@ -81,7 +81,7 @@ impl ConsumerInfo {
     }
 
     /// Whether a subscriber created the consumer with the filters of its own `filter_subject`.
-    pub(super) fn is_filtered_by_subscriber(&self) -> bool {
+    pub(super) fn was_created_with_subscriber_filters(&self) -> bool {
         self.config.description == SUBSCRIBER_FILTER_DESCRIPTION
     }
 

@@ -40,18 +40,26 @@ pub(super) async fn find(api: &Api<'_>) -> Result<Option<ConsumerInfo>, Subscrib
     into_usable_consumer(api, response).map(Some)
 }
 
-/// Checks the settings of the stream, and those of the consumer if it exists.
+/// Checks the settings of the stream, and then those of the consumer. A missing consumer is not created.
 pub(super) async fn check_subscription(api: &Api<'_>) -> Result<(), SubscribeError> {
-    let is_missing = request_info(api).await?.is_refused_with(CONSUMER_NOT_FOUND);
+    let consumer_exists = exists(api).await?;
     check_stream(api).await?;
-    if is_missing {
+
+    if !consumer_exists {
         return check_server_supports_filters(api);
     }
 
-    // The consumer existed a moment ago, so this creates one only if it has just been deleted.
+    // `ensure` checks the settings. It would create the consumer only if that has been deleted in the last moment.
     let info = ensure(api).await?;
     warn_if_filtered_by_operator(api, &info);
     Ok(())
+}
+
+/// Returns `false` if the server says that the consumer is missing. Unlike [`find`], it accepts any settings and any
+/// other refusal, so that the caller can report a problem with the stream first.
+async fn exists(api: &Api<'_>) -> Result<bool, SubscribeError> {
+    let response = request_info(api).await?;
+    Ok(!response.is_refused_with(CONSUMER_NOT_FOUND))
 }
 
 /// Logs a warning if the consumer has filters although the configuration sets none.
@@ -101,6 +109,7 @@ fn into_usable_consumer(api: &Api<'_>, response: ApiResponse<ConsumerInfo>) -> R
     }
     check_filters(api, &info)?;
 
+    // nats-server 2.9 reports a floor of 0 until the first acknowledgement, even if the consumer starts further on.
     info.raise_floor_to_start();
     Ok(info)
 }
@@ -111,24 +120,33 @@ fn into_usable_consumer(api: &Api<'_>, response: ApiResponse<ConsumerInfo>) -> R
 /// change and skip messages.
 fn check_filters(api: &Api<'_>, info: &ConsumerInfo) -> Result<(), SubscribeError> {
     let Some(filter_subject) = api.config.filter_subject.as_deref() else {
-        // The consumer may have an operator's filters. But filters that a subscriber has set mean that
-        // `filter_subject` has been removed from the configuration since.
-        if info.is_filtered() && info.is_filtered_by_subscriber() {
-            return Err(filter_conflict(api, info, "filter_subject is no longer set"));
-        }
-        return Ok(());
+        return check_no_leftover_filters(api, info);
     };
 
     let found = info.filters();
     let configured = api.config.filters();
-    // `filter_subject` is a comma-separated list, but a subject may also contain a comma. If the consumer has the whole
-    // text as its one filter, and has delivered a message with it, then the text is a single subject.
-    let is_single_subject = found == [filter_subject] && info.delivered.consumer_seq > 0;
-    if found == configured || is_single_subject {
+    if found == configured {
+        return Ok(());
+    }
+
+    // `filter_subject` is a comma-separated list, but a subject may also contain a comma. Suppose that the consumer has
+    // the whole text as its one filter. A list would match no message that way, so if the consumer has delivered one,
+    // the text is a single subject.
+    let has_delivered = info.delivered.consumer_seq > 0;
+    if found == [filter_subject] && has_delivered {
         return Ok(());
     }
 
     Err(filter_conflict(api, info, &format!("filter_subject selects `{}`", configured.join("` and `"))))
+}
+
+/// Checks a consumer for which no filters are configured. Filters that an operator has set are accepted. Those that a
+/// subscriber has set are left over from an earlier configuration, and are an error.
+fn check_no_leftover_filters(api: &Api<'_>, info: &ConsumerInfo) -> Result<(), SubscribeError> {
+    if info.is_filtered() && info.was_created_with_subscriber_filters() {
+        return Err(filter_conflict(api, info, "filter_subject is no longer set"));
+    }
+    Ok(())
 }
 
 fn filter_conflict(api: &Api<'_>, info: &ConsumerInfo, conflict: &str) -> SubscribeError {
@@ -156,7 +174,7 @@ fn supports_consumer_metadata(api: &Api<'_>) -> bool {
 }
 
 async fn create(api: &Api<'_>) -> Result<ConsumerInfo, SubscribeError> {
-    check_may_create(api)?;
+    check_creation_allowed(api)?;
     check_server_supports_filters(api)?;
     let mut settings = new_settings(api).await?;
 
@@ -172,8 +190,9 @@ async fn create(api: &Api<'_>) -> Result<ConsumerInfo, SubscribeError> {
     into_usable_consumer(api, response)
 }
 
-/// Fails until the application has compared the stream with the position that it has stored.
-fn check_may_create(api: &Api<'_>) -> Result<(), SubscribeError> {
+/// Fails if the application has put off creating the consumer. It does so until it has compared the stream with the
+/// position that it has stored, so that it can tell where a new consumer must start.
+fn check_creation_allowed(api: &Api<'_>) -> Result<(), SubscribeError> {
     api.start.permits().map_err(|problem| api.error(problem))
 }
 
@@ -196,25 +215,24 @@ async fn new_settings(api: &Api<'_>) -> Result<NewDurable, SubscribeError> {
     Ok(settings)
 }
 
-/// Returns the first sequence of a new consumer with `start_from_now`.
-///
-/// That is normally the stream's end. If the application has stored a position, it has read the stream before
-/// through a consumer that has since been deleted, and the new consumer resumes there.
+/// Returns the first sequence of a new consumer with `start_from_now`:
+/// - The stream's end, if the application has stored no position.
+/// - The stored position, if it is in this stream. The application has then read the stream before, through a consumer
+///   that has since been deleted.
+/// - The stream's beginning, if the stored position is in an earlier stream of the same name.
 async fn first_sequence(api: &Api<'_>) -> Result<u64, SubscribeError> {
     let response = api.request_json(format!("$JS.API.STREAM.INFO.{}", api.config.stream), Bytes::new()).await?;
     let stream: StreamEnd = api.require_success(response)?;
     let last_seq = stream.state.last_seq.ok_or_else(|| api.error(INVALID_RESPONSE))?;
     let end = last_seq + 1;
 
-    // A stored position applies only to the stream with the same creation time. For any other stream it is 0, which
-    // stands for the beginning.
+    // The creation time tells this stream from an earlier one.
     let identity = parse_rfc3339(&stream.created).map(rfc3339_micros);
-    let stored_position = api.start.position(PARTITION, identity.as_deref()).map_err(|problem| api.error(problem))?;
-    match stored_position {
-        // Starting beyond the end would skip the next messages.
-        Some(next_unread) => Ok(next_unread.number().clamp(FIRST_SEQ, end)),
-        None => Ok(end),
-    }
+    let resume_at = api.start.position(PARTITION, identity.as_deref()).map_err(|problem| api.error(problem))?;
+    let Some(resume_at) = resume_at else { return Ok(end) };
+
+    // The beginning is position 0, which is no sequence. Starting beyond the end would skip the next messages.
+    Ok(resume_at.number().clamp(FIRST_SEQ, end))
 }
 
 /// The parts of the response to `$JS.API.STREAM.INFO` that decide where a new consumer starts.

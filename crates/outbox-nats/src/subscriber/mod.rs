@@ -12,6 +12,7 @@ mod api;
 mod config;
 mod consumer;
 mod durable;
+mod observation;
 mod positions;
 mod pull;
 mod reader;
@@ -230,7 +231,7 @@ impl Subscriber for NatsSubscriber {
         if let Some((_partition, first_wanted)) = positions.first() {
             let last_kept = first_wanted.number().saturating_sub(1);
             self.reader.start_rewind(last_kept);
-            self.positions.forget_position();
+            self.positions.forget_history();
         }
         Ok(())
     }

@@ -12,16 +12,17 @@
 
 use std::time::{Duration, SystemTime};
 
-use outbox_core::{Coverage, Cursor, Deletion, Log, Position, Progress, Span, SubscribeError};
+use outbox_core::{Coverage, Cursor, Deletion, Progress, Span, SubscribeError};
 use tokio::time::Instant;
 
 use super::ack::Acknowledged;
 use super::api::Api;
 use super::consumer::ConsumerInfo;
 use super::durable;
+use super::observation::{Observation, last_acknowledged};
 use super::reader::Batch;
 use super::reread::SeqRange;
-use super::retention::{FIRST_SEQ, PARTITION, Reading, StreamSnapshot};
+use super::retention::{FIRST_SEQ, PARTITION, ReadState, StreamSnapshot, position_after};
 use super::stream_lookup::StreamLookup;
 
 /// For this long after it has run out of messages, a consumer counts as keeping up with the stream.
@@ -32,48 +33,27 @@ const KEEPING_UP_WINDOW: Duration = Duration::from_secs(3);
 pub(super) struct Positions {
     /// What the current batch covers. It has at most one span.
     batch_coverage: Coverage,
+    history: History,
     is_filtered: bool,
-    /// The stream sequence after the last batch that the application has stored.
-    next_unread: Option<u64>,
-    /// When the last batch was read, if the consumer had no further message.
-    drained_at: Option<Instant>,
     /// Reads the stream's state and identity, if the user has the permission.
     lookup: StreamLookup,
-    previous: PreviousRefresh,
-}
-
-/// What the previous call of [`Positions::refresh_progress`] saw.
-#[derive(Default)]
-struct PreviousRefresh {
+    /// The stream's creation time at the last refresh, with which the next one detects a recreated stream.
     stream_created: Option<SystemTime>,
-    stream_last_seq: Option<u64>,
-    /// The last message that any subscriber had acknowledged.
-    acknowledged: Option<Acknowledged>,
-}
-
-/// What the subscriber is doing while it reports its progress.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Activity {
-    Pulling,
-    Rewinding,
-    StandingBy,
+    /// The last message that any subscriber had acknowledged at the last refresh. It names its consumer, and is ignored
+    /// for any other.
+    last_acknowledged: Option<Acknowledged>,
 }
 
 impl Positions {
-    /// Forgets the position, and adopts the settings of a consumer that has just been read afresh.
+    /// Forgets the history, and adopts the settings of a consumer that has just been read afresh.
     pub(super) fn start_over(&mut self, consumer: &ConsumerInfo) {
-        self.forget_position();
+        self.forget_history();
         self.is_filtered = consumer.is_filtered();
     }
 
-    /// Forgets the position, which does not apply to a recreated stream or after a rewind.
-    ///
-    /// The stream's creation time stays, to detect the next recreation. So does the last acknowledged message, which
-    /// names its consumer and is ignored for any other.
-    pub(super) fn forget_position(&mut self) {
-        self.next_unread = None;
-        self.drained_at = None;
-        self.previous.stream_last_seq = None;
+    /// Forgets the history and the current batch, which do not apply to a recreated stream or after a rewind.
+    pub(super) fn forget_history(&mut self) {
+        self.history = History::default();
         self.forget_batch();
     }
 
@@ -87,9 +67,10 @@ impl Positions {
 
     /// Records what a batch covers: its span, the stream's identity, and any deletion before its first message.
     pub(super) async fn record_batch(&mut self, api: &Api<'_>, batch: &Batch) -> Result<(), SubscribeError> {
-        // A filtered consumer ignores deletions only if it kept up before this batch, and has no message left now.
-        let ignores_deletions = batch.drains_consumer && self.is_filtered_and_keeping_up();
-        self.drained_at = batch.drains_consumer.then(Instant::now);
+        // The consumer has kept up only if it was keeping up before this batch, and has no message left now.
+        let was_keeping_up = self.history.is_keeping_up();
+        let has_kept_up = was_keeping_up && batch.drains_consumer;
+        self.history.drained_at = batch.drains_consumer.then(Instant::now);
 
         // Without a range, the reader made no progress and the batch covers nothing.
         let Some(range) = batch.range else { return Ok(()) };
@@ -99,11 +80,20 @@ impl Positions {
             self.batch_coverage.identities.insert(PARTITION.to_owned(), identity);
         }
 
-        if !ignores_deletions && let Some(deletion) = self.find_deletion(api, batch, range).await? {
-            self.batch_coverage.deletions.push(deletion);
+        if self.reports_deletions(has_kept_up) {
+            let deletion = self.find_deletion(api, batch, range).await?;
+            self.batch_coverage.deletions.extend(deletion);
         }
-        self.batch_coverage.spans.push(span_of(range));
+
+        let span = Span::new(PARTITION, position_after(range.after), position_after(range.through));
+        self.batch_coverage.spans.push(span);
         Ok(())
+    }
+
+    /// A filtered consumer that has kept up has read all messages of its own subjects. Whatever the stream deletes is
+    /// then taken to be of other subjects, and is not reported.
+    const fn reports_deletions(&self, has_kept_up: bool) -> bool {
+        !self.is_filtered || !has_kept_up
     }
 
     /// Looks for deleted messages before the first message of a batch that covers `range`.
@@ -113,30 +103,46 @@ impl Positions {
         batch: &Batch,
         range: SeqRange,
     ) -> Result<Option<Deletion>, SubscribeError> {
-        let expected_seq = if batch.is_rewind { range.start() } else { self.next_unread.unwrap_or(FIRST_SEQ) };
-        let first_seq = batch.messages.first().map_or(range.end(), |first| first.stream_seq);
-        if first_seq <= expected_seq {
-            return Ok(None);
+        // A batch without messages has passed over its whole range.
+        let found_seq = batch.messages.first().map_or(range.through + 1, |first| first.stream_seq);
+
+        if batch.is_rewind {
+            let wanted_seq = range.after + 1;
+            let Some(stream) = self.snapshot_if_gap(api, wanted_seq, found_seq).await? else { return Ok(None) };
+            return Ok(stream.deletion_in_rewind(wanted_seq, found_seq));
         }
 
-        // The sequences in between were either filtered out or deleted. Only the stream's state can tell which.
-        let Some(stream) = self.lookup.snapshot_if_permitted(api).await? else { return Ok(None) };
-        if batch.is_rewind {
-            Ok(stream.deletion_in_rewind(expected_seq, first_seq))
-        } else {
-            Ok(stream.deletion_before(first_seq, self.reading_at(range.after)))
+        let wanted_seq = self.history.next_unread.unwrap_or(FIRST_SEQ);
+        let Some(stream) = self.snapshot_if_gap(api, wanted_seq, found_seq).await? else { return Ok(None) };
+
+        // The application has stored everything before the range, so the range starts at what counts as the floor.
+        let floor = range.after;
+        Ok(stream.unread_deletion_before(found_seq, self.read_state(floor)))
+    }
+
+    /// Reads the stream's state if there is a gap from `wanted_seq` to `found_seq`, and if the user has the permission.
+    /// Only that state can tell whether the sequences in the gap were filtered out or deleted.
+    async fn snapshot_if_gap(
+        &mut self,
+        api: &Api<'_>,
+        wanted_seq: u64,
+        found_seq: u64,
+    ) -> Result<Option<StreamSnapshot>, SubscribeError> {
+        if found_seq <= wanted_seq {
+            return Ok(None);
         }
+        self.lookup.snapshot_if_permitted(api).await
     }
 
     /// Describes how far the subscriber has read, so that a snapshot of the stream can tell what it has missed.
-    const fn reading_at(&self, ack_floor: u64) -> Reading {
-        Reading { is_filtered: self.is_filtered, next_unread: self.next_unread, ack_floor }
+    const fn read_state(&self, ack_floor: u64) -> ReadState {
+        ReadState { is_filtered: self.is_filtered, next_unread: self.history.next_unread, ack_floor }
     }
 
     /// Records that the application has stored the current batch.
     pub(super) fn mark_batch_stored(&mut self) {
         if let Some(span) = self.batch_coverage.spans.first() {
-            self.next_unread = Some(span.until.number());
+            self.history.next_unread = Some(span.until.number());
         }
     }
 
@@ -153,133 +159,120 @@ impl Positions {
         // not in the stream's state, and would go unreported.
         let consumer = durable::find(api).await?;
         let stream = self.lookup.snapshot_if_permitted(api).await?;
-        self.forget_position_if_recreated(stream);
+        self.forget_history_if_recreated(stream);
 
+        let mut progress = self.progress_without_consumer(api, stream, activity);
+        if let Some(consumer) = consumer {
+            let observation = self.record_observation(consumer, stream, activity, own_last_ack);
+            self.add_consumer_progress(&mut progress, &observation, activity);
+        }
+        Ok(progress)
+    }
+
+    fn forget_history_if_recreated(&mut self, stream: Option<StreamSnapshot>) {
+        let created = stream.and_then(|stream| stream.created);
+        if self.stream_created.is_some() && self.stream_created != created {
+            self.forget_history();
+        }
+        self.stream_created = created;
+    }
+
+    /// Describes the stream as if the consumer were missing.
+    fn progress_without_consumer(&self, api: &Api<'_>, stream: Option<StreamSnapshot>, activity: Activity) -> Progress {
         let mut progress = Progress::default();
         progress.is_standby = activity == Activity::StandingBy;
         // A stream with interest retention removes a message once it is acknowledged.
         progress.can_rewind = stream.is_none_or(|stream| !stream.is_interest);
         progress.limitation = self.lookup.missing_permission(&api.config.stream);
 
-        let log = stream.map(|stream| stream.to_log(api.config.start_from_now));
-        let Some(consumer) = consumer else {
-            progress.logs.extend(log);
-            return Ok(progress);
-        };
+        if let Some(stream) = stream {
+            progress.logs.push(stream.to_log(api.config.start_from_now));
+        }
+        progress
+    }
 
+    /// Remembers the state that has just been read, and returns it together with what earlier refreshes add to it.
+    fn record_observation(
+        &mut self,
+        consumer: ConsumerInfo,
+        stream: Option<StreamSnapshot>,
+        activity: Activity,
+        own_last_ack: Option<Acknowledged>,
+    ) -> Observation {
         self.is_filtered = consumer.is_filtered();
         self.lookup.record_identity(&consumer, stream);
 
-        progress.lag = Some(consumer.num_pending + consumer.num_ack_pending as u64);
-        if let Some(log) = log {
-            let cursor = Cursor::At(position_after(consumer.ack_floor.stream_seq).max(log.start));
-            progress.logs.push(Log { cursor, identity: self.lookup.identity(), ..log });
-        }
+        let acknowledged = last_acknowledged(&consumer, self.last_acknowledged.take(), own_last_ack);
+        let last_acknowledged_seq = acknowledged.stream_seq;
+        self.last_acknowledged = Some(acknowledged);
 
-        // During a rewind, the floor is ahead of what the application has stored, so it must not count as covered. A
-        // standby leaves the coverage to the subscriber that pulls, which alone can tell if the consumer is drained.
-        let acknowledged = last_acknowledged(&consumer, self.previous.acknowledged.take(), own_last_ack);
-        if activity == Activity::Pulling {
-            progress.coverage = self.coverage_between_batches(&consumer, stream, acknowledged.stream_seq);
-        }
-
-        self.previous.acknowledged = Some(acknowledged);
+        // A standby reports no span, and keeps the older value. That is safe: it can only shorten a later span.
+        let earlier_last_seq = self.history.stream_last_seq;
         if activity != Activity::StandingBy
             && let Some(stream) = stream
         {
-            self.previous.stream_last_seq = Some(stream.last_seq);
+            self.history.stream_last_seq = Some(stream.last_seq);
         }
-        Ok(progress)
+
+        Observation { consumer, stream, last_acknowledged_seq, earlier_last_seq }
     }
 
-    fn forget_position_if_recreated(&mut self, stream: Option<StreamSnapshot>) {
-        let created = stream.and_then(|stream| stream.created);
-        if self.previous.stream_created.is_some() && self.previous.stream_created != created {
-            self.forget_position();
+    /// Adds the consumer's lag, its place in the stream and what it has covered.
+    fn add_consumer_progress(&self, progress: &mut Progress, observation: &Observation, activity: Activity) {
+        progress.lag = Some(observation.lag());
+
+        // The stream has one `Log`, which holds its bounds, unless its state could not be read.
+        if let Some(log) = progress.logs.first_mut() {
+            log.cursor = Cursor::At(position_after(observation.floor()).max(log.start));
+            log.identity = self.lookup.identity();
         }
-        self.previous.stream_created = created;
+
+        match activity {
+            Activity::Pulling => progress.coverage = self.coverage_between_batches(observation),
+            // The floor is ahead of what the application has stored, so it must not count as covered.
+            Activity::Rewinding => {}
+            // Only the subscriber that pulls can tell whether the consumer is keeping up.
+            Activity::StandingBy => {}
+        }
     }
 
     /// Returns the sequences that the consumer has moved past without a batch, and any deletion among them.
-    fn coverage_between_batches(
-        &self,
-        consumer: &ConsumerInfo,
-        stream: Option<StreamSnapshot>,
-        last_acknowledged_seq: u64,
-    ) -> Coverage {
-        // A filtered consumer's floor may have moved past other subjects. The span includes those sequences, so that
-        // the application does not take them for a hole. For any other consumer, it is an empty span at the floor.
-        let floor = consumer.ack_floor.stream_seq;
-        let after = if self.is_filtered { last_acknowledged_seq.min(floor) } else { floor };
-        let mut span = span_of(SeqRange { after, through: floor });
+    fn coverage_between_batches(&self, observation: &Observation) -> Coverage {
         let mut coverage = Coverage::default();
+        coverage.spans.push(observation.span());
 
-        if let Some(stream) = stream {
-            if !self.is_filtered_and_keeping_up() {
-                coverage.deletions.extend(stream.deletion(self.reading_at(floor)));
-            }
-
-            // The span also covers the sequences above the floor that will never be delivered.
-            span.until = span.until.max(self.first_deliverable(consumer, stream));
-            let stream_end = position_after(stream.last_seq.max(floor));
-            span = span.with_end(stream_end);
+        if let Some(stream) = observation.stream
+            && self.reports_deletions(self.history.is_keeping_up())
+        {
+            coverage.deletions.extend(stream.unread_deletion(self.read_state(observation.floor())));
         }
-
-        coverage.spans.push(span);
         coverage
     }
+}
 
-    /// Returns the position below which the stream holds nothing more for the consumer.
-    fn first_deliverable(&self, consumer: &ConsumerInfo, stream: StreamSnapshot) -> Position {
-        // Deleted messages will never be delivered.
-        let oldest_kept = Position::new(stream.first_seq);
+/// What the subscriber has learned while it has read the stream without a break.
+#[derive(Default)]
+struct History {
+    /// The stream sequence after the last batch that the application has stored.
+    next_unread: Option<u64>,
+    /// When the last batch was read, if the consumer had no further message.
+    drained_at: Option<Instant>,
+    /// The stream's last sequence at the last refresh during which this subscriber was not standing by.
+    stream_last_seq: Option<u64>,
+}
 
-        // If a filtered consumer has nothing left, the rest of the stream has other subjects. The consumer counts new
-        // messages with a delay, so that is certain only up to where the stream ended at the previous refresh.
-        let is_drained = consumer.num_pending == 0 && consumer.num_ack_pending == 0;
-        match self.previous.stream_last_seq {
-            Some(previous_last_seq) if self.is_filtered && is_drained => {
-                oldest_kept.max(position_after(previous_last_seq.min(stream.last_seq)))
-            }
-            _ => oldest_kept,
-        }
-    }
-
-    /// Whether the consumer is filtered, and ran out of messages a moment ago. It had then read all messages of its own
-    /// subjects, so whatever the stream deletes is taken to be of other subjects, and is not reported.
-    fn is_filtered_and_keeping_up(&self) -> bool {
-        self.is_filtered && self.drained_at.is_some_and(|at| at.elapsed() < KEEPING_UP_WINDOW)
+impl History {
+    /// Whether the consumer ran out of messages a moment ago.
+    fn is_keeping_up(&self) -> bool {
+        self.drained_at.is_some_and(|at| at.elapsed() < KEEPING_UP_WINDOW)
     }
 }
 
-/// Returns the last message that any subscriber has acknowledged. The candidates are the floor, the result of the
-/// `previous` refresh, and this subscriber's `own` last acknowledgement.
-///
-/// It is normally the floor, but deletions move the floor too. Suppose that message 10 was acknowledged as the
-/// consumer's 7th delivery, and that a purge then deletes everything up to 50. The floor's `stream_seq` becomes 50, but
-/// its `consumer_seq` stays 7. A known message with that `consumer_seq` is therefore still the last one.
-fn last_acknowledged(
-    consumer: &ConsumerInfo,
-    previous: Option<Acknowledged>,
-    own: Option<Acknowledged>,
-) -> Acknowledged {
-    let floor = Acknowledged {
-        stream_seq: consumer.ack_floor.stream_seq,
-        consumer_seq: consumer.ack_floor.consumer_seq,
-        consumer_created: consumer.created.clone(),
-    };
-
-    match (previous, own) {
-        (Some(previous), _) if previous.is_same_delivery(&floor) => previous,
-        (_, Some(own)) if own.is_same_delivery(&floor) => own,
-        _ => floor,
-    }
-}
-
-fn span_of(range: SeqRange) -> Span {
-    Span::new(PARTITION, Position::new(range.start()), Position::new(range.end()))
-}
-
-const fn position_after(stream_seq: u64) -> Position {
-    Position::new(stream_seq + 1)
+/// What the subscriber is doing while it reports its progress.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Activity {
+    Pulling,
+    Rewinding,
+    /// Another subscriber is pulling from the consumer.
+    StandingBy,
 }

@@ -57,6 +57,16 @@ impl State {
             Self::AwaitingStore(ack) | Self::CatchingUp(ack) => Some(ack),
         }
     }
+
+    /// Changes to `Idle`, and returns the acknowledgement of an unfinished catch-up.
+    fn take_catch_up(&mut self) -> Option<NextAck> {
+        match std::mem::take(self) {
+            Self::CatchingUp(ack) => Some(ack),
+            // The application did not store the last batch, so that batch must not be acknowledged.
+            Self::AwaitingStore(_) => None,
+            Self::Idle => None,
+        }
+    }
 }
 
 impl Reader {
@@ -113,9 +123,7 @@ impl Reader {
             (Mode::Recover, Err(_)) => Mode::Normal,
             (_, Err(_)) => Mode::Recover,
             // An empty pull returns before it checks the consumer, so the next batch must do that.
-            (Mode::CheckConsumer, Ok(batch)) if batch.drains_consumer && batch.messages.is_empty() => {
-                Mode::CheckConsumer
-            }
+            (Mode::CheckConsumer, Ok(batch)) if batch.is_empty_pull() => Mode::CheckConsumer,
             (_, Ok(_)) => Mode::Normal,
         };
         result
@@ -127,30 +135,36 @@ impl Reader {
         max: usize,
         mode: Mode,
     ) -> Result<Batch, SubscribeError> {
-        if let Some(rewind) = &mut self.rewind {
-            let info = durable::ensure(api).await?;
-            if rewind.stored_through < info.ack_floor.stream_seq {
-                return rewind.next_batch(api, &info, max, mode.reread_method()).await;
-            }
-            self.rewind = None;
+        if let Some(batch) = self.continue_rewind(api, max, mode).await? {
+            return Ok(batch);
         }
 
-        let unfinished = match std::mem::take(&mut self.state) {
-            State::CatchingUp(ack) => Some(ack),
-            // The application did not store the last batch, so that batch must not be acknowledged.
-            State::AwaitingStore(_) => None,
-            State::Idle => None,
-        };
-        let may_catch_up = unfinished.is_some() || matches!(mode, Mode::StartCatchUp | Mode::Recover);
-        if !may_catch_up {
-            return self.pull(api, max, mode).await;
-        }
-
-        let info = durable::ensure(api).await?;
-        match catch_up_target(unfinished, &info, &api.config.stream, mode) {
-            Some(ack) => self.catch_up(api, &info, ack, max).await,
+        // The state is `Idle` from here until a batch covers new sequences. An error or a read without progress
+        // therefore drops an unfinished catch-up. That loses nothing, because its messages stay unacknowledged.
+        let unfinished = self.state.take_catch_up();
+        match find_catch_up(api, unfinished, mode).await? {
+            Some(CatchUp { info, ack }) => self.catch_up(api, &info, ack, max).await,
             None => self.pull(api, max, mode).await,
         }
+    }
+
+    /// Reads the next batch of a rewind. Returns `None` if there is no rewind, or if it has reached the floor and ends.
+    async fn continue_rewind(
+        &mut self,
+        api: &Api<'_>,
+        max: usize,
+        mode: Mode,
+    ) -> Result<Option<Batch>, SubscribeError> {
+        let Some(rewind) = &mut self.rewind else { return Ok(None) };
+
+        let info = durable::ensure(api).await?;
+        if rewind.stored_through >= info.ack_floor.stream_seq {
+            self.rewind = None;
+            return Ok(None);
+        }
+
+        let batch = rewind.next_batch(api, &info, max, mode.reread_method()).await?;
+        Ok(Some(batch))
     }
 
     /// Pulls from the durable consumer. If an unacknowledged message may precede the pulled ones, catches up instead.
@@ -161,43 +175,45 @@ impl Reader {
         messages.dedup_by_key(|pulled| pulled.stream_seq);
 
         // Every pulled message can be acknowledged, so only an empty pull has no target.
-        let Some(target) = messages.last().and_then(AckTarget::of) else {
-            return Ok(Batch { drains_consumer: true, ..Batch::default() });
-        };
+        let Some(target) = messages.last().and_then(AckTarget::of) else { return Ok(Batch::empty_pull()) };
 
-        // Usually the pull directly continues the last acknowledged message. It has then skipped nothing, and needs no
-        // further round trip.
-        let predecessor = match self.last_ack.take() {
-            Some(last_ack) if last_ack.is_continued_by(&messages) => Some(last_ack.message),
-            _ => None,
-        };
-        match predecessor {
-            Some(predecessor) if mode != Mode::CheckConsumer => {
-                let ack = NextAck::new(target, predecessor.consumer_created, Confirmation::Skip);
-                Ok(self.accept_pull(messages, predecessor.stream_seq, ack, max))
+        match self.take_last_ack_if_continued_by(&messages) {
+            // The pull has skipped nothing, but it is time to check the consumer.
+            Some(previous) if mode == Mode::CheckConsumer => {
+                let info = durable::ensure(api).await?;
+                let has_rival = is_another_subscriber_pulling(&info, &messages);
+                let ack = NextAck::new(target, info.created, Confirmation::WaitForReply);
+                Ok(Batch { has_rival, ..self.accept_pull(messages, previous.stream_seq, ack, max) })
             }
-            _ => self.check_pull(api, messages, target, predecessor, max).await,
+            // The usual case: the pull has skipped nothing, and needs no further round trip.
+            Some(previous) => {
+                let ack = NextAck::new(target, previous.consumer_created, Confirmation::FireAndForget);
+                Ok(self.accept_pull(messages, previous.stream_seq, ack, max))
+            }
+            None => self.accept_pull_or_catch_up(api, messages, target, max).await,
         }
     }
 
-    /// Compares a pull with the consumer's state, and then accepts it or catches up instead. `predecessor` is the last
-    /// acknowledged message, if the pull is already known to continue it.
-    async fn check_pull(
+    /// Forgets the last acknowledgement. Returns its message if `messages` are the very next deliveries.
+    fn take_last_ack_if_continued_by(&mut self, messages: &[Pulled]) -> Option<Acknowledged> {
+        let last_ack = self.last_ack.take()?;
+        if last_ack.is_continued_by(messages) { Some(last_ack.message) } else { None }
+    }
+
+    /// Finds out from the consumer's state whether a pull has skipped messages. If so, catches up instead.
+    async fn accept_pull_or_catch_up(
         &mut self,
         api: &Api<'_>,
         messages: Vec<Pulled>,
         target: AckTarget,
-        predecessor: Option<Acknowledged>,
         max: usize,
     ) -> Result<Batch, SubscribeError> {
         // Read the consumer's state after the pull; otherwise a delivery to another subscriber in between is missed.
         let info = durable::ensure(api).await?;
         let has_rival = is_another_subscriber_pulling(&info, &messages);
-        let ack = NextAck::new(target, info.created.clone(), Confirmation::Await);
+        let ack = NextAck::new(target, info.created.clone(), Confirmation::WaitForReply);
 
-        let batch = if let Some(predecessor) = predecessor {
-            self.accept_pull(messages, predecessor.stream_seq, ack, max)
-        } else if are_the_only_unacknowledged(&messages, &info) {
+        let batch = if are_the_only_unacknowledged(&messages, &info) {
             self.accept_pull(messages, info.ack_floor.stream_seq, ack, max)
         } else {
             // The catch-up reads these messages again, so free their memory first.
@@ -248,7 +264,8 @@ impl Reader {
         self.state = match batch.range {
             Some(covered) => {
                 ack.returned_through = covered.through;
-                ack.confirmation = Confirmation::Await;
+                // A catch-up always waits for the reply, even if a rewind has made it out of a pull that would not.
+                ack.confirmation = Confirmation::WaitForReply;
                 State::AwaitingStore(ack)
             }
             // The read made no progress, so drop the acknowledgement. The server redelivers its message if that still
@@ -280,11 +297,11 @@ impl Reader {
     async fn send_ack(&mut self, api: &Api<'_>, ack: NextAck) -> Result<(), SubscribeError> {
         let AckTarget { subject, stream_seq, first_delivery_seq } = ack.target;
         let unconfirmed_subject = match ack.confirmation {
-            Confirmation::Await => {
+            Confirmation::WaitForReply => {
                 api.request(subject, ACK).await?;
                 None
             }
-            Confirmation::Skip => {
+            Confirmation::FireAndForget => {
                 api.publish(subject.clone(), ACK).await?;
                 Some(subject)
             }
@@ -331,6 +348,17 @@ pub(super) struct Batch {
     pub(super) drains_consumer: bool,
 }
 
+impl Batch {
+    /// Returns the batch for a pull that has returned no message.
+    fn empty_pull() -> Self {
+        Self { drains_consumer: true, ..Self::default() }
+    }
+
+    const fn is_empty_pull(&self) -> bool {
+        self.drains_consumer && self.messages.is_empty()
+    }
+}
+
 /// A rewind in progress. It reads the stream below the floor, and leaves the consumer as it is.
 struct Rewind {
     /// The stream sequence up to which the application has stored the messages.
@@ -365,8 +393,8 @@ enum Mode {
     CheckConsumer,
     /// First catch up on the messages that have been delivered, to any subscriber, and not acknowledged.
     StartCatchUp,
-    /// Like `StartCatchUp`, but fetch the messages one by one. The last read failed, possibly because the client
-    /// cannot parse one of them.
+    /// Start a new catch-up that fetches the messages one by one, even if another is unfinished. The last read failed,
+    /// possibly because the client cannot parse one of them.
     Recover,
 }
 
@@ -379,17 +407,38 @@ impl Mode {
     }
 }
 
-/// Returns the acknowledgement at which a catch-up would end, or `None` if there is nothing to catch up on.
-fn catch_up_target(unfinished: Option<NextAck>, info: &ConsumerInfo, stream: &str, mode: Mode) -> Option<NextAck> {
-    // An acknowledgement does not apply to a recreated consumer.
-    let resumable = unfinished.filter(|ack| ack.consumer_created == info.created);
+/// A catch-up that is due.
+struct CatchUp {
+    info: ConsumerInfo,
+    /// The acknowledgement at which it ends.
+    ack: NextAck,
+}
 
-    let ack = match mode {
-        Mode::Normal | Mode::CheckConsumer => resumable,
-        Mode::StartCatchUp if resumable.is_some() => resumable,
-        Mode::StartCatchUp | Mode::Recover => NextAck::of_unacknowledged(info, stream, mode.reread_method()),
+/// Decides whether the next batch is a catch-up: the `unfinished` one, or a new one if `mode` asks for that.
+async fn find_catch_up(
+    api: &Api<'_>,
+    unfinished: Option<NextAck>,
+    mode: Mode,
+) -> Result<Option<CatchUp>, SubscribeError> {
+    let is_requested = matches!(mode, Mode::StartCatchUp | Mode::Recover);
+    if unfinished.is_none() && !is_requested {
+        return Ok(None);
+    }
+
+    let info = durable::ensure(api).await?;
+    let ack = match unfinished {
+        // An unfinished catch-up does not apply to a recreated consumer. Nor does it help to recover, because it keeps
+        // its own method of reading.
+        Some(ack) if ack.consumer_created == info.created && mode != Mode::Recover => Some(ack),
+        _ if is_requested => NextAck::of_unacknowledged(&info, &api.config.stream, mode.reread_method()),
+        _ => None,
     };
-    ack.filter(|ack| ack.target.stream_seq > info.ack_floor.stream_seq)
+
+    // There is nothing to catch up on if the floor has already reached the target.
+    match ack {
+        Some(ack) if ack.target.stream_seq > info.ack_floor.stream_seq => Ok(Some(CatchUp { info, ack })),
+        _ => Ok(None),
+    }
 }
 
 /// Whether another subscriber is waiting in a pull, or has been given messages after these.

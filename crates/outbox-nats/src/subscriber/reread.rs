@@ -38,18 +38,6 @@ pub(super) struct SeqRange {
     pub(super) through: u64,
 }
 
-impl SeqRange {
-    /// The first sequence in the range.
-    pub(super) const fn start(self) -> u64 {
-        self.after + 1
-    }
-
-    /// The first sequence beyond the range.
-    pub(super) const fn end(self) -> u64 {
-        self.through + 1
-    }
-}
-
 /// How messages are read again.
 #[derive(Clone, Copy)]
 pub(super) enum Method {
@@ -74,7 +62,7 @@ async fn read_in_bulk(
     range: SeqRange,
     max: usize,
 ) -> Result<Reread, SubscribeError> {
-    let temporary = api.create_temporary(&NewTemporary::new(durable, range.start())).await?;
+    let temporary = api.create_temporary(&NewTemporary::new(durable, range.after + 1)).await?;
     let mut messages = pull(api, &temporary.name, max).await?;
     api.delete_temporary(&temporary.name).await;
 

@@ -61,13 +61,13 @@ impl StreamSnapshot {
     }
 
     /// Returns the range of messages that the stream may have deleted unread, if there is one.
-    pub(super) fn deletion(self, reading: Reading) -> Option<Deletion> {
-        self.deletion_before(self.first_seq, reading)
+    pub(super) fn unread_deletion(self, read: ReadState) -> Option<Deletion> {
+        self.unread_deletion_before(self.first_seq, read)
     }
 
-    /// Like [`Self::deletion`], for the messages below sequence `before`.
-    pub(super) fn deletion_before(self, before: u64, reading: Reading) -> Option<Deletion> {
-        let Reading { is_filtered, next_unread, ack_floor } = reading;
+    /// Like [`Self::unread_deletion`], for the messages below sequence `before`.
+    pub(super) fn unread_deletion_before(self, before: u64, read: ReadState) -> Option<Deletion> {
+        let ReadState { is_filtered, next_unread, ack_floor } = read;
 
         // Such a stream removes only messages that have been replaced or acknowledged, which is no loss.
         let is_by_design = (self.is_compacted || self.is_interest) && !self.has_limits;
@@ -104,9 +104,13 @@ impl StreamSnapshot {
     }
 }
 
+pub(super) const fn position_after(stream_seq: u64) -> Position {
+    Position::new(stream_seq + 1)
+}
+
 /// How the subscriber reads the stream, and how far it has got.
 #[derive(Clone, Copy)]
-pub(super) struct Reading {
+pub(super) struct ReadState {
     /// Whether the consumer receives only some of the stream's subjects.
     pub(super) is_filtered: bool,
     /// The sequence after the last one that this subscriber has acknowledged, if it has acknowledged any.
@@ -136,7 +140,8 @@ mod tests {
         ] {
             let info = json!({ "config": settings, "state": { "first_seq": 9, "last_seq": 20 } });
             let stream = StreamSnapshot::of(&lenient::read(&info));
-            let deletion = stream.unwrap().deletion(Reading { is_filtered, next_unread: Some(4), ack_floor: 3 });
+            let deletion =
+                stream.unwrap().unread_deletion(ReadState { is_filtered, next_unread: Some(4), ack_floor: 3 });
             assert_eq!(deletion.map(|deletion| deletion.is_certain), is_certain, "{settings} {is_filtered}");
         }
     }
