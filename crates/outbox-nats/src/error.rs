@@ -126,7 +126,7 @@ pub(crate) fn unavailable(detail: &str) -> PublishError {
     PublishError::new(classify(Fault::Unreachable).kind, detail)
 }
 
-pub(crate) fn closed() -> PublishError {
+pub(crate) fn closed_error() -> PublishError {
     unavailable("the publisher is closed")
 }
 

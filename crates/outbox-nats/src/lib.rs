@@ -6,6 +6,7 @@ mod config;
 mod connection;
 mod encode;
 mod error;
+mod failure;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;

@@ -35,6 +35,40 @@ const ACCOUNT_INFO_TIMEOUT: Duration = Duration::from_millis(250);
 /// The JetStream error code for an API without a leader.
 const TEMPORARILY_UNAVAILABLE: u64 = 10008;
 
+/// What a stream lookup shows about a subject. The health check and the warnings about the setup act on it.
+pub(crate) enum LookupVerdict {
+    /// A stream captures the subject. If `expected_stream` is set, that stream does.
+    Confirmed,
+    /// The lookup was denied, failed or timed out.
+    Unknown,
+    /// No stream captures the subject, `expected_stream` does not, or the user may not receive replies.
+    Misconfigured(PublishError),
+}
+
+/// The likely reason that a message was not acknowledged although the connection is up. It decides the message's error.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Diagnosis {
+    /// The lookup found a [misconfiguration](LookupVerdict::Misconfigured). Typically no stream captures the subject,
+    /// and a plain subscriber, which sends no acknowledgement, received the message. Holds the error text.
+    Misconfigured(String),
+    /// The server responds but the stream does not, for example because it has no leader or has acknowledgements
+    /// disabled. There may be a `hint` for the operator.
+    StreamUnresponsive { hint: Option<&'static str> },
+    /// The stream lookup also failed or timed out.
+    Inconclusive,
+}
+
+/// The streams that the user's own account has for a subject. Ordered batches are sent only to such streams.
+#[derive(Debug)]
+pub(crate) enum Listing {
+    /// The names of the streams, possibly none.
+    Streams(Vec<String>),
+    /// The user may not send the request.
+    Denied,
+    /// The request failed or timed out, or the API has no leader.
+    Unanswered,
+}
+
 /// Checks that the server responds and, if every event has the same `fixed_subject`, that a stream captures it.
 /// Abandons the session if the server does not respond, so that the next publish reconnects.
 ///
@@ -48,37 +82,38 @@ pub(crate) async fn check_health(
     fixed_subject: Option<&str>,
     config: &NatsConfig,
 ) -> Result<(), PublishError> {
-    let limit = config.connect_timeout;
-    let deadline = Instant::now() + limit;
+    let deadline = Instant::now() + config.connect_timeout;
 
     // The API gets at most half of the time, which leaves the rest for `check_connection`.
-    if let Some(subject) = fixed_subject {
-        let outcome = request_stream_names(session, subject, Instant::now() + limit / 2).await?;
-        if let RequestOutcome::Replied(reply) = outcome {
-            return match judge_stream_names(reply, subject, session, config) {
-                LookupVerdict::Confirmed | LookupVerdict::Unknown => Ok(()),
-                LookupVerdict::Misconfigured(error) => Err(error),
-            };
+    let api_timeout = config.connect_timeout / 2;
+    let outcome = match fixed_subject {
+        Some(subject) => request_stream_names(session, subject, Instant::now() + api_timeout).await?,
+        None => {
+            let api_deadline = Instant::now() + api_timeout.min(ACCOUNT_INFO_TIMEOUT);
+            request(session, ACCOUNT_INFO, Bytes::new(), api_deadline).await?
         }
-    } else {
-        let wait = ACCOUNT_INFO_TIMEOUT.min(limit / 2);
-        let outcome = request(session, ACCOUNT_INFO, Bytes::new(), Instant::now() + wait).await?;
-        if let RequestOutcome::Replied(reply) = outcome {
-            return check_replies_allowed(&reply, session);
-        }
-    }
+    };
 
-    // The API has timed out. It also does that while it elects a leader, when streams may be healthy.
-    check_connection(session, deadline, limit).await
+    let reply = match outcome {
+        RequestOutcome::Replied(reply) => reply,
+        // The API also times out while it elects a leader, when streams may be healthy.
+        RequestOutcome::TimedOut => return check_connection(session, deadline, config).await,
+    };
+
+    let Some(subject) = fixed_subject else { return check_replies_allowed(&reply, session) };
+    match judge_stream_names(reply, subject, session, config) {
+        LookupVerdict::Confirmed | LookupVerdict::Unknown => Ok(()),
+        LookupVerdict::Misconfigured(error) => Err(error),
+    }
 }
 
 /// Checks the connection without JetStream, by sending a message to the session's own inbox.
-async fn check_connection(session: &Session, deadline: Instant, limit: Duration) -> Result<(), PublishError> {
+async fn check_connection(session: &Session, deadline: Instant, config: &NatsConfig) -> Result<(), PublishError> {
     match echo(session, deadline).await? {
         EchoOutcome::Replied(reply) => check_replies_allowed(&reply, session),
         EchoOutcome::ConnectionLost | EchoOutcome::TimedOut => {
             session.abandon();
-            Err(unavailable(&format!("nats did not respond within connect_timeout ({limit:?})")))
+            Err(unavailable(&format!("nats did not respond within connect_timeout ({:?})", config.connect_timeout)))
         }
     }
 }
@@ -89,19 +124,6 @@ fn check_replies_allowed(reply: &Reply, session: &Session) -> Result<(), Publish
         Reply::RepliesDenied(_) => Err(connection_error(Fault::RepliesDenied, session)),
         _ => Ok(()),
     }
-}
-
-/// The likely reason that a message was not acknowledged although the connection is up.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Diagnosis {
-    /// The lookup found a [misconfiguration](LookupVerdict::Misconfigured). Typically no stream captures the subject,
-    /// and a plain subscriber, which sends no acknowledgement, received the message. Holds the error text.
-    Misconfigured(String),
-    /// The server responds but the stream does not, for example because it has no leader or has acknowledgements
-    /// disabled. There may be a `hint` for the operator.
-    StreamUnresponsive { hint: Option<&'static str> },
-    /// The stream lookup also failed or timed out.
-    Inconclusive,
 }
 
 /// Looks up the subject's stream to find out why an acknowledgement timed out.
@@ -127,17 +149,6 @@ pub(crate) async fn diagnose_timeout(
     }
 }
 
-/// The result of [`list_stream_names`].
-#[derive(Debug)]
-pub(crate) enum Listing {
-    /// The names of the streams, possibly none.
-    Streams(Vec<String>),
-    /// The user may not send the request.
-    Denied,
-    /// The request failed or timed out, or the API has no leader.
-    Unanswered,
-}
-
 /// Lists the streams of the user's own account that capture `subject`.
 pub(crate) async fn list_stream_names(session: &Session, subject: &str, deadline: Instant) -> Listing {
     let names = match request_stream_names(session, subject, deadline).await {
@@ -146,12 +157,13 @@ pub(crate) async fn list_stream_names(session: &Session, subject: &str, deadline
         _ => return Listing::Unanswered,
     };
 
-    match names.error {
-        Some(error) if error.err_code == TEMPORARILY_UNAVAILABLE => Listing::Unanswered,
-        // Any other error means that the account has no JetStream. So does the empty reply with which the server says
-        // that nobody serves the API. The list is then empty.
-        _ => Listing::Streams(names.streams.unwrap_or_default()),
+    if names.error.is_some_and(|error| error.err_code == TEMPORARILY_UNAVAILABLE) {
+        return Listing::Unanswered;
     }
+
+    // The response lacks the list if no stream matches, and also if the account has no JetStream. In that case it is
+    // another error, or the empty reply with which the server says that nobody serves the API.
+    Listing::Streams(names.streams.unwrap_or_default())
 }
 
 /// Finds out whether a stream captures at least one of the subjects that the topic template can render.
@@ -165,16 +177,6 @@ pub(crate) async fn look_up_topic(session: &Session, config: &NatsConfig) -> Res
     }
 }
 
-/// What a stream lookup shows about a subject.
-pub(crate) enum LookupVerdict {
-    /// A stream captures the subject. If `expected_stream` is set, that stream does.
-    Confirmed,
-    /// The lookup was denied, failed or timed out.
-    Unknown,
-    /// No stream captures the subject, `expected_stream` does not, or the user may not receive replies.
-    Misconfigured(PublishError),
-}
-
 /// Interprets the reply to [`request_stream_names`].
 ///
 /// An API error proves nothing. An account without JetStream may still publish to another account's stream, and a
@@ -186,21 +188,28 @@ fn judge_stream_names(reply: Reply, subject: &str, session: &Session, config: &N
     let Reply::Raw { payload, .. } = reply else { return LookupVerdict::Unknown };
 
     let names = StreamNames::parse(&payload);
-    if names.error.is_some() || names.total.is_none() {
+    if !names.is_success() {
         return LookupVerdict::Unknown;
     }
 
     let streams = names.streams.unwrap_or_default();
-    let problem = if streams.is_empty() {
-        format!("no stream captures the subject `{subject}`; add it to the subjects of a stream")
-    } else if let Some(expected) = &config.expected_stream
+    if streams.is_empty() {
+        return misconfigured(format!(
+            "no stream captures the subject `{subject}`; add it to the subjects of a stream"
+        ));
+    }
+    if let Some(expected) = &config.expected_stream
         && !streams.contains(expected)
     {
         let found = streams.join("`, `");
-        format!("the subject `{subject}` is captured by stream `{found}`, not by `{expected}` (expected_stream)")
-    } else {
-        return LookupVerdict::Confirmed;
-    };
+        return misconfigured(format!(
+            "the subject `{subject}` is captured by stream `{found}`, not by `{expected}` (expected_stream)"
+        ));
+    }
+    LookupVerdict::Confirmed
+}
+
+fn misconfigured(problem: String) -> LookupVerdict {
     LookupVerdict::Misconfigured(PublishError::new(ErrorKind::Misconfigured, problem))
 }
 
@@ -264,5 +273,10 @@ impl StreamNames {
     /// Parses a response. An invalid one has none of the fields.
     fn parse(payload: &[u8]) -> Self {
         serde_json::from_slice(payload).unwrap_or_default()
+    }
+
+    /// Whether the response is neither an error nor invalid.
+    const fn is_success(&self) -> bool {
+        self.error.is_none() && self.total.is_some()
     }
 }

@@ -14,9 +14,8 @@ use serde_json::json;
 
 use crate::config::NatsConfig;
 use crate::connection::Session;
-use crate::lenient;
 use crate::stream_api::{Creation, StreamApi};
-use crate::stream_info::{Refusal, StreamConfig, StreamInfo};
+use crate::stream_info::{Refusal, StreamInfo};
 use crate::stream_spec::{NewStream, StreamSpec, fullness, summary};
 use crate::topic::{covers, subject_filter};
 
@@ -53,31 +52,66 @@ impl Provisioner<'_> {
     /// Reports the streams that store the publisher's events. If those are not enough, provisions another.
     pub(crate) async fn provision_for_publisher(&self) -> Result<Vec<BrokerObject>, ProvisionError> {
         let filter = subject_filter(&self.config.topic);
-        let mut overlapping = self.api().list_overlapping(&filter).await?;
-        let has_usable_stream = overlapping.iter().any(|stream| self.matches_expected_stream(stream));
-        let needs_stream = !has_usable_stream || self.first_uncovered_subject().await?.is_some();
+        let overlapping = self.api().list_overlapping(&filter).await?;
+
+        if self.needs_another_stream(&overlapping).await? {
+            self.provision_another_stream(&filter, &overlapping).await
+        } else {
+            self.report_existing_streams(&filter, overlapping).await
+        }
+    }
+
+    /// Whether a stream is lacking. The existing ones are enough if both of these hold:
+    /// - One of them overlaps the topic's filter, and has the name in `expected_stream` if that is set.
+    /// - Each of `stream_subjects` is covered, by whichever stream.
+    async fn needs_another_stream(&self, overlapping: &[StreamInfo]) -> Result<bool, ProvisionError> {
+        if !overlapping.iter().any(|stream| self.matches_expected_stream(stream)) {
+            return Ok(true);
+        }
+
+        let uncovered = self.first_uncovered_subject().await?;
+        Ok(uncovered.is_some())
+    }
+
+    /// Provisions the stream that the configuration asks for. `overlapping` are the existing streams for `filter`.
+    async fn provision_another_stream(
+        &self,
+        filter: &str,
+        overlapping: &[StreamInfo],
+    ) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let WantedStream { name, subjects } = self.choose_stream(filter)?;
+        let stream = self.provision_stream(&name, &subjects).await?;
+
+        // The chosen name may already be taken, by a stream with other subjects.
+        if stream.state == ObjectState::Exists {
+            self.check_existing_subjects(&stream, &name, filter).await?;
+        }
+
+        let mut objects = vec![stream];
+        let is_filter_covered =
+            subjects.iter().any(|subject| covers(subject, filter)) || any_covers(overlapping, filter);
+        if !is_filter_covered {
+            objects.push(uncovered_filter_advice(filter));
+        }
+        Ok(objects)
+    }
+
+    /// Describes, and possibly grows, the streams that overlap `filter`. If `stream_subjects` is set, leaves out those
+    /// that cover none of them.
+    async fn report_existing_streams(
+        &self,
+        filter: &str,
+        mut overlapping: Vec<StreamInfo>,
+    ) -> Result<Vec<BrokerObject>, ProvisionError> {
+        overlapping.retain(|stream| self.matches_stream_subjects(stream));
 
         let mut objects = Vec::new();
-        let is_filter_covered = if needs_stream {
-            let subjects = self.choose_subjects(&filter)?;
-            let name = self.choose_name(&filter, &subjects)?;
-            let object = self.provision_stream(&name, &subjects).await?;
-            if object.state == ObjectState::Exists {
-                self.check_existing_subjects(&object, &name, &filter).await?;
-            }
-            objects.push(object);
-            subjects.iter().any(|subject| covers(subject, &filter)) || any_covers(&overlapping, &filter)
-        } else {
-            overlapping.retain(|stream| self.matches_stream_subjects(stream));
-            for stream in &overlapping {
-                objects.push(self.describe_or_grow(stream).await?);
-            }
-            any_covers(&overlapping, &filter)
-        };
+        for stream in &overlapping {
+            objects.push(self.describe_or_grow(stream).await?);
+        }
 
-        if !is_filter_covered {
-            let advice = "`topic` can give subjects that no stream has; such an event waits until you add its subject";
-            objects.push(BrokerObject::new("subject", filter.as_str(), ObjectState::Manual).with_detail(advice));
+        if !any_covers(&overlapping, filter) {
+            objects.push(uncovered_filter_advice(filter));
         }
         Ok(objects)
     }
@@ -103,9 +137,8 @@ impl Provisioner<'_> {
 
         let settings = self.spec().new_stream(name, subjects);
         if self.mode != Provision::Create {
-            // `summary` takes settings in the form that the server returns, so convert them through JSON.
-            let planned: StreamConfig = lenient::read(&json!(settings));
-            return Ok(BrokerObject::new("stream", name, ObjectState::Missing).with_detail(summary(&planned)));
+            let detail = summary(&settings.to_config());
+            return Ok(BrokerObject::new("stream", name, ObjectState::Missing).with_detail(detail));
         }
         self.create(settings).await
     }
@@ -124,8 +157,9 @@ impl Provisioner<'_> {
         Ok(None)
     }
 
-    /// Whether the configuration means this stream. Overlapping the filter does not show that, because a filter that
-    /// starts with a wildcard also overlaps the streams of other applications.
+    /// Whether the stream matches both settings, so that the configuration means this very stream. Only such a stream
+    /// is grown or warned about. Overlapping the filter is not enough, because a filter that starts with a wildcard
+    /// also overlaps the streams of other applications.
     fn is_own(&self, stream: &StreamInfo) -> bool {
         self.matches_expected_stream(stream) && self.matches_stream_subjects(stream)
     }
@@ -153,48 +187,64 @@ impl Provisioner<'_> {
         Ok(self.describe(stream, ObjectState::Exists))
     }
 
-    /// Returns the subjects of a new stream: `stream_subjects` if they are set, and otherwise the one that follows from
-    /// `filter`, if any does.
-    fn choose_subjects(&self, filter: &str) -> Result<Vec<String>, ProvisionError> {
-        let configured = &self.config.stream_subjects;
-        match stream_subject_for(filter) {
-            Some(derived) if configured.is_empty() => Ok(vec![derived]),
-            // If none of the configured subjects starts like the topic, the stream would never receive an event.
-            Some(derived) if !configured.iter().any(|subject| covers(&derived, subject)) => {
-                Err(ProvisionError::new(format!("none of `stream_subjects` matches `topic`, which gives `{filter}`")))
-            }
-            _ => Ok(configured.clone()),
-        }
-    }
+    /// Chooses the name and subjects of a new stream. The name is `expected_stream`, or else follows from the first
+    /// subject.
+    fn choose_stream(&self, filter: &str) -> Result<WantedStream, ProvisionError> {
+        let subjects = self.choose_subjects(filter)?;
 
-    /// Returns the name of a new stream: `expected_stream`, or else the one that follows from the first of `subjects`.
-    fn choose_name(&self, filter: &str, subjects: &[String]) -> Result<String, ProvisionError> {
-        match (&self.config.expected_stream, subjects.first()) {
-            (Some(expected), _) => Ok(expected.clone()),
-            (None, Some(subject)) => Ok(stream_name_for(subject)),
-            (None, None) => Err(ProvisionError::new(format!(
+        // A stream that is named may already exist, so it needs no subjects yet.
+        if let Some(expected) = &self.config.expected_stream {
+            return Ok(WantedStream { name: expected.clone(), subjects });
+        }
+
+        let Some(first_subject) = subjects.first() else {
+            return Err(ProvisionError::new(format!(
                 "no stream captures `{filter}`, and a stream's subjects cannot start with a wildcard; start \
                  `topic` with a fixed word, as in `events.{{event_type:tokens}}`, or set `stream_subjects`"
-            ))),
-        }
+            )));
+        };
+        Ok(WantedStream { name: stream_name_for(first_subject), subjects })
     }
 
-    /// Fails if the stream that already has the chosen name lacks a subject that the publisher needs. Provisioning
-    /// never changes a stream's subjects.
+    /// Returns the subjects of a new stream: `stream_subjects` if they are set, and otherwise the one that follows from
+    /// `filter`.
+    fn choose_subjects(&self, filter: &str) -> Result<Vec<String>, ProvisionError> {
+        let configured = &self.config.stream_subjects;
+
+        // Nothing follows from a filter that starts with a wildcard. That leaves the configured subjects, if any.
+        let Some(default_subject) = stream_subject_for(filter) else { return Ok(configured.clone()) };
+        if configured.is_empty() {
+            return Ok(vec![default_subject]);
+        }
+
+        // The default subject covers all subjects that start like the topic. A stream without any of those would never
+        // receive an event.
+        let starts_like_topic = configured.iter().any(|subject| covers(&default_subject, subject));
+        if !starts_like_topic {
+            let problem = format!("none of `stream_subjects` matches `topic`, which gives `{filter}`");
+            return Err(ProvisionError::new(problem));
+        }
+        Ok(configured.clone())
+    }
+
+    /// Fails if the existing stream `name` would have to gain a subject, which provisioning never adds. That is so if
+    /// one of `stream_subjects` has no stream at all, or if this stream does not overlap `filter`.
     async fn check_existing_subjects(
         &self,
         object: &BrokerObject,
         name: &str,
         filter: &str,
     ) -> Result<(), ProvisionError> {
+        // Ask the server again, because another process may have created the stream since the first lookups.
         let overlapping = self.api().list_overlapping(filter).await?;
-        if let Some(subject) = self.first_uncovered_subject().await? {
-            return Err(missing_subject(object, subject));
+        let overlaps_filter = overlapping.iter().any(|stream| stream.config.is_named(name));
+        let uncovered_subject = self.first_uncovered_subject().await?;
+
+        match uncovered_subject {
+            Some(subject) => Err(missing_subject(object, subject)),
+            None if overlaps_filter => Ok(()),
+            None => Err(missing_subject(object, filter)),
         }
-        if !overlapping.iter().any(|stream| stream.config.is_named(name)) {
-            return Err(missing_subject(object, filter));
-        }
-        Ok(())
     }
 
     /// Returns the first of `stream_subjects` that no stream covers.
@@ -248,6 +298,19 @@ impl Provisioner<'_> {
         }
         object
     }
+}
+
+/// The stream that a publisher's configuration asks for.
+struct WantedStream {
+    name: String,
+    /// Empty if only the name is known.
+    subjects: Vec<String>,
+}
+
+/// Tells the operator that no stream covers all subjects of the topic.
+fn uncovered_filter_advice(filter: &str) -> BrokerObject {
+    let advice = "`topic` can give subjects that no stream has; such an event waits until you add its subject";
+    BrokerObject::new("subject", filter, ObjectState::Manual).with_detail(advice)
 }
 
 fn any_covers(streams: &[StreamInfo], filter: &str) -> bool {

@@ -20,7 +20,7 @@ use tokio::time::Instant;
 use crate::config::NatsConfig;
 use crate::connection::{ConnectionManager, Session};
 use crate::encode::Encoder;
-use crate::error::closed;
+use crate::error::closed_error;
 use crate::ordered::{BatchState, OrderedCall, safety};
 use crate::probe::{self, LookupVerdict};
 use crate::provision::{Provisioner, Side};
@@ -137,7 +137,7 @@ impl NatsPublisher {
     /// Returns the current session, connecting if necessary. Fails after `close`.
     async fn session(&self) -> Result<Arc<Session>, PublishError> {
         if self.transmitter.is_closed() {
-            return Err(closed());
+            return Err(closed_error());
         }
         self.connection.session(&self.config).await
     }
@@ -240,6 +240,7 @@ impl Publisher for NatsPublisher {
             session: &session,
             events,
             send_by: Instant::now() + self.config.confirm_timeout,
+            started: Instant::now(),
         };
         call.run().await
     }

@@ -9,8 +9,10 @@ use std::time::Duration;
 use async_nats::Client;
 use outbox_core::{BrokerObject, ObjectState, units};
 use serde::{Serialize, Serializer};
+use serde_json::json;
 
 use crate::config::NatsConfig;
+use crate::lenient;
 use crate::stream_info::{StreamConfig, StreamInfo, nanos, number_or_null};
 
 /// The default time for which a stream recognizes a repeated event ID. After an outage, the relay resends the events
@@ -159,6 +161,13 @@ pub(crate) struct NewStream {
     /// Omitted unless it is set, because an older server may refuse a field that it does not know.
     #[serde(skip_serializing_if = "is_false")]
     allow_batched: bool,
+}
+
+impl NewStream {
+    /// Returns the settings in the form in which the server would report them. Both forms have the same JSON.
+    pub(crate) fn to_config(&self) -> StreamConfig {
+        lenient::read(&json!(self))
+    }
 }
 
 fn unlimited_as_minus_one<S: Serializer>(limit: &Option<usize>, serializer: S) -> Result<S::Ok, S::Error> {

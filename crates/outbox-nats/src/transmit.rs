@@ -16,31 +16,26 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::stream::{FuturesUnordered, StreamExt};
-use outbox_core::{ErrorKind, Outcome, PublishError, PublishReport, Receipt};
+use outbox_core::{Outcome, PublishError, PublishReport, Receipt};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::config::NatsConfig;
 use crate::connection::{Expected, Reply, Session};
 use crate::encode::Message;
-use crate::error::{Fault, classify, closed, rejected};
+use crate::error::{Fault, closed_error};
+use crate::failure::FailedMessage;
 use crate::probe::{self, Diagnosis};
-use crate::response::{ApiError, Response};
+use crate::response::Response;
 
-/// Timeout for the stream lookup that diagnoses missing acknowledgements. It adds to the duration of a publish with
-/// unacknowledged events. A healthy server responds within milliseconds.
+/// How long a publish waits after it has asked the server which stream captures a subject. It asks this question to
+/// diagnose missing acknowledgements, so the wait adds to the duration of a publish with unacknowledged events. A
+/// healthy server responds within milliseconds.
 #[doc(alias = "stream_lookup_timeout")]
 pub const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of subjects whose streams one publish call looks up after acknowledgement timeouts. Events on
 /// further subjects are diagnosed on a retry, because the relay eventually sends them one at a time.
 const MAX_STREAM_LOOKUPS: usize = 32;
-
-/// The JetStream error code for a message above the stream's `max_msg_size`.
-const MESSAGE_TOO_LARGE: u64 = 10054;
-/// The JetStream error code for headers above 64 KiB.
-const HEADERS_TOO_LARGE: u64 = 10097;
-/// The JetStream error code for a stream other than `expected_stream`.
-const UNEXPECTED_STREAM: u64 = 10060;
 
 /// Sends the messages of all concurrent publish calls on one publisher, with at most `max_in_flight` unacknowledged.
 pub(crate) struct Transmitter {
@@ -85,7 +80,7 @@ impl Transmitter {
         let permits = self.window.acquire_many(u32::try_from(length).unwrap_or(u32::MAX));
         match timeout_at(send_by, permits).await {
             Ok(Ok(permits)) if !self.is_closed() => Ok(permits),
-            // The publisher was closed before or during the wait. This fault has the same kind as `closed()`.
+            // The publisher was closed before or during the wait. To the relay, that is an unreachable server.
             Ok(_) => Err(Fault::Unreachable),
             Err(_elapsed) => Err(Fault::WindowFull),
         }
@@ -166,50 +161,47 @@ impl Transmitter {
     async fn send_once(&self, session: &Session, mut message: Message, send_by: Instant) -> SendResult {
         let max_payload = session.max_payload();
         if message.encoded_len() > max_payload {
-            return SendResult::Completed(Err(too_large(&message, max_payload)));
+            return SendResult::Completed(Err(self.failed(&message, session).too_large(max_payload)));
         }
 
         let _permit = match timeout_at(send_by, self.window.acquire()).await {
             Ok(Ok(permit)) if !self.is_closed() => permit,
             // The publisher was closed before or during the wait.
-            Ok(_) => return SendResult::Completed(Err(closed())),
-            Err(_elapsed) => return self.failed_result(Fault::WindowFull, &message, session),
+            Ok(_) => return SendResult::Completed(Err(closed_error())),
+            Err(_elapsed) => return self.fail(Fault::WindowFull, &message, session),
         };
 
-        // Sending takes the headers. The subject and the sizes remain, for error messages.
         let ack_by = Instant::now() + self.config.confirm_timeout;
         let mut waiter = session.register(&message.subject, Expected::Ack);
-        let sent = timeout_at(ack_by, session.send(&mut message, &waiter)).await.unwrap_or(Err(Fault::WriteBlocked));
-        if let Err(fault) = sent {
-            return self.failed_result(fault, &message, session);
+
+        // Sending takes the headers. The subject and the sizes remain, for error messages.
+        match timeout_at(ack_by, session.send(&mut message, &waiter)).await {
+            Ok(Ok(())) => {}
+            Ok(Err(fault)) => return self.fail(fault, &message, session),
+            Err(_elapsed) => return self.fail(Fault::WriteBlocked, &message, session),
         }
 
-        let Ok(reply) = timeout_at(ack_by, waiter.reply()).await else { return SendResult::TimedOut(message) };
-        match reply {
-            Some(reply) => self.reply_result(reply, message, session),
-            None => self.failed_result(Fault::Lost, &message, session),
+        match timeout_at(ack_by, waiter.reply()).await {
+            Ok(Some(reply)) => self.interpret_reply(reply, message, session),
+            Ok(None) => self.fail(Fault::Lost, &message, session),
+            Err(_elapsed) => SendResult::TimedOut(message),
         }
     }
 
-    /// Converts the reply to a standalone message into its result.
-    fn reply_result(&self, reply: Reply, message: Message, session: &Session) -> SendResult {
+    /// Converts the reply to a message that is not part of a batch into its result.
+    fn interpret_reply(&self, reply: Reply, message: Message, session: &Session) -> SendResult {
+        let failed = self.failed(&message, session);
         let outcome = match reply {
             Reply::Ack(Response::Stored { duplicate: true, .. }) => Ok(Receipt::duplicate()),
             Reply::Ack(Response::Stored { duplicate: false, .. }) => Ok(Receipt::confirmed()),
-            Reply::Ack(Response::NoStream) => Err(self.standard_error(Fault::NoStream, &message, session)),
-            Reply::Ack(Response::Error(api_error)) => {
-                Err(self.standard_error(Fault::JetStream(&api_error), &message, session))
-            }
-            // This reply carries the server's own text. `standard_error` could quote only the session's last error.
-            Reply::PublishDenied(server_error) => {
-                let detail = format!("no permission to publish on `{}`: {server_error}", message.subject);
-                Err(classified_error(Fault::PublishDenied, &message, detail))
-            }
-            Reply::RepliesDenied(_) => Err(self.standard_error(Fault::RepliesDenied, &message, session)),
+            Reply::Ack(Response::NoStream) => Err(failed.error(Fault::NoStream)),
+            Reply::Ack(Response::Error(api_error)) => Err(failed.error(Fault::JetStream(&api_error))),
+            Reply::PublishDenied(server_error) => Err(failed.publish_denied(&server_error)),
+            Reply::RepliesDenied(_) => Err(failed.error(Fault::RepliesDenied)),
             Reply::LeaderChanged => return SendResult::Interrupted(message),
             // Raw and batch replies are never delivered to the sender of a single event. If one were, it would not be
             // an acknowledgement, so report a timeout.
-            Reply::Raw { .. } | Reply::Batch(_) => Err(self.standard_error(Fault::TimedOut, &message, session)),
+            Reply::Raw { .. } | Reply::Batch(_) => Err(failed.error(Fault::TimedOut)),
         };
         SendResult::Completed(outcome)
     }
@@ -228,7 +220,7 @@ impl Transmitter {
 
         for (index, message) in timed_out {
             let diagnosis = diagnoses.get(&message.subject).or(fallback);
-            report.set(index, Err(self.timeout_error(diagnosis, &message, session)));
+            report.set(index, Err(self.failed(&message, session).timed_out(diagnosis)));
         }
     }
 
@@ -249,72 +241,13 @@ impl Transmitter {
         lookups.collect().await
     }
 
-    /// Returns the error for an unacknowledged message. `diagnosis` is `None` if nothing is known about its subject.
-    fn timeout_error(&self, diagnosis: Option<&Diagnosis>, message: &Message, session: &Session) -> PublishError {
-        let error = self.standard_error(Fault::TimedOut, message, session);
-        match diagnosis {
-            Some(Diagnosis::Misconfigured(problem)) => {
-                classified_error(Fault::NoStream, message, format!("{}: {problem}", error.report()))
-            }
-            // The event is not at fault, and other streams are unaffected, so restrict the error to this subject.
-            Some(Diagnosis::StreamUnresponsive { hint }) => {
-                let detail = match hint {
-                    Some(hint) => format!("{}; {hint}", error.report()),
-                    None => error.report(),
-                };
-                classified_error(Fault::TimedOut, message, detail).with_topic(message.subject.as_str())
-            }
-            Some(Diagnosis::Inconclusive) | None => error,
-        }
-    }
-
     /// Returns the final result of a message that has failed because of `fault`.
-    pub(crate) fn failed_result(&self, fault: Fault<'_>, message: &Message, session: &Session) -> SendResult {
-        SendResult::Completed(Err(self.standard_error(fault, message, session)))
+    pub(crate) fn fail(&self, fault: Fault<'_>, message: &Message, session: &Session) -> SendResult {
+        SendResult::Completed(Err(self.failed(message, session).error(fault)))
     }
 
-    /// Returns the error for `fault`, with its standard text.
-    fn standard_error(&self, fault: Fault<'_>, message: &Message, session: &Session) -> PublishError {
-        let subject = &message.subject;
-        let limit = self.config.confirm_timeout;
-
-        let detail = match fault {
-            Fault::TooLarge => return too_large(message, session.max_payload()),
-            Fault::Unreachable => format!("the connection to nats is down{}", session.server_error_suffix()),
-            Fault::WindowFull => format!("max_in_flight was reached for {limit:?} (confirm_timeout); nothing was sent"),
-            Fault::WriteBlocked => {
-                format!("the connection was blocked for {limit:?} (confirm_timeout); nothing was sent")
-            }
-            Fault::TimedOut => {
-                format!("no acknowledgement within confirm_timeout ({limit:?}){}", session.server_error_suffix())
-            }
-            Fault::Lost => {
-                format!("the connection was lost before the acknowledgement{}", session.server_error_suffix())
-            }
-            Fault::NoStream => format!(
-                "no stream responded on `{subject}`: either its stream has no leader, or no stream has this subject"
-            ),
-            Fault::JetStream(api_error) => self.describe_rejection(api_error, message),
-            Fault::PublishDenied => format!("no permission to publish on `{subject}`{}", session.server_error_suffix()),
-            Fault::RepliesDenied => {
-                format!("no permission to receive acknowledgements{}", session.server_error_suffix())
-            }
-        };
-        classified_error(fault, message, detail)
-    }
-
-    fn describe_rejection(&self, api_error: &ApiError, message: &Message) -> String {
-        let ApiError { err_code, description, .. } = api_error;
-        let details = match *err_code {
-            MESSAGE_TOO_LARGE | HEADERS_TOO_LARGE => {
-                format!(" (it has {} bytes, {} of them headers)", message.encoded_len(), message.header_bytes)
-            }
-            UNEXPECTED_STREAM => {
-                format!(" (expected_stream is `{}`)", self.config.expected_stream.as_deref().unwrap_or(""))
-            }
-            _ => String::new(),
-        };
-        format!("jetstream rejected the event on `{}`: {description} ({err_code}){details}", message.subject)
+    fn failed<'a>(&'a self, message: &'a Message, session: &'a Session) -> FailedMessage<'a> {
+        FailedMessage { message, session, config: &self.config }
     }
 }
 
@@ -337,28 +270,4 @@ impl SendResult {
     pub(crate) fn is_stored_as_new(&self) -> bool {
         matches!(self, Self::Completed(Ok(Receipt { duplicate: false, .. })))
     }
-}
-
-/// Returns the error for `fault`, with the caller's text.
-fn classified_error(fault: Fault<'_>, message: &Message, detail: String) -> PublishError {
-    let classification = classify(fault);
-    let mut error = PublishError::new(classification.kind, detail);
-
-    // `Failed` means an unknown error code, which JetStream might return for every event. Marked as ambiguous, the
-    // failure counts against this event only if other events succeed.
-    if classification.kind == ErrorKind::Failed {
-        error = error.ambiguous();
-    }
-    if classification.only_topic {
-        error = error.with_topic(message.subject.as_str());
-    }
-    error
-}
-
-fn too_large(message: &Message, max_payload: usize) -> PublishError {
-    rejected(format!(
-        "headers ({} bytes) and body take {} bytes, the server's max_payload allows {max_payload}",
-        message.header_bytes,
-        message.encoded_len()
-    ))
 }

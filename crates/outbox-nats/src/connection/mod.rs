@@ -20,7 +20,7 @@ use outbox_core::PublishError;
 use tokio::sync::Mutex;
 use tokio::time::timeout;
 
-pub(crate) use self::pending::{Expected, Reply};
+pub(crate) use self::pending::{Expected, Reply, Waiter};
 pub(crate) use self::session::Session;
 use crate::config::{ConnectParams, NatsConfig};
 use crate::error::unavailable;
@@ -85,7 +85,7 @@ impl ConnectionManager {
         if let Some(session) = &state.session
             && session.is_alive()
         {
-            if session.until_connected(config.connect_timeout).await {
+            if session.wait_until_connected(config.connect_timeout).await {
                 return Ok(Arc::clone(session));
             }
             // A session that has ended during the wait is replaced at once.

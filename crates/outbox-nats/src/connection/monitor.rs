@@ -108,6 +108,12 @@ impl Monitor {
         self.batch_replies_denied.load(Ordering::Relaxed)
     }
 
+    /// Makes the election task subscribe now. `pending` holds the signal, because the first acknowledgement that it
+    /// delivers has the same effect.
+    pub(super) fn request_election_watch(&self) {
+        self.pending.request_election_watch();
+    }
+
     pub(super) fn mark_watching_elections(&self) {
         self.watches_elections.store(true, Ordering::Relaxed);
     }

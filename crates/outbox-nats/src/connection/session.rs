@@ -25,7 +25,7 @@ use super::pending::{Expected, Waiter};
 use crate::encode::Message;
 use crate::error::Fault;
 
-/// The interval at which the connection state is polled while the client reconnects.
+/// The interval at which the session's state is polled, such as while the client reconnects.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A client and its reply inbox. Dropping the session stops its tasks and fails all pending replies.
@@ -68,14 +68,9 @@ impl Session {
     }
 
     /// Waits for the client to reconnect. Returns `false` if `limit` elapses or the session has ended.
-    pub(crate) async fn until_connected(&self, limit: Duration) -> bool {
-        let connected = async {
-            let mut ticks = interval(POLL_INTERVAL);
-            while self.is_alive() && !self.is_connected() {
-                ticks.tick().await;
-            }
-        };
-        timeout(limit, connected).await.is_ok() && self.is_connected()
+    pub(crate) async fn wait_until_connected(&self, limit: Duration) -> bool {
+        let is_in_time = poll_until(limit, || !self.is_alive() || self.is_connected()).await;
+        is_in_time && self.is_connected()
     }
 
     /// Whether the streams that this session uses are known to have kept their leaders since `moment`. A disconnection
@@ -93,7 +88,7 @@ impl Session {
         elections::is_clustered(&self.client)
     }
 
-    /// Explains why this session would miss an election of a stream in the user's account. `None` if it would not.
+    /// Explains why this session cannot watch for elections. Returns `None` if it can, or if there are none.
     pub(crate) fn why_elections_are_missed(&self) -> Option<String> {
         // A single server holds no elections.
         if !self.is_clustered() {
@@ -112,16 +107,10 @@ impl Session {
     /// Makes the election task subscribe now, and waits up to `limit` for that. Otherwise the task subscribes only
     /// after the first acknowledgement.
     pub(crate) async fn watch_elections(&self, limit: Duration) {
-        self.monitor.pending.request_election_watch();
+        self.monitor.request_election_watch();
 
-        let subscribed = async {
-            let mut ticks = interval(POLL_INTERVAL);
-            while !self.monitor.is_watching_elections() {
-                ticks.tick().await;
-            }
-        };
         // The subscription fails only if the client has closed, which the next request reports.
-        let _ = timeout(limit, subscribed).await;
+        poll_until(limit, || self.monitor.is_watching_elections()).await;
     }
 
     /// Ends the session and fails all pending replies. `ConnectionManager` opens a new one when it is next asked.
@@ -147,11 +136,13 @@ impl Session {
         self.monitor.pending.register(subject, expects)
     }
 
-    /// Queues a message on the connection. The headers are moved out of `message`, which saves a copy, so a resend must
-    /// encode the event again. The subject and the body remain, for error messages.
+    /// Queues a message on the connection.
+    ///
+    /// To save a copy, this takes the headers out of `message`. What remains serves only for error messages: a resend
+    /// must encode the event again.
     ///
     /// # Errors
-    /// Returns the reason that nothing was sent. It is `'static` because only a fault in a server's reply borrows.
+    /// Returns the reason that nothing was sent.
     ///
     /// # Cancel safety
     /// If the future is dropped, either the whole message or none of it has been queued.
@@ -171,6 +162,8 @@ impl Session {
         self.send_with_reply(message, reply).await
     }
 
+    /// Whether replies to batches can arrive. Their subjects have more tokens than those of other replies, so they need
+    /// a subscription of their own, which the user's permissions may deny while allowing the other.
     pub(crate) fn receives_batch_replies(&self) -> bool {
         !self.monitor.are_batch_replies_denied()
     }
@@ -241,6 +234,17 @@ impl fmt::Debug for Session {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Session").field("connected", &self.is_connected()).finish_non_exhaustive()
     }
+}
+
+/// Checks `condition` every [`POLL_INTERVAL`] until it holds. Returns `false` if `limit` elapses first.
+async fn poll_until(limit: Duration, condition: impl Fn() -> bool + Sync) -> bool {
+    let polling = async {
+        let mut ticks = interval(POLL_INTERVAL);
+        while !condition() {
+            ticks.tick().await;
+        }
+    };
+    timeout(limit, polling).await.is_ok()
 }
 
 /// Dispatches replies to their waiters until the client closes.

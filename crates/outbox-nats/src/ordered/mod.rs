@@ -29,7 +29,7 @@ use self::plan::{Item, Plan, Planner};
 pub(crate) use self::state::BatchState;
 use crate::batch::{BatchResult, BatchSupport, Progress};
 use crate::config::NatsConfig;
-use crate::connection::{Expected, Reply, Session};
+use crate::connection::{Expected, Reply, Session, Waiter};
 use crate::encode::Encoder;
 use crate::error::Fault;
 use crate::transmit::{SendResult, Transmitter};
@@ -45,29 +45,46 @@ pub(crate) struct OrderedCall<'a> {
     pub(crate) events: &'a [Envelope],
     /// The deadline for starting to send a message.
     pub(crate) send_by: Instant,
+    /// When the call began. A batch's result counts only if no stream has changed its leader since then.
+    pub(crate) started: Instant,
 }
 
 impl OrderedCall<'_> {
     pub(crate) async fn run(self) -> PublishReport {
-        let Self { config, encoder, transmitter, state, session, events, .. } = self;
+        let Self { config, encoder, transmitter, state, session, events, started, .. } = self;
         let mut report = PublishReport::unfilled(events.len());
-        let started = Instant::now();
 
-        let Plan { standalone, batches, trials } =
-            Planner::new(config, encoder, state, session).plan(events, &mut report);
+        let plan = Planner::new(config, encoder, state, session).plan(events, &mut report);
 
-        // Once sent, these events must not be batched again. Record that first, because the call may be cancelled
-        // before it has any result.
-        state.suspend_batching(events);
-        state.mark_sent_in_batch(batches.values().flatten().map(|item| &events[item.index]));
-
-        let batch_sends = batches.into_values().chain(trials).map(|items| self.publish_batch(items, started));
-        let (mut results, batch_results) = join(self.publish_standalone(standalone), join_all(batch_sends)).await;
-        results.extend(batch_results.into_iter().flatten());
+        // Do this before sending, because the call may be cancelled before it has any result.
+        self.keep_retries_out_of_batches(&plan);
+        let results = self.send_all(plan).await;
 
         state.record_results(session, events, &results, started);
         transmitter.diagnose_and_report(session, results, &mut report).await;
         report
+    }
+
+    /// Makes sure that a later call does not batch an event that this one sends without getting an acknowledgement.
+    /// `record_results` lifts both restrictions for what has been stored.
+    fn keep_retries_out_of_batches(self, plan: &Plan) {
+        // For now, no aggregate of this call can start a batch.
+        self.state.suspend_batching(self.events);
+
+        // An aggregate can start a batch again once its first event is stored. A batch may also have sent the events
+        // after that one, so its events are excluded individually. A trial sends only an aggregate's first event.
+        let batched_events = plan.batches.values().flatten().map(|item| &self.events[item.index]);
+        self.state.exclude_from_later_batches(batched_events);
+    }
+
+    /// Sends everything in the plan concurrently, and returns the result for the index of each event.
+    async fn send_all(self, plan: Plan) -> Vec<(usize, SendResult)> {
+        let batches_and_trials = plan.batches.into_values().chain(plan.trials);
+        let standalone_sends = self.publish_standalone(plan.standalone);
+        let batch_sends = join_all(batches_and_trials.map(|items| self.publish_batch(items)));
+        let (standalone_results, batch_results) = join(standalone_sends, batch_sends).await;
+
+        standalone_results.into_iter().chain(batch_results.into_iter().flatten()).collect()
     }
 
     /// Publishes the events at these indexes as standalone messages.
@@ -77,45 +94,44 @@ impl OrderedCall<'_> {
     }
 
     /// Publishes one batch, and returns the result for the index of each event.
-    async fn publish_batch(self, mut items: Vec<Item>, started: Instant) -> Vec<(usize, SendResult)> {
-        let reported = match self.exchange_with_server(&mut items).await {
-            Ok(reported) => reported,
+    async fn publish_batch(self, mut items: Vec<Item>) -> Vec<(usize, SendResult)> {
+        // Sending takes the messages' headers. The later steps do not need them, because a resend encodes its event
+        // again.
+        let mut result = match self.send_and_await_result(&mut items).await {
+            Ok(result) => result,
             Err(fault) => return self.fail_events(items, fault),
         };
 
-        let result = self.verify_leader(reported, &items[0].message.subject, started).await;
+        if !self.session.has_same_leaders_since(self.started.into_std()) {
+            // A new leader may have skipped IDs that it remembers without having stored them, so count none as stored.
+            result = BatchResult::unacknowledged(BatchSupport::Unknown);
+        } else if self.may_be_in_other_account(&result.support, &items[0].message.subject).await {
+            // Such a stream could change its leader unnoticed, so it must get no further batches.
+            result.support = BatchSupport::Unsupported;
+        }
+
         self.update_support_cache(&items, &result);
         self.confirm_resend_or_defer(items, &result).await
     }
 
-    /// Returns the result that the server has `reported`, less whatever a change of leader could have made untrue.
-    async fn verify_leader(self, reported: BatchResult, subject: &str, started: Instant) -> BatchResult {
-        // A new leader may have skipped IDs that it remembers without having stored them.
-        if !self.session.has_same_leaders_since(started.into_std()) {
-            return BatchResult::unacknowledged(BatchSupport::Unknown);
-        }
-
-        // The session hears only of elections in the user's own NATS account. A stream that may be in another account
-        // could change its leader unnoticed, so it must get no further batches.
-        if let BatchSupport::SupportedBy(stream) = &reported.support
-            && !self.state.safety.confirm_own_account(self.session, subject, stream).await
-        {
-            return BatchResult { support: BatchSupport::Unsupported, ..reported };
-        }
-        reported
+    /// Whether a stream has accepted a batch on `subject`, but is not known to be in the user's own NATS account. The
+    /// session hears only of the elections in that account.
+    async fn may_be_in_other_account(self, support: &BatchSupport, subject: &str) -> bool {
+        let BatchSupport::SupportedBy(stream) = support else { return false };
+        !self.state.safety.confirm_own_account(self.session, subject, stream).await
     }
 
-    /// Sends the messages with the batch protocol, and waits for the reply that ends the batch. Sending moves the
-    /// headers out of `items`.
+    /// Sends a batch once the publisher's limit on unacknowledged messages allows it, and waits for its result.
+    ///
+    /// If the server refuses or interrupts the batch, the result has no stored messages. That is not an error, because
+    /// the events may still succeed as standalone messages.
     ///
     /// # Errors
-    /// Fails if the batch cannot be sent or gets no reply. If the server refuses or interrupts it, standalone messages
-    /// may still succeed, so that is no error but a result without stored messages.
-    async fn exchange_with_server(self, items: &mut [Item]) -> Result<BatchResult, Fault<'static>> {
+    /// Fails if the batch cannot be sent or gets no reply.
+    async fn send_and_await_result(self, items: &mut [Item]) -> Result<BatchResult, Fault<'static>> {
         let Self { config, transmitter, session, send_by, .. } = self;
-        let length = items.len();
-        let _permits = transmitter.reserve_batch(length, send_by).await?;
-        let mut waiter = session.register(&items[0].message.subject, Expected::Batch(Progress::new(length)));
+        let _permits = transmitter.reserve_batch(items.len(), send_by).await?;
+        let mut waiter = session.register(&items[0].message.subject, Expected::Batch(Progress::new(items.len())));
 
         // If the server denies the subscription to batch replies, the session ends the batches that are registered at
         // that moment. Check after registering, because the denial may have arrived since this batch was planned.
@@ -124,44 +140,49 @@ impl OrderedCall<'_> {
         }
 
         let exchange = async {
-            for (item, position) in items.iter_mut().zip(1..) {
-                match session.send_in_batch(&mut item.message, &waiter, position, length).await {
-                    Ok(()) => {}
-                    Err(fault) if position == 1 => return Err(fault),
-                    // The earlier messages were sent, and may have been stored.
-                    Err(_) => return Err(Fault::Lost),
-                }
-            }
-
-            match waiter.reply().await {
-                Some(Reply::Batch(batch_result)) => Ok(batch_result),
-                // A leader change or a permission error has ended the batch.
-                Some(_) => Ok(BatchResult::unacknowledged(BatchSupport::Unknown)),
-                None => Err(Fault::Lost),
-            }
+            self.send_messages(items, &waiter).await?;
+            await_result(&mut waiter).await
         };
         timeout_at(Instant::now() + config.confirm_timeout, exchange).await.unwrap_or(Err(Fault::TimedOut))
+    }
+
+    /// Sends the messages of a batch in order, and stops at the first that cannot be sent.
+    async fn send_messages(self, items: &mut [Item], waiter: &Waiter) -> Result<(), Fault<'static>> {
+        let length = items.len();
+        for (already_sent, item) in items.iter_mut().enumerate() {
+            let position = already_sent + 1;
+            match self.session.send_in_batch(&mut item.message, waiter, position, length).await {
+                Ok(()) => {}
+                Err(fault) if already_sent == 0 => return Err(fault),
+                // The earlier messages may have been stored.
+                Err(_) => return Err(Fault::Lost),
+            }
+        }
+        Ok(())
     }
 
     /// Updates the cache that says, for each subject, which stream captures it and whether that stream accepts batches.
     fn update_support_cache(self, items: &[Item], result: &BatchResult) {
         let cache = &self.state.batch_streams;
+        let subjects = items.iter().map(|item| &item.message.subject);
 
-        // A batch of one message shows what its subject's stream supports. A batch that found no support casts doubt
-        // on all of its subjects.
-        if items.len() == 1 || !matches!(result.support, BatchSupport::SupportedBy(_)) {
-            for item in items {
-                cache.record(&item.message.subject, &result.support);
+        match result.support {
+            // The batch has failed for an unknown reason, so each of its subjects needs a new trial.
+            BatchSupport::Unknown => subjects.for_each(|subject| cache.forget(subject)),
+            BatchSupport::Unsupported => subjects.for_each(|subject| cache.record(subject, &result.support)),
+            // A batch of one message, such as a trial, shows which stream captures its subject.
+            BatchSupport::SupportedBy(_) if items.len() == 1 => {
+                cache.record(&items[0].message.subject, &result.support);
             }
-            return;
-        }
-
-        // A longer batch is planned only for subjects that are cached already, so its success adds nothing. But if the
-        // stream stopped midway, the first subject that it did not store may have moved to another stream.
-        if let Some(first_unstored) = items.get(result.stored)
-            && result.stored > 0
-        {
-            cache.forget(&first_unstored.message.subject);
+            // A longer batch is planned only for subjects that are cached already, so its success adds nothing.
+            BatchSupport::SupportedBy(_) => {
+                // The subject at which the stream stopped may have moved to another stream. A result without stored
+                // messages does not show where it stopped.
+                let has_stopped_midway = 0 < result.stored && result.stored < items.len();
+                if has_stopped_midway {
+                    cache.forget(&items[result.stored].message.subject);
+                }
+            }
         }
     }
 
@@ -199,10 +220,20 @@ impl OrderedCall<'_> {
         for Item { index, message, .. } in items {
             let result = match fault {
                 Fault::TimedOut => SendResult::TimedOut(message),
-                _ => self.transmitter.failed_result(fault, &message, self.session),
+                _ => self.transmitter.fail(fault, &message, self.session),
             };
             results.push((index, result));
         }
         results
+    }
+}
+
+/// Waits for the reply that ends a batch.
+async fn await_result(waiter: &mut Waiter) -> Result<BatchResult, Fault<'static>> {
+    match waiter.reply().await {
+        Some(Reply::Batch(result)) => Ok(result),
+        // A leader change or a permission error has ended the batch.
+        Some(_) => Ok(BatchResult::unacknowledged(BatchSupport::Unknown)),
+        None => Err(Fault::Lost),
     }
 }

@@ -43,7 +43,7 @@ impl BatchState {
     }
 
     /// Keeps these events out of batches until they are acknowledged.
-    pub(super) fn mark_sent_in_batch<'a>(&self, events: impl Iterator<Item = &'a Envelope>) {
+    pub(super) fn exclude_from_later_batches<'a>(&self, events: impl Iterator<Item = &'a Envelope>) {
         self.unacknowledged.insert(events);
     }
 
