@@ -11,6 +11,9 @@ use super::id::EntryId;
 use crate::decode::decode;
 use crate::encode::PAYLOAD_FIELD;
 
+/// The most entries in one response, which the server cannot limit by size. This is 25 MiB of 256 KiB entries.
+pub(super) const PAGE: usize = 100;
+
 /// A stream entry that has been delivered to the group.
 pub(super) struct Entry {
     pub(super) id: EntryId,

@@ -10,12 +10,15 @@
 //! The reader's futures are large. `Box::pin` keeps them out of the callers' futures.
 
 mod batch;
+mod client;
 mod config;
 mod entry;
 mod group;
 mod id;
 mod info;
+mod inspector;
 mod reader;
+mod rewind;
 mod trimming;
 
 use std::fmt;

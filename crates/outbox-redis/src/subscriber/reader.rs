@@ -9,11 +9,14 @@
 //! 3. New entries are read only if none is pending, which bounds the pending list.
 //!
 //! The application also stores the range of IDs that each batch covers, so that it can notice lost entries. IDs are not
-//! consecutive, so the range starts just after the batch's *predecessor*, the entry that the stream has before it. If
-//! there is none, the stream may have *trimmed* (deleted) unread entries, and `LossDetector` decides whether it did.
+//! consecutive, so the range starts just after the batch's *predecessor*, the entry that the stream has before it.
 //!
-//! The server may refuse the commands that find the range. Such a command finds nothing, and records the refusal in the
-//! `refusals` that it is given. Batches then still have no gaps, but cover no range.
+//! A batch has no predecessor if the stream has *trimmed* (removed) its older entries. An entry that is trimmed unread
+//! is a *loss*, which is reported as a `Deletion`. `LossDetector` finds losses from the server's counters. Without
+//! those, it goes by the group's *pace*: a group that has kept up with the stream is taken to have lost nothing.
+//!
+//! The server may refuse the `Inspector`'s commands, which then find nothing. Batches still have no gaps, but their
+//! range is unknown.
 //!
 //! `try_join!` serves as a pipeline here. It sends its commands on one connection without waiting in between, and the
 //! server runs them in the order of the arguments.
@@ -26,10 +29,11 @@ use tokio::try_join;
 
 use super::batch::{Batch, IdRange};
 use super::entry::Entry;
-use super::group::{Group, Pending, Refusals};
+use super::group::{Group, Pending};
 use super::id::{EntryId, PARTITION};
 use super::info::{GroupInfo, StreamInfo, describe_as_log, end_of_stream};
-use super::trimming::{LossDetector, Pace, possible_loss, possible_loss_before};
+use super::rewind;
+use super::trimming::{LossDetector, Pace, possible_loss_before};
 
 /// A group that ran out of new entries this recently counts as having kept up.
 const KEPT_UP_WINDOW: Duration = Duration::from_secs(3);
@@ -64,29 +68,28 @@ impl Reader {
 
     /// Returns the next batch of at most `max` entries, which may be empty.
     pub(super) async fn read_batch(&mut self, group: &Group<'_>, max: usize) -> Result<Batch, SubscribeError> {
-        let refusals = &Refusals::default();
+        let (pending, mut group_info) =
+            try_join!(group.ensure_exists_and_find_pending(), group.inspector.group_info())?;
 
-        let (pending, mut info) = try_join!(group.find_pending_or_create(refusals), group.group_info(refusals))?;
-        let was_just_created = info.is_none() && !refusals.any();
-        if was_just_created {
-            // Both commands above found no group, and only then did the first call create it. Ask again.
-            info = group.group_info(refusals).await?;
+        // A missing group is created only after the request for its info has been sent, so ask again.
+        let was_group_missing = group_info.is_none() && !group.inspector.was_refused();
+        if was_group_missing {
+            group_info = group.inspector.group_info().await?;
         }
-        self.remember_if_all_acknowledged(info);
+        self.remember_if_all_acknowledged(group_info);
 
         if let Some(from) = self.rewind_from {
-            let Some(info) = info else { return Err(group.rewind_error(refusals)) };
-            if from <= info.last_delivered {
-                return read_rewind_batch(group, refusals, from, info.last_delivered, max).await;
+            let Some(group_info) = group_info else { return Err(rewind::error(group)) };
+            if from <= group_info.last_delivered {
+                return rewind::next_batch(group, from, group_info.last_delivered, max).await;
             }
             self.end_rewind();
         }
 
-        // A loss is judged by the pace before this batch, and reading new entries overwrites `kept_up_at`.
-        let pace_before = self.pace();
+        let read = Read { max, pace_before: self.pace() };
         match pending {
-            Some(pending) => self.read_pending_batch(group, refusals, pending.oldest, max, pace_before).await,
-            None => self.read_new_batch(group, refusals, info, max, pace_before).await,
+            Some(pending) => self.read_pending_batch(group, pending.oldest, read).await,
+            None => self.read_new_batch(group, group_info, read).await,
         }
     }
 
@@ -94,19 +97,17 @@ impl Reader {
     async fn read_new_batch(
         &mut self,
         group: &Group<'_>,
-        refusals: &Refusals,
-        info_before: Option<GroupInfo>,
-        max: usize,
-        pace_before: Pace,
+        group_info_before: Option<GroupInfo>,
+        read: Read,
     ) -> Result<Batch, SubscribeError> {
-        let entries = group.read_new(max).await?;
-        self.kept_up_at = (entries.len() < max).then(Instant::now);
+        let entries = group.read_new(read.max).await?;
+        self.kept_up_at = (entries.len() < read.max).then(Instant::now);
         let Some(first) = entries.first().map(|first| first.id) else { return Ok(Batch::default()) };
 
         // The read takes several pages, and another subscriber may have been given entries before or between them.
         // There is no gap only if these entries are now the whole pending list.
         let (pending, predecessor) =
-            try_join!(group.find_pending_or_create(refusals), group.entry_before(first, refusals))?;
+            try_join!(group.ensure_exists_and_find_pending(), group.inspector.entry_before(first))?;
         let Some(pending) = pending else {
             // Another subscriber has already taken these entries from the list, and acknowledged them.
             return Ok(Batch::default());
@@ -115,139 +116,144 @@ impl Reader {
         if pending != only_these {
             // The pending list includes these entries, so free their memory before reading it.
             drop(entries);
-            return self.read_pending_batch(group, refusals, pending.oldest, max, pace_before).await;
+            return self.read_pending_batch(group, pending.oldest, read).await;
         }
 
-        if let Some(predecessor) = predecessor {
-            return Ok(batch_after(predecessor, entries));
-        }
-        if refusals.any() {
-            return Ok(Batch::new(entries, IdRange::Unknown));
-        }
-
-        let pace = pace_after_read(pace_before, entries.len(), max);
-        self.batch_after_possible_trim(group, refusals, entries, info_before, pace).await
+        self.make_batch(group, entries, predecessor, group_info_before, read).await
     }
 
     /// Reads the pending list, which started at `oldest` a moment ago.
     async fn read_pending_batch(
         &mut self,
         group: &Group<'_>,
-        refusals: &Refusals,
         oldest: EntryId,
-        max: usize,
-        pace_before: Pace,
+        read: Read,
     ) -> Result<Batch, SubscribeError> {
-        let (entries, mut predecessor) = try_join!(group.read_pending(max), group.entry_before(oldest, refusals))?;
+        let inspector = &group.inspector;
+        let (entries, mut predecessor) = try_join!(group.read_pending(read.max), inspector.entry_before(oldest))?;
         let Some(first) = entries.first().map(|first| first.id) else { return Ok(Batch::default()) };
 
         if first != oldest {
             // Another subscriber has acknowledged entries in the meantime.
-            predecessor = group.entry_before(first, refusals).await?;
+            predecessor = inspector.entry_before(first).await?;
         }
-        let is_start_of_stream = predecessor.is_none() && was_never_trimmed(group, refusals).await?;
+        if predecessor.is_none() && inspector.was_never_trimmed().await? {
+            // These are the first entries that the stream ever had.
+            predecessor = Some(EntryId::ZERO);
+        }
 
-        if refusals.any() {
+        // Pending entries get a range only if none of the commands so far was refused, even if they have a predecessor.
+        if inspector.was_refused() {
             return Ok(Batch::new(entries, IdRange::Unknown));
-        }
-        if let Some(predecessor) = predecessor {
-            return Ok(batch_after(predecessor, entries));
-        }
-        if is_start_of_stream {
-            return Ok(batch_after(EntryId::ZERO, entries));
         }
 
         // The remembered info helps only if it dates from before these entries were delivered.
-        let info_before = self.info_when_all_acknowledged.filter(|info| info.last_delivered < first);
-        let pace = pace_after_read(pace_before, entries.len(), max);
-        self.batch_after_possible_trim(group, refusals, entries, info_before, pace).await
+        let group_info_before = self.info_when_all_acknowledged.filter(|info| info.last_delivered < first);
+        self.make_batch(group, entries, predecessor, group_info_before, read).await
     }
 
-    /// Makes a batch of entries before which the stream holds nothing, and finds out whether any were trimmed unread.
-    /// `info_before` is the group's info from before their delivery.
-    async fn batch_after_possible_trim(
+    /// Works out the range that `entries` cover, and any loss before them. There must be at least one entry.
+    /// `group_info_before` is the group's info from before their delivery, if that is known.
+    async fn make_batch(
         &mut self,
         group: &Group<'_>,
-        refusals: &Refusals,
         entries: Vec<Entry>,
-        info_before: Option<GroupInfo>,
-        pace: Pace,
+        predecessor: Option<EntryId>,
+        group_info_before: Option<GroupInfo>,
+        read: Read,
     ) -> Result<Batch, SubscribeError> {
-        let ids: Vec<EntryId> = entries.iter().map(|entry| entry.id).collect();
-        let mut batch = Batch::new(entries, IdRange::Unknown);
+        // Trimming removes the oldest entries first, so nothing is lost between a predecessor and its batch.
+        if let Some(predecessor) = predecessor {
+            return Ok(Batch::new(entries, IdRange::StartsAt(predecessor.next())));
+        }
 
-        if let Some(info) = info_before {
-            batch.range = IdRange::StartsAt(info.last_delivered.next());
-            if let Some(stream) = group.stream_info(refusals).await? {
-                batch.deletion = self.loss_detector.find_new_loss(info, stream, &ids, pace);
-            }
-        } else if let Some(&first) = ids.first() {
+        // After a refusal, a predecessor may exist although none was found.
+        if group.inspector.was_refused() {
+            return Ok(Batch::new(entries, IdRange::Unknown));
+        }
+
+        let Some(group_info) = group_info_before else {
             // It is unknown how far the group had read. Report that everything before the batch is gone, which the
             // application can compare with the position that it has stored.
-            batch.range = IdRange::StartsAt(first);
-            batch.deletion = Some(possible_loss_before(first));
-        }
-        Ok(batch)
+            let first = entries[0].id;
+            return Ok(Batch { entries, range: IdRange::StartsAt(first), deletion: Some(possible_loss_before(first)) });
+        };
+
+        let ids: Vec<EntryId> = entries.iter().map(|entry| entry.id).collect();
+        let pace = read.pace_after(entries.len());
+        let deletion = match group.inspector.stream_info().await? {
+            Some(stream_info) => self.loss_detector.find_new_loss(group_info, stream_info, &ids, pace),
+            None => None,
+        };
+        Ok(Batch { entries, range: IdRange::StartsAt(group_info.last_delivered.next()), deletion })
     }
 
     /// Asks for the group's position and lag between batches. If the group is missing, forgets all that the reader
     /// has learned, and any rewind.
     pub(super) async fn refresh_progress(&mut self, group: &Group<'_>) -> Result<Progress, SubscribeError> {
-        let refusals = &Refusals::default();
+        let inspector = &group.inspector;
 
         // Ask for the stream first. Otherwise entries that another subscriber reads between the commands, and that are
-        // then trimmed, would count as removed but not as read.
-        let (stream, info) = try_join!(group.stream_info(refusals), group.group_info(refusals))?;
-        group.probe_range_commands(refusals).await?;
-        self.remember_if_all_acknowledged(info);
+        // then trimmed, would count as trimmed but not as read.
+        let (stream_info, group_info) = try_join!(inspector.stream_info(), inspector.group_info())?;
+        // Batches need the range commands too, so a refusal of those must also be reported.
+        inspector.probe_range_commands().await?;
+        self.remember_if_all_acknowledged(group_info);
 
         let mut progress = Progress::default();
         progress.can_rewind = true;
-        progress.limitation = refusals.missing_permission();
-        if let (Some(stream), Some(info)) = (stream, info) {
-            progress.lag = info.unacknowledged(stream);
+        progress.limitation = inspector.missing_permission();
+        if let (Some(stream_info), Some(group_info)) = (stream_info, group_info) {
+            progress.lag = group_info.unacknowledged(stream_info);
         }
 
-        if refusals.any() {
+        if inspector.was_refused() {
             return Ok(progress);
         }
 
         // Nothing was refused, so `None` now means that the group or the stream does not exist.
-        progress.logs.push(describe_as_log(stream, info, group.config.start_from_now));
-        match (info, stream) {
-            (None, _) => {
-                // The group is missing, so the stream may be a new one whose counters start again.
-                *self = Self::default();
-                if let Some(stream) = stream {
-                    progress.coverage.deletions.push(possible_loss_before(stream.kept_from()));
-                }
-            }
-            (Some(info), Some(stream)) if !self.is_rewinding() => {
-                progress.coverage = self.detect_coverage(info, stream);
-            }
-            (Some(_), _) => {}
-        }
+        progress.logs.push(describe_as_log(stream_info, group_info, group.config.start_from_now));
+        progress.coverage = match group_info {
+            Some(group_info) => self.detect_coverage(group_info, stream_info),
+            None => self.start_over_without_group(stream_info),
+        };
         Ok(progress)
     }
 
-    /// Returns the group's position if nothing is pending, and any loss after it that is not yet reported.
-    fn detect_coverage(&mut self, info: GroupInfo, stream: StreamInfo) -> Coverage {
+    /// Returns what the group has covered between batches: its position, and any loss that is not yet reported.
+    fn detect_coverage(&mut self, group_info: GroupInfo, stream_info: Option<StreamInfo>) -> Coverage {
         let mut coverage = Coverage::default();
-        coverage.deletions.extend(self.loss_detector.find_new_loss(info, stream, &[], self.pace()));
+        let Some(stream_info) = stream_info else { return coverage };
 
-        // An empty span says that everything before it has been acknowledged.
-        if info.pending == 0 {
-            let first_unread = info.last_delivered.next().into();
-            let empty_span = Span::new(PARTITION, first_unread, first_unread);
-            let stream_end = end_of_stream(Some(stream), Some(info));
-            coverage.spans.push(empty_span.with_end(stream_end.into()));
+        // During a rewind, the group is ahead of what the application has stored.
+        if self.is_rewinding() {
+            return coverage;
+        }
+
+        let no_batch = &[];
+        coverage.deletions.extend(self.loss_detector.find_new_loss(group_info, stream_info, no_batch, self.pace()));
+
+        if group_info.pending == 0 {
+            coverage.spans.push(acknowledged_position(group_info, stream_info));
         }
         coverage
     }
 
-    fn remember_if_all_acknowledged(&mut self, info: Option<GroupInfo>) {
-        if info.is_some_and(|info| info.pending == 0) {
-            self.info_when_all_acknowledged = info;
+    /// Forgets everything, because the stream of a missing group may be a new one whose counters start again. Reports
+    /// whatever that stream has trimmed as a possible loss.
+    fn start_over_without_group(&mut self, stream_info: Option<StreamInfo>) -> Coverage {
+        *self = Self::default();
+
+        let mut coverage = Coverage::default();
+        if let Some(stream_info) = stream_info {
+            coverage.deletions.push(possible_loss_before(stream_info.kept_from()));
+        }
+        coverage
+    }
+
+    fn remember_if_all_acknowledged(&mut self, group_info: Option<GroupInfo>) {
+        if group_info.is_some_and(|info| info.pending == 0) {
+            self.info_when_all_acknowledged = group_info;
         }
     }
 
@@ -259,44 +265,26 @@ impl Reader {
     }
 }
 
-/// A read that returns all `max` entries may have left a backlog, whatever the pace was before.
-const fn pace_after_read(pace_before: Pace, entry_count: usize, max: usize) -> Pace {
-    if entry_count < max { pace_before } else { Pace::MayHaveLagged }
-}
-
-/// Trimming removes the oldest entries first, so nothing is missing between a predecessor and its batch.
-fn batch_after(predecessor: EntryId, entries: Vec<Entry>) -> Batch {
-    Batch::new(entries, IdRange::StartsAt(predecessor.next()))
-}
-
-/// Whether the stream is known to hold every entry that was ever added.
-async fn was_never_trimmed(group: &Group<'_>, refusals: &Refusals) -> Result<bool, SubscribeError> {
-    Ok(group.stream_info(refusals).await?.is_some_and(StreamInfo::is_complete))
-}
-
-/// Reads the next batch of a rewind: the first entries from `from` up to `through`.
-async fn read_rewind_batch(
-    group: &Group<'_>,
-    refusals: &Refusals,
-    from: EntryId,
-    through: EntryId,
+/// The read of one batch.
+#[derive(Clone, Copy)]
+struct Read {
+    /// The most entries that it returns.
     max: usize,
-) -> Result<Batch, SubscribeError> {
-    let (entries, predecessor) =
-        try_join!(group.read_range(from, through, max, refusals), group.entry_before(from, refusals))?;
-    if refusals.any() {
-        return Err(group.rewind_error(refusals));
-    }
+    /// The pace when it began. A loss is judged by this one, because reading new entries changes the pace.
+    pace_before: Pace,
+}
 
-    let rewind_end = through.next();
-    let mut batch = Batch::new(entries, IdRange::Rewind { from, rewind_end });
-
-    // Without a predecessor, the start of the range may have been trimmed.
-    if predecessor.is_none() && !was_never_trimmed(group, refusals).await? {
-        let first = batch.entries.first().map_or(rewind_end, |first| first.id);
-        if from < first {
-            batch.deletion = Some(possible_loss(from, first));
-        }
+impl Read {
+    /// A read that returns all `max` entries may have left a backlog, whatever the pace was before.
+    const fn pace_after(self, entry_count: usize) -> Pace {
+        if entry_count < self.max { self.pace_before } else { Pace::MayHaveLagged }
     }
-    Ok(batch)
+}
+
+/// Reports the position of a group without pending entries. An empty span says that everything before it has been
+/// acknowledged. It also carries the end of the whole stream, from which the application can notice a recreated one.
+fn acknowledged_position(group_info: GroupInfo, stream_info: StreamInfo) -> Span {
+    let first_unread = group_info.last_delivered.next().into();
+    let stream_end = end_of_stream(Some(stream_info), Some(group_info));
+    Span::new(PARTITION, first_unread, first_unread).with_end(stream_end.into())
 }
