@@ -33,14 +33,7 @@ static APPEND_SHA: LazyLock<String> = LazyLock::new(|| {
 /// It also needs less time per entry in a small call than in a large one.
 const CHAINED_ENTRIES: usize = 100;
 
-/// Estimates of a command's size, which spare its buffers from growing.
-const ARGS_PER_CALL: usize = 32;
-const ARGS_PER_ENTRY: usize = 8;
-const OTHER_BYTES_PER_CALL: usize = 128;
-/// The stream, and its two sets of event IDs.
-const MAX_KEYS: usize = 3;
-
-/// The maximum length with which the script does not trim the stream.
+/// The value of the script's argument `max_len` that means no trimming.
 const UNLIMITED_LEN: u64 = 0;
 
 /// Appends a prefix of `entries` to a stream, normally in one round trip.
@@ -52,21 +45,33 @@ pub(crate) async fn append(
 ) -> Appended {
     let mut appended = Appended::default();
 
-    // A call can miss its token although nothing has failed. The token may have expired, or the previous call may have
-    // been overtaken because it had to be sent again with the script's text. Then start a new chain for the remaining
-    // entries. The first call of a chain needs no token, so every chain makes progress.
-    while appended.stored < entries.len() && appended.error.is_none() {
-        let calls = chain(config, stream, &entries[appended.stored..]);
-        let replies = send_pipelined(connection, &calls).await;
+    // A chain normally stores all its entries. If it has only missed a token, the next one takes the remaining entries.
+    // The first call of a chain needs no token, so every chain makes progress.
+    while appended.stored < entries.len() {
+        let result = run_chain(connection, config, stream, &entries[appended.stored..]).await;
+        let has_failed = result.error.is_some();
+        appended.extend(result);
+        if has_failed {
+            break;
+        }
+    }
+    appended
+}
 
-        for (call, reply) in calls.iter().zip(replies) {
-            let is_complete = reply.stored >= call.entries.len();
-            appended.extend(reply);
-            // An incomplete call ends the chain. If it has an error, the outer loop ends too. If not, it has only
-            // missed its token.
-            if !is_complete {
-                break;
-            }
+/// Sends `entries` as one chain, which ends at the first call that does not store all its entries.
+///
+/// That call has either failed, and the result has its error, or it has only missed its token. The token may have
+/// expired, or the previous call may have been overtaken because it had to be sent again with the script's text.
+async fn run_chain(connection: &Connection, config: &RedisConfig, stream: &str, entries: &[Entry<'_>]) -> Appended {
+    let calls = chain(config, stream, entries);
+    let replies = send_pipelined(connection, &calls).await;
+
+    let mut appended = Appended::default();
+    for (call, reply) in calls.iter().zip(replies) {
+        let is_complete = reply.stored >= call.entries.len();
+        appended.extend(reply);
+        if !is_complete {
+            break;
         }
     }
     appended
@@ -84,7 +89,7 @@ pub(crate) struct Appended {
 }
 
 impl Appended {
-    /// Adds the result for the entries that follow the stored ones.
+    /// Adds the result for the entries that follow the stored ones, and takes over its error.
     fn extend(&mut self, next: Self) {
         self.duplicates.extend(next.duplicates.iter().map(|position| self.stored + position));
         self.stored += next.stored;
@@ -169,7 +174,7 @@ impl Call<'_> {
         let Self { config, stream, entries, previous_token, token } = self;
         let mut command = self.empty_command(script);
 
-        let keys = keys(config, stream);
+        let keys = script_keys(config, stream);
         command.arg(name).arg(script).arg(keys.len()).arg(keys);
 
         let window_ms = config.dedup_window.as_millis().to_string();
@@ -188,11 +193,17 @@ impl Call<'_> {
         command
     }
 
-    /// Returns a command with about enough capacity for this call.
+    /// Returns a command with about enough capacity for this call, which spares its buffers from growing.
     fn empty_command(&self, script: &str) -> Cmd {
+        // These are all estimates.
+        const ARGS_PER_CALL: usize = 32;
+        const ARGS_PER_ENTRY: usize = 8;
+        const KEYS_PER_CALL: usize = 3;
+        const OTHER_BYTES_PER_CALL: usize = 128;
+
         let args = ARGS_PER_CALL + ARGS_PER_ENTRY * self.entries.len();
         let entry_bytes: usize = self.entries.iter().map(|entry| size_of_val(&entry.event_id) + entry.bytes()).sum();
-        let key_bytes = MAX_KEYS * self.stream.len();
+        let key_bytes = KEYS_PER_CALL * self.stream.len();
         Cmd::with_capacity(args, entry_bytes + script.len() + key_bytes + OTHER_BYTES_PER_CALL)
     }
 }
@@ -208,7 +219,7 @@ fn token_bytes(token: Option<&Uuid>) -> &[u8] {
 /// Returns the keys that the script uses: the stream, and its sets of recent and older event IDs.
 ///
 /// In cluster mode, all keys of a script must be in one hash slot. The braces put the sets in the stream's slot.
-fn keys(config: &RedisConfig, stream: &str) -> Vec<String> {
+fn script_keys(config: &RedisConfig, stream: &str) -> Vec<String> {
     if !config.deduplicates() {
         return vec![stream.to_owned()];
     }
@@ -223,9 +234,10 @@ pub(crate) async fn check(
     template: &TopicTemplate,
 ) -> Result<(), PublishError> {
     let stream = template.is_static().then_some(template.as_str());
-    let keys = stream.map(|stream| keys(config, stream)).unwrap_or_default();
+    let keys = stream.map(|stream| script_keys(config, stream)).unwrap_or_default();
 
-    // A permission check needs a key. If the stream depends on the event, the script tries the template as one.
+    // A permission check needs a key. If the stream's name depends on the event, the script uses the template's own
+    // text as that key.
     let mut command = redis::cmd("EVAL");
     command.arg(CHECK).arg(keys.len()).arg(keys).arg(template.as_str()).arg(config.deduplicates());
     connection.query::<()>(&command).await.map_err(|error| command_error(&error, stream, ErrorKind::Unavailable))?;
@@ -245,8 +257,9 @@ pub(crate) async fn wait_until_durable(
     let limit = (config.timeout / 2).as_millis().to_string();
 
     if config.wait_aof {
-        // Wait for one local sync, and for that of no replica.
-        let command = redis::cmd("WAITAOF").arg(1).arg(0).arg(&limit).take();
+        let local_syncs = 1;
+        let replica_syncs = 0;
+        let command = redis::cmd("WAITAOF").arg(local_syncs).arg(replica_syncs).arg(&limit).take();
         let (synced, _replicas): (u32, u32) =
             connection.query(&command).await.map_err(|error| command_error(&error, None, error_kind))?;
         if synced == 0 {
