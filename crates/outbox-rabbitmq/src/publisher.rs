@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::binding::Binding;
 use crate::config::RabbitMqConfig;
-use crate::connection::{ConnectionManager, OwnUnsent, blocked, unavailable};
+use crate::connection::{CallerUnsentMessages, ConnectionManager, blocked, unavailable};
 use crate::encode::{self, Message, properties};
 use crate::job_queue::{Closed, JobQueue};
 use crate::provision::Provisioner;
@@ -251,7 +251,7 @@ impl Publisher for RabbitMqPublisher {
             return Err(blocked());
         }
 
-        session.check_exchange(&self.shared.config, OwnUnsent::NONE).await
+        session.check_exchange(&self.shared.config, CallerUnsentMessages::NONE).await
     }
 
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {

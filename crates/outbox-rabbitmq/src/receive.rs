@@ -53,7 +53,7 @@ pub fn receive(format: &Format, delivery: &Delivery) -> Result<Received, Unreada
 /// list also has the properties that identify it, and its exchange. If a header and a property have the same name, only
 /// the header is returned.
 #[cfg(feature = "subscriber")]
-pub(crate) fn foreign_headers(delivery: &Delivery) -> Vec<(&str, Vec<u8>)> {
+pub(crate) fn headers_and_properties(delivery: &Delivery) -> Vec<(&str, Vec<u8>)> {
     let mut all: Vec<(&str, Vec<u8>)> = headers_and_content_type(delivery).collect();
 
     let metadata = metadata_properties(delivery).map(|(name, value)| (name, value.to_string()));

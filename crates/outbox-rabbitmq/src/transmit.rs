@@ -17,7 +17,7 @@ use outbox_core::Outcome;
 use tokio::time::{Instant, interval, sleep_until};
 
 use crate::config::RabbitMqConfig;
-use crate::connection::{OwnUnsent, Session};
+use crate::connection::{CallerUnsentMessages, Session};
 use crate::encode::Message;
 use crate::response::{Responses, WaitEnd};
 
@@ -67,7 +67,8 @@ pub(crate) async fn transmit(
     // queue is unresponsive. On a slow link, that request waits behind the messages just sent, so their confirms may
     // arrive in the meantime. They are collected below.
     if end == WaitEnd::TimedOut {
-        let check = session.check_exchange(config, OwnUnsent(unsent_count.load(Ordering::Relaxed))).await;
+        let unsent = CallerUnsentMessages { count: unsent_count.load(Ordering::Relaxed) };
+        let check = session.check_exchange(config, unsent).await;
         if check.is_ok() {
             end = WaitEnd::QueueUnresponsive;
         }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout};
 
 use self::nodes::Nodes;
 use self::session::Ownership;
-pub(crate) use self::session::{OwnUnsent, Session};
+pub(crate) use self::session::{CallerUnsentMessages, Session};
 use crate::config::RabbitMqConfig;
 use crate::error::{Fault, Stage, classify_request};
 

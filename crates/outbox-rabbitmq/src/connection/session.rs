@@ -5,8 +5,13 @@
 //!
 //! Besides publishes, a session makes two requests: it opens channels, and it checks that the exchange exists. If one
 //! of them times out, the connection may be dead, or the request may only be waiting behind published messages. The
-//! counters in `Traffic` tell the two apart. A dead connection is *abandoned*: its socket is shut down, and the session
-//! is replaced. That never happens to a connection that the application supplied, which the publisher cannot reopen.
+//! counters in `Traffic` tell the two apart, leaving out the [`CallerUnsentMessages`].
+//!
+//! A session is marked for replacement in one of two ways:
+//! - A dead connection is *abandoned*: its socket is shut down at once.
+//! - A connection that could not open a channel is *retired*: its socket stays open, so requests in flight may finish.
+//!
+//! Neither happens to a connection that the application supplied, which the publisher cannot reopen.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -37,9 +42,8 @@ pub(crate) struct Session {
     ownership: Mutex<Ownership>,
     /// The pool: channels with no publish in flight, at most `RabbitMqConfig::channels` of them.
     idle: Mutex<VecDeque<Channel>>,
-    /// Set when the connection was abandoned or a channel could not be opened. lapin's own status is not enough: it may
-    /// report the connection as open until the heartbeat expires, or indefinitely if the runtime that opened it has
-    /// shut down.
+    /// Set when the connection was abandoned or retired. lapin's own status is not enough: it may report the connection
+    /// as open until the heartbeat expires, or indefinitely if the runtime that opened it has shut down.
     needs_replacement: AtomicBool,
     traffic: Traffic,
 }
@@ -82,7 +86,7 @@ impl Session {
             return Ok(channel);
         }
 
-        self.open_channel(self.start_timing(config, OwnUnsent::NONE)).await
+        self.open_channel(self.start_timing(config, CallerUnsentMessages::NONE)).await
     }
 
     /// Takes the first idle channel that is still open, and discards the closed ones before it.
@@ -98,9 +102,14 @@ impl Session {
 
     async fn open_channel(&self, timing: RequestTiming) -> Result<Channel, PublishError> {
         let open = async {
-            let channel =
-                self.connection.create_channel().await.inspect_err(|error| self.retire_after_channel_error(error))?;
-            // An error from here on concerns a channel that did open, so it is handled like that of any other request.
+            let channel = match self.connection.create_channel().await {
+                Ok(channel) => channel,
+                Err(error) => {
+                    self.retire_after_channel_error(&error);
+                    return Err(error);
+                }
+            };
+
             channel.confirm_select(ConfirmSelectOptions::default()).await?;
             Ok(channel)
         };
@@ -108,9 +117,8 @@ impl Session {
         self.await_request(open, timing, Stage::Opening, NO_CHANNEL).await
     }
 
-    /// Marks the connection for replacement after a channel could not be opened, because further attempts could fail
-    /// too. The socket stays open, so requests in flight may still finish. Reaching the channel limit does not count,
-    /// because a new connection would have the same limit.
+    /// Retires the connection after a channel could not be opened, because further attempts could fail too. Reaching
+    /// the channel limit does not count, because a new connection would have the same limit.
     fn retire_after_channel_error(&self, error: &lapin::Error) {
         let is_owned = matches!(*self.ownership(), Ownership::Owned { .. });
         if is_owned && !is_channel_limit(error) {
@@ -130,9 +138,9 @@ impl Session {
     pub(crate) async fn check_exchange(
         &self,
         config: &RabbitMqConfig,
-        own_unsent: OwnUnsent,
+        caller_unsent: CallerUnsentMessages,
     ) -> Result<(), PublishError> {
-        let timing = self.start_timing(config, own_unsent);
+        let timing = self.start_timing(config, caller_unsent);
 
         if let Some(channel) = self.take_idle_channel() {
             self.look_up_exchange(&channel, config, timing).await?;
@@ -140,9 +148,9 @@ impl Session {
             return Ok(());
         }
 
-        // This channel is dropped afterwards, which closes it. If it joined the pool, the next publish would start
-        // sending on it at once, while still opening its other channels. On a slow link, those requests would then wait
-        // behind the messages.
+        // Do not pool this channel, because that could make the next publish time out on a slow link. That publish
+        // would send on it at once, and the requests that open its other channels would wait behind those messages.
+        // Dropping the channel closes it.
         let channel = self.open_channel(timing).await?;
         self.look_up_exchange(&channel, config, timing).await
     }
@@ -173,38 +181,37 @@ impl Session {
             }
         };
 
-        let context = format!("the exchange `{exchange}` can't be used");
-        self.await_request(declare, timing, Stage::Checking, &context).await
+        let failure_text = format!("the exchange `{exchange}` can't be used");
+        self.await_request(declare, timing, Stage::Checking, &failure_text).await
     }
 
-    fn start_timing(&self, config: &RabbitMqConfig, OwnUnsent(own_unsent): OwnUnsent) -> RequestTiming {
+    fn start_timing(&self, config: &RabbitMqConfig, caller_unsent: CallerUnsentMessages) -> RequestTiming {
         RequestTiming {
             deadline: Instant::now() + config.connect_timeout,
             connect_timeout: config.connect_timeout,
-            traffic_at_start: self.traffic.snapshot(own_unsent),
+            traffic_at_start: self.traffic.snapshot(caller_unsent.count),
         }
     }
 
     /// Awaits a request until its deadline.
     ///
-    /// `context` says what a failure means, such as [`NO_CHANNEL`]. An error's text continues it with the cause, or
-    /// with "within connect_timeout".
+    /// `failure_text` is a clause that says what has failed, such as [`NO_CHANNEL`]. An error's text starts with it.
     async fn await_request<T>(
         &self,
         request: impl Future<Output = lapin::Result<T>>,
         timing: RequestTiming,
         stage: Stage,
-        context: &str,
+        failure_text: &str,
     ) -> Result<T, PublishError> {
         match timeout_at(timing.deadline, request).await {
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(error)) => Err(self.on_request_error(error, stage, context)),
-            Err(_) => Err(self.on_request_timeout(timing, stage, context)),
+            Ok(Err(error)) => Err(self.on_request_error(error, stage, failure_text)),
+            Err(_) => Err(self.on_request_timeout(timing, stage, failure_text)),
         }
     }
 
     /// Classifies a failed request. An I/O error abandons the connection.
-    fn on_request_error(&self, error: lapin::Error, stage: Stage, context: &str) -> PublishError {
+    fn on_request_error(&self, error: lapin::Error, stage: Stage, failure_text: &str) -> PublishError {
         // The channels that are open keep working, so report `Throttled`, on which the relay only slows down.
         if is_channel_limit(&error) {
             return PublishError::new(ErrorKind::Throttled, TOO_FEW_CHANNELS);
@@ -216,25 +223,25 @@ impl Session {
         }
 
         let kind = classify_request(Fault::of(&error), stage);
-        PublishError::new(kind, context).with_source(error)
+        PublishError::new(kind, failure_text).with_source(error)
     }
 
     /// Classifies a timeout. It abandons the connection, unless the broker has blocked it or it is busy with earlier
     /// messages.
-    fn on_request_timeout(&self, timing: RequestTiming, stage: Stage, context: &str) -> PublishError {
+    fn on_request_timeout(&self, timing: RequestTiming, stage: Stage, failure_text: &str) -> PublishError {
         if self.is_blocked() {
             return blocked();
         }
 
         if self.traffic.was_busy_since(timing.traffic_at_start) {
-            let detail = format!("{context}: the connection is still busy with earlier messages");
+            let detail = format!("{failure_text}: the connection is still busy with earlier messages");
             return PublishError::new(ErrorKind::Throttled, detail);
         }
 
         self.abandon();
 
         let kind = classify_request(Fault::TimedOut, stage);
-        PublishError::new(kind, format!("{context} within connect_timeout ({:?})", timing.connect_timeout))
+        PublishError::new(kind, format!("{failure_text} within connect_timeout ({:?})", timing.connect_timeout))
     }
 
     /// Shuts down the socket and marks the session as unusable. Does nothing for a connection supplied by the
@@ -282,10 +289,12 @@ pub(super) enum Ownership {
 /// If the request times out, other callers' unsent messages show that the connection is busy rather than dead. The
 /// caller's own do not, because it has already waited for them in vain.
 #[derive(Clone, Copy)]
-pub(crate) struct OwnUnsent(pub(crate) usize);
+pub(crate) struct CallerUnsentMessages {
+    pub(crate) count: usize,
+}
 
-impl OwnUnsent {
-    pub(crate) const NONE: Self = Self(0);
+impl CallerUnsentMessages {
+    pub(crate) const NONE: Self = Self { count: 0 };
 }
 
 /// The time by which a request must finish, and the facts that explain a timeout.

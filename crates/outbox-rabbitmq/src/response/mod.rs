@@ -31,7 +31,7 @@ impl Responses {
     pub(crate) fn new(messages: usize) -> Self {
         Self {
             slots: (0..messages)
-                .map(|_| Slot { sent: false, precedes_final_poll: false, response: Response::Missing })
+                .map(|_| Slot { sent: false, recorded_before_final_poll: false, response: Response::Missing })
                 .collect(),
         }
     }
@@ -45,11 +45,13 @@ impl Responses {
         self.slots[index].response = response;
     }
 
-    /// Notes which responses have been recorded so far. Before `transmit` gives up on the pending confirms, it calls
-    /// this and then polls each once more, because one may carry the return of a message that is already acked.
+    /// Notes which responses have been recorded so far.
+    ///
+    /// `transmit` always calls this once its wait has ended. It then makes a *final poll* of each pending confirm,
+    /// because one may carry the return of a message that is already acked.
     pub(crate) fn begin_final_poll(&mut self) {
         for slot in &mut self.slots {
-            slot.precedes_final_poll = !matches!(slot.response, Response::Missing);
+            slot.recorded_before_final_poll = !matches!(slot.response, Response::Missing);
         }
     }
 
@@ -105,7 +107,7 @@ struct Slot {
     /// Whether the message was passed to the channel.
     sent: bool,
     /// Whether the response was recorded before [`Responses::begin_final_poll`].
-    precedes_final_poll: bool,
+    recorded_before_final_poll: bool,
     response: Response,
 }
 
@@ -216,7 +218,8 @@ impl GroupContext<'_> {
     fn outcome_of_unreturned(&self, slot: &Slot, message: &Message) -> Outcome {
         match &slot.response {
             Response::Ack(_) if self.ack_proves_routing(slot) => Ok(Receipt::confirmed()),
-            // Missing confirms are the usual cause. The same text serves for a return that matches no message.
+            // The message was acked, but a return cannot be ruled out. The text names the usual cause. The other cause
+            // is a return that matches no message.
             Response::Ack(_) => {
                 let detail = "confirmed, but other confirms are missing, so the event may have been returned";
                 Err(PublishError::new(ErrorKind::Unconfirmed, detail))
@@ -229,16 +232,22 @@ impl GroupContext<'_> {
         }
     }
 
-    /// Whether an acked message that is not among the known returns is certain not to have been returned.
+    /// Whether an acked message has certainly reached a queue, given that none of the known returns is its own.
     fn ack_proves_routing(&self, slot: &Slot) -> bool {
         if self.all_returns_known {
             return true;
         }
 
-        // The broker sends a message's return before its ack. If the ack carries no return, this message's return could
-        // therefore only be on an earlier confirm. `transmit` may read confirms in any order, but its final poll reads
-        // all that have arrived by then. If the ack was read before that poll, no earlier confirm is unread.
-        slot.response.returned().is_none() && slot.precedes_final_poll
+        // A confirm carries only the oldest queued return. If this ack carries another message's, this message's return
+        // may be next in the queue, for a later confirm that has not arrived.
+        if slot.response.returned().is_some() {
+            return false;
+        }
+
+        // The broker sends a return before its ack, and the queue was empty at this ack. A return of this message could
+        // therefore only be on an earlier confirm. Confirms are read in any order, but the final poll reads all that
+        // have arrived. If this ack was recorded before that poll, every earlier confirm has been read.
+        slot.recorded_before_final_poll
     }
 
     fn missing_confirm_error(&self, slot: &Slot, message: &Message) -> PublishError {
@@ -291,16 +300,18 @@ impl GroupContext<'_> {
 }
 
 fn error_for_failed_channel(message: &Message, fault: Fault<'_>, stage: Stage) -> PublishError {
-    let detail = "the channel failed before the confirm arrived";
-    let Fault::Closed(code, text) = fault else { return error_for_fault(message, fault, stage, detail) };
+    let classification = match fault {
+        // The whole group fails with the channel, so find out from the broker's text whether this message is the cause.
+        Fault::Closed(code, text) => classify_group_close(code, text, event_info(message)),
+        _ => classify(fault, stage, Some(event_info(message))),
+    };
 
-    // The whole group fails with the channel, so find out from the broker's text whether this message is the cause.
-    let classification = classify_group_close(code, text, event_info(message));
-    let is_too_large = classification.kind == ErrorKind::Rejected;
-    if is_too_large {
-        let detail = format!("the payload has {} bytes, more than the broker accepts", message.body.len());
-        return error_for_classification(message, classification, &detail);
-    }
+    // The only reason to classify a message as rejected is that it exceeds the broker's size limit.
+    let detail = if classification.kind == ErrorKind::Rejected {
+        &format!("the payload has {} bytes, more than the broker accepts", message.body.len())
+    } else {
+        "the channel failed before the confirm arrived"
+    };
     error_for_classification(message, classification, detail)
 }
 

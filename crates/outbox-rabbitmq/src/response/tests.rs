@@ -100,7 +100,7 @@ fn interrupted_wait_for_confirms_reports_sent_messages_as_unconfirmed_and_unsent
 fn channel_close_reason_applies_to_all_unconfirmed_messages() {
     let lost = || Response::Error(lapin::ErrorKind::MissingHeartbeatError.into());
     let mut responses = with_responses(vec![Response::Ack(None), lost(), closed(404, "NOT_FOUND - no exchange 'x'")]);
-    responses.slots.push(Slot { sent: false, precedes_final_poll: false, response: Response::Missing });
+    responses.slots.push(Slot { sent: false, recorded_before_final_poll: false, response: Response::Missing });
     assert_eq!(kinds(&responses, WaitEnd::Complete), [Ok(()), UNROUTED, UNROUTED, UNROUTED]);
     let outcomes = responses.outcomes(&messages(4), WaitEnd::Complete, &RabbitMqConfig::default());
     let error = outcomes[1].as_ref().unwrap_err();

@@ -30,7 +30,7 @@ use self::session::{IDLE_WAIT, Session, SessionError};
 use crate::connection::nodes::Nodes;
 use crate::error::REPLY_SUCCESS;
 use crate::provision::Provisioner;
-use crate::receive::{self, foreign_headers};
+use crate::receive::{self, headers_and_properties};
 
 /// A [`Subscriber`] for an existing classic or quorum queue. Streams are not supported.
 ///
@@ -51,8 +51,10 @@ use crate::receive::{self, foreign_headers};
 ///   against every prefetched message: raise `x-delivery-limit`. The subscriber warns from the fifth redelivery.
 ///
 /// # Permissions
-/// The subscriber needs only `read` permission on the queue. On RabbitMQ 4.2.6 and 4.3.0 it then cannot count
-/// consumers, and so cannot see that another subscriber is consuming. A classic queue then also needs
+/// The subscriber needs only `read` permission on the queue.
+///
+/// On RabbitMQ 4.2.6 and 4.3.0, counting the queue's consumers also needs `configure` permission. Without that, the
+/// subscriber cannot see that another one is consuming. In this case, declare even a classic queue with
 /// `x-single-active-consumer`, with which the broker itself delivers to only one.
 ///
 /// # Takeover
@@ -72,7 +74,8 @@ pub struct RabbitMqSubscriber {
 }
 
 impl RabbitMqSubscriber {
-    /// Validates the configuration. The connection opens on first use.
+    /// Validates the configuration. Like `connect` in the other adapters, it performs no I/O: the connection opens on
+    /// first use.
     ///
     /// # Errors
     /// Returns the first validation error, naming its field.
@@ -102,6 +105,26 @@ impl RabbitMqSubscriber {
             None => self.open_session().await,
         }
     }
+
+    /// Waits for a batch on `session`, and keeps the session unless that fails.
+    async fn wait_for_batch(
+        &mut self,
+        session: Session,
+        max: usize,
+    ) -> Result<Vec<lapin::message::Delivery>, SubscribeError> {
+        // On an empty queue, the session waits `IDLE_WAIT` for a message, which must not count as a slow broker.
+        let limit = self.operation_timeout() + IDLE_WAIT;
+
+        // Shutdown usually cancels this wait. Put the session back first, so that it survives the cancellation and
+        // `close` can end the connection cleanly.
+        let receive = Box::pin(self.session.insert(session).receive(max));
+        let result = with_timeout(limit, &self.config.queue, receive).await;
+
+        if result.is_err() {
+            self.session = None;
+        }
+        result
+    }
 }
 
 impl fmt::Debug for RabbitMqSubscriber {
@@ -117,22 +140,10 @@ impl Subscriber for RabbitMqSubscriber {
         if self.session.as_ref().is_some_and(Session::may_hold_messages) {
             self.session = None;
         }
+
         let mut session = self.take_or_open_session().await?;
-
-        let queue = self.config.queue.as_str();
-        let limit = self.operation_timeout();
-        with_timeout(limit, queue, Box::pin(session.try_become_consumer())).await?;
-
-        // Shutdown usually cancels the wait below. Put the session back first, so that it survives the cancellation and
-        // `close` can end the connection cleanly.
-        let session = self.session.insert(session);
-        let batch = match with_timeout(limit + IDLE_WAIT, queue, Box::pin(session.receive(max))).await {
-            Ok(batch) => batch,
-            Err(error) => {
-                self.session = None;
-                return Err(error);
-            }
-        };
+        with_timeout(self.operation_timeout(), &self.config.queue, Box::pin(session.try_become_consumer())).await?;
+        let batch = self.wait_for_batch(session, max).await?;
 
         let format = &self.config.format;
         Ok(batch.into_iter().map(|message| to_delivery(format, &message, self.keeps_originals)).collect())
@@ -175,8 +186,8 @@ impl Subscriber for RabbitMqSubscriber {
         was_consuming
     }
 
-    /// Leaves the queue to a standby, and returns whether this subscriber was the consumer. Giving back the prefetched
-    /// messages already does that, because it closes the connection.
+    /// Leaves the queue to a standby, and returns whether this subscriber was the consumer. `release` already does
+    /// both, because it closes the connection.
     async fn withdraw(&mut self) -> bool {
         self.release().await
     }
@@ -252,18 +263,19 @@ async fn with_timeout<T>(
 
 /// Decodes a message. With `keeps_original`, or if decoding fails, the delivery also holds the raw headers and body.
 fn to_delivery(format: &Format, message: &lapin::message::Delivery, keeps_original: bool) -> Delivery {
-    let decoded = match receive::receive(format, message) {
-        Ok(event) if !keeps_original => return Delivery::Event(event),
-        decoded => decoded,
-    };
+    let decoded = receive::receive(format, message);
+    if !keeps_original && let Ok(event) = decoded {
+        return Delivery::Event(event);
+    }
 
-    let RawMessage { text_headers, binary_headers, body } = RawMessage::of(message);
-    Delivery::keeping(keeps_original, decoded, || (text_headers, body))
-        .with_binary_headers(|| binary_headers)
+    // `Delivery` takes closures, so that it can skip a copy that it does not need. Here it needs every part.
+    let raw = RawMessage::of(message);
+    Delivery::keeping(keeps_original, decoded, || (raw.text_headers, raw.body))
+        .with_binary_headers(|| raw.binary_headers)
         .with_origin(|| origin(message))
 }
 
-/// A copy of a message as it arrived.
+/// A copy of a message as it arrived. Its headers include the AMQP properties that identify it.
 struct RawMessage {
     text_headers: Headers,
     /// The headers whose values are not UTF-8.
@@ -275,7 +287,7 @@ impl RawMessage {
     fn of(message: &lapin::message::Delivery) -> Self {
         let mut text_headers = Headers::new();
         let mut binary_headers = BTreeMap::new();
-        for (name, value) in foreign_headers(message) {
+        for (name, value) in headers_and_properties(message) {
             if let Ok(text) = str::from_utf8(&value) {
                 text_headers.insert(name.to_owned(), text.to_owned());
             } else {
