@@ -10,11 +10,15 @@ use outbox_core::ErrorKind;
 /// that the URL has placeholders, so that events can go to different URLs.
 pub(crate) fn classify_failure(end: RequestEnd, is_template: bool) -> Option<Classification> {
     match end {
-        RequestEnd::NotConnected => Some(Classification::proven(ErrorKind::Unavailable)),
-        RequestEnd::AddressRefused => Some(Classification::proven(ErrorKind::Misconfigured)),
+        RequestEnd::NotConnected | RequestEnd::AddressRefused => Some(Classification::proven(connect_error_kind(end))),
         RequestEnd::NoResponse => Some(Classification::ambiguous(ErrorKind::Unconfirmed)),
         RequestEnd::Responded { status, has_retry_after } => classify_status(status, has_retry_after, is_template),
     }
+}
+
+/// Returns the error kind of a connection attempt that has failed.
+pub(crate) fn connect_error_kind(end: RequestEnd) -> ErrorKind {
+    if end == RequestEnd::AddressRefused { ErrorKind::Misconfigured } else { ErrorKind::Unavailable }
 }
 
 /// Like [`classify_failure`], for `responses = "handler"`. Such an endpoint is the user's own, and answers 503 during

@@ -1,7 +1,7 @@
 //! The public publisher, which encodes and signs events, sends them concurrently and classifies each response.
 //!
-//! Each event is one HTTP request. All publish calls share `max_in_flight` request *slots*, and an event that gets no
-//! slot within [`TURN_PATIENCE`] fails without being sent.
+//! Each event is one HTTP request. All publish calls share `max_in_flight` request *slots*. An event waits its turn for
+//! a slot, and fails without being sent if that takes longer than [`TURN_PATIENCE`].
 //!
 //! The URL is either static or a *template* with placeholders for event fields. An event's *topic* is its URL, with any
 //! part that could be secret masked. If an error names a topic, the relay pauses only the events for that URL.
@@ -28,14 +28,14 @@ use crate::auth::{Token, TokenSource};
 use crate::config::{ConnectionSettings, RequestSettings, Responses, WebhookConfig};
 use crate::connection::Connector;
 use crate::encode::{EncodeSettings, encode, header_bytes};
-use crate::error::{Classification, RequestEnd, classify_failure, classify_handler_failure};
+use crate::error::{Classification, RequestEnd, classify_failure, classify_handler_failure, connect_error_kind};
 use crate::probe::verify_http;
 use crate::request_result::RequestResult;
 use crate::retry_after::{Delays, MAX_DELAY};
 use crate::sign::Keys;
 use crate::transmit::{OnStaleConnection, Transmitter};
 
-/// The maximum time that an event waits to be sent while `max_in_flight` requests are in progress.
+/// The maximum time that an event waits its turn for a request slot, while `max_in_flight` requests are in progress.
 ///
 /// A publish takes at most this plus the connect and request timeouts, which by default fits within the relay's publish
 /// timeout of 30 s. It is long enough for a typical receiver to process all the events that a relay has in flight.
@@ -73,14 +73,8 @@ impl WebhookPublisher {
     /// # Errors
     /// Returns all validation errors, each naming its field.
     pub fn connect(config: WebhookConfig) -> Result<Self, Errors<ConfigError>> {
-        let (request_settings, connection_settings) = match (config.request_settings(), config.connection_settings()) {
-            (Ok(request_settings), Ok(connection_settings)) => (request_settings, connection_settings),
-            (request_result, connection_result) => {
-                let mut errors = request_result.err().unwrap_or_default();
-                errors.extend(connection_result.err().unwrap_or_default());
-                return Err(errors.into());
-            }
-        };
+        let (request_settings, connection_settings) =
+            both_or_all_errors(config.request_settings(), config.connection_settings())?;
 
         let ConnectionSettings { policy, network, tokens } = connection_settings;
         let connector = Connector::new(&request_settings.encoding.endpoint, policy, &network);
@@ -106,19 +100,11 @@ impl WebhookPublisher {
     where
         C: Connect + Clone + Send + Sync + 'static,
     {
-        let unsupported = config.check_supplied_client();
-        match config.request_settings() {
-            Ok(request_settings) if unsupported.is_empty() => {
-                let connector = None;
-                let tokens = None;
-                Ok(Self::new(config, request_settings, client, connector, tokens))
-            }
-            Ok(_) => Err(unsupported.into()),
-            Err(mut errors) => {
-                errors.extend(unsupported);
-                Err(errors.into())
-            }
-        }
+        let (request_settings, ()) = both_or_all_errors(config.request_settings(), config.check_supplied_client())?;
+
+        let connector = None;
+        let tokens = None;
+        Ok(Self::new(config, request_settings, client, connector, tokens))
     }
 
     fn new<C>(
@@ -168,7 +154,7 @@ impl WebhookPublisher {
         match connector.connect().await {
             Ok(socket) => verify_http(socket, endpoint.authority(), &origin).await,
             // The health check above has just connected, so treat this connection failure as temporary.
-            Err(error) => Err(RequestResult::connect_error(error).into_error(ErrorKind::Unavailable, &origin, None)),
+            Err(error) => Err(RequestResult::connect_error(error).into_error(ErrorKind::Unavailable, &origin)),
         }
     }
 
@@ -252,6 +238,9 @@ impl WebhookPublisher {
     }
 
     /// Fails while a `Retry-After` delay is in effect for the topic's URL.
+    ///
+    /// With a template, the error names the topic, so that the relay keeps sending to the other URLs. A static URL is
+    /// the whole endpoint, so its error names none.
     fn check_retry_after(&self, topic: &str) -> Result<(), PublishError> {
         let checked = self.delays().check(topic, Instant::now());
         match checked {
@@ -286,7 +275,7 @@ impl WebhookPublisher {
 
         let is_too_large = kind == ErrorKind::Rejected && result.end.is_too_large();
         let sizes = if is_too_large { self.describe_sizes(event) } else { None };
-        let mut error = result.into_error(kind, &self.encoding.endpoint.origin(), sizes.as_deref());
+        let mut error = result.into_error_with_sizes(kind, &self.encoding.endpoint.origin(), sizes.as_deref());
         if let Some(delay) = delay {
             error = error.with_retry_delay(delay.min(MAX_DELAY));
         }
@@ -368,17 +357,15 @@ impl Publisher for WebhookPublisher {
             && let Err(error) = connector.connect().await
         {
             let result = RequestResult::connect_error(error);
-            // Only a 2xx response has no classification, so a connection error always has one.
-            if let Some(Classification { kind, .. }) = classify_failure(result.end, self.is_template()) {
-                return Err(result.into_error(kind, &self.encoding.endpoint.origin(), None));
-            }
+            let kind = connect_error_kind(result.end);
+            return Err(result.into_error(kind, &self.encoding.endpoint.origin()));
         }
 
         self.oauth_token().await?;
 
         // A template has a separate delay for each URL, so no delay concerns the whole endpoint.
         match &self.static_topic {
-            Some(topic) => self.delays().check(topic, Instant::now()),
+            Some(topic) => self.check_retry_after(topic),
             None => Ok(()),
         }
     }
@@ -426,6 +413,21 @@ impl PublishCall {
 
     fn record_first_connect_error(&self, error: &PublishError) {
         self.connect_error.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_with(|| error.clone());
+    }
+}
+
+/// Returns the values of two validations if both have succeeded, and otherwise the errors of both.
+fn both_or_all_errors<A, B>(
+    first: Result<A, Vec<ConfigError>>,
+    second: Result<B, Vec<ConfigError>>,
+) -> Result<(A, B), Errors<ConfigError>> {
+    match (first, second) {
+        (Ok(first), Ok(second)) => Ok((first, second)),
+        (Err(errors), Ok(_)) | (Ok(_), Err(errors)) => Err(errors.into()),
+        (Err(mut errors), Err(more_errors)) => {
+            errors.extend(more_errors);
+            Err(errors.into())
+        }
     }
 }
 

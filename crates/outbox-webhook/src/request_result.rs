@@ -82,8 +82,13 @@ impl RequestResult {
         }
     }
 
-    /// Builds the error to report. `sizes` describes a request that the endpoint found too large.
-    pub(crate) fn into_error(self, kind: ErrorKind, origin: &str, sizes: Option<&str>) -> PublishError {
+    /// Builds the error to report.
+    pub(crate) fn into_error(self, kind: ErrorKind, origin: &str) -> PublishError {
+        self.into_error_with_sizes(kind, origin, None)
+    }
+
+    /// Like [`Self::into_error`]. `sizes` describes a request that the endpoint found too large.
+    pub(crate) fn into_error_with_sizes(self, kind: ErrorKind, origin: &str, sizes: Option<&str>) -> PublishError {
         let error = PublishError::new(kind, self.describe(origin, sizes));
         match self.detail {
             Detail::Cause(cause) => error.with_source(Cause(cause)),

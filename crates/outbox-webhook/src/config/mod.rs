@@ -286,9 +286,10 @@ impl WebhookConfig {
         connecting::parse(self)
     }
 
-    /// Returns an error for each setting that cannot work with an HTTP client supplied by the application.
-    pub(crate) fn check_supplied_client(&self) -> Vec<ConfigError> {
-        connecting::check_supplied_client(self)
+    /// Fails with an error for each setting that cannot work with an HTTP client supplied by the application.
+    pub(crate) fn check_supplied_client(&self) -> Result<(), Vec<ConfigError>> {
+        let errors = connecting::check_supplied_client(self);
+        if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 }
 

@@ -9,31 +9,20 @@
 //! topic     https://example.com/*/*/order
 //! ```
 
-use std::borrow::Cow;
+mod placeholder;
+
 use std::net::IpAddr;
 
 use hyper::Uri;
 use hyper::http::uri::{Authority, PathAndQuery, Scheme};
-use outbox_core::wire::percent_encode;
-use outbox_core::{Envelope, TopicSyntax, TopicTemplate};
+use outbox_core::Envelope;
 use tokio_rustls::rustls::pki_types::ServerName;
+
+use self::placeholder::Placeholder;
 
 /// The maximum length of the path and query. RFC 9110, section 4.1, recommends that recipients support at least 8000
 /// octets; longer URLs are not portable.
 const MAX_PATH_BYTES: usize = 8000;
-
-/// The printable ASCII characters that RFC 3986 does not allow unescaped in every part of a URL, apart from `/`.
-const ESCAPED_CHARS: &[char] = &[
-    '!', '"', '#', '$', '&', '\'', '(', ')', '*', '+', ',', ':', ';', '<', '=', '>', '?', '@', '[', '\\', ']', '^',
-    '`', '{', '|', '}',
-];
-
-/// The syntax of a placeholder's value. A template percent-encodes its separator and its wildcards, so the characters
-/// to escape are declared as such. It always encodes whitespace, control characters and `%`.
-const SEGMENT_SYNTAX: TopicSyntax = TopicSyntax::new(MAX_PATH_BYTES).with_separator('/').with_wildcards(ESCAPED_CHARS);
-
-/// One placeholder, such as `{aggregate_id}`. The brokers' topic templates have the same ones, so their type is reused.
-type Placeholder = TopicTemplate;
 
 const INVALID_SHAPE: &str = "must look like https://host/path";
 const HAS_LOGIN: &str = "must not contain a user or password; set `authorization`";
@@ -87,7 +76,7 @@ impl Endpoint {
         }
 
         // Check the path as it is written, with its placeholders unexpanded. `uri` checks it again for each event.
-        let template = self.path_and_query(|placeholder| Ok(Cow::Borrowed(placeholder.as_str())))?;
+        let template = self.path_and_query(|placeholder| Ok(placeholder.as_str().to_owned()))?;
         if template.len() > MAX_PATH_BYTES {
             return Err(format!("must have at most {MAX_PATH_BYTES} bytes after the host, got {}", template.len()));
         }
@@ -143,20 +132,20 @@ impl Endpoint {
     /// # Errors
     /// Fails if a placeholder cannot be rendered, or if the path is too long, invalid or contains a dot segment.
     pub(crate) fn uri(&self, event: &Envelope) -> Result<Uri, String> {
-        let path = self.path_and_query(|placeholder| render_placeholder(placeholder, event).map(Cow::Owned))?;
+        let path_and_query = self.path_and_query(|placeholder| placeholder.render_percent_encoded(event))?;
 
-        if path.len() > MAX_PATH_BYTES {
-            return Err(format!("its path has {} bytes, {MAX_PATH_BYTES} are allowed", path.len()));
+        if path_and_query.len() > MAX_PATH_BYTES {
+            return Err(format!("its path has {} bytes, {MAX_PATH_BYTES} are allowed", path_and_query.len()));
         }
-        if has_dot_segment(&path) {
+        if has_dot_segment(&path_and_query) {
             return Err("the path would contain a `.` or `..` segment, which allows path traversal".to_owned());
         }
 
-        let path: PathAndQuery = path.parse().map_err(|_| INVALID_PATH)?;
+        let path_and_query: PathAndQuery = path_and_query.parse().map_err(|_| INVALID_PATH)?;
         Uri::builder()
             .scheme(self.scheme.clone())
             .authority(self.authority.clone())
-            .path_and_query(path)
+            .path_and_query(path_and_query)
             .build()
             .map_err(|_| INVALID_PATH.to_owned())
     }
@@ -166,7 +155,7 @@ impl Endpoint {
     /// same topic exactly when they have the same URL. A placeholder that cannot be rendered becomes `*` too; such an
     /// event has no URL, and is rejected.
     pub(crate) fn topic(&self, event: &Envelope) -> String {
-        self.masked_with(|placeholder| render_placeholder(placeholder, event).unwrap_or_else(|_| "*".to_owned()))
+        self.masked_with(|placeholder| placeholder.render_percent_encoded(event).unwrap_or_else(|_| "*".to_owned()))
     }
 
     /// Returns the URL template with literal path parts masked and placeholders unexpanded.
@@ -187,23 +176,20 @@ impl Endpoint {
     }
 
     /// Returns the path and query, with each placeholder replaced by `expand`.
-    fn path_and_query<'a>(
-        &'a self,
-        expand: impl Fn(&'a Placeholder) -> Result<Cow<'a, str>, String>,
-    ) -> Result<String, String> {
-        let mut path = String::new();
+    fn path_and_query(&self, expand: impl Fn(&Placeholder) -> Result<String, String>) -> Result<String, String> {
+        let mut expanded = String::new();
         for part in &self.path {
             match part {
-                Part::Literal(text) => path.push_str(text),
-                Part::Placeholder(placeholder) => path.push_str(&expand(placeholder)?),
+                Part::Literal(text) => expanded.push_str(text),
+                Part::Placeholder(placeholder) => expanded.push_str(&expand(placeholder)?),
             }
         }
 
         if !self.query.is_empty() {
-            path.push('?');
-            path.push_str(&self.query);
+            expanded.push('?');
+            expanded.push_str(&self.query);
         }
-        Ok(path)
+        Ok(expanded)
     }
 
     /// Returns the literal parts of the path.
@@ -260,8 +246,7 @@ fn parse_path(path: &str) -> Result<Vec<Part>, String> {
         if rest.starts_with('{') {
             let closing = rest.find('}').ok_or("has a `{` without `}` in its path")?;
             let (text, after) = rest.split_at(closing + 1);
-            let placeholder = Placeholder::parse(text, SEGMENT_SYNTAX).map_err(|error| error.to_string())?;
-            parts.push(Part::Placeholder(placeholder));
+            parts.push(Part::Placeholder(Placeholder::parse(text, MAX_PATH_BYTES)?));
             rest = after;
         } else {
             let (literal, after) = rest.split_at(rest.find('{').unwrap_or(rest.len()));
@@ -283,19 +268,6 @@ fn push_masked(shown: &mut String, text: &str) {
             shown.push('*');
         }
     }
-}
-
-/// Returns the percent-encoded value of a placeholder.
-fn render_placeholder(placeholder: &Placeholder, event: &Envelope) -> Result<String, String> {
-    let value = placeholder.render(event).map_err(|error| error.to_string())?;
-    Ok(encode_non_ascii(&value))
-}
-
-/// Percent-encodes the non-ASCII characters of a rendered value. Each `%` already starts an escape and is left
-/// unchanged.
-fn encode_non_ascii(value: &str) -> String {
-    let keep = |c: char| c.is_ascii();
-    value.split('%').map(|piece| percent_encode(piece, keep)).collect::<Vec<_>>().join("%")
 }
 
 /// Whether literal URL text contains only characters and escapes that RFC 3986 allows in a path or query.
