@@ -65,6 +65,11 @@ impl Client {
         format!("projects/{}/subscriptions/{name}", self.project)
     }
 
+    /// Reverses [`Self::subscription_path`]. Returns `None` for a subscription of another project.
+    pub(crate) fn subscription_name<'p>(&self, path: &'p str) -> Option<&'p str> {
+        path.strip_prefix(&format!("projects/{}/subscriptions/", self.project))
+    }
+
     /// Waits up to half of `request_timeout` for credentials, and returns a handle for requests that use them.
     pub(crate) async fn authenticate(&self) -> Result<Api<'_>, PublishError> {
         let limit = self.request_timeout / 2;

@@ -11,7 +11,8 @@ use crate::config::PubSubConfig;
 use crate::error::Failure;
 
 /// How long a created topic keeps messages, so that a subscription that is created later can still get them.
-const TOPIC_RETENTION: &str = "604800s";
+const TOPIC_RETENTION_DAYS: u32 = 7;
+const SECONDS_PER_DAY: u32 = 86_400;
 /// The number of a topic's subscriptions that are inspected.
 const MAX_INSPECTED: usize = 20;
 /// A time before every message.
@@ -35,40 +36,21 @@ pub(crate) async fn run(
     let mut topic = provisioner.provision_topic(&config.topic).await?;
     let attached = match topic.state {
         ObjectState::Exists | ObjectState::Created => provisioner.attached_subscriptions().await?,
-        _ => None,
+        _ => Attached::Unknown,
     };
-    // `None` means that the topic's subscriptions are unknown, not that it has none.
-    let had_no_subscription = attached.as_ref().is_some_and(Vec::is_empty);
 
-    let mut subscriptions = Vec::new();
-    for name in &config.subscriptions {
-        let mut subscription = provisioner.provision_subscription(name).await?;
-
-        if subscription.state == ObjectState::Created {
-            if had_no_subscription {
-                // A relay may have published since the topic appeared, and those events have reached nobody.
-                provisioner.rewind(name).await?;
-            } else {
-                subscription.detail += &format!("; for earlier events, run `{}`", provisioner.seek_command(name));
-            }
-        }
-        subscriptions.push(subscription);
-    }
-
-    for path in attached.iter().flatten() {
-        if !config.subscriptions.iter().any(|name| client.subscription_path(name) == *path) {
-            subscriptions.extend(provisioner.describe_other_subscription(path).await);
-        }
-    }
+    let mut subscriptions = provisioner.provision_subscriptions(&config.subscriptions, &attached).await?;
+    subscriptions.extend(provisioner.describe_other_subscriptions(&config.subscriptions, &attached).await);
 
     let has_receiver = subscriptions.iter().any(|subscription| subscription.state != ObjectState::Missing);
-    if had_no_subscription && !has_receiver {
+    if attached.is_known_to_be_empty() && !has_receiver {
         topic.add_risk(NO_SUBSCRIPTION);
     }
     add_region_risk(&mut topic, config);
 
-    subscriptions.insert(0, topic);
-    Ok(subscriptions)
+    let mut objects = vec![topic];
+    objects.extend(subscriptions);
+    Ok(objects)
 }
 
 /// Describes a template's topics, whose names are not known in advance.
@@ -93,6 +75,20 @@ struct Provisioner<'a> {
     mode: Provision,
 }
 
+/// The subscriptions that a topic had before provisioning created any.
+enum Attached {
+    /// The paths of the first [`MAX_INSPECTED`].
+    Paths(Vec<String>),
+    /// The topic is missing, or the account may not read it or list its subscriptions.
+    Unknown,
+}
+
+impl Attached {
+    const fn is_known_to_be_empty(&self) -> bool {
+        matches!(self, Self::Paths(paths) if paths.is_empty())
+    }
+}
+
 /// The result of looking for a topic or a subscription.
 enum Lookup<T> {
     Found(T),
@@ -111,22 +107,48 @@ struct Subscription {
 
 impl Provisioner<'_> {
     async fn provision_topic(&self, name: &str) -> Result<BrokerObject, ProvisionError> {
-        let topic = |state| BrokerObject::new("topic", name, state);
-
-        let mut found = match self.look_up::<IgnoredAny>(&self.topic_path).await? {
-            Lookup::Found(_) => topic(ObjectState::Exists),
-            Lookup::Missing => {
-                let settings = json!({ "messageRetentionDuration": TOPIC_RETENTION });
-                let state = self.create_if_asked(&self.topic_path, &settings).await?;
-                return Ok(topic(state).with_detail("keeps messages for 7 days"));
-            }
+        let mut topic = match self.look_up::<IgnoredAny>(&self.topic_path).await? {
+            Lookup::Missing => return self.provision_missing_topic(name).await,
+            Lookup::Found(_) => BrokerObject::new("topic", name, ObjectState::Exists),
             Lookup::Hidden => self.describe_hidden("topic", name)?,
         };
 
         if let Some(reason) = self.why_publishing_is_denied().await {
-            found.add_risk(format!("the relay cannot publish to it: {reason}"));
+            topic.add_risk(format!("the relay cannot publish to it: {reason}"));
         }
-        Ok(found)
+        Ok(topic)
+    }
+
+    async fn provision_missing_topic(&self, name: &str) -> Result<BrokerObject, ProvisionError> {
+        let retention = format!("{}s", TOPIC_RETENTION_DAYS * SECONDS_PER_DAY);
+        let state = self.create_if_asked(&self.topic_path, &json!({ "messageRetentionDuration": retention })).await?;
+
+        let detail = format!("keeps messages for {TOPIC_RETENTION_DAYS} days");
+        Ok(BrokerObject::new("topic", name, state).with_detail(detail))
+    }
+
+    /// Provisions the subscriptions that the configuration names. A new one starts with the topic's earlier events only
+    /// if the topic had no subscription.
+    async fn provision_subscriptions(
+        &self,
+        names: &[String],
+        attached: &Attached,
+    ) -> Result<Vec<BrokerObject>, ProvisionError> {
+        let mut subscriptions = Vec::new();
+        for name in names {
+            let mut subscription = self.provision_subscription(name).await?;
+
+            if subscription.state == ObjectState::Created {
+                if attached.is_known_to_be_empty() {
+                    // A relay may have published since the topic appeared, and those events have reached nobody.
+                    self.rewind(name).await?;
+                } else {
+                    subscription.detail += &format!("; for earlier events, run `{}`", self.seek_command(name));
+                }
+            }
+            subscriptions.push(subscription);
+        }
+        Ok(subscriptions)
     }
 
     /// Describes a subscription that the configuration names, and creates it if it is missing and the mode allows that.
@@ -146,18 +168,31 @@ impl Provisioner<'_> {
         }
     }
 
-    /// Describes a subscription that somebody else has created, if it can be read. It may be in another project.
-    async fn describe_other_subscription(&self, path: &str) -> Option<BrokerObject> {
-        let existing = self.api.get(path).await.ok()?;
-        let name = path.strip_prefix(&self.client.subscription_path("")).unwrap_or(path);
-        Some(self.describe(name, &existing))
+    /// Describes the attached subscriptions that are not among the `configured` ones, as far as they can be read.
+    async fn describe_other_subscriptions(&self, configured: &[String], attached: &Attached) -> Vec<BrokerObject> {
+        let Attached::Paths(paths) = attached else { return Vec::new() };
+
+        let mut others = Vec::new();
+        for path in paths {
+            let is_configured = configured.iter().any(|name| self.client.subscription_path(name) == *path);
+            if is_configured {
+                continue;
+            }
+
+            if let Ok(existing) = self.api.get(path).await {
+                // A subscription of another project is shown with its whole path.
+                let name = self.client.subscription_name(path).unwrap_or(path);
+                others.push(self.describe(name, &existing));
+            }
+        }
+        others
     }
 
     fn describe(&self, name: &str, existing: &Subscription) -> BrokerObject {
         let mut object = BrokerObject::new("subscription", name, ObjectState::Exists);
 
-        // The project may be named by its ID in one place and by its number in the other.
-        if existing.topic.rsplit('/').next() != self.topic_path.rsplit('/').next() {
+        // Compare only the names. The project may be given by its ID in one path and by its number in the other.
+        if short_name(&existing.topic) != short_name(&self.topic_path) {
             object.add_risk(format!("its topic is `{}`, so it receives none of these events", existing.topic));
         }
         if !existing.enable_message_ordering {
@@ -178,8 +213,7 @@ impl Provisioner<'_> {
         Ok(BrokerObject::new(kind, name, ObjectState::Unknown).with_detail(detail))
     }
 
-    /// Returns the paths of the topic's first subscriptions, or `None` if the account may not list them.
-    async fn attached_subscriptions(&self) -> Result<Option<Vec<String>>, ProvisionError> {
+    async fn attached_subscriptions(&self) -> Result<Attached, ProvisionError> {
         #[derive(Deserialize)]
         struct Page {
             #[serde(default)]
@@ -188,14 +222,15 @@ impl Provisioner<'_> {
 
         let path = format!("{}/subscriptions?pageSize={MAX_INSPECTED}", self.topic_path);
         Ok(match self.look_up::<Page>(&path).await? {
-            Lookup::Found(page) => Some(page.subscriptions),
+            Lookup::Found(page) => Attached::Paths(page.subscriptions),
             // A topic that was just created can take a few seconds to appear.
-            Lookup::Missing => Some(Vec::new()),
-            Lookup::Hidden => None,
+            Lookup::Missing => Attached::Paths(Vec::new()),
+            Lookup::Hidden => Attached::Unknown,
         })
     }
 
-    /// Asks whether the account may publish, which needs no permission. Returns `None` if it may, or if unknown.
+    /// Asks whether the account may publish. Returns `None` if it may, or if that is unknown. Asking needs no
+    /// permission.
     async fn why_publishing_is_denied(&self) -> Option<String> {
         #[derive(Deserialize)]
         struct Granted {
@@ -252,12 +287,17 @@ impl Provisioner<'_> {
         }
 
         match self.api.send::<IgnoredAny>(Method::PUT, path, settings).await {
-            Err(failure) if failure.status() != Some("ALREADY_EXISTS") => {
-                Err(failed(&format!("cannot create `{path}`"), failure))
-            }
-            _ => Ok(ObjectState::Created),
+            Ok(_) => Ok(ObjectState::Created),
+            // Another process has created it since the lookup.
+            Err(failure) if failure.status() == Some("ALREADY_EXISTS") => Ok(ObjectState::Created),
+            Err(failure) => Err(failed(&format!("cannot create `{path}`"), failure)),
         }
     }
+}
+
+/// Returns the last segment of a path, such as `orders` for `projects/shop/topics/orders`.
+fn short_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or(path)
 }
 
 fn failed(context: &str, failure: Failure) -> ProvisionError {
