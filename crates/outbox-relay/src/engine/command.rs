@@ -31,8 +31,8 @@ pub(super) enum Command {
     RenewLease { ownership: Arc<Ownership>, condition: Condition },
     /// Adds free buckets to the ownership.
     AcquireBuckets { ownership: Arc<Ownership> },
-    /// Releases every bucket that `released` lists. The relay keeps its other buckets.
-    ReleaseBuckets { released: Arc<Ownership> },
+    /// Releases all buckets of this part of the relay's ownership. The relay keeps its other buckets.
+    ReleaseBuckets { ownership: Arc<Ownership> },
     /// Resets the stored count of how often the owners of these buckets have crashed.
     ResetCrashes { ownership: Arc<Ownership>, buckets: Buckets },
     /// Reads new events, or spilled ones if `reload` is set.
@@ -53,6 +53,13 @@ pub(super) enum Command {
     WriteBack { ownership: Arc<Ownership>, writes: Vec<Write> },
 }
 
+impl Command {
+    /// Whether this is a read of new events, as opposed to a reload.
+    pub(super) fn is_forward_read(&self) -> bool {
+        matches!(self, Self::Read { reload: None, .. })
+    }
+}
+
 /// The result of a [`Command`]. The variants of both are in the same order.
 #[derive(Debug)]
 pub(super) enum Response {
@@ -71,6 +78,14 @@ pub(super) enum Response {
 }
 
 impl Response {
+    /// Returns the result, if this is a successful read of new events.
+    pub(super) fn as_forward_read(&self) -> Option<&ReadBatch> {
+        match self {
+            Self::Read { reload: None, result: Ok(batch), .. } => Some(batch),
+            _ => None,
+        }
+    }
+
     /// Whether this is a failure after which a consumer must check for a failover of its database.
     pub(super) fn may_indicate_failover(&self) -> bool {
         match self {
@@ -172,7 +187,8 @@ pub(super) enum MarkerStatus {
 /// An acknowledged event whose deletion has not committed.
 #[derive(Debug)]
 pub(super) struct Acked {
-    pub(super) event: Confirmed,
+    /// What the store needs to delete the event.
+    pub(super) confirmed: Confirmed,
     /// The event's place among the limited number that may be in flight.
     pub(super) permit: Permit,
     /// Measures the time from the read of the event until its deletion, for a metric.

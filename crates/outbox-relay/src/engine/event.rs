@@ -1,4 +1,12 @@
-//! An event in the relay's memory.
+//! An event in the relay's memory, with the state of its delivery.
+//!
+//! A failure that is the event's fault *uses an attempt*. It is stored in the event's *retry row* in the database, with
+//! the time of the next attempt. Other failures, such as a refusal because too many requests are in flight, use no
+//! attempt and are not stored. The event then only backs off in memory.
+//!
+//! The retry row also counts the crashes of relays that were sending the event. A relay cannot count its crash
+//! afterwards. Before it sends a suspect, it therefore stores a *crash marker*, which counts one crash in advance. If
+//! it survives, it resets the count.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,37 +29,49 @@ pub(super) const MAX_CRASHES: u32 = 3;
 /// such differences.
 const DUE_TOLERANCE: Duration = Duration::from_millis(500);
 
+/// Stands in for the retry row of an event that has none.
+const NEVER_FAILED: Retrying = Retrying { attempts: 0, crashes: 0, blocked: false, due_in: Duration::ZERO };
+
 /// Events are boxed, because they move between several lists.
 pub(super) type BoxedEvent = Box<Event>;
+
+/// Identifies an aggregate: the store's hash of its type and ID.
+pub(super) type AggregateHash = u64;
 
 /// A row of the outbox, with the state of its delivery.
 #[derive(Debug)]
 pub(super) struct Event {
+    // What the event is.
     pub(super) envelope: Envelope,
-    /// The store's hash of the event's aggregate.
-    pub(super) aggregate: u64,
+    pub(super) aggregate: AggregateHash,
     pub(super) key: Key,
+    /// The partition of the route's events to which the aggregate belongs. Relays own whole buckets.
     pub(super) bucket: u16,
-    /// The number of attempts that have failed.
+    /// The size of the envelope, which counts against the memory limits.
+    pub(super) bytes: usize,
+    /// Why the row cannot be published, if it is invalid.
+    pub(super) defect: Option<String>,
+
+    // What its retry row says.
+    /// The event may have a retry row, which must be deleted with it.
+    pub(super) has_retry_row: bool,
+    /// The number of attempts that have been used.
     pub(super) attempts: u32,
-    /// The number of consecutive relay crashes that are attributed to this event.
-    pub(super) crashes: u32,
-    /// Whether `crashes` includes a *crash marker*: a crash that was stored in advance for the current publish, in case
-    /// the event crashes the relay. It is undone when the publish returns.
-    pub(super) has_crash_marker: bool,
+    /// When the next attempt is due, or `None` for at once.
+    pub(super) not_before: Option<Instant>,
     /// The event has failed permanently and holds back its aggregate until an operator acts.
     pub(super) blocked: bool,
-    /// The event may have a row in `retries`, which must be deleted with it.
-    pub(super) has_retry_row: bool,
-    /// When the stored retry delay ends.
-    pub(super) not_before: Option<Instant>,
-    /// When to retry after a failure that used no attempt. Unlike `not_before`, this is not stored in the database.
+    /// The number of consecutive relay crashes that are attributed to this event.
+    pub(super) crashes: u32,
+    /// Whether `crashes` includes a crash marker for the current publish.
+    pub(super) has_crash_marker: bool,
+
+    // What is known only in memory.
+    /// When to retry after the latest failure that used no attempt.
     pub(super) backoff_until: Option<Instant>,
-    pub(super) call: Call,
+    /// Signs that the event breaks the connection, makes the publisher panic or is refused by its topic.
     pub(super) suspicion: Suspicion,
-    /// Why the row cannot be published.
-    pub(super) defect: Option<String>,
-    pub(super) bytes: usize,
+    pub(super) call: LatestCall,
     /// Measures the batch duration metric for the read that returned this event. A failed attempt clears it, so that
     /// retry delays are not included.
     pub(super) timer: Option<Arc<BatchTimer>>,
@@ -59,24 +79,28 @@ pub(super) struct Event {
 
 impl Event {
     pub(super) fn new(claimed: Claimed, key: Key, now: Instant) -> BoxedEvent {
-        let retrying = claimed.retrying;
+        let aggregate = aggregate_of(&claimed);
+        let bytes = claimed.envelope.bytes();
+        let retry_row = claimed.retrying.unwrap_or(NEVER_FAILED);
 
         Box::new(Self {
-            bytes: claimed.envelope.bytes(),
             envelope: claimed.envelope,
-            aggregate: claimed.key,
+            aggregate,
             key,
             bucket: claimed.bucket,
-            attempts: retrying.map_or(0, |retrying| retrying.attempts),
-            crashes: retrying.map_or(0, |retrying| retrying.crashes),
-            has_crash_marker: false,
-            blocked: retrying.is_some_and(|retrying| retrying.blocked),
-            has_retry_row: retrying.is_some(),
-            not_before: retrying.and_then(|retrying| due_time_of(&retrying, now)),
-            backoff_until: None,
-            call: Call::default(),
-            suspicion: Suspicion::default(),
+            bytes,
             defect: claimed.defect,
+
+            has_retry_row: claimed.retrying.is_some(),
+            attempts: retry_row.attempts,
+            not_before: due_time_of(&retry_row, now),
+            blocked: retry_row.blocked,
+            crashes: retry_row.crashes,
+            has_crash_marker: false,
+
+            backoff_until: None,
+            suspicion: Suspicion::default(),
+            call: LatestCall::default(),
             timer: None,
         })
     }
@@ -86,23 +110,23 @@ impl Event {
     }
 
     /// Adopts the event's retry row, which an operator may have changed. `None` means that the row was removed.
-    pub(super) fn apply_retry_row(&mut self, retrying: Option<Retrying>, now: Instant) {
-        let is_blocked = retrying.is_some_and(|retrying| retrying.blocked);
-        let due = retrying.and_then(|retrying| due_time_of(&retrying, now));
+    pub(super) fn apply_retry_row(&mut self, retry_row: Option<Retrying>, now: Instant) {
+        let stored = retry_row.unwrap_or(NEVER_FAILED);
+        let stored_due = due_time_of(&stored, now);
 
-        // Keep the due time in memory unless it has really changed. For an event that stays blocked, it is only a
-        // placeholder far in the future, so it is kept too.
-        let has_moved = match (self.not_before, due) {
-            (Some(old), Some(new)) => old.max(new) - old.min(new) > DUE_TOLERANCE,
-            _ => true,
+        let has_due_time_changed = match (self.blocked, stored.blocked) {
+            (false, false) => !is_about_equal(self.not_before, stored_due),
+            // The due time of a blocked event is only a placeholder far in the future.
+            (true, true) => false,
+            (false, true) | (true, false) => true,
         };
-        if is_blocked != self.blocked || (has_moved && !is_blocked) {
-            self.not_before = due;
+        if has_due_time_changed {
+            self.not_before = stored_due;
         }
 
-        self.attempts = retrying.map_or(0, |retrying| retrying.attempts);
-        self.crashes = retrying.map_or(0, |retrying| retrying.crashes);
-        self.blocked = is_blocked;
+        self.attempts = stored.attempts;
+        self.crashes = stored.crashes;
+        self.blocked = stored.blocked;
     }
 
     /// Holds the event back until an operator acts.
@@ -118,16 +142,25 @@ impl Event {
         self.has_retry_row = true;
     }
 
-    /// Resets the crash count, because the relay has survived the event.
+    /// Resets the crash count in memory, because the relay has survived the event.
     pub(super) fn reset_crashes(&mut self) {
         self.crashes = 0;
         self.has_crash_marker = false;
     }
 
-    /// Whether the event's latest delay is for a failure that used no attempt, so that the store still shows it as due.
-    pub(super) fn has_unstored_delay(&self) -> bool {
+    /// When both the stored delay and the backoff in memory have ended, or `None` if the event has had neither.
+    pub(super) fn due(&self) -> Option<Instant> {
         // `None` is less than any instant.
-        self.backoff_until > self.not_before
+        self.not_before.max(self.backoff_until)
+    }
+
+    /// Whether the backoff in memory ends after the stored delay. The store then shows the event as due too early.
+    pub(super) fn has_unstored_delay(&self) -> bool {
+        match (self.backoff_until, self.not_before) {
+            (Some(in_memory), Some(stored)) => in_memory > stored,
+            (Some(_), None) => true,
+            (None, _) => false,
+        }
     }
 
     /// Whether the event has had a failure that used no attempt, since it was read.
@@ -140,26 +173,38 @@ impl Event {
         self.not_before.is_none() && self.defect.is_none() && self.suspicion.allows_batching() && self.crashes == 0
     }
 
-    pub(super) fn write_back(&self, kind: &'static str, error: String, change: Change) -> WriteBack {
-        let Self { bucket, attempts, crashes, .. } = *self;
-        WriteBack { id: self.id(), event_id: self.envelope.event_id, bucket, attempts, crashes, kind, error, change }
+    /// Builds a *write-back*, the request to store a change to the event, with its counts and its latest error.
+    pub(super) fn to_write_back(&self, error_kind: &'static str, error: String, change: Change) -> WriteBack {
+        WriteBack {
+            id: self.id(),
+            event_id: self.envelope.event_id,
+            bucket: self.bucket,
+            attempts: self.attempts,
+            crashes: self.crashes,
+            kind: error_kind,
+            error,
+            change,
+        }
     }
 
-    /// The write-back that resets the event's stored crash count, and thereby undoes a crash marker.
+    /// Builds the write-back that undoes a crash marker. `Change::Acquit` resets the stored crash count.
     pub(super) fn crash_marker_undo(&self) -> WriteBack {
-        self.write_back(KIND_CRASH, String::new(), Change::Acquit)
+        let no_error = String::new();
+        self.to_write_back(KIND_CRASH, no_error, Change::Acquit)
     }
 }
 
 /// The unit of order: the events of one key are published one after another.
 ///
-/// On an ordered route, each aggregate is a key. On an unordered route, each event is a key of its own.
+/// On an ordered route, each aggregate is a key. On an unordered route, each event is a key of its own. Code that is
+/// shared by both may still convert between keys and aggregates. On an unordered route, a lookup of the result finds
+/// nothing, because a hash practically never equals a row ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key(u64);
 
 impl Key {
-    /// The key that an aggregate has on an ordered route. On an unordered route, no event has this key.
-    pub(super) const fn of_aggregate(aggregate: u64) -> Self {
+    /// The key that an aggregate has on an ordered route.
+    pub(super) const fn of_aggregate(aggregate: AggregateHash) -> Self {
         Self(aggregate)
     }
 
@@ -168,21 +213,26 @@ impl Key {
         Self(id.cast_unsigned())
     }
 
-    /// The inverse of [`of_aggregate`](Self::of_aggregate). On an unordered route, no event has this aggregate.
-    pub(super) const fn as_aggregate(self) -> u64 {
+    /// The inverse of [`of_aggregate`](Self::of_aggregate).
+    pub(super) const fn as_aggregate(self) -> AggregateHash {
         self.0
     }
 }
 
-/// The latest publish call that contained an event.
+/// An event's part in the latest publish call that contained it.
 #[derive(Debug, Default)]
-pub(super) struct Call {
-    /// Its sequence number.
+pub(super) struct LatestCall {
+    /// The call's sequence number.
     pub(super) number: u64,
-    /// Whether an ambiguous failure of this call, such as a timeout, is the event's fault and uses one of its attempts.
+    /// Whether an ambiguous failure, such as a timeout, counts as this event's fault and uses one of its attempts.
     pub(super) blame_on_failure: bool,
-    /// The topic in whose concurrency limit the call is counted. Only the call's first event has it.
+    /// Set for the call's first event, if the call holds a *slot*: one of this topic's limited concurrent requests.
     pub(super) slot_topic: Option<Arc<str>>,
+}
+
+/// The aggregate of an event from the store. The store calls it the `key`, even on an unordered route.
+pub(super) fn aggregate_of(claimed: &Claimed) -> AggregateHash {
+    claimed.key
 }
 
 /// Adds a stored delay to `now`, capping values that would overflow the clock.
@@ -197,17 +247,25 @@ fn never_due(now: Instant) -> Instant {
 
 /// Returns when an event with this retry row is due, or `None` if it is due now. For a blocked event this is far in the
 /// future, and is reset once the relay sees that an operator has unblocked it.
-fn due_time_of(retrying: &Retrying, now: Instant) -> Option<Instant> {
-    if retrying.blocked {
+fn due_time_of(retry_row: &Retrying, now: Instant) -> Option<Instant> {
+    if retry_row.blocked {
         return Some(never_due(now));
     }
 
     // An event that has crashed too many relays fails permanently without being sent, so its retry delay is skipped.
-    if retrying.due_in.is_zero() || retrying.crashes >= MAX_CRASHES {
+    if retry_row.due_in.is_zero() || retry_row.crashes >= MAX_CRASHES {
         return None;
     }
 
-    Some(due_at(retrying.due_in, now))
+    Some(due_at(retry_row.due_in, now))
+}
+
+/// Whether two due times are the same, within [`DUE_TOLERANCE`].
+fn is_about_equal(one: Option<Instant>, other: Option<Instant>) -> bool {
+    let (Some(one), Some(other)) = (one, other) else { return one == other };
+
+    let difference = if one > other { one - other } else { other - one };
+    difference <= DUE_TOLERANCE
 }
 
 #[cfg(test)]

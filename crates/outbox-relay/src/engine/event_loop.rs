@@ -38,11 +38,10 @@ pub(super) struct EventLoop<'a> {
     wakeup: &'a mut dyn Wakeup,
     /// Set if the relay runs only until all its routes are idle.
     idle_tracker: Option<&'a mut IdleTracker>,
-    /// Adds problems from outside the engine to the route's report.
-    problems: Option<&'a dyn ProblemSource>,
     reports: Reports<'a>,
-    /// Whether the pipeline had buckets (parts of the route's events) to read at the last poll.
-    has_buckets: bool,
+    /// Whether the wakeup source has been told that the route is resting, because the pipeline has no buckets (parts of
+    /// the route's events) to read.
+    is_resting: bool,
 }
 
 impl<'a> EventLoop<'a> {
@@ -54,19 +53,8 @@ impl<'a> EventLoop<'a> {
         idle_tracker: Option<&'a mut IdleTracker>,
         problems: Option<&'a dyn ProblemSource>,
     ) -> Self {
-        let reports = Reports::new(&executor.config, executor.publisher.as_ref(), &executor.counters, Instant::now());
-        Self {
-            tasks: JoinSet::new(),
-            pipeline,
-            executor,
-            selection,
-            wakeup,
-            idle_tracker,
-            problems,
-            reports,
-            // If the first poll finds no buckets, that is then a change, of which the wakeup source is told.
-            has_buckets: true,
-        }
+        let reports = Reports::new(executor, problems, Instant::now());
+        Self { tasks: JoinSet::new(), pipeline, executor, selection, wakeup, idle_tracker, reports, is_resting: false }
     }
 
     /// Runs until the pipeline stops, and returns why it did.
@@ -85,7 +73,7 @@ impl<'a> EventLoop<'a> {
                 return Ok(stop);
             }
 
-            self.track_buckets();
+            self.update_resting();
             for command in commands.drain(..) {
                 self.spawn(command, now);
             }
@@ -111,32 +99,31 @@ impl<'a> EventLoop<'a> {
     }
 
     /// Tells the wakeup source that the route has stopped reading, if the pipeline no longer has a bucket to read.
-    fn track_buckets(&mut self) {
-        let has_buckets = !self.pipeline.buckets().is_empty();
-        if self.has_buckets && !has_buckets {
+    fn update_resting(&mut self) {
+        let has_no_buckets = self.pipeline.buckets().is_empty();
+        if has_no_buckets && !self.is_resting {
             self.wakeup.note(Activity::Resting);
         }
-        self.has_buckets = has_buckets;
+        self.is_resting = has_no_buckets;
     }
 
     fn spawn(&mut self, mut command: Command, now: Instant) {
-        match &mut command {
-            Command::RenewLease { condition, .. } => self.before_renewal(condition, now),
-            Command::Read { reload: None, .. } => self.before_forward_read(),
-            _ => {}
+        if let Command::RenewLease { condition, .. } = &mut command {
+            // Only this loop has the wakeup source, so the pipeline has left this field open.
+            condition.listener_up = self.wakeup.is_listening();
+            self.set_report(condition, now);
+        }
+        if command.is_forward_read() {
+            self.before_forward_read();
         }
 
         self.tasks.spawn(Arc::clone(self.executor).execute(command).in_current_span());
     }
 
-    /// Fills in the rest of the condition and the report that the renewal stores.
-    fn before_renewal(&mut self, condition: &mut Condition, now: Instant) {
-        condition.listener_up = self.wakeup.is_listening();
-
-        let mut report = self.reports.fill_in(self.pipeline.route_report(), condition, now);
-        if let Some(problems) = self.problems {
-            problems.complete(&mut report);
-        }
+    /// Gives the store the route's report, which it saves with the next renewal.
+    fn set_report(&mut self, condition: &Condition, now: Instant) {
+        let mut report = self.pipeline.route_report();
+        self.reports.fill_in_report(condition, now, &mut report);
         self.executor.store.set_report(&self.executor.config.name, report);
     }
 
@@ -191,36 +178,43 @@ impl<'a> EventLoop<'a> {
         let response =
             joined.map_err(|error| RunError::new(self.executor.config.name.clone(), "a store task", error))?;
 
-        let mut is_caught_up = false;
-        match &response {
-            Response::Published { .. } => {
-                if let Some(tracker) = &self.idle_tracker {
-                    tracker.record_publish();
-                }
-            }
-            // A forward read either lets the route sleep, or the wakeup source learns that the route goes on reading.
-            Response::Read { reload: None, result: Ok(read), .. } if self.has_buckets => {
-                is_caught_up = self.has_caught_up(read);
-                if !is_caught_up {
-                    self.wakeup.note(Activity::Found);
-                }
-            }
-            _ => {}
+        if let Response::Published { .. } = response
+            && let Some(tracker) = &self.idle_tracker
+        {
+            tracker.record_publish();
         }
+
+        let may_sleep = match response.as_forward_read() {
+            Some(read) => self.after_forward_read(read),
+            None => false,
+        };
 
         // Handling a read schedules the next one, so `sleep` must come afterwards to cancel that.
         self.pipeline.handle(response, Instant::now());
-        if is_caught_up {
+        if may_sleep {
             self.pipeline.sleep();
         }
         Ok(())
     }
 
-    /// Whether the read after this one can wait for a wakeup.
-    fn has_caught_up(&self, read: &ReadBatch) -> bool {
-        // A route normally reads until it finds nothing. It can stop sooner if the source promises a wakeup for every
-        // commit that this read may have missed.
-        read.complete && (read.events.is_empty() || self.wakeup.is_notified())
+    /// Returns whether the next read may wait for a wakeup. If the route goes on reading, the wakeup source is told so.
+    fn after_forward_read(&mut self, read: &ReadBatch) -> bool {
+        // The buckets were released during this read, so no other follows.
+        if self.is_resting {
+            return false;
+        }
+
+        // A route normally reads until it finds nothing. It can stop sooner if it is sure to be woken.
+        let has_caught_up = read.complete && (read.events.is_empty() || self.is_woken_for_missed_commits());
+        if !has_caught_up {
+            self.wakeup.note(Activity::Found);
+        }
+        has_caught_up
+    }
+
+    /// Whether the source promises a wakeup for every commit that the latest read may have missed.
+    fn is_woken_for_missed_commits(&self) -> bool {
+        self.wakeup.is_notified()
     }
 }
 

@@ -1,6 +1,10 @@
 //! Runs the pipeline's commands against the store and the publisher. The event loop spawns one task per command.
 //!
 //! Every publish call and health check has a timeout, and a panic in it is caught and returned as a result.
+//!
+//! A command owns what its call needs, and the response hands that back: its events, or the *lane*, which is the
+//! store's cursor over the outbox. There is one lane, so only one read runs at a time. Other fields, such as the plan
+//! of a `reload`, only pass through, so that the pipeline knows what the response is for.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -9,13 +13,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use outbox_core::{
-    Confirmed, Envelope, ErrorKind, Lane, NewEvent, Payload, PublishError, Publisher, ReadBatch, ReadRequest, Store,
-    StoreError, StoreErrorKind,
+    Confirmed, Envelope, ErrorKind, Lane, NewEvent, Ownership, Payload, PublishError, Publisher, ReadBatch,
+    ReadRequest, Store, StoreError, StoreErrorKind, WriteBackStatus,
 };
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::command::{Acked, Command, History, Published, Response, Settled, StoreResult};
+use super::command::{Acked, Command, History, Published, Response, Settled, StoreResult, Write};
 use super::shared::SharedRoute;
 use super::task::panic_text;
 use super::window::InFlight;
@@ -59,11 +63,11 @@ impl Executor {
                 }
             }
             Command::AcquireBuckets { ownership } => Response::BucketsAcquired(store.take_more(&ownership).await),
-            Command::ReleaseBuckets { released } => {
-                Response::BucketsReleased(store.give_back(&released, released.buckets()).await)
+            Command::ReleaseBuckets { ownership } => {
+                let all_its_buckets = ownership.buckets();
+                Response::BucketsReleased(store.give_back(&ownership, all_its_buckets).await)
             }
             Command::ResetCrashes { ownership, buckets } => {
-                // The store calls the crashes of a bucket's owners its deaths.
                 let result = store.forget_deaths(&ownership, buckets).await;
                 Response::CrashesReset { buckets, result }
             }
@@ -99,9 +103,8 @@ impl Executor {
                 Response::Settled { events, history, result }
             }
             Command::WriteBack { ownership, writes } => {
-                let rows: Vec<_> = writes.iter().map(|write| write.write_back.clone()).collect();
-                let result = store.write_back(&ownership, &rows).await;
-                Response::WrittenBack { writes, result: expect_len(result, rows.len()) }
+                let result = self.write_back(&ownership, &writes).await;
+                Response::WrittenBack { writes, result }
             }
         }
     }
@@ -117,16 +120,23 @@ impl Executor {
         Ok(batch)
     }
 
-    /// Deletes acknowledged events.
+    /// *Settles* acknowledged events, which means to delete them. The store leaves the rows that another transaction
+    /// has locked, and returns their IDs.
     async fn settle(&self, events: &[Acked], history: History) -> StoreResult<Settled> {
-        let rows: Vec<_> =
-            events.iter().map(|acked| Confirmed { locked: acked.stuck_since.is_some(), ..acked.event }).collect();
+        let rows: Vec<_> = events.iter().map(row_to_delete).collect();
 
         let locked_ids = match history {
             History::Keep => self.store.settle(&self.config.name, &rows).await?,
             History::Skip => self.store.settle_without_history(&self.config.name, &rows).await?,
         };
         Ok(Settled { locked_ids })
+    }
+
+    /// Stores a retry, a dead letter or a crash count for each event, and returns the status of each write.
+    async fn write_back(&self, ownership: &Ownership, writes: &[Write]) -> StoreResult<Vec<WriteBackStatus>> {
+        let rows: Vec<_> = writes.iter().map(|write| write.write_back.clone()).collect();
+        let result = self.store.write_back(ownership, &rows).await;
+        expect_len(result, rows.len())
     }
 
     async fn publish(&self, batch: &mut [InFlight]) -> Published {
@@ -199,6 +209,13 @@ impl Tenant {
         event.headers.retain(|name, _| !name.trim().eq_ignore_ascii_case(NAME_HEADER));
         event.headers.insert(NAME_HEADER.to_owned(), self.name.to_string());
     }
+}
+
+/// Describes an acknowledged event to the store. If an earlier DELETE has left its row in place, it is flagged as
+/// `locked`, so that the store does not wait for its lock again.
+fn row_to_delete(acked: &Acked) -> Confirmed {
+    let was_left_in_place = acked.stuck_since.is_some();
+    Confirmed { locked: was_left_in_place, ..acked.confirmed }
 }
 
 /// Moves an event's envelope out, and leaves an empty placeholder.

@@ -161,7 +161,7 @@ impl Recovery {
     }
 
     /// The buckets whose crash count can be reset.
-    pub(super) fn recovered(&self) -> Option<Buckets> {
+    pub(super) fn recovered_buckets(&self) -> Option<Buckets> {
         let is_recovered = self.is_active() && self.caught_up && self.inherited.is_empty();
         is_recovered.then_some(self.crashed)
     }
@@ -231,17 +231,19 @@ mod tests {
         recovery.record_read(events[..2].iter().map(|event| (event, Key::of_aggregate(7))), false);
         recovery.record_finished(1);
         recovery.record_finished(2);
-        assert_eq!(recovery.recovered(), None, "there may be more to read");
+        assert_eq!(recovery.recovered_buckets(), None, "there may be more to read");
         recovery.record_read(events[2..].iter().map(|event| (event, Key::of_aggregate(8))), true);
-        assert_eq!(recovery.recovered(), None);
+        assert_eq!(recovery.recovered_buckets(), None);
         recovery.retain_inherited(|key| key == Key::of_aggregate(8));
-        assert_eq!(recovery.recovered(), None);
+        assert_eq!(recovery.recovered_buckets(), None);
         recovery.retain_inherited(|_| false);
-        assert_eq!(recovery.recovered(), Some(buckets(&[1, 2])));
+        assert_eq!(recovery.recovered_buckets(), Some(buckets(&[1, 2])));
         recovery.record_read(events.iter().map(|event| (event, Key::of_aggregate(9))), true);
-        assert!(recovery.recovered().is_some(), "later events are not inherited");
+        assert!(recovery.recovered_buckets().is_some(), "later events are not inherited");
         recovery.stop_tracking(buckets(&[1, 2]));
-        assert!(recovery.recovered().is_none() && recovery.suspect_buckets().is_empty() && !recovery.is_active());
+        assert!(
+            recovery.recovered_buckets().is_none() && recovery.suspect_buckets().is_empty() && !recovery.is_active()
+        );
     }
 
     #[test]
@@ -251,9 +253,9 @@ mod tests {
         recovery.record_read(events.iter().map(|event| (event, Key::of_aggregate(7))), true);
         recovery.record_spilled(&[2, 3, 4, 9]);
         [1, 2, 3].into_iter().for_each(|id| recovery.record_finished(id));
-        assert_eq!(recovery.recovered(), None);
+        assert_eq!(recovery.recovered_buckets(), None);
         recovery.record_finished(4);
-        assert!(recovery.recovered().is_some());
+        assert!(recovery.recovered_buckets().is_some());
     }
 
     #[test]
@@ -263,10 +265,10 @@ mod tests {
         let mut more = ownership([0; 4]);
         (more.tokens, more.deaths) = (BTreeMap::from([(9, 1)]), BTreeMap::from([(9, 2)]));
         recovery.track_gained(&more);
-        assert_eq!((recovery.recovered(), recovery.suspect_buckets()), (None, buckets(&[9])));
+        assert_eq!((recovery.recovered_buckets(), recovery.suspect_buckets()), (None, buckets(&[9])));
         recovery.stop_tracking(buckets(&[0, 9]));
         assert_eq!(recovery.suspect_buckets(), Buckets::NONE);
         recovery.record_read(std::iter::empty(), true);
-        assert_eq!(recovery.recovered(), Some(buckets(&[1, 2, 3])));
+        assert_eq!(recovery.recovered_buckets(), Some(buckets(&[1, 2, 3])));
     }
 }

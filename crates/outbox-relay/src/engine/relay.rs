@@ -25,8 +25,7 @@ use crate::observer::{self, Observer, ObserverSender};
 use crate::telemetry::{RouteStatus, Unrouted};
 use crate::{ConfigError, RouteConfig, RouteHealth};
 
-/// The promoter's interval if a wakeup source triggers its polls. The interval then only sets the shortest time between
-/// two polls.
+/// The shortest time between two of the promoter's polls, if a wakeup source triggers them.
 const MIN_PROMOTION_GAP: Duration = Duration::from_millis(100);
 
 /// A set of routes over one store. Each event goes only to the first route whose filter matches. Unmatched events stay
@@ -164,22 +163,23 @@ impl Relay {
         // Scheduled events that are already due must be in the outbox before a route can find it empty.
         self.promoter.promote_due(&shutdown).await;
 
-        let (trackers, mut idle) = idle::trackers(self.routes.len());
+        let (trackers, mut idle_watch) = idle::trackers(self.routes.len());
         for (route, tracker) in self.routes.iter_mut().zip(trackers) {
-            route.idle = Some(tracker);
+            route.idle_tracker = Some(tracker);
         }
 
         let stop = shutdown.child_token();
         // The future is large, so it is kept on the heap.
         let mut running = Box::pin(self.run_until_cancelled(stop.clone()));
-        let run_end = tokio::select! {
-            ended = &mut running => return ended.map(|()| Rest::Stopped),
-            run_end = idle.all_idle() => run_end,
+        let outcome = tokio::select! {
+            // The routes end by themselves only on shutdown or failure.
+            result = &mut running => return result.map(|()| Rest::Stopped),
+            outcome = idle_watch.all_idle() => outcome,
         };
 
         stop.cancel();
         running.await?;
-        Ok(run_end)
+        Ok(outcome)
     }
 
     /// Runs the routes and the background jobs until `stop` is cancelled. Cancels `stop` itself if a task fails, and
@@ -264,7 +264,8 @@ impl RelayBuilder {
     }
 
     /// Builds the relay for one of the many outboxes that a process serves. This relay adds the outbox's name to each
-    /// event, leaves the publishers open for the other outboxes, and looks for due events only when `scheduled` wakes.
+    /// event, leaves the publishers open for the other outboxes, and looks for due events only when `promoter_wakeup`
+    /// wakes it.
     ///
     /// `shared` has an entry for each route. `crash_isolation_lock` lets only one route of the process at a time test
     /// whether an event crashes it.
@@ -274,54 +275,40 @@ impl RelayBuilder {
         outbox: &Arc<str>,
         crash_isolation_lock: &Arc<Mutex<()>>,
         shared: &[Arc<SharedRoute>],
-        scheduled: Box<dyn Wakeup>,
+        promoter_wakeup: Box<dyn Wakeup>,
     ) -> Result<Relay, Errors<RouteError>> {
-        let tenant_per_route: Vec<_> =
+        let tenant_per_route =
             shared.iter().map(|shared| Tenant { name: Arc::clone(outbox), shared: Arc::clone(shared) }).collect();
 
-        let mut relay =
-            self.promoting_every(MIN_PROMOTION_GAP).assemble(crash_isolation_lock, Some(&tenant_per_route))?;
-        relay.promoter.wakeup = Some(scheduled);
-        // A watcher for each outbox would poll them all. Without one, unrouted events simply count as pending.
-        relay.watcher = None;
-        Ok(relay)
+        self.assemble(crash_isolation_lock, Some(OneOfManyOutboxes { tenant_per_route, promoter_wakeup }))
     }
 
-    /// Validates the routes and builds the relay. `tenant_per_route` is set if the relay serves one of many outboxes.
+    /// Validates the routes and builds the relay.
     fn assemble(
         self,
         crash_isolation_lock: &Arc<Mutex<()>>,
-        tenant_per_route: Option<&[Tenant]>,
+        one_of_many: Option<OneOfManyOutboxes>,
     ) -> Result<Relay, Errors<RouteError>> {
         let configs: Vec<&RouteConfig> = self.routes.iter().map(|added| &added.config).collect();
-        let table = check(&configs)?;
+        let routing_table = check(&configs)?;
 
         let mut routes = Vec::new();
         for (index, added) in self.routes.into_iter().enumerate() {
-            // `table` was built from these routes.
-            let selection = table.selection(&added.config.name).expect("every added route has a selection");
-            let tenant = tenant_per_route.map(|tenants| tenants[index].clone());
-            let store = Arc::clone(&self.store);
-
-            let mut route = Route::from_validated(
-                added.config,
-                selection,
-                store,
-                added.publisher,
-                Arc::clone(crash_isolation_lock),
-                tenant,
-            );
-            if let Some(wakeup) = added.wakeup {
-                route = route.with_wakeup(wakeup);
-            }
-            routes.push(route);
+            let tenant = one_of_many.as_ref().map(|outbox| outbox.tenant_per_route[index].clone());
+            routes.push(added.into_route(&routing_table, &self.store, crash_isolation_lock, tenant));
         }
 
+        // A watcher for each of many outboxes would poll them all. Without one, unrouted events count as pending.
+        let needs_watcher = one_of_many.is_none() && !routing_table.match_all();
+        let watcher = needs_watcher.then(|| Watcher::new(Arc::clone(&self.store), routing_table, statuses(&routes)));
+
         // The promoter uses the database connections of the first route. `check` has made sure that there is one.
-        let first_route = table.iter().next().map_or("", |(name, _)| name);
-        let promoter = Promoter::new(Arc::clone(&self.store), self.promotion_interval, first_route, statuses(&routes));
-        let watcher =
-            if table.match_all() { None } else { Some(Watcher::new(self.store, table.clone(), statuses(&routes))) };
+        let first_route_name = routes[0].name();
+        let promoter = match one_of_many {
+            None => Promoter::new(self.store, self.promotion_interval, first_route_name, statuses(&routes)),
+            Some(outbox) => Promoter::new(self.store, MIN_PROMOTION_GAP, first_route_name, statuses(&routes))
+                .with_wakeup(outbox.promoter_wakeup),
+        };
 
         let health = RelayHealth {
             routes: routes.iter().map(Route::health).collect(),
@@ -337,6 +324,40 @@ struct Added {
     config: RouteConfig,
     publisher: Arc<dyn Publisher>,
     wakeup: Option<Box<dyn Wakeup>>,
+}
+
+impl Added {
+    /// Builds the route, which must be in `routing_table`.
+    fn into_route(
+        self,
+        routing_table: &Routes,
+        store: &Arc<dyn Store>,
+        crash_isolation_lock: &Arc<Mutex<()>>,
+        tenant: Option<Tenant>,
+    ) -> Route {
+        // The table was built from the added routes.
+        let selection = routing_table.selection(&self.config.name).expect("every added route has a selection");
+
+        let route = Route::from_validated(
+            self.config,
+            selection,
+            Arc::clone(store),
+            self.publisher,
+            Arc::clone(crash_isolation_lock),
+            tenant,
+        );
+        match self.wakeup {
+            Some(wakeup) => route.with_wakeup(wakeup),
+            None => route,
+        }
+    }
+}
+
+/// What a relay needs if it serves one of the many outboxes of a process.
+struct OneOfManyOutboxes {
+    /// For each route, the outbox's name and what the route shares with the other outboxes.
+    tenant_per_route: Vec<Tenant>,
+    promoter_wakeup: Box<dyn Wakeup>,
 }
 
 /// A handle to the status of all routes. Cheap to clone and query; never accesses the database.
@@ -442,6 +463,5 @@ async fn supervise(
 /// Describes a task that panicked or was cancelled.
 fn task_failure(names: &HashMap<Id, String>, error: JoinError) -> RunError {
     let name = names.get(&error.id()).cloned().unwrap_or_default();
-    // The message reads "route `orders` ended: it panicked", where "it" is the route's own task.
-    RunError::new(name, "it", error)
+    RunError::of_own_task(name, error)
 }

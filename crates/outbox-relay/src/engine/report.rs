@@ -1,15 +1,16 @@
-//! Adds the destination, ordering and publish rate to the report that a route stores with each lease renewal.
+//! Adds the destination, ordering, publish rate and outside problems to the report that a route stores with its lease.
 
 use std::fmt::Debug;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use outbox_core::{Condition, DestinationReport, Publisher, RouteReport};
+use outbox_core::{Condition, DestinationReport, RouteReport};
 use tokio::time::Instant;
 
+use super::executor::Executor;
+use crate::Ordering;
 use crate::telemetry::{Counters, DestinationFigures};
-use crate::{Ordering, RouteConfig};
 
 /// Fills in the successive reports of one route, and computes the rates between them.
 #[derive(Debug)]
@@ -17,6 +18,7 @@ pub(super) struct Reports<'a> {
     destination: String,
     is_ordered: bool,
     counters: &'a Counters,
+    problems: Option<&'a dyn ProblemSource>,
     /// When the previous report was made.
     reported_at: Instant,
     /// The count of published events at the previous report.
@@ -27,11 +29,14 @@ pub(super) struct Reports<'a> {
 }
 
 impl<'a> Reports<'a> {
-    pub(super) fn new(config: &RouteConfig, publisher: &dyn Publisher, counters: &'a Counters, now: Instant) -> Self {
+    pub(super) fn new(executor: &'a Executor, problems: Option<&'a dyn ProblemSource>, now: Instant) -> Self {
+        let Executor { config, publisher, counters, .. } = executor;
+
         Self {
             destination: catch_unwind(AssertUnwindSafe(|| publisher.describe())).unwrap_or_default(),
             is_ordered: config.ordering == Ordering::Aggregate,
             counters,
+            problems,
             reported_at: now,
             published: counters.published.load(Relaxed),
             acknowledged: DestinationFigures::all(counters).iter().map(|stats| stats.acknowledged).collect(),
@@ -39,10 +44,10 @@ impl<'a> Reports<'a> {
         }
     }
 
-    pub(super) fn fill_in(&mut self, mut report: RouteReport, condition: &Condition, now: Instant) -> RouteReport {
+    pub(super) fn fill_in_report(&mut self, condition: &Condition, now: Instant, report: &mut RouteReport) {
         report.destination.clone_from(&self.destination);
         report.is_ordered = self.is_ordered;
-        self.add_rates(&mut report, now);
+        self.add_rates(report, now);
 
         let is_failing = condition.database_error.is_some() || condition.paused_topics > 0 || report.locked > 0;
         if is_failing {
@@ -52,7 +57,9 @@ impl<'a> Reports<'a> {
         }
         report.failing_seconds = self.failing_since.map(|since| (now - since).as_secs());
 
-        report
+        if let Some(problems) = self.problems {
+            problems.complete(report);
+        }
     }
 
     /// Adds the rates since the previous report, for the route and for each of its destinations.

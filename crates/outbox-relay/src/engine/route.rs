@@ -1,8 +1,8 @@
 //! The async driver of one route: acquires a lease, runs a pipeline on it, and repeats until shutdown.
 //!
-//! The *lease* gives this relay some *buckets*, its part of the route's events. The *pipeline* holds all state that is
-//! valid for one lease. The destination's health outlives it, and so does the decision to leave the buckets to another
-//! relay because this one cannot deliver.
+//! The *lease* gives this relay some *buckets*, its part of the route's events. It reads them through a *lane*, the
+//! store's cursor. The *pipeline* holds all state that is valid for one lease. Two things outlive it: the destination's
+//! health, and the decision to *yield*, which leaves the buckets to another relay because this one cannot deliver.
 //!
 //! If the active relays have a different route configuration, this one gets no lease and is a *standby*.
 
@@ -37,6 +37,12 @@ use crate::{PollWakeup, RouteConfig};
 /// The timeout for releasing the lease, and for closing the publisher.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a shutdown waits for a request for the lease that is in flight.
+const ACQUIRE_GRACE: Duration = Duration::from_secs(5);
+
+/// The errors of acquiring the lease, opening its lane and releasing it are all reported as this one kind of call.
+const LEASE_CALL: StoreCall = StoreCall::AcquireLease;
+
 /// The timeout for the write of [`undo_crash_marker`].
 const UNDO_MARKER_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -60,7 +66,7 @@ pub struct Route {
     yielding: Yielding,
     pub(super) reporter: Reporter,
     /// Set by [`Relay::run_until_idle`](crate::Relay::run_until_idle).
-    pub(super) idle: Option<IdleTracker>,
+    pub(super) idle_tracker: Option<IdleTracker>,
     /// Adds problems from outside the engine to the report that this route stores.
     pub(super) problems: Option<Arc<dyn ProblemSource>>,
     /// False if other routes use the publisher too.
@@ -83,8 +89,8 @@ impl Route {
         let routes = Routes::new([(&config.name, config.filter.clone())]).map_err(|errors| {
             errors.iter().map(|error| ConfigError::new("match", error.to_string())).collect::<Vec<_>>()
         })?;
-        // The route is in `routes`, so the fallback is never used.
-        let selection = routes.selection(&config.name).unwrap_or_else(|| Selection::everything(&config.name));
+        // `routes` was built from this route.
+        let selection = routes.selection(&config.name).expect("the only route has a selection");
 
         let crash_isolation_lock = Arc::new(Mutex::new(()));
         let tenant = None;
@@ -119,7 +125,7 @@ impl Route {
             wakeup,
             yielding: Yielding::new(),
             reporter,
-            idle: None,
+            idle_tracker: None,
             problems: None,
             closes_publisher: !is_one_of_many_outboxes,
         }
@@ -178,18 +184,22 @@ impl Route {
             destination.share_with(&tenant.shared);
         }
 
-        while let Some(Acquired { ownership, sent_at }) = self.acquire(&mut destination, shutdown).await {
-            let stop = match self.open_lane(&ownership, shutdown).await {
+        while let Some(acquired) = self.acquire(&mut destination, shutdown).await {
+            let ownership = &acquired.ownership;
+
+            let result = match self.open_lane(ownership, shutdown).await {
                 // The pipeline's future is large, so it is kept on the heap.
-                Some(lane) => Box::pin(self.run_pipeline(&ownership, sent_at, lane, &mut destination, shutdown)).await,
+                Some(lane) => Box::pin(self.run_pipeline(&acquired, lane, &mut destination, shutdown)).await,
+                // Shutdown came before the lane could be opened.
                 None => Ok(Stop::Shutdown),
             };
             self.report_pipeline_ended();
 
-            match stop? {
+            let reason = result?;
+            match reason {
                 Stop::LeaseLost => {}
-                Stop::Shutdown | Stop::OtherRoutes | Stop::Resumed => self.release_once(&ownership).await,
-                Stop::DatabaseRestarted | Stop::Yielded => self.release_with_retries(&ownership, shutdown).await,
+                Stop::Shutdown | Stop::OtherRoutes | Stop::Resumed => self.release_once(ownership).await,
+                Stop::DatabaseRestarted | Stop::Yielded => self.release_with_retries(ownership, shutdown).await,
             }
         }
 
@@ -200,45 +210,46 @@ impl Route {
         self.reporter.set_buckets(Buckets::NONE);
         self.reporter.gauges.clear();
 
-        // The route reads nothing for now. It does not count as idle, though, because events may still wait for it.
+        // The route reads nothing until it has a new lease, so it needs no wakeups.
         self.wakeup.note(Activity::Resting);
-        if let Some(idle) = &mut self.idle {
-            idle.report_busy();
+
+        // Events may still be waiting for the route, so a relay that runs until it is idle must go on.
+        if let Some(tracker) = &mut self.idle_tracker {
+            tracker.report_busy();
         }
     }
 
     /// Runs a pipeline until it stops.
     async fn run_pipeline(
         &mut self,
-        ownership: &Ownership,
-        acquired: Instant,
+        acquired: &Acquired,
         lane: Box<dyn Lane>,
         destination: &mut Destination,
         shutdown: &CancellationToken,
     ) -> Result<Stop, RunError> {
-        let Self { executor, wakeup, yielding, reporter, idle, problems, .. } = self;
-        let Executor { config, store, publisher, tenant, .. } = &**executor;
+        let pipeline =
+            build_pipeline(&self.executor, acquired, lane, &mut self.reporter, destination, &mut self.yielding);
+        let mut event_loop = EventLoop::new(
+            pipeline,
+            &self.executor,
+            &acquired.ownership.selection,
+            self.wakeup.as_mut(),
+            self.idle_tracker.as_mut(),
+            self.problems.as_deref(),
+        );
 
-        let mut cx = Context::new(config, reporter, Instant::now(), fastrand::u64(..));
-        if let Some(tenant) = tenant {
-            cx.quota = Quota::of(Arc::clone(&tenant.shared));
-        }
-        let lease = Lease::new(&mut cx, ownership.clone(), acquired, store.is_paused(&config.name));
-        let dispatch = Dispatch::new(&cx, publisher.as_ref(), destination);
-        let pipeline = Pipeline::new(cx, lease, lane, dispatch, yielding);
-
-        let mut event_loop =
-            EventLoop::new(pipeline, executor, &ownership.selection, &mut **wakeup, idle.as_mut(), problems.as_deref());
         let stop = event_loop.run(shutdown).await?;
 
-        undo_crash_marker(&mut event_loop, executor).await;
+        undo_crash_marker(&mut event_loop, &self.executor).await;
         Ok(stop)
     }
 
-    /// Registers this relay for the route and acquires buckets, retrying until shutdown.
+    /// Registers this relay for the route and acquires buckets. Retries until shutdown, and then returns `None`.
     async fn acquire(&mut self, destination: &mut Destination, shutdown: &CancellationToken) -> Option<Acquired> {
         let mut standby_log = LogLimit::once_per(STANDBY_LOG_INTERVAL);
-        let mut health_checks = JoinSet::new();
+        let mut health_checks = HealthChecks::new();
+
+        // This loop takes the destination over from the last pipeline. A health check that was in flight is repeated.
         destination.hand_over(Instant::now());
 
         while !shutdown.is_cancelled() {
@@ -246,10 +257,9 @@ impl Route {
             self.executor.store.set_report(self.name(), self.report_without_lease(destination, sent_at));
             self.reporter.record_heartbeat(sent_at);
 
-            // After a success this stays set, because the route goes on to wait for the store to open its cursor.
+            // After a success, this flag stays set while the lane is opened. The pipeline then updates it at each poll.
             self.reporter.set_awaits_store(true);
-            let Some(response) = self.request_buckets(shutdown).await else { break };
-            match response {
+            match self.request_buckets(shutdown).await? {
                 Ok(Acquisition::Owned(ownership)) => {
                     self.reporter.clear_standby();
                     return Some(Acquired { ownership, sent_at });
@@ -260,38 +270,30 @@ impl Route {
                 }
                 // This relay has no lease that it could lose, so it simply tries again.
                 Ok(Acquisition::Lost) => {}
-                Err(error) => self.reporter.report_store_error(StoreCall::AcquireLease, &error),
+                Err(error) => self.reporter.report_store_error(LEASE_CALL, &error),
             }
             self.reporter.set_awaits_store(false);
 
-            // Wait before the next attempt. The result of a standby's health check ends the wait early.
-            let interval = (self.executor.config.lease / 10).min(MAX_ACQUIRE_INTERVAL);
-            let jittered = interval.mul_f64(0.5 + 0.5 * fastrand::f64());
-            tokio::select! {
-                () = pause(jittered, shutdown) => {}
-                Some(Ok(result)) = health_checks.join_next() => {
-                    destination.record_check(result, Instant::now(), fastrand::f64());
-                }
-            }
+            wait_before_retry(&self.executor.config, destination, &mut health_checks, shutdown).await;
         }
 
         None
     }
 
-    /// Asks the store for buckets once. Returns `None` if the call outlasts a shutdown.
+    /// Asks the store for buckets once. Returns `None` if a shutdown has given up on the response.
     async fn request_buckets(&mut self, shutdown: &CancellationToken) -> Option<StoreResult<Acquisition>> {
         let mut acquiring = self.executor.store.acquire(&self.selection, self.executor.config.lease);
-        let result = tokio::select! {
-            result = &mut acquiring => result,
+        let response = tokio::select! {
+            result = &mut acquiring => Some(result),
             // Wait for the call even on shutdown. If it were dropped, it could still acquire buckets that are never
             // released.
-            () = shutdown.cancelled() => timeout(CLOSE_TIMEOUT, acquiring).await.ok()?,
+            () = shutdown.cancelled() => timeout(ACQUIRE_GRACE, acquiring).await.ok(),
         };
 
-        if result.is_ok() {
+        if let Some(Ok(_)) = response {
             self.reporter.clear_all_store_errors();
         }
-        Some(result)
+        response
     }
 
     /// Reports that this relay stands by, because the active relays have the routes `in_force` instead of its own.
@@ -315,10 +317,11 @@ impl Route {
 
     /// Checks the destination while this relay is a standby. A rolling deploy stops the active relays as soon as the
     /// standby is ready, so it must not report that it is ready unless it can reach the destination.
-    fn check_as_standby(&mut self, destination: &mut Destination, checks: &mut JoinSet<Result<(), PublishError>>) {
-        // A standby publishes nothing, so only a health check can show that its destination works.
-        let has_begun = destination.try_begin_check(IfSilent::Check, Instant::now());
-        if has_begun {
+    fn check_as_standby(&mut self, destination: &mut Destination, checks: &mut HealthChecks) {
+        // A standby publishes nothing, so only a health check can show that its destination works. One is therefore due
+        // not only after a failure, but also if the destination is *silent*: it has not been heard from for a while.
+        let must_check = destination.try_begin_check(IfSilent::Check, Instant::now());
+        if must_check {
             let executor = Arc::clone(&self.executor);
             checks.spawn(async move { executor.check_health().await }.in_current_span());
         }
@@ -334,32 +337,28 @@ impl Route {
 
     /// Builds the report that the store saves with a request for the lease, when no pipeline exists to supply one.
     fn report_without_lease(&self, destination: &Destination, now: Instant) -> RouteReport {
-        let Executor { config, publisher, counters, .. } = &*self.executor;
-        let mut reports = Reports::new(config, publisher.as_ref(), counters, now);
-        let mut report = reports.fill_in(RouteReport::default(), &Condition::default(), now);
-
+        let mut report = RouteReport::default();
         self.yielding.fill_in_report(&destination.health(now), &mut report);
 
-        if let Some(source) = &self.problems {
-            source.complete(&mut report);
-        }
+        let mut reports = Reports::new(&self.executor, self.problems.as_deref(), now);
+        reports.fill_in_report(&Condition::default(), now, &mut report);
         report
     }
 
-    /// Opens the *lane*, the store's cursor over the owned buckets, retrying until shutdown.
+    /// Opens the lane over the owned buckets. Retries until shutdown, and then returns `None`.
     async fn open_lane(&mut self, ownership: &Ownership, shutdown: &CancellationToken) -> Option<Box<dyn Lane>> {
         while !shutdown.is_cancelled() {
             self.reporter.record_heartbeat(Instant::now());
 
             match self.executor.store.open_lane(ownership).await {
                 Ok(mut lane) => {
-                    self.reporter.clear_store_error(StoreCall::AcquireLease);
+                    self.reporter.clear_store_error(LEASE_CALL);
                     if let Some(max_bytes) = self.executor.publisher.capabilities().max_event_bytes {
                         lane.limit_event_bytes(max_bytes);
                     }
                     return Some(lane);
                 }
-                Err(error) => self.reporter.report_store_error(StoreCall::AcquireLease, &error),
+                Err(error) => self.reporter.report_store_error(LEASE_CALL, &error),
             }
 
             pause(STORE_RETRY, shutdown).await;
@@ -378,7 +377,7 @@ impl Route {
             self.reporter.record_heartbeat(Instant::now());
             let Err(error) = self.executor.store.release(ownership).await else { return };
 
-            self.reporter.report_store_error(StoreCall::AcquireLease, &error);
+            self.reporter.report_store_error(LEASE_CALL, &error);
             if error.kind() != StoreErrorKind::Unavailable {
                 return;
             }
@@ -400,6 +399,50 @@ struct Acquired {
     ownership: Ownership,
     /// When the successful request was sent, from which the lease is measured.
     sent_at: Instant,
+}
+
+/// The running health checks of a standby.
+type HealthChecks = JoinSet<Result<(), PublishError>>;
+
+/// Waits before the next request for the lease. If a health check finishes, this records its result and returns early.
+async fn wait_before_retry(
+    config: &RouteConfig,
+    destination: &mut Destination,
+    health_checks: &mut HealthChecks,
+    shutdown: &CancellationToken,
+) {
+    let interval = (config.lease / 10).min(MAX_ACQUIRE_INTERVAL);
+    let jittered = interval.mul_f64(0.5 + 0.5 * fastrand::f64());
+
+    tokio::select! {
+        () = pause(jittered, shutdown) => {}
+        Some(Ok(result)) = health_checks.join_next() => {
+            let jitter = fastrand::f64();
+            destination.record_check(result, Instant::now(), jitter);
+        }
+    }
+}
+
+/// Creates the pipeline for a lease. It borrows the state that outlives the lease.
+fn build_pipeline<'a>(
+    executor: &'a Executor,
+    acquired: &Acquired,
+    lane: Box<dyn Lane>,
+    reporter: &'a mut Reporter,
+    destination: &'a mut Destination,
+    yielding: &'a mut Yielding,
+) -> Pipeline<'a> {
+    let seed = fastrand::u64(..);
+    let mut cx = Context::new(&executor.config, reporter, Instant::now(), seed);
+    if let Some(tenant) = &executor.tenant {
+        cx.quota = Quota::of(Arc::clone(&tenant.shared));
+    }
+
+    let is_paused = executor.store.is_paused(&executor.config.name);
+    let lease = Lease::new(&mut cx, acquired.ownership.clone(), acquired.sent_at, is_paused);
+    let dispatch = Dispatch::new(&cx, executor.publisher.as_ref(), destination);
+
+    Pipeline::new(cx, lease, lane, dispatch, yielding)
 }
 
 /// Undoes the *crash marker* of a pipeline that has stopped, if it has one.

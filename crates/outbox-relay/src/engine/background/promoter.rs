@@ -43,7 +43,7 @@ pub(crate) struct Promoter {
     /// The number of consecutive polls that have failed.
     errors: u32,
     /// If set, each poll also waits for this source to wake it, unless more events are known to be due.
-    pub(crate) wakeup: Option<Box<dyn Wakeup>>,
+    wakeup: Option<Box<dyn Wakeup>>,
 }
 
 impl Promoter {
@@ -56,6 +56,12 @@ impl Promoter {
         let interval = interval.max(RouteConfig::MIN_POLL_INTERVAL);
         let log = OutageLog::new("the table `scheduled`", route);
         Self { store, interval, route: route.to_owned(), routes, log, errors: 0, wakeup: None }
+    }
+
+    /// Makes each poll wait for this source too. The interval is then only the shortest time between two polls.
+    pub(crate) fn with_wakeup(mut self, wakeup: Box<dyn Wakeup>) -> Self {
+        self.wakeup = Some(wakeup);
+        self
     }
 
     /// Promotes all due events except those that the database rejects, stopping early on shutdown. Waits through

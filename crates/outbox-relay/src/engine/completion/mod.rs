@@ -1,14 +1,18 @@
 //! The completion stage: stores the outcome of each published event.
 //!
 //! The pipeline passes each outcome to [`Completion::enqueue`], polls for statements, and returns their results to the
-//! `on_*` methods. Until its outcome has committed, an event keeps its place in the *window*, which limits the events
-//! in flight. An outcome is stored in one of two ways:
+//! `on_*` methods. Until its outcome has committed, an event keeps its permit in the *window*, which limits the events
+//! in flight. The event came from `cx.queue`, which holds back the rest of its aggregate until it *finishes* or is
+//! requeued. An outcome is stored in one of two ways:
 //!
-//! - An acknowledged event is *settled*: a DELETE removes its row, and may copy it to an optional history table.
+//! - An acknowledged event finishes at once, and is *settled*: a DELETE removes its row, and may copy it to an optional
+//!   history table. Only then may the queue *forget* its ID, which has kept it from being read again.
 //! - Any other outcome is a *write-back*: a retry, a dead letter, a blocked aggregate or a change of the crash count.
+//!   Once that has committed, the event is requeued, or removed if it has left the outbox.
 //!
-//! The two have separate queues, because only write-backs need the lease: the store ignores them if another relay has
-//! taken over. A row is *stuck* if another transaction has locked it, or if the database rejects its DELETE.
+//! The two use separate statements, because only write-backs need the lease: the store ignores them if another relay
+//! has taken over. A row is *stuck* if another transaction has locked it, or if the database rejects its DELETE. It is
+//! *stale* once it has been stuck for so long that a shutdown or a rebalance no longer waits for it.
 //!
 //! A *crash marker* is a write-back for an event that is suspected of crashing the relay. It counts a crash before the
 //! event is sent, because a relay that crashes cannot count it afterwards.
@@ -22,11 +26,13 @@ mod write_queue;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Buckets, Change, Confirmed, Envelope, Ownership, StoreError, StoreErrorKind, WriteBackStatus};
+use outbox_core::{
+    Buckets, Change, Confirmed, Envelope, Ownership, StoreError, StoreErrorKind, WriteBack, WriteBackStatus,
+};
 use tokio::time::Instant;
 
 use self::settle_queue::{Rejection, SettleQueue};
-use self::write_backs::{crash_marker, fail_permanently, retry_or_fail, retry_row_removal};
+use self::write_backs::{clear_crash_marker, crash_marker, fail_permanently, retry_or_fail, retry_row_removal};
 use self::write_queue::WriteQueue;
 use super::command::{
     Acked, Command, History, MarkerResult, MarkerStatus, Purpose, Settled, Stop, StoreAction, StoreResult, Write,
@@ -77,12 +83,13 @@ impl Completion {
         self.linger = LINGER.saturating_mul(pipelines).clamp(LINGER, MAX_LINGER);
     }
 
-    /// Whether every acknowledged event has been settled, except those whose rows are stuck.
+    /// Whether the settles have caught up. Stuck rows do not count, and neither do write-backs.
     pub(super) fn is_settled(&self) -> bool {
         self.settles.has_only_stuck_rows()
     }
 
-    /// Whether the pipeline may stop, because only rows remain that are not worth waiting for.
+    /// Whether the pipeline may stop. This is stricter than [`is_settled`](Self::is_settled): it also waits for the
+    /// write-backs that can commit, and for stuck settles until they are stale.
     pub(super) fn is_finished(&self, now: Instant) -> bool {
         self.writes.is_drained() && self.settles.is_finished(now)
     }
@@ -100,20 +107,32 @@ impl Completion {
     pub(super) fn enqueue(&mut self, cx: &mut Context<'_>, mut in_flight: InFlight, action: StoreAction) {
         let event = &mut in_flight.event;
 
-        let (write_back, kind) = match action {
-            StoreAction::Settle => return self.enqueue_settle(cx, in_flight),
-            StoreAction::CountAttempt(error) => (retry_or_fail(cx, event, &error), WriteKind::Ordinary),
+        match action {
+            StoreAction::Settle => self.enqueue_settle(cx, in_flight),
+            StoreAction::CountAttempt(error) => {
+                let write_back = retry_or_fail(cx, event, &error);
+                self.enqueue_write(write_back, in_flight, WriteKind::Ordinary);
+            }
             StoreAction::FailPermanently { kind, reason } => {
-                (fail_permanently(cx, event, kind, reason), WriteKind::Ordinary)
+                let write_back = fail_permanently(cx, event, kind, reason);
+                self.enqueue_write(write_back, in_flight, WriteKind::Ordinary);
             }
-            StoreAction::WriteCrashMarker(purpose) => (crash_marker(cx, event), WriteKind::CrashMarker(purpose)),
+            StoreAction::WriteCrashMarker(purpose) => {
+                let write_back = crash_marker(cx, event);
+                self.enqueue_write(write_back, in_flight, WriteKind::CrashMarker(purpose));
+            }
             StoreAction::ClearCrashMarker => {
-                event.reset_crashes();
-                (event.crash_marker_undo(), WriteKind::Ordinary)
+                let write_back = clear_crash_marker(event);
+                self.enqueue_write(write_back, in_flight, WriteKind::Ordinary);
             }
-            StoreAction::RemoveRetryRow => (retry_row_removal(event), WriteKind::Ordinary),
-        };
+            StoreAction::RemoveRetryRow => {
+                let write_back = retry_row_removal(event);
+                self.enqueue_write(write_back, in_flight, WriteKind::Ordinary);
+            }
+        }
+    }
 
+    fn enqueue_write(&mut self, write_back: WriteBack, in_flight: InFlight, kind: WriteKind) {
         self.writes.push(Write { write_back, in_flight, kind, rejections: 0, stuck_since: None });
     }
 
@@ -131,7 +150,7 @@ impl Completion {
         self.linger_until.get_or_insert(cx.now + self.linger);
         let confirmed = Confirmed { id, event_id, retried: event.has_retry_row, locked: false };
         self.settles.push(Acked {
-            event: confirmed,
+            confirmed,
             permit,
             timer: event.timer,
             was_history_rejected: false,
@@ -198,8 +217,8 @@ impl Completion {
         mut locked_ids: Vec<i64>,
     ) {
         locked_ids.sort_unstable();
-        for locked in events.extract_if(.., |acked| locked_ids.binary_search(&acked.event.id).is_ok()) {
-            self.retry_as_stuck(cx, locked);
+        for locked in events.extract_if(.., |acked| locked_ids.binary_search(&acked.confirmed.id).is_ok()) {
+            self.mark_settle_stuck(cx, locked);
         }
 
         self.settles.on_deleted(&events, history);
@@ -208,10 +227,9 @@ impl Completion {
             self.report_history_loss(cx, &events);
         }
 
-        for Acked { event, permit, timer, .. } in events {
-            BatchTimer::record_settle(timer.as_ref(), cx.now);
-            cx.window.release(permit);
-            cx.queue.forget(event.id);
+        for acked in events {
+            BatchTimer::record_settle(acked.timer.as_ref(), cx.now);
+            release_and_forget(cx, acked);
         }
 
         self.report_settle_answered(cx);
@@ -228,12 +246,12 @@ impl Completion {
         if let Rejection::CausedBy(acked) = self.settles.on_delete_rejected(events, history) {
             if cx.reporter.take_log_permit(LogKind::Rejections, cx.now) {
                 tracing::error!(
-                    route = cx.config.name, id = acked.event.id, event_id = %acked.event.event_id, %error,
+                    route = cx.config.name, id = acked.confirmed.id, event_id = %acked.confirmed.event_id, %error,
                     "failed to delete a delivered event; will retry, but a restart or takeover before then causes a \
                      duplicate"
                 );
             }
-            self.retry_as_stuck(cx, acked);
+            self.mark_settle_stuck(cx, acked);
         }
 
         self.report_settle_answered(cx);
@@ -248,16 +266,16 @@ impl Completion {
         }
     }
 
-    /// Reports that the database is available, which is so even if it has rejected the statement.
+    /// Reports that the database is available, which is so even if it has rejected the settle.
     fn report_settle_answered(&self, cx: &mut Context<'_>) {
         cx.clear_error_and_backoff(StoreCall::Settle);
         self.report_stuck_rows(cx);
     }
 
     /// Retries an event's settle periodically. Meanwhile it counts for less in the window, so publishing goes on.
-    fn retry_as_stuck(&mut self, cx: &mut Context<'_>, mut event: Acked) {
-        cx.window.mark_stuck(&mut event.permit);
-        self.settles.retry_later([event], cx.now);
+    fn mark_settle_stuck(&mut self, cx: &mut Context<'_>, mut acked: Acked) {
+        cx.window.mark_stuck(&mut acked.permit);
+        self.settles.mark_stuck([acked], cx.now);
     }
 
     /// Handles the result of a statement of write-backs.
@@ -286,7 +304,7 @@ impl Completion {
         statuses: Vec<WriteBackStatus>,
     ) -> WriteEffects {
         self.writes.on_finished();
-        cx.reporter.clear_store_error(StoreCall::WriteBack);
+        report_write_answered(cx);
 
         let mut effects = WriteEffects::default();
         for (write, status) in writes.into_iter().zip(statuses) {
@@ -304,9 +322,9 @@ impl Completion {
                 WriteBackStatus::Gone => cx.remove(write.in_flight),
                 WriteBackStatus::Fenced => cx.requeue(write.in_flight),
                 WriteBackStatus::Locked => {
-                    // The aggregate waits for this write, so its other events need not stay in memory.
+                    // The aggregate waits for this write, so its other events are dropped from memory (spilled).
                     cx.queue.spill_until_written_back(write.in_flight.event.key);
-                    self.writes.retry_later(write, cx.now);
+                    self.writes.mark_stuck(write, cx.now);
                 }
             }
         }
@@ -318,17 +336,14 @@ impl Completion {
     /// Bisects write-backs that the database rejected. Once the offending one is known, its aggregate waits for it.
     fn on_writes_rejected(&mut self, cx: &mut Context<'_>, mut writes: Vec<Write>, error: &StoreError) -> WriteEffects {
         // A crash marker that shares a statement is bisected like any other write, until it is alone.
-        if writes.len() == 1
-            && let Some(Write { in_flight, kind: WriteKind::CrashMarker(purpose), .. }) =
-                writes.pop_if(|write| matches!(write.kind, WriteKind::CrashMarker(_)))
-        {
+        if let Some((in_flight, purpose)) = take_lone_crash_marker(&mut writes) {
             return self.on_marker_rejected(cx, in_flight, purpose, error);
         }
 
-        // A database that rejects a statement is still available.
-        cx.reporter.clear_store_error(StoreCall::WriteBack);
+        report_write_answered(cx);
 
-        if let Some(offending) = self.writes.on_rejected(writes, cx.now, cx.rng.f64()) {
+        let jitter = cx.rng.f64();
+        if let Some(offending) = self.writes.on_rejected(writes, cx.now, jitter) {
             cx.queue.spill_until_written_back(offending.in_flight.event.key);
             log_rejected_write(cx, offending, error);
         }
@@ -348,7 +363,7 @@ impl Completion {
         cx.log_event(&in_flight.event, "refused", &error, "event deferred; will retry");
 
         self.writes.on_finished();
-        cx.reporter.clear_store_error(StoreCall::WriteBack);
+        report_write_answered(cx);
         self.report_stuck_rows(cx);
 
         let marker = MarkerResult { in_flight, purpose, status: MarkerStatus::NotStored };
@@ -362,21 +377,22 @@ impl Completion {
             cx.requeue(write.in_flight);
         }
 
-        for Acked { event, permit, .. } in self.settles.abandon(buckets, cx.now) {
-            cx.window.release(permit);
-            cx.queue.forget(event.id);
+        for acked in self.settles.abandon(buckets, cx.now) {
+            release_and_forget(cx, acked);
         }
     }
 
-    /// Reports the rows that have been stuck for too long, and whether stuck rows have stopped the route.
+    /// Reports the number of stale rows, which operators see as locked events.
     fn report_stuck_rows(&self, cx: &mut Context<'_>) {
         let stale_rows = self.settles.stale_rows(cx.now) + self.writes.stale_rows(cx.now);
-
-        // The window counts an event as stuck only if its settle is. Events whose write-back is stuck count as active.
-        let moving_events = cx.window.active_events().saturating_sub(self.writes.stuck_count());
-        let is_route_stopped = cx.window.free_events() == 0 && moving_events == 0;
-
+        let is_route_stopped = self.is_window_full_of_stuck_rows(cx);
         cx.reporter.report_locked_events(stale_rows, is_route_stopped, cx.now);
+    }
+
+    fn is_window_full_of_stuck_rows(&self, cx: &Context<'_>) -> bool {
+        // The window knows only of stuck settles. Its `active_events` are all others, including stuck write-backs.
+        let are_all_stuck = cx.window.active_events() <= self.writes.stuck_count();
+        cx.window.free_events() == 0 && are_all_stuck
     }
 
     fn report_history_loss(&self, cx: &mut Context<'_>, events: &[Acked]) {
@@ -386,7 +402,7 @@ impl Completion {
             tracing::error!(
                 route = cx.config.name,
                 events = events.len(),
-                event_id = events.first().map(|acked| acked.event.event_id.to_string()),
+                event_id = events.first().map(|acked| acked.confirmed.event_id.to_string()),
                 error = self.history_error,
                 "events were delivered but could not be recorded in the history"
             );
@@ -410,6 +426,27 @@ fn is_rejection(error: &StoreError) -> bool {
 /// Whether a settle failed because its events could not be copied to the history table.
 fn is_history_rejection(error: &StoreError, history: History) -> bool {
     error.kind() == StoreErrorKind::HistoryRefused && history == History::Keep
+}
+
+/// Frees the permit of an acknowledged event that this stage is done with, and lets the queue forget it.
+fn release_and_forget(cx: &mut Context<'_>, acked: Acked) {
+    cx.window.release(acked.permit);
+    cx.queue.forget(acked.confirmed.id);
+}
+
+/// Reports that the database is available, which is so even if it has rejected the write-backs. Unlike the answer to a
+/// settle, this does not shorten the backoff after the store's next failure.
+fn report_write_answered(cx: &mut Context<'_>) {
+    cx.reporter.clear_store_error(StoreCall::WriteBack);
+}
+
+/// If the only write is a crash marker, removes it, and returns its event and why that is to be published.
+fn take_lone_crash_marker(writes: &mut Vec<Write>) -> Option<(InFlight, Purpose)> {
+    let [only] = writes.as_slice() else { return None };
+    let WriteKind::CrashMarker(purpose) = &only.kind else { return None };
+
+    let purpose = purpose.clone();
+    Some((writes.remove(0).in_flight, purpose))
 }
 
 fn marker_status(status: WriteBackStatus) -> MarkerStatus {
@@ -439,10 +476,6 @@ fn apply_committed(cx: &mut Context<'_>, write: Write) {
 
     cx.reporter.observers.wrote_back(&event.envelope, &write_back);
 
-    // Every change leaves a retry row, except that undoing a crash marker removes it if the event has used no attempt.
-    let undoes_crash_marker = write_back.change == Change::Acquit;
-    event.has_retry_row = !undoes_crash_marker || event.attempts > 0;
-
     match write_back.change {
         Change::Dead => {
             Counters::increment(&counters.dead_letters, 1);
@@ -453,11 +486,16 @@ fn apply_committed(cx: &mut Context<'_>, write: Write) {
         }
         Change::Block => {
             Counters::increment(&counters.blocked, 1);
+            event.has_retry_row = true;
             event.block(cx.now);
         }
-        // The delay starts after the commit, so the retry is never earlier than the due time in the database.
-        Change::Retry { delay } => event.not_before = Some(due_at(delay, cx.now)),
-        Change::Acquit => {}
+        Change::Retry { delay } => {
+            event.has_retry_row = true;
+            // The delay starts after the commit, so the retry is never earlier than the due time in the database.
+            event.not_before = Some(due_at(delay, cx.now));
+        }
+        // This has cleared a crash marker. The store keeps the retry row only if the event has used an attempt.
+        Change::Acquit => event.has_retry_row = event.attempts > 0,
     }
 
     cx.requeue(in_flight);

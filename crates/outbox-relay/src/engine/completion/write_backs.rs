@@ -33,7 +33,7 @@ pub(super) fn retry_or_fail(cx: &mut Context<'_>, event: &mut Event, error: &Pub
     }
 
     cx.log_event(event, kind, &report, "an attempt failed; it will be retried");
-    event.write_back(kind, report, Change::Retry { delay })
+    event.to_write_back(kind, report, Change::Retry { delay })
 }
 
 /// Returns the write-back that dead-letters or blocks an event.
@@ -46,7 +46,7 @@ pub(super) fn fail_permanently(cx: &mut Context<'_>, event: &Event, kind: &'stat
     };
 
     cx.log_event(event, kind, &reason, message);
-    event.write_back(kind, reason, change)
+    event.to_write_back(kind, reason, change)
 }
 
 /// Returns the write-back that counts a crash against an event before it is sent, in case it crashes the relay.
@@ -59,7 +59,13 @@ pub(super) fn crash_marker(cx: &mut Context<'_>, event: &Event) -> WriteBack {
     let delay = (cx.config.lease + backoff).min(RouteConfig::MAX_DURATION);
 
     let error = format!("sent alone by a relay that has not recorded an outcome; crash {crashes} of {MAX_CRASHES}");
-    WriteBack { crashes, ..event.write_back(KIND_CRASH, error, Change::Retry { delay }) }
+    WriteBack { crashes, ..event.to_write_back(KIND_CRASH, error, Change::Retry { delay }) }
+}
+
+/// Resets the crash count of an event that the relay has survived, and returns the write-back that stores this.
+pub(super) fn clear_crash_marker(event: &mut Event) -> WriteBack {
+    event.reset_crashes();
+    event.crash_marker_undo()
 }
 
 /// Returns the write-back that removes the retry row of an event that an operator has deleted.
@@ -67,5 +73,5 @@ pub(super) fn crash_marker(cx: &mut Context<'_>, event: &Event) -> WriteBack {
 /// The store has no special change for this. It removes that row whenever a write-back finds its event gone, so any
 /// change will do.
 pub(super) fn retry_row_removal(event: &Event) -> WriteBack {
-    event.write_back("gone", String::new(), Change::Retry { delay: Duration::ZERO })
+    event.to_write_back("gone", String::new(), Change::Retry { delay: Duration::ZERO })
 }

@@ -118,7 +118,7 @@ impl WriteQueue {
     }
 
     /// Keeps a write-back whose row another transaction has locked, to retry it later.
-    pub(super) fn retry_later(&mut self, mut write: Write, now: Instant) {
+    pub(super) fn mark_stuck(&mut self, mut write: Write, now: Instant) {
         write.stuck_since.get_or_insert(now);
         self.stuck.add([write], now);
     }

@@ -1,34 +1,40 @@
 //! The fetch stage: reads events from the store and adds them to the queue.
 //!
 //! The pipeline calls [`Fetch::poll`] for the next command, and `on_read` or `on_swept` with its response. All commands
-//! use one *lane*, the store's cursor over the outbox, so only one runs at a time. There are three kinds:
+//! use one *lane*, the store's cursor over the outbox, so only one runs at a time. Each does one [`Job`]:
 //!
 //! - A *forward read* returns new events, including those that committed late, below IDs that were already read.
 //! - A *reload* brings back events that the queue has *spilled*, which means dropped from memory for lack of space.
 //! - A page of the *full sweep* looks for events that reads have missed. It is only a safeguard.
+//! - A *failover check* is a forward read of one event. Like every read, it fails if the database has been restarted or
+//!   replaced.
 //!
-//! The route's events are divided into *buckets*, and the lane reads only those that the lease grants. Every read also
-//! detects whether the database has been restarted or replaced.
+//! The route's events are divided into *buckets*, and the lane reads only those that the lease grants.
 
+mod buckets;
 mod recent;
 mod refresh;
 mod size;
 mod space;
 mod stall;
 mod sweep;
+mod turns;
 
 use std::time::Duration;
 
 use outbox_core::{Buckets, Claimed, Lane, ReadBatch, ReadRequest, ReadScope, StoreError, StoreErrorKind, SweepPage};
 use tokio::time::Instant;
 
+use self::buckets::LaneBuckets;
 use self::recent::RecentEvents;
 pub(super) use self::refresh::Refresh;
 use self::size::FetchSize;
 use self::space::{QueueSpace, Space};
 use self::sweep::Sweep;
+use self::turns::{DueJobs, Job, Turns};
 use super::command::{Command, LeaseGrant, Stop, StoreResult};
 use super::context::Context;
+use super::event::AggregateHash;
 use super::queue::Reload;
 use crate::Ordering;
 use crate::telemetry::{BatchTimer, Counters, LogKind, StoreCall};
@@ -47,29 +53,21 @@ const OUTAGE_READ_INTERVAL: Duration = Duration::from_secs(2);
 pub(super) struct Fetch {
     /// `None` while a read or sweep is in flight.
     lane: Option<Box<dyn Lane>>,
-    /// The buckets that the lane reads.
-    lane_buckets: Buckets,
-    /// The `LeaseGrant::epoch` at which those were last updated. It changes whenever a bucket is gained or released.
-    epoch: u64,
-    /// The buckets acquired since then.
-    gained: Buckets,
+    buckets: LaneBuckets,
+    turns: Turns,
 
     /// When the next forward read is due, or `None` to wait for a wakeup.
     next_read: Option<Instant>,
+    /// When the latest read of any kind started. A page of the sweep is not a read.
     last_read_started: Instant,
-    /// When the read in flight started, if there is one. A page of the sweep does not count.
-    reading_since: Option<Instant>,
+    /// Whether that read is still in flight.
+    is_reading: bool,
     size: FetchSize,
     /// Whether the last forward read stopped at one of its limits.
     has_backlog: bool,
     space: QueueSpace,
 
-    /// Whether the sweep or a read goes next, if both are due.
-    turn: Turn,
-    /// Which kind of read goes next, if both are due.
-    read_turn: ReadTurn,
     sweep: Sweep,
-
     failover_check: FailoverCheck,
     recent: RecentEvents,
 }
@@ -78,17 +76,14 @@ impl Fetch {
     pub(super) fn new(cx: &Context<'_>, lane: Box<dyn Lane>, grant: LeaseGrant) -> Self {
         Self {
             lane: Some(lane),
-            lane_buckets: grant.buckets,
-            epoch: grant.epoch,
-            gained: Buckets::NONE,
+            buckets: LaneBuckets::new(grant),
+            turns: Turns::default(),
             next_read: Some(cx.now),
             last_read_started: cx.now,
-            reading_since: None,
+            is_reading: false,
             size: FetchSize::new(cx.config.batch_size, cx.config.queue_events),
             has_backlog: false,
             space: QueueSpace::default(),
-            turn: Turn::Sweep,
-            read_turn: ReadTurn::Reload,
             sweep: Sweep::new(cx.config.full_sweep_interval, cx.now),
             failover_check: FailoverCheck::NotNeeded,
             recent: RecentEvents::default(),
@@ -106,11 +101,12 @@ impl Fetch {
 
     /// Whether the lane's buckets have been updated since a bucket was last gained or released.
     pub(super) fn is_lane_up_to_date(&self, grant: LeaseGrant) -> bool {
-        self.epoch == grant.epoch
+        self.buckets.is_up_to_date(grant)
     }
 
+    /// When the read in flight started, if there is one.
     pub(super) fn reading_since(&self) -> Option<Instant> {
-        self.reading_since
+        self.is_reading.then_some(self.last_read_started)
     }
 
     pub(super) fn has_backlog(&self) -> bool {
@@ -137,65 +133,53 @@ impl Fetch {
 
     /// Records newly acquired buckets. The lane may be busy, so the next poll passes them on.
     pub(super) fn record_gained(&mut self, buckets: Buckets) {
-        self.gained = self.gained.union(buckets);
+        self.buckets.record_acquired(buckets);
     }
 
     /// Returns the next read or sweep command, if one is due. Unless `can_publish`, reads are less frequent.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, can_publish: bool) -> Option<Command> {
         let mut lane = self.lane.take()?;
-        self.update_buckets(cx, &mut *lane, grant);
 
-        let call = if grant.buckets.is_empty() { None } else { self.choose_call(cx, can_publish) };
-        let Some(call) = call else {
+        let gained = self.buckets.update_lane(&mut *lane, grant);
+        if !gained.is_empty() {
+            self.on_lane_rewound(cx);
+        }
+
+        let job = if grant.buckets.is_empty() { None } else { self.take_next_job(cx, can_publish) };
+        let Some(job) = job else {
             self.lane = Some(lane);
             return None;
         };
 
-        Some(self.start(cx, lane, call))
+        Some(self.start(cx, lane, job))
     }
 
-    /// Points the lane at the granted buckets. If some are new, it reads from the start again.
-    fn update_buckets(&mut self, cx: &mut Context<'_>, lane: &mut dyn Lane, grant: LeaseGrant) {
-        let released_again = self.gained.difference(grant.buckets);
-        let gained = self.gained.difference(released_again);
-        if !gained.is_empty() {
-            cx.queue.forget_all_spilled();
-            self.recent.clear();
-            self.next_read = Some(cx.now);
-        }
-
-        if !gained.is_empty() || grant.buckets != self.lane_buckets {
-            lane.turn_to(grant.buckets, gained);
-        }
-
-        self.gained = Buckets::NONE;
-        self.lane_buckets = grant.buckets;
-        self.epoch = grant.epoch;
+    /// A lane that has gained buckets reads from the start again, and returns the spilled events as new ones.
+    fn on_lane_rewound(&mut self, cx: &mut Context<'_>) {
+        cx.queue.forget_all_spilled();
+        self.recent.clear();
+        self.next_read = Some(cx.now);
     }
 
-    /// Decides what the lane does next.
-    fn choose_call(&mut self, cx: &mut Context<'_>, can_publish: bool) -> Option<Call> {
+    /// Decides what the lane does next. The caller must start that job.
+    fn take_next_job(&mut self, cx: &mut Context<'_>, can_publish: bool) -> Option<Job> {
         // Any forward read may spill the events of more aggregates, and the queue can track only so many.
         self.space.log_if_too_many_spilled(cx);
         let may_read_forward = !cx.queue.has_too_many_spilled_aggregates();
 
-        if self.failover_check == FailoverCheck::Due {
-            if may_read_forward {
-                self.failover_check = FailoverCheck::Sent;
-                self.turn = Turn::Sweep;
-                return Some(Call::FailoverCheck);
-            }
-            // The check is a forward read, so it would wait until spilled events have been published. But publishing
-            // waits for the check. To avoid that deadlock, the check is skipped.
-            self.failover_check = FailoverCheck::NotNeeded;
+        let must_check = self.failover_check.try_begin(may_read_forward);
+        if must_check {
+            self.turns.record_failover_check();
+            return Some(Job::FailoverCheck);
         }
 
         let space = self.space.update(cx, &self.size, can_publish);
-        let due = DueReads {
-            forward: may_read_forward && space != Space::None && self.is_forward_due(cx, can_publish),
+        let due = DueJobs {
+            forward_read: may_read_forward && space != Space::Full && self.is_forward_due(cx, can_publish),
             reload: space == Space::ForWholeRead && cx.queue.wants_reload(),
+            sweep: cx.now >= self.sweep.due(),
         };
-        self.take_turn(cx, due)
+        self.turns.next_job(cx, due)
     }
 
     fn is_forward_due(&self, cx: &Context<'_>, can_publish: bool) -> bool {
@@ -204,53 +188,26 @@ impl Fetch {
         is_useful && self.next_read.is_some_and(|at| at <= cx.now)
     }
 
-    /// Chooses among the calls that are due. Reloads alternate with forward reads, and pages of the full sweep
-    /// alternate with both, so that none starves.
-    fn take_turn(&mut self, cx: &mut Context<'_>, due: DueReads) -> Option<Call> {
-        let read_goes_first = self.turn == Turn::Read && (due.forward || due.reload);
-        if cx.now >= self.sweep.due() && !read_goes_first {
-            self.turn = Turn::Read;
-            return Some(Call::Sweep);
-        }
-        self.turn = Turn::Sweep;
-
-        let forward_goes_first = self.read_turn == ReadTurn::Forward && due.forward;
-        if due.reload
-            && !forward_goes_first
-            && let Some(reload) = cx.queue.begin_reload(cx.now)
-        {
-            self.read_turn = ReadTurn::Forward;
-            return Some(Call::Reload(reload));
-        }
-
-        if due.forward {
-            self.read_turn = ReadTurn::Reload;
-            return Some(Call::Forward);
-        }
-        None
-    }
-
-    /// Returns the command for a call, which takes the lane with it.
-    fn start(&mut self, cx: &mut Context<'_>, lane: Box<dyn Lane>, call: Call) -> Command {
-        match call {
-            Call::Sweep => Command::Sweep { lane, after_id: self.sweep.begin_page(cx.now) },
-            Call::Forward => Command::Read { lane, request: self.begin_read(cx), reload: None },
-            Call::FailoverCheck => {
-                // Read one event, because the queue may have no space for more.
-                let request = ReadRequest { max_events: 1, ..self.begin_read(cx) };
+    /// Returns the command for a job, which takes the lane with it.
+    fn start(&mut self, cx: &mut Context<'_>, lane: Box<dyn Lane>, job: Job) -> Command {
+        match job {
+            Job::Sweep => Command::Sweep { lane, after_id: self.sweep.begin_page(cx.now) },
+            Job::ForwardRead => {
+                let request = self.begin_read(cx);
                 Command::Read { lane, request, reload: None }
             }
-            Call::Reload(reload) => {
-                let request = ReadRequest {
-                    scope: ReadScope::Keys {
-                        keys: reload.aggregates.clone(),
-                        after: reload.after,
-                        through: reload.through,
-                    },
-                    max_events: reload.max_events,
-                    max_bytes: cx.queue.max_reload_bytes(),
-                    ..self.begin_read(cx)
-                };
+            Job::FailoverCheck => {
+                let mut request = self.begin_read(cx);
+                // The queue may have no space for more.
+                request.max_events = 1;
+                Command::Read { lane, request, reload: None }
+            }
+            Job::Reload(reload) => {
+                let mut request = self.begin_read(cx);
+                request.scope =
+                    ReadScope::Keys { keys: reload.aggregates.clone(), after: reload.after, through: reload.through };
+                request.max_events = reload.max_events;
+                request.max_bytes = cx.queue.max_reload_bytes();
                 Command::Read { lane, request, reload: Some(reload) }
             }
         }
@@ -261,10 +218,9 @@ impl Fetch {
     /// Every kind of read also tells the lane which events have left memory since the last one.
     fn begin_read(&mut self, cx: &mut Context<'_>) -> ReadRequest {
         self.last_read_started = cx.now;
-        self.reading_since = Some(cx.now);
+        self.is_reading = true;
 
-        let gone_for_good = cx.queue.take_forgotten();
-        let spilled = cx.queue.take_spilled();
+        let spilled = cx.queue.take_newly_spilled();
         cx.recovery.record_spilled(&spilled);
         Counters::increment(&cx.reporter.counters.spilled, spilled.len());
 
@@ -272,9 +228,12 @@ impl Fetch {
             scope: ReadScope::Forward,
             max_events: cx.quota.event_limit(self.size.events()),
             max_bytes: cx.quota.byte_limit(cx.config.max_batch_bytes),
-            forget: gone_for_good,
+            // Events that were deleted, or whose bucket was released.
+            forget: cx.queue.take_forgotten(),
+            // Events that only a reload is to return.
             dropped: spilled,
-            unwanted: cx.queue.skippable(),
+            // Aggregates that the read may pass over, because their events would only be spilled.
+            unwanted: cx.queue.unwanted(),
         }
     }
 
@@ -288,61 +247,58 @@ impl Fetch {
         result: StoreResult<ReadBatch>,
     ) -> Result<(), Stop> {
         self.lane = Some(lane);
-        self.reading_since = None;
+        self.is_reading = false;
         Counters::increment(&cx.reporter.counters.reads, 1);
 
-        let call = if reload.is_some() { StoreCall::Reload } else { StoreCall::Read };
-        let mut batch = match result {
+        let store_call = if reload.is_some() { StoreCall::Reload } else { StoreCall::Read };
+        let batch = match result {
             Ok(batch) => batch,
             Err(error) => {
                 if let Some(reload) = reload {
                     cx.queue.abort_reload(&reload);
                 }
-                return on_store_error(cx, call, &error);
+                return on_store_error(cx, store_call, &error);
             }
         };
 
-        cx.clear_error_and_backoff(call);
-        if self.failover_check == FailoverCheck::Sent {
-            self.failover_check = FailoverCheck::NotNeeded;
-        }
-
-        // `late` is the number of events that committed after the lane had passed their IDs.
-        Counters::increment(&cx.reporter.counters.late_look_back, batch.late);
-        tracing::debug!(
-            route = cx.config.name,
-            events = batch.events.len(),
-            late = batch.late,
-            complete = batch.complete,
-            "read"
-        );
+        cx.clear_error_and_backoff(store_call);
+        self.failover_check.record_successful_read();
+        report_read(cx, &batch);
 
         match reload {
-            Some(reload) => {
-                self.discard_released(cx, grant, &mut batch.events);
-                let timer = BatchTimer::begin(&cx.reporter.counters, cx.now);
-                cx.queue.end_reload(&reload, batch.covered_through, batch.events, Some(timer), cx.now);
-            }
+            Some(reload) => self.on_reloaded(cx, grant, &reload, batch),
             None => self.on_forward_read(cx, grant, batch),
         }
         Ok(())
     }
 
-    /// Queues new events, and schedules the next forward read.
-    fn on_forward_read(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, batch: ReadBatch) {
-        let ReadBatch { mut events, complete: has_reached_end, late: late_count, passed_over: skipped, .. } = batch;
-        let found = events.len();
-        self.track_commit_order(cx, &events, late_count);
-        self.discard_released(cx, grant, &mut events);
+    fn on_reloaded(&self, cx: &mut Context<'_>, grant: LeaseGrant, reload: &Reload, mut batch: ReadBatch) {
+        self.discard_released(cx, grant, &mut batch.events);
 
-        // After a takeover from a crashed relay, crash recovery tracks the events that the relay left behind.
-        let with_keys = events.iter().map(|event| (event, cx.queue.key_of(event)));
+        let timer = BatchTimer::begin(&cx.reporter.counters, cx.now);
+        cx.queue.end_reload(reload, batch.covered_through, batch.events, Some(timer), cx.now);
+    }
+
+    /// Queues new events, and schedules the next forward read.
+    fn on_forward_read(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, mut batch: ReadBatch) {
+        let found = batch.events.len();
+        let has_reached_end = batch.complete;
+
+        if cx.config.ordering == Ordering::Aggregate {
+            self.recent.report_out_of_order(cx, &batch.events, batch.late);
+            self.recent.record(&batch.events);
+        }
+        self.discard_released(cx, grant, &mut batch.events);
+
+        // After a takeover from a crashed relay, crash recovery tracks the events that the relay left behind. It needs
+        // the key under which each is queued.
+        let with_keys = batch.events.iter().map(|event| (event, cx.queue.key_of(event)));
         let has_read_all = has_reached_end && self.is_lane_up_to_date(grant);
         cx.recovery.record_read(with_keys, has_read_all);
 
         let queued_before = cx.queue.active().events;
         let timer = BatchTimer::begin(&cx.reporter.counters, cx.now);
-        cx.queue.add_new_events(events, &skipped, Some(timer), cx.now);
+        cx.queue.add_new_events(batch.events, &batch.passed_over, Some(timer), cx.now);
         self.space.record_forward_read(cx, queued_before);
 
         // No reload is needed any more, so clear the error of any that failed earlier.
@@ -352,14 +308,11 @@ impl Fetch {
 
         self.size.record(found, has_reached_end);
         self.has_backlog = !has_reached_end;
-        self.next_read = self.next_read_after(found, cx.now);
+        self.next_read = if has_reached_end { self.next_read_once_caught_up(found, cx.now) } else { Some(cx.now) };
     }
 
-    /// When to read again after a forward read that found this many events, or `None` to wait for a wakeup.
-    fn next_read_after(&self, found: usize, now: Instant) -> Option<Instant> {
-        if self.has_backlog {
-            return Some(now);
-        }
+    /// When to read again after a read that found this many events and reached the end, or `None` to wait for a wakeup.
+    fn next_read_once_caught_up(&self, found: usize, now: Instant) -> Option<Instant> {
         if found == 0 {
             return None;
         }
@@ -368,35 +321,13 @@ impl Fetch {
         Some(now + (2 * took).clamp(MIN_LINGER, MAX_LINGER))
     }
 
-    /// Discards the events of buckets that were released during the read. Their next owner, even if it is this relay,
-    /// scans them again from the start.
+    /// Discards the events of buckets that were released during the read, even if they have been acquired again. Their
+    /// next owner, which may be this relay, scans them from the start.
     fn discard_released(&self, cx: &mut Context<'_>, grant: LeaseGrant, events: &mut Vec<Claimed>) {
-        // A bucket in `gained` was acquired during the read, so its events here stem from an earlier ownership.
-        let released = Buckets::ALL.difference(grant.buckets).union(self.gained);
-        for event in events.extract_if(.., |event| released.contains(event.bucket)) {
+        let not_held = self.buckets.not_held_throughout(grant);
+        for event in events.extract_if(.., |event| not_held.contains(event.bucket)) {
             cx.queue.forget(event.envelope.id);
         }
-    }
-
-    /// Reports events that committed after a later event of their aggregate, and remembers this read's events for the
-    /// next such check.
-    ///
-    /// Only events that committed after the lane had passed their IDs can be out of order. A read is sorted by ID, so
-    /// those are its first `late_count`.
-    fn track_commit_order(&mut self, cx: &mut Context<'_>, events: &[Claimed], late_count: usize) {
-        if cx.config.ordering != Ordering::Aggregate {
-            return;
-        }
-
-        for event in events.iter().take(late_count) {
-            // When a long transaction ends, the lane scans earlier IDs again, and can return a spilled event a second
-            // time. That event is not out of order.
-            let aggregate = event.key;
-            if self.recent.has_successor_of(event) && !cx.queue.is_spilled(aggregate, event.envelope.id) {
-                cx.reporter.report_commit_out_of_order(&event.envelope, cx.now);
-            }
-        }
-        self.recent.record(events);
     }
 
     /// Handles a page of the full sweep.
@@ -423,7 +354,7 @@ impl Fetch {
         let is_reliable = self.is_lane_up_to_date(grant) && !grant.is_releasing;
         if is_reliable {
             for (id, aggregate) in page.unknown {
-                read_if_missed(cx, id, aggregate);
+                schedule_reload_if_missed(cx, id, aggregate);
             }
         }
 
@@ -441,37 +372,47 @@ enum FailoverCheck {
     Sent,
 }
 
-/// What the lane can be asked to do.
-#[derive(Debug)]
-enum Call {
-    Forward,
-    /// A minimal forward read, which only shows whether the database has failed over.
-    FailoverCheck,
-    Reload(Reload),
-    Sweep,
+impl FailoverCheck {
+    /// Begins the check if it is due, and returns whether the caller must now send it.
+    fn try_begin(&mut self, may_read_forward: bool) -> bool {
+        if *self != Self::Due {
+            return false;
+        }
+
+        // The check is a forward read. While those are stopped, it would wait until spilled events have been published.
+        // But publishing waits for the check. To avoid that deadlock, the check is skipped.
+        if !may_read_forward {
+            *self = Self::NotNeeded;
+            return false;
+        }
+
+        *self = Self::Sent;
+        true
+    }
+
+    /// Ends a check that was sent. A read that began before the check was due proves nothing.
+    fn record_successful_read(&mut self) {
+        if *self == Self::Sent {
+            *self = Self::NotNeeded;
+        }
+    }
 }
 
-/// The kinds of read that could start now.
-#[derive(Debug, Clone, Copy)]
-struct DueReads {
-    forward: bool,
-    reload: bool,
+/// Logs a read, and counts its *late* events: those that committed after the lane had passed their IDs, and that it
+/// found by looking back.
+fn report_read(cx: &Context<'_>, batch: &ReadBatch) {
+    Counters::increment(&cx.reporter.counters.late_look_back, batch.late);
+    tracing::debug!(
+        route = cx.config.name,
+        events = batch.events.len(),
+        late = batch.late,
+        complete = batch.complete,
+        "read"
+    );
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    Sweep,
-    Read,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ReadTurn {
-    Reload,
-    Forward,
-}
-
-/// Schedules a read of an event that the sweep found and reports it, unless the event was only spilled.
-fn read_if_missed(cx: &mut Context<'_>, id: i64, aggregate: u64) {
+/// Handles an event that the sweep has found, and that is not in memory. Unless it is spilled, reads have missed it.
+fn schedule_reload_if_missed(cx: &mut Context<'_>, id: i64, aggregate: AggregateHash) {
     if cx.queue.is_spilled(aggregate, id) {
         return;
     }

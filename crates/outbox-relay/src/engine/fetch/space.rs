@@ -63,7 +63,7 @@ impl QueueSpace {
             self.stall = None;
         }
 
-        if self.may_read_past_spilled(cx) { Space::ForReadPastSpilled } else { Space::None }
+        if self.may_read_past_spilled(cx) { Space::ForReadPastSpilled } else { Space::Full }
     }
 
     fn may_read_past_spilled(&self, cx: &Context<'_>) -> bool {
@@ -88,7 +88,7 @@ pub(super) enum Space {
     /// are spilled too and need no space. Reads can therefore pass such a backlog and reach other aggregates, without
     /// waiting for the publisher.
     ForReadPastSpilled,
-    None,
+    Full,
 }
 
 fn fits_whole_read(cx: &Context<'_>, size: &FetchSize) -> bool {

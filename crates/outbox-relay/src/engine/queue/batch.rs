@@ -1,21 +1,23 @@
 //! Takes the events of one publish call from the queue.
 //!
 //! The queue keeps its events by *key*, normally an aggregate, and a key's first queued event is its *head*. A batch
-//! takes the heads of several keys, each with some of its successors if the publisher can keep them in order. A *group*
-//! is a batch that is sent as one request, and that a consumer handles in one transaction.
+//! takes the heads of several keys, each with some of its successors if the publisher can keep them in order.
+//!
+//! A *group* is a batch that is sent as one request, and that a consumer handles in one transaction. Its handler is
+//! called for each event, unless it is a *batch handler*, which receives the whole group in one call.
 //!
 //! The caller passes a function `wait_reason`, which says why a head cannot be sent to its topic now. Such a key adds
 //! nothing to the batch, and waits for its topic.
 //!
-//! Each key that adds events is also reported to the queue's `Memory`. If the key has more events than fit in memory,
-//! `Memory` can then load the next ones in time.
+//! A key may have more events than fit in memory. What a batch takes is therefore reported to the queue's `Memory`,
+//! which reloads the next events in time.
 
 use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::keys::State;
 use super::search::GroupSearch;
+use super::state::State;
 use super::{Queue, WaitReason};
 use crate::engine::event::{BoxedEvent, Event, Key};
 
@@ -30,13 +32,12 @@ pub(super) struct Batch<'q> {
     /// The number of keys that have added events.
     key_count: usize,
     bytes: usize,
-    /// Set if a batch handler receives the events. It is the number of events that the handler should get per call.
-    handler_batch_size: Option<usize>,
+    is_for_batch_handler: bool,
 }
 
 impl<'q> Batch<'q> {
     pub(super) fn new(queue: &'q mut Queue, limits: BatchLimits) -> Self {
-        Self { queue, limits, events: Vec::new(), key_count: 0, bytes: 0, handler_batch_size: None }
+        Self { queue, limits, events: Vec::new(), key_count: 0, bytes: 0, is_for_batch_handler: false }
     }
 
     /// Fills an ordinary batch from the ready keys, round robin. `keeps_order` says whether the publisher can keep a
@@ -54,31 +55,34 @@ impl<'q> Batch<'q> {
             // A ready key always has a head.
             let Some((head, successors)) = self.queue.keys.head_and_successors(key) else { continue };
 
-            // An event that may have made the publisher panic is sent in a batch of its own.
-            let needs_own_batch = head.suspicion.has_panicked();
-            if !self.fits(head) || (needs_own_batch && !self.events.is_empty()) {
+            if !self.has_space_for_head(head) {
                 self.queue.keys.return_to_front(key, &State::Ready);
                 break;
             }
 
-            // An event with an invalid row is taken without its successors, which must wait until it is dead-lettered
-            // or blocked.
-            let is_valid = head.defect.is_none();
-            let adds_successors = !successors.is_empty() && !needs_own_batch && is_valid && keeps_order(head);
-            let max_events = if adds_successors { events_per_key } else { 1 };
-            self.add_key(key, max_events, |_| true);
-
-            if needs_own_batch {
+            // An event that may have made the publisher panic gets a batch of its own: this one, or else the next.
+            if head.suspicion.has_panicked() {
+                if self.events.is_empty() {
+                    self.add_key(key, 1, any_successor);
+                } else {
+                    self.queue.keys.return_to_front(key, &State::Ready);
+                }
                 break;
             }
+
+            // The successors of an invalid row must wait until it is dead-lettered or blocked.
+            let has_usable_successors = !successors.is_empty() && head.defect.is_none();
+            let max_count = if has_usable_successors && keeps_order(head) { events_per_key } else { 1 };
+            self.add_key(key, max_count, any_successor);
         }
 
         self.finish()
     }
 
-    /// Fills a group. The caller has chosen the head of the first ready key as its first event. Any other event joins
-    /// only if `may_join` accepts it, and if it is not suspected of crashing the relay. A key whose head does not join
-    /// keeps its place in the queue.
+    /// Fills a group, starting with the head of the first ready key. That event is not checked: the caller must have
+    /// looked at it with [`Queue::skip_to_sendable`], and based `group` and `may_join` on it.
+    ///
+    /// Any other event joins only if `may_join` accepts it, and if it is not suspected of crashing the relay.
     pub(super) fn fill_group(
         mut self,
         group: Group<'_>,
@@ -86,26 +90,25 @@ impl<'q> Batch<'q> {
         wait_reason: impl Fn(&Event) -> Option<WaitReason>,
         may_join: impl Fn(&Event) -> bool,
     ) -> Vec<BoxedEvent> {
+        self.is_for_batch_handler = group.is_for_batch_handler;
         let events_per_key = self.events_per_key_in(group);
-        if group.is_for_batch_handler {
-            self.handler_batch_size = Some(self.limits.max_events);
-        }
 
+        // The search offers the keys that are ready or wait for the group's topic. It gives up after too many skips
+        // without a join, and the skipped keys keep their places in the queue.
         let mut search = GroupSearch::new(group.topic);
         while !self.is_full() {
             let Some(key) = search.next_key(|state| self.queue.pop_sendable(state, now, &wait_reason)) else { break };
             // A key that is ready or waits for its topic always has a head.
             let Some(head) = self.queue.keys.head(key) else { continue };
 
-            if !self.fits(head) {
+            if !self.has_space_for_head(head) {
                 search.skip(key);
                 break;
             }
 
-            if self.events.is_empty() {
-                self.add_key(key, events_per_key, &may_join);
-                search.record_first_key();
-            } else if !self.queue.is_crash_suspect(head) && may_join(head) {
+            let is_first = self.events.is_empty();
+            let joins = is_first || (!self.queue.is_crash_suspect(head) && may_join(head));
+            if joins {
                 self.add_key(key, events_per_key, &may_join);
                 search.record_join();
             } else {
@@ -114,7 +117,8 @@ impl<'q> Batch<'q> {
         }
         search.restore_skipped(&mut self.queue.keys);
 
-        self.queue.memory.refill_handler_reserve(&self.queue.keys, group.topic, self.key_count, now);
+        // If the topic is slow, only some of the keys that wait for it are in memory. Replace those that were taken.
+        self.queue.memory.refill_reserve_after_group(&self.queue.keys, group.topic, self.key_count, now);
         self.finish()
     }
 
@@ -130,33 +134,31 @@ impl<'q> Batch<'q> {
         self.limits.events_per_key(available_keys)
     }
 
-    /// Moves a key's head to the batch, and then its successors until one may not join, up to `max_events` in all.
-    fn add_key(&mut self, key: Key, max_events: usize, may_join: impl Fn(&Event) -> bool) {
-        let Some(key_queue) = self.queue.keys.get(key) else { return };
-        let Some((head, successors)) = key_queue.events.split_first() else { return };
-        let aggregate = key_queue.aggregate;
+    /// Moves a key's head to the batch, and then its successors until one may not join, up to `max_count` in all.
+    fn add_key(&mut self, key: Key, max_count: usize, may_join: impl Fn(&Event) -> bool) {
+        let Some(entry) = self.queue.keys.get(key) else { return };
+        let Some((head, successors)) = entry.events.split_first() else { return };
+        let aggregate = entry.aggregate;
 
         let free_events = self.limits.max_events - self.events.len();
-        let max_events = max_events.min(key_queue.max_per_batch).min(free_events);
+        let allowed = max_count.min(entry.max_per_batch).min(free_events);
 
         let mut count = 1;
         self.bytes += head.bytes;
-        for next in successors {
-            let fits = count < max_events && self.bytes + next.bytes <= self.limits.max_bytes;
-            if !fits || !next.may_follow_in_batch() || self.queue.is_crash_suspect(next) || !may_join(next) {
+        for successor in successors {
+            let joins = count < allowed && self.may_add_successor(successor) && may_join(successor);
+            if !joins {
                 break;
             }
             count += 1;
-            self.bytes += next.bytes;
+            self.bytes += successor.bytes;
         }
 
-        self.queue.keys.take(key, count, &mut self.events);
+        self.queue.keys.take_events(key, count, &mut self.events);
         self.key_count += 1;
 
-        // The more events a batch takes from a key, the more of them are kept in memory for the next batches.
-        if self.queue.is_ordered {
-            self.queue.memory.spill.record_batch(aggregate, count, self.handler_batch_size);
-        }
+        let handler_batch_size = self.is_for_batch_handler.then_some(self.limits.max_events);
+        self.queue.memory.record_taken(aggregate, count, handler_batch_size);
         self.queue.memory.reload_if_low(&self.queue.keys, key);
     }
 
@@ -164,14 +166,23 @@ impl<'q> Batch<'q> {
         self.events.len() >= self.limits.max_events || self.key_count >= self.limits.max_keys
     }
 
-    /// Whether the byte limit allows this event.
-    fn fits(&self, event: &Event) -> bool {
+    fn has_space_for_head(&self, head: &Event) -> bool {
         let may_exceed = self.events.is_empty() && self.limits.first_may_exceed_bytes;
-        self.bytes + event.bytes <= self.limits.max_bytes || may_exceed
+        self.is_within_max_bytes(head) || may_exceed
+    }
+
+    fn may_add_successor(&self, successor: &Event) -> bool {
+        self.is_within_max_bytes(successor)
+            && successor.may_follow_in_batch()
+            && !self.queue.is_crash_suspect(successor)
+    }
+
+    fn is_within_max_bytes(&self, event: &Event) -> bool {
+        self.bytes + event.bytes <= self.limits.max_bytes
     }
 
     fn finish(self) -> Vec<BoxedEvent> {
-        self.queue.memory.limits.record_batch(self.events.len(), self.key_count);
+        self.queue.memory.record_batch_size(self.events.len(), self.key_count);
         self.events
     }
 }
@@ -200,6 +211,10 @@ impl BatchLimits {
 pub(in crate::engine) struct Group<'a> {
     /// The topic of the group's first event, against whose concurrency limit the request counts.
     pub(in crate::engine) topic: &'a Arc<str>,
-    /// Whether the group goes to a batch handler, which receives all its events in one call.
     pub(in crate::engine) is_for_batch_handler: bool,
+}
+
+/// The `may_join` of an ordinary batch, which has no condition of its own.
+fn any_successor(_: &Event) -> bool {
+    true
 }

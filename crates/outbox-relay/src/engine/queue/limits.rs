@@ -13,10 +13,10 @@
 //! | The events come from a read of new events | [`Limits::for_new_events`] |
 //! | The events come from a reload | [`Limits::for_reload`] |
 
-use super::keys::{KeyQueue, Keys, Load};
-use super::spill::{EVENTS_PER_KEY, Spill};
+use super::keys::{KeyEntry, Keys, Load};
+use super::spill::{EVENTS_PER_KEY, SpillTracker};
 use crate::RouteConfig;
-use crate::engine::event::Key;
+use crate::engine::event::{AggregateHash, Key};
 
 /// One key may read ahead by `queue_events` divided by this. A backlog that is spread over at least this many keys is
 /// therefore read without spilling.
@@ -78,7 +78,7 @@ impl Limits {
     }
 
     /// How many events a key may hold after a read of new events.
-    pub(super) fn for_new_events(&self, spill: &Spill) -> usize {
+    pub(super) fn for_new_events(&self, spill: &SpillTracker) -> usize {
         if spill.aggregate_count() >= MAX_SPILLED_FOR_READ_AHEAD {
             return EVENTS_PER_KEY;
         }
@@ -91,45 +91,45 @@ impl Limits {
     ///
     /// The usual limit follows the size of the key's last batch, so it may have shrunk during the read. The key may
     /// still queue what was requested. Otherwise those events would be spilled at once, and read twice.
-    pub(super) fn for_reload(keys: &Keys, spill: &Spill, aggregate: u64, requested: usize) -> usize {
-        let queued = keys.get(Key::of_aggregate(aggregate)).map_or(0, |queue| queue.events.len());
+    pub(super) fn for_reload(keys: &Keys, spill: &SpillTracker, aggregate: AggregateHash, requested: usize) -> usize {
+        let queued = keys.get(Key::of_aggregate(aggregate)).map_or(0, |entry| entry.events.len());
         spill.queue_limit(aggregate).max(queued + requested)
     }
 
     /// Whether the key may queue another event, by the table above. `read_limit` is the limit for this kind of read.
-    pub(super) fn allows_another(&self, keys: &Keys, spill: &Spill, key: Key, read_limit: usize) -> bool {
-        let Some(queue) = keys.get(key) else { return true };
-        let is_stuck = queue.state.is_stuck();
+    pub(super) fn allows_another(&self, keys: &Keys, spill: &SpillTracker, key: Key, read_limit: usize) -> bool {
+        let Some(entry) = keys.get(key) else { return true };
+        let is_stuck = entry.state.is_stuck();
 
-        if queue.awaits_write_back || (is_stuck && self.fills_budget(keys.stuck())) {
+        if entry.awaits_write_back || (is_stuck && self.fills_budget(keys.stuck())) {
             return false;
         }
 
-        let limit = if is_stuck || self.has_used_part_of_bytes(queue, spill) { EVENTS_PER_KEY } else { read_limit };
-        queue.events.len() < limit && queue.bytes < self.max_key_bytes
+        let limit = if is_stuck || self.has_used_part_of_bytes(entry, spill) { EVENTS_PER_KEY } else { read_limit };
+        entry.events.len() < limit && entry.bytes < self.max_key_bytes
     }
 
     /// Whether the key is too large for more than the base limit on events. The more aggregates have spilled events,
     /// the smaller is each one's part, so that their higher limits together cost no more than `max_key_bytes`.
-    fn has_used_part_of_bytes(&self, queue: &KeyQueue, spill: &Spill) -> bool {
-        queue.bytes >= self.max_key_bytes / spill.aggregate_count().max(1)
+    fn has_used_part_of_bytes(&self, entry: &KeyEntry, spill: &SpillTracker) -> bool {
+        entry.bytes >= self.max_key_bytes / spill.aggregate_count().max(1)
     }
 
     /// Whether the key has so few events queued that its spilled ones should be reloaded now.
-    pub(super) fn is_running_low(&self, queue: &KeyQueue, spill: &Spill) -> bool {
-        let can_publish = !queue.state.is_stuck() && !queue.awaits_write_back;
-        if !can_publish || queue.bytes > low_watermark(self.max_key_bytes) {
+    pub(super) fn is_running_low(&self, entry: &KeyEntry, spill: &SpillTracker) -> bool {
+        let can_publish = !entry.state.is_stuck() && !entry.awaits_write_back;
+        if !can_publish || entry.bytes > low_watermark(self.max_key_bytes) {
             return false;
         }
 
-        let queued = queue.events.len();
-        if self.has_used_part_of_bytes(queue, spill) {
+        let queued = entry.events.len();
+        if self.has_used_part_of_bytes(entry, spill) {
             return queued <= low_watermark(EVENTS_PER_KEY);
         }
 
-        let is_low = queued <= low_watermark(spill.queue_limit(queue.aggregate));
-        let lasts_only_for_the_read = queued <= spill.reload_threshold(queue.aggregate);
-        let cannot_fill_batch_handler = spill.handler_batch_size(queue.aggregate).is_some_and(|size| queued < size);
+        let is_low = queued <= low_watermark(spill.queue_limit(entry.aggregate));
+        let lasts_only_for_the_read = queued <= spill.reload_threshold(entry.aggregate);
+        let cannot_fill_batch_handler = spill.handler_batch_size(entry.aggregate).is_some_and(|size| queued < size);
         is_low || lasts_only_for_the_read || cannot_fill_batch_handler
     }
 

@@ -1,30 +1,25 @@
 //! Holds the events that have been read, and decides which may be published next.
 //!
 //! The fetch stage adds events, the dispatch stage takes them in batches, and each taken event later either finishes or
-//! is put back. Events are kept by *key*, which is normally their aggregate, and a key's first queued event is its
-//! *head*. A key with events in flight hands out no others, which is what keeps them in order.
+//! is put back. Events are kept by *key*: their aggregate, or on an unordered route the event itself. A key's first
+//! queued event is its *head*, and its [`State`] says what that head waits for. A key with events in flight hands out
+//! no others, which is what keeps them in order.
 //!
-//! Each key is in one `State`. These are the usual moves:
-//!
-//! ```text
-//! Ready ── taken ──▶ InFlight ── all events have returned ──▶ Ready, Delayed, ConnectionSuspect or CrashSuspect
-//! Ready ── the topic cannot take the head ──▶ TopicPaused, TopicBusy or TopicSlow ── woken ──▶ Ready
-//! Delayed ── due ──▶ Ready
-//! ConnectionSuspect, CrashSuspect ── taken alone ──▶ InFlight
-//! ```
-//!
-//! A key is *stuck* if its head may wait for long: for a retry, a paused topic or a slow handler, or because it may be
-//! breaking the connection. An event that does not fit in memory is *spilled*: the queue remembers only its ID, and
-//! reloads it later. The *lane*, which is the store's cursor, must be told of every event that leaves memory.
+//! A key is *stuck* if its head may wait for long: for a retry, for a topic that is paused or slow, or because it may
+//! be breaking the connection. An event that does not fit in memory is *spilled*: [`Memory`] remembers only its ID, and
+//! has it *reloaded* later. The *lane*, which is the store's cursor, must be told of every event that leaves memory.
 
 mod batch;
-mod crash_tests;
+mod crash_tests; // Which events are tested for crashing the relay. These are not unit tests.
 mod keys;
 mod limits;
+mod lists;
 mod memory;
 mod refresh;
+mod reserve;
 mod search;
 mod spill;
+mod state;
 mod waiters;
 
 use std::collections::{BTreeSet, HashMap};
@@ -36,15 +31,15 @@ use tokio::time::Instant;
 use self::batch::Batch;
 pub(super) use self::batch::{BatchLimits, Group};
 use self::crash_tests::CrashSuspects;
+use self::keys::Keys;
 pub(super) use self::keys::Load;
-use self::keys::{Keys, Listed, State};
-use self::limits::Limits;
 use self::memory::Memory;
-pub(super) use self::refresh::Waiting;
+pub(super) use self::refresh::{Refreshed, Waiting};
+use self::spill::MAX_SPILLED_AGGREGATES;
 pub(super) use self::spill::Reload;
-use self::spill::{EVENTS_PER_KEY, MAX_SPILLED_AGGREGATES};
+use self::state::State;
 use super::deadline::earlier;
-use super::event::{BoxedEvent, Event, Key};
+use super::event::{AggregateHash, BoxedEvent, Event, Key, aggregate_of};
 use crate::telemetry::BatchTimer;
 use crate::{Ordering, RouteConfig};
 
@@ -96,7 +91,7 @@ impl Queue {
         self.memory.spill.aggregate_count()
     }
 
-    pub(super) fn is_spilled(&self, aggregate: u64, id: i64) -> bool {
+    pub(super) fn is_spilled(&self, aggregate: AggregateHash, id: i64) -> bool {
         self.memory.spill.covers(aggregate, id)
     }
 
@@ -110,7 +105,7 @@ impl Queue {
     }
 
     pub(super) fn ready_keys(&self) -> usize {
-        self.keys.list_len(&State::Ready)
+        self.keys.count_in_state(&State::Ready)
     }
 
     pub(super) fn has_ready(&self) -> bool {
@@ -118,31 +113,33 @@ impl Queue {
     }
 
     pub(super) fn has_connection_suspect(&self) -> bool {
-        self.keys.list_len(&State::ConnectionSuspect) > 0
+        self.keys.count_in_state(&State::ConnectionSuspect) > 0
     }
 
     pub(super) fn has_crash_suspect(&self) -> bool {
-        self.keys.list_len(&State::CrashSuspect) > 0
+        self.keys.count_in_state(&State::CrashSuspect) > 0
     }
 
     pub(super) fn is_crash_suspect(&self, event: &Event) -> bool {
         self.crash_suspects.contains(event)
     }
 
-    /// Whether every event waits for a stored retry, a paused topic or an operator.
+    /// Whether the queue has no work. Any remaining events then wait for a stored retry, a paused topic or an operator.
     pub(super) fn is_idle(&self) -> bool {
-        let has_work = self.active().events > 0
-            || self.wants_reload()
-            || self.has_connection_suspect()
-            || self.slow_topics().next().is_some()
-            || self.heads().any(is_unfinished_work);
+        let has_work = self.active().events > 0 || self.wants_reload() || self.has_stuck_work();
         !has_work
+    }
+
+    /// Whether some stuck key counts as work, because the relay will get to it without outside help.
+    fn has_stuck_work(&self) -> bool {
+        self.has_connection_suspect() || self.slow_topics().next().is_some() || self.heads().any(is_unfinished_work)
     }
 
     /// Whether the key has events to publish that do not wait for a retry delay or an operator.
     pub(super) fn is_progressing(&self, key: Key) -> bool {
         match self.keys.get(key) {
-            Some(key_queue) => !matches!(key_queue.state, State::Delayed(_)),
+            Some(entry) => !matches!(entry.state, State::Delayed(_)),
+            // Spilled events are tracked by aggregate, so on an unordered route this finds none.
             None => self.memory.spill.will_reload(key.as_aggregate()),
         }
     }
@@ -153,38 +150,36 @@ impl Queue {
     }
 
     fn heads(&self) -> impl Iterator<Item = &BoxedEvent> {
-        self.keys.iter().filter_map(|(_, key_queue)| key_queue.events.first())
+        self.keys.iter().filter_map(|(_, entry)| entry.events.first())
     }
 
     /// When the next delayed key or postponed reload is due.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        earlier(self.keys.next_due(), self.memory.spill.next_due())
+        earlier(self.keys.lists().next_due(), self.memory.spill.next_due())
     }
 
     /// The key that an event from the store has in this queue.
     pub(super) fn key_of(&self, claimed: &Claimed) -> Key {
-        if self.is_ordered { Key::of_aggregate(claimed.key) } else { Key::of_row(claimed.envelope.id) }
+        if self.is_ordered { Key::of_aggregate(aggregate_of(claimed)) } else { Key::of_row(claimed.envelope.id) }
     }
 
     /// Queues the events of a read of new events, and spills those that do not fit.
     ///
-    /// The read was allowed to skip the aggregates in [`Self::skippable`]. `skipped` has each aggregate that it did
+    /// The read was allowed to skip the aggregates in [`Self::unwanted`]. `skipped` has each aggregate that it did
     /// skip, with the last skipped ID. `timer` measures how long these events take to deliver.
     pub(super) fn add_new_events(
         &mut self,
         events: Vec<Claimed>,
-        skipped: &[(u64, i64)],
+        skipped: &[(AggregateHash, i64)],
         timer: Option<Arc<BatchTimer>>,
         now: Instant,
     ) {
         for claimed in events {
-            let aggregate = claimed.key;
+            let key = self.key_of(&claimed);
+            let aggregate = aggregate_of(&claimed);
             let id = claimed.envelope.id;
 
-            // An event must not overtake a spilled predecessor, so it is spilled too.
-            let follows_spilled = self.is_ordered && self.memory.spill.has_spilled_before(aggregate, id);
-            let limit = self.memory.limits.for_new_events(&self.memory.spill);
-            if !follows_spilled && self.fits(&claimed, limit) {
+            if self.memory.admits_new_event(&self.keys, key, aggregate, id) {
                 self.insert(claimed, timer.as_ref(), now);
             } else {
                 self.memory.spill_event(aggregate, id);
@@ -198,8 +193,8 @@ impl Queue {
     }
 
     /// The aggregates whose events the next read of new events may skip, because they would only be spilled.
-    pub(super) fn skippable(&self) -> Unwanted {
-        if self.is_ordered { self.memory.spill.skippable() } else { Unwanted::default() }
+    pub(super) fn unwanted(&self) -> Unwanted {
+        if self.is_ordered { self.memory.spill.unwanted() } else { Unwanted::default() }
     }
 
     pub(super) fn wants_reload(&self) -> bool {
@@ -216,7 +211,7 @@ impl Queue {
         self.memory.spill.begin_reload()
     }
 
-    /// Queues the events that a reload returned. The reload scanned all IDs up to `covered`.
+    /// Queues the events that a reload returned, and spills those that do not fit. It scanned all IDs up to `covered`.
     pub(super) fn end_reload(
         &mut self,
         reload: &Reload,
@@ -226,19 +221,16 @@ impl Queue {
         now: Instant,
     ) {
         // An aggregate's limit depends on how many events it held before the reload, so it is computed only once.
-        let requested_per_aggregate = reload.max_events / reload.aggregates.len().max(1);
-        let mut limits = HashMap::new();
+        let mut limit_by_aggregate = HashMap::new();
 
         for claimed in events {
-            let aggregate = claimed.key;
-            let limit = *limits.entry(aggregate).or_insert_with(|| {
-                Limits::for_reload(&self.keys, &self.memory.spill, aggregate, requested_per_aggregate)
-            });
+            let key = self.key_of(&claimed);
+            let aggregate = aggregate_of(&claimed);
+            let limit = *limit_by_aggregate
+                .entry(aggregate)
+                .or_insert_with(|| self.memory.limit_after_reload(&self.keys, reload, aggregate));
 
-            // If an earlier event of the aggregate was spilled while this read ran, spill this one too, to preserve
-            // their order.
-            let follows_spilled = self.is_ordered && self.memory.spill.has_spilled_during_reload(aggregate);
-            if !follows_spilled && self.fits(&claimed, limit) {
+            if self.memory.admits_reloaded_event(&self.keys, key, aggregate, limit) {
                 self.insert(claimed, timer.as_ref(), now);
             } else {
                 self.memory.spill_event(aggregate, claimed.envelope.id);
@@ -250,11 +242,9 @@ impl Queue {
 
     /// Ends a reload that has failed. All its events stay spilled.
     pub(super) fn abort_reload(&mut self, reload: &Reload) {
-        self.memory.end_reload(&self.keys, reload, reload.after);
-    }
-
-    fn fits(&self, claimed: &Claimed, read_limit: usize) -> bool {
-        self.memory.limits.allows_another(&self.keys, &self.memory.spill, self.key_of(claimed), read_limit)
+        // The reload was to start just after this ID, so it has covered none of its range.
+        let covered = reload.after;
+        self.memory.end_reload(&self.keys, reload, covered);
     }
 
     fn insert(&mut self, claimed: Claimed, timer: Option<&Arc<BatchTimer>>, now: Instant) {
@@ -265,14 +255,13 @@ impl Queue {
         let mut event = Event::new(claimed, key, now);
         event.timer = timer.cloned();
 
-        self.keys.insert(event);
+        self.keys.insert_event(event);
         self.update_state(key, now);
     }
 
     /// Treats an event that reads have missed as spilled, so that it is reloaded.
-    pub(super) fn reload_missed(&mut self, aggregate: u64, id: i64) {
-        self.memory.spill.add(aggregate, id);
-        self.memory.spill.request(aggregate);
+    pub(super) fn reload_missed(&mut self, aggregate: AggregateHash, id: i64) {
+        self.memory.reload_missed(aggregate, id);
     }
 
     /// Takes a batch from the ready keys, round robin.
@@ -321,12 +310,14 @@ impl Queue {
         now: Instant,
         paused_topic: impl Fn(&Event) -> Option<Arc<str>>,
     ) -> Option<BoxedEvent> {
-        let key = self.pop_sendable(&State::ConnectionSuspect, now, |head| {
+        let wait_reason = |head: &Event| match paused_topic(head) {
             // The paused topic may be why the event lost its acknowledgements, so the event normally waits for the
-            // topic. If it has since lost one more while probing that topic, it is sent alone after all.
-            let topic = paused_topic(head)?;
-            if head.suspicion.has_failed_probe() { None } else { Some(WaitReason::TopicPaused(topic)) }
-        })?;
+            // topic. If it has since lost one more while testing that topic, it is sent alone after all.
+            Some(topic) if !head.suspicion.has_failed_probe() => Some(WaitReason::TopicPaused(topic)),
+            _ => None,
+        };
+
+        let key = self.pop_sendable(&State::ConnectionSuspect, now, wait_reason)?;
         self.keys.take_head(key)
     }
 
@@ -340,14 +331,14 @@ impl Queue {
             self.pop_sendable(&State::CrashSuspect, now, |head| paused_topic(head).map(WaitReason::TopicPaused))?;
         let event = self.keys.take_head(key)?;
 
-        // After repeated crashes, all events of a key may leave this way, so the key can run low as it does in batches.
+        // After repeated crashes, all events of a key may leave this way, so it may now need its spilled ones.
         self.memory.reload_if_low(&self.keys, key);
         Some(event)
     }
 
     /// Takes an event with which to test whether a paused topic has recovered.
     pub(super) fn take_for_probe(&mut self, topic: &Arc<str>) -> Option<BoxedEvent> {
-        let key = self.keys.pop(&State::TopicPaused(Arc::clone(topic)))?;
+        let key = self.keys.pop_key(&State::TopicPaused(Arc::clone(topic)))?;
         self.keys.take_head(key)
     }
 
@@ -358,40 +349,40 @@ impl Queue {
         now: Instant,
         wait_reason: impl Fn(&Event) -> Option<WaitReason>,
     ) -> Option<Key> {
-        loop {
-            let key = self.keys.pop(state)?;
+        while let Some(key) = self.keys.pop_key(state) {
             match self.keys.head(key).and_then(&wait_reason) {
-                Some(WaitReason::TopicPaused(topic)) => self.enter_state(key, State::TopicPaused(topic), now),
-                Some(WaitReason::TopicBusy(topic)) => self.enter_state(key, State::TopicBusy(topic), now),
-                Some(WaitReason::TopicSlow(topic)) => self.enter_state(key, State::TopicSlow(topic), now),
+                Some(reason) => self.enter_or_stay_in(key, reason.into_state(), now),
                 None => return Some(key),
             }
         }
+        None
     }
 
     /// The topics that have keys waiting for one of their requests to end.
     pub(super) fn busy_or_slow_topics(&self) -> BTreeSet<Arc<str>> {
-        self.keys.busy_topics().chain(self.slow_topics()).cloned().collect()
+        self.keys.lists().busy_topics().chain(self.slow_topics()).cloned().collect()
     }
 
-    /// The slow handlers that have waiting keys, in memory or spilled.
+    /// The slow topics that have waiting keys, in memory or spilled.
     fn slow_topics(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.keys.slow_topics().chain(self.memory.waiters.slow_topics())
+        self.keys.lists().slow_topics().chain(self.memory.waiters.slow_topics())
     }
 
     pub(super) fn has_keys_for_busy_topic(&self, topic: &Arc<str>) -> bool {
-        self.keys.list_len(&State::TopicBusy(Arc::clone(topic))) > 0
+        self.keys.count_in_state(&State::TopicBusy(Arc::clone(topic))) > 0
     }
 
     /// The number of keys in memory that wait for one of the topic's requests to end.
     pub(super) fn keys_waiting_for_request(&self, topic: &Arc<str>) -> usize {
-        self.keys.list_len(&State::TopicBusy(Arc::clone(topic)))
-            + self.keys.list_len(&State::TopicSlow(Arc::clone(topic)))
+        self.keys.count_in_state(&State::TopicBusy(Arc::clone(topic)))
+            + self.keys.count_in_state(&State::TopicSlow(Arc::clone(topic)))
     }
 
-    /// Wakes the next key that waits for one of the topic's requests to end. Returns the number of keys woken: 0 or 1.
+    /// Wakes the next key that waits for one of the topic's requests to end. Like [`wake_busy`](Self::wake_busy), this
+    /// returns the number of keys woken.
     pub(super) fn wake_one(&mut self, topic: &Arc<str>, now: Instant) -> usize {
-        self.memory.reload_one_if_handler_is_low(&self.keys, topic, now);
+        // If the topic is slow, only some of the keys that wait for it are in memory. Those must not run out.
+        self.memory.refill_reserve_before_wake(&self.keys, topic, now);
 
         let woken = self.wake(&State::TopicSlow(Arc::clone(topic)), 1, now);
         if woken > 0 {
@@ -417,7 +408,7 @@ impl Queue {
         self.wake(&State::CrashSuspect, usize::MAX, now);
     }
 
-    /// Stops suspecting the events of this type in those buckets, until another bucket is added.
+    /// Stops suspecting events of this type merely for being in a suspect bucket, until another bucket becomes one.
     pub(super) fn exempt_from_suspicion(&mut self, event_type: &str, now: Instant) {
         self.crash_suspects.exempt(event_type);
         self.wake(&State::CrashSuspect, usize::MAX, now);
@@ -425,29 +416,27 @@ impl Queue {
 
     /// Ends the wait of up to `count` keys that are in this state, and returns how many there were.
     fn wake(&mut self, state: &State, count: usize, now: Instant) -> usize {
-        // Take all keys first, because some may return to the same list.
-        let keys: Vec<_> = std::iter::from_fn(|| self.keys.pop(state)).take(count).collect();
+        // Take all keys first, because some may enter the same state again.
+        let keys: Vec<_> = std::iter::from_fn(|| self.keys.pop_key(state)).take(count).collect();
 
         for &key in &keys {
             let Some(head) = self.keys.head(key) else { continue };
-            let next = self.ready_or_crash_state(head, now);
-
-            // The key has left its list. It must enter one again, even if `next` is the state that it had.
-            self.keys.set_state(key, State::Unlisted);
-            self.enter_state(key, next, now);
+            let next = State::after_wait(head, &self.crash_suspects, now);
+            self.enter(key, next, now);
         }
 
         keys.len()
     }
 
-    /// Records that the publisher could not keep one of the key's events in order within the batch, and handed it back.
-    /// The key's next batch is then no longer than the part that the publisher accepted.
+    /// Limits a key's next batch to the part of this one that the publisher accepted. It has handed the other events
+    /// back, because it could not keep them in order.
     ///
-    /// The event must still count as in flight, so call this before [`put_back`](Self::put_back).
+    /// Call this for each of those before its [`put_back`](Self::put_back), and before any accepted event finishes. At
+    /// the last call, the key's other events in flight are then exactly the accepted ones.
     pub(super) fn lower_max_per_batch(&mut self, key: Key) {
-        self.keys.update(key, |key_queue| {
-            let other_events = key_queue.in_flight - 1;
-            key_queue.max_per_batch = key_queue.max_per_batch.min(other_events).max(1);
+        self.keys.update(key, |entry| {
+            let others_in_flight = entry.in_flight - 1;
+            entry.lower_max_per_batch(others_in_flight);
         });
     }
 
@@ -458,13 +447,13 @@ impl Queue {
         if self.buckets_to_release.contains(event.bucket) {
             self.forget(event.id());
         } else {
-            self.keys.insert(event);
+            self.keys.insert_event(event);
         }
     }
 
     /// Records that an event is no longer in flight, so that its key can get a new state.
     pub(super) fn finish(&mut self, event: &Event) {
-        self.keys.update(event.key, |key_queue| key_queue.in_flight -= 1);
+        self.keys.update(event.key, |entry| entry.in_flight -= 1);
 
         // A key's events usually finish one after another, so this avoids most duplicates. The others are harmless.
         if self.needs_update.last() != Some(&event.key) {
@@ -474,13 +463,16 @@ impl Queue {
 
     /// Gives a new state to the keys whose in-flight events have finished or whose delay has elapsed.
     pub(super) fn update_states(&mut self, now: Instant) {
-        // The lowest key is popped first, so the order does not depend on how the keys came to be in this list.
-        self.needs_update.sort_unstable_by(|a, b| b.cmp(a));
-        while let Some(key) = self.needs_update.pop() {
+        // Sorting makes the result independent of the order in which the events finished.
+        let mut keys = std::mem::take(&mut self.needs_update);
+        keys.sort_unstable();
+        for key in keys.drain(..) {
             self.update_state(key, now);
         }
+        // Keep the allocation.
+        self.needs_update = keys;
 
-        while let Some(key) = self.keys.pop_due(now) {
+        while let Some(key) = self.keys.pop_due_key(now) {
             self.update_state(key, now);
         }
         self.memory.spill.request_due(now);
@@ -488,78 +480,47 @@ impl Queue {
 
     /// Derives a key's state from its head, or removes the key if it has no events left.
     fn update_state(&mut self, key: Key, now: Instant) {
-        let Some(key_queue) = self.keys.get(key) else { return };
-        if key_queue.in_flight > 0 {
+        let Some(entry) = self.keys.get(key) else { return };
+        if entry.in_flight > 0 {
+            // The state stays, but the key may need its spilled events soon.
             self.memory.reload_if_low(&self.keys, key);
             return;
         }
 
-        let Some(head) = key_queue.events.first() else {
-            // The key may still have spilled events, which are needed now.
-            self.memory.spill.request(key_queue.aggregate);
-            self.keys.remove(key);
+        let Some(head) = entry.events.first() else {
+            // If the key has spilled events, it needs them now.
+            self.memory.spill.request_reload(entry.aggregate);
+            self.keys.remove_key(key);
             return;
         };
 
-        let state = self.choose_state(&key_queue.state, head, now);
-        self.enter_state(key, state, now);
+        let next = entry.state.next(head, &self.crash_suspects, now);
+        self.enter_or_stay_in(key, next, now);
     }
 
-    /// The state of a key that has nothing in flight.
-    fn choose_state(&self, current: &State, head: &Event, now: Instant) -> State {
-        // The head may have a stored delay and one that is only in memory. The later one applies.
-        if let Some(due) = head.not_before.max(head.backoff_until)
-            && due > now
-        {
-            return State::Delayed(due);
-        }
-
-        // Only `wake` ends a wait for a topic.
-        if current.waits_for_topic() {
-            return current.clone();
-        }
-
-        // A crash suspect is sent alone too, so an event that is suspected of both is treated as a crash suspect.
-        if head.suspicion.is_connection_suspect() && !self.is_crash_suspect(head) {
-            return State::ConnectionSuspect;
-        }
-
-        self.ready_or_crash_state(head, now)
-    }
-
-    /// The state of a key whose head waits neither for a retry nor for its topic.
-    fn ready_or_crash_state(&self, head: &Event, now: Instant) -> State {
-        if let Some(until) = self.crash_suspects.delayed_until(head, now) {
-            State::Delayed(until)
-        } else if self.is_crash_suspect(head) {
-            State::CrashSuspect
+    /// Like [`enter`](Self::enter), but a key that is already in this state is not added to its list again.
+    fn enter_or_stay_in(&mut self, key: Key, state: State, now: Instant) {
+        if self.keys.is_in(key, &state) {
+            self.memory.spill_or_reload(&mut self.keys, key, now);
         } else {
-            State::Ready
+            self.enter(key, state, now);
         }
     }
 
-    /// Moves a key to a state, and spills or reloads its events to suit that state.
-    fn enter_state(&mut self, key: Key, state: State, now: Instant) {
-        if let Some(key_queue) = self.keys.get(key)
-            && key_queue.state != state
-        {
-            // A key that has to wait keeps only a few events in memory.
-            let aggregate = key_queue.aggregate;
-            if state.is_stuck() {
-                self.memory.spill_all_but(&mut self.keys, key, EVENTS_PER_KEY);
-                self.memory.spill.reset_queue_limit(aggregate);
-            }
-            self.keys.set_state(key, state);
+    /// Adds a key to the list of those in this state, and spills or reloads its events to suit the state.
+    fn enter(&mut self, key: Key, state: State, now: Instant) {
+        if state.is_stuck() {
+            self.memory.shrink_for_wait(&mut self.keys, key);
         }
 
-        self.memory.spill_if_over_budget(&mut self.keys, key, now);
-        self.memory.reload_if_low(&self.keys, key);
+        self.keys.set_state(key, state);
+        self.memory.spill_or_reload(&mut self.keys, key, now);
     }
 
-    /// Spills all queued events of a key, to free memory for other keys. The key cannot advance for a while, because
-    /// the database has yet to accept the write that stores the failure of its event in flight.
+    /// Spills all queued events of a key, to free memory for other keys. The key cannot advance for a while: its event
+    /// in flight has failed, and the database is holding up the write that stores this failure.
     pub(super) fn spill_until_written_back(&mut self, key: Key) {
-        self.keys.update(key, |key_queue| key_queue.awaits_write_back = true);
+        self.keys.update(key, |entry| entry.awaits_write_back = true);
         self.memory.spill_all_but(&mut self.keys, key, 0);
     }
 
@@ -573,11 +534,13 @@ impl Queue {
         self.forgotten.push(id);
     }
 
+    /// Takes the IDs that were forgotten since the last call, for the lane.
     pub(super) fn take_forgotten(&mut self) -> Vec<i64> {
         std::mem::take(&mut self.forgotten)
     }
 
-    pub(super) fn take_spilled(&mut self) -> Vec<i64> {
+    /// Takes the IDs that were spilled since the last call, for the lane.
+    pub(super) fn take_newly_spilled(&mut self) -> Vec<i64> {
         self.memory.take_newly_spilled()
     }
 
@@ -590,11 +553,11 @@ impl Queue {
         let keys: Vec<_> = self
             .keys
             .iter()
-            .filter(|(_, key_queue)| added.contains(key_queue.bucket))
-            .map(|(key, key_queue)| (key, key_queue.aggregate))
+            .filter(|(_, entry)| added.contains(entry.bucket))
+            .map(|(key, entry)| (key, entry.aggregate))
             .collect();
         for (key, aggregate) in keys {
-            let events = self.keys.truncate(key, 0);
+            let events = self.keys.truncate_events(key, 0);
             self.forgotten.extend(events.iter().map(|event| event.id()));
             self.memory.spill.forget(aggregate);
             self.needs_update.push(key);
@@ -615,12 +578,11 @@ impl Queue {
 
     /// The number of delayed and blocked events, through which [`Queue::begin_refresh`] pages.
     pub(super) fn delayed_or_blocked_count(&self) -> usize {
-        self.keys.delayed().len() + self.memory.waiters.blocked().len()
+        self.keys.lists().delayed().len() + self.memory.waiters.blocked().len()
     }
 
-    /// Returns waiting events whose stored state should be read again, in case an operator has changed it: a page of
-    /// the delayed and blocked events, then the first events that wait for each paused topic. The first page also
-    /// removes obsolete entries from the list of delayed keys.
+    /// Returns a page of the waiting events whose stored state should be read again, in case an operator has changed
+    /// it. The first page also removes obsolete entries from the list of delayed keys.
     pub(super) fn begin_refresh(&mut self, offset: usize, max: usize) -> Vec<Waiting> {
         if offset == 0 {
             self.keys.prune_delayed();
@@ -631,43 +593,7 @@ impl Queue {
 
     /// Applies the stored state of an event from [`Queue::begin_refresh`].
     pub(super) fn apply_stored_state(&mut self, waiting: &Waiting, stored: RetryState, now: Instant) -> Refreshed {
-        let retrying = match stored {
-            RetryState::Waiting(retrying) => Some(retrying),
-            RetryState::Clear | RetryState::Gone => None,
-        };
-        let is_blocked = retrying.is_some_and(|retrying| retrying.blocked);
-
-        let Some(Listed { key, ref state }) = waiting.queued else {
-            // The event is not in memory. It was listed because it was blocked when it was spilled.
-            if !is_blocked {
-                self.memory.reload_unblocked(waiting.id, now);
-            }
-            return Refreshed::Done;
-        };
-
-        // If the key has moved on while the store was being read, the event was published again, and the stored state
-        // is out of date.
-        let Some(head) = self.keys.head(key) else { return Refreshed::Done };
-        if head.id() != waiting.id || !self.keys.is_in(key, state) {
-            return Refreshed::Done;
-        }
-
-        let was_unblocked = head.blocked && !is_blocked;
-        let was_deleted = stored == RetryState::Gone;
-        if was_deleted || was_unblocked {
-            // The operator may also have changed or deleted the key's later events, so keep only the head. A reload
-            // then reads the current state of the others.
-            self.memory.spill_all_but(&mut self.keys, key, 1);
-        }
-        if was_deleted && let Some(deleted) = self.keys.take_head(key) {
-            return Refreshed::Deleted(deleted);
-        }
-
-        if let State::Delayed(_) = state {
-            self.keys.update(key, |key_queue| key_queue.events[0].apply_retry_row(retrying, now));
-            self.update_state(key, now);
-        }
-        Refreshed::Done
+        refresh::apply(self, waiting, stored, now)
     }
 }
 
@@ -679,24 +605,25 @@ pub(super) enum WaitReason {
     TopicPaused(Arc<str>),
     /// The topic has reached its limit of concurrent requests. [`Queue::wake_one`] ends the wait.
     TopicBusy(Arc<str>),
-    /// The same for a slow handler. The key counts as stuck, so it may be spilled.
+    /// Like `TopicBusy`, but the requests take long. The key counts as stuck, so it may be spilled.
     TopicSlow(Arc<str>),
 }
 
-/// What is left to do after [`Queue::apply_stored_state`].
-#[derive(Debug)]
-pub(super) enum Refreshed {
-    Done,
-    /// An operator has deleted the event's row. The event now counts as in flight. The caller must remove its leftover
-    /// retry row, and then [`finish`](Queue::finish) it.
-    Deleted(BoxedEvent),
+impl WaitReason {
+    fn into_state(self) -> State {
+        match self {
+            Self::TopicPaused(topic) => State::TopicPaused(topic),
+            Self::TopicBusy(topic) => State::TopicBusy(topic),
+            Self::TopicSlow(topic) => State::TopicSlow(topic),
+        }
+    }
 }
 
 /// Whether a waiting head keeps the route from being idle. That is so if it must still be tested for crashing the
 /// relay, or if its latest failure was not stored, so that the store still shows it as due.
 fn is_unfinished_work(head: &BoxedEvent) -> bool {
-    let is_crash_suspect = head.crashes > 0 && !head.blocked;
-    is_crash_suspect || head.has_unstored_delay()
+    let awaits_crash_test = head.crashes > 0 && !head.blocked;
+    awaits_crash_test || head.has_unstored_delay()
 }
 
 #[cfg(test)]

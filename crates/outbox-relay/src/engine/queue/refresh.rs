@@ -1,9 +1,17 @@
-//! Lists the waiting events whose stored state must be read again, in case an operator has retried or deleted them.
+//! Brings waiting events up to date with the store, in case an operator has retried or deleted them.
+//!
+//! [`page`] lists some of these events. The caller reads their stored state, and passes each to [`apply`]. Only a key's
+//! first queued event, its *head*, is checked. A *spilled* event is one that was dropped from memory.
 
-use outbox_core::EventId;
+use outbox_core::{EventId, RetryState, Retrying};
+use tokio::time::Instant;
 
-use super::keys::{Keys, Listed};
+use super::Queue;
+use super::keys::Keys;
+use super::lists::Listed;
+use super::state::State;
 use super::waiters::SpilledWaiters;
+use crate::engine::event::{BoxedEvent, Event, Key};
 
 /// How many waiting events of each paused topic are checked against the store, to notice that an operator deleted them.
 const REFRESHED_PER_TOPIC: usize = 100;
@@ -13,38 +21,110 @@ const REFRESHED_PER_TOPIC: usize = 100;
 pub(in crate::engine) struct Waiting {
     pub(in crate::engine) id: i64,
     pub(in crate::engine) event_id: EventId,
-    /// The event's key and the key's state at the time of listing, or `None` if the event is not in memory.
-    pub(super) queued: Option<Listed>,
+    /// The event's key and the key's state at the time of listing, or `None` if the event is spilled.
+    queued: Option<Listed>,
+}
+
+/// What is left for the caller to do with a refreshed event.
+#[derive(Debug)]
+pub(in crate::engine) enum Refreshed {
+    Done,
+    /// An operator has deleted the event's row. The event now counts as in flight. The caller must remove its leftover
+    /// retry row, and then [`finish`](Queue::finish) it.
+    Deleted(BoxedEvent),
 }
 
 /// Returns up to `max` events, from three sources in this order:
 ///
 /// 1. the delayed and blocked events in memory;
-/// 2. the blocked events that were spilled (dropped from memory);
+/// 2. the blocked events that were spilled;
 /// 3. the first events that wait for each paused topic.
 ///
 /// `offset` pages through the first two as one list. The third always starts at its beginning.
 pub(super) fn page(keys: &Keys, spilled: &SpilledWaiters, offset: usize, max: usize) -> Vec<Waiting> {
-    let delayed = keys.delayed().skip(offset).filter_map(|listed| waiting_head(keys, listed));
+    let lists = keys.lists();
+    let delayed = lists.delayed().skip(offset).filter_map(|listed| waiting_head(keys, listed));
 
-    let blocked_offset = offset.saturating_sub(keys.delayed().len());
+    let blocked_offset = offset.saturating_sub(lists.delayed().len());
     let spilled_blocked = spilled.blocked().iter().skip(blocked_offset).map(|(&id, blocked)| Waiting {
         id,
         event_id: blocked.event_id,
         queued: None,
     });
 
-    let topic_paused = keys.first_of_paused_topics(REFRESHED_PER_TOPIC).filter_map(|listed| waiting_head(keys, listed));
+    let topic_paused =
+        lists.first_of_paused_topics(REFRESHED_PER_TOPIC).filter_map(|listed| waiting_head(keys, listed));
 
     delayed.chain(spilled_blocked).chain(topic_paused).take(max).collect()
 }
 
-/// Describes the first event of a listed key, unless the key has left that state.
 fn waiting_head(keys: &Keys, listed: Listed) -> Option<Waiting> {
-    if !keys.is_in(listed.key, &listed.state) {
-        return None;
+    let head = head_of(keys, &listed)?;
+    Some(Waiting { id: head.id(), event_id: head.envelope.event_id, queued: Some(listed) })
+}
+
+/// Returns the head of a listed key, unless the key has left that state.
+fn head_of<'k>(keys: &'k Keys, listed: &Listed) -> Option<&'k Event> {
+    if keys.is_in(listed.key, &listed.state) { keys.head(listed.key) } else { None }
+}
+
+/// Applies the stored state of an event that [`page`] has listed.
+pub(super) fn apply(queue: &mut Queue, waiting: &Waiting, stored: RetryState, now: Instant) -> Refreshed {
+    let Some(listed) = &waiting.queued else {
+        // A spilled event is listed only if it was blocked.
+        if !is_blocked(stored) {
+            queue.memory.reload_unblocked(waiting.id, now);
+        }
+        return Refreshed::Done;
+    };
+
+    // If the key has moved on while the store was being read, the event was published again, and the stored state is
+    // out of date.
+    let is_still_waiting = head_of(&queue.keys, listed).is_some_and(|head| head.id() == waiting.id);
+    if !is_still_waiting {
+        return Refreshed::Done;
     }
 
-    let head = keys.head(listed.key)?;
-    Some(Waiting { id: head.id(), event_id: head.envelope.event_id, queued: Some(listed) })
+    match stored {
+        RetryState::Gone => take_deleted_head(queue, listed.key),
+        RetryState::Clear => update_head(queue, listed, None, now),
+        RetryState::Waiting(retry_row) => update_head(queue, listed, Some(retry_row), now),
+    }
+}
+
+fn is_blocked(stored: RetryState) -> bool {
+    matches!(stored, RetryState::Waiting(retry_row) if retry_row.blocked)
+}
+
+fn take_deleted_head(queue: &mut Queue, key: Key) -> Refreshed {
+    spill_successors(queue, key);
+
+    match queue.keys.take_head(key) {
+        Some(deleted) => Refreshed::Deleted(deleted),
+        None => Refreshed::Done,
+    }
+}
+
+/// Applies the retry row of a head that still exists. `None` means that it has no such row.
+fn update_head(queue: &mut Queue, listed: &Listed, retry_row: Option<Retrying>, now: Instant) -> Refreshed {
+    let key = listed.key;
+
+    let was_blocked = queue.keys.head(key).is_some_and(|head| head.blocked);
+    let is_blocked = retry_row.is_some_and(|row| row.blocked);
+    if was_blocked && !is_blocked {
+        spill_successors(queue, key);
+    }
+
+    // A key that waits for a paused topic is checked only for the deletion of its head.
+    if let State::Delayed(_) = listed.state {
+        queue.keys.update(key, |entry| entry.events[0].apply_retry_row(retry_row, now));
+        queue.update_state(key, now);
+    }
+    Refreshed::Done
+}
+
+/// An operator who has unblocked or deleted a key's head may also have changed or deleted its later events. Spilling
+/// those has their current state read again.
+fn spill_successors(queue: &mut Queue, key: Key) {
+    queue.memory.spill_all_but(&mut queue.keys, key, 1);
 }

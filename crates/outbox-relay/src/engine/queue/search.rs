@@ -10,7 +10,8 @@
 
 use std::sync::Arc;
 
-use super::keys::{Keys, State};
+use super::keys::Keys;
+use super::state::State;
 use crate::engine::event::Key;
 
 /// The search leaves a list after skipping this many keys in a row, which bounds the work for each event.
@@ -22,6 +23,7 @@ pub(super) struct GroupSearch {
     lists: [State; 4],
     /// The index of the list that is being searched.
     current: usize,
+    has_first_key: bool,
     skipped: Vec<Skipped>,
     skipped_in_a_row: usize,
 }
@@ -30,7 +32,7 @@ impl GroupSearch {
     pub(super) fn new(topic: &Arc<str>) -> Self {
         let lists =
             [State::Ready, State::TopicSlow(Arc::clone(topic)), State::TopicBusy(Arc::clone(topic)), State::Ready];
-        Self { lists, current: 0, skipped: Vec::new(), skipped_in_a_row: 0 }
+        Self { lists, current: 0, has_first_key: false, skipped: Vec::new(), skipped_in_a_row: 0 }
     }
 
     /// Returns the next key that could join the group. `pop` takes a key off the list of a state.
@@ -54,17 +56,14 @@ impl GroupSearch {
         self.current + 1 == self.lists.len()
     }
 
-    /// Records that the group has its first key, so that the search moves on to the next list.
-    pub(super) fn record_first_key(&mut self) {
-        self.record_join();
-        if !self.is_last_list() {
-            self.current += 1;
-        }
-    }
-
-    /// Records that a key of the current list has joined the group.
+    /// Records that a key of the current list has joined the group. After the first, the search moves to the next list.
     pub(super) fn record_join(&mut self) {
         self.skipped_in_a_row = 0;
+
+        if !self.has_first_key && !self.is_last_list() {
+            self.current += 1;
+        }
+        self.has_first_key = true;
     }
 
     /// Records that a key of the current list does not join the group.

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use outbox_core::{Buckets, EventId};
 
 use super::spill::MAX_SPILLED_AGGREGATES;
-use crate::engine::event::Event;
+use crate::engine::event::{AggregateHash, Event};
 
 /// The spilled keys that wait for a paused topic, a slow handler or an operator.
 #[derive(Debug, Default)]
 pub(super) struct SpilledWaiters {
     /// The aggregates that wait for each paused topic.
-    topic_paused: HashMap<Arc<str>, BTreeSet<u64>>,
+    topic_paused: HashMap<Arc<str>, BTreeSet<AggregateHash>>,
     /// The keys that wait for each slow handler.
     topic_slow: BTreeMap<Arc<str>, BTreeSet<SlowHandlerWaiter>>,
     /// The blocked events, by row ID.
@@ -23,16 +23,16 @@ pub(super) struct SpilledWaiters {
 }
 
 impl SpilledWaiters {
-    pub(super) fn add_topic_paused(&mut self, topic: &Arc<str>, aggregate: u64) {
+    pub(super) fn add_topic_paused(&mut self, topic: &Arc<str>, aggregate: AggregateHash) {
         self.topic_paused.entry(Arc::clone(topic)).or_default().insert(aggregate);
     }
 
     /// Removes and returns the aggregates that wait for a paused topic.
-    pub(super) fn take_topic_paused(&mut self, topic: &str) -> BTreeSet<u64> {
+    pub(super) fn take_topic_paused(&mut self, topic: &str) -> BTreeSet<AggregateHash> {
         self.topic_paused.remove(topic).unwrap_or_default()
     }
 
-    pub(super) fn add_topic_slow(&mut self, topic: &Arc<str>, first_id: i64, aggregate: u64) {
+    pub(super) fn add_topic_slow(&mut self, topic: &Arc<str>, first_id: i64, aggregate: AggregateHash) {
         let keys = self.topic_slow.entry(Arc::clone(topic)).or_default();
 
         // If a key is reloaded because its time has come, its entry here is not removed, so the entries need a limit.
@@ -45,7 +45,7 @@ impl SpilledWaiters {
 
     /// Takes the aggregate with the oldest event that waits for a slow handler. A handler that is found to have none is
     /// removed.
-    pub(super) fn pop_topic_slow(&mut self, topic: &str) -> Option<u64> {
+    pub(super) fn pop_topic_slow(&mut self, topic: &str) -> Option<AggregateHash> {
         let Some(oldest) = self.topic_slow.get_mut(topic)?.pop_first() else {
             self.topic_slow.remove(topic);
             return None;
@@ -57,7 +57,7 @@ impl SpilledWaiters {
         self.topic_slow.keys()
     }
 
-    pub(super) fn add_blocked(&mut self, event: &Event, aggregate: u64) {
+    pub(super) fn add_blocked(&mut self, event: &Event, aggregate: AggregateHash) {
         self.blocked.insert(event.id(), Blocked { event_id: event.envelope.event_id, aggregate, bucket: event.bucket });
     }
 
@@ -85,13 +85,13 @@ impl SpilledWaiters {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct SlowHandlerWaiter {
     first_id: i64,
-    aggregate: u64,
+    aggregate: AggregateHash,
 }
 
 /// What is kept of a spilled event that is blocked, so that an operator's action on it is noticed.
 #[derive(Debug)]
 pub(super) struct Blocked {
     pub(super) event_id: EventId,
-    pub(super) aggregate: u64,
+    pub(super) aggregate: AggregateHash,
     bucket: u16,
 }

@@ -7,10 +7,11 @@
 //! | Problem | Remedy |
 //! |---|---|
 //! | Another transaction has locked a row | The row is *stuck*: retry it periodically, in a separate statement |
-//! | A trigger or foreign key rejects the DELETE | Bisect to find the row, which is then stuck too |
-//! | The history table rejects the copy | Bisect to find the event, and leave it to [`HistoryRetry`] |
+//! | A trigger or foreign key rejects the DELETE | Retry its events apart from the others. The offending row is stuck |
+//! | The history table rejects the copy | Let its events wait again. [`HistoryRetry`] takes the offending one |
 //!
-//! To *bisect* is to halve the size of the statements until the offending event fails alone.
+//! In the last two cases, statements are halved in size until the offending event fails alone. Each case has its own
+//! batch size for that. A row that has been stuck for too long to wait for it is *stale*.
 
 mod history;
 
@@ -19,7 +20,7 @@ use std::collections::VecDeque;
 use outbox_core::{Bisect, Buckets};
 use tokio::time::Instant;
 
-use self::history::HistoryRetry;
+use self::history::{HistoryRetry, HistoryStep};
 use super::locked::{StuckRows, is_stale};
 use crate::engine::command::{Acked, History};
 use crate::engine::deadline::earlier;
@@ -31,35 +32,35 @@ const MAX_SETTLE: usize = 5_000;
 /// The acknowledged events whose deletion has not committed.
 #[derive(Debug)]
 pub(super) struct SettleQueue {
-    /// Events to delete. Statements take them from the end, and a batch that the history table rejected goes to the
-    /// front so that it does not delay the others.
+    /// Events to delete. Statements take them from the end.
     waiting: Vec<Acked>,
-    /// The number of rows per DELETE of events from `waiting`. It is halved when the history table rejects one.
-    ordinary_batch_size: Bisect,
+    /// The number of rows per DELETE of events from `waiting`. It is halved whenever the history table rejects a copy.
+    copy_batch_size: Bisect,
     history_retry: HistoryRetry,
 
     stuck: StuckRows<Acked>,
-    /// Events of a rejected DELETE, which are retried in smaller statements to find the offending row.
-    bisecting: VecDeque<Bisected>,
-    /// The number of rows per DELETE of events from `bisecting` or `stuck`. It is halved when one is rejected.
-    retry_batch_size: Bisect,
+    /// The events of rejected DELETEs, among which the offending row has yet to be found.
+    rejected: VecDeque<Rejected>,
+    /// The number of rows per DELETE of events from `rejected` or `stuck`. It is halved whenever a DELETE is rejected.
+    delete_batch_size: Bisect,
 
-    in_flight: Option<Statement>,
-    /// Which of `Statement::Bisection` and `Statement::Ordinary` had the last turn.
-    last_turn: Statement,
+    /// Where the events of the running statement came from, if there is one.
+    in_flight: Option<Source>,
+    /// Whether `rejected` had the last turn, rather than `waiting`.
+    took_rejected_last: bool,
 }
 
 impl SettleQueue {
     pub(super) fn new() -> Self {
         Self {
             waiting: Vec::new(),
-            ordinary_batch_size: Bisect::new(MAX_SETTLE),
+            copy_batch_size: Bisect::new(MAX_SETTLE),
             history_retry: HistoryRetry::default(),
             stuck: StuckRows::new(),
-            bisecting: VecDeque::new(),
-            retry_batch_size: Bisect::new(MAX_SETTLE),
+            rejected: VecDeque::new(),
+            delete_batch_size: Bisect::new(MAX_SETTLE),
             in_flight: None,
-            last_turn: Statement::Ordinary,
+            took_rejected_last: false,
         }
     }
 
@@ -67,26 +68,24 @@ impl SettleQueue {
         self.waiting.push(event);
     }
 
-    /// Whether all events have been deleted, except those whose rows are stuck.
+    /// Whether every event has been deleted, apart from any whose rows are stuck.
     pub(super) fn has_only_stuck_rows(&self) -> bool {
-        let are_others_in_flight = matches!(self.in_flight, Some(Statement::Ordinary | Statement::Bisection));
-        self.waiting.is_empty() && self.history_retry.is_empty() && self.bisecting.is_empty() && !are_others_in_flight
+        let are_others_in_flight = matches!(self.in_flight, Some(Source::Waiting | Source::Rejected));
+        self.waiting.is_empty() && self.history_retry.is_empty() && self.rejected.is_empty() && !are_others_in_flight
     }
 
-    /// Whether the pipeline may stop: every remaining row has been stuck for too long to wait for it.
+    /// Whether the pipeline may stop, because no statement is running and any remaining rows are stale.
     pub(super) fn is_finished(&self, now: Instant) -> bool {
         self.has_only_stuck_rows()
             && self.in_flight.is_none()
             && self.stuck.rows().iter().all(|event| is_stale(event.stuck_since, now))
     }
 
-    /// The number of rows that have been stuck for too long to wait for them.
     pub(super) fn stale_rows(&self, now: Instant) -> usize {
         self.stuck.rows().iter().filter(|event| is_stale(event.stuck_since, now)).count()
     }
 
-    /// Gives up deleting the events of these buckets whose rows have been stuck for too long. The next owner publishes
-    /// them again.
+    /// Gives up deleting the stale rows of these buckets. The next owner publishes their events again.
     pub(super) fn abandon(&mut self, buckets: Buckets, now: Instant) -> Vec<Acked> {
         self.stuck.remove(|event| buckets.contains(event.permit.bucket()) && is_stale(event.stuck_since, now))
     }
@@ -108,76 +107,72 @@ impl SettleQueue {
             return None;
         }
 
-        if let Some(events) = self.stuck.take_due(self.retry_batch_size.size(), now) {
-            self.in_flight = Some(Statement::StuckRows);
+        if let Some(events) = self.stuck.take_due(self.delete_batch_size.size(), now) {
+            self.in_flight = Some(Source::Stuck);
             return Some((events, History::Keep));
         }
 
-        let turn = self.take_turn();
-        let rows = if turn == Statement::Bisection {
-            self.take_bisected()?
-        } else {
-            self.take_ordinary(now, must_skip_history)?
-        };
-        self.in_flight = Some(turn);
-        Some(rows)
+        // Rejected events alternate with waiting ones, so that neither starve.
+        let is_turn_of_rejected = !self.took_rejected_last || self.waiting.is_empty();
+        if is_turn_of_rejected && let Some(statement) = self.take_rejected() {
+            self.took_rejected_last = true;
+            self.in_flight = Some(Source::Rejected);
+            return Some(statement);
+        }
+
+        self.took_rejected_last = false;
+        let statement = self.take_waiting(now, must_skip_history)?;
+        self.in_flight = Some(Source::Waiting);
+        Some(statement)
     }
 
-    /// Lets bisection alternate with ordinary statements, so that neither starves.
-    fn take_turn(&mut self) -> Statement {
-        let must_give_way = self.last_turn == Statement::Bisection && !self.waiting.is_empty();
-        self.last_turn =
-            if self.bisecting.is_empty() || must_give_way { Statement::Ordinary } else { Statement::Bisection };
-        self.last_turn
-    }
-
-    /// Takes the first events of `bisecting` that can share a statement: either all or none of them get a history row.
-    fn take_bisected(&mut self) -> Option<(Vec<Acked>, History)> {
-        let history = self.bisecting.front()?.history;
+    /// Takes the first events of `rejected` that can share a statement: either all or none of them get a history row.
+    fn take_rejected(&mut self) -> Option<(Vec<Acked>, History)> {
+        let history = self.rejected.front()?.history;
         let count =
-            self.bisecting.iter().take(self.retry_batch_size.size()).take_while(|row| row.history == history).count();
+            self.rejected.iter().take(self.delete_batch_size.size()).take_while(|row| row.history == history).count();
 
-        let events = self.bisecting.drain(..count).map(|row| row.event).collect();
+        let events = self.rejected.drain(..count).map(|row| row.event).collect();
         Some((events, history))
     }
 
-    /// Takes the next events of `waiting`, or those that the history table has held up.
-    fn take_ordinary(
+    /// Takes the next events of `waiting`, unless trouble with the history table calls for another statement.
+    fn take_waiting(
         &mut self,
         now: Instant,
         must_skip_history: impl Fn(Load) -> bool,
     ) -> Option<(Vec<Acked>, History)> {
-        if let Some(event) = self.history_retry.take_due_retry(&mut self.waiting, now) {
-            return Some((vec![event], History::Keep));
+        // While the history table is broken, `history_retry` also takes events from `waiting`.
+        match self.history_retry.next_step(&mut self.waiting, now, MAX_SETTLE, must_skip_history) {
+            HistoryStep::Retry(event) => Some((vec![event], History::Keep)),
+            HistoryStep::GiveUp(events) => Some((events, History::Skip)),
+            HistoryStep::WaitForTable => None,
+            HistoryStep::Nothing if self.waiting.is_empty() => None,
+            HistoryStep::Nothing => {
+                let first = self.waiting.len().saturating_sub(self.copy_batch_size.size());
+                Some((self.waiting.split_off(first), History::Keep))
+            }
         }
-
-        self.history_retry.update_wait(&mut self.waiting, now, must_skip_history);
-        if let Some(events) = self.history_retry.take_given_up(MAX_SETTLE) {
-            return Some((events, History::Skip));
-        }
-
-        if self.history_retry.is_table_broken() || self.waiting.is_empty() {
-            return None;
-        }
-        let first = self.waiting.len().saturating_sub(self.ordinary_batch_size.size());
-        Some((self.waiting.split_off(first), History::Keep))
     }
 
     /// Records that the running statement committed and deleted `events`. The caller passes those that it left in place
-    /// to [`retry_later`](Self::retry_later).
+    /// to [`mark_stuck`](Self::mark_stuck).
     pub(super) fn on_deleted(&mut self, events: &[Acked], history: History) {
-        if let Some(Statement::StuckRows | Statement::Bisection) = self.in_flight.take() {
-            self.retry_batch_size.succeeded();
+        let source = self.in_flight.take();
+        if matches!(source, Some(Source::Stuck | Source::Rejected)) {
+            self.delete_batch_size.succeeded();
         }
 
-        if history == History::Keep && !events.is_empty() {
-            self.ordinary_batch_size.succeeded();
+        // Any copy shows that the history table works, wherever its events came from.
+        let has_copied = history == History::Keep && !events.is_empty();
+        if has_copied {
+            self.copy_batch_size.succeeded();
             self.history_retry.on_copied(events);
         }
     }
 
     /// Keeps events whose rows are stuck, to retry them periodically.
-    pub(super) fn retry_later(&mut self, events: impl IntoIterator<Item = Acked>, now: Instant) {
+    pub(super) fn mark_stuck(&mut self, events: impl IntoIterator<Item = Acked>, now: Instant) {
         let stuck = events.into_iter().map(|event| {
             let since = event.stuck_since.unwrap_or(now);
             // This attempt did not fail because of the history table.
@@ -198,38 +193,45 @@ impl SettleQueue {
             event.was_history_rejected = false;
         }
 
-        match self.in_flight.take() {
-            Some(Statement::StuckRows) => self.stuck.put_back(events),
-            _ => self.waiting.append(&mut events),
+        // Stuck rows stay stuck. All other events start afresh, even those that were rejected or had given up on their
+        // history row. If that problem remains, the next statement finds it again.
+        let source = self.in_flight.take();
+        if source == Some(Source::Stuck) {
+            self.stuck.put_back(events);
+        } else {
+            self.waiting.append(&mut events);
         }
     }
 
     /// Handles a DELETE that the database rejected.
     pub(super) fn on_delete_rejected(&mut self, mut events: Vec<Acked>, history: History) -> Rejection {
-        self.retry_batch_size.failed(events.len());
+        let source = self.in_flight.take();
 
-        let statement = self.in_flight.take();
+        // Wherever these events came from, they are retried from `stuck` or `rejected`, which use this size.
+        self.delete_batch_size.failed(events.len());
+
         if events.len() == 1 {
             return Rejection::CausedBy(events.swap_remove(0));
         }
 
-        match statement {
-            Some(Statement::StuckRows) => self.stuck.put_back(events),
-            _ => self.bisecting.extend(events.into_iter().map(|event| Bisected { event, history })),
+        if source == Some(Source::Stuck) {
+            self.stuck.put_back(events);
+        } else {
+            self.rejected.extend(events.into_iter().map(|event| Rejected { event, history }));
         }
-        Rejection::Bisecting
+        Rejection::CauseUnknown
     }
 
-    /// Handles a DELETE that the history table rejected. Several events are bisected, and a single one is set aside.
+    /// Handles a DELETE whose copy the history table rejected.
     pub(super) fn on_history_rejected(&mut self, mut events: Vec<Acked>, now: Instant) {
         self.in_flight = None;
-        self.ordinary_batch_size.failed(events.len());
+        self.copy_batch_size.failed(events.len());
 
         if events.len() > 1 {
-            // Insert them at the front, which is taken last.
+            // Insert them at the front, which is taken last, so that they do not delay the others.
             self.waiting.splice(..0, events);
-        } else if let Some(event) = events.pop() {
-            self.history_retry.on_rejected(event, now);
+        } else if let Some(offending) = events.pop() {
+            self.history_retry.on_rejected(offending, now);
         }
     }
 }
@@ -237,25 +239,26 @@ impl SettleQueue {
 /// What is known after the database has rejected a DELETE.
 #[derive(Debug)]
 pub(super) enum Rejection {
-    /// The statement had only this event. The caller must pass it to [`SettleQueue::retry_later`].
+    /// The statement had only this event. The caller must pass it to [`SettleQueue::mark_stuck`].
     CausedBy(Acked),
     /// It had several, which stay in the queue to be retried in smaller statements.
-    Bisecting,
+    CauseUnknown,
 }
 
 /// Where the events of a DELETE come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Statement {
-    StuckRows,
-    Bisection,
+enum Source {
+    Stuck,
+    Rejected,
     /// From `waiting`, or from `history_retry`.
-    Ordinary,
+    Waiting,
 }
 
 /// An event of a DELETE that the database rejected.
 #[derive(Debug)]
-struct Bisected {
+struct Rejected {
     event: Acked,
+    /// Whether that statement was to copy it to the history table. Its retries do the same.
     history: History,
 }
 

@@ -11,9 +11,9 @@ use crate::engine::window::Window;
 const SECOND: Duration = Duration::from_secs(1);
 
 fn unsettled(id: i64) -> Acked {
-    let event = Confirmed { id, event_id: EventId::from_uuid(Uuid::nil()), retried: false, locked: false };
+    let confirmed = Confirmed { id, event_id: EventId::from_uuid(Uuid::nil()), retried: false, locked: false };
     Acked {
-        event,
+        confirmed,
         permit: Window::new(1, 10).acquire(u16::from(id % 2 == 1), 10),
         timer: None,
         was_history_rejected: false,
@@ -35,7 +35,7 @@ impl Table {
         while let Some((events, history)) = queue.begin(now, |_| urgent) {
             self.statements += 1;
             assert!(queue.begin(now, |_| urgent).is_none(), "only one statement runs at a time");
-            let ids: Vec<i64> = events.iter().map(|unsettled| unsettled.event.id).collect();
+            let ids: Vec<i64> = events.iter().map(|unsettled| unsettled.confirmed.id).collect();
             match history {
                 History::Skip => self.lost.extend(ids),
                 History::Keep if ids.iter().any(|id| refuses(*id)) => {
@@ -111,13 +111,13 @@ fn event_whose_delete_fails_is_identified_while_other_events_keep_settling() {
     for id in 1_000.. {
         let (events, history) = queue.begin(now, |_| false).unwrap();
         queue.push(unsettled(id));
-        if !events.iter().any(|event| event.event.id == 300) {
+        if !events.iter().any(|event| event.confirmed.id == 300) {
             queue.on_deleted(&events, history);
             continue;
         }
         refused += 1;
         if let Rejection::CausedBy(event) = queue.on_delete_rejected(events, history) {
-            assert_eq!(event.event.id, 300);
+            assert_eq!(event.confirmed.id, 300);
             break;
         }
         assert!(refused < 30, "the event was not isolated");
@@ -145,10 +145,10 @@ fn settle_retried_after_a_database_outage_still_writes_history() {
 /// Executes one settle statement that skips locked rows. Returns the IDs that it attempted.
 fn settle_past(queue: &mut SettleQueue, now: Instant, is_locked: impl Fn(i64) -> bool) -> Option<Vec<i64>> {
     let (events, history) = queue.begin(now, |_| false)?;
-    let mut ids: Vec<i64> = events.iter().map(|unsettled| unsettled.event.id).collect();
+    let mut ids: Vec<i64> = events.iter().map(|unsettled| unsettled.confirmed.id).collect();
     ids.sort_unstable();
-    let (locked, deleted): (Vec<_>, Vec<_>) = events.into_iter().partition(|event| is_locked(event.event.id));
-    queue.retry_later(locked, now);
+    let (locked, deleted): (Vec<_>, Vec<_>) = events.into_iter().partition(|event| is_locked(event.confirmed.id));
+    queue.mark_stuck(locked, now);
     queue.on_deleted(&deleted, history);
     Some(ids)
 }
@@ -187,6 +187,7 @@ fn releasing_a_bucket_abandons_the_deletion_of_its_rows_that_have_long_been_lock
     settle_past(&mut queue, begun, |_| true);
     let leaving: Buckets = [1].into_iter().collect();
     assert!(queue.abandon(leaving, begun).is_empty());
-    let abandoned: Vec<i64> = queue.abandon(leaving, begun + STALE_AFTER).iter().map(|event| event.event.id).collect();
+    let abandoned: Vec<i64> =
+        queue.abandon(leaving, begun + STALE_AFTER).iter().map(|event| event.confirmed.id).collect();
     assert_eq!((abandoned, queue.stale_rows(begun + STALE_AFTER)), (vec![1, 3], 2));
 }

@@ -2,15 +2,15 @@
 //!
 //! For each aggregate, only the range of its spilled IDs is kept. The queue *requests* a reload once the aggregate has
 //! space for more events, or *postpones* it while the aggregate's first event cannot be published. One reload serves
-//! many aggregates, and only one is in flight at a time. [`State`] lists these steps, and [`sizing`] decides how many
-//! events a reload brings.
+//! many aggregates, and only one is in flight at a time.
 //!
-//! A reload reads an aggregate's range from its start. Events that must not join that range are *set aside*: those
-//! that are spilled while it is being read, and on an unordered route those that wait for a second pass.
-//!
-//! Aggregates are identified by the store's hash of them. One that sends several of its events in each batch has
-//! *ordered batches*, and may keep more events in memory.
+//! A reload fills an aggregate up to its *queue limit*, the number of events that it may hold in memory. [`Sizing`]
+//! derives that limit from the aggregate's [`Demand`], which records how quickly it uses up its events. The limit grows
+//! with each reload. It is also higher for an aggregate that sends several events in each batch (*ordered batches*),
+//! and for one whose events go to a *batch handler*, a consumer's function that takes many events per call.
 
+mod aggregate;
+mod range;
 mod sizing;
 
 use std::cmp::Reverse;
@@ -20,10 +20,12 @@ use foldhash::HashMap;
 use outbox_core::Unwanted;
 use tokio::time::Instant;
 
+use self::aggregate::SpilledIds;
+use self::range::{IdRange, union};
 pub(super) use self::sizing::EVENTS_PER_KEY;
 use self::sizing::{Demand, Sizing};
 use crate::Ordering;
-use crate::engine::deadline::earlier;
+use crate::engine::event::AggregateHash;
 
 /// The maximum number of aggregates with spilled events; each costs about 100 bytes. At the limit the route stops
 /// reading new events until some of those aggregates have drained.
@@ -44,19 +46,19 @@ const MAX_SKIPPABLE: usize = 100;
 /// sees event 10 and stops at ID 40, while the aggregate's events 20 and 30 are not committed yet. If the range ended
 /// at 40, one reload could scan up to 25 before the commit, and the next would return 30 without 20.
 #[derive(Debug)]
-pub(super) struct Spill {
+pub(super) struct SpillTracker {
     is_ordered: bool,
     sizing: Sizing,
-    aggregates: HashMap<u64, Spilled>,
+    aggregates: HashMap<AggregateHash, Entry>,
     /// The aggregates with so many spilled events that reads of new events skip them, to reach others sooner.
-    skippable: Vec<u64>,
-    /// The aggregates that wait for a reload, oldest first. An entry is valid only in [`State::Requested`].
-    requested: VecDeque<u64>,
-    /// The postponed reloads, earliest first. An entry is valid only while its aggregate is postponed until that time.
-    postponed: BinaryHeap<Reverse<(Instant, u64)>>,
+    skippable: Vec<AggregateHash>,
+    /// The aggregates whose reload was requested, oldest first. Some may since have been postponed or removed.
+    requested: VecDeque<AggregateHash>,
+    /// The deadlines of postponed reloads, earliest first. Some may since have been replaced or cancelled.
+    postponed: BinaryHeap<Reverse<(Instant, AggregateHash)>>,
 }
 
-impl Spill {
+impl SpillTracker {
     pub(super) fn new(ordering: Ordering, batch_size: usize) -> Self {
         Self::empty(ordering == Ordering::Aggregate, Sizing { batch_size, ordered_batch_budget: batch_size })
     }
@@ -82,48 +84,44 @@ impl Spill {
         self.aggregates.len()
     }
 
-    /// Whether the aggregate has a spilled event before `id`. Only for ordered routes, which have no second pass.
-    pub(super) fn has_spilled_before(&self, aggregate: u64, id: i64) -> bool {
-        let Some(spilled) = self.aggregates.get(&aggregate) else { return false };
-        spilled.range.first < id || spilled.during_reload().range.is_some_and(|range| range.first < id)
+    /// Whether the aggregate has a spilled event before `id`. Only for routes that keep each aggregate in order.
+    pub(super) fn has_spilled_before(&self, aggregate: AggregateHash, id: i64) -> bool {
+        self.aggregates.get(&aggregate).is_some_and(|entry| entry.ids.has_id_before(id))
     }
 
     /// Whether the aggregate spilled an event after the reload in flight began.
-    pub(super) fn has_spilled_during_reload(&self, aggregate: u64) -> bool {
-        self.aggregates.get(&aggregate).is_some_and(|spilled| spilled.during_reload().range.is_some())
+    pub(super) fn has_spilled_during_reload(&self, aggregate: AggregateHash) -> bool {
+        self.aggregates.get(&aggregate).is_some_and(|entry| entry.ids.has_spilled_during_reload())
     }
 
-    /// Whether `id` is in one of the aggregate's spilled ranges.
-    pub(super) fn covers(&self, aggregate: u64, id: i64) -> bool {
-        let Some(spilled) = self.aggregates.get(&aggregate) else { return false };
-        spilled.range.contains(id) || spilled.during_reload().contains(id) || spilled.second_pass.contains(id)
+    /// Whether a reload of the aggregate will scan this ID.
+    pub(super) fn covers(&self, aggregate: AggregateHash, id: i64) -> bool {
+        self.aggregates.get(&aggregate).is_some_and(|entry| entry.ids.contains(id))
     }
 
-    /// Records a spilled event. It is not read again until [`Spill::request`] is called for its aggregate.
-    pub(super) fn add(&mut self, aggregate: u64, id: i64) {
-        let event = Range { first: id, last: id };
-        let waits_for_second_pass = !self.is_ordered && self.aggregates.contains_key(&aggregate);
+    /// Records a spilled event. It is not read again until a reload is requested for its aggregate.
+    pub(super) fn add(&mut self, aggregate: AggregateHash, id: i64) {
         let skip_threshold = self.sizing.skip_threshold(self.aggregates.len());
-        let spilled = self.aggregates.entry(aggregate).or_insert(Spilled::new(event));
 
-        spilled.recent_spills += 1;
-        if spilled.recent_spills >= skip_threshold && !spilled.is_skippable && self.skippable.len() < MAX_SKIPPABLE {
-            spilled.is_skippable = true;
+        let entry = self
+            .aggregates
+            .entry(aggregate)
+            .and_modify(|entry| entry.ids.add(id, self.is_ordered))
+            .or_insert_with(|| Entry::new(id));
+        entry.recent_spills += 1;
+
+        let has_large_backlog = entry.recent_spills >= skip_threshold;
+        if has_large_backlog && !entry.is_skippable && self.skippable.len() < MAX_SKIPPABLE {
+            entry.is_skippable = true;
             self.skippable.push(aggregate);
-        }
-
-        match &mut spilled.state {
-            State::Reloading { meanwhile } => meanwhile.add(event),
-            State::Unrequested | State::Requested if waits_for_second_pass => spilled.second_pass.add(event),
-            _ => spilled.range = spilled.range.with(event),
         }
     }
 
     /// Stops tracking the aggregate.
-    pub(super) fn forget(&mut self, aggregate: u64) {
-        let Some(spilled) = self.aggregates.remove(&aggregate) else { return };
-        if spilled.is_skippable {
-            self.skippable.retain(|skippable| *skippable != aggregate);
+    pub(super) fn forget(&mut self, aggregate: AggregateHash) {
+        let Some(entry) = self.aggregates.remove(&aggregate) else { return };
+        if entry.is_skippable {
+            self.skippable.retain(|other| *other != aggregate);
         }
     }
 
@@ -132,16 +130,16 @@ impl Spill {
         *self = Self::empty(self.is_ordered, self.sizing);
     }
 
-    /// The aggregates whose events a read of new events may skip, and the ID above which it may do so. Each of them has
-    /// a spilled event at or below that ID, so whatever is skipped extends its range.
+    /// Tells a read of new events which aggregates it may skip, and above which ID. Each of them has a spilled event at
+    /// or below that ID, so whatever is skipped extends its range.
     ///
     /// The result is valid only if no reload is in flight, because a reload moves the start of the ranges.
-    pub(super) fn skippable(&self) -> Unwanted {
+    pub(super) fn unwanted(&self) -> Unwanted {
         let first_ids = self
             .skippable
             .iter()
             .filter_map(|aggregate| self.aggregates.get(aggregate))
-            .map(|spilled| spilled.range.first);
+            .map(|entry| entry.ids.range().first);
 
         // If there is no such aggregate, no ID may be skipped.
         let above = first_ids.max().unwrap_or(i64::MAX);
@@ -149,108 +147,94 @@ impl Spill {
     }
 
     /// Counts the events that a read has skipped as spilled. `id` is the last of them that the read has seen.
-    pub(super) fn record_skipped(&mut self, aggregate: u64, id: i64) {
-        if let Some(spilled) = self.aggregates.get_mut(&aggregate) {
-            spilled.range.last = spilled.range.last.max(id);
+    pub(super) fn record_skipped(&mut self, aggregate: AggregateHash, id: i64) {
+        if let Some(entry) = self.aggregates.get_mut(&aggregate) {
+            entry.ids.extend_to(id);
         }
     }
 
     /// The number of events that a spilled aggregate may hold in memory.
-    pub(super) fn queue_limit(&self, aggregate: u64) -> usize {
+    pub(super) fn queue_limit(&self, aggregate: AggregateHash) -> usize {
         match self.aggregates.get(&aggregate) {
-            Some(spilled) => self.sizing.queue_limit(spilled.demand, self.aggregates.len()),
+            Some(entry) => self.sizing.queue_limit(entry.demand, self.aggregates.len()),
             None => EVENTS_PER_KEY,
         }
     }
 
     /// How many queued events keep the publisher busy while the aggregate's next ones are being reloaded.
-    pub(super) fn reload_threshold(&self, aggregate: u64) -> usize {
+    pub(super) fn reload_threshold(&self, aggregate: AggregateHash) -> usize {
         match self.aggregates.get(&aggregate) {
-            Some(spilled) => self.sizing.reload_threshold(spilled.demand, self.aggregates.len()),
+            Some(entry) => self.sizing.reload_threshold(entry.demand, self.aggregates.len()),
             None => 0,
         }
     }
 
-    /// How many events fill a call of the batch handler, if the aggregate's last batch went to one.
-    pub(super) fn handler_batch_size(&self, aggregate: u64) -> Option<usize> {
+    /// If the aggregate's events go to a batch handler, returns how many that wants per call.
+    pub(super) fn handler_batch_size(&self, aggregate: AggregateHash) -> Option<usize> {
         self.aggregates.get(&aggregate)?.demand.handler_batch_size()
     }
 
     /// Records that a batch took this many of the aggregate's events. `handler_batch_size` is set if the batch went to
     /// a batch handler.
-    pub(super) fn record_batch(&mut self, aggregate: u64, events: usize, handler_batch_size: Option<usize>) {
-        if let Some(spilled) = self.aggregates.get_mut(&aggregate) {
-            spilled.demand.record_batch(events, handler_batch_size);
+    pub(super) fn record_batch(&mut self, aggregate: AggregateHash, events: usize, handler_batch_size: Option<usize>) {
+        if let Some(entry) = self.aggregates.get_mut(&aggregate) {
+            entry.demand.record_batch(events, handler_batch_size);
         }
     }
 
-    /// Takes away the higher queue limit of all aggregates that have ordered batches.
+    /// Forgets which aggregates have ordered batches, so that they lose their higher queue limit.
     pub(super) fn forget_ordered_batches(&mut self) {
-        for spilled in self.aggregates.values_mut() {
-            spilled.demand.forget_ordered_batch();
+        for entry in self.aggregates.values_mut() {
+            entry.demand.forget_ordered_batch();
         }
     }
 
-    /// Returns the aggregate's queue limit to its low start, because it has to wait. Its next reload is then small.
-    pub(super) fn reset_queue_limit(&mut self, aggregate: u64) {
-        if let Some(spilled) = self.aggregates.get_mut(&aggregate) {
-            spilled.demand.restart_growth();
-            spilled.demand.forget_batch_handler();
+    /// Resets the aggregate's queue limit to the minimum, because it has to wait. Its next reload is then small.
+    pub(super) fn reset_queue_limit(&mut self, aggregate: AggregateHash) {
+        if let Some(entry) = self.aggregates.get_mut(&aggregate) {
+            entry.demand.reset_queue_limit();
         }
     }
 
     /// Requests a reload for the aggregate. Does nothing if it has no spilled events, or if its reload is postponed.
-    pub(super) fn request(&mut self, aggregate: u64) {
-        if let Some(spilled) = self.aggregates.get_mut(&aggregate)
-            && spilled.state == State::Unrequested
+    pub(super) fn request_reload(&mut self, aggregate: AggregateHash) {
+        if let Some(entry) = self.aggregates.get_mut(&aggregate)
+            && entry.ids.is_unrequested()
         {
-            spilled.state = State::Requested;
+            entry.ids.mark_requested();
             self.requested.push_back(aggregate);
         }
     }
 
-    /// Postpones the aggregate's reload until its first event is due, keeping the earlier of two deadlines. A reload
-    /// that was already requested is postponed too; otherwise it would load that event only to spill it again, in a
-    /// loop.
-    pub(super) fn postpone(&mut self, aggregate: u64, until: Instant) {
-        let Some(spilled) = self.aggregates.get_mut(&aggregate) else { return };
+    /// Postpones the reload of an aggregate whose first event has just been spilled, because that event has to wait.
+    /// The earlier of two deadlines is kept.
+    ///
+    /// A reload that was already requested is postponed too. Otherwise it would load that event only to spill it again,
+    /// in a loop.
+    pub(super) fn postpone(&mut self, aggregate: AggregateHash, until: Instant) {
+        let Some(entry) = self.aggregates.get_mut(&aggregate) else { return };
 
         // After the wait, the aggregate starts with a small reload, and counts its spilled events from zero.
-        spilled.demand.restart_growth();
-        spilled.recent_spills = 0;
+        entry.demand.restart_growth();
+        entry.recent_spills = 0;
 
-        match &mut spilled.state {
-            State::Reloading { meanwhile } => meanwhile.postpone(until),
-            // The waiting event belongs to the second pass. The events in the first need not wait for it.
-            State::Unrequested | State::Requested if spilled.second_pass.range.is_some() => {
-                spilled.second_pass.postpone(until);
-            }
-            State::Postponed(current) if *current <= until => {}
-            State::Unrequested | State::Requested | State::Postponed(_) => {
-                spilled.state = State::Postponed(until);
-                self.postponed.push(Reverse((until, aggregate)));
-            }
+        let old_deadline = entry.ids.postponed_until();
+        entry.ids.postpone(until);
+        if entry.ids.postponed_until() != old_deadline {
+            self.postponed.push(Reverse((until, aggregate)));
         }
     }
 
-    /// Undoes [`postpone`](Self::postpone), because the aggregate's wait has ended early.
-    pub(super) fn reload_early(&mut self, aggregate: u64, now: Instant) {
-        let Some(spilled) = self.aggregates.get_mut(&aggregate) else { return };
-        match &mut spilled.state {
-            State::Postponed(_) => {
-                spilled.state = State::Requested;
-                self.requested.push_back(aggregate);
-                return;
-            }
-            State::Reloading { meanwhile } => meanwhile.postponed_until = None,
-            State::Unrequested | State::Requested => {}
-        }
+    /// Undoes [`postpone`](Self::postpone), because the aggregate's wait has ended before its deadline.
+    pub(super) fn reload_early(&mut self, aggregate: AggregateHash, now: Instant) {
+        let Some(entry) = self.aggregates.get_mut(&aggregate) else { return };
 
-        // On an unordered route, the event whose wait has ended may belong to the second pass, which has its own time.
-        // `postpone` keeps the earlier of two times. Setting `now` instead of `None` therefore also keeps another event
-        // from postponing that pass again.
-        if !self.is_ordered {
-            spilled.second_pass.postponed_until = Some(now);
+        if entry.ids.postponed_until().is_some() {
+            entry.ids.mark_requested();
+            self.requested.push_back(aggregate);
+        } else {
+            // The next reload is not postponed, but the event that waited may have been set aside for a later one.
+            entry.ids.make_set_aside_due(self.is_ordered, now);
         }
     }
 
@@ -267,19 +251,18 @@ impl Spill {
             }
 
             self.postponed.pop();
-            if let Some(spilled) = self.aggregates.get_mut(&aggregate)
-                && spilled.state == State::Postponed(until)
+            if let Some(entry) = self.aggregates.get_mut(&aggregate)
+                && entry.ids.postponed_until() == Some(until)
             {
-                spilled.state = State::Requested;
+                entry.ids.mark_requested();
                 self.requested.push_back(aggregate);
             }
         }
     }
 
     /// Whether the aggregate has spilled events whose reload is not postponed, so that they return as soon as they fit.
-    pub(super) fn will_reload(&self, aggregate: u64) -> bool {
-        let Some(spilled) = self.aggregates.get(&aggregate) else { return false };
-        !matches!(spilled.state, State::Postponed(_)) && spilled.during_reload().postponed_until.is_none()
+    pub(super) fn will_reload(&self, aggregate: AggregateHash) -> bool {
+        self.aggregates.get(&aggregate).is_some_and(|entry| entry.ids.will_reload())
     }
 
     pub(super) fn has_requests(&self) -> bool {
@@ -289,48 +272,52 @@ impl Spill {
     /// Starts one read that reloads the spilled events of the aggregates that have waited longest. It scans one range
     /// of IDs that covers them all. Returns `None` if no reload is requested.
     pub(super) fn begin_reload(&mut self) -> Option<Reload> {
+        let spilled_aggregates = self.aggregates.len();
+
         let mut aggregates = Vec::new();
-        let mut ids = None;
-        let mut wanted_events = 0_usize;
+        let mut range = None;
+        let mut capacity = 0_usize;
         let mut has_ordered_batches = false;
 
         while aggregates.len() < AGGREGATES_PER_RELOAD {
             let Some(aggregate) = self.requested.pop_front() else { break };
-
-            // The aggregate may still hold as many events as the threshold at which its reload was requested.
-            let free_events = self.queue_limit(aggregate) - self.reload_threshold(aggregate);
-            let Some(spilled) = self.aggregates.get_mut(&aggregate) else { continue };
-            if spilled.state != State::Requested {
+            let Some(entry) = self.aggregates.get_mut(&aggregate) else { continue };
+            if !entry.ids.is_requested() {
                 continue;
             }
 
-            spilled.state = State::Reloading { meanwhile: SetAside::default() };
+            entry.ids.mark_reloading();
             aggregates.push(aggregate);
-            ids = joined(ids, Some(spilled.range));
-            wanted_events = wanted_events.saturating_add(free_events);
-            has_ordered_batches |= spilled.demand.has_ordered_batches();
+            range = union(range, Some(entry.ids.range()));
+            capacity = capacity.saturating_add(self.sizing.reload_capacity(entry.demand, spilled_aggregates));
+            has_ordered_batches |= entry.demand.has_ordered_batches();
         }
 
-        let Range { first, last } = ids?;
+        let IdRange { first, last } = range?;
         let limit = if has_ordered_batches { self.sizing.max_ordered_batch_reload() } else { self.sizing.batch_size };
         // IDs are normally positive; saturate in case the table holds others.
-        Some(Reload { aggregates, after: first.saturating_sub(1), through: last, max_events: wanted_events.min(limit) })
+        Some(Reload { aggregates, after: first.saturating_sub(1), through: last, max_events: capacity.min(limit) })
     }
 
     /// Finishes a reload that scanned all IDs up to `covered`. Events spilled during the read stay spilled. Returns the
     /// aggregates that still have spilled events.
-    pub(super) fn end_reload(&mut self, reload: &Reload, covered: i64) -> Vec<u64> {
+    pub(super) fn end_reload(&mut self, reload: &Reload, covered: i64) -> Vec<AggregateHash> {
         let mut still_spilled = Vec::new();
 
         for &aggregate in &reload.aggregates {
-            let Some(spilled) = self.aggregates.get_mut(&aggregate) else { continue };
-            let has_spilled_events = spilled.apply_reload(covered, self.is_ordered);
-            if !has_spilled_events {
+            let Some(entry) = self.aggregates.get_mut(&aggregate) else { continue };
+            let Some(remaining) = entry.ids.after_reload(covered, self.is_ordered) else {
                 self.forget(aggregate);
                 continue;
+            };
+
+            let has_reached_aggregate = covered >= entry.ids.range().first;
+            if has_reached_aggregate {
+                entry.demand.record_reload();
             }
 
-            if let State::Postponed(until) = spilled.state {
+            entry.ids = remaining;
+            if let Some(until) = remaining.postponed_until() {
                 self.postponed.push(Reverse((until, aggregate)));
             }
             still_spilled.push(aggregate);
@@ -343,154 +330,26 @@ impl Spill {
 /// A read that reloads the spilled events of some aggregates, with `after < id <= through`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Reload {
-    pub(crate) aggregates: Vec<u64>,
+    pub(crate) aggregates: Vec<AggregateHash>,
     pub(crate) after: i64,
     pub(crate) through: i64,
     pub(crate) max_events: usize,
 }
 
-/// What is remembered of one aggregate's spilled events.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Spilled {
-    /// The IDs that the aggregate's next reload reads.
-    range: Range,
-    /// On an unordered route, the events that were spilled while `range` waited for its reload. Reloads start on them
-    /// only when they have finished `range`. Ordered routes leave this empty.
-    ///
-    /// Delayed events are spilled again after each reload. If they rejoined `range`, every reload would start with
-    /// them, and might never reach the later events that are ready to publish.
-    second_pass: SetAside,
-    state: State,
-
+/// What is known of one aggregate that has spilled events.
+#[derive(Debug)]
+struct Entry {
+    ids: SpilledIds,
+    demand: Demand,
     /// How many events were spilled since the reload was last postponed. Decides when the aggregate becomes skippable.
     recent_spills: usize,
+    /// Whether the aggregate is in [`SpillTracker::skippable`].
     is_skippable: bool,
-    demand: Demand,
 }
 
-impl Spilled {
-    fn new(range: Range) -> Self {
-        Self {
-            range,
-            second_pass: SetAside::default(),
-            state: State::Unrequested,
-            recent_spills: 0,
-            is_skippable: false,
-            demand: Demand::default(),
-        }
-    }
-
-    /// What was set aside since the reload in flight began. It is empty if there is no such reload.
-    fn during_reload(&self) -> SetAside {
-        match self.state {
-            State::Reloading { meanwhile } => meanwhile,
-            _ => SetAside::default(),
-        }
-    }
-
-    /// Applies a reload that scanned all IDs up to `covered`. Returns whether the aggregate still has spilled events.
-    fn apply_reload(&mut self, covered: i64, is_ordered: bool) -> bool {
-        let has_reached_range = covered >= self.range.first;
-        if has_reached_range {
-            self.demand.record_reload();
-        }
-
-        let set_aside = std::mem::take(&mut self.second_pass).with(self.during_reload());
-
-        // An unordered route finishes its range before it starts on what was set aside.
-        let unread = self.range.after(covered);
-        if !is_ordered && let Some(unread) = unread {
-            self.range = unread;
-            self.second_pass = set_aside;
-            self.state = State::Unrequested;
-            return true;
-        }
-
-        // Otherwise, all that is left becomes one range.
-        let Some(remaining) = joined(unread, set_aside.range) else { return false };
-        self.range = remaining;
-        self.state = match set_aside.postponed_until {
-            Some(until) => State::Postponed(until),
-            None => State::Unrequested,
-        };
-        true
-    }
-}
-
-/// Spilled events that a later reload reads, and the time until which that reload must wait.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-struct SetAside {
-    range: Option<Range>,
-    postponed_until: Option<Instant>,
-}
-
-impl SetAside {
-    fn contains(self, id: i64) -> bool {
-        self.range.is_some_and(|range| range.contains(id))
-    }
-
-    fn add(&mut self, events: Range) {
-        self.range = joined(self.range, Some(events));
-    }
-
-    fn postpone(&mut self, until: Instant) {
-        self.postponed_until = earlier(self.postponed_until, Some(until));
-    }
-
-    /// The events of both, with the earlier of their times.
-    fn with(self, other: Self) -> Self {
-        Self {
-            range: joined(self.range, other.range),
-            postponed_until: earlier(self.postponed_until, other.postponed_until),
-        }
-    }
-}
-
-/// An inclusive range of IDs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Range {
-    first: i64,
-    last: i64,
-}
-
-impl Range {
-    fn contains(self, id: i64) -> bool {
-        self.first <= id && id <= self.last
-    }
-
-    /// The smallest range that covers both.
-    fn with(self, other: Self) -> Self {
-        Self { first: self.first.min(other.first), last: self.last.max(other.last) }
-    }
-
-    /// The part of the range above `id`, if there is one.
-    fn after(self, id: i64) -> Option<Self> {
-        if self.last <= id {
-            return None;
-        }
-        Some(Self { first: self.first.max(id.saturating_add(1)), last: self.last })
-    }
-}
-
-/// The progress of an aggregate's reload.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// The spilled events are not needed until the aggregate's queued events have drained.
-    Unrequested,
-    /// A reload has been requested and has not started.
-    Requested,
-    /// The reload is postponed until this time, because the first event waits for a retry or a paused topic.
-    Postponed(Instant),
-    /// A reload is in flight. It may miss events that are spilled `meanwhile`, so those belong to a later reload, and
-    /// so does any postponement.
-    Reloading { meanwhile: SetAside },
-}
-
-/// The smallest range that covers both, where `None` is empty.
-fn joined(one: Option<Range>, other: Option<Range>) -> Option<Range> {
-    match (one, other) {
-        (Some(one), Some(other)) => Some(one.with(other)),
-        _ => one.or(other),
+impl Entry {
+    fn new(id: i64) -> Self {
+        Self { ids: SpilledIds::new(id), demand: Demand::default(), recent_spills: 0, is_skippable: false }
     }
 }
 

@@ -45,6 +45,11 @@ impl Sizing {
         demand.events_of(RELOAD_AT_BATCHES).min(self.queue_limit(demand, aggregates) / 2)
     }
 
+    /// How many events a reload may bring an aggregate: its limit, less those that it may still hold at that time.
+    pub(super) fn reload_capacity(self, demand: Demand, aggregates: usize) -> usize {
+        self.queue_limit(demand, aggregates) - self.reload_threshold(demand, aggregates)
+    }
+
     /// How many events an aggregate must have spilled before reads of new events skip it.
     pub(super) fn skip_threshold(self, aggregates: usize) -> usize {
         self.part_of_batch(aggregates).min(self.batch_size)
@@ -68,7 +73,7 @@ pub(super) struct Demand {
     reloads: u32,
     /// How many of the aggregate's events the last batch took, if that was more than one.
     events_per_batch: Option<usize>,
-    /// How many events fill a call of the batch handler, if the last batch went to one.
+    /// Set if the last batch went to a consumer's batch handler, which wants this many events per call.
     handler_batch_size: Option<usize>,
 }
 
@@ -103,7 +108,9 @@ impl Demand {
         self.events_per_batch = None;
     }
 
-    pub(super) fn forget_batch_handler(&mut self) {
+    /// Brings the queue limit back to [`EVENTS_PER_KEY`].
+    pub(super) fn reset_queue_limit(&mut self) {
+        self.restart_growth();
         self.handler_batch_size = None;
     }
 }

@@ -114,7 +114,7 @@ fn order_is_kept_when_events_commit_late_while_their_spilled_aggregate_is_reload
         }
     };
     read(&mut model, false, 1_000);
-    assert_eq!(model.queue.skippable().keys, [1, 2]);
+    assert_eq!(model.queue.unwanted().keys, [1, 2]);
     model.step(&Step::Late { key: 1 });
     model.step(&Step::Insert { key: 2, count: 40, delay: None });
     model.step(&Step::Late { key: 1 });

@@ -7,6 +7,7 @@ use std::time::Duration;
 use outbox_core::{Envelope, NewEvent, Payload, Retrying};
 use uuid::Uuid;
 
+use super::super::spill::EVENTS_PER_KEY;
 use super::super::*;
 
 use outbox_core::{EventId, RetryState};
@@ -144,11 +145,11 @@ impl Model {
         if reload && request.is_none() {
             return;
         }
-        for id in self.queue.take_spilled() {
+        for id in self.queue.take_newly_spilled() {
             assert!(self.known.remove(&id), "{id} was dropped without having been read");
             self.dropped.insert(id);
         }
-        let unwanted = self.queue.skippable();
+        let unwanted = self.queue.unwanted();
         let is_unwanted = |id: i64, row: &Row| id > unwanted.above && unwanted.keys.contains(&row.key);
         let wanted = |id: i64, row: &Row| match &request {
             Some(request) => request.aggregates.contains(&row.key) && id > request.after && id <= request.through,

@@ -1,0 +1,162 @@
+//! For each [`State`], the list of the queue's keys that wait in it, in the order in which they get their turn.
+//!
+//! A key that changes its state is not removed from its old list. The caller must therefore check that a key which it
+//! gets from a list is still in that state.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BinaryHeap, VecDeque};
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::state::State;
+use crate::engine::event::Key;
+
+type List = VecDeque<Key>;
+
+/// The lists of all states. A state that names a topic has one list per topic. `New` and `InFlight` have none.
+#[derive(Debug, Default)]
+pub(super) struct StateLists {
+    ready: List,
+    topic_paused: BTreeMap<Arc<str>, List>,
+    topic_busy: BTreeMap<Arc<str>, List>,
+    topic_slow: BTreeMap<Arc<str>, List>,
+    connection_suspects: List,
+    crash_suspects: List,
+    /// The end of the list of crash suspects: keys that get their turn only while `crash_suspects` is empty.
+    last_crash_suspects: List,
+    /// Delayed keys leave by their due time, the earliest first, so they are in a heap instead of a list.
+    delayed: BinaryHeap<Reverse<(Instant, Key)>>,
+}
+
+impl StateLists {
+    pub(super) fn push_back(&mut self, key: Key, state: &State) {
+        if let State::Delayed(due) = state {
+            self.delayed.push(Reverse((*due, key)));
+        } else if let Some(list) = self.get_or_create(state) {
+            list.push_back(key);
+        }
+    }
+
+    /// Makes the key the next that [`pop_front`](Self::pop_front) returns for this state.
+    pub(super) fn push_front(&mut self, key: Key, state: &State) {
+        if let Some(list) = self.get_or_create(state) {
+            list.push_front(key);
+        }
+    }
+
+    /// Adds a crash suspect that stays behind the ordinary ones, even those that are added later.
+    pub(super) fn push_last_crash_suspect(&mut self, key: Key) {
+        self.last_crash_suspects.push_back(key);
+    }
+
+    fn get_or_create(&mut self, state: &State) -> Option<&mut List> {
+        match state {
+            State::Ready => Some(&mut self.ready),
+            State::TopicPaused(topic) => Some(self.topic_paused.entry(Arc::clone(topic)).or_default()),
+            State::TopicBusy(topic) => Some(self.topic_busy.entry(Arc::clone(topic)).or_default()),
+            State::TopicSlow(topic) => Some(self.topic_slow.entry(Arc::clone(topic)).or_default()),
+            State::ConnectionSuspect => Some(&mut self.connection_suspects),
+            State::CrashSuspect => Some(&mut self.crash_suspects),
+            State::New | State::InFlight | State::Delayed(_) => None,
+        }
+    }
+
+    /// Takes the first key off a state's list. Delayed keys leave through [`pop_due`](Self::pop_due) instead.
+    pub(super) fn pop_front(&mut self, state: &State) -> Option<Key> {
+        match state {
+            State::Ready => self.ready.pop_front(),
+            State::TopicPaused(topic) => pop_front_of_topic(&mut self.topic_paused, topic),
+            State::TopicBusy(topic) => pop_front_of_topic(&mut self.topic_busy, topic),
+            State::TopicSlow(topic) => pop_front_of_topic(&mut self.topic_slow, topic),
+            State::ConnectionSuspect => self.connection_suspects.pop_front(),
+            State::CrashSuspect => self.crash_suspects.pop_front().or_else(|| self.last_crash_suspects.pop_front()),
+            State::New | State::InFlight | State::Delayed(_) => None,
+        }
+    }
+
+    /// The number of keys that [`pop_front`](Self::pop_front) can return for this state.
+    pub(super) fn len(&self, state: &State) -> usize {
+        match state {
+            State::Ready => self.ready.len(),
+            State::TopicPaused(topic) => self.topic_paused.get(topic).map_or(0, List::len),
+            State::TopicBusy(topic) => self.topic_busy.get(topic).map_or(0, List::len),
+            State::TopicSlow(topic) => self.topic_slow.get(topic).map_or(0, List::len),
+            State::ConnectionSuspect => self.connection_suspects.len(),
+            State::CrashSuspect => self.crash_suspects.len() + self.last_crash_suspects.len(),
+            State::New | State::InFlight | State::Delayed(_) => 0,
+        }
+    }
+
+    /// Removes a key that has left the queue from the list of a paused or slow topic, if it is at one of the ends.
+    ///
+    /// `Memory` drops the keys of such a topic until only a few are left, and counts them with [`len`](Self::len). That
+    /// should not include the dropped ones. A key is usually dropped just after it was added, so the ends are enough.
+    pub(super) fn remove_from_ends(&mut self, key: Key, state: &State) {
+        let list = match state {
+            State::TopicPaused(topic) => self.topic_paused.get_mut(topic),
+            State::TopicSlow(topic) => self.topic_slow.get_mut(topic),
+            _ => None,
+        };
+
+        if let Some(list) = list {
+            list.pop_back_if(|last| *last == key);
+            list.pop_front_if(|first| *first == key);
+        }
+    }
+
+    /// When the first delayed key is due.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.delayed.peek().map(|Reverse((due, _))| *due)
+    }
+
+    /// Takes the first delayed key, if it is due.
+    pub(super) fn pop_due(&mut self, now: Instant) -> Option<Listed> {
+        if self.next_due()? > now {
+            return None;
+        }
+
+        let Reverse((due, key)) = self.delayed.pop()?;
+        Some(Listed { key, state: State::Delayed(due) })
+    }
+
+    /// The delayed keys, in no particular order.
+    pub(super) fn delayed(&self) -> impl ExactSizeIterator<Item = Listed> {
+        self.delayed.iter().map(|Reverse((due, key))| Listed { key: *key, state: State::Delayed(*due) })
+    }
+
+    pub(super) fn retain_delayed(&mut self, keep: impl Fn(Key, &State) -> bool) {
+        self.delayed.retain(|Reverse((due, key))| keep(*key, &State::Delayed(*due)));
+    }
+
+    pub(super) fn busy_topics(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.topic_busy.keys()
+    }
+
+    pub(super) fn slow_topics(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.topic_slow.keys()
+    }
+
+    /// The first `count` keys that wait for each paused topic.
+    pub(super) fn first_of_paused_topics(&self, count: usize) -> impl Iterator<Item = Listed> {
+        self.topic_paused.iter().flat_map(move |(topic, keys)| {
+            keys.iter().take(count).map(|key| Listed { key: *key, state: State::TopicPaused(Arc::clone(topic)) })
+        })
+    }
+}
+
+/// A key, and the state in whose list it was found.
+#[derive(Debug)]
+pub(super) struct Listed {
+    pub(super) key: Key,
+    pub(super) state: State,
+}
+
+/// Takes the first key of a topic's list. A list that is found empty is removed.
+fn pop_front_of_topic(lists: &mut BTreeMap<Arc<str>, List>, topic: &str) -> Option<Key> {
+    let key = lists.get_mut(topic)?.pop_front();
+    if key.is_none() {
+        lists.remove(topic);
+    }
+    key
+}
