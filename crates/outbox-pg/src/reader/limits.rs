@@ -47,7 +47,7 @@ impl ReadLimit {
     }
 
     /// Whether earlier reads have timed out, so that reads need longer timeouts than those in `read_begin.sql`.
-    pub(crate) fn is_slow(&self) -> bool {
+    pub(crate) fn is_reduced(&self) -> bool {
         self.steps > 0
     }
 
@@ -203,13 +203,13 @@ mod tests {
         let mut read_limit = ReadLimit::default();
         read_limit.record_failure(Duration::from_secs(1), false);
         assert_eq!(
-            (read_limit.bytes(16 * MIB), read_limit.timeout(), read_limit.is_slow()),
+            (read_limit.bytes(16 * MIB), read_limit.timeout(), read_limit.is_reduced()),
             (16 * MIB, BASE_TIMEOUT, false)
         );
         read_limit.record_response();
         read_limit.record_failure(BASE_TIMEOUT, false);
         assert_eq!(
-            (read_limit.bytes(16 * MIB), read_limit.timeout(), read_limit.is_slow()),
+            (read_limit.bytes(16 * MIB), read_limit.timeout(), read_limit.is_reduced()),
             (4 * MIB, 2 * BASE_TIMEOUT, true)
         );
         for _ in 0..50 {
@@ -220,7 +220,7 @@ mod tests {
         for _ in 0..MAX_STEPS * READS_PER_STEP {
             read_limit.record_success();
         }
-        assert_eq!((read_limit.bytes(16 * MIB), read_limit.is_slow()), (16 * MIB, false));
+        assert_eq!((read_limit.bytes(16 * MIB), read_limit.is_reduced()), (16 * MIB, false));
     }
 
     #[test]

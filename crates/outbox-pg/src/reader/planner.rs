@@ -3,11 +3,13 @@
 //! The reader asks for a plan before each such read, and records the outcome afterwards. Plans affect only speed:
 //! `Cursor` decides which IDs a read must cover.
 //!
-//! - Reads rescan the IDs above the *watermark*, where events may still commit.
+//! - Reads rescan the IDs above the *watermark*, where events may still commit. That part is their *look-back*.
 //! - A *sampled read* first takes a sample of the server's locks. That is slow, but only it can advance the watermark.
 //! - A *quick read* takes one round trip and returns few events. It is used while the event rate is low.
 //! - *Unwanted* events belong to aggregates for which the relay has no room in memory. A sampled read may skip them,
 //!   and the relay loads them later.
+//! - Rows that are skipped or deleted do not count towards `LIMIT`, so a read that may meet many of them gets a *scan
+//!   range*: a limit on the number of IDs. Its width doubles after a fast read, and halves after a slow one.
 
 use std::time::Duration;
 
@@ -38,11 +40,13 @@ const LARGE_LAG: i64 = 32;
 pub(super) struct Planner {
     last_read: LastRead,
     /// A sampled read has failed, and none has caught up since. Deleted rows that are not yet vacuumed may be slowing
-    /// the scan, so reads are limited to a range of IDs.
+    /// the scan, so even unfiltered reads get a scan range.
     is_recovering: bool,
     /// When the last sample was taken.
     sampled_at: Instant,
     normal_range: ScanRange,
+    /// A narrower range, for reads that skip unwanted events. The reads that load those events wait for such a read, so
+    /// it must end soon.
     short_range: ScanRange,
 }
 
@@ -57,16 +61,20 @@ impl Planner {
         }
     }
 
-    /// Plans the next read. `quick_bounds` returns `None` if the cursor does not allow a quick one.
+    /// Plans the next read.
+    ///
+    /// `read_limit` reduces the bytes of each read after reads have timed out. `quick_bounds` returns `None` if the
+    /// cursor does not allow a quick read.
     pub(super) fn plan<'a>(
         &self,
         inputs: ReadInputs<'a>,
-        limit: &ReadLimit,
+        read_limit: &ReadLimit,
         quick_bounds: impl FnOnce() -> Option<QuickBounds>,
         now: Instant,
     ) -> Plan<'a> {
-        let may_be_quick =
-            self.last_read == LastRead::LowRate && !limit.is_slow() && !self.is_sample_due(inputs.watermark_lag, now);
+        let may_be_quick = self.last_read == LastRead::LowRate
+            && !read_limit.is_reduced()
+            && !self.is_sample_due(inputs.watermark_lag, now);
 
         if may_be_quick && let Some(bounds) = quick_bounds() {
             let events = inputs.max_events.clamp(1, QUICK_EVENTS);
@@ -74,7 +82,7 @@ impl Planner {
             return Plan::Quick(bounds, QuickLimits { events, row_bytes });
         }
 
-        Plan::Sampled(self.plan_sampled(inputs, limit))
+        Plan::Sampled(self.plan_sampled(inputs, read_limit))
     }
 
     fn is_sample_due(&self, watermark_lag: i64, now: Instant) -> bool {
@@ -82,7 +90,7 @@ impl Planner {
         watermark_lag > 0 && now - self.sampled_at >= interval
     }
 
-    pub(super) fn plan_sampled<'a>(&self, inputs: ReadInputs<'a>, limit: &ReadLimit) -> SampledPlan<'a> {
+    pub(super) fn plan_sampled<'a>(&self, inputs: ReadInputs<'a>, read_limit: &ReadLimit) -> SampledPlan<'a> {
         let rows = self.choose_rows(inputs);
         let range = self.choose_range(rows);
         let max_ids = match range {
@@ -91,37 +99,51 @@ impl Planner {
             RangeKind::Short => Some(self.short_range.width()),
         };
 
-        SampledPlan { max_events: inputs.max_events, max_bytes: limit.bytes(inputs.max_bytes), max_ids, rows, range }
+        SampledPlan {
+            max_events: inputs.max_events,
+            max_bytes: read_limit.bytes(inputs.max_bytes),
+            max_ids,
+            rows,
+            unwanted: inputs.unwanted,
+            range,
+        }
     }
 
-    fn choose_rows<'a>(&self, inputs: ReadInputs<'a>) -> RowSelection<'a> {
-        // At a low event rate, reading the unwanted events costs less than filtering them out.
-        let is_worth_skipping = !inputs.unwanted.keys.is_empty() && self.last_read != LastRead::LowRate;
+    fn choose_rows(&self, inputs: ReadInputs<'_>) -> RowSelection {
+        let has_unwanted = !inputs.unwanted.keys.is_empty();
+        // At a low event rate, reading the unwanted events costs less than adding a filter only for them.
+        let is_worth_skipping = inputs.is_filtered || self.last_read != LastRead::LowRate;
 
-        if inputs.is_filtered || is_worth_skipping {
-            RowSelection::Filtered { unwanted: inputs.unwanted }
+        if has_unwanted && is_worth_skipping {
+            RowSelection::OwnExceptUnwanted
+        } else if inputs.is_filtered {
+            RowSelection::Own
         } else {
             RowSelection::All
         }
     }
 
-    /// Rows that are filtered out or deleted do not count towards `LIMIT`, so only a range of IDs bounds a scan of
-    /// them.
-    fn choose_range(&self, rows: RowSelection<'_>) -> RangeKind {
+    fn choose_range(&self, rows: RowSelection) -> RangeKind {
         match rows {
-            RowSelection::All if self.is_recovering => RangeKind::Normal,
-            RowSelection::All => RangeKind::Unlimited,
-            RowSelection::Filtered { unwanted } if unwanted.keys.is_empty() => RangeKind::Normal,
-            // A range doubles after a fast read, and the short range has a stricter standard for that. Over a slow
-            // link it would never grow, so it would take very many reads to cross a large gap in the IDs.
-            RowSelection::Filtered { .. } if self.last_read == LastRead::PossibleGap => RangeKind::Normal,
-            RowSelection::Filtered { .. } => RangeKind::Short,
+            RowSelection::All => {
+                if self.is_recovering {
+                    RangeKind::Normal
+                } else {
+                    RangeKind::Unlimited
+                }
+            }
+            RowSelection::Own => RangeKind::Normal,
+            RowSelection::OwnExceptUnwanted => {
+                // The short range grows only after very fast reads, which a slow link never has. It could then take
+                // very many reads to cross a large gap in the IDs, so the normal range is used for that.
+                if self.last_read == LastRead::PossibleGap { RangeKind::Normal } else { RangeKind::Short }
+            }
         }
     }
 
-    /// A quick read can be cancelled without a further call here, so it counts as unsuccessful from its start.
+    /// A quick read can be cancelled without a further call here, so it counts as failed until it has succeeded.
     pub(super) fn record_quick_start(&mut self) {
-        self.last_read = LastRead::UnfinishedQuick;
+        self.last_read = LastRead::Other;
     }
 
     pub(super) fn record_quick_success(&mut self, events: usize) {
@@ -136,10 +158,10 @@ impl Planner {
         match outcome.end {
             ReadEnd::PageLimit => self.last_read = LastRead::Other,
             ReadEnd::RangeLimit(_) => {
-                let range = if plan.range == RangeKind::Short { &mut self.short_range } else { &mut self.normal_range };
-                range.adapt(outcome.elapsed);
+                self.adapt_range(plan.range, outcome.elapsed);
                 self.last_read = if outcome.has_skipped_unwanted { LastRead::Other } else { LastRead::PossibleGap };
             }
+            // The read has caught up as far as the cursor allows, which is sometimes only the look-back.
             ReadEnd::EndOfLookBack | ReadEnd::EndOfTable => {
                 self.reset_ranges();
                 self.is_recovering = false;
@@ -154,6 +176,15 @@ impl Planner {
         self.last_read = LastRead::Other;
     }
 
+    /// Adapts the width of a range to the time that it took to scan all of it.
+    fn adapt_range(&mut self, range: RangeKind, elapsed: Duration) {
+        match range {
+            RangeKind::Unlimited => {}
+            RangeKind::Normal => self.normal_range.adapt(elapsed),
+            RangeKind::Short => self.short_range.adapt(elapsed),
+        }
+    }
+
     pub(super) fn reset_ranges(&mut self) {
         self.normal_range.reset();
         self.short_range.reset();
@@ -165,11 +196,9 @@ impl Planner {
 enum LastRead {
     /// It caught up, and returned few events.
     LowRate,
-    /// It scanned its whole range of IDs without skipping an unwanted event, so it may be crossing a large gap.
+    /// It scanned its whole range without skipping an unwanted event, so it may be crossing a large gap in the IDs.
     PossibleGap,
-    /// It was a quick read that has not succeeded: it is running, has failed, or was cancelled or discarded.
-    UnfinishedQuick,
-    /// It found many events or failed, or there has been no read yet.
+    /// It found many events or has not succeeded, or there has been no read yet.
     Other,
 }
 
@@ -204,8 +233,9 @@ pub(super) struct SampledPlan<'a> {
     pub(super) max_bytes: usize,
     /// The most IDs to scan, or `None` for no limit.
     pub(super) max_ids: Option<i64>,
-    pub(super) rows: RowSelection<'a>,
-    /// Where `max_ids` comes from. The read's duration adapts that range.
+    pub(super) rows: RowSelection,
+    pub(super) unwanted: &'a Unwanted,
+    /// The scan range whose width is `max_ids`.
     range: RangeKind,
 }
 
@@ -217,21 +247,20 @@ impl SampledPlan<'_> {
 }
 
 /// The rows that a sampled read returns.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum RowSelection<'a> {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RowSelection {
+    /// Every row, so the read needs no filter.
     All,
-    /// Those of this route and relay, without the `unwanted` ones, of which there may be none.
-    Filtered {
-        unwanted: &'a Unwanted,
-    },
+    /// Those of this route and relay.
+    Own,
+    OwnExceptUnwanted,
 }
 
-/// The limit on the IDs that a sampled read scans.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// Which of the planner's scan ranges limits a sampled read.
+#[derive(Debug, Clone, Copy)]
 enum RangeKind {
     Unlimited,
     Normal,
-    /// For a read that skips unwanted events. The reads that load those events wait for it, so it must end soon.
     Short,
 }
 

@@ -55,7 +55,7 @@ pub(super) async fn read(
     state.read_limit.record_result(&result, started.elapsed());
     let Fetched { events, covered_through } = result?;
 
-    state.cursor.mark_returned(&row_ids(&events));
+    state.cursor.mark_in_memory(&row_ids(&events));
     Ok(ReadBatch { events, complete: covered_through >= requested.through, covered_through, ..ReadBatch::default() })
 }
 

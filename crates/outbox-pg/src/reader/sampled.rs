@@ -86,7 +86,7 @@ async fn fetch(source: &Source, state: &mut ReadState, plan: SampledPlan<'_>) ->
     let page = scan.fetch_page(session.connection(), &mut state.sizing).await?;
     let end = match page.end {
         PageEnd::Full => ReadEnd::PageLimit,
-        PageEnd::NoMoreRows => state.cursor.classify_end(&bounds),
+        PageEnd::NoMoreRows => bounds.classify_end(),
     };
 
     let passed_over = scan.fetch_passed_over(session.connection(), &page).await?;
@@ -146,7 +146,7 @@ impl Scan<'_> {
     fn query(&self, sizing: Sizing) -> PgQuery<'_> {
         let statements = match self.plan.rows {
             RowSelection::All => &self.source.sql.unfiltered,
-            RowSelection::Filtered { .. } => &self.source.sql.filtered,
+            RowSelection::Own | RowSelection::OwnExceptUnwanted => &self.source.sql.filtered,
         };
         let (sql, byte_limit) = match sizing {
             Sizing::EqualParts => (&statements.forward, self.plan.max_row_bytes()),
@@ -162,7 +162,9 @@ impl Scan<'_> {
 
         match self.plan.rows {
             RowSelection::All => query,
-            RowSelection::Filtered { unwanted } => {
+            RowSelection::Own | RowSelection::OwnExceptUnwanted => {
+                // Both use the same statement. With `Own`, there are no unwanted keys.
+                let unwanted = self.plan.unwanted;
                 let query = self.source.matching.bind(query, self.source.buckets);
                 query.bind(unwanted.above).bind(signed_keys(&unwanted.keys))
             }
@@ -176,12 +178,12 @@ impl Scan<'_> {
         connection: &mut PgConnection,
         page: &Page,
     ) -> Result<Vec<PassedOver>, sqlx::Error> {
-        let unwanted = match self.plan.rows {
-            RowSelection::Filtered { unwanted } if !unwanted.keys.is_empty() => unwanted,
-            _ => return Ok(Vec::new()),
-        };
+        if self.plan.rows != RowSelection::OwnExceptUnwanted {
+            return Ok(Vec::new());
+        }
 
         // The relay allows a read to skip events only above the ID `unwanted.above`.
+        let unwanted = self.plan.unwanted;
         let after = self.bounds.after.max(unwanted.above);
         let through = page.stopped_at().unwrap_or(self.bounds.through);
 

@@ -59,7 +59,7 @@ impl Source {
         begin_row: &PgRow,
         limit: &ReadLimit,
     ) -> Result<Snapshot, CallError> {
-        if limit.is_slow() {
+        if limit.is_reduced() {
             let milliseconds = limit.timeout().as_millis().to_string();
             connection.execute(statement::query(AssertSqlSafe(&*self.sql.set_timeout)).bind(milliseconds)).await?;
         }

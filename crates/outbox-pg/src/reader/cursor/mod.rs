@@ -10,6 +10,13 @@
 //! event is skipped, because every event at or below both IDs has been returned, and the position moves only to an ID
 //! that a read has scanned up to.
 //!
+//! Two things complicate that:
+//!
+//! - The watermark does not wait for a *long writer*, a transaction that has been open for seconds. When one ends, the
+//!   next read uses a lower *effective watermark*, to find its events.
+//! - A returned event is *in memory* until the relay has deleted it or, for lack of room, has *spilled* it: dropped it
+//!   from memory. Reads of new events exclude both kinds. Only a *refill* returns a spilled event again.
+//!
 //! This file does no I/O, so the model tests run the same code as the relay.
 
 mod returned;
@@ -22,9 +29,8 @@ use crate::reader::watermark::{LockHolder, Snapshot, Watermark};
 /// The limit on the already returned IDs that a read lists in order to exclude them. Each adds 8 bytes to the query.
 /// With more, reads fetch no new events, only late commits.
 ///
-/// Normally a few thousand IDs are excluded: the events that the relay has in memory. Those that it has dropped from
-/// memory count too while they are above the watermark, so without a limit the list could grow indefinitely while an
-/// open transaction holds back the watermark.
+/// Normally a few thousand IDs are excluded: the events in memory. But spilled events add to them while they are above
+/// the watermark, so the list could grow indefinitely while an open transaction holds the watermark back.
 const MAX_EXCLUDED: usize = 100_000;
 
 /// The number of IDs that may be allocated after a sample before the next one is needed. Only a sample advances the
@@ -62,78 +68,76 @@ impl Cursor {
     /// Returns the bounds of a sampled read in this snapshot, which must have been taken after the latest sample.
     /// Without `max_ids`, a limit on the number of IDs to scan, the read goes to the end of the table.
     pub(crate) fn sampled_bounds(&self, snapshot: &Snapshot, max_ids: Option<i64>) -> Bounds {
-        // This is normally the watermark. But the watermark does not wait for a long-running transaction. When that
-        // ends, one read looks back further, to find its events.
-        let look_back_start = self.watermark.look_back_start(snapshot);
-        let after = look_back_start.min(self.position);
+        let effective_watermark = self.watermark.effective_low(snapshot);
+        let after = effective_watermark.min(self.position);
         let excluded = self.returned.all_above(after);
 
-        // If too many IDs must be excluded, read only late commits until the watermark advances. After the position has
-        // moved back, there are excluded IDs above it too. They do not count, or they could keep it from ever
-        // advancing.
-        let excluded_in_look_back = excluded.iter().filter(|id| **id <= self.position).count();
-        let look_back_only = excluded_in_look_back > MAX_EXCLUDED;
-
-        let through = match max_ids {
-            _ if look_back_only => self.position,
-            Some(max_ids) => self.limited_end(look_back_start, max_ids),
-            None => TABLE_END,
+        let look_back_only = self.is_look_back_overfull(&excluded);
+        let through = if look_back_only {
+            self.position
+        } else if let Some(max_ids) = max_ids {
+            let origin = self.limit_origin(after, effective_watermark);
+            self.extend_to_table_end(origin.saturating_add(max_ids))
+        } else {
+            TABLE_END
         };
         Bounds { after, excluded, through, look_back_only }
     }
 
-    /// Returns the last ID of a read that may scan `max_ids` IDs.
-    fn limited_end(&self, look_back_start: i64, max_ids: i64) -> i64 {
-        // The IDs are normally counted from the position. While an open transaction holds back the watermark, every
-        // read repeats the same look-back. If that used up the limit, no read would reach new events.
-        //
-        // A look-back below the watermark is not repeated. It does count, so that several reads can divide it among
-        // them.
-        let starts_below_watermark = look_back_start < self.watermark.low();
-        let start = if starts_below_watermark { look_back_start.min(self.position) } else { self.position };
-        let end = start.saturating_add(max_ids);
-
-        // A read that gets as far as the sequence's value goes on to the end of the table. Normally no rows are there.
-        // But if an operator has set the sequence back from 900 to 100, rows 101 to 900 may exist and must be found.
-        // The highest ID is unknown, so the position cannot skip other routes' rows there, and every read rescans them.
-        if end < self.watermark.sampled_sequence() { end } else { TABLE_END }
+    /// Whether the look-back has so many `excluded` IDs that reads must stop at the position, until the watermark has
+    /// advanced.
+    ///
+    /// IDs above the position, which exist after it has moved back, do not count. Suppose that they did, and that there
+    /// were too many of them. Every read would then stop at the position, so it could never move past those IDs.
+    fn is_look_back_overfull(&self, excluded: &[i64]) -> bool {
+        excluded.iter().filter(|id| **id <= self.position).count() > MAX_EXCLUDED
     }
 
-    /// Tells where a sampled read ended if it ran out of rows before it reached its row or byte limit.
-    pub(crate) fn classify_end(&self, bounds: &Bounds) -> ReadEnd {
-        if bounds.look_back_only {
-            ReadEnd::EndOfLookBack
-        } else if bounds.through < self.watermark.sampled_sequence() {
-            ReadEnd::RangeLimit(bounds.through)
+    /// Returns the ID from which the limit on a read's IDs is counted, for a read that starts above `after`.
+    fn limit_origin(&self, after: i64, effective_watermark: i64) -> i64 {
+        let looks_back_for_long_writer = effective_watermark < self.watermark.low();
+        if looks_back_for_long_writer {
+            // This look-back is made only once, so the limit may cut it short. The next read then continues it.
+            after
         } else {
-            ReadEnd::EndOfTable
+            // While the watermark is held back, every read repeats the same look-back. If that used up the limit, no
+            // read would reach new events.
+            self.position
         }
     }
 
-    /// Advances the position and the watermark after a sampled read has returned `ids`, in ascending order. Returns the
+    /// Lifts the limit of a read whose `end` reaches the sequence's value.
+    ///
+    /// Normally no rows are above that value. But if an operator has set the sequence back from 900 to 100, rows 101 to
+    /// 900 may exist and must be found.
+    fn extend_to_table_end(&self, end: i64) -> i64 {
+        if end < self.watermark.sampled_sequence() { end } else { TABLE_END }
+    }
+
+    /// Advances the watermark and the position after a sampled read has returned `ids`, in ascending order. Returns the
     /// number of late commits among them.
     pub(crate) fn advance_after_sampled_read(&mut self, snapshot: &Snapshot, ids: &[i64], end: ReadEnd) -> usize {
         let late = self.count_late(ids);
         let last = ids.last().copied().unwrap_or(self.position);
-        self.is_caught_up = end == ReadEnd::EndOfTable;
-
-        // A read can hit a limit within the look-back. The position then moves back, so that the next read continues
-        // from there even if the watermark advances.
-        self.position = match end {
-            ReadEnd::PageLimit => last,
-            ReadEnd::RangeLimit(through) => through,
-            ReadEnd::EndOfLookBack | ReadEnd::EndOfTable => self.position.max(last),
-        };
 
         self.watermark.advance(snapshot);
-        self.mark_returned(ids);
+        let new_watermark = self.watermark.low();
 
-        // The last returned ID can be far behind, if the later rows belong to other routes or were deleted. The whole
-        // table was scanned, so the position can move up to the watermark. Later reads then avoid those rows.
-        if end == ReadEnd::EndOfTable {
-            self.position = self.position.max(self.watermark.low());
-        }
+        self.is_caught_up = end == ReadEnd::EndOfTable;
+        self.position = match end {
+            // Either limit can be within the look-back. The position then moves back, so that the next read continues
+            // from there although the watermark may have advanced.
+            ReadEnd::PageLimit => last,
+            ReadEnd::RangeLimit(through) => through,
+            ReadEnd::EndOfLookBack => self.position.max(last),
+            // The last returned ID can be far behind, if the later rows belong to other routes or were deleted. They
+            // have all been scanned, so the position can move up to the watermark. Later reads then avoid those rows.
+            ReadEnd::EndOfTable => self.position.max(last).max(new_watermark),
+        };
 
+        self.mark_in_memory(ids);
+
+        // A spilled ID is kept only to exclude it from reads of new events, and those now start above this ID.
         self.returned.forget_spilled_through(self.next_read_start());
         late
     }
@@ -158,8 +162,8 @@ impl Cursor {
         })
     }
 
-    /// Whether the snapshot of a quick read shows the end of a long-running transaction, for which the watermark did
-    /// not wait. Its events may be below the start of the read, so the read must be discarded.
+    /// Whether the snapshot of a quick read shows that a long writer has ended. Its events may be below the start of
+    /// the read, so the read must be discarded.
     pub(crate) fn missed_long_writer(&self, snapshot: &Snapshot) -> bool {
         self.watermark.has_ended_long_writer(snapshot)
     }
@@ -171,11 +175,11 @@ impl Cursor {
         let last = ids.last().copied().unwrap_or(self.position);
 
         self.position = self.position.max(last);
-        self.mark_returned(ids);
+        self.mark_in_memory(ids);
         late
     }
 
-    /// Returns the ID above which the next read starts, unless a long-running transaction has ended.
+    /// Returns the ID above which the next read starts, unless a long writer has ended.
     fn next_read_start(&self) -> i64 {
         self.watermark.low().min(self.position)
     }
@@ -185,8 +189,8 @@ impl Cursor {
         ids.iter().take_while(|id| **id <= self.position).count()
     }
 
-    /// Records that these events were returned to the relay.
-    pub(crate) fn mark_returned(&mut self, ids: &[i64]) {
+    /// Records that a read of any kind has returned these events, so that the relay has them in memory.
+    pub(crate) fn mark_in_memory(&mut self, ids: &[i64]) {
         self.returned.mark_in_memory(ids);
     }
 
@@ -195,13 +199,11 @@ impl Cursor {
         self.returned.forget(ids);
     }
 
-    /// Records that the relay has *spilled* these events: it has dropped them from memory for lack of room. Only a read
-    /// with [`refill_bounds`](Self::refill_bounds) returns them again.
     pub(crate) fn mark_spilled(&mut self, ids: &[i64]) {
         self.returned.mark_spilled(ids);
     }
 
-    /// Returns the bounds of a read that reloads spilled events. It excludes only the events that are in memory.
+    /// Returns the bounds of a refill. It excludes only the events that are in memory.
     pub(crate) fn refill_bounds(&self, after: i64) -> Bounds {
         Bounds { after, excluded: self.returned.in_memory_above(after), through: TABLE_END, look_back_only: false }
     }
@@ -217,7 +219,7 @@ impl Cursor {
     }
 
     /// Returns the highest ID that the *sweep*, a periodic scan for missed events, may check. Every event up to that ID
-    /// has been returned, and no new one can appear there, not even from a long-running transaction.
+    /// has been returned, and no new one can appear there, not even from a long writer.
     pub(crate) fn sweep_limit(&self) -> i64 {
         self.watermark.low_including_long_writers().min(self.position)
     }
@@ -248,6 +250,19 @@ pub(crate) struct Bounds {
     pub(crate) look_back_only: bool,
 }
 
+impl Bounds {
+    /// Tells where a sampled read ended if it ran out of rows before it reached its row or byte limit.
+    pub(crate) const fn classify_end(&self) -> ReadEnd {
+        if self.look_back_only {
+            ReadEnd::EndOfLookBack
+        } else if self.through == TABLE_END {
+            ReadEnd::EndOfTable
+        } else {
+            ReadEnd::RangeLimit(self.through)
+        }
+    }
+}
+
 /// The bounds of a quick read, which scans from `after` to the end of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
@@ -256,7 +271,7 @@ pub(crate) struct QuickBounds {
     pub(crate) excluded: Vec<i64>,
     /// If the sequence is above this value, the read scans nothing and a sampled read must follow.
     pub(crate) max_sequence: i64,
-    /// There are long-running transactions, whose end only the read's snapshot shows.
+    /// There are long writers, whose end only the read's snapshot shows.
     pub(crate) needs_snapshot: bool,
 }
 

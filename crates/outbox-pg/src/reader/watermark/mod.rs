@@ -1,17 +1,17 @@
 //! Computes the *low watermark*: the event ID at or below which no new event can appear, except from a long writer (see
 //! below). A route's reader looks back over the IDs above it, because their transactions may commit late. No I/O.
 //!
-//! A transaction locks the table `events` before it allocates an ID, and keeps the lock until it ends. A *sample* reads
-//! the ID sequence's value, and then lists these *lock holders*. Suppose that a sample finds the value 100 and the
-//! holders A and B. Only A and B can still commit an ID up to 100. Once a later sample lists neither of them, and the
-//! read that follows it has succeeded, the watermark advances to 100.
+//! A transaction locks the table `events` before it allocates an ID, and keeps the lock until it ends. The holders of
+//! that lock are the *writers*. A *sample* reads the ID sequence's value, and then lists them. Suppose that a sample
+//! finds the value 100 and the writers A and B. Only A and B can still commit an ID up to 100. Once a later sample
+//! lists neither of them, and the read that follows it has succeeded, the watermark advances to 100.
 //!
-//! One slow transaction would hold the watermark back indefinitely. After [`LONG_WRITER_AGE`], a holder therefore
+//! One slow transaction would hold the watermark back indefinitely. After [`LONG_WRITER_AGE`], a writer therefore
 //! becomes a *long writer*, for which the watermark no longer waits. When a read's snapshot shows that it has ended,
 //! that read starts at the writer's *floor*, an ID below all of its events.
 //!
-//! For each read that takes a sample, `Cursor` calls `add_sample`, `look_back_start` and, if the read succeeds,
-//! `advance`. The header of `reader` proves that this skips no event.
+//! For each read that takes a sample, the caller uses `add_sample`, `effective_low` and, if the read succeeds,
+//! `advance`. The module documentation of `crate::reader` proves that this skips no event.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -22,7 +22,7 @@ use tokio::time::Instant;
 /// The watermark therefore normally lags by at most this long.
 const LONG_WRITER_AGE: Duration = Duration::from_secs(2);
 
-/// The maximum number of samples that wait for their lock holders to end. A sample is normally removed within
+/// The maximum number of samples that wait for their writers to end. A sample is normally removed within
 /// [`LONG_WRITER_AGE`]. Dropping the oldest is safe: the watermark then waits for a later sample.
 const MAX_SAMPLES: usize = 4_096;
 
@@ -32,9 +32,9 @@ const MAX_SAMPLES: usize = 4_096;
 pub(crate) struct Watermark {
     /// The low watermark.
     low: i64,
-    /// Samples that wait for their lock holders to end, oldest first. The latest sample is always among them.
+    /// Samples that wait for their writers to end, oldest first. The latest sample is always among them.
     samples: VecDeque<Sample>,
-    /// The lock holders that are not yet known to have ended.
+    /// The writers that are not yet known to have ended.
     writers: BTreeMap<Vxid, Writer>,
 }
 
@@ -54,13 +54,13 @@ impl Watermark {
         if self.samples.len() >= MAX_SAMPLES {
             self.samples.pop_front();
         }
-        let holders = holders.into_iter().map(|holder| holder.vxid).collect();
-        self.samples.push_back(Sample { sequence, holders });
+        let vxids = holders.into_iter().map(|holder| holder.vxid).collect();
+        self.samples.push_back(Sample { sequence, vxids });
     }
 
     /// Returns the ID above which a read in this snapshot must look for late commits. This is the watermark, unless
     /// long writers have ended; it is then the lowest of their `floor` values.
-    pub(crate) fn look_back_start(&self, snapshot: &Snapshot) -> i64 {
+    pub(crate) fn effective_low(&self, snapshot: &Snapshot) -> i64 {
         self.ended_long_writers(snapshot).map(|writer| writer.floor).fold(self.low, i64::min)
     }
 
@@ -79,28 +79,45 @@ impl Watermark {
 
     /// Advances the watermark after the read for the latest sample has succeeded in this snapshot.
     pub(crate) fn advance(&mut self, snapshot: &Snapshot) {
-        // Take the latest sample out, because the others are compared with it and removed in place.
-        let Some(current) = self.samples.pop_back() else { return };
+        let Some(latest) = self.samples.pop_back() else { return };
+        self.forget_ended_writers(&latest, snapshot);
 
+        // The watermark still waits for these writers, and for no others.
+        let awaited: Vec<&Vxid> = latest.vxids.iter().filter(|vxid| !self.is_long_writer(vxid)).collect();
+        self.finish_samples_without(&awaited);
+        if awaited.is_empty() {
+            self.low = self.low.max(latest.sequence);
+        }
+
+        // The latest sample is kept in any case, because `sampled_sequence` reads it.
+        self.samples.push_back(latest);
+    }
+
+    fn forget_ended_writers(&mut self, latest: &Sample, snapshot: &Snapshot) {
         self.writers.retain(|vxid, writer| {
-            let ended_before_sample = !current.holders.contains(vxid);
-            // A long writer can commit between the sample and the snapshot. The sample then still lists it, but this
-            // read has already started at its floor.
+            let ended_before_sample = !latest.vxids.contains(vxid);
+            // A long writer can commit between the sample and the snapshot, and this read has then started at its
+            // floor. The sample still lists it, so once forgotten it is awaited again. That only delays the watermark.
             let ended_before_snapshot = writer.is_long && writer.ended_in(snapshot);
 
             let has_ended = ended_before_sample || ended_before_snapshot;
             !has_ended
         });
+    }
 
-        for sample in self.samples.iter().chain([&current]) {
-            if !sample.is_waiting(&current, &self.writers) {
-                self.low = self.low.max(sample.sequence);
-            }
+    /// Removes the samples that list none of the `awaited` writers, and raises the watermark to their values.
+    fn finish_samples_without(&mut self, awaited: &[&Vxid]) {
+        let (waiting, finished): (VecDeque<_>, VecDeque<_>) =
+            self.samples.drain(..).partition(|sample| sample.lists_any(awaited));
+
+        self.samples = waiting;
+        for sample in finished {
+            self.low = self.low.max(sample.sequence);
         }
+    }
 
-        // The current sample is kept even if it waits for nothing, because `sampled_sequence` reads it.
-        self.samples.retain(|sample| sample.is_waiting(&current, &self.writers));
-        self.samples.push_back(current);
+    fn is_long_writer(&self, vxid: &str) -> bool {
+        self.writers.get(vxid).is_some_and(|writer| writer.is_long)
     }
 
     pub(crate) fn long_writer_count(&self) -> usize {
@@ -118,22 +135,17 @@ impl Watermark {
     }
 }
 
-/// The sequence value, and the lock holders that were listed after it was read.
+/// The sequence value, and the writers that were listed after it was read.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
 struct Sample {
     sequence: i64,
-    holders: BTreeSet<Vxid>,
+    vxids: BTreeSet<Vxid>,
 }
 
 impl Sample {
-    /// Whether the watermark cannot advance to this sample's value yet, because the `current` sample still lists one of
-    /// its lock holders. Long writers do not count.
-    fn is_waiting(&self, current: &Self, writers: &BTreeMap<Vxid, Writer>) -> bool {
-        self.holders.iter().any(|vxid| {
-            let is_long = writers.get(vxid).is_some_and(|writer| writer.is_long);
-            !is_long && current.holders.contains(vxid)
-        })
+    fn lists_any(&self, writers: &[&Vxid]) -> bool {
+        writers.iter().any(|vxid| self.vxids.contains(*vxid))
     }
 }
 
@@ -141,7 +153,7 @@ impl Sample {
 /// prepared transaction keeps it.
 pub(crate) type Vxid = String;
 
-/// A transaction that holds `RowExclusiveLock` on `events`, with its transaction ID if one has been assigned.
+/// A writer as the server lists it: a holder of `RowExclusiveLock` on `events`, with its transaction ID if it has one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
 pub(crate) struct LockHolder {
@@ -149,7 +161,7 @@ pub(crate) struct LockHolder {
     pub(crate) xid: Option<u32>,
 }
 
-/// A lock holder, tracked across samples.
+/// What is known about a writer from all samples that have listed it.
 #[derive(Debug)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
 struct Writer {

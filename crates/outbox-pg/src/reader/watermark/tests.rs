@@ -69,7 +69,7 @@ fn long_running_writer_stops_holding_back_the_watermark_once_its_transaction_id_
     let mut watermark = Watermark::default();
     let read = |watermark: &mut Watermark, sequence, holders, after, snapshot: &Snapshot| {
         watermark.add_sample(sequence, holders, start + after);
-        let start_id = watermark.look_back_start(snapshot);
+        let start_id = watermark.effective_low(snapshot);
         watermark.advance(snapshot);
         (start_id, watermark.low())
     };

@@ -357,7 +357,7 @@ impl Schedule {
         let (ids, page_end) = self.page(table, &bounds, |_, aggregate| lane_buckets.contains(&aggregate));
         let end = match page_end {
             PageEnd::Full => ReadEnd::PageLimit,
-            PageEnd::NoMoreRows => self.cursor.classify_end(&bounds),
+            PageEnd::NoMoreRows => bounds.classify_end(),
         };
         let reported = match (self.variant, end) {
             (Variant::KeepsCursorOnFullPage, ReadEnd::PageLimit) => ReadEnd::EndOfLookBack,
@@ -399,7 +399,7 @@ impl Schedule {
         let (ids, end) = self.page(table, &bounds, |id, aggregate| {
             id <= through && spilled.contains(&aggregate) && lane_buckets.contains(&aggregate)
         });
-        self.cursor.mark_returned(&ids);
+        self.cursor.mark_in_memory(&ids);
         for id in &ids {
             match self.is_current(table[id]) {
                 true => self.deliver(*id, table[id]),
