@@ -4,6 +4,12 @@
 //!
 //! Versions are recorded in the outbox schema's `_sqlx_migrations` table, in the sqlx format.
 //!
+//! # Failures
+//!
+//! Each change runs in a transaction of its own, which holds the migration lock. If the change fails, its transaction
+//! is dropped, and the driver then only queues the `ROLLBACK`. Each result therefore passes through
+//! `roll_back_if_failed`, which sends that `ROLLBACK` and so releases the lock.
+//!
 //! # Citus
 //!
 //! Citus is an extension that distributes tables over several servers. There, a transaction that writes or handles
@@ -94,8 +100,6 @@ pub async fn up(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>
     // The history's indexes are built concurrently, which cannot be done in the migrations' transaction.
     history_key::build_indexes(conn, schema).await?;
 
-    // Each change in this file runs in a transaction of its own, which it drops if it fails. That only queues the
-    // rollback, so `roll_back_if_failed` must send it to release the migration lock.
     let result = run::apply(conn, schema).await;
     let applied = roll_back_if_failed(conn, schema, result).await?;
 
@@ -108,8 +112,8 @@ pub async fn up(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>
 /// This is not a migration, because Citus can be added at any time. A failure to install it is only logged, so that a
 /// service whose role lacks the privilege still starts.
 pub(crate) async fn set_up_citus_if_needed(conn: &mut PgConnection, schema: &SchemaName) -> Result<(), sqlx::Error> {
-    let is_citus_without_trigger = layout::read(conn, schema).await?.needs_trigger();
-    if !is_citus_without_trigger {
+    let layout = layout::read(conn, schema).await?;
+    if !layout.needs_trigger() {
         return Ok(());
     }
 
@@ -160,7 +164,7 @@ pub async fn down(conn: &mut PgConnection, schema: &SchemaName, target: i64) -> 
 /// # Cancel safety
 /// See [`up`].
 pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
-    let result = set_doorbell(conn, schema, Trigger::On).await;
+    let result = set_doorbell(conn, schema, DoorbellState::On).await;
     let was_missing = roll_back_if_failed(conn, schema, result).await?;
     Ok(was_missing)
 }
@@ -175,29 +179,36 @@ pub async fn add_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Resul
 /// # Cancel safety
 /// See [`up`].
 pub async fn remove_doorbell(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, MigrateError> {
-    let result = set_doorbell(conn, schema, Trigger::Off).await;
+    let result = set_doorbell(conn, schema, DoorbellState::Off).await;
     let existed = roll_back_if_failed(conn, schema, result).await?;
     Ok(existed)
 }
 
 /// The state of the doorbell trigger.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Trigger {
+enum DoorbellState {
     On,
     /// It is missing or disabled.
     Off,
 }
 
 /// Creates or drops the doorbell trigger, unless it already is as `wanted`. Returns whether it has changed anything.
-async fn set_doorbell(conn: &mut PgConnection, schema: &SchemaName, wanted: Trigger) -> Result<bool, MigrateError> {
+async fn set_doorbell(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    wanted: DoorbellState,
+) -> Result<bool, MigrateError> {
     let mut tx = begin(conn, schema).await?;
 
-    let current = read_doorbell(&mut tx, schema).await?;
-    let is_change = current.is_some_and(|current| current != wanted);
+    let is_change = match read_doorbell(&mut tx, schema).await? {
+        Some(current) => current != wanted,
+        // Without its table, there is no trigger to create or drop.
+        None => false,
+    };
     if is_change {
         let template = match wanted {
-            Trigger::On => DOORBELL_ON,
-            Trigger::Off => DOORBELL_OFF,
+            DoorbellState::On => DOORBELL_ON,
+            DoorbellState::Off => DOORBELL_OFF,
         };
         sqlx::raw_sql(AssertSqlSafe(schema.sql(template))).execute(&mut *tx).await?;
     }
@@ -207,10 +218,10 @@ async fn set_doorbell(conn: &mut PgConnection, schema: &SchemaName, wanted: Trig
 }
 
 /// Returns the state of the doorbell trigger, or `None` if its table `events` does not exist.
-async fn read_doorbell(tx: &mut PgConnection, schema: &SchemaName) -> sqlx::Result<Option<Trigger>> {
+async fn read_doorbell(tx: &mut PgConnection, schema: &SchemaName) -> sqlx::Result<Option<DoorbellState>> {
     let status: Option<TriggerStatus> =
         statement::query_as(DOORBELL_STATUS).bind(schema.as_str()).fetch_optional(tx).await?;
-    Ok(status.map(|status| if status.is_enabled { Trigger::On } else { Trigger::Off }))
+    Ok(status.map(|status| if status.is_enabled { DoorbellState::On } else { DoorbellState::Off }))
 }
 
 /// Returns the statement that drops the doorbell trigger, for use with [`sql`].
