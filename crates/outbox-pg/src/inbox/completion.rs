@@ -19,8 +19,6 @@ pub(super) struct Completer {
     method: Method,
     /// Knows the server from which the events were read. If it is set, they can be completed only on that server.
     fence: Option<ServerFence>,
-    /// Whether the statements of a handler's transaction may be named prepared statements.
-    pub(super) uses_named_statements: bool,
 }
 
 impl Completer {
@@ -29,7 +27,7 @@ impl Completer {
             one_sql: queue.sql(include_str!("sql/queue_complete.sql")),
             many_sql: queue.sql(include_str!("sql/queue_complete_all.sql")),
         };
-        Self { method, fence: None, uses_named_statements: true }
+        Self { method, fence: None }
     }
 
     /// Moves the events to the table `history` of `queue` from now on, instead of deleting them.
@@ -41,15 +39,20 @@ impl Completer {
         self.fence = Some(fence);
     }
 
-    /// Returns 1, or 0 if the event is no longer queued.
-    pub(super) async fn complete_one(&self, tx: &mut PgConnection, event: &Envelope) -> sqlx::Result<u64> {
+    /// Returns 1, or 0 if the event is no longer queued. `uses_named_statements` allows a named prepared statement.
+    pub(super) async fn complete_one(
+        &self,
+        tx: &mut PgConnection,
+        event: &Envelope,
+        uses_named_statements: bool,
+    ) -> sqlx::Result<u64> {
         let one_sql = match &self.method {
             Method::Delete { one_sql, .. } => one_sql,
             Method::MoveToHistory { .. } => return self.complete_many(tx, &[event]).await,
         };
 
         let query = statement::query(AssertSqlSafe(Arc::clone(one_sql)))
-            .persistent(self.uses_named_statements)
+            .persistent(uses_named_statements)
             .bind(event.id)
             .bind(event.event_id.as_uuid());
         let completed = Completed::from_row(&tx.fetch_one(query).await?)?;

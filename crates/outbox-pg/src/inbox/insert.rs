@@ -10,6 +10,15 @@
 //! Suppose that a position is 100. The span 100..120 *continues* it, and so does the redelivered span 90..120. The span
 //! 110..120 does not, because ten messages would be missing, and neither does one from a recreated stream or topic. If
 //! any span does not continue its position, the statement stores nothing.
+//!
+//! # Locking
+//!
+//! The statement takes the queue's lock itself, and sets `lock_timeout` for that. By then it has already waited for its
+//! tables, with no timeout. It is therefore run in one of two ways:
+//!
+//! - Normally it is unnamed and follows `begin_locked`, which takes the lock and sets the timeout beforehand.
+//! - On a *direct* connection, one without a pooler, it can be a named prepared statement. It then runs without
+//!   `begin_locked`, to save round trips.
 
 use std::slice;
 use std::sync::Arc;
@@ -26,11 +35,11 @@ use crate::SchemaName;
 use crate::db::schema::filled;
 use crate::db::{session, sqlstate, statement};
 
-/// The number of parameters that `queue_store.sql` has before those that advance the positions.
-const STORE_PARAMETERS: usize = 12;
+/// The number of parameters that identify the queue's lock. Every form of the statement starts with them.
+const LOCK_PARAMETERS: usize = 1;
 
-/// The number of parameters that `positions_pass.sql` has before those that advance the positions.
-const ADVANCE_ONLY_PARAMETERS: usize = 1;
+/// The number of parameters that `bind_rows` adds: nine arrays of columns, the redrive flag and the consumer.
+const ROW_PARAMETERS: usize = 11;
 
 /// Inserts rows into one local queue.
 pub(super) struct Inserter<'q> {
@@ -71,15 +80,9 @@ impl Inserter<'_> {
     ) -> sqlx::Result<Outcome> {
         // The positions must not advance before the whole batch is stored, so only the last row gets the real spans.
         // The other rows get empty spans with the same starts, which are checked in the same way but advance nothing.
-        let empty_spans: Vec<Span>;
-        let intent_before_last = match intent.advance() {
-            Some(advance) => {
-                empty_spans =
-                    advance.spans.iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect();
-                Intent::Received(Some(Advance { spans: &empty_spans, ..advance }))
-            }
-            None => intent,
-        };
+        let empty_spans: Vec<Span> =
+            intent.spans().iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect();
+        let intent_before_last = intent.with_spans(&empty_spans);
 
         let mut total = 0;
         for (index, row) in rows.iter().enumerate() {
@@ -109,19 +112,17 @@ impl Inserter<'_> {
         }
     }
 
+    /// Runs the statement once. On a direct connection outside a transaction, it commits implicitly, in one round trip.
     pub(super) async fn insert_in_one_statement(
         &self,
         conn: &mut PgConnection,
         rows: &[Row<'_>],
         intent: Intent<'_>,
     ) -> sqlx::Result<Outcome> {
-        // Without a pooler, a named statement with an implicit transaction takes only one round trip.
         if self.is_direct && !conn.is_in_transaction() {
             return execute(conn, self.query(rows, intent).persistent(true)).await;
         }
 
-        // The statement takes the queue's lock itself. Taking it beforehand also sets `lock_timeout` in time to limit
-        // the statement's wait for the tables.
         let mut tx = begin_locked(conn, self.schema).await?;
         let outcome = execute(&mut tx, self.query(rows, intent)).await?;
         tx.commit().await?;
@@ -136,8 +137,7 @@ impl Inserter<'_> {
         rows: &[Row<'_>],
         intent: Intent<'_>,
     ) -> sqlx::Result<bool> {
-        // Both branches begin a transaction. On a direct connection, the lock is left to the statement itself, which
-        // saves a round trip.
+        // To be able to roll back, this needs an explicit transaction even on a direct connection.
         let mut tx =
             if self.is_direct { session::begin_query(conn).await? } else { begin_locked(conn, self.schema).await? };
 
@@ -158,11 +158,19 @@ impl Inserter<'_> {
 
     /// Chooses the form of the statement, and binds its parameters.
     fn query(&self, rows: &[Row<'_>], intent: Intent<'_>) -> InsertQuery {
-        match intent.advance() {
-            None => self.bind_rows(self.start_query(&self.sql.store), rows, intent),
-            Some(advance) if rows.is_empty() => advance.bind(self.start_query(&self.sql.advance_only)),
-            Some(advance) => advance.bind(self.bind_rows(self.start_query(&self.sql.store_and_advance), rows, intent)),
+        let Some(advance) = intent.advance() else {
+            let query = self.start_query(&self.sql.store);
+            return self.bind_rows(query, rows, intent);
+        };
+
+        if rows.is_empty() {
+            let query = self.start_query(&self.sql.advance_only);
+            return advance.bind(query);
         }
+
+        let query = self.start_query(&self.sql.store_and_advance);
+        let with_rows = self.bind_rows(query, rows, intent);
+        advance.bind(with_rows)
     }
 
     /// Binds the first parameter of every form, which identifies the queue's lock.
@@ -189,15 +197,18 @@ pub(super) struct InsertSql {
 
 impl InsertSql {
     pub(super) fn new(queue: &SchemaName, inbox: &SchemaName) -> Self {
-        // Each of these is a subquery, which takes the place of `{advance}`.
+        let with_rows = include_str!("sql/queue_store.sql");
+        let without_rows = include_str!("sql/positions_pass.sql");
+
+        // Each of these is a subquery, which takes the place of `{advance}`. Its parameters follow all others.
         let no_advance = queue.sql(include_str!("sql/positions_unused.sql"));
-        let advance_after_rows = Advance::sql(queue, STORE_PARAMETERS + 1);
-        let advance_alone = Advance::sql(queue, ADVANCE_ONLY_PARAMETERS + 1);
+        let advance_with_rows = Advance::sql(queue, LOCK_PARAMETERS + ROW_PARAMETERS + 1);
+        let advance_without_rows = Advance::sql(queue, LOCK_PARAMETERS + 1);
 
         Self {
-            store: render(include_str!("sql/queue_store.sql"), queue, inbox, &no_advance),
-            store_and_advance: render(include_str!("sql/queue_store.sql"), queue, inbox, &advance_after_rows),
-            advance_only: render(include_str!("sql/positions_pass.sql"), queue, inbox, &advance_alone),
+            store: render(with_rows, queue, inbox, &no_advance),
+            store_and_advance: render(with_rows, queue, inbox, &advance_with_rows),
+            advance_only: render(without_rows, queue, inbox, &advance_without_rows),
         }
     }
 }
@@ -212,8 +223,8 @@ fn render(template: &str, queue: &SchemaName, inbox: &SchemaName, advance: &str)
 /// Why a batch of messages is inserted.
 #[derive(Clone, Copy)]
 pub(super) enum Intent<'a> {
-    /// The broker has delivered them. The `Advance` has their spans, if the consumer tracks its positions.
-    Received(Option<Advance<'a>>),
+    /// The broker has delivered them. `advance` has their spans, if the consumer tracks its positions.
+    Received { advance: Option<Advance<'a>> },
     /// They were dead-lettered as undecodable, an operator has redriven them, and they have been decoded again.
     Redriven,
 }
@@ -221,8 +232,23 @@ pub(super) enum Intent<'a> {
 impl<'a> Intent<'a> {
     const fn advance(self) -> Option<Advance<'a>> {
         match self {
-            Self::Received(advance) => advance,
+            Self::Received { advance } => advance,
             Self::Redriven => None,
+        }
+    }
+
+    const fn spans(self) -> &'a [Span] {
+        match self.advance() {
+            Some(advance) => advance.spans,
+            None => &[],
+        }
+    }
+
+    /// Replaces the spans. An intent that advances no positions stays as it is.
+    const fn with_spans(self, spans: &'a [Span]) -> Self {
+        match self.advance() {
+            Some(advance) => Self::Received { advance: Some(Advance { spans, ..advance }) },
+            None => self,
         }
     }
 }
@@ -234,6 +260,15 @@ pub(super) enum Outcome {
     Queued(u64),
     /// It has refused the rows, because a span does not continue its position.
     Discontinuous,
+}
+
+impl Outcome {
+    pub(super) const fn queued_count(self) -> u64 {
+        match self {
+            Self::Queued(count) => count,
+            Self::Discontinuous => 0,
+        }
+    }
 }
 
 /// Runs a statement from [`Inserter::query`].

@@ -29,6 +29,7 @@ mod completion;
 pub mod directory;
 mod error;
 mod gap;
+mod gap_queries;
 mod handled;
 mod host;
 mod host_selector;

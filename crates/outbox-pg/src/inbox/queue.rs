@@ -39,9 +39,11 @@ use crate::db::{session, statement};
 pub struct LocalQueue {
     consumer: String,
     schema: SchemaName,
-    inbox: SchemaName,
+    inbox_schema: SchemaName,
     /// See [`set_direct`](Self::set_direct).
     is_direct: bool,
+    /// Whether the statements of a handler's transaction may be named prepared statements.
+    uses_named_statements: bool,
 
     completer: Completer,
     key_ordering: KeyOrdering,
@@ -58,8 +60,9 @@ impl LocalQueue {
     pub fn new(inbox: &Inbox, consumer: &str, schema: SchemaName) -> Self {
         Self {
             consumer: consumer.to_owned(),
-            inbox: inbox.schema.clone(),
+            inbox_schema: inbox.schema.clone(),
             is_direct: false,
+            uses_named_statements: true,
             completer: Completer::new(&schema),
             key_ordering: KeyOrdering::new(&schema, &inbox.schema),
             insert_sql: InsertSql::new(&schema, &inbox.schema),
@@ -74,7 +77,7 @@ impl LocalQueue {
     /// [`Outbox::without_named_statements`](crate::Outbox::without_named_statements).
     #[must_use]
     pub const fn without_named_statements(mut self) -> Self {
-        self.completer.uses_named_statements = false;
+        self.uses_named_statements = false;
         self
     }
 
@@ -107,7 +110,13 @@ impl LocalQueue {
     }
 }
 
-/// Storing received messages.
+/// Storing received messages, in one of three ways:
+///
+/// | Method | Advances the positions | If a message is a duplicate | Returns |
+/// |---|---|---|---|
+/// | `store` | No | Skips it | The number of messages stored |
+/// | `store_at` | If asked to | Skips it | The same, or `None` if it refuses the batch |
+/// | `store_if_new` | If asked to | Stores nothing | Whether it has stored the batch |
 impl LocalQueue {
     /// Stores the messages that have not been received before, and returns their number. A message that is undecodable,
     /// or that the table rejects, is stored so that the relay dead-letters it.
@@ -115,11 +124,13 @@ impl LocalQueue {
     /// # Errors
     /// Returns the database error. A prefix of the messages may have been stored, so call again with the same ones.
     pub async fn store(&self, conn: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
-        self.store_without_advance(conn, deliveries, Intent::Received(None)).await
+        let intent = Intent::Received { advance: None };
+        let outcome = self.inserter().insert_batch(conn, deliveries, intent).await.map_err(store_failed)?;
+        Ok(outcome.queued_count())
     }
 
-    /// Like [`store`](Self::store), for a batch whose place at the broker is known. The same statement advances the
-    /// consumer's [`positions`](Self::positions) to the end of the batch.
+    /// Like [`store`](Self::store). With an `advance`, the same statement also moves the consumer's
+    /// [`positions`](Self::positions) to the end of the batch.
     ///
     /// If messages may be missing between a position and the batch, this refuses the batch and returns `None`.
     ///
@@ -132,9 +143,8 @@ impl LocalQueue {
         deliveries: &[Delivery],
         advance: Option<Advance<'_>>,
     ) -> Result<Option<u64>, StoreError> {
-        let outcome = self.inserter().insert_batch(conn, deliveries, Intent::Received(advance)).await;
-
-        match outcome.map_err(store_failed)? {
+        let intent = Intent::Received { advance };
+        match self.inserter().insert_batch(conn, deliveries, intent).await.map_err(store_failed)? {
             Outcome::Queued(count) => Ok(Some(count)),
             Outcome::Discontinuous => Ok(None),
         }
@@ -163,7 +173,7 @@ impl LocalQueue {
             return Ok(false);
         }
 
-        self.inserter().insert_all_or_none(conn, &rows, Intent::Received(advance)).await.map_err(store_failed)
+        self.inserter().insert_all_or_none(conn, &rows, Intent::Received { advance }).await.map_err(store_failed)
     }
 
     /// Runs the statement of [`store`](Self::store) without messages, to find out whether this connection can store.
@@ -172,21 +182,18 @@ impl LocalQueue {
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn probe(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
-        self.inserter().insert_in_one_statement(conn, &[], Intent::Received(None)).await.map_err(store_failed)?;
+        let intent = Intent::Received { advance: None };
+        self.inserter().insert_in_one_statement(conn, &[], intent).await.map_err(store_failed)?;
         Ok(())
     }
 
-    async fn store_without_advance(
-        &self,
-        conn: &mut PgConnection,
-        deliveries: &[Delivery],
-        intent: Intent<'_>,
-    ) -> Result<u64, StoreError> {
-        match self.inserter().insert_batch(conn, deliveries, intent).await.map_err(store_failed)? {
-            Outcome::Queued(count) => Ok(count),
-            // Only a batch that advances a position can leave a gap, so this does not occur.
-            Outcome::Discontinuous => Ok(0),
-        }
+    /// Begins a transaction that holds the queue's lock.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn begin<'a>(&self, conn: &'a mut PgConnection) -> Result<PgTransaction<'a>, StoreError> {
+        begin_locked(conn, &self.schema).await.map_err(|error| store_error("locking the local queue", error))
     }
 
     fn inserter(&self) -> Inserter<'_> {
@@ -201,36 +208,30 @@ impl LocalQueue {
     }
 }
 
-/// Taking the queue's lock, and choosing how CloudEvents are ordered.
+/// Switching to ordering CloudEvents by their message keys. **Both methods can make a permanent change.**
 ///
 /// Events are handled in order per aggregate ID. Old releases take that ID from a CloudEvent's subject, and newer ones
 /// from its message key. An aggregate that was queued under both IDs would lose its order. A consumer therefore
-/// *switches* to keys, permanently, only once its queue is empty and none of its processes runs an old release.
+/// *switches* to keys only once that is safe: its queue is empty, and none of its processes runs an old release.
+///
+/// Support for text keys came one release before that for binary keys, so each kind has its own switch.
 impl LocalQueue {
-    /// Begins a transaction that holds the queue's lock.
+    /// Takes the queue's lock, and switches to text keys if that is safe.
     ///
-    /// # Errors
-    /// Returns the database error.
-    #[doc(hidden)]
-    pub async fn begin<'a>(&self, conn: &'a mut PgConnection) -> Result<PgTransaction<'a>, StoreError> {
-        begin_locked(conn, &self.schema).await.map_err(|error| store_error("locking the local queue", error))
-    }
-
-    /// Like [`begin`](Self::begin), and also switches to ordering by text keys if the consumer is ready for that.
-    ///
-    /// Returns the transaction, and whether the consumer orders by those keys now.
+    /// Returns `(tx, has_switched)`: the transaction that holds the lock, and whether the switch has been made, now or
+    /// earlier.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn lock<'a>(&self, conn: &'a mut PgConnection) -> Result<(PgTransaction<'a>, bool), StoreError> {
         let mut tx = self.begin(conn).await?;
-        let orders_by_key = self.key_ordering.try_switch(&mut tx, &self.consumer, KeyKind::Text).await?;
-        Ok((tx, orders_by_key))
+        let has_switched = self.key_ordering.try_switch(&mut tx, &self.consumer, KeyKind::Text).await?;
+        Ok((tx, has_switched))
     }
 
-    /// Switches to ordering by keys that are not text, if the consumer is ready for that. Returns whether it orders by
-    /// those keys now. `tx` must hold the queue's lock.
+    /// Switches to binary keys if that is safe. Returns whether the switch has been made, now or earlier. `tx` must
+    /// hold the queue's lock.
     ///
     /// # Errors
     /// Returns the database error.
@@ -242,10 +243,10 @@ impl LocalQueue {
 
 /// Reading and writing the inbox.
 impl LocalQueue {
-    /// Returns a map with an entry for each of the `ids` that is in the inbox.
+    /// Looks up which of the `ids` have been received before. The map has an entry for each of those, and no others.
     ///
-    /// With `also_search_queue`, the value for an event that is still queued is `Some((aggregate_id, event_type))`.
-    /// `None` means that the event has left the queue, or that the queue was not searched.
+    /// The values matter only with `also_search_queue`. An event that is still queued then has
+    /// `Some((aggregate_id, event_type))`, and one that has left the queue has `None`.
     ///
     /// # Errors
     /// Returns the database error.
@@ -269,40 +270,34 @@ impl LocalQueue {
             .await
             .map_err(|error| store_error("looking up received IDs", error))?;
 
-        let mut known = HashMap::with_capacity(rows.len());
-        for KnownRow { event_id, aggregate_id, event_type } in rows {
-            let queued = match (aggregate_id, event_type) {
-                (Some(aggregate_id), Some(event_type)) => Some((aggregate_id, event_type)),
-                _ => None,
-            };
-            known.insert(EventId::from_uuid(event_id), queued);
-        }
-        Ok(known)
+        Ok(rows.into_iter().map(|row| (EventId::from_uuid(row.event_id), row.queued_as)).collect())
     }
 
-    /// Whether the inbox shows that this consumer has received a message, ever or `within` that time.
+    /// Whether the inbox shows that this consumer has received a message. If `within` is set, only messages that
+    /// arrived at most that long ago count.
     ///
     /// # Errors
     /// Returns the database error. A missing inbox is not an error.
     #[doc(hidden)]
     pub async fn has_received(&self, conn: &mut PgConnection, within: Option<Duration>) -> Result<bool, StoreError> {
-        let query = statement::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/queue_has_received.sql"))))
-            .bind(&self.consumer)
-            .bind(within.map(|time| time.as_secs_f64()));
+        let sql = self.inbox_schema.sql(include_str!("sql/queue_has_received.sql"));
+        let query =
+            statement::query(AssertSqlSafe(sql)).bind(&self.consumer).bind(within.map(|time| time.as_secs_f64()));
         fetch_bool_if_accessible(conn, "reading the inbox", query).await
     }
 
-    /// Whether a process of this consumer that does not update the [`positions`](Self::positions) has recently received
-    /// from `subscription`. That is the case during a rolling upgrade from release 0.1.4.
+    /// Whether an *untracked replica* has recently received from `subscription`.
+    ///
+    /// A *replica* is one of the consumer's processes. It is untracked if it runs release 0.1.4, which does not update
+    /// the [`positions`](Self::positions). Such replicas exist during a rolling upgrade.
     ///
     /// # Errors
     /// Returns the database error. A missing table is not an error.
     #[doc(hidden)]
     pub async fn has_untracked_replica(&self, conn: &mut PgConnection, subscription: &str) -> Result<bool, StoreError> {
-        let query = statement::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/replicas_untracked.sql"))))
-            .bind(&self.consumer)
-            .bind(subscription)
-            .bind(self.schema.as_str());
+        let sql = self.inbox_schema.sql(include_str!("sql/replicas_untracked.sql"));
+        let query =
+            statement::query(AssertSqlSafe(sql)).bind(&self.consumer).bind(subscription).bind(self.schema.as_str());
         fetch_bool_if_accessible(conn, "reading the replicas", query).await
     }
 
@@ -375,7 +370,8 @@ impl LocalQueue {
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn store_redriven(&self, tx: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
-        self.store_without_advance(tx, deliveries, Intent::Redriven).await
+        let outcome = self.inserter().insert_batch(tx, deliveries, Intent::Redriven).await.map_err(store_failed)?;
+        Ok(outcome.queued_count())
     }
 }
 
@@ -399,7 +395,7 @@ impl LocalQueue {
     /// # Errors
     /// Returns the database error, which is also the case if an earlier statement of the transaction failed.
     pub async fn complete(&self, tx: &mut PgConnection, event: &Envelope) -> Result<bool, sqlx::Error> {
-        let removed = self.completer.complete_one(tx, event).await?;
+        let removed = self.completer.complete_one(tx, event, self.uses_named_statements).await?;
         Ok(removed > 0)
     }
 
@@ -415,15 +411,15 @@ impl LocalQueue {
     /// Starts a *group* in `tx`: several handler calls that share one transaction. Returns the transaction's identity,
     /// with which another connection can watch it for lock waits.
     ///
-    /// Of the consumer's groups that are `exclusive`, only one runs at a time. If this is one, and another is running,
-    /// the result is `None`.
+    /// An `exclusive` group does not start while another exclusive group of this consumer runs. That is the only case
+    /// in which this returns `None`.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn begin_group(&self, tx: &mut PgConnection, exclusive: bool) -> sqlx::Result<Option<GroupTransaction>> {
         let query = statement::query(include_str!("sql/group_begin.sql"))
-            .persistent(self.completer.uses_named_statements)
+            .persistent(self.uses_named_statements)
             .bind(self.schema.as_str())
             .bind(exclusive);
         let Some(row) = tx.fetch_optional(query).await? else { return Ok(None) };
@@ -431,16 +427,24 @@ impl LocalQueue {
     }
 }
 
-/// A row of `queue_known.sql`. It has an aggregate ID and an event type only if the event was found in the queue.
+/// A row of `queue_known.sql`: an event that is in the inbox.
 struct KnownRow {
     event_id: Uuid,
-    aggregate_id: Option<String>,
-    event_type: Option<String>,
+    /// Its aggregate ID and event type, if it was found in the queue.
+    queued_as: Option<(String, String)>,
 }
 
 impl FromRow<'_, PgRow> for KnownRow {
     fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        Ok(Self { event_id: row.try_get(0)?, aggregate_id: row.try_get(1)?, event_type: row.try_get(2)? })
+        let event_id = row.try_get(0)?;
+        let aggregate_id: Option<String> = row.try_get(1)?;
+        let event_type: Option<String> = row.try_get(2)?;
+
+        let queued_as = match (aggregate_id, event_type) {
+            (Some(aggregate_id), Some(event_type)) => Some((aggregate_id, event_type)),
+            _ => None,
+        };
+        Ok(Self { event_id, queued_as })
     }
 }
 

@@ -19,12 +19,12 @@ use uuid::Uuid;
 
 use super::{Inbox, MIN_RETENTION};
 use crate::SchemaName;
-use crate::admin::events::snapshot as begin_snapshot;
-use crate::admin::operator::{Selector, begin_looking as begin_read_only, micros, system_time};
+use crate::admin::events;
+use crate::admin::operator::{self, Selector, micros, system_time};
 use crate::db::schema::filled;
 use crate::db::{session, sqlstate, statement};
 
-/// One pass over the history, in one snapshot and in no particular order.
+/// One pass over the history, in no particular order. It reads from a cursor, so all pages share one snapshot.
 #[derive(Debug)]
 pub struct Publications<'a>(PgTransaction<'a>);
 
@@ -66,8 +66,9 @@ pub struct Publication {
     pub aggregate_id: String,
     pub event_type: String,
     pub published_at: SystemTime,
-    /// `None` unless the event has been replayed. Then `published_at` belongs to the replay, and this is the event's
-    /// creation time, which stands in for the time of its first publication.
+    /// The creation time of a replayed event, and `None` for any other.
+    ///
+    /// A replay replaces `published_at`, so this is the best estimate of when the event was first published.
     pub replayed_from: Option<SystemTime>,
 }
 
@@ -93,17 +94,19 @@ pub async fn history_start(
     schema: &SchemaName,
     statement_timeout: Duration,
 ) -> sqlx::Result<Option<SystemTime>> {
-    let mut tx = begin_snapshot(conn, statement_timeout).await?;
-
+    // Both queries see the same snapshot.
+    let mut tx = events::snapshot(conn, statement_timeout).await?;
     let oldest_partition = oldest_partition_micros(&mut tx, schema).await?;
     let oldest_event = oldest_event_micros(&mut tx, schema, oldest_partition.as_ref()).await?;
     tx.commit().await?;
 
     let Some(oldest_event) = oldest_event else { return Ok(None) };
 
-    // The history was kept when its oldest event was published. In a quiet outbox it can be much older than that, which
-    // its oldest partition shows: only a relay that keeps a history creates one, and it does so before the partition's
-    // time range ends. The earlier of the two times is the better estimate.
+    // The history began no later than either of two times, so take the earlier:
+    //
+    // - The publication of its oldest event. In a quiet outbox, that can be long after the history began.
+    // - The end of its oldest partition. Only a relay that keeps a history creates partitions, and it may create one at
+    //   any time before the partition's range ends. The start of that range therefore proves nothing.
     let start_micros = match oldest_partition {
         Some(partition) => oldest_event.min(partition.end),
         None => oldest_event,
@@ -112,20 +115,21 @@ pub async fn history_start(
 }
 
 /// Returns the time of the history's oldest event, in microseconds since the Unix epoch, or `None` if it has none.
+///
+/// A replayed event counts with its creation time, but only if a partition from that time remains. Otherwise the other
+/// events of that time may have expired.
 async fn oldest_event_micros(
     tx: &mut PgConnection,
     schema: &SchemaName,
     oldest_partition: Option<&Range<i64>>,
 ) -> sqlx::Result<Option<i64>> {
-    // A replayed event counts with its creation time, unless that is before every partition. The other events of that
-    // time may then have expired, so it does not show that the history is complete from there.
-    let count_replayed_from = match oldest_partition {
+    let min_creation_micros = match oldest_partition {
         Some(partition) => partition.start,
-        None => 0, // the epoch, so that all of them count
+        None => 0, // the epoch, so that all replayed events count
     };
 
     statement::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/verify_history_start.sql"))))
-        .bind(count_replayed_from)
+        .bind(min_creation_micros)
         .fetch_one(tx)
         .await
 }
@@ -177,16 +181,19 @@ impl Receipts {
     /// Returns the time from which no entry has been purged.
     #[must_use]
     pub fn complete_from(&self, now: SystemTime) -> SystemTime {
-        // A purge removes the oldest entries first, so none is missing after the oldest one that remains.
+        // A purge removes the oldest entries first, so the inbox is complete from the oldest one that remains.
         let oldest_entry = self.first_at.unwrap_or(now);
-        // A purge never removes entries that are younger than this.
-        let latest_purge_cutoff = now - MIN_RETENTION;
+        // Every entry is kept for at least `MIN_RETENTION`, so the inbox is also complete from that long ago.
+        let retention_start = now - MIN_RETENTION;
 
-        oldest_entry.min(latest_purge_cutoff)
+        // It is complete from either time, so take the earlier.
+        oldest_entry.min(retention_start)
     }
 
-    /// Whether the consumer whose local queue is in `queue_schema` has received one of the `events`, and is no longer
-    /// running. If so, it may be this consumer under a former name.
+    /// Whether any of the `events` is *with a stopped consumer*: another consumer has received it, and no longer runs.
+    /// `queue_schema` identifies that other consumer, by the schema of its local queue.
+    ///
+    /// The caller asks because a renamed consumer leaves its earlier entries under its former name.
     ///
     /// # Errors
     /// Returns the database error.
@@ -287,8 +294,12 @@ impl Unpublished {
 
 /// Counts the pending events and the dead letters that `selector` matches, apart from replayed ones.
 ///
-/// All of them must have been written before `horizon`, and before the end of the selector's period. The start of that
-/// period applies only to dead letters, which must have failed after it.
+/// The selector's time range applies to the two kinds differently:
+///
+/// - A pending event counts if it was written before the range's end, however long ago.
+/// - A dead letter counts if it was written before the range's end, and failed after its start.
+///
+/// `written_before` takes the place of the range's end if it is earlier.
 ///
 /// # Errors
 /// Returns the database error.
@@ -296,11 +307,14 @@ pub async fn unpublished(
     conn: &mut PgConnection,
     schema: &SchemaName,
     selector: &Selector,
-    horizon: SystemTime,
+    written_before: SystemTime,
     statement_timeout: Duration,
 ) -> sqlx::Result<Vec<Unpublished>> {
     let mut selector = selector.clone();
-    selector.before = Some(selector.before.map_or(horizon, |before| before.min(horizon)));
+    selector.before = match selector.before {
+        Some(range_end) => Some(range_end.min(written_before)),
+        None => Some(written_before),
+    };
 
     let mut tx = begin_read_only(conn, statement_timeout).await?;
     let sql = AssertSqlSafe(Selector::sql(schema, include_str!("sql/verify_unpublished.sql")));
@@ -310,9 +324,14 @@ pub async fn unpublished(
     rows.iter().map(Unpublished::decode).collect()
 }
 
-/// Binds a selector's conditions as `$3` and up, where all statements with a selector expect them.
+/// A cursor or a single statement needs no snapshot of the whole transaction, so this is `READ COMMITTED`.
+async fn begin_read_only(conn: &mut PgConnection, statement_timeout: Duration) -> sqlx::Result<PgTransaction<'_>> {
+    operator::begin_looking(conn, statement_timeout).await
+}
+
+/// Binds a selector's conditions for a statement without paging.
 ///
-/// Other statements use `$1` and `$2` for paging. Those here ignore them, so any values will do.
+/// The conditions start at `$3`, after two parameters for paging. Those must be bound, although they are not read.
 fn filter_arguments(selector: &Selector) -> sqlx::Result<PgArguments> {
     let unused_after_id = 0;
     let unused_row_limit = 0;
@@ -331,9 +350,11 @@ struct PartitionRow {
 
 impl FromRow<'_, PgRow> for PartitionRow {
     fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        // The columns are the partition's OID, its size, and its two bounds.
-        let start: Option<i64> = row.try_get(2)?;
-        let end: Option<i64> = row.try_get(3)?;
+        const START_COLUMN: usize = 2;
+        const END_COLUMN: usize = 3;
+
+        let start: Option<i64> = row.try_get(START_COLUMN)?;
+        let end: Option<i64> = row.try_get(END_COLUMN)?;
 
         let bounds = match (start, end) {
             (Some(start), Some(end)) => Some(start..end),
