@@ -26,7 +26,7 @@ use tokio::time::Instant;
 use crate::db::fence::{self, ServerFence};
 use crate::db::lock_wait::LockWait;
 use crate::db::preparing::{Failure, Mode, ModeSelector};
-use crate::db::schema::{SchemaName, filled, text_literal};
+use crate::db::schema::{SchemaName, filled, text_literal, without_header};
 use crate::db::session::Session;
 use crate::db::sqlstate;
 
@@ -39,16 +39,29 @@ const MAX_GENERIC_ARRAY_LEN: usize = 64;
 
 /// The statement that applies [`Settings`].
 static APPLY_SETTINGS: LazyLock<Prepared> = LazyLock::new(|| {
-    // This only removes the file's header comment. The statement names no table, so any schema will do.
-    let template = SchemaName::default().sql(include_str!("sql/call_settings.sql"));
+    let template = without_header(include_str!("sql/call_settings.sql"));
 
     // The statement fails with this text if the server has been replaced, and `ServerFence` recognizes it.
     let error_text = fence::REPLACED;
-    Prepared::new(filled(&template, &[("{replaced}", error_text)]))
+    Prepared::new(filled(template, &[("{replaced}", error_text)]))
 });
 
 /// A statement, and its arguments as SQL literals.
-pub(crate) type Call<'a> = (&'a Prepared, &'a [String]);
+#[derive(Clone, Copy)]
+pub(crate) struct Call<'a> {
+    statement: &'a Prepared,
+    arguments: &'a [String],
+}
+
+impl<'a> Call<'a> {
+    pub(crate) const fn new(statement: &'a Prepared, arguments: &'a [String]) -> Self {
+        Self { statement, arguments }
+    }
+
+    pub(crate) const fn without_arguments(statement: &'a Prepared) -> Self {
+        Self::new(statement, &[])
+    }
+}
 
 /// A statement that can be prepared. It has one method for each `Mode`, which takes the arguments as SQL literals and
 /// returns the SQL to send.
@@ -71,13 +84,8 @@ impl Prepared {
 
     /// Returns the statement's text with the arguments filled in.
     pub(crate) fn unprepared_sql(&self, arguments: &[String]) -> String {
-        // `$1` also matches the start of `$10`. The placeholder that is listed first wins, so list them in reverse.
-        let values: Vec<_> = arguments
-            .iter()
-            .enumerate()
-            .rev()
-            .map(|(index, value)| (format!("${}", index + 1), value.as_str()))
-            .collect();
+        let values: Vec<_> =
+            arguments.iter().enumerate().map(|(index, value)| (format!("${}", index + 1), value.as_str())).collect();
 
         filled(&self.text, &values)
     }
@@ -167,6 +175,8 @@ impl Settings<'_> {
 /// Runs the calls as one transaction, and returns their rows. The server completes a message without waiting for the
 /// client, so a relay that freezes holds no lock.
 ///
+/// This is for all calls except reads of events, which build their own messages.
+///
 /// Drop the session after an error, because it is then unknown which statements it has prepared.
 pub(crate) async fn transaction(
     session: &mut Session<'_>,
@@ -175,11 +185,13 @@ pub(crate) async fn transaction(
 ) -> sqlx::Result<Vec<PgRow>> {
     let settings_arguments = settings.to_arguments();
 
-    let mode = session.mode_selector().mode_for_other_call(Instant::now());
-    let mut result = send(session, mode, &settings_arguments, calls).await;
+    let mode = session.mode_selector().mode_for_non_read(Instant::now());
     if mode == Mode::Unprepared {
-        return result;
+        // Such a message shows nothing about whether preparing works, so its result is not recorded.
+        return send(session, mode, &settings_arguments, calls).await;
     }
+
+    let mut result = send(session, mode, &settings_arguments, calls).await;
 
     // A pooler has given the message to an unexpected backend, where `EXECUTE` found no such statement or `PREPARE`
     // found that it exists. Switch to warming up, which works on any backend, and send the message again.
@@ -200,9 +212,16 @@ async fn send(
     calls: &[Call<'_>],
 ) -> sqlx::Result<Vec<PgRow>> {
     // The settings come first, because `PREPARE` can wait for a lock and must already be subject to the timeouts.
-    let mut message = vec![SET_ISOLATION.to_owned(), render(session, mode, (&*APPLY_SETTINGS, settings_arguments))];
-    for call in calls {
-        message.push(render(session, mode, *call));
+    let apply_settings = Call::new(&APPLY_SETTINGS, settings_arguments);
+
+    let mut message = vec![SET_ISOLATION.to_owned()];
+    for &Call { statement, arguments } in [apply_settings].iter().chain(calls) {
+        message.push(match mode {
+            Mode::Direct => statement.direct_sql_marking_prepared(session, arguments),
+            Mode::Pooled => statement.pooled_sql(arguments),
+            Mode::WarmingUp => statement.warm_up_sql(arguments),
+            Mode::Unprepared => statement.unprepared_sql(arguments),
+        });
     }
 
     let rows = session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(message.join(";\n")))).await?;
@@ -211,18 +230,11 @@ async fn send(
     Ok(rows.into_iter().skip(1).collect())
 }
 
-/// Returns the SQL of one call, which must then be sent.
-fn render(session: &mut Session<'_>, mode: Mode, (statement, arguments): Call<'_>) -> String {
-    match mode {
-        Mode::Direct => statement.direct_sql_marking_prepared(session, arguments),
-        Mode::Pooled => statement.pooled_sql(arguments),
-        Mode::WarmingUp => statement.warm_up_sql(arguments),
-        Mode::Unprepared => statement.unprepared_sql(arguments),
-    }
-}
-
-/// Records the result of a message with prepared statements. A success shows that preparing works, and counts towards
-/// the end of a warm-up. A failure that preparing may have caused makes later messages `Unprepared` for a while.
+/// Records the final result of a message with prepared statements.
+///
+/// - A success shows that preparing works, and counts towards the end of a warm-up.
+/// - Any error makes later messages `Unprepared` for a while if preparing has never worked.
+/// - A syntax or access error also does so during a warm-up, because that needs the privilege to use PL/pgSQL.
 pub(crate) fn record_result(selector: &ModeSelector, result: &sqlx::Result<Vec<PgRow>>) {
     match result {
         Ok(_) => selector.record_hit(),

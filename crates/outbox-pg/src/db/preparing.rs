@@ -44,7 +44,7 @@ impl ModeSelector {
 
     /// Returns how to send any other call. It stays unprepared until a read has shown that `PREPARE` works, so that
     /// only a read fails if it is refused.
-    pub(crate) fn mode_for_other_call(&self, now: Instant) -> Mode {
+    pub(crate) fn mode_for_non_read(&self, now: Instant) -> Mode {
         let has_worked = self.state().has_worked;
         if has_worked { self.mode_for_read(now) } else { Mode::Unprepared }
     }
@@ -170,12 +170,12 @@ mod tests {
     #[test]
     fn failure_counts_as_a_refusal_only_if_preparing_has_never_worked() {
         let (selector, now) = (ModeSelector::default(), Instant::now());
-        assert_eq!(selector.mode_for_other_call(now), Mode::Unprepared);
+        assert_eq!(selector.mode_for_non_read(now), Mode::Unprepared);
         selector.record_failure(now, Failure::Other);
         assert_eq!(selector.mode_for_read(now), Mode::Unprepared);
         selector.record_hit();
         selector.record_failure(now + PAUSE, Failure::SyntaxOrAccess);
         assert_eq!(selector.mode_for_read(now + PAUSE), Mode::Direct);
-        assert_eq!(selector.mode_for_other_call(now + PAUSE), Mode::Direct);
+        assert_eq!(selector.mode_for_non_read(now + PAUSE), Mode::Direct);
     }
 }

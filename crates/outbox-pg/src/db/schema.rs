@@ -2,6 +2,7 @@
 //!
 //! Also fills the other placeholders of those templates, and formats values as SQL literals.
 
+use std::cmp::Reverse;
 use std::fmt::{self, Write as _};
 use std::str::FromStr;
 use std::sync::Arc;
@@ -111,12 +112,15 @@ impl SchemaName {
     /// The template is scanned once, so a placeholder inside the name is not expanded. The header comment is removed so
     /// that it is not sent with every call.
     pub(crate) fn sql(&self, template: &str) -> Arc<str> {
-        let text = template.trim_start_matches('\n');
-        let header_bytes: usize =
-            text.split_inclusive('\n').take_while(|line| line.starts_with("--")).map(str::len).sum();
-
-        text[header_bytes..].replace(PLACEHOLDER, &self.quoted).into()
+        without_header(template).replace(PLACEHOLDER, &self.quoted).into()
     }
+}
+
+/// Returns the text of an SQL file without the comment at its start.
+pub(crate) fn without_header(file: &str) -> &str {
+    let text = file.trim_start_matches('\n');
+    let header_bytes: usize = text.split_inclusive('\n').take_while(|line| line.starts_with("--")).map(str::len).sum();
+    &text[header_bytes..]
 }
 
 /// Returns a statement with its placeholders filled in. The statement already contains the schema name, which can look
@@ -125,7 +129,7 @@ impl SchemaName {
 /// Values are not escaped, so bind them as parameters wherever possible. Each replacement must be a trusted SQL
 /// fragment, or a literal such as [`text_literal`] returns.
 ///
-/// If one placeholder starts with another, as `$10` does with `$1`, list the longer one first.
+/// If one placeholder starts with another, as `$10` does with `$1`, the longer one applies.
 pub(crate) fn filled(statement: &str, replacements: &[(impl AsRef<str>, &str)]) -> String {
     // Values can be long, so each is copied once and never scanned for placeholders.
     let value_bytes: usize = replacements.iter().map(|(_, value)| value.len()).sum();
@@ -148,7 +152,7 @@ pub(crate) fn filled(statement: &str, replacements: &[(impl AsRef<str>, &str)]) 
     text
 }
 
-/// Appends `part` with its placeholders replaced. Of two that start at the same position, the first listed applies.
+/// Appends `part` with its placeholders replaced. Of two that start at the same position, the longer one applies.
 fn push_filled(text: &mut String, mut part: &str, replacements: &[(impl AsRef<str>, &str)]) {
     loop {
         let leftmost = replacements
@@ -157,7 +161,7 @@ fn push_filled(text: &mut String, mut part: &str, replacements: &[(impl AsRef<st
                 let start = part.find(placeholder.as_ref())?;
                 Some((start..start + placeholder.as_ref().len(), *value))
             })
-            .min_by_key(|(range, _)| range.start);
+            .min_by_key(|(range, _)| (range.start, Reverse(range.end)));
         let Some((range, value)) = leftmost else { break };
 
         text.push_str(&part[..range.start]);

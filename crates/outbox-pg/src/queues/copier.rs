@@ -25,7 +25,7 @@ use uuid::Uuid;
 
 use super::queue::Queue;
 use crate::db::lock_wait::LockWait;
-use crate::db::prepared::{self, Prepared, Settings};
+use crate::db::prepared::{self, Call, Prepared, Settings};
 use crate::db::primary::StartTime;
 use crate::db::schema::array_literal;
 use crate::db::session::{CallError, Pool, Session, Sessions};
@@ -36,6 +36,9 @@ const TIMEOUT: Duration = Duration::from_secs(15);
 /// How many recent copies are remembered. A copy is lost only if the replica lags by more than this many.
 const REMEMBERED: usize = 50_000;
 
+/// A start time that no server has. If `copy.sql` expects it, the statement copies nothing.
+const NO_SERVER: StartTime = 0;
+
 /// Copies events into one queue.
 pub(super) struct Copier {
     queue: Queue,
@@ -43,8 +46,8 @@ pub(super) struct Copier {
     /// Takes the shared lock that keeps the queue from being deactivated during a copy.
     lock_statement: Prepared,
     copy_statement: Prepared,
-    /// Whether lost copies are restored into an inactive queue too.
-    restore_if_inactive: IfInactive,
+    /// What a restore does if the queue is inactive.
+    restore_policy: IfInactive,
     recent: Mutex<RecentCopies>,
     /// Held while the recent copies are restored, so that only one call restores them.
     restoring: tokio::sync::Mutex<()>,
@@ -57,7 +60,7 @@ impl Copier {
             lock_statement: Prepared::new(queue.sql(include_str!("sql/copy_lock.sql"))),
             copy_statement: Prepared::new(queue.sql(include_str!("sql/copy.sql"))),
             queue,
-            restore_if_inactive: IfInactive::Skip,
+            restore_policy: IfInactive::Skip,
             recent: Mutex::default(),
             restoring: tokio::sync::Mutex::default(),
         }
@@ -67,8 +70,8 @@ impl Copier {
     ///
     /// If a failover loses this relay's copies, another relay can find that queue empty and deactivate it. The copies
     /// must be restored all the same.
-    pub(super) fn of_former(queue: Queue, pool: &Arc<Pool>) -> Self {
-        Self { restore_if_inactive: IfInactive::Copy, ..Self::new(queue, pool) }
+    pub(super) fn for_former_queue(queue: Queue, pool: &Arc<Pool>) -> Self {
+        Self { restore_policy: IfInactive::CopyAnyway, ..Self::new(queue, pool) }
     }
 
     /// Whether there are recent copies that were made on another server than this connection's.
@@ -131,28 +134,32 @@ impl Copier {
 
             // If a concurrent call has found a new server meanwhile, these copies went to the old one. Try again.
             let mut recent = self.recent();
-            if recent.are_on(response.server) {
-                recent.add(keys);
-                break CopyOutcome::Copied;
+            if !recent.are_on(response.server) {
+                continue;
             }
+
+            recent.add(keys);
+            break CopyOutcome::Copied;
         };
 
         session.keep();
         Ok(outcome)
     }
 
-    /// Unless `server` has the recent copies, restores there those whose originals are still in the outbox.
+    /// Makes the recent copies again on `server`, unless it already has them. A copy whose original has left the outbox
+    /// is skipped.
     ///
-    /// After an error, their location remains `Restoring`, so the next call starts again.
+    /// After an error, the copies' location remains `Restoring`, so the next call starts again.
     async fn restore_on(&self, session: &mut Session<'_>, server: StartTime) -> Result<(), CallError> {
         let _restoring = self.restoring.lock().await;
         if self.recent().are_on(server) {
             return Ok(());
         }
 
-        // The statement itself applies `restore_if_inactive`, so only the server in its response matters.
         let keys = self.recent().begin_restoring();
-        let response = self.execute(session, &keys, Some(server), self.restore_if_inactive).await?;
+
+        // The statement itself applies the policy, so `response.is_active` needs no check.
+        let response = self.execute(session, &keys, Some(server), self.restore_policy).await?;
         if response.server != server {
             return Err(StoreError::new(StoreErrorKind::Unavailable, "the database has restarted again").into());
         }
@@ -170,11 +177,11 @@ impl Copier {
         if_inactive: IfInactive,
     ) -> Result<CopyResponse, CallError> {
         let arguments = copy_arguments(keys, expected_server, if_inactive);
-        let statements: [(&Prepared, &[String]); 2] = [(&self.lock_statement, &[]), (&self.copy_statement, &arguments)];
+        let calls = [Call::without_arguments(&self.lock_statement), Call::new(&self.copy_statement, &arguments)];
 
         // The wait for the lock has no timeout of its own, but the statement timeout covers it.
         let settings = Settings::new(TIMEOUT, LockWait::Unlimited);
-        let rows = prepared::transaction(session, settings, &statements).await?;
+        let rows = prepared::transaction(session, settings, &calls).await?;
 
         // Each of the two statements returns one row.
         let copy_row = rows.last().ok_or(sqlx::Error::RowNotFound)?;
@@ -210,7 +217,7 @@ impl Publisher for Copier {
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         if events.is_empty() {
-            return PublishReport::unfilled(0); // a report on no events
+            return PublishReport::from_iter([]);
         }
 
         // The future of a copy is large, so it is boxed.
@@ -314,7 +321,7 @@ impl EventKey {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum IfInactive {
     Skip,
-    Copy,
+    CopyAnyway,
 }
 
 /// The row of `copy.sql`.
@@ -335,9 +342,8 @@ impl FromRow<'_, PgRow> for CopyResponse {
 fn copy_arguments(keys: &[EventKey], expected_server: Option<StartTime>, if_inactive: IfInactive) -> [String; 4] {
     let row_ids: Vec<i64> = keys.iter().map(|key| key.row_id).collect();
     let event_ids: Vec<Uuid> = keys.iter().map(|key| key.event_id).collect();
-    // No server has the start time zero, so the statement then copies nothing.
-    let expected_start_time = expected_server.unwrap_or(0);
-    let even_if_inactive = if_inactive == IfInactive::Copy;
+    let expected_start_time = expected_server.unwrap_or(NO_SERVER);
+    let even_if_inactive = if_inactive == IfInactive::CopyAnyway;
 
     [array_literal(&row_ids), array_literal(&event_ids), expected_start_time.to_string(), even_if_inactive.to_string()]
 }

@@ -1,23 +1,26 @@
 //! Keeps a destination's events in order when its queue is turned on or off.
 //!
 //! A queued destination gets its events through a second outbox, its *queue*, into which the relay copies them. An
-//! event that is sent directly must never overtake one that is still in the queue.
-//!
-//! Relays with different routes or queues never run side by side. One configuration is *in force*, and relays with
-//! another are on standby. A relay learns which applies to it in each *acquisition*, the transaction in which it takes
-//! its share of the outbox. That transaction also looks at each *leftover*, a queue that is no longer configured:
+//! event that is sent directly must never overtake one that is still in the queue. What matters is therefore each
+//! *leftover*: a queue that still exists, but is no longer configured.
 //!
 //! | The leftover's destination | While the leftover has events | Once it is empty |
 //! |---|---|---|
-//! | Is configured without a queue | It still receives copies | A relay closes it, and then sends directly |
+//! | Is configured without a queue | It still receives copies | A relay *closes* it to copies, then sends directly |
 //! | Has been renamed | The routes to that destination are *held*, as if paused | The routes resume |
-//! | Is gone | Nothing can overtake them | Nothing changes |
+//! | Is gone | No route sends there, so none has to wait | Nothing changes |
 //!
-//! A queue is *closed* when it stops accepting copies. The database's *record* of the queues says which ones are open.
-//! Every acquisition counts the leftovers again, so a relay never overtakes what its predecessor has queued.
+//! # Which relays decide
 //!
-//! This file runs the transactions. `RecordUpdate` makes the decisions in the table and writes them to the record, and
-//! `Tracker` remembers them in this process.
+//! A *fingerprint* is a hash of a relay's routes and queues. Relays with different fingerprints never run side by
+//! side: one configuration is *in force*, and relays with another are on standby.
+//!
+//! A relay learns which applies to it in each *acquisition*, the transaction in which it takes its share of the outbox.
+//! If its configuration is in force, that transaction also applies the table above. A relay therefore never overtakes
+//! what its predecessor has queued.
+//!
+//! This file runs the transactions. `RecordUpdate` makes the decisions and writes them to the database's `Record` of
+//! the queues. `Tracker` remembers them in this process.
 
 use std::collections::BTreeSet;
 use std::panic::RefUnwindSafe;
@@ -25,18 +28,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ConfigError, Publisher, StoreError, StoreErrorKind};
-use sqlx::{AssertSqlSafe, PgConnection};
+use sqlx::PgConnection;
 
 use super::copier::Copier;
 use super::leftover::{FormerQueue, Leftover};
-use super::queue::{Lag, Queue};
+use super::queue::Queue;
 use super::record::{Configured, Record};
-use super::record_update::{MAX_LAG, Occasion, RecordUpdate, Updated};
+use super::record_update::{Occasion, RecordUpdate, Updated};
+use super::recount::Recount;
 use super::tracker::{Standing, Tracker};
 use crate::SchemaName;
 use crate::db::lock_wait::LockWait;
 use crate::db::session::{Begin, CallError, Pool, Session, Sessions};
-use crate::db::statement;
 
 /// The timeout for a transaction that counts or closes the leftovers.
 const TIMEOUT: Duration = Duration::from_secs(10);
@@ -101,16 +104,17 @@ impl Queues {
         self.tracker.leftovers()
     }
 
-    /// On standby, returns the names of the queues in use whose destinations this relay's configuration renames.
+    /// Returns the names of the queues that would become leftovers, because this relay's configuration has renamed
+    /// their destinations. There are none unless this relay is on standby.
     ///
-    /// If this relay took over, the routes to those destinations would be held until the queues are empty. Reporting
-    /// the names while the old relays still run lets the rollout be halted before that.
+    /// If it took over, the routes to those destinations would be held until the queues are empty. Reporting the names
+    /// while the old relays still run lets the rollout be halted before that.
     #[must_use]
     pub fn renamed(&self) -> Vec<String> {
         self.tracker.renamed_queues()
     }
 
-    /// Returns a future that completes at the first acquisition after this call, which may have changed the leftovers.
+    /// Waits until the leftovers may have changed, which is at the first acquisition after this call.
     pub fn changed(&self) -> impl Future<Output = ()> + use<> {
         self.tracker.next_acquisition()
     }
@@ -120,23 +124,29 @@ impl Queues {
         self.tracker.is_route_held(route)
     }
 
-    /// Registers the *former queue* of the destination `name`, which has no queue now but may have had one. If an
-    /// acquisition finds that queue as a leftover with events, the returned handle copies into it.
+    /// Returns a handle to the *former queue* of the destination `name`, which is now configured without a queue.
     ///
-    /// Returns `None` if the name is not valid for a queue, or does not identify exactly one destination.
-    pub(super) fn add_possible_former_queue(&self, name: &str) -> Option<Arc<FormerQueue>> {
-        let copier = Copier::of_former(Queue::new(&self.outbox, name).ok()?, &self.pool);
+    /// It is not known yet whether the destination ever had one. The handle starts to receive copies only if an
+    /// acquisition finds a leftover of that name with events.
+    ///
+    /// Returns `None` if the name is not valid for a queue, or several destinations have it.
+    pub(super) fn register_former_queue(&self, name: &str) -> Option<Arc<FormerQueue>> {
+        let destination = self.only_destination_named(name)?;
+        let queue = Queue::new(&self.outbox, name).ok()?;
 
-        let mut named = self.destinations.iter().filter(|destination| destination.name == name);
-        let route = named.next()?.route.clone();
-        // If several destinations have the name, it is not known which of them had the queue.
-        if named.next().is_some() {
-            return None;
-        }
-
-        let former = Arc::new(FormerQueue::new(route, copier));
+        let copier = Copier::for_former_queue(queue, &self.pool);
+        let former = Arc::new(FormerQueue::new(destination.route.clone(), copier));
         self.tracker.add_former_queue(name, Arc::clone(&former));
         Some(former)
+    }
+
+    /// Returns `None` unless exactly one destination has this name.
+    fn only_destination_named(&self, name: &str) -> Option<&Configured> {
+        let named: Vec<_> = self.destinations.iter().filter(|destination| destination.name == name).collect();
+        match named[..] {
+            [only] => Some(only),
+            _ => None,
+        }
     }
 
     /// Returns the text that the queues add to a configuration before it is hashed into its fingerprint. Relays that
@@ -151,7 +161,10 @@ impl Queues {
     /// accept copies, and finds the routes to hold.
     ///
     /// The transaction must have locked the row of `config_in_force`, and found that no relay with another
-    /// configuration owns part of the outbox. Returns the fingerprint to store in that row.
+    /// configuration owns part of the outbox.
+    ///
+    /// Returns the text to store in that row. It is `fingerprint`, with a suffix while a leftover receives copies or
+    /// holds routes. The suffix keeps out relays of releases that know nothing of queues.
     pub(crate) async fn activate(&self, tx: &mut PgConnection, fingerprint: &str) -> Result<String, CallError> {
         let Updated { fingerprint_to_store, leftovers } =
             self.update_record(tx, fingerprint, Occasion::Acquisition).await?;
@@ -170,14 +183,17 @@ impl Queues {
         Ok(())
     }
 
-    /// Whether the queue `name` accepts copies, and this relay has its destination only under another name.
+    /// Whether the queue `name` is in use, and this relay has its destination only under another name.
     fn is_renamed(&self, record: &Record, name: &str) -> bool {
-        let keeps_its_name = self.copier(name).is_some() || self.tracker.former_queue(name).is_some();
-        if keeps_its_name {
+        let is_still_queued = self.queued.iter().any(|queued| queued.name == name);
+        let is_now_direct = self.tracker.former_queue(name).is_some();
+        if is_still_queued || is_now_direct {
             return false;
         }
 
-        record.is_active(name) && !record.routes_to(name, &self.destinations).is_empty()
+        let is_in_use = record.is_active(name);
+        let has_same_destination = !record.routes_to(name, &self.destinations).is_empty();
+        is_in_use && has_same_destination
     }
 
     /// Copies the route's events again if a failover may have lost their copies. The store calls this before it deletes
@@ -193,12 +209,13 @@ impl Queues {
         Ok(())
     }
 
-    /// Counts the leftovers again, and acts on those that are empty: it resumes the routes that they held, and closes
-    /// those that still receive copies.
+    /// Counts the leftovers again. Resumes the routes that an empty one has held, and tries to close those that still
+    /// receive copies but are nearly empty.
     ///
     /// # Errors
     /// Returns the database error.
     pub async fn recount(&self) -> Result<(), StoreError> {
+        // An acquisition may change the leftovers during the count. With `version`, the tracker then ignores the count.
         let (version, leftovers) = self.tracker.versioned_leftovers();
         if leftovers.is_empty() {
             return Ok(());
@@ -215,28 +232,15 @@ impl Queues {
         Ok(())
     }
 
-    /// Counts the events in each leftover. Relays go on copying meanwhile, so a count of zero does not prove that a
-    /// queue can be closed. `close_empty` therefore counts again.
-    async fn count_leftovers(&self, mut leftovers: Vec<Leftover>) -> Result<Recount, CallError> {
+    async fn count_leftovers(&self, leftovers: Vec<Leftover>) -> Result<Recount, CallError> {
         let mut session = self.begin().await?;
-
-        let mut is_worth_closing = false;
-        for leftover in &mut leftovers {
-            let contents = leftover.queue.contents_in(session.connection()).await?;
-            leftover.record_count(contents);
-
-            if leftover.receives_copies() {
-                let is_nearly_empty =
-                    contents.events == 0 || leftover.queue.lag(session.connection(), MAX_LAG).await? == Lag::Short;
-                is_worth_closing |= is_nearly_empty;
-            }
-        }
-
+        let recount = Recount::take(session.connection(), leftovers).await?;
         session.commit().await?;
-        Ok(Recount { leftovers, is_worth_closing })
+        Ok(recount)
     }
 
-    /// Closes the empty leftovers that still receive copies. Their destinations then get their events directly.
+    /// Closes the leftovers that still receive copies, if they are empty or become so within moments. Their
+    /// destinations then get their events directly.
     pub(super) async fn close_empty(&self) -> Result<(), StoreError> {
         // A queue must not count as empty only because a failover has lost this relay's copies.
         for former in self.tracker.former_queues() {
@@ -250,19 +254,12 @@ impl Queues {
     async fn run_closing_transaction(&self) -> Result<(), CallError> {
         let mut session = self.begin().await?;
 
-        // On standby, the fingerprint is empty, and so is never the one in force.
-        let fingerprint = self.tracker.fingerprint();
-
-        // This statement also locks out the acquisitions and closings of all relays.
-        let lock_record = AssertSqlSafe(self.outbox.sql(include_str!("sql/lock_record.sql")));
-        let is_in_force: bool =
-            statement::query_scalar(lock_record).bind(fingerprint.as_str()).fetch_one(session.connection()).await?;
-        if !is_in_force {
+        let Some(fingerprint) = self.lock_record(session.connection()).await? else {
             return session.commit().await;
-        }
+        };
 
-        // An acquisition may follow the commit and reach the tracker before this closing does. The tracker then has a
-        // newer version than this one, which is read under the lock, and keeps the acquisition's decision.
+        // Read the version under the lock. If an acquisition follows the commit below and reaches the tracker first,
+        // the version is out of date, and `record_closing` does nothing.
         let version = self.tracker.version();
         let Updated { leftovers, .. } =
             self.update_record(session.connection(), &fingerprint, Occasion::Closing).await?;
@@ -271,6 +268,14 @@ impl Queues {
         // The relay may stop copying into the closed queues only now that the closing has committed.
         self.tracker.record_closing(version, Standing::InForce { fingerprint, leftovers });
         Ok(())
+    }
+
+    /// Locks out the acquisitions and closings of all relays until `tx` ends. Returns this relay's fingerprint, or
+    /// `None` if its configuration is not in force.
+    async fn lock_record(&self, tx: &mut PgConnection) -> sqlx::Result<Option<String>> {
+        let fingerprint = self.tracker.fingerprint();
+        let is_in_force = Record::lock_and_compare(tx, &self.outbox, fingerprint.as_deref()).await?;
+        Ok(if is_in_force { fingerprint } else { None })
     }
 
     /// Decides what happens to each leftover, and records in the database which queues accept copies.
@@ -311,12 +316,4 @@ struct QueuedDestination {
     name: String,
     route: String,
     copier: Arc<Copier>,
-}
-
-/// The result of [`Queues::count_leftovers`].
-struct Recount {
-    leftovers: Vec<Leftover>,
-    /// Whether a leftover that receives copies is empty or nearly so. A closing blocks new copies and waits for it to
-    /// empty, which must not take long.
-    is_worth_closing: bool,
 }

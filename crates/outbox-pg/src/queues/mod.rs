@@ -9,6 +9,7 @@ mod leftover;
 mod queue;
 mod record;
 mod record_update;
+mod recount;
 mod switch;
 mod tracker;
 

@@ -31,6 +31,19 @@ pub(super) struct Record {
 }
 
 impl Record {
+    /// Locks the record's row until `tx` ends. Returns whether the routes that currently run have this `fingerprint`.
+    pub(super) async fn lock_and_compare(
+        tx: &mut PgConnection,
+        outbox: &SchemaName,
+        fingerprint: Option<&str>,
+    ) -> sqlx::Result<bool> {
+        // No fingerprint is empty, so `None` matches nothing.
+        statement::query_scalar(AssertSqlSafe(outbox.sql(include_str!("sql/lock_record.sql"))))
+            .bind(fingerprint.unwrap_or(""))
+            .fetch_one(tx)
+            .await
+    }
+
     /// Returns `None` if no queue has been set up.
     pub(super) async fn read(tx: &mut PgConnection, outbox: &SchemaName) -> Result<Option<Self>, sqlx::Error> {
         let query = statement::query(AssertSqlSafe(outbox.sql(include_str!("sql/record_read.sql"))));

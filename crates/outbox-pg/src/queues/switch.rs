@@ -35,7 +35,7 @@ impl Switch {
 
     /// Registers the destination's former queue with `queues`. The caller must arrange for that queue to be delivered.
     pub fn attach(&self, queues: &Arc<Queues>) {
-        if let Some(former) = queues.add_possible_former_queue(&self.name) {
+        if let Some(former) = queues.register_former_queue(&self.name) {
             self.attached.get_or_init(|| (Arc::clone(queues), former));
         }
     }

@@ -73,11 +73,11 @@ impl Tracker {
         self.latest.borrow().leftovers().iter().any(|leftover| leftover.held_routes.contains(route))
     }
 
-    /// Returns the fingerprint of this relay's configuration. On standby it is empty, and so matches no configuration.
-    pub(super) fn fingerprint(&self) -> String {
+    /// Returns the fingerprint of this relay's configuration, or `None` on standby.
+    pub(super) fn fingerprint(&self) -> Option<String> {
         match &self.latest.borrow().standing {
-            Standing::InForce { fingerprint, .. } => fingerprint.clone(),
-            Standing::Standby { .. } => String::new(),
+            Standing::InForce { fingerprint, .. } => Some(fingerprint.clone()),
+            Standing::Standby { .. } => None,
         }
     }
 

@@ -43,18 +43,23 @@ pub(crate) async fn join(
     selection: &Selection,
     lease: Duration,
 ) -> Result<Acquisition, StoreError> {
-    let ownership = Ownership {
-        selection: selection.clone(),
-        owner: Uuid::new_v4(),
-        lease,
-        tokens: BTreeMap::new(),
-        deaths: BTreeMap::new(),
-    };
+    let ownership = ownership_without_buckets(selection, lease);
 
     // Connecting has its own, longer deadline, so that a slow step such as a DNS timeout does not count against the
     // call. Waiting longer is safe here, because the relay has no lease yet that could expire.
     let session = sessions.within("joining the route", OPEN_DEADLINE, sessions.open_for(CallKind::Lease)).await?;
     sessions.within("joining the route", CALL_TIMEOUT, join_inner(session, sql, queues, relay, ownership)).await
+}
+
+/// Returns what a relay owns under a new lease. It has no buckets yet, and so no fencing tokens or crash counts.
+fn ownership_without_buckets(selection: &Selection, lease: Duration) -> Ownership {
+    Ownership {
+        selection: selection.clone(),
+        owner: Uuid::new_v4(),
+        lease,
+        tokens: BTreeMap::new(),
+        deaths: BTreeMap::new(),
+    }
 }
 
 async fn join_inner(
@@ -66,7 +71,9 @@ async fn join_inner(
 ) -> Result<Acquisition, CallError> {
     // The buckets of crashed relays need not wait for their leases to expire.
     if let Some(detector) = relay.detector {
-        detector.evict_crashed_relays(&mut session, Settings::new(CALL_TIMEOUT, sql.lock_wait)).await?;
+        let settings = Settings::new(CALL_TIMEOUT, sql.lock_wait);
+        let no_piggybacked_calls = &[];
+        detector.evict_crashed_relays(&mut session, settings, no_piggybacked_calls).await?;
     }
 
     session.begin(&sql.begin, CALL_TIMEOUT).await?;
@@ -89,9 +96,10 @@ async fn join_inner(
     buckets::create_if_missing(connection, sql, ownership.route()).await?;
     create_lease(connection, sql, relay, &ownership, &fingerprint).await?;
 
-    // A relay that cannot deliver, or whose process is too busy, leaves the buckets to others. Only joining checks
-    // that. Afterwards, the relay's renewals exclude it from those among which the buckets are divided.
     let shortfall = buckets::shortfall(connection, sql, &ownership).await?;
+
+    // A relay *yields* the buckets to others if it cannot deliver, or its process is too busy. `take_more` needs no
+    // such check, because a relay that has renewed its lease as yielded is left out when the buckets are divided.
     let wanted = if relay.reports.has_yielded(ownership.route()) { 0 } else { shortfall };
     let taken = buckets::take(connection, sql, &ownership, wanted).await?;
 
@@ -136,9 +144,10 @@ async fn take_more_inner(
         return Ok(Acquisition::Lost);
     }
 
-    // A route must not publish while the queue of a renamed destination still has events. A relay looks for that after
-    // it joins and after each renewal. If it took buckets in between, it would publish them until its next renewal.
     let shortfall = buckets::shortfall(connection, sql, ownership).await?;
+
+    // Take no buckets while the route must wait for the queue of a renamed destination to empty. The relay pauses such
+    // a route only after joining or renewing, so it would publish the new buckets until its next renewal.
     let must_wait_for_queue = queues.is_some_and(|queues| queues.is_route_held(ownership.route()));
     let wanted = if must_wait_for_queue { 0 } else { shortfall };
     let taken = buckets::take(connection, sql, ownership, wanted).await?;
@@ -152,12 +161,13 @@ async fn take_more_inner(
 async fn check_role(connection: &mut PgConnection, sql: &OwnershipSql) -> Result<(), CallError> {
     let row = statement::query(AssertSqlSafe(&*sql.may_deliver)).fetch_one(connection).await?;
     let has_privileges: bool = row.try_get(0)?;
-    let has_hidden_rows: bool = row.try_get(1)?;
+    let has_row_level_security: bool = row.try_get(1)?;
 
     if !has_privileges {
         return Err(StoreError::new(StoreErrorKind::Unprepared, MISSING_PRIVILEGES_ERROR).into());
     }
-    if has_hidden_rows {
+    // Row-level security could hide events from the role.
+    if has_row_level_security {
         return Err(StoreError::new(StoreErrorKind::Unprepared, HIDDEN_ROWS_ERROR).into());
     }
     Ok(())
@@ -181,9 +191,10 @@ async fn register_standby(
     let difference = conflict.active_routes.as_ref().map(|active| ownership.selection.routes().difference(active));
     let state = relay.reports.build_lease_state(route, Condition { difference, ..Condition::default() });
 
-    let query =
+    let common =
         insert_relay_query(&sql.register_standby, relay.standby_id, relay.name, ownership, &conflict.our_fingerprint);
-    connection.execute(query.bind(state.into_json())).await?;
+    let query = common.bind(state.into_json());
+    connection.execute(query).await?;
 
     let is_paused = conflict.paused_routes.contains_key(route);
     relay.pauses.set(route, is_paused);
@@ -198,16 +209,17 @@ async fn create_lease(
     ownership: &Ownership,
     fingerprint: &str,
 ) -> sqlx::Result<()> {
+    let common = insert_relay_query(&sql.create_lease, ownership.owner, relay.name, ownership, fingerprint);
     // The statement also deletes the row that the relay had as a standby, if any.
-    let query = insert_relay_query(&sql.create_lease, ownership.owner, relay.name, ownership, fingerprint);
-    let is_paused: bool = connection.fetch_one(query.bind(relay.standby_id)).await?.try_get(0)?;
+    let query = common.bind(relay.standby_id);
+    let is_paused: bool = connection.fetch_one(query).await?.try_get(0)?;
 
     relay.pauses.set(ownership.route(), is_paused);
     Ok(())
 }
 
 /// Returns a query that inserts this relay's row, with the six parameters that a lease and a standby have in common.
-/// `fingerprint` is the hash of this relay's list of routes.
+/// The caller binds the seventh. `fingerprint` is the hash of this relay's list of routes.
 fn insert_relay_query(
     sql: &str,
     id: Uuid,

@@ -4,15 +4,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::db::digest::digest;
 
-/// The destination of one route of this relay.
+/// Identifies the destination of one route of this relay.
 #[derive(Debug)]
-pub(crate) struct Destination {
+pub(crate) struct DestinationHash {
     pub(crate) digest: String,
     /// At the last renewal, another live relay had a different destination.
     differs: AtomicBool,
 }
 
-impl Destination {
+impl DestinationHash {
     pub(crate) fn new(description: &str) -> Self {
         Self { digest: digest(description), differs: AtomicBool::new(false) }
     }

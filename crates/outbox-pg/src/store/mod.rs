@@ -48,7 +48,7 @@ use outbox_core::{
 };
 use uuid::Uuid;
 
-use self::destination::Destination;
+use self::destination::DestinationHash;
 use self::lane_check::LaneCheck;
 use self::liveness::{CrashDetector, Liveness};
 use self::load::Candidate;
@@ -78,17 +78,16 @@ pub struct PgStore {
     pub(crate) pool: Arc<Pool>,
     /// Each route's resources, which are created on first use.
     routes: Mutex<HashMap<String, RouteResources>>,
-    /// The connection quota for reading the events that match no route.
+    /// Opens the sessions that read the events that match no route.
     unrouted_sessions: Arc<Sessions>,
-    /// The connections that no route reserves have been added to the pool, for all routes to share.
+    /// Whether the connections that no route reserves have been added to the pool, for all routes to share.
     has_added_shared_connections: AtomicBool,
 
     // Handling of events
-    /// A destination can have a queue: a second outbox, into which its route copies events. This is `None` unless
-    /// `set_destinations` was called. Without that call the relay knows nothing of queues, and so cannot take over from
-    /// one that has them.
+    /// A destination can have a queue: a second outbox, into which its route copies events. This is `None` until queues
+    /// are enabled. The relay then knows nothing of them, and so cannot take over from one that has some.
     queues: Option<Arc<Queues>>,
-    /// See [`PgStore::with_server_fence`].
+    /// The routes that may delete an event only on the database server from which they have read it.
     server_fences: HashMap<String, ServerFence>,
     history: History,
     /// Deletes acknowledged events.
@@ -99,8 +98,8 @@ pub struct PgStore {
     sql: Statements,
 
     // Coordination with other relays
-    /// A hash of each route's destination, for comparison with those of other relays.
-    destination_hashes: HashMap<String, Destination>,
+    /// By route, for comparison with those of other relays.
+    destination_hashes: HashMap<String, DestinationHash>,
     /// The routes that an operator has paused.
     pauses: Pauses,
     /// What this relay tells the others about its health and load, and what it has learned about theirs.
@@ -181,7 +180,7 @@ impl PgStore {
     /// a short hash of the description is stored.
     #[must_use]
     pub fn with_destination(mut self, route: impl Into<String>, description: &str) -> Self {
-        self.destination_hashes.insert(route.into(), Destination::new(description));
+        self.destination_hashes.insert(route.into(), DestinationHash::new(description));
         self
     }
 
@@ -197,8 +196,10 @@ impl PgStore {
         self
     }
 
-    /// Lets the outbox move to a process that has fewer busy outboxes. The `candidate` says how busy this process is,
-    /// which the relay reports to the others when it renews its leases.
+    /// Enables load balancing, so that the outbox can move to a process that has fewer busy outboxes.
+    ///
+    /// `candidate` is this process as a place for the outbox to run, with its current load. The relay reports that load
+    /// to the others when it renews its leases.
     #[doc(hidden)]
     #[must_use]
     pub fn with_candidate(mut self, candidate: Arc<Candidate>) -> Self {
@@ -226,7 +227,7 @@ impl PgStore {
         self.pool.close().await;
     }
 
-    /// Returns the connection quota of a route.
+    /// Returns the source of a route's database sessions.
     fn sessions(&self, route: &str) -> Arc<Sessions> {
         self.resources(route).sessions
     }
@@ -272,11 +273,16 @@ impl PgStore {
         self.pool.add_shared_connections(total.saturating_sub(reserved));
     }
 
-    /// Deletes acknowledged events. Returns the IDs of those that remain, because other sessions have locked their
-    /// rows.
-    async fn delete(&self, route: &str, confirmed: &[Confirmed], history: History) -> Result<Vec<i64>, StoreError> {
-        // If the route copies events into queues, a failover may have lost copies. Repeat those while the originals
-        // exist.
+    /// *Settles* acknowledged events: deletes them, and keeps copies as `history` says. Returns the IDs of those that
+    /// remain, because other sessions have locked their rows.
+    async fn settle_with(
+        &self,
+        route: &str,
+        confirmed: &[Confirmed],
+        history: History,
+    ) -> Result<Vec<i64>, StoreError> {
+        // If the route copies events into queues, a failover may have lost some of those copies. Copy them again before
+        // the originals are deleted.
         if let Some(queues) = &self.queues {
             queues.restore_lost_copies(route).await?;
         }
@@ -299,6 +305,7 @@ impl PgStore {
 
 #[async_trait]
 impl Store for PgStore {
+    /// Joins the route: creates a lease, and takes buckets.
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         self.check_max_connections(route.routes())?;
         self.add_shared_connections_once(route.routes());
@@ -313,6 +320,7 @@ impl Store for PgStore {
         acquisition::take_more(&sessions, &self.sql.leases, self.queues.as_deref(), owned).await
     }
 
+    /// Releases some buckets, and keeps the lease.
     async fn give_back(&self, owned: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
         ownership::release_buckets(&self.sessions(owned.route()), &self.sql.leases, owned, buckets).await
     }
@@ -338,6 +346,7 @@ impl Store for PgStore {
         self.reports.set(route, report);
     }
 
+    /// Ends the lease, which releases all buckets.
     async fn release(&self, owned: &Ownership) -> Result<(), StoreError> {
         ownership::end_lease(&self.sessions(owned.route()), &self.sql.leases, owned).await
     }
@@ -353,7 +362,7 @@ impl Store for PgStore {
     }
 
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        self.delete(route, confirmed, self.history).await
+        self.settle_with(route, confirmed, self.history).await
     }
 
     async fn promote(&self, route: &str) -> Result<Promotion, StoreError> {
@@ -364,6 +373,7 @@ impl Store for PgStore {
         write_back::write_back(&self.sessions(owned.route()), &self.sql.failures, owned, changes).await
     }
 
+    /// Resets the counts of how many of each bucket's owners in a row have crashed.
     async fn forget_deaths(&self, owned: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
         ownership::reset_crash_counts(&self.sessions(owned.route()), &self.sql.leases, owned, buckets).await
     }
@@ -373,7 +383,7 @@ impl Store for PgStore {
     }
 
     async fn settle_without_history(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        self.delete(route, confirmed, History::Off).await
+        self.settle_with(route, confirmed, History::Off).await
     }
 }
 
@@ -388,7 +398,7 @@ struct Statements {
 /// What the store keeps for one route.
 #[derive(Debug, Clone)]
 struct RouteResources {
-    /// The route's quota of connections.
+    /// Opens the route's sessions, on the connections that it may use.
     sessions: Arc<Sessions>,
     /// The ID of this relay's row in `relays` while it is on standby, waiting for relays with different routes to stop.
     standby_id: Uuid,

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use crate::db::lock_wait::LockWait;
 use crate::db::schema::SchemaName;
 use crate::db::session::{CallError, Sessions};
-use crate::store::promote_batch::{BatchPromoter, DEADLINE, Position, TIME_BUDGET, is_rejection};
+use crate::store::promote_batch::{BatchPromoter, CALL_TIMEOUT, Position, TIME_BUDGET, may_be_caused_by_one_event};
 use crate::store::promote_rejected::{RejectedBacklog, SkippingCall};
 
 /// Promotes the due events of one schema.
@@ -31,8 +31,10 @@ impl Promoter {
 
     /// Promotes due events until none is left or [`TIME_BUDGET`] has passed.
     pub(crate) async fn run(&self, sessions: &Sessions) -> Result<Promotion, StoreError> {
-        match sessions.within("promoting scheduled events", DEADLINE, self.promote_all(sessions)).await {
-            Err(rejection) if is_rejection(&rejection) => self.promote_skipping_rejected(sessions, rejection).await,
+        match sessions.within("promoting scheduled events", CALL_TIMEOUT, self.promote_all(sessions)).await {
+            Err(rejection) if may_be_caused_by_one_event(&rejection) => {
+                self.promote_skipping_rejected(sessions, rejection).await
+            }
             promoted => promoted,
         }
     }
@@ -60,7 +62,7 @@ impl Promoter {
             // After a full batch, resume where it ended, to avoid rescanning deleted rows that are not yet vacuumed.
             // Start before all events with its last due time, because more of them may have committed in the meantime.
             let is_full = batch.events >= u64::from(batch_size);
-            position = if is_full { Position::before_all_due_at(&last_due_at) } else { Position::beginning() };
+            position = if is_full { Position::before(&last_due_at) } else { Position::beginning() };
         }
 
         Ok(Promotion { events, more: true, refusal: None })

@@ -15,25 +15,22 @@ use tokio::time::Instant;
 
 use crate::db::error::{is_in_function, server_error};
 use crate::db::lock_wait::LockWait;
-use crate::db::prepared::{self, Prepared, Settings};
+use crate::db::prepared::{self, Call, Prepared, Settings};
 use crate::db::schema::{SchemaName, filled};
 use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
 
-/// The client-side timeout of a promotion call, which covers the check for due events and then all of its batches.
-pub(super) const DEADLINE: Duration = CHECK_TIMEOUT.saturating_add(TIME_BUDGET).saturating_add(BATCH_TIMEOUT);
+/// The statement timeout of the check for due events.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A promotion call starts no new batch once it has run for this long.
 pub(super) const TIME_BUDGET: Duration = Duration::from_secs(5);
 
-/// The statement timeout of the check for due events.
-const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The statement timeout that `promote.sql` sets for a batch.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Row IDs start at 1.
-const BEFORE_ALL_IDS: i64 = 0;
+/// The client-side timeout of a promotion call, which covers the check for due events and then all of its batches.
+pub(super) const CALL_TIMEOUT: Duration = CHECK_TIMEOUT.saturating_add(TIME_BUDGET).saturating_add(BATCH_TIMEOUT);
 
 /// The maximum number of events in a batch. A full batch normally takes tens of milliseconds. Batches shrink after a
 /// timeout, which a slow user-defined trigger can cause.
@@ -71,8 +68,7 @@ impl BatchPromoter {
     pub(super) async fn is_any_due(&self, sessions: &Sessions) -> Result<bool, CallError> {
         let mut session = sessions.open().await?;
         let settings = Settings::new(CHECK_TIMEOUT, self.lock_wait);
-        let no_arguments = &[];
-        let rows = prepared::transaction(&mut session, settings, &[(&self.any_due, no_arguments)]).await?;
+        let rows = prepared::transaction(&mut session, settings, &[Call::without_arguments(&self.any_due)]).await?;
         session.keep(); // returns the connection to the pool
 
         let row = rows.first().ok_or(sqlx::Error::RowNotFound)?;
@@ -111,8 +107,8 @@ impl BatchPromoter {
 
     /// Renders the transaction that promotes up to `batch_size` due events after `position`.
     fn promote_sql(&self, position: &Position, batch_size: u32) -> String {
-        let limit = batch_size.to_string();
-        filled(&position.fill(&self.promote_template), &[("{most}", limit.as_str())])
+        let batch_size = batch_size.to_string();
+        filled(&position.fill(&self.promote_template), &[("{most}", batch_size.as_str())])
     }
 
     /// Returns the position of the first due event after `position`, if there is one.
@@ -128,7 +124,7 @@ impl BatchPromoter {
         session.keep();
 
         let Some(row) = rows.first() else { return Ok(None) };
-        Ok(Some(Position::new(row.try_get(0)?, row.try_get(1)?)))
+        Ok(Some(Position::new(row.try_get(0)?, Some(row.try_get(1)?))))
     }
 }
 
@@ -151,40 +147,41 @@ impl Batch {
 pub(super) struct Position {
     /// The due time, as an SQL expression.
     due_at_sql: String,
-    /// A row ID, or [`BEFORE_ALL_IDS`].
-    id: i64,
+    /// The row ID of the event at this position, or `None` for the position before all events with that due time.
+    id: Option<i64>,
 }
 
 impl Position {
     /// `due_at` becomes part of a statement without escaping, so it must be a timestamp that the server formatted.
-    fn new(due_at: &str, id: i64) -> Self {
+    fn new(due_at: &str, id: Option<i64>) -> Self {
         Self { due_at_sql: format!("timestamptz '{due_at}'"), id }
     }
 
     /// The position before all scheduled events.
     pub(super) fn beginning() -> Self {
-        Self::new("-infinity", BEFORE_ALL_IDS)
+        Self::before("-infinity")
     }
 
     /// The position before all events with this due time, which comes from [`Batch::last_due_at`].
-    pub(super) fn before_all_due_at(due_at: &str) -> Self {
-        Self::new(due_at, BEFORE_ALL_IDS)
+    pub(super) fn before(due_at: &str) -> Self {
+        Self::new(due_at, None)
     }
 
     /// Whether the position is that of an event.
     pub(super) fn is_event(&self) -> bool {
-        self.id > BEFORE_ALL_IDS
+        self.id.is_some()
     }
 
     /// Fills the position into a statement, as the due time `{from}` and the row ID `{after}`.
     fn fill(&self, template: &str) -> String {
-        let id = self.id.to_string();
+        // Row IDs start at 1, so 0 is before all of them.
+        let id = self.id.unwrap_or(0).to_string();
         filled(template, &[("{from}", self.due_at_sql.as_str()), ("{after}", id.as_str())])
     }
 }
 
-/// Whether PostgreSQL may have rejected a batch because of one event.
-pub(super) fn is_rejection(error: &StoreError) -> bool {
+/// Whether one event may have made its whole batch fail. If so, the caller finds that event and skips it.
+pub(super) fn may_be_caused_by_one_event(error: &StoreError) -> bool {
     match error.kind() {
         // An invalid value, a constraint violation, or an error that a user-defined function has raised.
         StoreErrorKind::Failed => server_error(error).is_some(),
@@ -204,11 +201,14 @@ enum Timing {
 /// Returns the maximum size after a batch of up to `batch_size` events. It grows only after a fast batch that was
 /// allowed the full size.
 fn next_max_size(max_size: u32, batch_size: u32, timing: Timing) -> u32 {
-    match timing {
-        Timing::TimedOut => (batch_size / 10).max(1),
-        Timing::Took(took) if took < FAST_BATCH && batch_size >= max_size => max_size.saturating_mul(2).min(MAX_BATCH),
-        Timing::Took(_) => max_size,
-    }
+    const SHRINK_FACTOR: u32 = 10;
+    const GROWTH_FACTOR: u32 = 2;
+
+    let Timing::Took(took) = timing else { return (batch_size / SHRINK_FACTOR).max(1) };
+
+    let was_fast = took < FAST_BATCH;
+    let was_full_size = batch_size >= max_size;
+    if was_fast && was_full_size { max_size.saturating_mul(GROWTH_FACTOR).min(MAX_BATCH) } else { max_size }
 }
 
 /// Runs a whole transaction as one simple-query message and returns its single row after the commit.

@@ -14,7 +14,7 @@ use outbox_core::{Promotion, StoreError};
 use tokio::time::Instant;
 
 use crate::db::session::Sessions;
-use crate::store::promote_batch::{BatchPromoter, DEADLINE, Position, TIME_BUDGET, is_rejection};
+use crate::store::promote_batch::{BatchPromoter, CALL_TIMEOUT, Position, TIME_BUDGET, may_be_caused_by_one_event};
 
 /// A call stops after PostgreSQL has rejected this many batches, because each writes an error to the server log.
 const MAX_REJECTIONS: u32 = 100;
@@ -104,7 +104,7 @@ impl<'a> SkippingCall<'a> {
                     self.events += events;
                     batch_size = size_limit.min(batch_size * SIZE_FACTOR);
                 }
-                Err(error) if is_rejection(&error) => {
+                Err(error) if may_be_caused_by_one_event(&error) => {
                     self.last_rejection = error;
                     self.rejections += 1;
 
@@ -129,13 +129,13 @@ impl<'a> SkippingCall<'a> {
     /// Promotes one batch, and returns the number of its events.
     async fn promote_after(&self, position: &Position, batch_size: u32) -> Result<u64, StoreError> {
         let call = self.batches.promote_after(self.sessions, position, batch_size);
-        let batch = self.sessions.within("promoting a scheduled event", DEADLINE, call).await?;
+        let batch = self.sessions.within("promoting a scheduled event", CALL_TIMEOUT, call).await?;
         Ok(batch.events)
     }
 
     async fn next_position(&self, position: &Position) -> Result<Option<Position>, StoreError> {
         let call = self.batches.next_position(self.sessions, position);
-        self.sessions.within("promoting a scheduled event", DEADLINE, call).await
+        self.sessions.within("promoting a scheduled event", CALL_TIMEOUT, call).await
     }
 }
 

@@ -13,11 +13,11 @@ use outbox_core::unstable::LeaseState;
 use outbox_core::{Condition, Ownership, Renewal, StoreError};
 
 use crate::db::allowance::CallKind;
-use crate::db::prepared::{self, Prepared, Settings};
+use crate::db::prepared::{self, Call, Prepared, Settings};
 use crate::db::schema::text_literal;
 use crate::db::session::{CallError, Sessions};
-use crate::store::destination::Destination;
-use crate::store::liveness::{CallsResult, CrashDetector};
+use crate::store::destination::DestinationHash;
+use crate::store::liveness::{CrashDetector, Piggybacked};
 use crate::store::ownership::{CALL_TIMEOUT, OwnershipSql, ThisRelay};
 use crate::store::roster::Roster;
 
@@ -28,7 +28,7 @@ pub(super) async fn renew(
     sql: &OwnershipSql,
     ownership: &Ownership,
     condition: &Condition,
-    destination: Option<&Destination>,
+    destination: Option<&DestinationHash>,
     relay: ThisRelay<'_>,
 ) -> Result<Renewal, StoreError> {
     let route = ownership.route();
@@ -52,7 +52,7 @@ pub(super) async fn renew(
 
 /// Updates what this relay knows: whether another is less busy or has a different destination, whether the route is
 /// paused, and whether the others can deliver.
-fn record_response(relay: ThisRelay<'_>, route: &str, destination: Option<&Destination>, roster: Roster) {
+fn record_response(relay: ThisRelay<'_>, route: &str, destination: Option<&DestinationHash>, roster: Roster) {
     relay.reports.record_rival(route, roster.rival());
     if let Some(destination) = destination {
         destination.warn_on_mismatch(route, roster.has_other_destination(&destination.digest));
@@ -95,17 +95,17 @@ impl RenewalRequest<'_> {
 
         let with_check = match self.detector {
             Some(detector) => {
-                detector.check_if_due_together_with(&mut session, settings, &[(renew, &self.arguments())]).await?
+                detector.evict_crashed_relays(&mut session, settings, &[Call::new(renew, &self.arguments())]).await?
             }
-            None => CallsResult::NotSent,
+            None => Piggybacked::NotSent,
         };
 
         let rows = match with_check {
-            CallsResult::Rows(rows) => rows,
+            Piggybacked::Rows(rows) => rows,
             // Renewing twice only extends the lease again. The arguments are computed anew, because the check may have
             // changed the marker in them.
-            CallsResult::NotSent | CallsResult::Outdated => {
-                prepared::transaction(&mut session, settings, &[(renew, &self.arguments())]).await?
+            Piggybacked::NotSent | Piggybacked::Outdated => {
+                prepared::transaction(&mut session, settings, &[Call::new(renew, &self.arguments())]).await?
             }
         };
 
@@ -116,7 +116,7 @@ impl RenewalRequest<'_> {
     /// Returns the arguments of `renew.sql`.
     fn arguments(&self) -> [String; 5] {
         // The marker names this relay's liveness lock. If that disappears, other relays end this lease early.
-        let liveness = self.detector.and_then(CrashDetector::start_and_read_marker);
+        let liveness = self.detector.and_then(CrashDetector::marker);
         let state = LeaseState { liveness, ..self.state.clone() };
 
         let values = [

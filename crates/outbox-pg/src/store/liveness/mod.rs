@@ -43,8 +43,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(750);
 /// Holds this relay's liveness lock and checks those of the others. Shared by all routes.
 #[derive(Debug)]
 pub(super) struct CrashDetector {
+    /// The lock's key, and the source of its task. Other detectors in the process may share both.
     liveness: Arc<Liveness>,
-    /// Keeps the task that holds the lock running. `None` until the first use, and after `stop`.
+    /// The task holds the lock for as long as any detector keeps this handle. `None` until the first use, and after
+    /// `stop`.
     lock_task: Mutex<Option<Arc<LockTask>>>,
     /// The relays whose locks are missing, and since when.
     suspects: Mutex<Suspects>,
@@ -74,11 +76,9 @@ impl CrashDetector {
         let _ = timeout(STARTUP_WAIT, state.wait_for(|state| *state != State::Starting)).await;
     }
 
-    /// Starts taking the lock if necessary. Returns the marker to store with this relay's lease, if the lock is held
-    /// and a check has confirmed that.
-    pub(super) fn start_and_read_marker(&self) -> Option<String> {
-        let state = *self.ensure_lock_task().borrow();
-        match state {
+    /// Returns the marker to store with this relay's lease, if the lock is held and a check has confirmed that.
+    pub(super) fn marker(&self) -> Option<String> {
+        match self.lock_state() {
             State::Held { .. } => self.own_lock_seen().as_ref().map(|seen| seen.marker.clone()),
             State::Starting | State::Unavailable => None,
         }
@@ -90,52 +90,51 @@ impl CrashDetector {
     }
 
     /// Runs a check and evicts crashed relays, if a check is due and this relay holds its own lock.
+    ///
+    /// To save a round trip, the caller can *piggyback* calls of its own on the check. They must be safe to repeat. The
+    /// result says what became of them.
     pub(super) async fn evict_crashed_relays(
         &self,
         session: &mut Session<'_>,
         settings: Settings<'_>,
-    ) -> sqlx::Result<()> {
-        self.check_if_due_together_with(session, settings, &[]).await?;
-        Ok(())
-    }
-
-    /// Like [`evict_crashed_relays`](Self::evict_crashed_relays), but sends the caller's statements together with the
-    /// check, to save a round trip. Without a check, they are not sent. They must be safe to repeat.
-    pub(super) async fn check_if_due_together_with(
-        &self,
-        session: &mut Session<'_>,
-        settings: Settings<'_>,
-        calls: &[Call<'_>],
-    ) -> sqlx::Result<CallsResult> {
-        let state = *self.ensure_lock_task().borrow();
-        let State::Held { reconnected_at } = state else { return Ok(CallsResult::NotSent) };
-
+        piggybacked: &[Call<'_>],
+    ) -> sqlx::Result<Piggybacked> {
+        let State::Held { reconnected_at } = self.lock_state() else { return Ok(Piggybacked::NotSent) };
         let sent_at = Instant::now();
         if !self.is_check_due(sent_at) {
-            return Ok(CallsResult::NotSent);
+            return Ok(Piggybacked::NotSent);
         }
 
-        let previous_marker = self.start_and_read_marker();
-        let (census, caller_rows) = self.send_check(session, settings, calls).await?;
+        let previous_marker = self.marker();
+        let (census, rows) = self.send_check(session, settings, piggybacked).await?;
 
         let marker = census.marker(self.liveness.key);
-        let has_marker_changed = marker != previous_marker;
+        self.record_own_lock(marker.clone(), sent_at);
 
-        if let Some(marker) = marker {
-            *self.own_lock_seen() = Some(OwnLockSeen { sent_at, marker });
-
-            let received_at = Instant::now();
-            let crashed = self.suspects().observe(census.missing(), sent_at, received_at, reconnected_at);
-            if !crashed.is_empty() {
-                self.evict(session, settings, &crashed).await?;
-                return Ok(CallsResult::Outdated);
-            }
-        } else {
-            // This relay's own lock is missing. The cause may be an outage that has hit the others too, so evict none.
-            *self.own_lock_seen() = None;
+        // If this relay's own lock is missing, an outage may have hit the others too, so none counts as crashed.
+        let crashed_leases =
+            if marker.is_some() { self.track_suspects(&census, sent_at, reconnected_at) } else { Vec::new() };
+        if !crashed_leases.is_empty() {
+            self.evict(session, settings, &crashed_leases).await?;
         }
 
-        Ok(if has_marker_changed { CallsResult::Outdated } else { CallsResult::Rows(caller_rows) })
+        let is_outdated = !crashed_leases.is_empty() || marker != previous_marker;
+        Ok(if is_outdated { Piggybacked::Outdated } else { Piggybacked::Rows(rows) })
+    }
+
+    /// Records the `marker` from a check, which is `None` if that has not found this relay's own lock.
+    fn record_own_lock(&self, marker: Option<String>, sent_at: Instant) {
+        *self.own_lock_seen() = marker.map(|marker| OwnLockSeen { sent_at, marker });
+    }
+
+    /// Records whose locks a check has found missing. Returns the leases whose grace period has run out.
+    ///
+    /// Time spent in a check does not count towards that period, so the check's start and end both matter. Nor does the
+    /// period start soon after `reconnected_at`, when this relay regained its own lock: the others may still be
+    /// recovering from the same outage.
+    fn track_suspects(&self, census: &Census, sent_at: Instant, reconnected_at: Option<Instant>) -> Vec<String> {
+        let received_at = Instant::now();
+        self.suspects().observe(census.missing(), sent_at, received_at, reconnected_at)
     }
 
     /// [`CHECK_INTERVAL`] applies only after a check that found this relay's own lock. Until then the relay has no
@@ -144,14 +143,14 @@ impl CrashDetector {
         self.own_lock_seen().as_ref().is_none_or(|seen| now >= seen.sent_at + CHECK_INTERVAL)
     }
 
-    /// Sends the check, followed by `calls`. Returns the locks and leases that it lists, and the rows of `calls`.
+    /// Sends the check, followed by `calls`. Returns the `Census` of all locks and leases, and the rows of `calls`.
     async fn send_check(
         &self,
         session: &mut Session<'_>,
         settings: Settings<'_>,
         calls: &[Call<'_>],
     ) -> sqlx::Result<(Census, Vec<PgRow>)> {
-        let mut all_calls: Vec<Call<'_>> = vec![(&self.check_sql, &[])];
+        let mut all_calls = vec![Call::without_arguments(&self.check_sql)];
         all_calls.extend_from_slice(calls);
         let mut rows = prepared::transaction(session, settings, &all_calls).await?.into_iter();
 
@@ -159,8 +158,10 @@ impl CrashDetector {
         Ok((Census::decode(&check_row)?, rows.collect()))
     }
 
-    async fn evict(&self, session: &mut Session<'_>, settings: Settings<'_>, crashed: &[String]) -> sqlx::Result<()> {
-        let evicted = prepared::transaction(session, settings, &[(&self.evict_sql, &[array_literal(crashed)])]).await?;
+    /// Deletes the `leases`. Each is given as "relay ID/renewal time", so one that has been renewed since is kept.
+    async fn evict(&self, session: &mut Session<'_>, settings: Settings<'_>, leases: &[String]) -> sqlx::Result<()> {
+        let arguments = [array_literal(leases)];
+        let evicted = prepared::transaction(session, settings, &[Call::new(&self.evict_sql, &arguments)]).await?;
 
         for row in evicted {
             let route: &str = row.try_get("route")?;
@@ -182,14 +183,19 @@ impl CrashDetector {
         self.lock_task.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Returns the state of this relay's lock. The lock is taken lazily, so the first call starts its task.
+    fn lock_state(&self) -> State {
+        *self.ensure_lock_task().borrow()
+    }
+
     /// Starts the task that holds the liveness lock, unless it is running. Returns a receiver for the lock's state.
     fn ensure_lock_task(&self) -> watch::Receiver<State> {
         self.lock_task().get_or_insert_with(|| self.liveness.get_or_spawn_task()).state()
     }
 }
 
-/// What became of the caller's statements in [`CrashDetector::check_if_due_together_with`].
-pub(super) enum CallsResult {
+/// What became of the calls that were piggybacked on [`CrashDetector::evict_crashed_relays`].
+pub(super) enum Piggybacked {
     /// They ran, and returned these rows.
     Rows(Vec<PgRow>),
     /// No check was made, so the caller must run them itself.

@@ -9,6 +9,9 @@
 //!
 //! A broken or locked `history` must not stop delivery either. If the statement that copies fails, the error is
 //! `HistoryRefused`, and the caller can settle again without the copy.
+//!
+//! A *fence* identifies the database server from which the events were read. With one, settling fails if that server
+//! has since restarted or failed over.
 
 mod delete;
 
@@ -25,11 +28,11 @@ use self::delete::{DeleteSql, all_ids, retried_ids};
 use crate::db::error::server_error;
 use crate::db::fence::ServerFence;
 use crate::db::lock_wait::LockWait;
-use crate::db::prepared::{self, Settings};
+use crate::db::prepared::{self, Call, Settings};
 use crate::db::schema::SchemaName;
 use crate::db::session::{Begin, CallError, Sessions};
 use crate::db::sqlstate;
-use crate::store::locked::{RowsToLock, SET_LOCK_TIMEOUT, try_lock_rows};
+use crate::store::locked::{LockAttempt, RowsToLock, SET_LOCK_TIMEOUT, try_lock_rows};
 
 /// The timeout for a call that changes a few thousand rows, including lock waits.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
@@ -59,8 +62,6 @@ impl Settler {
     }
 
     /// Deletes the events. Returns the IDs of those that were skipped because other sessions have locked their rows.
-    ///
-    /// With a `fence`, this fails if the server has restarted or failed over since the events were read.
     pub(crate) async fn settle(
         &self,
         sessions: &Sessions,
@@ -80,6 +81,7 @@ impl Settler {
             fence,
             started: Instant::now(),
             strategy: self.choose_strategy(events, history),
+            // `delete_all` has only this step. `delete_skipping_locked` records each of its own.
             step: Step::Deleting,
         };
 
@@ -93,8 +95,9 @@ impl Settler {
             return Strategy::SkipLockedAndTestHistory;
         }
 
-        let was_any_skipped_before = events.iter().any(|event| event.locked);
-        if was_any_skipped_before { Strategy::SkipLocked } else { Strategy::TryAllFirst }
+        // An event is marked as `locked` if an earlier call has skipped it.
+        let has_locked_events = events.iter().any(|event| event.locked);
+        if has_locked_events { Strategy::SkipLocked } else { Strategy::TryAllFirst }
     }
 }
 
@@ -127,6 +130,7 @@ struct SettleCall<'a> {
     fence: Option<&'a ServerFence>,
     started: Instant,
     strategy: Strategy,
+    /// The step that `run` has reached. After an error, `classify` reads it.
     step: Step,
 }
 
@@ -150,7 +154,7 @@ impl SettleCall<'_> {
 
         let settings = self.settings(self.settler.deadline, LockWait::Short);
         let delete = self.settler.delete_sql.choose(self.events, self.history);
-        prepared::transaction(&mut session, settings, &[(delete.statement, &delete.arguments)]).await?;
+        prepared::transaction(&mut session, settings, &[Call::new(delete.statement, &delete.arguments)]).await?;
 
         session.keep(); // returns the connection to the pool
         Ok(())
@@ -167,7 +171,7 @@ impl SettleCall<'_> {
 
         // The delete also removes the events' rows in `retries`, so it would wait for a lock on those too.
         let rows = RowsToLock { retries: retried_ids(self.events), events: all_ids(self.events) };
-        let skipped = try_lock_rows(session.connection(), &self.settler.try_lock_sql, rows).await?;
+        let LockAttempt { skipped } = try_lock_rows(session.connection(), &self.settler.try_lock_sql, rows).await?;
         let deletable: Vec<Confirmed> =
             self.events.iter().filter(|event| !skipped.contains(&event.id)).copied().collect();
 
@@ -183,20 +187,20 @@ impl SettleCall<'_> {
         let time_left = self.settler.deadline.saturating_sub(self.started.elapsed());
         let begin = self.settler.begin_sql.sql(time_left);
 
-        // The settings repeat the timeout, and also check the fence.
+        // The statement that checks the fence also sets the timeouts, so it gets the same ones as `begin`.
         let apply_settings = self.settings(time_left, self.settler.lock_wait).unprepared_sql();
         execute_together(connection, &[&begin, &apply_settings]).await
     }
 
     async fn delete_and_commit(&self, connection: &mut PgConnection, events: &[Confirmed]) -> sqlx::Result<()> {
-        let set_lock_timeout = match self.strategy {
-            Strategy::SkipLockedAndTestHistory => SET_LOCK_TIMEOUT,
-            Strategy::TryAllFirst | Strategy::SkipLocked => "", // PostgreSQL ignores an empty statement
-        };
-
         let delete = self.settler.delete_sql.choose(events, self.history);
         let delete_sql = delete.statement.unprepared_sql(&delete.arguments);
-        execute_together(connection, &[set_lock_timeout, &delete_sql, "COMMIT"]).await
+
+        if self.strategy == Strategy::SkipLockedAndTestHistory {
+            execute_together(connection, &[SET_LOCK_TIMEOUT, &delete_sql, "COMMIT"]).await
+        } else {
+            execute_together(connection, &[&delete_sql, "COMMIT"]).await
+        }
     }
 
     /// Turns an error that the copy to `history` may have caused into `HistoryRefused`.
@@ -204,9 +208,7 @@ impl SettleCall<'_> {
         let error = ServerFence::classify(error);
 
         let was_copying = self.history == History::Kept && self.step == Step::Deleting;
-        let has_statement_failed =
-            server_error(&error).is_some_and(|cause| !sqlstate::UNRELATED_TO_STATEMENT.matches(cause));
-        if was_copying && has_statement_failed {
+        if was_copying && is_caused_by_statement(&error) {
             return StoreError::new(StoreErrorKind::HistoryRefused, "copying published events failed")
                 .with_source(error);
         }
@@ -216,6 +218,13 @@ impl SettleCall<'_> {
     fn settings(&self, statement_timeout: Duration, lock_wait: LockWait) -> Settings<'_> {
         Settings { statement_timeout, lock_wait, array_len: self.events.len(), fence: self.fence }
     }
+}
+
+/// Whether the server has rejected this particular statement. An outage, for example, could have hit any statement.
+fn is_caused_by_statement(error: &StoreError) -> bool {
+    let Some(cause) = server_error(error) else { return false };
+    let could_hit_any_statement = sqlstate::UNRELATED_TO_STATEMENT.matches(cause);
+    !could_hit_any_statement
 }
 
 /// Runs several statements in one round trip.

@@ -1,5 +1,7 @@
 //! *Write-backs*: stores what happens next to events that the destination has not acknowledged.
 //!
+//! Each `WriteBack`, or *write* for short, applies one `Change` to one event:
+//!
 //! | Change | Effect |
 //! |---|---|
 //! | `Retry` | The event gets a row in `retries`, with the time of its next attempt |
@@ -31,28 +33,28 @@ use crate::store::settle::DEADLINE;
 /// The limit that CHECK constraints put on the `last_error` and `reason` columns.
 const MAX_ERROR_BYTES: usize = 4096;
 
-/// Stores the changes in one transaction. Returns the status of each, in input order.
+/// Applies the writes in one transaction. Returns the status of each, in input order.
 pub(crate) async fn write_back(
     sessions: &Sessions,
     sql: &WriteBackSql,
     ownership: &Ownership,
-    changes: &[WriteBack],
+    writes: &[WriteBack],
 ) -> Result<Vec<WriteBackStatus>, StoreError> {
-    if changes.is_empty() {
+    if writes.is_empty() {
         return Ok(Vec::new());
     }
 
-    let written = match write_and_commit(sessions, sql, ownership, changes).await {
+    let written = match write_and_commit(sessions, sql, ownership, writes).await {
         Err(error) if server_error(&error).is_some_and(|cause| sqlstate::REJECTED_TEXT.matches(cause)) => {
             // Error messages are the only external text here. A database encoding other than UTF-8 may lack their
             // characters or need more bytes for them. That must not prevent the write-back, so retry in ASCII.
-            let escaped: Vec<WriteBack> = changes.iter().map(with_ascii_error).collect();
+            let escaped: Vec<WriteBack> = writes.iter().map(with_ascii_error).collect();
             write_and_commit(sessions, sql, ownership, &escaped).await?
         }
-        written => written?,
+        result => result?,
     };
 
-    Ok(changes.iter().map(|write| written.status(write)).collect())
+    Ok(writes.iter().map(|write| written.status(write)).collect())
 }
 
 /// Reads the retry state of each event, given by row ID and event ID, in input order.
@@ -80,10 +82,11 @@ pub(crate) async fn retry_states(
 
 /// Decodes a row of `retry_states.sql`.
 fn decode_retry_state(row: &PgRow) -> Result<RetryState, sqlx::Error> {
-    // The four columns of the retry state follow `there`.
+    const EVENT_EXISTS_COLUMN: &str = "there";
+    // The four columns of the retry state follow that one.
     const FIRST_RETRY_COLUMN: usize = 1;
 
-    let event_exists: bool = row.try_get("there")?;
+    let event_exists: bool = row.try_get(EVENT_EXISTS_COLUMN)?;
     if !event_exists {
         return Ok(RetryState::Gone);
     }
@@ -153,7 +156,7 @@ async fn write_and_commit(
     sessions: &Sessions,
     sql: &WriteBackSql,
     ownership: &Ownership,
-    changes: &[WriteBack],
+    writes: &[WriteBack],
 ) -> Result<Written, StoreError> {
     let started = Instant::now();
     let work = async {
@@ -162,14 +165,14 @@ async fn write_and_commit(
         let begin = format!("{};\n{SET_LOCK_TIMEOUT}", sql.begin.sql(sql.deadline));
         connection.execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
 
-        let written = match apply_changes(connection, sql, ownership, changes, OnLock::Wait).await {
+        let written = match apply_writes(connection, sql, ownership, writes, OnLock::Wait).await {
             Err(CallError::Sql(error)) if sqlstate::LOCK_TIMEOUT.matches(&error) => {
                 let remaining = sql.deadline.saturating_sub(started.elapsed());
                 let begin_again = format!("ROLLBACK;\n{}", sql.begin.sql(remaining));
                 connection.execute(sqlx::raw_sql(AssertSqlSafe(begin_again))).await?;
-                apply_changes(connection, sql, ownership, changes, OnLock::Skip).await?
+                apply_writes(connection, sql, ownership, writes, OnLock::Skip).await?
             }
-            written => written?,
+            result => result?,
         };
 
         session.commit().await?;
@@ -185,25 +188,20 @@ enum OnLock {
     Skip,
 }
 
-/// Writes the changes of the buckets that this relay still owns, in the open transaction.
-async fn apply_changes(
+/// Applies the writes whose buckets this relay still owns, in the open transaction.
+async fn apply_writes(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
     ownership: &Ownership,
-    changes: &[WriteBack],
+    writes: &[WriteBack],
     on_lock: OnLock,
 ) -> Result<Written, CallError> {
-    let owned = lock_owned_buckets(connection, sql, ownership, changes).await?;
-    let allowed: Vec<&WriteBack> = changes.iter().filter(|write| owned.contains(&write.bucket)).collect();
+    let owned = lock_owned_buckets(connection, sql, ownership, writes).await?;
+    let allowed: Vec<&WriteBack> = writes.iter().filter(|write| owned.contains(&write.bucket)).collect();
 
     let locked_elsewhere = match on_lock {
         OnLock::Wait => HashSet::new(),
-        OnLock::Skip => {
-            // Every change touches `retries`, but only a dead letter deletes from `events`.
-            let dead = ids_where(&allowed, |write| write.change == Change::Dead);
-            try_lock_rows(connection, &sql.try_lock_rows, RowsToLock { retries: all_ids(&allowed), events: dead })
-                .await?
-        }
+        OnLock::Skip => try_lock_rows(connection, &sql.try_lock_rows, rows_to_lock(&allowed)).await?.skipped,
     };
 
     let mut retries = Vec::new();
@@ -224,23 +222,28 @@ async fn apply_changes(
     Ok(Written { owned, existing, locked_elsewhere })
 }
 
-/// Locks and returns the buckets of these changes that this relay still owns. No other relay can take them over until
+/// Every write touches `retries`, but only a dead letter deletes from `events`.
+fn rows_to_lock(writes: &[&WriteBack]) -> RowsToLock {
+    RowsToLock { retries: all_ids(writes), events: ids_where(writes, |write| write.change == Change::Dead) }
+}
+
+/// Locks and returns the buckets of these writes that this relay still owns. No other relay can take them over until
 /// the transaction ends.
 async fn lock_owned_buckets(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
     ownership: &Ownership,
-    changes: &[WriteBack],
+    writes: &[WriteBack],
 ) -> Result<HashSet<u16>, CallError> {
-    let affected: Buckets = changes.iter().map(|write| write.bucket).collect();
+    let affected: Buckets = writes.iter().map(|write| write.bucket).collect();
 
     // If this relay knows that it does not own a bucket, it has no token to send. The bucket is then missing from the
-    // result, like one whose token is out of date. Bucket numbers are below 64, so neither conversion can fail.
+    // result, like one whose token is out of date. Bucket numbers are below 64, so their sign does not matter.
     let (buckets, tokens): (Vec<i16>, Vec<i64>) = ownership
         .tokens
         .iter()
         .filter(|(bucket, _)| affected.contains(**bucket))
-        .filter_map(|(bucket, token)| Some((i16::try_from(*bucket).ok()?, *token)))
+        .map(|(bucket, token)| (bucket.cast_signed(), *token))
         .unzip();
 
     let owned: Vec<i16> = statement::query_scalar(AssertSqlSafe(&*sql.lock_owned_buckets))
@@ -249,34 +252,34 @@ async fn lock_owned_buckets(
         .bind(tokens)
         .fetch_all(connection)
         .await?;
-    Ok(owned.into_iter().filter_map(|bucket| u16::try_from(bucket).ok()).collect())
+    Ok(owned.into_iter().map(i16::cast_unsigned).collect())
 }
 
 /// Schedules retries and blocks events. Returns the IDs of the events that still exist.
 async fn schedule_retries(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
-    changes: &[&WriteBack],
+    writes: &[&WriteBack],
 ) -> Result<HashSet<i64>, CallError> {
-    if changes.is_empty() {
+    if writes.is_empty() {
         return Ok(HashSet::new());
     }
 
-    let IdArrays { ids, event_ids } = all_ids(changes);
+    let IdArrays { ids, event_ids } = all_ids(writes);
     let existing: Vec<i64> = statement::query_scalar(AssertSqlSafe(&*sql.schedule_retries))
         .bind(ids)
         .bind(event_ids)
-        .bind(array(changes, |write| integer(write.attempts)))
-        .bind(array(changes, |write| integer(write.crashes)))
-        .bind(array(changes, delay_seconds))
-        .bind(array(changes, |write| write.kind)) // the error's kind
-        .bind(array(changes, |write| write.error.as_str()))
-        .bind(array(changes, |write| write.change == Change::Block))
+        .bind(array(writes, |write| integer(write.attempts)))
+        .bind(array(writes, |write| integer(write.crashes)))
+        .bind(array(writes, delay_seconds))
+        .bind(array(writes, error_kind))
+        .bind(array(writes, |write| write.error.as_str()))
+        .bind(array(writes, |write| write.change == Change::Block))
         .fetch_all(&mut *connection)
         .await?;
 
     let existing = HashSet::from_iter(existing);
-    delete_orphaned_retries(connection, sql, changes, &existing).await?;
+    delete_orphaned_retries(connection, sql, writes, &existing).await?;
     Ok(existing)
 }
 
@@ -284,13 +287,13 @@ async fn schedule_retries(
 async fn reset_crash_counts(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
-    changes: &[&WriteBack],
+    writes: &[&WriteBack],
 ) -> Result<HashSet<i64>, CallError> {
-    if changes.is_empty() {
+    if writes.is_empty() {
         return Ok(HashSet::new());
     }
 
-    let IdArrays { ids, event_ids } = all_ids(changes);
+    let IdArrays { ids, event_ids } = all_ids(writes);
     let existing: Vec<i64> = statement::query_scalar(AssertSqlSafe(&*sql.reset_crash_counts))
         .bind(ids)
         .bind(event_ids)
@@ -298,7 +301,7 @@ async fn reset_crash_counts(
         .await?;
 
     let existing = HashSet::from_iter(existing);
-    delete_orphaned_retries(connection, sql, changes, &existing).await?;
+    delete_orphaned_retries(connection, sql, writes, &existing).await?;
     Ok(existing)
 }
 
@@ -306,15 +309,15 @@ async fn reset_crash_counts(
 async fn delete_orphaned_retries(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
-    changes: &[&WriteBack],
+    writes: &[&WriteBack],
     existing: &HashSet<i64>,
 ) -> Result<(), CallError> {
-    let all_exist = existing.len() >= changes.len();
+    let all_exist = existing.len() >= writes.len();
     if all_exist {
         return Ok(());
     }
 
-    let gone = ids_where(changes, |write| !existing.contains(&write.id));
+    let gone = ids_where(writes, |write| !existing.contains(&write.id));
     let query = statement::query(AssertSqlSafe(&*sql.delete_orphaned_retries)).bind(gone.ids).bind(gone.event_ids);
     connection.execute(query).await?;
     Ok(())
@@ -324,26 +327,26 @@ async fn delete_orphaned_retries(
 async fn move_to_dead_letters(
     connection: &mut PgConnection,
     sql: &WriteBackSql,
-    changes: &[&WriteBack],
+    writes: &[&WriteBack],
 ) -> Result<HashSet<i64>, CallError> {
-    if changes.is_empty() {
+    if writes.is_empty() {
         return Ok(HashSet::new());
     }
 
-    let IdArrays { ids, event_ids } = all_ids(changes);
+    let IdArrays { ids, event_ids } = all_ids(writes);
     let moved: Vec<i64> = statement::query_scalar(AssertSqlSafe(&*sql.move_to_dead_letters))
         .bind(ids)
         .bind(event_ids)
-        .bind(array(changes, |write| integer(write.attempts)))
-        .bind(array(changes, |write| write.kind))
-        .bind(array(changes, |write| write.error.as_str()))
+        .bind(array(writes, |write| integer(write.attempts)))
+        .bind(array(writes, error_kind))
+        .bind(array(writes, |write| write.error.as_str()))
         .fetch_all(connection)
         .await?;
 
     Ok(HashSet::from_iter(moved))
 }
 
-/// Returns the change with non-ASCII characters in its error escaped, as in `\u{2026}`.
+/// Returns the write with non-ASCII characters in its error escaped, as in `\u{2026}`.
 fn with_ascii_error(write: &WriteBack) -> WriteBack {
     let mut error = String::with_capacity(write.error.len());
     for character in write.error.chars() {
@@ -358,22 +361,26 @@ fn with_ascii_error(write: &WriteBack) -> WriteBack {
     WriteBack { error, ..write.clone() }
 }
 
-fn all_ids(changes: &[&WriteBack]) -> IdArrays {
-    changes.iter().map(|write| (write.id, write.event_id)).collect()
+fn all_ids(writes: &[&WriteBack]) -> IdArrays {
+    writes.iter().map(|write| (write.id, write.event_id)).collect()
 }
 
-fn ids_where(changes: &[&WriteBack], condition: impl Fn(&WriteBack) -> bool) -> IdArrays {
-    changes.iter().filter(|write| condition(write)).map(|write| (write.id, write.event_id)).collect()
+fn ids_where(writes: &[&WriteBack], condition: impl Fn(&WriteBack) -> bool) -> IdArrays {
+    writes.iter().filter(|write| condition(write)).map(|write| (write.id, write.event_id)).collect()
 }
 
-/// Collects one value of each change, for binding as an array.
-fn array<'a, T>(changes: &[&'a WriteBack], value: impl Fn(&'a WriteBack) -> T) -> Vec<T> {
-    changes.iter().copied().map(value).collect()
+/// Collects one value of each write, for binding as an array.
+fn array<'a, T>(writes: &[&'a WriteBack], value: impl Fn(&'a WriteBack) -> T) -> Vec<T> {
+    writes.iter().copied().map(value).collect()
 }
 
 /// Converts a count to PostgreSQL's `integer`, saturating.
 fn integer(count: u32) -> i32 {
     i32::try_from(count).unwrap_or(i32::MAX)
+}
+
+fn error_kind(write: &WriteBack) -> &'static str {
+    write.kind
 }
 
 fn delay_seconds(write: &WriteBack) -> f64 {
