@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use outbox_core::ConfigError;
 
-use crate::db::cache::{Cache, Server};
+use crate::db::cache::{Cache, Connections};
 use crate::db::session::Pool;
 use crate::store::liveness::Liveness;
 use crate::{PgConfig, PgStore, Sampler};
@@ -27,7 +27,7 @@ const CLOSE_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone)]
 pub struct SharedConnections {
     config: PgConfig,
-    server: Arc<Server>,
+    connections: Arc<Connections>,
     liveness: Arc<Liveness>,
 }
 
@@ -37,8 +37,8 @@ impl SharedConnections {
     /// # Errors
     /// Names the invalid setting.
     pub fn new(config: &PgConfig) -> Result<Self, ConfigError> {
-        let server = Server::new(config.validated_connector()?, &Cache::new(usize::MAX));
-        Ok(Self { config: config.clone(), server, liveness: Liveness::new(config) })
+        let connections = Connections::new(config.validated_connector()?, &Cache::new(usize::MAX));
+        Ok(Self { config: config.clone(), connections, liveness: Liveness::new(config) })
     }
 
     /// Whether `config` opens the same connections.
@@ -55,7 +55,7 @@ impl SharedConnections {
         // This only validates the configuration.
         config.connect_options()?;
 
-        let pool = Pool::on(Arc::clone(&self.server), config.schema.clone());
+        let pool = Pool::on(Arc::clone(&self.connections), config.schema.clone());
         Ok(PgStore::with_pool(pool, config, relay_name.to_owned()).with_liveness(Arc::clone(&self.liveness)))
     }
 
@@ -64,14 +64,14 @@ impl SharedConnections {
     /// # Errors
     /// Names the invalid setting.
     pub fn sampler(&self, config: &PgConfig) -> Result<Sampler, ConfigError> {
-        Ok(Sampler::new(config)?.borrowing_from(Arc::clone(&self.server)))
+        Ok(Sampler::new(config)?.borrowing_from(Arc::clone(&self.connections)))
     }
 
     /// Closes surplus idle connections until dropped.
     pub async fn run(self) -> Infallible {
         loop {
             tokio::time::sleep(CLOSE_INTERVAL).await;
-            self.server.close_surplus(KEPT_IDLE, IDLE_TIMEOUT);
+            self.connections.close_surplus(KEPT_IDLE, IDLE_TIMEOUT);
         }
     }
 }

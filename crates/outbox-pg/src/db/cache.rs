@@ -1,11 +1,11 @@
 //! Opens the connections to one database, and reuses them.
 //!
-//! A [`Server`] stands for the database's *address*: the hosts in its connection string. A caller takes a connection
-//! with `checkout`, and returns it with `keep` if its work succeeded. A connection that is dropped instead is closed.
+//! A database has an *address*: the hosts in its connection string. A caller takes one of its [`Connections`] with
+//! `checkout`, and returns it with `keep` if its work succeeded. A connection that is dropped instead is closed.
 //!
 //! The *primary* is the running PostgreSQL instance to which the address leads, and a `ServerId` identifies it. After a
-//! failover, the same address leads to another primary. `Server` notices that when it opens a connection, and then
-//! discards the connections to the old one.
+//! failover, the same address leads to another primary. `Connections` notices that when it opens a connection, and then
+//! discards those to the old one.
 //!
 //! A database can hold many outboxes, one in each schema. A connection that has served a schema before is *warm* for
 //! it, because its server process has cached plans and catalog entries. A checkout prefers such a connection.
@@ -39,7 +39,7 @@ const PING_AFTER_IDLE: Duration = Duration::from_secs(1);
 
 const PING_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The longest wait in [`Server::wait_for_turn`].
+/// The longest wait in [`Connections::wait_for_turn`].
 const TURN_WAIT: Duration = Duration::from_millis(250);
 
 /// How long a checkout waits for a warm connection that is busy. Warming up another one takes about as long.
@@ -47,7 +47,7 @@ const WARM_WAIT: Duration = Duration::from_millis(10);
 
 /// Opens and reuses the connections to one address, and tracks the primary to which it leads.
 #[derive(Debug)]
-pub(crate) struct Server {
+pub(crate) struct Connections {
     pub(crate) connector: Connector,
     /// Holds the idle connections. Other databases may share it.
     cache: Arc<Cache>,
@@ -59,7 +59,7 @@ pub(crate) struct Server {
     primary: watch::Sender<Option<ServerId>>,
     /// Tells callers when [`check_address`](Self::check_address) is due.
     pub(crate) address_check: CheckTimer,
-    /// Held by the periodic task whose turn it is. Public types that hold a `Server` must stay
+    /// Held by the periodic task whose turn it is. Public types that contain `Connections` must stay
     /// `UnwindSafe`. Asserting that is safe, because the lock guards no data.
     turn_lock: AssertUnwindSafe<tokio::sync::Mutex<()>>,
     /// The schemas for which an open connection is warm, whether it is idle or busy.
@@ -68,7 +68,7 @@ pub(crate) struct Server {
     returned: Notify,
 }
 
-impl Server {
+impl Connections {
     pub(crate) fn new(connector: Connector, cache: &Arc<Cache>) -> Arc<Self> {
         Arc::new(Self {
             connector,
@@ -81,6 +81,11 @@ impl Server {
             served: ServedSchemas::default(),
             returned: Notify::new(),
         })
+    }
+
+    /// Like [`checkout`](Self::checkout), for a caller that prefers no schema.
+    pub(crate) fn checkout_any(&self) -> impl Future<Output = Result<(PooledConnection, Slot), StoreError>> {
+        self.checkout(None)
     }
 
     /// Returns an idle connection that responds, or else a new one. `schema` is the one that the caller will query.
@@ -129,7 +134,7 @@ impl Server {
     async fn reuse_or_discard_all(&self, idle: Option<IdleConnection>) -> Option<PooledConnection> {
         let IdleConnection { idle_since, mut pooled, .. } = idle?;
 
-        let is_current = !self.is_former_primary(pooled.reached);
+        let is_current = !self.is_former_primary(pooled.server_id);
         let needs_ping = idle_since.elapsed() >= PING_AFTER_IDLE;
         if is_current && (!needs_ping || responds(&mut pooled.connection).await) {
             return Some(pooled);
@@ -258,7 +263,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for Connections {
     fn drop(&mut self) {
         self.discard_idle();
     }
@@ -281,7 +286,7 @@ mod on_postgres {
     #[tokio::test]
     async fn call_waits_for_the_connection_of_its_outbox_only_among_many() {
         let database = require_database("cache_warm");
-        let server = Server::new(PgConfig::new(&database.url).connector(), &Cache::new(4));
+        let server = Connections::new(PgConfig::new(&database.url).connector(), &Cache::new(4));
         let own = SchemaName::default();
         let (busy, _slot) = server.checkout(Some(&own)).await.unwrap();
         assert!(server.wait_for_warm_connection(&own).now_or_never().is_some());

@@ -237,6 +237,16 @@ impl PgConfig {
         }
     }
 
+    pub(crate) fn validated_listen_connector(&self) -> Result<Connector, ConfigError> {
+        self.validate_listen_url()?;
+        Ok(self.listen_connector())
+    }
+
+    /// Checks the connection string of listening sessions, by building the driver's options from it.
+    pub(crate) fn validate_listen_url(&self) -> Result<(), ConfigError> {
+        self.listen_options().map(drop)
+    }
+
     pub(crate) fn validated_connector(&self) -> Result<Connector, ConfigError> {
         self.validate()?;
         Ok(self.connector())

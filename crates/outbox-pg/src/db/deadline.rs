@@ -1,7 +1,7 @@
 //! The deadline of a store call, which does not run while the call waits for one of the process's shared connections.
 //!
 //! Under overload, that wait can be long. With a fixed deadline, calls would get a connection just before their time
-//! ran out, and then close it unused. `Allowance::acquire` therefore waits inside [`restart_after`]. It runs deep
+//! ran out, and then close it unused. `OutboxLimits::acquire` therefore waits inside [`restart_after`]. It runs deep
 //! inside the call, so it reaches the deadline through a task-local variable.
 
 use std::cell::Cell;

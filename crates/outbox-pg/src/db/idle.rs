@@ -210,7 +210,7 @@ pub(crate) struct PooledConnection {
     /// A time taken just after the connection was established, so the connection is at least this old.
     pub(super) connected_at: Instant,
     /// The server that the connection reached.
-    pub(crate) reached: ServerId,
+    pub(crate) server_id: ServerId,
     /// The ID of the server process that answered the last read of events. If it changes, the connection leads to a
     /// transaction pooler.
     pub(super) last_backend_pid: Option<i32>,
@@ -222,11 +222,11 @@ pub(crate) struct PooledConnection {
 }
 
 impl PooledConnection {
-    pub(super) fn new(connection: PgConnection, reached: ServerId) -> Self {
+    pub(super) fn new(connection: PgConnection, server_id: ServerId) -> Self {
         Self {
             connection,
             connected_at: Instant::now(),
-            reached,
+            server_id,
             last_backend_pid: None,
             warm_schemas: HashSet::new(),
             prepared: HashSet::new(),

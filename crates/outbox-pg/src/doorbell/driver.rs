@@ -44,9 +44,9 @@ pub(super) struct Driver<'a> {
     fallback: FallbackSchedule,
     /// The step of [`BUSY_BACKOFF`], counted from 1.
     busy_backoff_step: u32,
-    /// The routes count their reads that have found events. This is that count when the driver last looked, so a higher
-    /// one means new events.
-    seen_reads_with_events: u64,
+    /// The routes count their *nonempty* reads, those that have found events. This is that count when the driver last
+    /// looked, so a higher one means new events.
+    seen_nonempty_reads: u64,
 }
 
 impl<'a> Driver<'a> {
@@ -59,7 +59,7 @@ impl<'a> Driver<'a> {
             rate: NotifyRate::default(),
             fallback: FallbackSchedule::starting_now(fallback),
             busy_backoff_step: 1,
-            seen_reads_with_events: routes.reads_with_events(),
+            seen_nonempty_reads: routes.nonempty_reads(),
         }
     }
 
@@ -84,37 +84,34 @@ impl<'a> Driver<'a> {
 
     /// Moves to the next state, and tells the routes what it requires of them.
     fn apply(&mut self, input: Input) {
-        self.reason_for_reads = self.reason_for_reads.next(input);
-        let next = self.next_state(input);
+        let reason = self.reason_for_reads.next(input);
+        let previous = self.state;
+        let next = if self.can_handle_events_without_waking(reason) {
+            previous.next(input.without_waking())
+        } else {
+            previous.next(input)
+        };
 
-        if next.is_awake() && !self.state.is_awake() {
+        self.reason_for_reads = reason;
+        self.state = next;
+
+        if next.is_awake() && !previous.is_awake() {
             self.routes.start_polling(WakeCause::Doorbell);
-        } else if !next.is_awake() && self.state.is_awake() {
+        } else if !next.is_awake() && previous.is_awake() {
             self.routes.stop_polling();
         }
 
-        // All routes read after a lock attempt, and for a fallback poll (`Recheck`). A commit notification can lead to
-        // `Verifying` too, but `on_commit` has then already asked the routes that it concerns.
-        if let (Input::LockAttempted(_) | Input::Recheck, State::Verifying(_)) = (input, next) {
-            self.routes.request_read_from_all(self.reason_for_reads.read_until());
-        }
-
-        self.state = next;
-    }
-
-    fn next_state(&self, input: Input) -> State {
-        if self.can_handle_events_asleep() {
-            // New events lead to `Verifying` instead of waking the relay, and the lock stays held.
-            self.state.next(input.at_low_rate())
-        } else {
-            self.state.next(input)
+        // These two inputs look for commits that have not notified, which may belong to any route.
+        let must_all_routes_read = matches!(input, Input::LockAttempted(_) | Input::FallbackPollDue);
+        if must_all_routes_read && matches!(next, State::Verifying(_)) {
+            self.routes.request_read_from_all(reason.read_until());
         }
     }
 
-    /// Whether the relay can go on relying on notifications although events arrive.
-    fn can_handle_events_asleep(&self) -> bool {
+    /// Whether the relay can go on relying on notifications, and leave the lock held, although events arrive.
+    fn can_handle_events_without_waking(&self, reason: ReasonForReads) -> bool {
         // If events appear without a notification, producers may have stopped notifying.
-        if self.reason_for_reads != ReasonForReads::CommitNotified {
+        if reason != ReasonForReads::CommitNotified {
             return false;
         }
 
@@ -134,7 +131,7 @@ impl<'a> Driver<'a> {
     async fn wait_while_awake(&mut self) -> Result<Input, ListenError> {
         self.rate.stop_measuring();
         loop {
-            let count_before = self.routes.reads_with_events();
+            let count_before = self.routes.nonempty_reads();
             let linger = if self.rate.is_low() { Duration::ZERO } else { LINGER };
 
             tokio::select! {
@@ -142,8 +139,8 @@ impl<'a> Driver<'a> {
                 lost = self.listener.discard_notifications() => return Err(lost),
                 () = sleep(POLLING_SAMPLE), if !self.rate.is_low() => {
                     // These routes see only their share of the events, so the estimate needs the size of that share.
-                    let reads_with_events = self.routes.reads_with_events() - count_before;
-                    self.rate.record_polling(reads_with_events, self.routes.mean_buckets());
+                    let new_nonempty_reads = self.routes.nonempty_reads() - count_before;
+                    self.rate.record_polling(new_nonempty_reads, self.routes.mean_buckets());
                 }
             }
         }
@@ -152,11 +149,14 @@ impl<'a> Driver<'a> {
     async fn try_lock(&mut self) -> Result<Input, ListenError> {
         let result = poll_routes_if_slow(self.routes, self.listener.try_lock()).await?;
 
-        // Events that are still unseen once the lock is held wake the relay. The ones found so far must not.
-        let has_found_events = self.take_new_events();
+        // Mark the events found so far as seen, so that they do not wake the relay as soon as the lock is held.
+        let seen_before = self.seen_nonempty_reads;
+        self.mark_events_seen();
 
         if result == LockResult::HeldByProducers {
             self.rate.record_lock_conflict();
+
+            let has_found_events = self.seen_nonempty_reads != seen_before;
             self.busy_backoff_step = if has_found_events { 1 } else { self.busy_backoff_step.saturating_add(1) };
             sleep(BUSY_BACKOFF.delay(self.busy_backoff_step)).await;
         }
@@ -168,11 +168,12 @@ impl<'a> Driver<'a> {
         Ok(Input::Unlocked)
     }
 
-    /// Returns whether a route has found events that the driver had not seen yet, and marks them as seen.
-    fn take_new_events(&mut self) -> bool {
-        let seen_before = self.seen_reads_with_events;
-        self.seen_reads_with_events = self.routes.reads_with_events();
-        self.seen_reads_with_events != seen_before
+    fn has_unseen_events(&self) -> bool {
+        self.routes.nonempty_reads() != self.seen_nonempty_reads
+    }
+
+    fn mark_events_seen(&mut self) {
+        self.seen_nonempty_reads = self.routes.nonempty_reads();
     }
 
     /// Waits for the routes' reads, a notification or the fallback poll, whichever comes first. `holder` has the lock.
@@ -181,21 +182,18 @@ impl<'a> Driver<'a> {
         let is_verifying = matches!(self.state, State::Verifying(_));
 
         tokio::select! {
-            () = self.routes.until_reads_with_events_exceed(self.seen_reads_with_events) => {
-                self.seen_reads_with_events = self.routes.reads_with_events();
-                Ok(Input::EventsFound)
-            }
+            () = self.routes.until_nonempty_reads_exceed(self.seen_nonempty_reads) => Ok(self.on_events_found()),
             () = self.routes.until_idle(Duration::ZERO), if is_verifying => {
                 // If a route has found events and then become idle, the branch above is ready too. `select!` picks
                 // either at random, so this one must not miss the events.
-                Ok(if self.take_new_events() { Input::EventsFound } else { Input::Idle })
+                Ok(if self.has_unseen_events() { self.on_events_found() } else { Input::Idle })
             }
             notification = self.listener.recv(holder) => match notification? {
                 Notification::Commit(hint) => self.on_commit(&hint).await,
                 Notification::Release => {
                     // The other relay probably released the lock because of a high commit rate. Assume the same rate
                     // here, so that each relay need not measure it again.
-                    self.rate.record_contention();
+                    self.rate.assume_high_rate();
                     Ok(Input::ReleaseNotified)
                 }
             },
@@ -204,13 +202,19 @@ impl<'a> Driver<'a> {
         }
     }
 
+    fn on_events_found(&mut self) -> Input {
+        self.mark_events_seen();
+        Input::EventsFound
+    }
+
     /// Asks the routes that a commit notification concerns to read, and updates the estimate of the commit rate.
     async fn on_commit(&mut self, hint: &Hint) -> Result<Input, ListenError> {
+        // Each route that reads adds to the cost of a commit, so the estimate weighs the commit by their number.
         let reader_count = self.routes.request_read_from_owners(hint);
 
         // One transaction can notify several times, and only its first notification counts as a new commit.
         let now = Instant::now();
-        let is_new_commit = self.rate.record_notification(now, hint.transaction, reader_count);
+        let is_new_commit = self.rate.record_commit_if_new(now, hint.transaction, reader_count);
 
         if is_new_commit && self.rate.is_contention_check_due(now) && self.state.holds_lock() {
             self.check_contention(now).await?;
@@ -221,7 +225,7 @@ impl<'a> Driver<'a> {
     /// Finds out whether the commit rate looks low only because producers queue up to notify.
     async fn check_contention(&mut self, started: Instant) -> Result<(), ListenError> {
         if self.listener.has_notify_contention().await? {
-            self.rate.record_contention();
+            self.rate.assume_high_rate();
         } else {
             let finished = Instant::now();
             self.rate.record_no_contention(started, finished);
@@ -229,16 +233,17 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Returns the input that starts a fallback poll. If the session has been quiet for long, tests it first.
+    /// Normally starts a fallback poll, after testing the session if that has been quiet for long.
+    ///
+    /// If another relay has the lock, a new lock attempt takes the place of that test. It also shows whether the other
+    /// relay is still the holder.
     async fn on_fallback_due(&mut self, holder: Holder) -> Result<Input, ListenError> {
-        // This input makes the relay try the lock again. That tests the session, and also shows whether the other relay
-        // still has the lock.
         if holder == Holder::OtherRelay && self.listener.is_health_check_due() {
             return Ok(Input::HolderUnconfirmed);
         }
 
         poll_routes_if_slow(self.routes, self.listener.check_health_if_due()).await?;
-        Ok(Input::Recheck)
+        Ok(Input::FallbackPollDue)
     }
 }
 
@@ -283,13 +288,15 @@ impl FallbackSchedule {
     }
 
     fn time_until_next(&self) -> Duration {
+        // A `Beat` calls the time until it next fires its `pause`.
         self.beat.pause(self.started.elapsed())
     }
 }
 
 /// Awaits a response from the listening session, and lets the routes poll while it is late.
 ///
-/// The relay must not be awake, because the routes stop polling once a late response has arrived.
+/// Do not call this while the relay is awake. Its routes must then go on polling, and the final `stop_polling` would
+/// end that.
 async fn poll_routes_if_slow<T>(routes: &Routes, response: impl Future<Output = T>) -> T {
     let mut response = std::pin::pin!(response);
     if let Ok(response) = timeout(SLOW_RESPONSE, &mut response).await {

@@ -16,6 +16,9 @@
 //! A relay has *routes*, each of which reads the events for one publisher. Aggregates hash into *buckets*, and a route
 //! reads only the buckets that it owns.
 //!
+//! While a relay is *awake*, its routes poll. While it *sleeps*, they read only when the doorbell asks them to. A
+//! sleeping relay therefore still reads, and it *wakes* only when its routes start to poll again.
+//!
 //! # The doorbell argument
 //!
 //! This section shows that no wakeup is lost: a relay never stays asleep while a committed event is unread.
@@ -36,10 +39,10 @@
 //!    its events are visible. If not, it sends the event's hint when it commits (F1, F2, F3).
 //! 2. **The relay listens before it tries the lock.** One dedicated session does both, so it receives every
 //!    notification sent from then on (F3).
-//! 3. **The relay sleeps only if a relay holds the exclusive lock.** Once the last read of every route was empty, the
-//!    relay discards the notifications that it has received, because step 5 reads their events anyway. It then tries
-//!    the lock. If producers hold it, the relay waits, reads and retries.
-//!    Otherwise it either acquires the lock or sees in `pg_locks` that another relay holds it. Call that moment `T`.
+//! 3. **The relay sleeps only if a relay holds the exclusive lock.** Once the last read of every route was empty:
+//!    - The relay discards the notifications that it has received, and then tries the lock.
+//!    - If producers hold the lock, the relay waits, reads and starts over.
+//!    - If it acquires the lock, or sees in `pg_locks` that another relay holds it, it goes on. Call that moment `T`.
 //! 4. **Every event is visible at `T` or is followed by a notification, for as long as the lock stays held.** No
 //!    producer holds the shared lock at `T` or can get it afterwards (F2). A producer that got it earlier has therefore
 //!    ended, and all others notify (step 1). A discarded notification belongs to a commit that was visible before `T`
@@ -47,18 +50,18 @@
 //! 5. **Every route reads once more after `T`.** That read finds the events that were visible at `T`, by the
 //!    [watermark argument](crate::reader). The relay sleeps only when every route has reported an empty read that
 //!    *started* after `T`, and it disregards the reads that started earlier. A route without buckets has nothing to
-//!    read. If a read finds events, the relay wakes, except in the case of step 6.
+//!    read. If a read finds events, the relay wakes, unless step 7 lets it sleep on.
 //! 6. **Every later notification makes the event's owner read.** That read starts after the event is visible (F3).
 //!    - Before each read, a route *announces* its buckets: it tells the doorbell which ones it owns. It also reads
 //!      whenever it gains one. If it has announced the event's bucket when the hint arrives, it is asked to read. If
 //!      not, its first read of that bucket is yet to start.
 //!    - A route that has announced nothing reads after every hint. Every route reads after an unreadable one.
 //!    - A transaction's events become visible together, so a route reads once for all of its hints.
-//!    - At a low commit rate, the lock stays held. One read to the end of the table is then enough even if it finds
-//!      events: by step 4, any event that it missed notifies.
-//!    - At a high commit rate, the relay wakes, releases the lock if it is the holder, and polls until it returns to
-//!      step 3.
-//! 7. **The relay that holds the lock unlocks first and then notifies the other relays.** Producers stop notifying
+//! 7. **After a notification, the commit rate decides whether the relay wakes.**
+//!    - At a low rate, it sleeps on, and the lock stays held. One read to the end of the table is then enough even if
+//!      it finds events: by step 4, any event that it missed notifies.
+//!    - At a high rate, it wakes, releases the lock if it is the holder, and polls until it returns to step 3.
+//! 8. **The relay that holds the lock unlocks first and then notifies the other relays.** Producers stop notifying
 //!    once the lock is free, so relays that sleep under another relay's lock must wake. Each of them saw the lock held
 //!    at its own `T`, so the release notification is sent after it discarded notifications, and wakes it (F3, F4). In
 //!    the opposite order, a relay could wake, see the lock still held and sleep again, with no notification to follow.
@@ -73,18 +76,19 @@
 //! - If the trigger does not fire, the fallback poll finds the events. The holder's health check detects a missing or
 //!   disabled trigger and a replaced table.
 //! - If the relay's own session fails, its routes poll until it has reconnected.
-//! - A read must exclude the events that the route has fetched and not yet deleted. If those are too many to list, it
-//!   stops at the row ID that earlier reads have reached. An empty result then does not rule out newer events, which
-//!   the fallback poll finds.
+//! - A read lists the events that the route has fetched and not yet deleted, in order to exclude them. With more than
+//!   `MAX_EXCLUDED` in `reader::cursor`, it stops at the row ID that earlier reads have reached. An empty result then
+//!   does not rule out newer events, which the fallback poll finds.
 //!
 //! PostgreSQL refuses to prepare a transaction that has notified, so two-phase commit cannot be used with the doorbell.
 //!
 //! # Modules
 //!
-//! - `state` holds the state machine for steps 3 to 7. Its tests search every interleaving with the fallback poll
+//! - `state` holds the state machine for steps 3 to 8. Its tests search every interleaving with the fallback poll
 //!   disabled.
 //! - `driver` runs the state machine, and `listener` is its database session.
-//! - `routes` tracks which routes are idle, `wakeup` makes each wait, and `hint` says which a notification concerns.
+//! - `routes` tracks which routes are idle, and `wakeup` makes each route wait between its reads.
+//! - `hint` says which routes a notification concerns.
 //! - `notify_rate` decides whether the commit rate is low.
 
 mod driver;
@@ -143,9 +147,7 @@ impl Doorbell {
     /// # Errors
     /// Returns [`ConfigError`] for an invalid value. Does not connect.
     pub fn new(config: &PgConfig, fallback: Duration) -> Result<Self, ConfigError> {
-        // This call only validates the settings.
-        config.listen_options()?;
-        let listen_connector = config.listen_connector().with_purpose("doorbell");
+        let listen_connector = config.validated_listen_connector()?.with_purpose("doorbell");
         let echo_connector = config.validated_connector()?.with_purpose("doorbell");
 
         if !FALLBACK_RANGE.contains(&fallback) {

@@ -77,20 +77,30 @@ impl NotifyRate {
 
     /// Records a notification that makes `routes` routes read, and returns whether it is for a new commit. It is not,
     /// and is ignored, if the same transaction sent the previous one.
-    pub(crate) fn record_notification(&mut self, now: Instant, transaction: Option<u64>, routes: u32) -> bool {
+    pub(super) fn record_commit_if_new(&mut self, now: Instant, transaction: Option<u64>, routes: u32) -> bool {
         if transaction.is_some() && transaction == self.transaction {
             return false;
         }
-        self.transaction = transaction;
 
+        self.transaction = transaction;
+        self.record_interval(now, routes);
+        true
+    }
+
+    /// Records the notification of a commit that is known to be new. It counts as making one route read.
+    pub(crate) fn record_commit(&mut self, now: Instant) {
+        self.record_interval(now, 1);
+    }
+
+    /// Adds the time since the previous commit to the average, divided among the `routes` that read.
+    fn record_interval(&mut self, now: Instant, routes: u32) {
         if let Some(since) = self.quiet_since {
             let interval = ((now - since) / routes.max(1)).min(MAX_INTERVAL);
             self.average = (self.average * HISTORY_WEIGHT + interval) / (HISTORY_WEIGHT + 1);
         }
-        self.quiet_since = Some(now);
 
+        self.quiet_since = Some(now);
         self.notifications = self.notifications.wrapping_add(1);
-        true
     }
 
     /// Records that `reads` reads found events during one [`POLLING_SAMPLE`].
@@ -131,7 +141,7 @@ impl NotifyRate {
     }
 
     /// Marks the commit rate as high, regardless of the measured intervals.
-    pub(crate) const fn record_contention(&mut self) {
+    pub(crate) const fn assume_high_rate(&mut self) {
         self.average = Duration::ZERO;
     }
 
@@ -151,7 +161,7 @@ mod tests {
         let mut until = |gap, low| {
             (1..).find(|_| {
                 now += Duration::from_millis(gap);
-                rate.record_notification(now, None, 1);
+                rate.record_commit_if_new(now, None, 1);
                 rate.is_low() == low
             })
         };
@@ -167,7 +177,7 @@ mod tests {
             let (mut rate, started) = (NotifyRate::default(), Instant::now());
             rate.start_measuring(started);
             for number in 1..=40 {
-                rate.record_notification(started + Duration::from_millis(gap) * number, None, routes);
+                rate.record_commit_if_new(started + Duration::from_millis(gap) * number, None, routes);
             }
             rate.is_low()
         };
@@ -181,9 +191,9 @@ mod tests {
     fn notifications_of_one_transaction_count_once() {
         let (mut rate, now) = (NotifyRate::default(), Instant::now());
         rate.start_measuring(now);
-        assert_eq!((0..64).filter(|_| rate.record_notification(now, Some(7), 1)).count(), 1);
+        assert_eq!((0..64).filter(|_| rate.record_commit_if_new(now, Some(7), 1)).count(), 1);
         assert!(rate.is_low());
-        assert!((8..72).all(|transaction| rate.record_notification(now, Some(transaction), 1)));
+        assert!((8..72).all(|transaction| rate.record_commit_if_new(now, Some(transaction), 1)));
         assert!(!rate.is_low());
     }
 
@@ -193,7 +203,7 @@ mod tests {
             [(13, 64, true), (25, 64, true), (26, 64, false), (13, 32, false), (6, 32, true)]
         {
             let mut rate = NotifyRate::default();
-            rate.record_contention();
+            rate.assume_high_rate();
             rate.record_polling(reads, buckets);
             assert_eq!(rate.is_low(), is_low, "{reads} reads in {buckets} buckets");
         }
@@ -204,14 +214,14 @@ mod tests {
         let (mut rate, started) = (NotifyRate::default(), Instant::now());
         rate.start_measuring(started);
         let notify = |rate: &mut NotifyRate, number| {
-            rate.record_notification(started + Duration::from_millis(5) * number, None, 1);
+            rate.record_commit_if_new(started + Duration::from_millis(5) * number, None, 1);
             rate.is_contention_check_due(started + Duration::from_millis(5) * number)
         };
         let checked: Vec<u32> = (0..20).filter(|number| notify(&mut rate, *number)).collect();
         assert_eq!(checked, [0, 8, 16]);
         rate.record_no_contention(started, started + Duration::from_millis(1));
         assert_eq!((20..200).find(|number| notify(&mut rate, *number)), Some(104), "a check took 1 ms");
-        rate.record_contention();
+        rate.assume_high_rate();
         assert!(!rate.is_low());
         assert!(!notify(&mut rate, 105) && !rate.is_low());
     }

@@ -47,7 +47,7 @@ impl Routes {
             state: RouteState::NoBuckets,
             scope: None,
             last_notified_transaction: None,
-            reads_with_events: 0,
+            nonempty_reads: 0,
         });
         (routes.len() - 1, signal)
     }
@@ -117,17 +117,17 @@ impl Routes {
                 return;
             }
 
-            let count_before = self.reads_with_events();
+            let count_before = self.nonempty_reads();
             sleep(linger).await;
-            if self.is_idle() && self.reads_with_events() == count_before {
+            if self.is_idle() && self.nonempty_reads() == count_before {
                 return;
             }
         }
     }
 
     /// Waits until more than `count` reads have found events.
-    pub(super) async fn until_reads_with_events_exceed(&self, count: u64) {
-        self.until(|| self.reads_with_events() > count).await;
+    pub(super) async fn until_nonempty_reads_exceed(&self, count: u64) {
+        self.until(|| self.nonempty_reads() > count).await;
     }
 
     async fn until(&self, condition: impl Fn() -> bool) {
@@ -150,8 +150,8 @@ impl Routes {
     }
 
     /// Returns the number of reads that found events, summed over all routes.
-    pub(super) fn reads_with_events(&self) -> u64 {
-        self.routes().iter().map(|route| route.reads_with_events).sum()
+    pub(super) fn nonempty_reads(&self) -> u64 {
+        self.routes().iter().map(|route| route.nonempty_reads).sum()
     }
 
     /// Returns the number of buckets that a route of this relay owns on average.
@@ -168,10 +168,10 @@ impl Routes {
         self.update(index, |route| route.scope = Some((selection.clone(), buckets)));
     }
 
-    pub(super) fn record_read_with_events(&self, index: usize) {
+    pub(super) fn record_nonempty_read(&self, index: usize) {
         self.update(index, |route| {
             route.state = RouteState::Reading;
-            route.reads_with_events += 1;
+            route.nonempty_reads += 1;
         });
     }
 
@@ -198,7 +198,7 @@ struct Route {
     scope: Option<(Selection, Buckets)>,
     /// The ID of the last producer transaction whose notification made the route read.
     last_notified_transaction: Option<u64>,
-    reads_with_events: u64,
+    nonempty_reads: u64,
 }
 
 impl Route {

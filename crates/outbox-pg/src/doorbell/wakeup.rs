@@ -134,7 +134,7 @@ impl Wakeup for RouteWakeup {
             }
             Activity::Found => {
                 self.backoff_step = FIRST_STEP;
-                self.routes.record_read_with_events(self.index);
+                self.routes.record_nonempty_read(self.index);
             }
             Activity::Resting => self.routes.set_state(self.index, RouteState::NoBuckets),
         }

@@ -14,7 +14,7 @@ use sqlx::{Connection as _, PgConnection};
 use tokio::time::timeout;
 
 use crate::PgStore;
-use crate::db::cache::Server;
+use crate::db::cache::Connections;
 use crate::db::connect::Connector;
 use crate::db::dedicated;
 use crate::db::error::store_error;
@@ -41,7 +41,7 @@ impl IntakeConnections {
 
     /// Shares the idle connections of the relay's `store` from now on, and its choice of server.
     pub(super) fn attach_relay(&self, store: &PgStore) {
-        let idle = Arc::clone(&store.pool.server);
+        let idle = Arc::clone(&store.pool.connections);
         let connector = Arc::new(idle.connector.clone().with_purpose("intake"));
         self.relay.get_or_init(|| RelayConnections { idle, connector });
     }
@@ -73,11 +73,10 @@ impl IntakeConnections {
         let _turn = relay.idle.wait_for_turn().await;
 
         // The future is large, so it is boxed. `_slot` counts the connection as in use.
-        let preferred_schema = None;
-        let (mut borrowed, _slot) = Box::pin(relay.idle.checkout(preferred_schema)).await?;
+        let (mut borrowed, _slot) = Box::pin(relay.idle.checkout_any()).await?;
 
         // The outer error is a failover, and the inner one is the call's.
-        let watch = FailoverWatch::new(self.connector(), borrowed.reached);
+        let watch = FailoverWatch::new(self.connector(), borrowed.server_id);
         let output = watch.unless_replaced(call(&mut borrowed.connection)).await??;
 
         // The ping also sends the rollback of a transaction that `call` has dropped.
@@ -119,7 +118,7 @@ impl IntakeConnections {
 #[derive(Debug)]
 struct RelayConnections {
     /// Keeps the relay's idle connections.
-    idle: Arc<Server>,
+    idle: Arc<Connections>,
     /// Prefers the same server as the relay. An idle intake would otherwise miss a failover, and later store events on
     /// a former primary that has come back.
     connector: Arc<Connector>,

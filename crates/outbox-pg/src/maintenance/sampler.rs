@@ -18,7 +18,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use crate::admin::check;
 use crate::admin::routes::{self, Routing};
 use crate::admin::status::{self, Count, Pending};
-use crate::db::cache::Server;
+use crate::db::cache::Connections;
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
 use crate::db::primary::{self, CheckTimer};
@@ -55,7 +55,7 @@ pub struct Sampler {
     /// Paces the checks of whether the database's address leads to another server.
     address_check: CheckTimer,
     /// The relay's connections. If set, each sample borrows one of them, and there is no dedicated connection.
-    shared_connections: Option<Arc<Server>>,
+    shared_connections: Option<Arc<Connections>>,
     schema: SchemaName,
     latest: watch::Sender<Figures>,
     samples_taken: u32,
@@ -85,7 +85,7 @@ impl Sampler {
         })
     }
 
-    pub(crate) fn borrowing_from(mut self, shared: Arc<Server>) -> Self {
+    pub(crate) fn borrowing_from(mut self, shared: Arc<Connections>) -> Self {
         self.shared_connections = Some(shared);
         self
     }
@@ -131,7 +131,7 @@ impl Sampler {
     }
 
     /// Takes a sample on one of the `shared` connections, which is reused only if the sample succeeds.
-    async fn sample_shared(&mut self, shared: &Server, figures: &mut Figures) -> Result<(), String> {
+    async fn sample_shared(&mut self, shared: &Connections, figures: &mut Figures) -> Result<(), String> {
         // Periodic tasks take turns, so that one idle connection serves them all.
         let _turn = shared.wait_for_turn().await;
 

@@ -1,6 +1,7 @@
 //! Divides a process's connections among its uses, so that no use can starve another.
 //!
-//! A [`Budget`] has three *parts*, which its table lists. To use a connection, a caller needs two things:
+//! A [`Budget`] has three *parts*: *short* for brief queries, *spare* for what must not wait behind deliveries, and
+//! *work* for the relays. To use a connection, a caller needs two things:
 //!
 //! 1. [`Permits`]: one from the part's semaphore, and one for each further limit that applies within that part.
 //! 2. A *slot* in the cache of open connections. Idle connections have slots too, and the cache closes one if it must.
@@ -16,7 +17,7 @@ use outbox_core::ConfigError;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::pollers::PollerCount;
-use crate::db::allowance::Lender;
+use crate::db::allowance::ProcessLimits;
 use crate::db::cache::{Cache, Slot};
 
 /// The valid sizes. The smallest has two short connections, two spare ones and four for work.
@@ -31,31 +32,35 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// |---|---|---|
 /// | Short | A fifth, at least 2 | Short queries, for discovery and polling |
 /// | Spare | A sixth, at least 2 | Kept free of deliveries, for lease renewals, retention and the admin API |
-/// | Work | The rest | Borrowed for each call of a relay |
+/// | Work | The rest | Borrowed for each store call of a relay |
 ///
 /// Further limits apply within the parts:
 ///
 /// - Databases that failed last time get at most half of the short connections.
 /// - Up to half of the work connections each listen to one database.
-/// - A quarter of the work connections serve only databases that have no other call running. A slow database therefore
-///   cannot take them all.
+/// - Each database is *guaranteed* one running store call. Its further calls and its listening connection go *beyond
+///   the guarantee*, and all of those together get at most three quarters of the work connections. A slow database
+///   therefore cannot take them all.
 #[derive(Debug, Clone)]
 pub struct Budget {
     size: usize,
     pub(super) cache: Arc<Cache>,
 
     short_part: Arc<Semaphore>,
-    /// Limits the short connections to databases that may hang.
+    spare_part: Arc<Semaphore>,
+    work_part: Arc<Semaphore>,
+
+    // The further limits, in the order of the list above
     may_hang_limit: Arc<Semaphore>,
-
-    /// Has the semaphores of the work part and the spare part, and lends their connections to the relays.
-    pub(super) lender: Arc<Lender>,
-    /// Limits the work connections that listen.
     listener_limit: Arc<Semaphore>,
+    beyond_guarantee_limit: Arc<Semaphore>,
 
-    /// It is kept here because all databases of the process share it.
+    /// Grants the relays' store calls their permits, from three of the semaphores above.
+    pub(super) store_limits: Arc<ProcessLimits>,
+    /// Counts the routes that poll, in all databases of the process.
     pub(super) pollers: PollerCount,
-    deprecated_turns: Turns,
+    /// Serves only the deprecated methods at the end of this file.
+    turns: Turns,
 }
 
 impl Budget {
@@ -72,15 +77,23 @@ impl Budget {
         let size = max_connections as usize;
         let parts = Parts::of(size);
 
+        let spare_part = semaphore(parts.spare);
+        let work_part = semaphore(parts.work);
+        let beyond_guarantee_limit = semaphore(parts.beyond_guarantee());
+        let store_limits = ProcessLimits::new(&work_part, &beyond_guarantee_limit, &spare_part);
+
         Ok(Self {
             size,
             cache: Cache::new(size),
-            short_part: Arc::new(Semaphore::new(parts.short)),
-            may_hang_limit: Arc::new(Semaphore::new(parts.may_hang())),
-            lender: Lender::new(parts.work, parts.extra(), parts.spare),
-            listener_limit: Arc::new(Semaphore::new(parts.listeners())),
+            short_part: semaphore(parts.short),
+            spare_part,
+            work_part,
+            may_hang_limit: semaphore(parts.may_hang()),
+            listener_limit: semaphore(parts.listeners()),
+            beyond_guarantee_limit,
+            store_limits,
             pollers: PollerCount::default(),
-            deprecated_turns: Turns { max: parts.work, free: Arc::new(Semaphore::new(parts.work)) },
+            turns: Turns { max: parts.work, free: semaphore(parts.work) },
         })
     }
 
@@ -115,34 +128,25 @@ impl Budget {
         *SIZES.end()
     }
 
-    /// Returns how many [`Turn`]s can exist at once: one per work connection.
-    #[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
-    #[must_use]
-    pub const fn max_turns(&self) -> usize {
-        self.deprecated_turns.max
-    }
-
-    /// Takes a turn if one is free.
-    #[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
-    #[allow(deprecated, reason = "returns a turn")]
-    #[must_use]
-    pub fn try_turn(&self) -> Option<Turn> {
-        try_acquire(&self.deprecated_turns.free).map(Turn)
-    }
-
-    /// Waits for room in the spare part, for a connection that the caller opens itself. Cancel safe.
-    pub async fn reserve(&self) -> Reservation {
-        let permits = Permits::Spare { _spare_part: acquire(&self.lender.spare).await };
-        self.reserve_with(permits).await
-    }
-
     /// Closes the connections that have been idle for 30 s. Call it periodically.
     pub fn expire_idle(&self) {
         self.cache.expire(IDLE_TIMEOUT);
     }
 
-    /// Waits for the permits for a short connection that the caller takes from the cache.
-    pub(super) async fn acquire_short_permits(&self, expectation: Expectation) -> Permits {
+    /// Waits for room in the spare part, for a connection that the caller opens itself. Cancel safe.
+    pub async fn reserve(&self) -> Reservation {
+        let permits = Permits::Spare { _spare_part: acquire(&self.spare_part).await };
+        self.add_slot(permits).await
+    }
+
+    /// Like [`reserve`](Self::reserve), in the short part.
+    pub(super) async fn reserve_short(&self, expectation: Expectation) -> Reservation {
+        let permits = self.short_permits(expectation).await;
+        self.add_slot(permits).await
+    }
+
+    /// Waits for the permits for a short connection.
+    pub(super) async fn short_permits(&self, expectation: Expectation) -> Permits {
         let may_hang_limit = match expectation {
             Expectation::Responsive => None,
             Expectation::MayHang => Some(acquire(&self.may_hang_limit).await),
@@ -150,38 +154,19 @@ impl Budget {
         Permits::Short { _short_part: acquire(&self.short_part).await, _may_hang_limit: may_hang_limit }
     }
 
-    /// Waits for room in the short part, for a connection that the caller opens itself.
-    pub(super) async fn reserve_short(&self, expectation: Expectation) -> Reservation {
-        let permits = self.acquire_short_permits(expectation).await;
-        self.reserve_with(permits).await
-    }
-
     /// Takes the permits for a listening connection, if all are free.
     pub(super) fn try_listener_permits(&self) -> Option<Permits> {
         Some(Permits::Listener {
             _listener_limit: try_acquire(&self.listener_limit)?,
-            _extra_limit: try_acquire(&self.lender.extra)?,
-            _work_part: try_acquire(&self.lender.work)?,
+            _beyond_guarantee_limit: try_acquire(&self.beyond_guarantee_limit)?,
+            _work_part: try_acquire(&self.work_part)?,
         })
     }
 
-    /// Waits for a slot in the cache, and combines it with `permits`.
-    pub(super) async fn reserve_with(&self, permits: Permits) -> Reservation {
+    /// Waits for a slot in the cache, which turns `permits` into a reservation.
+    pub(super) async fn add_slot(&self, permits: Permits) -> Reservation {
         Reservation { _slot: self.cache.reserve().await, _permits: permits }
     }
-}
-
-/// The permission to run one relay, for a caller that limits how many relays run at a time.
-/// [`Database::shared_store`](super::Database::shared_store) needs none.
-#[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
-#[derive(Debug)]
-pub struct Turn(pub(super) OwnedSemaphorePermit);
-
-/// The source of the deprecated `Turn`s. They limit no connections.
-#[derive(Debug, Clone)]
-struct Turns {
-    max: usize,
-    free: Arc<Semaphore>,
 }
 
 /// Room for one connection that the holder opens itself. Drop it after the connection.
@@ -203,7 +188,7 @@ pub(super) enum Permits {
     },
     Listener {
         _listener_limit: OwnedSemaphorePermit,
-        _extra_limit: OwnedSemaphorePermit,
+        _beyond_guarantee_limit: OwnedSemaphorePermit,
         _work_part: OwnedSemaphorePermit,
     },
 }
@@ -236,7 +221,7 @@ impl Parts {
     }
 
     /// Returns how many of the work connections may listen, or serve a database that already has a call running.
-    const fn extra(&self) -> usize {
+    const fn beyond_guarantee(&self) -> usize {
         self.work - self.work / 4
     }
 
@@ -246,6 +231,10 @@ impl Parts {
     }
 }
 
+fn semaphore(permits: usize) -> Arc<Semaphore> {
+    Arc::new(Semaphore::new(permits))
+}
+
 async fn acquire(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
     // Acquiring fails only if the semaphore has been closed.
     Arc::clone(semaphore).acquire_owned().await.expect("a budget's semaphores are never closed")
@@ -253,6 +242,36 @@ async fn acquire(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
 
 fn try_acquire(semaphore: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
     Arc::clone(semaphore).try_acquire_owned().ok()
+}
+
+/// The permission to run one relay, for a caller that limits how many relays run at a time.
+/// [`Database::shared_store`](super::Database::shared_store) needs none.
+#[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
+#[derive(Debug)]
+pub struct Turn(pub(super) OwnedSemaphorePermit);
+
+/// The source of the deprecated `Turn`s. They limit no connections.
+#[derive(Debug, Clone)]
+struct Turns {
+    max: usize,
+    free: Arc<Semaphore>,
+}
+
+impl Budget {
+    /// Returns how many [`Turn`]s can exist at once: one per work connection.
+    #[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
+    #[must_use]
+    pub const fn max_turns(&self) -> usize {
+        self.turns.max
+    }
+
+    /// Takes a turn if one is free.
+    #[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
+    #[allow(deprecated, reason = "returns a turn")]
+    #[must_use]
+    pub fn try_turn(&self) -> Option<Turn> {
+        try_acquire(&self.turns.free).map(Turn)
+    }
 }
 
 #[cfg(test)]
@@ -265,12 +284,13 @@ mod tests {
         for size in SIZES {
             let budget = Budget::new(size).unwrap();
             let parts =
-                [&budget.short_part, &budget.lender.spare, &budget.lender.work].map(|part| part.available_permits());
+                [&budget.short_part, &budget.spare_part, &budget.work_part].map(|part| part.available_permits());
             assert_eq!(parts.iter().sum::<usize>(), budget.size());
             let listeners: Vec<_> = std::iter::from_fn(|| budget.try_listener_permits()).collect();
             let turns: Vec<_> = std::iter::from_fn(|| budget.try_turn()).collect();
             assert_eq!(turns.len(), budget.max_turns());
-            let [work, extra] = [&budget.lender.work, &budget.lender.extra].map(|part| part.available_permits());
+            let [work, extra] =
+                [&budget.work_part, &budget.beyond_guarantee_limit].map(|part| part.available_permits());
             assert!(work >= listeners.len() && listeners.len() >= 2 && (1..work).contains(&extra), "{size}");
         }
         assert_eq!(Budget::new(7).unwrap_err().to_string(), "max_connections: must be 8 to 1000, got 7");

@@ -42,7 +42,7 @@ impl Row {
     pub async fn query(database: &Database, sql: &str, has_failed: bool) -> Result<Vec<Self>, StoreError> {
         // Check first whether a switch-over has moved the database to another server.
         if !has_failed {
-            database.check_address_if_due().await;
+            database.failover().check_address_if_due().await;
         }
 
         let expectation = if has_failed { Expectation::MayHang } else { Expectation::Responsive };

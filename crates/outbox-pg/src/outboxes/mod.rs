@@ -8,6 +8,7 @@ mod budget;
 mod channel;
 mod database;
 mod discovery;
+mod failover;
 mod pollers;
 mod probe;
 mod remains;

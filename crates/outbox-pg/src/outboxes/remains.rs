@@ -7,7 +7,7 @@ use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Row as _};
 
 use super::budget::Budget;
-use super::database::within;
+use super::database::with_timeout;
 use crate::PgConfig;
 use crate::db::error::store_error;
 use crate::db::primary::{self, ServerId};
@@ -82,5 +82,5 @@ async fn visit<T>(
         let _ = connection.close().await; // the result does not depend on a clean close
         result.map_err(|error| store_error("reading the outbox", error))
     };
-    within(TIMEOUT, Box::pin(visit)).await
+    with_timeout(TIMEOUT, Box::pin(visit)).await
 }

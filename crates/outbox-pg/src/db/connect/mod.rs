@@ -5,27 +5,28 @@
 //! worked last. It removes passwords from the errors, and adds a remedy where it knows one.
 
 mod conninfo;
+mod failure;
 mod host;
 pub(crate) mod options;
+mod preferred;
 mod support;
 mod target;
 pub(crate) mod tls;
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use outbox_core::{Redactor, SecretSource, StoreError, StoreErrorKind};
 use sqlx::PgConnection;
-use sqlx::postgres::PgConnectOptions;
-use tokio::time::Instant;
 
+use self::failure::HostFailure;
 use self::host::{Connected, Requirements};
+use self::preferred::{Outcome, PreferredHost};
 use self::target::APPLICATION_NAME;
 pub(crate) use self::target::Target;
-use crate::db::password::{NO_PASSWORD, PasswordSource};
+use crate::db::password::PasswordSource;
 
 /// Without `connect_timeout`, this time is divided among the hosts.
 const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
@@ -33,10 +34,6 @@ const DEFAULT_TOTAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most time that one host gets, even with a longer `connect_timeout`, because store calls have their own
 /// deadlines.
 const MAX_HOST_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// A caller's own deadline can cancel an attempt. If the attempt had waited this long, its host counts as failed. This
-/// is half of the shortest such deadline: a renewal gets a third of the lease, and a lease lasts at least 3 s.
-const UNRESPONSIVE_AFTER: Duration = Duration::from_millis(500);
 
 /// Opens connections to one of the hosts of a connection string, which it reads again each time.
 #[derive(Debug, Clone)]
@@ -48,9 +45,8 @@ pub(crate) struct Connector {
     dbname: Option<String>,
     /// What the connections are for, such as `doorbell`. It is appended to the default `application_name`.
     purpose: Option<&'static str>,
-    /// The index of the preferred host, to be taken modulo the number of hosts. It changes only when that host fails,
-    /// so after a failover new connections do not return to a former primary that comes back. Clones share it.
-    preferred: Arc<AtomicUsize>,
+    /// Clones share it.
+    preferred: Arc<PreferredHost>,
 }
 
 impl Connector {
@@ -104,12 +100,12 @@ impl Connector {
     /// Connects to the preferred host, even if it is now read-only, and tries no other. Returns `None` if that fails.
     pub(crate) async fn connect_to_preferred(&self) -> Option<PgConnection> {
         let target = self.target().ok()?;
-        let options = &target.hosts[self.preferred.load(Relaxed) % target.hosts.len()];
+        let options = &target.hosts[self.preferred.index(target.hosts.len())];
         let requirements = Requirements { timeout: MAX_HOST_TIMEOUT, needs_writable: false };
-        let source = self.password_source(&target);
+        let password = self.password_source(&target);
 
         // The error is discarded, so the redactor is not used afterwards.
-        let (connection, _) = host::connect(options, requirements, source, &mut Redactor::default()).await.ok()?;
+        let (connection, _) = host::connect(options, requirements, password, &mut Redactor::default()).await.ok()?;
         Some(connection)
     }
 
@@ -124,42 +120,30 @@ impl Connector {
     async fn try_hosts(&self) -> Result<Connected, StoreError> {
         let mut target = self.target().map_err(invalid_url)?;
         let requirements = host_requirements(&target);
-        let source = self.password_source(&target);
+        let password = self.password_source(&target);
         let host_count = target.hosts.len();
-        let first = self.preferred.load(Relaxed);
+        let first = self.preferred.index(host_count);
 
-        let mut kind = StoreErrorKind::Unavailable;
         let mut failures = Vec::new();
         for offset in 0..host_count {
             let index = (first + offset) % host_count;
             let options = &target.hosts[index];
 
             // `attempt` updates the preferred host when it is dropped, even if this future is cancelled.
-            let mut attempt = Attempt::start(&self.preferred, index, host_count);
-            let result = host::connect(options, requirements, source, &mut target.redactor).await;
-            attempt.record(if result.is_ok() { Outcome::Connected } else { Outcome::Failed });
-            let error = match result {
-                Ok(connected) => return Ok(connected),
-                Err(error) => error,
-            };
-
-            let original_text = error.to_string();
-            let text = with_remedy(&target.redactor.redact(&original_text), options);
-
-            // With a single host, prefer the original error, because it has its source.
-            let needs_no_redaction_or_remedy = text == original_text;
-            if host_count == 1 && needs_no_redaction_or_remedy {
-                return Err(error);
+            let mut attempt = self.preferred.start_attempt(index, host_count);
+            match host::connect(options, requirements, password, &mut target.redactor).await {
+                Ok(connected) => {
+                    attempt.record(Outcome::Connected);
+                    return Ok(connected);
+                }
+                Err(error) => {
+                    attempt.record(Outcome::Failed);
+                    failures.push(HostFailure::new(options, error, &target.redactor));
+                }
             }
-
-            // A more specific failure on any host, such as a rejected password, determines the kind of the whole error.
-            if error.kind() != StoreErrorKind::Unavailable {
-                kind = error.kind();
-            }
-            failures.push(format!("{}: {text}", host::name_and_port(options)));
         }
 
-        Err(StoreError::new(kind, failures.join("; ")))
+        Err(failure::combine(failures))
     }
 
     /// Returns the source of the password, unless the connection string contains one.
@@ -173,62 +157,6 @@ fn host_requirements(target: &Target) -> Requirements {
     let host_count = u32::try_from(target.hosts.len()).unwrap_or(u32::MAX);
     let timeout = target.connect_timeout.unwrap_or(DEFAULT_TOTAL_TIMEOUT / host_count);
     Requirements { timeout: timeout.min(MAX_HOST_TIMEOUT), needs_writable: target.needs_writable }
-}
-
-/// An attempt to reach one host. Dropping it updates the preferred host, so the next connection skips an unresponsive
-/// host even if the caller's deadline cancelled the attempt.
-struct Attempt<'a> {
-    preferred: &'a AtomicUsize,
-    index: usize,
-    host_count: usize,
-    started: Instant,
-    outcome: Outcome,
-}
-
-enum Outcome {
-    /// There is no result yet. An attempt that is dropped in this state was cancelled.
-    Pending,
-    Connected,
-    Failed,
-}
-
-impl<'a> Attempt<'a> {
-    fn start(preferred: &'a AtomicUsize, index: usize, host_count: usize) -> Self {
-        Self { preferred, index, host_count, started: Instant::now(), outcome: Outcome::Pending }
-    }
-
-    const fn record(&mut self, outcome: Outcome) {
-        self.outcome = outcome;
-    }
-}
-
-impl Drop for Attempt<'_> {
-    fn drop(&mut self) {
-        match self.outcome {
-            Outcome::Connected => self.preferred.store(self.index, Relaxed),
-            // The host had no time to respond, typically because the previous one used up the caller's deadline.
-            Outcome::Pending if self.started.elapsed() < UNRESPONSIVE_AFTER => {}
-            Outcome::Pending | Outcome::Failed => {
-                // Prefer the next host, unless a concurrent attempt has already chosen another one.
-                let current = self.preferred.load(Relaxed);
-                if current % self.host_count == self.index {
-                    let _ = self.preferred.compare_exchange(current, self.index + 1, Relaxed, Relaxed);
-                }
-            }
-        }
-    }
-}
-
-/// Appends a remedy to the driver's errors that give none.
-fn with_remedy(error: &str, options: &PgConnectOptions) -> String {
-    if error.starts_with(NO_PASSWORD) {
-        // The error comes from the password source, so the driver's remedies do not apply.
-        error.to_owned()
-    } else if error.contains("saslprep password") {
-        format!("{error}; remove line breaks and other control characters from the password, such as in PGPASSWORD")
-    } else {
-        tls::explain(error, options.get_ssl_mode())
-    }
 }
 
 fn invalid_url(problem: String) -> StoreError {
@@ -252,17 +180,17 @@ mod tests {
             let connector = config.connector();
             let result = tokio::time::timeout(Duration::from_millis(millis), Box::pin(connector.connect())).await;
             assert!(result.is_err(), "not cancelled after {millis} ms");
-            assert_eq!(connector.preferred.load(Relaxed) % 2, expected, "cancelled after {millis} ms");
+            assert_eq!(connector.preferred.index(2), expected, "cancelled after {millis} ms");
         }
     }
 
     #[test]
     fn late_failure_keeps_the_host_that_another_attempt_reached() {
-        let preferred = AtomicUsize::new(0);
-        let mut slow = Attempt::start(&preferred, 0, 3);
-        Attempt::start(&preferred, 2, 3).record(Outcome::Connected);
+        let preferred = PreferredHost::default();
+        let mut slow = preferred.start_attempt(0, 3);
+        preferred.start_attempt(2, 3).record(Outcome::Connected);
         slow.record(Outcome::Failed);
         drop(slow);
-        assert_eq!(preferred.load(Relaxed), 2);
+        assert_eq!(preferred.index(3), 2);
     }
 }

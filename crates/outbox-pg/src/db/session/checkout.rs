@@ -27,8 +27,8 @@ pub(crate) struct Session<'a> {
     _cache_slot: Slot,
     /// Counts it against the route's quota.
     _route_permit: SemaphorePermit<'a>,
-    /// Counts it against the limits among many outboxes, if the pool has an allowance.
-    _allowance_permits: Option<CallPermits<'a>>,
+    /// Counts it against the limits among many outboxes, if the pool has any.
+    _limit_permits: Option<CallPermits<'a>>,
 }
 
 impl<'a> Session<'a> {
@@ -38,20 +38,20 @@ impl<'a> Session<'a> {
         kind: CallKind,
         route_permit: SemaphorePermit<'a>,
     ) -> Result<Self, CallError> {
-        let allowance_permits = match &pool.allowance {
-            Some(allowance) => Some(allowance.acquire(kind).await),
+        let limit_permits = match &pool.limits {
+            Some(limits) => Some(limits.acquire(kind).await),
             None => None,
         };
         pool.spawn_upkeep();
 
-        let (pooled, cache_slot) = pool.server.checkout(Some(&pool.schema)).await?;
+        let (pooled, cache_slot) = pool.connections.checkout(Some(&pool.schema)).await?;
         Ok(Self {
             pooled,
             pool,
             kind,
             _cache_slot: cache_slot,
             _route_permit: route_permit,
-            _allowance_permits: allowance_permits,
+            _limit_permits: limit_permits,
         })
     }
 
@@ -90,12 +90,12 @@ impl<'a> Session<'a> {
         // A successful call shows that the outbox's tables are no longer locked. A lease call does not touch the tables
         // that hold events, so it says nothing about their locks.
         if self.kind == CallKind::Ordinary
-            && let Some(allowance) = &self.pool.allowance
+            && let Some(limits) = &self.pool.limits
         {
-            allowance.record_tables_unlocked();
+            limits.record_tables_unlocked();
         }
 
-        self.pool.server.keep(self.pooled);
+        self.pool.connections.keep(self.pooled);
     }
 
     /// Whether the connection was established by `moment`. If it still works, the server has not crashed since then,
@@ -129,6 +129,6 @@ impl<'a> Session<'a> {
 
     /// Returns the selector that decides whether calls on this database use prepared statements.
     pub(crate) fn mode_selector(&self) -> &ModeSelector {
-        &self.pool.server.mode_selector
+        &self.pool.connections.mode_selector
     }
 }

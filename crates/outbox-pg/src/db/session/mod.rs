@@ -85,7 +85,7 @@ impl Sessions {
         let call = std::pin::pin!(call);
 
         // Subscribe now, so that a change of primary during the grace period is not missed.
-        let primary_changed = self.pool.server.next_primary_change();
+        let primary_changed = self.pool.connections.next_primary_change();
         let failed_over = async {
             tokio::time::sleep(FAILOVER_GRACE).await;
             primary_changed.await;

@@ -19,7 +19,7 @@ pub(super) enum State {
     Verifying(Holder),
     /// The relay waits for a notification or the fallback poll (step 6).
     Asleep(Holder),
-    /// The relay releases the lock and then notifies the other relays (step 7).
+    /// The relay releases the lock and then notifies the other relays (step 8).
     Unlocking,
 }
 
@@ -46,7 +46,7 @@ impl State {
     /// The transitions that `Verifying` and `Asleep` have in common.
     const fn next_while_locked(self, holder: Holder, input: Input) -> Self {
         match (holder, input) {
-            (_, Input::Recheck) => Self::Verifying(holder),
+            (_, Input::FallbackPollDue | Input::EventsAtLowRate) => Self::Verifying(holder),
 
             // Release the lock as soon as events arrive. While it is held, every producer commit sends a notification,
             // even if its events belong to another relay that is already awake.
@@ -85,8 +85,10 @@ pub(super) enum Input {
     CommitNotified,
     /// The relay that held the lock has released it.
     ReleaseNotified,
-    /// Some routes read once more, but the relay need not wake or release the lock.
-    Recheck,
+    /// Events have arrived, but so rarely that the relay need not wake or release the lock (step 7).
+    EventsAtLowRate,
+    /// It is time for the periodic read during sleep.
+    FallbackPollDue,
     /// This relay has not recently confirmed that another relay still holds the lock.
     HolderUnconfirmed,
     /// An attempt to take the lock finished.
@@ -100,9 +102,9 @@ impl Input {
     ///
     /// The relay then neither wakes nor releases the lock, and only the routes that may own the event read.
     #[must_use]
-    pub(super) const fn at_low_rate(self) -> Self {
+    pub(super) const fn without_waking(self) -> Self {
         match self {
-            Self::EventsFound | Self::CommitNotified => Self::Recheck,
+            Self::EventsFound | Self::CommitNotified => Self::EventsAtLowRate,
             input => input,
         }
     }

@@ -97,7 +97,7 @@ enum Defect {
 
 /// Maps an input for the given commit rate. The search tries both rates, because the estimate can change at any time.
 fn for_rate(input: Input, is_low_rate: bool) -> Input {
-    if is_low_rate { input.at_low_rate() } else { input }
+    if is_low_rate { input.without_waking() } else { input }
 }
 
 impl Relay {
@@ -232,7 +232,7 @@ impl World {
     fn route_steps(&self, index: usize, defect: Defect) -> Vec<Self> {
         let relay = self.relays[index];
         if let Some(snapshot) = relay.snapshot {
-            // After a notification, a read counts as idle even if it found events (step 6).
+            // After a notification, a read counts as idle even if it found events (step 7).
             let cases = [(false, false), (true, false), (true, true)];
             let end =
                 |(is_low_rate, is_notified)| self.after(|w| w.end_read(index, snapshot, is_low_rate, is_notified));
@@ -284,10 +284,10 @@ impl World {
         if self.fallbacks > 0 {
             // Under another relay's lock, the fallback poll may retry the lock instead of reading.
             let unconfirmed = (holder == Holder::OtherRelay).then_some(Input::HolderUnconfirmed);
-            for input in [Some(Input::Recheck), unconfirmed].into_iter().flatten() {
+            for input in [Some(Input::FallbackPollDue), unconfirmed].into_iter().flatten() {
                 next.push(self.after(|world| {
                     world.fallbacks -= 1;
-                    world.relays[index].must_read |= input == Input::Recheck;
+                    world.relays[index].must_read |= input == Input::FallbackPollDue;
                     world.relays[index].apply(input);
                 }));
             }

@@ -1,8 +1,8 @@
 //! The session that receives the commit notifications of a database's outboxes, and holds their doorbell locks.
 //!
-//! Each outbox has a [`Channel`] and a *doorbell lock*, an advisory lock. While a process that runs relays holds the
-//! lock exclusively, each commit to the outbox notifies the channel. A process that releases the lock notifies the
-//! channel too, so that the other processes know that commits no longer notify it.
+//! Each outbox has a [`Channel`] and a *doorbell lock*, an advisory lock. A producer takes that lock in shared mode for
+//! its transaction. If it cannot, because a process that runs relays holds it exclusively, its commit notifies the
+//! channel. A process that releases the lock sends a notification too, to tell the others that producers now send none.
 //!
 //! The session does not go through a pooler, so its statements can be named ones, which `.persistent(true)` selects.
 
@@ -21,12 +21,13 @@ use crate::db::{dedicated, statement};
 use crate::doorbell::{Hint, RELEASE_PAYLOAD};
 use crate::outboxes::budget::{Expectation, Permits, Reservation};
 use crate::outboxes::channel::Channel;
-use crate::outboxes::database::{Database, QUICK_CONNECT_TIMEOUT, within};
+use crate::outboxes::database::{Database, QUICK_CONNECT_TIMEOUT, with_timeout};
 
 /// The timeout for a statement that never waits for a lock.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for opening the session to a database that may hang. Any other has only `QUICK_CONNECT_TIMEOUT`.
+/// The timeout for opening the session after a failure, which suggests that the database may hang. Otherwise the
+/// shorter `QUICK_CONNECT_TIMEOUT` applies.
 const PATIENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The timeout for closing the session.
@@ -41,8 +42,8 @@ pub(super) struct Listener {
     pub(super) server: ServerId,
     /// The channels that the session listens to.
     channels: HashSet<Channel>,
-    /// The source of the last commit notification, if it named its transaction.
-    last_commit: Option<Commit>,
+    /// The transaction that sent the last commit notification, or `None` if that did not name its transaction.
+    last_transaction: Option<Transaction>,
     /// How many doorbell locks the server's lock table has room for.
     pub(super) max_locks: usize,
     /// The connection's place in the process's connection budget.
@@ -50,30 +51,33 @@ pub(super) struct Listener {
 }
 
 impl Listener {
-    /// Connects. `permits` admit the session to the process's connection budget, and `expectation` says whether the
-    /// database may hang.
+    /// Connects. The process's connection budget has granted `permits` for the session, and `expectation` says whether
+    /// the database may hang.
     pub(super) async fn open(
         database: &Database,
         permits: Permits,
         expectation: Expectation,
     ) -> Result<Opened, StoreError> {
-        // Detecting a pooler briefly takes another connection.
-        let _test_reservation = database.budget.reserve_short(expectation).await;
-        let session_reservation = database.budget.reserve_with(permits).await;
+        // `connect` opens two connections: the session, and briefly another one to detect a pooler. Each needs a
+        // reservation in the budget. The wait for those does not count towards the timeout.
+        let _second_connection_reservation = database.budget.reserve_short(expectation).await;
+        let session_reservation = database.budget.add_slot(permits).await;
 
         let limit = match expectation {
             Expectation::Responsive => QUICK_CONNECT_TIMEOUT,
             Expectation::MayHang => PATIENT_CONNECT_TIMEOUT,
         };
         // The future is large, so it is boxed.
-        within(limit, Box::pin(Self::connect(database, session_reservation))).await
+        with_timeout(limit, Box::pin(Self::connect(database, session_reservation))).await
     }
 
     async fn connect(database: &Database, reservation: Reservation) -> Result<Opened, StoreError> {
-        // Finding a host that works opens a connection to it. The test for a pooler compares that with the session.
-        let (test_connection, host) = database.config.listen_connector().with_purpose("doorbell").select_host().await?;
+        let connector = database.config.listen_connector().with_purpose("doorbell");
+        let (second_connection, host) = connector.select_host().await?;
         let (mut session, pool) = dedicated::connect_closable(host).await.map_err(listen_error)?;
-        if dedicated::is_pooled(&mut session, test_connection).await.map_err(listen_error)? {
+
+        // A pooler is revealed if the two connections share a server process, or one of them changes its process.
+        if dedicated::is_pooled(&mut session, second_connection).await.map_err(listen_error)? {
             drop(session);
             pool.close().await;
             return Ok(Opened::BehindPooler);
@@ -91,16 +95,17 @@ impl Listener {
             .await
             .map_err(listen_error)?;
 
-        // This session may be the database's only connection. A failover can be noticed only once a server is known.
+        // A failover is noticed as a change from a known server. This session may be the database's only connection,
+        // so it must make its server known.
         let server = dedicated::server(&mut session).await.map_err(listen_error)?;
-        database.connections.assume_primary(server);
+        database.failover().record_first_server(server);
 
         Ok(Opened::Listening(Box::new(Self {
             session,
             pool,
             server,
             channels: HashSet::new(),
-            last_commit: None,
+            last_transaction: None,
             max_locks: usize::try_from(max_locks).unwrap_or(0),
             _reservation: reservation,
         })))
@@ -134,7 +139,7 @@ impl Listener {
                 .fetch_all(&mut self.session)
                 .await
         };
-        let attempts: Vec<LockAttempt> = with_timeout(listen_and_lock).await?;
+        let attempts: Vec<LockAttempt> = await_response(listen_and_lock).await?;
 
         Ok(attempts.iter().map(|attempt| (attempt.channel, attempt.holder())).collect())
     }
@@ -145,7 +150,7 @@ impl Listener {
             .persistent(true)
             .bind(table_oids(channels))
             .bind(RELEASE_PAYLOAD);
-        with_timeout(query.execute(&mut self.session)).await?;
+        await_response(query.execute(&mut self.session)).await?;
         Ok(())
     }
 
@@ -155,7 +160,7 @@ impl Listener {
             .persistent(true)
             .bind(table_oids(&self.channels))
             .bind(RELEASE_PAYLOAD);
-        with_timeout(query.execute(&mut self.session)).await?;
+        await_response(query.execute(&mut self.session)).await?;
         Ok(())
     }
 
@@ -163,7 +168,7 @@ impl Listener {
     pub(super) async fn has_notify_contention(&mut self) -> Result<bool, StoreError> {
         let query =
             statement::query_scalar(include_str!("../../doorbell/sql/doorbell_contention.sql")).persistent(true);
-        with_timeout(query.fetch_one(&mut self.session)).await
+        await_response(query.fetch_one(&mut self.session)).await
     }
 
     pub(super) async fn unlisten(&mut self, channel: Channel) -> Result<(), StoreError> {
@@ -173,7 +178,7 @@ impl Listener {
         }
 
         let unlisten = sqlx::raw_sql(AssertSqlSafe(format!("UNLISTEN {channel}")));
-        with_timeout(self.session.execute(unlisten)).await?;
+        await_response(self.session.execute(unlisten)).await?;
         Ok(())
     }
 
@@ -191,11 +196,12 @@ impl Listener {
                 return Ok((channel, Notification::Release));
             }
 
+            // A notification that does not name its transaction never counts as a repeat.
             let hint = Hint::parse(notification.payload());
-            let commit = hint.transaction.map(|transaction| Commit { channel, transaction });
-            let is_repeat = commit.is_some() && commit == self.last_commit;
+            let transaction = hint.transaction.map(|id| Transaction { channel, id });
+            let is_repeat = transaction.is_some() && transaction == self.last_transaction;
             if !is_repeat {
-                self.last_commit = commit;
+                self.last_transaction = transaction;
                 return Ok((channel, Notification::Commit));
             }
         }
@@ -218,9 +224,9 @@ pub(super) enum Opened {
 
 /// A transaction that has written to one outbox.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Commit {
+struct Transaction {
     channel: Channel,
-    transaction: u64,
+    id: u64,
 }
 
 /// A row of `doorbell_lock_many.sql`.
@@ -256,8 +262,8 @@ fn table_oids<'a>(channels: impl IntoIterator<Item = &'a Channel>) -> Vec<i64> {
 }
 
 /// Awaits a statement for up to [`RESPONSE_TIMEOUT`].
-async fn with_timeout<T>(call: impl Future<Output = sqlx::Result<T>>) -> Result<T, StoreError> {
-    within(RESPONSE_TIMEOUT, async { call.await.map_err(listen_error) }).await
+async fn await_response<T>(call: impl Future<Output = sqlx::Result<T>>) -> Result<T, StoreError> {
+    with_timeout(RESPONSE_TIMEOUT, async { call.await.map_err(listen_error) }).await
 }
 
 fn listen_error(error: sqlx::Error) -> StoreError {

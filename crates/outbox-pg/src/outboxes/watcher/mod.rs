@@ -3,8 +3,8 @@
 //! The process then starts a relay for such an outbox and calls [`Watcher::attach`]. When the relay has stopped, it
 //! calls [`Watcher::resume`], and the watcher reports that outbox again when it has new work.
 //!
-//! `sleepers` makes the decisions, `task` does the I/O, `listener` is the database session, and `bell` passes
-//! notifications on to a running relay.
+//! The `Scheduler` in `sleepers` makes the decisions, and `task` does the I/O. `listener` is the database session, and
+//! `bell` passes notifications on to a running relay.
 
 mod bell;
 mod listener;
@@ -18,7 +18,7 @@ use tokio::time::Instant;
 
 pub use self::bell::Bell;
 pub use self::sleepers::Notice;
-use self::sleepers::{Mode, RelayEnd, Sleepers};
+use self::sleepers::{Mode, RelayEnd, Scheduler};
 use self::task::{Command, Task};
 use super::database::Database;
 use super::pollers::PollerCount;
@@ -58,8 +58,8 @@ impl Watcher {
         let (commands, received) = mpsc::unbounded_channel();
         let watcher = Self { commands, pollers: database.budget.pollers.clone(), interval };
 
-        let sleepers = Sleepers::new(interval.max(MIN_INTERVAL), mode, now);
-        let task = Task::new(database, sleepers, listen_at);
+        let scheduler = Scheduler::new(interval.max(MIN_INTERVAL), mode, now);
+        let task = Task::new(database, scheduler, listen_at);
         (watcher, task.run(received, notify))
     }
 
@@ -91,7 +91,7 @@ impl Watcher {
     /// Sets whether an outbox is also reported as ready while its owner in another process cannot deliver.
     #[doc(hidden)]
     pub fn replace_failing_owners(&self, replaces: bool) {
-        self.send(Command::SetReplacesFailingOwners(replaces));
+        self.send(Command::AllowTakeover(replaces));
     }
 
     fn send(&self, command: Command) {

@@ -1,13 +1,13 @@
 //! The task behind a [`Watcher`](super::Watcher), which finds the outboxes of one database that have work.
 //!
-//! [`Sleepers`] has the state of every outbox and makes the decisions. This task does the I/O, in one of two ways:
+//! The [`Scheduler`] has the state of every outbox and makes the decisions. This task does the I/O, in one of two ways:
 //!
 //! - With a *listening session*, it takes each outbox's *doorbell lock*, which makes that outbox's commits send
 //!   notifications. It also runs its *probes*, the queries that look for work, on that session.
 //! - Without one, it only probes, on a connection that it borrows briefly. It falls back to this if the session fails,
 //!   a pooler hides the notifications, or the process has no connection to spare.
 //!
-//! Each call on the session goes through `unless_replaced`, which aborts it after a failover.
+//! A `Notification` comes from the database. A `Notice` is what the task reports to its process.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -21,14 +21,15 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 use super::bell::Bell;
 use super::listener::{Listener, Opened};
-use super::sleepers::{Notice, Notification, RelayEnd, Releases, Sleepers};
+use super::sleepers::{Notice, Notification, RelayEnd, Releases, Scheduler};
 use crate::SchemaName;
 use crate::db::primary::{CHECK_INTERVAL, ServerId};
 use crate::doorbell::NotifyRate;
 use crate::outboxes::budget::Expectation;
 use crate::outboxes::channel::Channel;
-use crate::outboxes::database::{Database, replaced_error, within as with_timeout};
-use crate::outboxes::probe::{Target, probe};
+use crate::outboxes::database::{Database, with_timeout};
+use crate::outboxes::failover::failover_error;
+use crate::outboxes::probe::{ProbeResult, Target, probe};
 
 /// The client-side timeout of one probe. It covers a slow query for each of its outboxes.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -44,7 +45,7 @@ const POOLER_RETRY: Duration = Duration::from_secs(600);
 #[derive(Debug)]
 pub(super) struct Task {
     database: Database,
-    sleepers: Sleepers,
+    scheduler: Scheduler,
     session: Session,
     /// Consecutive probes on a borrowed connection that did not reach the database.
     probe_failures: u32,
@@ -54,12 +55,12 @@ pub(super) struct Task {
 
 impl Task {
     /// Creates a task that first tries to listen at `listen_at`. With `None`, it only polls.
-    pub(super) fn new(database: Database, sleepers: Sleepers, listen_at: Option<Instant>) -> Self {
+    pub(super) fn new(database: Database, scheduler: Scheduler, listen_at: Option<Instant>) -> Self {
         let session = match listen_at {
             Some(open_at) => Session::Closed { open_at, has_failed: false },
             None => Session::Disabled,
         };
-        Self { database, sleepers, session, probe_failures: 0, rate: NotifyRate::default() }
+        Self { database, scheduler, session, probe_failures: 0, rate: NotifyRate::default() }
     }
 
     /// Runs until the sender of `commands` is dropped. Passes what it learns about each outbox to `report`.
@@ -73,41 +74,25 @@ impl Task {
         }
     }
 
-    /// Handles one input at a time: a command, a failover, a notification or a probe that is due.
+    /// Handles one input at a time.
     async fn handle_inputs(
         mut self,
         mut commands: mpsc::UnboundedReceiver<Command>,
         report: impl Fn(SchemaName, Notice),
     ) {
-        loop {
-            let next_probe = self.sleepers.next_probe_at();
-            let session_server = self.session.listener().map(|listener| listener.server);
+        while let Some(input) = self.next_input(&mut commands).await {
+            let result = self.handle(input).await;
 
-            // An error means that the listening session is no longer usable.
-            let mut session_result = tokio::select! {
-                biased;
-                command = commands.recv() => {
-                    let Some(command) = command else { break };
-                    self.apply(command);
-                    Ok(())
-                }
-                () = until_replaced(&self.database, session_server) => Err(replaced_error()),
-                notification = self.session.recv() => match notification {
-                    Ok((channel, notification)) => self.on_notification(channel, notification).await,
-                    Err(error) => Err(error),
-                },
-                () = until(next_probe) => Box::pin(self.on_probe_due()).await,
-            };
-
-            // Any input can leave `sleepers` with something to report, or with locks and channels to release.
-            for (schema, notice) in self.sleepers.take_notices() {
+            // Any input can leave the scheduler with something to report, or with locks and channels to release.
+            for (schema, notice) in self.scheduler.take_notices() {
                 report(schema, notice);
             }
-            if session_result.is_ok() {
-                session_result = self.release_unneeded().await;
-            }
 
-            if let Err(error) = session_result {
+            if let Err(error) = result {
+                self.stop_listening(&error);
+                continue;
+            }
+            if let Err(error) = self.release_unneeded().await {
                 self.stop_listening(&error);
             }
         }
@@ -115,19 +100,49 @@ impl Task {
         self.shut_down().await;
     }
 
+    /// Waits for the next input. Returns `None` once the sender of `commands` has been dropped.
+    async fn next_input(&mut self, commands: &mut mpsc::UnboundedReceiver<Command>) -> Option<Input> {
+        let next_probe = self.scheduler.next_probe_at();
+        let session_server = self.session.listener().map(|listener| listener.server);
+
+        tokio::select! {
+            biased;
+            command = commands.recv() => command.map(Input::Command),
+            () = wait_for_failover(&self.database, session_server) => Some(Input::SessionFailed(failover_error())),
+            received = self.session.recv() => match received {
+                Ok((channel, notification)) => Some(Input::Notification(channel, notification)),
+                Err(error) => Some(Input::SessionFailed(error)),
+            },
+            () = until(next_probe) => Some(Input::ProbeDue),
+        }
+    }
+
+    /// An error means that the listening session is no longer usable.
+    async fn handle(&mut self, input: Input) -> Result<(), StoreError> {
+        match input {
+            Input::Command(command) => {
+                self.apply(command);
+                Ok(())
+            }
+            Input::Notification(channel, notification) => self.on_notification(channel, notification).await,
+            Input::ProbeDue => Box::pin(self.on_probe_due()).await,
+            Input::SessionFailed(error) => Err(error),
+        }
+    }
+
     fn apply(&mut self, command: Command) {
         match command {
-            Command::Add(schema) => self.sleepers.add(schema, Instant::now()),
-            Command::Remove(schema) => self.sleepers.remove(&schema),
-            Command::RelayStarted { schema, bell } => self.sleepers.on_relay_started(&schema, bell),
-            Command::RelayStopped { schema, end, probe_at } => self.sleepers.on_relay_stopped(&schema, end, probe_at),
-            Command::SetReplacesFailingOwners(replaces) => self.sleepers.set_replaces_failing_owners(replaces),
+            Command::Add(schema) => self.scheduler.add(schema, Instant::now()),
+            Command::Remove(schema) => self.scheduler.remove(&schema),
+            Command::RelayStarted { schema, bell } => self.scheduler.on_relay_started(&schema, bell),
+            Command::RelayStopped { schema, end, probe_at } => self.scheduler.on_relay_stopped(&schema, end, probe_at),
+            Command::AllowTakeover(is_allowed) => self.scheduler.allow_takeover(is_allowed),
         }
     }
 
     async fn on_notification(&mut self, channel: Channel, notification: Notification) -> Result<(), StoreError> {
         let now = Instant::now();
-        self.sleepers.on_notification(channel, notification, now);
+        self.scheduler.on_notification(channel, notification, now);
 
         match notification {
             Notification::Commit => self.limit_notification_rate(channel, now).await,
@@ -142,15 +157,13 @@ impl Task {
     async fn limit_notification_rate(&mut self, channel: Channel, arrived: Instant) -> Result<(), StoreError> {
         let Some(listener) = self.session.listener() else { return Ok(()) };
 
-        // The listener has already skipped repeats from one transaction, so the rate need not know the transaction.
-        let transaction = None;
-        let routes_woken = 1;
-        self.rate.record_notification(arrived, transaction, routes_woken);
+        self.rate.record_commit(arrived);
 
         if self.rate.is_contention_check_due(arrived) {
-            let is_contended = self.database.unless_replaced(listener.server, listener.has_notify_contention()).await?;
+            let failover = self.database.failover();
+            let is_contended = failover.abort_on_failover(listener.server, listener.has_notify_contention()).await?;
             if is_contended {
-                self.rate.record_contention();
+                self.rate.assume_high_rate();
             } else {
                 let finished = Instant::now();
                 self.rate.record_no_contention(arrived, finished);
@@ -158,27 +171,23 @@ impl Task {
         }
 
         if !self.rate.is_low() {
-            self.sleepers.suspend_notifications(channel, arrived);
+            self.scheduler.suspend_notifications(channel, arrived);
         }
         Ok(())
     }
 
-    /// Opens the listening session if possible, probes the outboxes that are due, and tries their locks. Fails only if
-    /// the session has failed.
+    /// Opens the listening session if possible, probes the outboxes that are due, and tries their locks.
     async fn on_probe_due(&mut self) -> Result<(), StoreError> {
         self.open_session_if_due().await;
 
-        let targets = self.sleepers.next_batch(Instant::now());
+        let targets = self.scheduler.next_batch(Instant::now());
         let Some(listener) = self.session.listener() else {
             self.probe_on_borrowed_connection(targets).await;
             return Ok(());
         };
 
-        let server = listener.server;
-        let connection = listener.connection().await?;
-        let probing = with_timeout(PROBE_TIMEOUT, probe(connection, &targets));
-        let results = self.database.unless_replaced(server, probing).await?;
-        let to_lock = self.sleepers.on_probed(targets, results, Instant::now());
+        let results = probe_on_session(&self.database, listener, &targets).await?;
+        let to_lock = self.scheduler.on_probed(targets, results, Instant::now());
 
         // A session that takes an advisory lock twice must release it twice. A pending release must therefore come
         // before the next attempt on the same lock.
@@ -186,15 +195,16 @@ impl Task {
         self.try_locks(&to_lock).await
     }
 
-    /// Tries the doorbell locks of these channels, and tells `sleepers` which process holds each.
+    /// Tries the doorbell locks of these channels, and tells the scheduler which process holds each.
     async fn try_locks(&mut self, channels: &[Channel]) -> Result<(), StoreError> {
         let Some(listener) = self.session.listener() else { return Ok(()) };
         if channels.is_empty() {
             return Ok(());
         }
 
-        let holders = self.database.unless_replaced(listener.server, listener.listen_and_try_locks(channels)).await?;
-        self.sleepers.on_lock_attempts(&holders, Instant::now());
+        let failover = self.database.failover();
+        let holders = failover.abort_on_failover(listener.server, listener.listen_and_try_locks(channels)).await?;
+        self.scheduler.on_lock_attempts(&holders, Instant::now());
         Ok(())
     }
 
@@ -206,12 +216,12 @@ impl Task {
         match self.database.with_short_connection(expectation, PROBE_TIMEOUT, call).await {
             Ok(results) => {
                 self.probe_failures = 0;
-                let _no_locks_to_try = self.sleepers.on_probed(targets, results, Instant::now());
+                let _no_locks_to_try = self.scheduler.on_probed(targets, results, Instant::now());
             }
             Err(error) => {
                 self.probe_failures = self.probe_failures.saturating_add(1);
                 let delay = jittered(RECONNECT_BACKOFF.delay(self.probe_failures), 0.5..1.0);
-                self.sleepers.on_database_unreachable(&error.to_string(), Instant::now() + delay);
+                self.scheduler.on_database_unreachable(&error.to_string(), Instant::now() + delay);
             }
         }
     }
@@ -221,16 +231,17 @@ impl Task {
         self.probe_failures > 0
     }
 
-    /// Releases the locks and leaves the channels that `sleepers` no longer needs.
+    /// Releases the locks and leaves the channels that the scheduler no longer needs.
     async fn release_unneeded(&mut self) -> Result<(), StoreError> {
-        let Releases { to_unlock, to_unlisten } = self.sleepers.take_releases();
+        let Releases { to_unlock, to_unlisten } = self.scheduler.take_releases();
         let Some(listener) = self.session.listener() else { return Ok(()) };
+        let failover = self.database.failover();
 
         if !to_unlock.is_empty() {
-            self.database.unless_replaced(listener.server, listener.unlock(&to_unlock)).await?;
+            failover.abort_on_failover(listener.server, listener.unlock(&to_unlock)).await?;
         }
         for channel in to_unlisten {
-            self.database.unless_replaced(listener.server, listener.unlisten(channel)).await?;
+            failover.abort_on_failover(listener.server, listener.unlisten(channel)).await?;
         }
         Ok(())
     }
@@ -248,7 +259,7 @@ impl Task {
         match Listener::open(&self.database, permits, expectation).await {
             Ok(Opened::Listening(listener)) => {
                 tracing::debug!("listening for commit notifications");
-                self.sleepers.on_session_opened(listener.max_locks, Instant::now());
+                self.scheduler.on_session_opened(listener.max_locks, Instant::now());
                 self.session = Session::Open(listener);
             }
             Ok(Opened::BehindPooler) => {
@@ -269,13 +280,14 @@ impl Task {
 
     /// Falls back to polling, after the listening session has failed.
     fn stop_listening(&mut self, error: &StoreError) {
+        // Only an open session can fail, so this always matches.
         let Session::Open(listener) = mem::replace(&mut self.session, Session::after_failure()) else { return };
 
         // Close it in the background, because a frozen server would delay the probes that must take over.
         tokio::spawn(listener.close());
         warn_of_listen_failure(error);
 
-        self.sleepers.on_session_closed(Instant::now());
+        self.scheduler.on_session_closed(Instant::now());
     }
 
     /// Hands the locks over to other processes, and closes the connections.
@@ -290,6 +302,15 @@ impl Task {
     }
 }
 
+/// What the task reacts to.
+enum Input {
+    Command(Command),
+    Notification(Channel, Notification),
+    ProbeDue,
+    /// The listening session has closed, or a failover has replaced its server.
+    SessionFailed(StoreError),
+}
+
 /// A call on the [`Watcher`](super::Watcher).
 #[derive(Debug)]
 pub(super) enum Command {
@@ -302,7 +323,7 @@ pub(super) enum Command {
     /// An outbox's relay has stopped, so the task must look for its work again, from `probe_at` on.
     RelayStopped { schema: SchemaName, end: RelayEnd, probe_at: Instant },
     /// Sets whether an outbox also gets a relay here while its relay in another process cannot deliver.
-    SetReplacesFailingOwners(bool),
+    AllowTakeover(bool),
 }
 
 /// The state of the listening session.
@@ -340,10 +361,24 @@ impl Session {
     }
 }
 
+/// Probes on the listening session. An outbox that cannot be read only has an error among the results. The whole call
+/// fails only if the session has failed.
+async fn probe_on_session(
+    database: &Database,
+    listener: &mut Listener,
+    targets: &[Target],
+) -> Result<Vec<ProbeResult>, StoreError> {
+    let server = listener.server;
+    let connection = listener.connection().await?;
+
+    let timed_probe = with_timeout(PROBE_TIMEOUT, probe(connection, targets));
+    database.failover().abort_on_failover(server, timed_probe).await
+}
+
 /// Waits until a failover has replaced `server`, or forever if there is none.
-async fn until_replaced(database: &Database, server: Option<ServerId>) {
+async fn wait_for_failover(database: &Database, server: Option<ServerId>) {
     match server {
-        Some(server) => database.until_replaced(server).await,
+        Some(server) => database.failover().wait_for_failover(server).await,
         None => pending().await,
     }
 }
@@ -360,7 +395,7 @@ async fn until(time: Option<Instant>) {
 async fn follow_address(database: &Database) -> Infallible {
     loop {
         sleep(jittered(CHECK_INTERVAL, 1.0..1.25)).await;
-        database.check_address_if_due().await;
+        database.failover().check_address_if_due().await;
     }
 }
 

@@ -1,16 +1,18 @@
-//! What `Sleepers` knows about one watched outbox. No I/O.
+//! What `Scheduler` knows about one watched outbox. No I/O.
 //!
 //! A process finds an outbox's work with a *probe*, a periodic query. While any process that runs relays holds the
 //! outbox's *doorbell lock*, each commit sends a notification too.
+//!
+//! The outbox is *awake* if its relay runs in this process, *elsewhere* if it runs in another, and otherwise *asleep*.
 
 use std::time::Duration;
 
 use outbox_core::Backoff;
 use tokio::time::Instant;
 
-use super::state::State;
+use super::next_probe::NextProbe;
+use super::state::{RelayEnd, State};
 use crate::outboxes::channel::Channel;
-use crate::outboxes::probe::ProbeKind;
 use crate::outboxes::watcher::bell::Bell;
 
 /// The delay between lock attempts while a producer's open transaction holds the lock.
@@ -20,8 +22,8 @@ pub(super) const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10),
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) state: State,
-    /// The handle to the outbox's relay, while that runs in this process. The outbox is then awake.
-    pub(super) relay: Option<Bell>,
+    /// Makes the outbox's relay read. It is set while that relay runs in this process.
+    relay_bell: Option<Bell>,
     /// The channel that its commits notify, once a probe has found it.
     pub(super) channel: Option<Channel>,
     pub(super) lock: Lock,
@@ -34,10 +36,10 @@ impl Entry {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             state: State::new(),
-            relay: None,
+            relay_bell: None,
             channel: None,
             lock: Lock { holder: Holder::NoRelay, not_before: now, blocked_attempts: 0 },
-            next_probe: NextProbe { at: now, kind: ProbeKind::Full, purpose: Purpose::CatchUp },
+            next_probe: NextProbe::first(now),
             probe_failures: 0,
         }
     }
@@ -55,9 +57,14 @@ impl Entry {
         self.lock.holder == Holder::ThisProcess
     }
 
+    /// Whether no process is known to hold its lock.
+    pub(super) fn is_lock_free(&self) -> bool {
+        self.lock.holder == Holder::NoRelay
+    }
+
     /// Whether its commits send notifications. They reach all listening processes, whichever of them holds the lock.
     pub(super) fn commits_notify(&self) -> bool {
-        self.lock.holder != Holder::NoRelay
+        !self.is_lock_free()
     }
 
     pub(super) fn probe_priority(&self) -> Priority {
@@ -72,25 +79,37 @@ impl Entry {
         }
 
         // A notification will reveal any new work.
-        if self.commits_notify() && self.next_probe.purpose == Purpose::Routine {
+        if self.commits_notify() && !self.next_probe.is_catch_up() {
             return Priority::Low;
         }
 
         Priority::High
     }
 
+    pub(super) fn record_relay_started(&mut self, relay_bell: Bell) {
+        self.state.mark_awake();
+        self.relay_bell = Some(relay_bell);
+        self.request_read();
+    }
+
+    pub(super) fn record_relay_stopped(&mut self, end: RelayEnd, probe_at: Instant) {
+        self.state.record_relay_stopped(end, probe_at);
+        self.relay_bell = None;
+        self.next_probe.reschedule_as_full(probe_at);
+    }
+
     /// Makes the outbox's relay read, if it has one here, and tells it whether commits notify.
-    pub(super) fn request_read(&self) {
-        if let Some(relay) = &self.relay {
-            relay.request_read(self.commits_notify());
+    fn request_read(&self) {
+        if let Some(bell) = &self.relay_bell {
+            bell.request_read(self.commits_notify());
         }
     }
 
     /// Passes on work that a probe has found, if the outbox has a relay here. The probe does not say whether that is a
     /// scheduled event or a commit that did not notify, so the relay must look for both.
     pub(super) fn tell_relay_of_work(&self) {
-        if let Some(relay) = &self.relay {
-            relay.request_scheduled_check();
+        if let Some(bell) = &self.relay_bell {
+            bell.request_scheduled_check();
             self.request_read();
         }
     }
@@ -105,11 +124,35 @@ impl Entry {
             self.lock.blocked_attempts = 0;
             // A commit before the lock was taken did not notify, so one more probe must follow.
             if holder != self.lock.holder {
-                self.next_probe.purpose = Purpose::CatchUp;
-                self.next_probe.at = now;
+                self.next_probe.reschedule_as_catch_up(now);
             }
         }
         self.record_holder_and_tell_relay(holder);
+    }
+
+    /// Handles a commit notification, and returns whether that has woken the outbox. If it is left to another process
+    /// to wake it, a probe follows by `probe_at`.
+    pub(super) fn record_commit(&mut self, probe_at: Instant) -> bool {
+        match self.state {
+            State::Awake { .. } => {
+                self.request_read();
+                false
+            }
+            // The process that runs its relay has received the notification too.
+            State::Elsewhere { .. } => false,
+            State::Asleep { .. } if self.is_locked_here() => {
+                self.state.mark_awake();
+                self.next_probe.require_full();
+                true
+            }
+            // The process that holds the lock should wake the outbox, and the probe shows whether it has.
+            State::Asleep { .. } => {
+                // A probe ignores *stuck* work, which an earlier relay could not publish. The commit has added to it.
+                self.state.forget_stuck_work();
+                self.next_probe.require_full_catch_up(probe_at);
+                false
+            }
+        }
     }
 
     /// Handles a notification that a process has released the lock, or is shutting down.
@@ -133,39 +176,6 @@ impl Entry {
             self.request_read();
         }
     }
-}
-
-/// When and how an outbox is probed next.
-#[derive(Debug)]
-pub(super) struct NextProbe {
-    pub(super) at: Instant,
-    /// `Quick` if the last probe found no event of any kind, and nothing has happened since.
-    pub(super) kind: ProbeKind,
-    pub(super) purpose: Purpose,
-}
-
-impl NextProbe {
-    /// Moves the probe to `at`, unless it is due even earlier.
-    pub(super) fn bring_forward(&mut self, at: Instant) {
-        self.at = self.at.min(at);
-    }
-
-    /// Makes it a full probe that catches up, at `at` or earlier. Unlike a quick one, that also shows whether another
-    /// process has started a relay.
-    pub(super) fn require_full_catch_up(&mut self, at: Instant) {
-        self.kind = ProbeKind::Full;
-        self.purpose = Purpose::CatchUp;
-        self.bring_forward(at);
-    }
-}
-
-/// Why an outbox is probed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
-    Routine,
-    /// A commit may be waiting for which no further notification will come. It may have happened before the lock was
-    /// taken, or this process may have left its notification to another one.
-    CatchUp,
 }
 
 /// The order in which due probes run.

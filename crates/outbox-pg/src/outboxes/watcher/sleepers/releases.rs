@@ -22,6 +22,16 @@ impl Releases {
         entry.record_holder_and_tell_relay(Holder::NoRelay);
     }
 
+    /// Stores the channel that a probe has found, and gives up the previous one if that was another.
+    ///
+    /// The channel is unknown at first. It changes if the table is replaced, or its trigger is added or removed.
+    pub(super) fn replace_channel(&mut self, entry: &mut Entry, channel: Option<Channel>) {
+        if entry.channel != channel {
+            self.give_up_channel(entry);
+            entry.channel = channel;
+        }
+    }
+
     /// Gives up the outbox's lock, and forgets its channel.
     pub(super) fn give_up_channel(&mut self, entry: &mut Entry) {
         self.give_up_lock(entry);

@@ -46,9 +46,9 @@ impl State {
         matches!(self, Self::Elsewhere { .. })
     }
 
-    /// Applies the result of a probe. An awake outbox does not change.
-    pub(super) fn apply_probe(&mut self, work: &Work, duty: Duty, now: Instant) {
-        let (Self::Asleep { stuck } | Self::Elsewhere { stuck }) = self else { return };
+    /// Applies the result of a probe, and returns whether that has woken the outbox. An awake one does not change.
+    pub(super) fn apply_probe(&mut self, work: &Work, duty: Duty, now: Instant) -> bool {
+        let (Self::Asleep { stuck } | Self::Elsewhere { stuck }) = self else { return false };
         let stuck = stuck.take().filter(|stuck| stuck.still_applies(work, now));
         let has_new_work = work.needs_relay() && stuck.is_none();
 
@@ -57,6 +57,7 @@ impl State {
             Duty::Serve if has_new_work => Self::Awake { woken_for: work.fingerprint().cloned() },
             Duty::Serve | Duty::Observe => Self::Asleep { stuck },
         };
+        self.is_awake()
     }
 
     /// Records that the outbox gets a relay in this process, for another reason than a probe.

@@ -41,7 +41,7 @@ fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
     let pool = Pool::new(PgConfig::new(&database.url).connector(), SchemaName::default());
     pool.add_shared_connections(shared);
     // As after a read, so that the calls are prepared.
-    pool.server.mode_selector.record_hit();
+    pool.connections.mode_selector.record_hit();
     Sessions::of_route(&pool)
 }
 
@@ -224,7 +224,7 @@ async fn fenced_settle_deletes_only_on_the_server_that_was_read() {
     let config = PgConfig::new(format!("{}{separator}options[role]=pg_monitor", database.url));
     let pool = Pool::new(config.connector(), SchemaName::default());
     pool.add_shared_connections(2);
-    pool.server.mode_selector.record_hit();
+    pool.connections.mode_selector.record_hit();
     let (sessions, settler) = (Sessions::of_route(&pool), Settler::new(&SchemaName::default(), LockWait::Unlimited));
     let insert =
         "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')

@@ -1,0 +1,72 @@
+//! When and how an outbox is next *probed*: queried for work. No I/O.
+//!
+//! - A *quick* probe only confirms that the outbox is still empty. A *full* one also shows whether any process runs a
+//!   relay for it.
+//! - A *catch-up* looks for a commit for which no further notification will come, so it goes before routine probes. The
+//!   commit may have happened before commits began to notify, or this process may have left it to another one.
+
+use tokio::time::Instant;
+
+use crate::outboxes::probe::ProbeKind;
+
+/// The next probe of one outbox.
+#[derive(Debug)]
+pub(super) struct NextProbe {
+    at: Instant,
+    kind: ProbeKind,
+    is_catch_up: bool,
+}
+
+impl NextProbe {
+    /// Returns the probe of an outbox about which nothing is known yet.
+    pub(super) const fn first(now: Instant) -> Self {
+        Self { at: now, kind: ProbeKind::Full, is_catch_up: true }
+    }
+
+    pub(super) const fn routine(at: Instant, kind: ProbeKind) -> Self {
+        Self { at, kind, is_catch_up: false }
+    }
+
+    pub(super) const fn at(&self) -> Instant {
+        self.at
+    }
+
+    pub(super) const fn kind(&self) -> ProbeKind {
+        self.kind
+    }
+
+    pub(super) const fn is_catch_up(&self) -> bool {
+        self.is_catch_up
+    }
+
+    /// Moves the probe to `at`, whether that is earlier or later.
+    pub(super) const fn reschedule(&mut self, at: Instant) {
+        self.at = at;
+    }
+
+    pub(super) const fn reschedule_as_full(&mut self, at: Instant) {
+        self.at = at;
+        self.kind = ProbeKind::Full;
+    }
+
+    pub(super) const fn reschedule_as_catch_up(&mut self, at: Instant) {
+        self.at = at;
+        self.is_catch_up = true;
+    }
+
+    /// Moves the probe to `at`, unless it is due even earlier.
+    pub(super) fn bring_forward(&mut self, at: Instant) {
+        self.at = self.at.min(at);
+    }
+
+    pub(super) const fn require_full(&mut self) {
+        self.kind = ProbeKind::Full;
+    }
+
+    /// Makes it a full probe and a catch-up, at `at` or earlier.
+    pub(super) fn require_full_catch_up(&mut self, at: Instant) {
+        self.kind = ProbeKind::Full;
+        self.is_catch_up = true;
+        self.bring_forward(at);
+    }
+}
