@@ -7,6 +7,8 @@
 //! [`AnyRelay`] hides which of the library's relays serves them.
 
 pub(crate) mod console;
+mod drain;
+mod interruption;
 mod listener;
 mod outboxes;
 mod server;
