@@ -1,16 +1,18 @@
 //! `--all-outboxes`: runs a command on every outbox, with a result for each.
 //!
-//! The outboxes are either the *tenants* of `[outboxes]`, or the service's own outbox together with those of its
-//! consumers and queued destinations. Each command here lists them, runs on each, and prints all results. One outbox's
-//! failure does not stop the others, but makes the command fail at the end.
+//! The outboxes are either the *tenants* of `[outboxes]`, or the service's own (*main*) outbox together with those of
+//! its consumers and queued destinations. Each command here lists them, runs on each, and prints all results. One
+//! outbox's failure does not stop the others, but makes the command fail at the end.
 
 use std::collections::HashSet;
 
+use clap::Args;
 use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::args::{Command, Migrate};
-use super::bulk::change::{ResumeHint, announce_recipients, os_user, rate_limit, run_to_end};
+use super::bulk::change::{BulkChange, ResumeHint, announce_recipients, os_user, run_to_end};
+use super::bulk::filter::ListArgs;
 use super::commands::blocked::{self, BlockedCommand};
 use super::commands::dead_letters::{self, DeadLettersCommand};
 use super::commands::events::{self, EventsCommand};
@@ -26,8 +28,8 @@ use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
 use crate::admin::routes::RouteChanged;
-use crate::admin::{Action, AdminError, AdminService, Change, EventQuery, Filter, Page, RouteChange};
-use crate::cli::settings::{Outbox, for_admin};
+use crate::admin::{Action, AdminError, AdminService, EventQuery, Filter, Page, RouteChange};
+use crate::cli::settings::{Outbox, OutboxKind, for_admin};
 
 const SUPPORTED: &str = "--all-outboxes applies to the `list` of events, dead-letters, blocked, retries and scheduled, \
     to `events discard` and `erase`, `dead-letters redrive` and `dead-letters discard`, and with `[outboxes]` to \
@@ -57,16 +59,16 @@ pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Out
 
         Command::Events(EventsCommand::List(args)) => list_events(selection, (*args).into(), output).await,
         Command::DeadLetters(DeadLettersCommand::List(args)) => {
-            list_first_pages(selection, args.split(), AdminService::dead_letters, dead_letters::describe, output).await
+            list_first_pages(selection, args, AdminService::dead_letters, dead_letters::describe, output).await
         }
         Command::Blocked(BlockedCommand::List(args)) => {
-            list_first_pages(selection, args.split(), AdminService::blocked, blocked::describe, output).await
+            list_first_pages(selection, args, AdminService::blocked, blocked::describe, output).await
         }
         Command::Retries(RetriesCommand::List(args)) => {
-            list_first_pages(selection, args.split(), AdminService::retries, retries::describe, output).await
+            list_first_pages(selection, args, AdminService::retries, retries::describe, output).await
         }
         Command::Scheduled(ScheduledCommand::List(args)) => {
-            list_first_pages(selection, args.split(), AdminService::scheduled, scheduled::describe, output).await
+            list_first_pages(selection, args, AdminService::scheduled, scheduled::describe, output).await
         }
 
         Command::Migrate(Migrate::Roles) if selection.is_all_tenants() => print_roles_sql(selection, output).await,
@@ -76,21 +78,29 @@ pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Out
 
 /// One outbox's result, in both output formats.
 #[derive(Debug, Serialize)]
-struct Printed<T = Value> {
+struct Reply<T = Value> {
     #[serde(skip)]
     text: String,
+    /// What the JSON output shows.
     #[serde(flatten)]
-    json: T,
+    data: T,
+}
+
+impl Reply<RouteChanged> {
+    fn add_warning(&mut self, warning: String) {
+        self.text += &format!("\nwarning: {}", one_line(&warning));
+        self.data.warnings.push(warning);
+    }
 }
 
 /// Pauses or resumes a route in every tenant.
 async fn change_route(selection: &Selection<'_>, change: RouteChange, output: Output) -> Result<(), CommandError> {
     change.validate()?;
 
-    let discovered = discover_or_refuse(selection).await?;
+    let discovered = discover_unless_only_main(selection).await?;
     let mut results = run_on_each(&discovered, async |outbox| {
         let stored = for_admin::service_as_operator(outbox).store_route_change(change.clone()).await?;
-        Ok(Printed { text: routes::summary(&change, &stored).to_owned(), json: stored })
+        Ok(Reply { text: routes::summary(&change, &stored).to_owned(), data: stored })
     })
     .await;
 
@@ -107,17 +117,16 @@ async fn change_route(selection: &Selection<'_>, change: RouteChange, output: Ou
 async fn await_pauses(
     selection: &Selection<'_>,
     route: &str,
-    results: &mut Results<Printed<RouteChanged>>,
+    results: &mut Results<Reply<RouteChanged>>,
 ) -> Result<(), CommandError> {
     // This lists the tenants anew. One that has appeared meanwhile has no stored pause, and is skipped below.
-    let discovered = discover_or_refuse(selection).await?;
+    let discovered = discover_unless_only_main(selection).await?;
     let waits =
         run_on_each(&discovered, async |outbox| Ok(for_admin::service_as_operator(outbox).await_pause(route).await?))
             .await;
 
     for wait in waits.items {
-        let stored = results.items.iter_mut().find(|item| item.outbox == wait.outbox);
-        let Some(OutboxResult { result: Some(printed), .. }) = stored else { continue };
+        let Some(reply) = results.success_of(&wait.outbox) else { continue };
 
         // The pause is stored, so a failure to wait for it is only a warning.
         let warnings = match wait.outcome() {
@@ -125,8 +134,7 @@ async fn await_pauses(
             Err(error) => vec![error.to_owned()],
         };
         for warning in warnings {
-            printed.text += &format!("\nwarning: {}", one_line(&warning));
-            printed.json.warnings.push(warning);
+            reply.add_warning(warning);
         }
     }
     Ok(())
@@ -136,19 +144,19 @@ async fn await_pauses(
 async fn run_bulk_change(
     selection: &Selection<'_>,
     action: Action,
-    change: Change,
+    bulk: BulkChange,
     output: Output,
 ) -> Result<(), CommandError> {
-    change.validate(action)?;
+    bulk.change.validate(action)?;
 
     // `--rate` applies to all outboxes together, so with it they run one at a time.
-    let has_rate = rate_limit(&change).is_some();
+    let has_rate = bulk.rate.is_some();
     let turn = tokio::sync::Mutex::new(());
 
-    let discovered = discover_or_refuse(selection).await?;
+    let discovered = discover_unless_only_main(selection).await?;
     let results = run_on_each(&discovered, async |outbox| {
         let _turn = if has_rate { Some(turn.lock().await) } else { None };
-        change_outbox(outbox, action, &change, output).await
+        change_outbox(outbox, action, &bulk, output).await
     })
     .await;
 
@@ -158,18 +166,17 @@ async fn run_bulk_change(
 async fn change_outbox(
     outbox: &Outbox,
     action: Action,
-    change: &Change,
+    bulk: &BulkChange,
     output: Output,
-) -> Result<Printed, CommandError> {
+) -> Result<Reply, CommandError> {
     let mut admin = for_admin::service_as_operator(outbox);
     // Say who will get the events, but only for an outbox that has any to send.
     if action == Action::Redrive && admin.counts().await?.dead_letters.rows > 0 {
-        let prefix = format!("{}: ", one_line(&outbox.name));
-        announce_recipients(&mut admin, action, change, &prefix, output).await?;
+        announce_recipients(&mut admin, action, &bulk.change, Some(&outbox.name), output).await?;
     }
 
-    let outcome = Box::pin(run_to_end(admin, action, change.clone(), ResumeHint::Omit)).await?;
-    Ok(Printed { text: outcome.summary, json: json!({ "affected": outcome.affected }) })
+    let outcome = Box::pin(run_to_end(admin, action, bulk.clone(), ResumeHint::Omit)).await?;
+    Ok(Reply { text: outcome.summary, data: json!({ "affected": outcome.affected }) })
 }
 
 /// Runs `events list` on every outbox.
@@ -178,10 +185,10 @@ async fn list_events(selection: &Selection<'_>, query: EventQuery, output: Outpu
         return Err(CommandError::Usage("--cursor belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
 
-    let discovered = discover_or_refuse(selection).await?;
+    let discovered = discover_unless_only_main(selection).await?;
     let results = run_on_each(&discovered, async |outbox| {
         let found = for_admin::service_as_operator(outbox).events(query.clone()).await?;
-        Ok(Printed { text: events::page(&found).plain(), json: json!(found) })
+        Ok(Reply { text: events::page(&found).plain(), data: json!(found) })
     })
     .await;
 
@@ -189,21 +196,22 @@ async fn list_events(selection: &Selection<'_>, query: EventQuery, output: Outpu
 }
 
 /// Prints the first page of a list from every outbox. `read` fetches a page, and `describe` turns an item into a row.
-async fn list_first_pages<T: Serialize>(
+async fn list_first_pages<F: Args + Into<Filter>, T: Serialize>(
     selection: &Selection<'_>,
-    (filter, page): (Filter, Page),
+    args: ListArgs<F>,
     read: impl AsyncFn(&mut AdminService, Filter, Page) -> Result<Items<T>, AdminError>,
     describe: fn(&T) -> Row<'_>,
     output: Output,
 ) -> Result<(), CommandError> {
+    let (filter, page) = args.into_filter_and_page();
     if page.after > 0 {
         return Err(CommandError::Usage("--after belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
 
-    let discovered = discover_or_refuse(selection).await?;
+    let discovered = discover_unless_only_main(selection).await?;
     let results = run_on_each(&discovered, async |outbox| {
         let found = read(&mut for_admin::service_as_operator(outbox), filter.clone(), page).await?;
-        Ok(Printed { text: columns(page, &found, describe).plain(), json: json!(found) })
+        Ok(Reply { text: columns(page, &found, describe).plain(), data: json!(found) })
     })
     .await;
 
@@ -212,10 +220,10 @@ async fn list_first_pages<T: Serialize>(
 
 /// Prints one SQL script that creates the roles and grants the privileges of all tenants.
 async fn print_roles_sql(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
-    let discovered = discover_or_refuse(selection).await?;
+    let discovered = discover_unless_only_main(selection).await?;
     let results = run_on_each(&discovered, async |outbox| {
         let sql = migrate_sql::roles_sql(outbox);
-        Ok(Printed { json: json!({ "sql": sql }), text: sql })
+        Ok(Reply { data: json!({ "sql": sql }), text: sql })
     })
     .await;
 
@@ -225,18 +233,20 @@ async fn print_roles_sql(selection: &Selection<'_>, output: Output) -> Result<()
 
 /// Joins the outboxes' scripts. Outboxes in different databases often have the same schema name, and so the same
 /// script, which is then included once.
-fn combined_script(items: &[OutboxResult<Printed>]) -> String {
+fn combined_script(items: &[OutboxResult<Reply>]) -> String {
     let mut text = String::new();
     let mut included = HashSet::new();
 
     for item in items {
-        let heading = match &item.error {
-            Some(error) => format!("-- Outbox {}: error: {error}", item.outbox),
-            None => format!("-- Outbox {}", item.outbox),
+        let script = match item.outcome() {
+            Ok(reply) => &reply.text,
+            Err(error) => {
+                text += &sql_comment(&format!("Outbox {}: error: {error}", item.outbox));
+                continue;
+            }
         };
-        text += &format!("{}\n", one_line(&heading));
+        text += &sql_comment(&format!("Outbox {}", item.outbox));
 
-        let Some(Printed { text: script, .. }) = &item.result else { continue };
         let is_new = included.insert(script);
         if is_new {
             text += &format!("{}\n", script.trim_end());
@@ -247,11 +257,15 @@ fn combined_script(items: &[OutboxResult<Printed>]) -> String {
     text
 }
 
+fn sql_comment(text: &str) -> String {
+    one_line(&format!("-- {text}")) + "\n"
+}
+
 /// Lists the outboxes. Fails if the main outbox is the only one.
-async fn discover_or_refuse(selection: &Selection<'_>) -> Result<Discovered, CommandError> {
+async fn discover_unless_only_main(selection: &Selection<'_>) -> Result<Discovered, CommandError> {
     let discovered = selection.discover().await;
     match &discovered.outboxes[..] {
-        [only] if !only.is_tenant() && only.consumer().is_none() => {
+        [only] if matches!(only.kind, OutboxKind::Main) => {
             Err(CommandError::Usage(format!("--all-outboxes: {NO_OTHER_OUTBOXES}")))
         }
         _ => Ok(discovered),
@@ -259,11 +273,11 @@ async fn discover_or_refuse(selection: &Selection<'_>) -> Result<Discovered, Com
 }
 
 /// Prints the results, with the outbox's name before each line of text. Then fails if any outbox has failed.
-fn print_results<T: Serialize>(results: &Results<Printed<T>>, output: Output) -> Result<(), CommandError> {
+fn print_results<T: Serialize>(results: &Results<Reply<T>>, output: Output) -> Result<(), CommandError> {
     let mut text = String::new();
     for item in &results.items {
         let result = match item.outcome() {
-            Ok(printed) => printed.text.clone(),
+            Ok(reply) => reply.text.clone(),
             Err(error) => format!("error: {}", one_line(error)),
         };
         for line in result.lines() {

@@ -20,7 +20,7 @@ use super::commands::{
 use super::print::output::Output;
 use super::print::program;
 use super::selection::Selection;
-use super::{all_outboxes, daemon, logging};
+use super::{all_outboxes, daemon, find_outbox, logging};
 use crate::admin::failure::CommandError;
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::table::Broker;
@@ -152,16 +152,21 @@ async fn select<'a>(
         if refuses_outbox_flag(command, settings) {
             return Err(CommandError::Usage("--outbox: `run` and `console` always serve all outboxes".to_owned()));
         }
-        return Selection::by_name(settings, name).await;
+        return Ok(Selection::single(settings, find_outbox::by_name(settings, name).await?));
     }
 
-    match command {
-        Command::Routes(RoutesCommand::Pause { name, .. }) => Selection::by_route(settings, name),
-        Command::Routes(RoutesCommand::Resume { name, .. }) => Selection::by_route_to_resume(settings, name).await,
+    let found = match command {
+        Command::Routes(RoutesCommand::Pause { name, .. }) => find_outbox::by_route(settings, name)?,
+        Command::Routes(RoutesCommand::Resume { name, .. }) => find_outbox::by_route_to_resume(settings, name).await?,
         Command::DeadLetters(DeadLettersCommand::Show { event_id }) => {
-            Ok(Box::pin(Selection::by_dead_letter(settings, (*event_id).into())).await)
+            Box::pin(find_outbox::by_dead_letter(settings, (*event_id).into())).await
         }
-        _ => Ok(Selection::all(settings)),
+        _ => None,
+    };
+
+    match found {
+        Some(outbox) => Ok(Selection::single(settings, outbox)),
+        None => Ok(Selection::all(settings)),
     }
 }
 
@@ -186,7 +191,7 @@ async fn run(
             Box::pin(daemon::until_idle::run(settings, transforms, timeout)).await
         }
         Command::Run { .. } => daemon::run(settings, transforms).await,
-        Command::Console => daemon::console::run(settings, selection.configured()).await,
+        Command::Console => daemon::console::run(settings, selection.known()).await,
 
         Command::Migrate(Migrate::Up(args)) => migrate::up(selection, &args, output).await,
         Command::Migrate(Migrate::Status) => migrate::status(selection, output).await,

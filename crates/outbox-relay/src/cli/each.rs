@@ -90,6 +90,21 @@ pub(super) struct Results<T> {
 }
 
 impl<T> Results<T> {
+    /// The results of the outboxes that have succeeded.
+    pub(super) fn successes(&self) -> impl Iterator<Item = &T> {
+        self.items.iter().filter_map(|item| item.result.as_ref())
+    }
+
+    /// The result of this outbox, if it has succeeded.
+    pub(super) fn success_of(&mut self, outbox: &str) -> Option<&mut T> {
+        self.items.iter_mut().find(|item| item.outbox == outbox)?.result.as_mut()
+    }
+
+    /// The result of the last outbox that has succeeded.
+    pub(super) fn last_success(&mut self) -> Option<&mut T> {
+        self.items.iter_mut().rev().find_map(|item| item.result.as_mut())
+    }
+
     /// Fails if a discovery failed or any outbox has an error.
     pub(super) fn ensure_success(&self) -> Result<(), CommandError> {
         if let Some(error) = self.discovery_errors.first() {

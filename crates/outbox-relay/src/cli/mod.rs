@@ -13,6 +13,7 @@ mod credentials;
 mod daemon;
 mod dispatch;
 mod each;
+mod find_outbox;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;

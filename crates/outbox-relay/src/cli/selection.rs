@@ -1,26 +1,24 @@
-//! Decides on which outboxes a command acts.
+//! The outboxes on which a command acts.
 //!
-//! `dispatch` builds a [`Selection`] from `--outbox` and the command, and passes it to the command. A selection is
-//! either a single outbox or all outboxes. A command that can act on only one takes the first, which is the *main*
-//! outbox if there is one: the outbox that the service writes to.
+//! A [`Selection`] is either all outboxes, or a single one that `find_outbox` has found. A command that can act on only
+//! one takes the first, which is the *main* outbox if there is one: the outbox that the service writes to.
 //!
 //! The configuration lists the main outbox, the outbox of each consumer, and the *queue* of each destination with
 //! `queue = true`. Only the database knows the others:
 //!
-//! - the *tenants*, which are the many outboxes of the `[outboxes]` section;
+//! - the *tenants*, which are the many outboxes of the `[outboxes]` section. The configuration then lists a single
+//!   entry, the *template* whose routes they share.
 //! - the *recorded* queues and consumers, which relays have used but the configuration lacks. They may have been
 //!   removed from it, or belong to another program.
 
-use outbox_core::EventId;
 use outbox_pg::queues::RecordedQueue;
 
-use crate::admin::escape::{excerpt, one_line};
 use crate::admin::failure::CommandError;
-use crate::admin::failure::problem::nearest;
 use crate::admin::{AdminError, AdminService};
 use crate::cli::settings::{Outbox, OutboxKind, Settings, for_admin};
 use crate::outboxes::{Discovery, Listing};
 
+/// Why a flag that chooses among outboxes is refused if the main outbox is the only one.
 pub(super) const NO_OTHER_OUTBOXES: &str = "the configuration has no `[outboxes]` section and no queued destination";
 
 /// All outboxes of the configuration, or a single one.
@@ -42,137 +40,8 @@ impl<'a> Selection<'a> {
         Self { settings, extent: Extent::All }
     }
 
-    fn single(settings: &'a Settings, outbox: &Outbox) -> Self {
-        Self { settings, extent: Extent::Single(Box::new(outbox.clone())) }
-    }
-
-    /// Selects the outbox that `--outbox` names, or else the outbox of the consumer with that name. Connects to the
-    /// database only if no configured outbox has the name.
-    pub(super) async fn by_name(settings: &'a Settings, name: &str) -> Result<Self, CommandError> {
-        if let Some(outbox) = find_configured(settings, |outbox| outbox.name == name) {
-            return Ok(Self::single(settings, outbox));
-        }
-
-        // An outbox's own name takes precedence over a consumer's, even if only the database knows that outbox.
-        let all = Self::all(settings);
-        let discovered = all.discover().await;
-        if let Some(outbox) = discovered.outboxes.iter().find(|outbox| outbox.name == name) {
-            return Ok(Self::single(settings, outbox));
-        }
-        if let Some(tenant) = discovered.invalid.iter().find(|tenant| tenant.name == name) {
-            return Err(CommandError::Failed(format!("outbox `{}`: {}", excerpt(name), tenant.problem)));
-        }
-
-        // No outbox has this name, so it may be that of a consumer.
-        if let Some(outbox) = find_configured(settings, |outbox| has_consumer_named(outbox, name)) {
-            return Ok(Self::single(settings, outbox));
-        }
-
-        // Any other consumer is known only by its schema, which is `consumer_<name>`. That is usually a recorded
-        // consumer, but it is a configured outbox if `database.schema` names it, for example.
-        let recorded = all.recorded_consumers().await.unwrap_or_else(|error| {
-            tracing::warn!("cannot look for a Rust consumer: {error}");
-            Vec::new()
-        });
-        let schema = format!("consumer_{name}");
-        if let Some(outbox) = find_configured(settings, |outbox| outbox.name == schema) {
-            return Ok(Self::single(settings, outbox));
-        }
-        if let Some(outbox) = recorded.iter().find(|outbox| outbox.name == name || outbox.name == schema) {
-            return Ok(Self::single(settings, outbox));
-        }
-
-        Err(all.unknown_outbox(name, &discovered, &recorded))
-    }
-
-    /// Returns the error for a name that no outbox has.
-    fn unknown_outbox(&self, name: &str, discovered: &Discovered, recorded: &[Outbox]) -> CommandError {
-        let known: Vec<&str> = discovered.outboxes.iter().chain(recorded).map(|outbox| outbox.name.as_str()).collect();
-
-        // Tenants can be too many to list, and the wanted one may be missing only because discovery failed.
-        if self.is_all_tenants() {
-            if let Some(error) = discovered.errors.first() {
-                return CommandError::Failed(format!("discovery failed: {error}"));
-            }
-            return match nearest(name, known) {
-                Some(similar) => no_such_outbox(name, &format!("did you mean `{}`?", one_line(similar))),
-                None => no_such_outbox(name, "`outbox-relay status` lists them"),
-            };
-        }
-
-        match known[..] {
-            [_only_outbox] => CommandError::Usage(format!("--outbox: {NO_OTHER_OUTBOXES}, and no consumer was found")),
-            _ => no_such_outbox(name, &format!("the outboxes are {}", known.join(", "))),
-        }
-    }
-
-    /// Selects the configured outbox that has this route.
-    ///
-    /// If none has it, this selects all outboxes, as for any command without `--outbox`. The command then acts on the
-    /// first, and fails there if the route is unknown.
-    pub(super) fn by_route(settings: &'a Settings, route: &str) -> Result<Self, CommandError> {
-        let all = Self::all(settings);
-        if all.is_all_tenants() {
-            return Ok(all);
-        }
-
-        let owners: Vec<&Outbox> = settings.outboxes.iter().filter(|outbox| outbox.has_route(route)).collect();
-        match owners[..] {
-            [] => Ok(all),
-            [owner] => Ok(Self::single(settings, owner)),
-            // The main outbox wins, so that the command means the same as in a file without consumers.
-            [first, ..] if matches!(first.kind, OutboxKind::Main) => Ok(all),
-            _ => {
-                let names = owners.iter().map(|outbox| outbox.name.as_str()).collect::<Vec<_>>().join(", ");
-                Err(CommandError::Usage(format!("--outbox NAME is required, because these have the route: {names}")))
-            }
-        }
-    }
-
-    /// Like [`by_route`](Self::by_route), but also finds the route of a recorded queue.
-    ///
-    /// A queue's route has the name of its destination. If the destination no longer has `queue = true`, the queue may
-    /// still be paused, so `resume` must find it. `pause` must not, because pausing that queue would not stop the
-    /// destination.
-    pub(super) async fn by_route_to_resume(settings: &'a Settings, route: &str) -> Result<Self, CommandError> {
-        let all = Self::all(settings);
-        let is_configured_route = settings.outboxes.iter().any(|outbox| outbox.has_route(route));
-        if all.is_all_tenants() || is_configured_route || !has_destination(settings, route) {
-            return Self::by_route(settings, route);
-        }
-
-        // After any error the list may lack the queue.
-        let Discovered { outboxes, errors, .. } = all.discover().await;
-        if let Some(error) = errors.last() {
-            return Err(CommandError::Failed(error.clone()));
-        }
-
-        // No configured outbox has the route, so one that does is a recorded queue.
-        match outboxes.iter().find(|outbox| outbox.has_route(route)) {
-            Some(queue) => Ok(Self::single(settings, queue)),
-            None => Ok(all),
-        }
-    }
-
-    /// Selects the first outbox that has this dead letter, or all outboxes if none has it. Tenants are not searched,
-    /// and an outbox that cannot be read counts as not having it.
-    pub(super) async fn by_dead_letter(settings: &'a Settings, id: EventId) -> Self {
-        let all = Self::all(settings);
-        if all.is_all_tenants() {
-            return all;
-        }
-
-        let mut outboxes = all.discover().await.outboxes;
-        outboxes.extend(all.recorded_consumers().await.unwrap_or_default());
-
-        for outbox in outboxes {
-            let mut admin = for_admin::service_as_operator(&outbox);
-            // Here and below, `Box::pin` keeps a large future off the stack.
-            if Box::pin(admin.dead_letter(id)).await.is_ok() {
-                return Self::single(settings, &outbox);
-            }
-        }
-        all
+    pub(super) fn single(settings: &'a Settings, outbox: Outbox) -> Self {
+        Self { settings, extent: Extent::Single(Box::new(outbox)) }
     }
 
     /// Whether a single outbox was selected, instead of all.
@@ -180,8 +49,9 @@ impl<'a> Selection<'a> {
         matches!(self.extent, Extent::Single(_))
     }
 
-    /// Returns the selected outboxes that are known without connecting. Never empty.
-    pub(super) fn configured(&self) -> &[Outbox] {
+    /// Returns the selected outboxes that are known without [`discover`](Self::discover): the single one, or else those
+    /// of the configuration. Never empty.
+    pub(super) fn known(&self) -> &[Outbox] {
         match &self.extent {
             Extent::Single(outbox) => std::slice::from_ref(outbox),
             Extent::All => &self.settings.outboxes,
@@ -190,19 +60,20 @@ impl<'a> Selection<'a> {
 
     /// The outbox on which a command acts by default.
     pub(super) fn first(&self) -> &Outbox {
-        &self.configured()[0]
+        &self.known()[0]
     }
 
-    /// The selected outboxes after the [`first`](Self::first) that are known without connecting. Empty if a single
-    /// outbox is selected.
-    pub(super) fn others(&self) -> &[Outbox] {
-        &self.configured()[1..]
+    /// The [`known`](Self::known) outboxes after the first. Empty if a single outbox is selected.
+    pub(super) fn known_after_first(&self) -> &[Outbox] {
+        &self.known()[1..]
     }
 
-    /// Returns outboxes that together have each selected destination once. A queue repeats a destination of another
-    /// outbox, so it is left out unless it is the single selected outbox.
+    /// Returns the [`known`](Self::known) outboxes for a command that goes through their destinations.
+    ///
+    /// A queue has the same destination as the outbox that fills it. If all outboxes are selected, the queues are
+    /// therefore left out, so that no destination comes up twice.
     pub(super) fn destination_owners(&self) -> impl Iterator<Item = &Outbox> {
-        self.configured().iter().filter(|outbox| self.is_single() || !outbox.is_queue())
+        self.known().iter().filter(|outbox| self.is_single() || !outbox.is_queue())
     }
 
     /// Whether the configuration has tenants and none was singled out. Commands then print a result for each.
@@ -219,7 +90,8 @@ impl<'a> Selection<'a> {
 
         // The main outbox always comes first, so if a consumer does, there is no main outbox.
         let has_only_consumers = self.first().consumer().is_some();
-        if has_only_consumers && self.destination_owners().count() > 1 {
+        let consumer_count = self.known().iter().filter_map(Outbox::consumer).count();
+        if has_only_consumers && consumer_count > 1 {
             return Err(outbox_required("several consumers"));
         }
         Ok(self.first())
@@ -233,15 +105,16 @@ impl<'a> Selection<'a> {
     /// Returns the consumers that the database has but the configuration lacks. They may belong to another service, so
     /// they are not part of "all outboxes", and a command changes one only if `--outbox` names it.
     pub(super) async fn recorded_consumers(&self) -> Result<Vec<Outbox>, AdminError> {
-        let Settings { database, outboxes, .. } = self.settings;
+        let database = &self.settings.database;
         // There is no database to ask if `database.url` is unset, as it may be when tenants have their own URLs.
         if database.pg.is_none() {
             return Ok(Vec::new());
         }
 
-        // `local_queues` lists the schemas of all consumers in the database, whichever outbox it is called for.
+        // `local_queues` lists the schemas of all consumers in the database, whichever outbox it is called for. Here
+        // and below, `Box::pin` keeps a large future off the stack.
         let mut schemas = Box::pin(for_admin::service_as_relay(self.settings.first_outbox()).local_queues()).await?;
-        schemas.retain(|schema| outboxes.iter().all(|outbox| outbox.schema() != schema));
+        schemas.retain(|schema| !self.settings.has_outbox_in(schema));
         Ok(schemas.iter().map(|schema| Outbox::recorded_consumer(database, schema)).collect())
     }
 
@@ -274,7 +147,7 @@ impl<'a> Selection<'a> {
 
     async fn discover_queues(&self) -> Discovered {
         let mut found = Discovered { outboxes: self.settings.outboxes.clone(), ..Discovered::default() };
-        for outbox in self.destination_owners() {
+        for outbox in self.settings.outboxes_except_queues() {
             match Box::pin(recorded_queues(outbox)).await {
                 Ok(queues) => found.outboxes.extend(queues),
                 Err(error) => found.errors.push(error.message),
@@ -300,7 +173,7 @@ impl Discovered {
     }
 
     /// The outboxes after the first. Except with tenants, the first is that of [`Selection::first`].
-    pub(super) fn others(&self) -> &[Outbox] {
+    pub(super) fn after_first(&self) -> &[Outbox] {
         self.outboxes.get(1..).unwrap_or_default()
     }
 }
@@ -310,24 +183,6 @@ impl Discovered {
 pub(super) struct InvalidTenant {
     pub(super) name: String,
     pub(super) problem: String,
-}
-
-/// Finds a configured outbox that can be selected. With `[outboxes]`, the one entry is only a template for the tenants,
-/// so it cannot.
-fn find_configured(settings: &Settings, is_wanted: impl Fn(&Outbox) -> bool) -> Option<&Outbox> {
-    settings.outboxes.iter().find(|outbox| !outbox.is_tenant() && is_wanted(outbox))
-}
-
-fn has_consumer_named(outbox: &Outbox, name: &str) -> bool {
-    outbox.consumer().is_some_and(|consumer| consumer.name == name)
-}
-
-fn has_destination(settings: &Settings, name: &str) -> bool {
-    settings.outboxes_except_queues().any(|outbox| outbox.destination(name).is_some())
-}
-
-fn no_such_outbox(name: &str, hint: &str) -> CommandError {
-    CommandError::Usage(format!("--outbox: there is no outbox `{}`; {hint}", excerpt(name)))
 }
 
 fn outbox_required(reason: &str) -> CommandError {

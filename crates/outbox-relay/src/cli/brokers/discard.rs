@@ -12,16 +12,9 @@ use crate::cli::settings::table::DISCARD;
 pub(super) const BROKER: Broker = Broker {
     name: DISCARD,
     about: "Drops the events that a `[source]` receives and the service does not want, and counts them in `outbox_events_dropped_total`. Has no keys. Undecodable messages still become dead letters.",
-    keys: &[],
-    destination_keys: &[],
-    url_keys: &[],
-    literal_keys: &[],
-    is_line_stream: false,
-    init_template: String::new,
-    log_targets: &[],
-    muted_log_targets: &[],
     messaging_system: DISCARD,
     support: Support::Enabled { validate: |_, _| Ok(()), build: |_, _| Ok(Arc::new(Discard)), diagnose: None },
+    ..Broker::DEFAULTS
 };
 
 #[derive(Debug)]

@@ -5,24 +5,23 @@
 //! `key(table, name, kind, default, description)`, and the description appears on the reference page.
 //! `settings::table` explains the fields of a `Broker`, and `settings::keys` the kinds and defaults.
 
-use super::{Broker, Support, UNUSED_SLOT, tls};
+use super::{Broker, DestinationKeys, Support, tls};
 use crate::cli::settings::keys::{Key, KeyDefault, Kind, Place, key};
 
-const KAFKA: Place = Place::Table("route.kafka");
+const KAFKA: Place = Place::Section("route.kafka");
 
 pub(super) const BROKER: Broker = Broker {
     name: "kafka",
     about: "Apache Kafka (feature `kafka`, or `kafka-base` without MSK IAM).",
     keys: KEYS,
-    destination_keys: &[UNUSED_SLOT, "brokers", UNUSED_SLOT, UNUSED_SLOT, "topic"],
-    url_keys: &[],
-    literal_keys: &[],
-    is_line_stream: false,
+    // Relays compare these values to detect a changed destination. The padding keeps the form of earlier releases.
+    destination_keys: DestinationKeys::Padded(&["brokers", "topic"]),
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_kafka"],
     muted_log_targets: &["krafka"],
     messaging_system: "kafka",
     support: SUPPORT,
+    ..Broker::DEFAULTS
 };
 
 const TEMPLATE: &str = r#"[route.kafka]
@@ -220,6 +219,7 @@ const KEYS: &[Key] = &[
         KAFKA,
         "partitions",
         Kind::Number,
+        // Not a literal, because `KafkaConfig` leaves this unset and applies the default itself.
         KeyDefault::Described("12"),
         "Partitions of a topic that `provision` creates.",
     ),
@@ -248,8 +248,8 @@ const KEYS: &[Key] = &[
 
 #[cfg(feature = "kafka-base")]
 mod publisher {
-    use outbox_core::{ConfigError, Publisher};
-    use outbox_kafka::KafkaConfig;
+    use outbox_core::{ConfigError, Errors, Publisher};
+    use outbox_kafka::{KafkaConfig, KafkaPublisher};
 
     use crate::cli::settings::table::DiagnosticsFuture;
     use crate::cli::settings::{DestinationSettings, Table, format_duration};
@@ -262,12 +262,12 @@ mod publisher {
     /// learning which events were acknowledged.
     pub(super) fn validate_timeouts(table: &Table, destination: &DestinationSettings) -> Result<(), ConfigError> {
         let connects = table.duration("connect_timeout").saturating_mul(CONNECT_TIMEOUTS_PER_PUBLISH);
-        let timeout = table.duration("confirm_timeout").saturating_add(connects);
-        if timeout < destination.route.publish_timeout {
+        let worst_case = table.duration("confirm_timeout").saturating_add(connects);
+        if worst_case < destination.route.publish_timeout {
             return Ok(());
         }
 
-        let total = format_duration(timeout);
+        let total = format_duration(worst_case);
         let limit = format_duration(destination.route.publish_timeout);
         let problem =
             format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})");
@@ -276,16 +276,24 @@ mod publisher {
 
     /// For `check --connect`: warns about topics that cannot take several events of an aggregate in one batch.
     pub(super) fn diagnose(table: &Table, destination: &DestinationSettings) -> DiagnosticsFuture {
-        let built = table.to_options().into_config().and_then(|mut config: KafkaConfig| {
-            config.format = destination.format.clone();
-            crate::url::kafka::publisher(config)
-        });
+        let built = build_publisher(table, destination);
 
         Box::pin(async move {
-            let Ok(publisher) = built else { return Ok(Vec::new()) }; // configuration loading reports this error
+            // Loading the configuration has already reported why the publisher cannot be built.
+            let Ok(publisher) = built else { return Ok(Vec::new()) };
+
             let warnings = publisher.unbatched_topics().await;
             publisher.close().await;
             warnings
         })
+    }
+
+    fn build_publisher(
+        table: &Table,
+        destination: &DestinationSettings,
+    ) -> Result<KafkaPublisher, Errors<ConfigError>> {
+        let mut config: KafkaConfig = table.to_options().into_config()?;
+        config.format = destination.format.clone();
+        crate::url::kafka::publisher(config)
     }
 }

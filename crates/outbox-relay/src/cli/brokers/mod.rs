@@ -26,7 +26,7 @@ use outbox_pg::queues::Switch;
 
 pub(crate) use self::transforms::Transforms;
 use crate::admin::failure::CommandError;
-use crate::cli::settings::table::{Broker, BuildResult, Support, UNUSED_SLOT};
+use crate::cli::settings::table::{Broker, BuildResult, DestinationKeys, Support};
 use crate::cli::settings::{DestinationSettings, Outbox, RouteSettings};
 use crate::pg_relay::destination::Target;
 use crate::{Destination, FanOut, Transform};

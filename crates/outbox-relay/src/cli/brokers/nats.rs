@@ -5,24 +5,25 @@
 //! `key(table, name, kind, default, description)`, and the description appears on the reference page.
 //! `settings::table` explains the fields of a `Broker`, and `settings::keys` the kinds and defaults.
 
-use super::{Broker, Support, UNUSED_SLOT, tls};
+use super::{Broker, DestinationKeys, Support, tls};
 use crate::cli::settings::keys::{Key, KeyDefault, Kind, Place, key};
 
-const NATS: Place = Place::Table("route.nats");
+const NATS: Place = Place::Section("route.nats");
 
 pub(super) const BROKER: Broker = Broker {
     name: "nats",
     about: "NATS JetStream (feature `nats`).",
     keys: KEYS,
-    destination_keys: &["url", UNUSED_SLOT, UNUSED_SLOT, UNUSED_SLOT, "topic"],
+    // Relays compare these values to detect a changed destination. The padding keeps the form of earlier releases.
+    destination_keys: DestinationKeys::Padded(&["url", "topic"]),
     url_keys: &["url"],
-    literal_keys: &["expected_stream"],
-    is_line_stream: false,
+    non_template_keys: &["expected_stream"],
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_nats"],
     muted_log_targets: &["async_nats"],
     messaging_system: "nats",
     support: SUPPORT,
+    ..Broker::DEFAULTS
 };
 
 const TEMPLATE: &str = r#"[route.nats]
@@ -206,14 +207,15 @@ mod publisher {
     /// learning which events were acknowledged.
     pub(super) fn validate_timeouts(table: &Table, destination: &DestinationSettings) -> Result<(), ConfigError> {
         // A message can wait for `confirm_timeout` twice: for its turn to be sent, and then for its acknowledgement.
-        // If that is missing, the publisher looks up the stream to find out why.
+        // If no acknowledgement arrives, the publisher looks up the stream to find out why.
         let confirms = table.duration("confirm_timeout").saturating_mul(2);
-        let timeout = confirms.saturating_add(table.duration("connect_timeout")).saturating_add(STREAM_LOOKUP_TIMEOUT);
-        if timeout < destination.route.publish_timeout {
+        let worst_case =
+            confirms.saturating_add(table.duration("connect_timeout")).saturating_add(STREAM_LOOKUP_TIMEOUT);
+        if worst_case < destination.route.publish_timeout {
             return Ok(());
         }
 
-        let total = format_duration(timeout);
+        let total = format_duration(worst_case);
         let limit = format_duration(destination.route.publish_timeout);
         let problem = format!(
             "2 × confirm_timeout + connect_timeout + {STREAM_LOOKUP_TIMEOUT:?} stream lookup ({total}) must be less \
@@ -225,10 +227,11 @@ mod publisher {
     /// For `check --connect`: warns about a missing stream, and about streams that cannot take several events of an
     /// aggregate in one batch.
     pub(super) fn diagnose(table: &Table, _: &DestinationSettings) -> DiagnosticsFuture {
-        let publisher = table.to_options().into_config().ok().and_then(|config| NatsPublisher::connect(config).ok());
+        let built = build_publisher(table);
 
         Box::pin(async move {
-            let Some(publisher) = publisher else { return Ok(Vec::new()) }; // configuration loading reports this error
+            // Loading the configuration has already reported why the publisher cannot be built.
+            let Some(publisher) = built else { return Ok(Vec::new()) };
 
             let mut warnings = Vec::new();
             warnings.extend(publisher.missing_stream().await?);
@@ -241,5 +244,11 @@ mod publisher {
             }
             Ok(warnings)
         })
+    }
+
+    /// Returns `None` if the table is invalid. The publisher opens its connection later, when it is first used.
+    fn build_publisher(table: &Table) -> Option<NatsPublisher> {
+        let config = table.to_options().into_config().ok()?;
+        NatsPublisher::connect(config).ok()
     }
 }

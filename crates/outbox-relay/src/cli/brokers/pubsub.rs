@@ -1,23 +1,22 @@
 //! Configuration keys and publisher setup for Google Cloud Pub/Sub.
 
-use super::{Broker, Support, requests, tls};
+use super::{Broker, DestinationKeys, Support, requests, tls};
 use crate::cli::settings::keys::{Key, KeyDefault, Kind, Place, key};
 
-const PUBSUB: Place = Place::Table("route.pubsub");
+const PUBSUB: Place = Place::Section("route.pubsub");
 
 pub(super) const BROKER: Broker = Broker {
     name: "pubsub",
     about: "Google Cloud Pub/Sub (feature `pubsub`).",
     keys: KEYS,
-    destination_keys: &["project", "topic"],
+    destination_keys: DestinationKeys::Listed(&["project", "topic"]),
     url_keys: &["endpoint_url"],
-    literal_keys: &["subscriptions"],
-    is_line_stream: false,
+    non_template_keys: &["subscriptions"],
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_pubsub"],
-    muted_log_targets: &[],
     messaging_system: "gcp_pubsub",
     support: SUPPORT,
+    ..Broker::DEFAULTS
 };
 
 const TEMPLATE: &str = r#"[route.pubsub]

@@ -5,24 +5,25 @@
 //! `key(table, name, kind, default, description)`, and the description appears on the reference page.
 //! `settings::table` explains the fields of a `Broker`, and `settings::keys` the kinds and defaults.
 
-use super::{Broker, Support, UNUSED_SLOT, tls};
+use super::{Broker, DestinationKeys, Support, tls};
 use crate::cli::settings::keys::{Key, KeyDefault, Kind, Place, key};
 
-const RABBITMQ: Place = Place::Table("route.rabbitmq");
+const RABBITMQ: Place = Place::Section("route.rabbitmq");
 
 pub(super) const BROKER: Broker = Broker {
     name: "rabbitmq",
     about: "RabbitMQ (feature `rabbitmq`).",
     keys: KEYS,
-    destination_keys: &["url", UNUSED_SLOT, UNUSED_SLOT, "exchange", "topic"],
+    // Relays compare these values to detect a changed destination. The padding keeps the form of earlier releases.
+    destination_keys: DestinationKeys::Padded(&["url", "exchange", "topic"]),
     url_keys: &["url"],
-    literal_keys: &["exchange"],
-    is_line_stream: false,
+    non_template_keys: &["exchange"],
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_rabbitmq"],
     muted_log_targets: &["lapin"],
     messaging_system: "rabbitmq",
     support: SUPPORT,
+    ..Broker::DEFAULTS
 };
 
 const TEMPLATE: &str = r#"[route.rabbitmq]

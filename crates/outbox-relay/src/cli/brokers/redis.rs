@@ -5,24 +5,22 @@
 //! `key(table, name, kind, default, description)`, and the description appears on the reference page.
 //! `settings::table` explains the fields of a `Broker`, and `settings::keys` the kinds and defaults.
 
-use super::{Broker, Support, tls};
+use super::{Broker, DestinationKeys, Support, tls};
 use crate::cli::settings::keys::{Key, KeyDefault, Kind, Place, key};
 
-const REDIS: Place = Place::Table("route.redis");
+const REDIS: Place = Place::Section("route.redis");
 
 pub(super) const BROKER: Broker = Broker {
     name: "redis",
     about: "Redis Streams, on Redis or Valkey (feature `redis`).",
     keys: KEYS,
-    destination_keys: &["url", "stream"],
+    destination_keys: DestinationKeys::Listed(&["url", "stream"]),
     url_keys: &["url"],
-    literal_keys: &[],
-    is_line_stream: false,
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_redis"],
-    muted_log_targets: &[],
     messaging_system: "redis",
     support: SUPPORT,
+    ..Broker::DEFAULTS
 };
 
 const TEMPLATE: &str = r#"[route.redis]

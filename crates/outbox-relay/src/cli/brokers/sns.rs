@@ -1,23 +1,20 @@
 //! Configuration keys and publisher setup for Amazon SNS.
 
-use super::{Broker, Support, aws, requests, tls};
+use super::{Broker, DestinationKeys, Support, aws, requests, tls};
 use crate::cli::settings::keys::{Key, KeyDefault, Kind, Place, key};
 
-const SNS: Place = Place::Table("route.sns");
+const SNS: Place = Place::Section("route.sns");
 
 pub(super) const BROKER: Broker = Broker {
     name: "sns",
     about: "Amazon SNS (feature `sns`).",
     keys: KEYS,
-    destination_keys: &["topic_arn"],
-    url_keys: &[],
-    literal_keys: &[],
-    is_line_stream: false,
+    destination_keys: DestinationKeys::Listed(&["topic_arn"]),
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_sns", "outbox_aws"],
-    muted_log_targets: &[],
     messaging_system: "aws.sns",
     support: SUPPORT,
+    ..Broker::DEFAULTS
 };
 
 const TEMPLATE: &str = r#"[route.sns]

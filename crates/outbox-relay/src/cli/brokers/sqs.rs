@@ -1,23 +1,21 @@
 //! Configuration keys and publisher setup for Amazon SQS.
 
-use super::{Broker, Support, UNUSED_SLOT, aws, requests, tls};
+use super::{Broker, DestinationKeys, Support, aws, requests, tls};
 use crate::cli::settings::keys::{Key, KeyDefault, Kind, Place, key};
 
-const SQS: Place = Place::Table("route.sqs");
+const SQS: Place = Place::Section("route.sqs");
 
 pub(super) const BROKER: Broker = Broker {
     name: "sqs",
     about: "Amazon SQS (feature `sqs`).",
     keys: KEYS,
-    destination_keys: &[UNUSED_SLOT, UNUSED_SLOT, "queue_url", UNUSED_SLOT, UNUSED_SLOT],
-    url_keys: &[],
-    literal_keys: &[],
-    is_line_stream: false,
+    // Relays compare these values to detect a changed destination. The padding keeps the form of earlier releases.
+    destination_keys: DestinationKeys::Padded(&["queue_url"]),
     init_template: || TEMPLATE.to_owned(),
     log_targets: &["outbox_sqs", "outbox_aws"],
-    muted_log_targets: &[],
     messaging_system: "aws_sqs",
     support: SUPPORT,
+    ..Broker::DEFAULTS
 };
 
 const TEMPLATE: &str = r#"[route.sqs]

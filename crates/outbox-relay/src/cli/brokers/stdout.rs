@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use outbox_core::Publisher;
 
-use super::{Broker, Support, UNUSED_SLOT};
+use super::{Broker, DestinationKeys, Support};
 use crate::StdoutPublisher;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::{DestinationSettings, Table};
@@ -13,16 +13,13 @@ use crate::cli::settings::{DestinationSettings, Table};
 pub(super) const BROKER: Broker = Broker {
     name: "stdout",
     about: "JSON lines on stdout. Has no keys; enable it with `[route.stdout]` or `OUTBOX__ROUTE__0__STDOUT={}`. At most one route can use it.",
-    keys: &[],
-    destination_keys: &[UNUSED_SLOT, UNUSED_SLOT, UNUSED_SLOT, UNUSED_SLOT, UNUSED_SLOT],
-    url_keys: &[],
-    literal_keys: &[],
+    // No key identifies this destination. The padding keeps its identity equal to that of earlier releases.
+    destination_keys: DestinationKeys::Padded(&[]),
     is_line_stream: true,
     init_template: || TEMPLATE.to_owned(),
-    log_targets: &[],
-    muted_log_targets: &[],
     messaging_system: "stdout",
     support: Support::Enabled { validate: |_, _| Ok(()), build, diagnose: None },
+    ..Broker::DEFAULTS
 };
 
 const TEMPLATE: &str = "# Prints each event as a line of JSON.

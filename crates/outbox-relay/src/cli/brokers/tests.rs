@@ -78,8 +78,8 @@ fn webhook_keys_have_the_defaults_of_the_struct() {
 #[test]
 fn broker_definitions_refer_only_to_their_declared_config_keys() {
     for broker in ALL {
-        let names = broker.destination_keys.iter().filter(|name| !name.is_empty());
-        for name in names.chain(broker.url_keys).chain(broker.literal_keys) {
+        let (DestinationKeys::Listed(names) | DestinationKeys::Padded(names)) = broker.destination_keys;
+        for name in names.iter().chain(broker.url_keys).chain(broker.non_template_keys) {
             assert!(broker.keys.iter().any(|key| key.name == *name), "{} has no key {name}", broker.name);
         }
     }

@@ -8,24 +8,23 @@
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use uuid::Uuid;
 
-use super::{Broker, Support, UNUSED_SLOT, tls};
+use super::{Broker, DestinationKeys, Support, tls};
 use crate::cli::settings::keys::{Key, KeyDefault, Kind, Place, key};
 
-const WEBHOOK: Place = Place::Table("route.webhook");
+const WEBHOOK: Place = Place::Section("route.webhook");
 
 pub(super) const BROKER: Broker = Broker {
     name: "webhook",
     about: "Signed HTTP POST (feature `webhook`).",
     keys: KEYS,
-    destination_keys: &["url", UNUSED_SLOT, UNUSED_SLOT, UNUSED_SLOT, UNUSED_SLOT],
+    // Relays compare these values to detect a changed destination. The padding keeps the form of earlier releases.
+    destination_keys: DestinationKeys::Padded(&["url"]),
     url_keys: &["url", "proxy_url"],
-    literal_keys: &[],
-    is_line_stream: false,
     init_template: || TEMPLATE.replace("{secret}", &signing_secret()),
     log_targets: &["outbox_webhook"],
-    muted_log_targets: &[],
     messaging_system: "webhook",
     support: SUPPORT,
+    ..Broker::DEFAULTS
 };
 
 const TEMPLATE: &str = r#"[route.webhook]
@@ -177,25 +176,29 @@ const KEYS: &[Key] = &[
 
 #[cfg(feature = "webhook")]
 mod publisher {
-    use outbox_core::ConfigError;
-    use outbox_webhook::{TURN_PATIENCE as QUEUE_WAIT, WebhookPublisher};
+    use std::time::Duration;
+
+    use outbox_core::{ConfigError, Errors};
+    use outbox_webhook::WebhookPublisher;
 
     use crate::cli::settings::table::DiagnosticsFuture;
     use crate::cli::settings::{DestinationSettings, Table, format_duration};
 
+    /// The longest that an event waits for its turn while `max_in_flight` requests are in progress.
+    const QUEUE_WAIT: Duration = outbox_webhook::TURN_PATIENCE;
+
     /// Requires the publisher to time out before the relay does; otherwise the relay would cancel a call before
     /// learning which events were acknowledged.
     pub(super) fn validate_timeouts(table: &Table, destination: &DestinationSettings) -> Result<(), ConfigError> {
-        // `QUEUE_WAIT` is the longest that an event waits while `max_in_flight` requests are in progress.
-        let timeout = table
+        let worst_case = table
             .duration("request_timeout")
             .saturating_add(table.duration("connect_timeout"))
             .saturating_add(QUEUE_WAIT);
-        if timeout < destination.route.publish_timeout {
+        if worst_case < destination.route.publish_timeout {
             return Ok(());
         }
 
-        let total = format_duration(timeout);
+        let total = format_duration(worst_case);
         let limit = format_duration(destination.route.publish_timeout);
         let problem = format!(
             "request_timeout + connect_timeout + {QUEUE_WAIT:?} queue wait ({total}) must be less than \
@@ -204,15 +207,23 @@ mod publisher {
         Err(ConfigError::new("request_timeout", problem))
     }
 
-    /// For `check --connect`: runs the publisher's further checks of the endpoint, which can fail but give no warnings.
+    /// For `check --connect`: fails unless the endpoint is reachable and speaks HTTP, which detects a wrong port. It
+    /// sends no event, and has no warnings.
     pub(super) fn diagnose(table: &Table, _: &DestinationSettings) -> DiagnosticsFuture {
-        // Like every publisher's `connect`, this only builds it.
-        let built = table.to_options().into_config().and_then(WebhookPublisher::connect);
+        let built = build_publisher(table);
 
         Box::pin(async move {
-            let Ok(publisher) = built else { return Ok(Vec::new()) }; // configuration loading reports this error
+            // Loading the configuration has already reported why the publisher cannot be built.
+            let Ok(publisher) = built else { return Ok(Vec::new()) };
+
             publisher.examine().await?;
             Ok(Vec::new())
         })
+    }
+
+    /// The publisher opens its connections later, when it is first used.
+    fn build_publisher(table: &Table) -> Result<WebhookPublisher, Errors<ConfigError>> {
+        let config = table.to_options().into_config()?;
+        WebhookPublisher::connect(config)
     }
 }

@@ -4,7 +4,8 @@
 //! admin service runs it as a `Job`, in batches that each commit on their own.
 //!
 //! The job selects only events from before its *cutoff*, which is its start unless `--before` is earlier. Otherwise a
-//! redriven event that fails once more could be selected a second time.
+//! redriven event that fails once more could be selected a second time. Only a purge of the history goes by `--before`
+//! alone.
 
 use std::time::{Duration, Instant};
 
@@ -21,9 +22,6 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The maximum number of rejected rows listed in one error.
 const MAX_LISTED: usize = 10;
-
-/// The prefix of the lines of a command that acts on one outbox, which need not name it.
-pub(crate) const NO_PREFIX: &str = "";
 
 #[derive(Debug, Args)]
 pub(crate) struct ChangeArgs<F: Args = FilterWithErrorArgs> {
@@ -49,96 +47,111 @@ pub(crate) struct RepublishArgs {
     new_id: bool,
 }
 
-impl<F: Args + Into<Filter>> From<ChangeArgs<F>> for Change {
+/// A change for the admin service, and how fast the command may apply it.
+#[derive(Debug, Clone)]
+pub(crate) struct BulkChange {
+    pub(crate) change: Change,
+    /// The most events per second.
+    pub(crate) rate: Option<u32>,
+}
+
+impl BulkChange {
+    pub(crate) const fn without_rate(change: Change) -> Self {
+        Self { change, rate: None }
+    }
+}
+
+impl<F: Args + Into<Filter>> From<ChangeArgs<F>> for BulkChange {
     fn from(args: ChangeArgs<F>) -> Self {
-        Self { filter: args.filter.into(), dry_run: args.dry_run, reason: args.reason, ..Self::default() }
+        let ChangeArgs { filter, dry_run, reason } = args;
+        Self::without_rate(Change { filter: filter.into(), dry_run, reason, ..Change::default() })
     }
 }
 
-impl From<RepublishArgs> for Change {
+impl From<RepublishArgs> for BulkChange {
     fn from(args: RepublishArgs) -> Self {
-        // `--rate` travels as the batch size, from which `rate_limit` reads it.
-        Self { new_id: args.new_id, batch_size: args.rate, ..args.change.into() }
-    }
-}
+        let mut change = Self::from(args.change).change;
+        change.new_id = args.new_id;
+        // With a rate, a batch has one second's worth of events.
+        change.batch_size = args.rate;
 
-/// Returns `--rate`, the most events per second. A `Change` carries it as its batch size, so that a batch has one
-/// second's worth of events.
-pub(crate) const fn rate_limit(change: &Change) -> Option<u32> {
-    change.batch_size
+        Self { change, rate: args.rate }
+    }
 }
 
 /// Runs a bulk change and prints the result.
 pub(crate) async fn run_and_print(
     mut admin: AdminService,
     action: Action,
-    change: Change,
+    bulk: BulkChange,
     output: Output,
 ) -> Result<(), CommandError> {
-    announce_recipients(&mut admin, action, &change, NO_PREFIX, output).await?;
+    announce_recipients(&mut admin, action, &bulk.change, None, output).await?;
 
-    let outcome = run_to_end(admin, action, change, ResumeHint::Print).await?;
+    let outcome = run_to_end(admin, action, bulk, ResumeHint::Print).await?;
     outcome.print(output)
 }
 
 /// If the action sends events again, says on stderr who gets them, and whether those recipients would process an event
-/// twice. `prefix` starts each line.
+/// twice. A command that acts on several outboxes passes `outbox_label`, which then starts each line.
 pub(crate) async fn announce_recipients(
     admin: &mut AdminService,
     action: Action,
     change: &Change,
-    prefix: &str,
+    outbox_label: Option<&str>,
     output: Output,
 ) -> Result<(), CommandError> {
     if !action.sends_again() || output != Output::Text {
         return Ok(());
     }
 
-    // Announce nothing for an invalid change. `run_to_end` validates it in any case.
+    // Fail before announcing a change that would be refused.
     change.validate(action)?;
 
     let audience = admin.audience(&change.filter).await?;
-    let recipients = one_line(&audience.recipients());
-    let effects = audience.effects(change.new_id);
+    let prefix = match outbox_label {
+        Some(label) => format!("{}: ", one_line(label)),
+        None => String::new(),
+    };
+
     let level = if change.new_id { "warning" } else { "note" };
-    eprintln!("{prefix}note: {recipients}\n{prefix}{level}: {effects}");
+    eprintln!("{prefix}note: {}", one_line(&audience.recipients()));
+    eprintln!("{prefix}{level}: {}", audience.effects(change.new_id));
     Ok(())
 }
 
-/// Runs a bulk change to its end. Prints only warnings and progress, and leaves the result to the caller.
+/// Runs a bulk change to its end, with warnings and progress on stderr. Fails if the job had to skip invalid rows.
 pub(crate) async fn run_to_end(
     admin: AdminService,
     action: Action,
-    change: Change,
+    bulk: BulkChange,
     resume_hint: ResumeHint,
 ) -> Result<Outcome, CommandError> {
-    let change = Change { actor: os_user(), ..change };
+    let change = Change { actor: os_user(), ..bulk.change };
     let dry_run = change.dry_run;
-    let rate = if dry_run { None } else { rate_limit(&change) };
+    let rate = if dry_run { None } else { bulk.rate };
     let warnings = change.warnings(action);
 
     let mut job = admin.start(action, change).await?;
     for warning in warnings {
         eprintln!("warning: {warning}");
     }
-    if resume_hint == ResumeHint::Print && !dry_run {
-        print_resume_hint(&job);
+
+    let has_cutoff = action != Action::PurgeHistory;
+    if resume_hint == ResumeHint::Print && has_cutoff && !dry_run {
+        let time = rfc3339_micros(job.cutoff());
+        eprintln!("selecting events before {time}; if interrupted, resume with --before {time}");
     }
 
     run_batches(&mut job, rate).await?;
 
     let progress = job.progress();
-    let summary = summary(&job, action, dry_run);
     if progress.vanished > 0 {
         eprintln!("{} more matched, but another session purged or replayed them", progress.vanished);
     }
-    if !progress.rejected.is_empty() {
-        let count = progress.rejected.len();
-        let rows = one_line(&progress.rejected[..count.min(MAX_LISTED)].join("; "));
-        let advice = job.fix();
-        return Err(CommandError::Failed(format!("{summary}; {count} skipped as invalid: {rows}; {advice}")));
-    }
 
+    let summary = summary(&job, action, dry_run);
+    check_none_rejected(&job, &summary)?;
     Ok(Outcome { summary, affected: progress.affected, dry_run })
 }
 
@@ -149,13 +162,17 @@ pub(crate) enum ResumeHint {
     Omit,
 }
 
-fn print_resume_hint(job: &Job) {
-    // A purge of the history sends nothing again, so it has no cutoff of this kind.
-    let has_cutoff = job.progress().until.is_some();
-    if has_cutoff {
-        let time = rfc3339_micros(job.cutoff());
-        eprintln!("selecting events before {time}; if interrupted, resume with --before {time}");
+/// Fails if the job has skipped invalid rows. The error starts with `summary`, because the other rows were handled.
+fn check_none_rejected(job: &Job, summary: &str) -> Result<(), CommandError> {
+    let rejected = &job.progress().rejected;
+    if rejected.is_empty() {
+        return Ok(());
     }
+
+    let count = rejected.len();
+    let rows = one_line(&rejected[..count.min(MAX_LISTED)].join("; "));
+    let advice = job.fix();
+    Err(CommandError::Failed(format!("{summary}; {count} skipped as invalid: {rows}; {advice}")))
 }
 
 /// The result of a bulk change.
@@ -186,10 +203,7 @@ async fn run_batches(job: &mut Job, rate: Option<u32>) -> Result<(), CommandErro
 
     loop {
         let affected_before = job.progress().affected;
-        job.step().await.map_err(|error| match affected_before {
-            0 => CommandError::from(error),
-            _ => CommandError::from(error).context(&format!("stopped after {affected_before} events")),
-        })?;
+        job.step().await.map_err(|error| stopped_after(affected_before, error.into()))?;
 
         let progress = job.progress();
         let has_next_batch = progress.next.is_some();
@@ -211,28 +225,50 @@ async fn run_batches(job: &mut Job, rate: Option<u32>) -> Result<(), CommandErro
     }
 }
 
+/// Adds to an error how many events the earlier batches have handled, if any.
+fn stopped_after(events: u64, error: CommandError) -> CommandError {
+    if events == 0 { error } else { error.context(&format!("stopped after {events} events")) }
+}
+
 /// How long this many events take at `events_per_second`.
 fn time_at_rate(events: u64, events_per_second: u32) -> Duration {
     Duration::from_secs(events) / events_per_second
 }
 
+/// For example: "12 will be sent again", or "more than 1000 published events removed, with 2 partitions".
 fn summary(job: &Job, action: Action, dry_run: bool) -> String {
-    let (planned, done) = match action {
-        Action::RetryBlocked | Action::Redrive | Action::Replay => ("would be sent again", "will be sent again"),
-        Action::RetryNow => ("would be retried now", "will be retried now"),
-        Action::SkipBlocked => ("would become dead letters", "became dead letters"),
-        Action::Discard | Action::DiscardEvents => ("would be deleted", "deleted"),
-        Action::CancelScheduled => ("would be cancelled", "cancelled"),
-        Action::PurgeHistory => ("published events would be removed", "published events removed"),
-    };
-    let effect = if dry_run { planned } else { done };
-
     let progress = job.progress();
-    let bound = if progress.is_lower_bound { "more than " } else { "" };
-    let text = format!("{bound}{} {effect}", progress.affected);
-    match progress.dropped_partitions {
-        0 => text,
-        dropped => format!("{text}, with {dropped} partitions"),
+    let qualifier = if progress.is_lower_bound { "more than " } else { "" };
+    let effect = if dry_run { predicted_effect(action) } else { actual_effect(action) };
+
+    let mut text = format!("{qualifier}{} {effect}", progress.affected);
+    if progress.dropped_partitions > 0 {
+        text += &format!(", with {} partitions", progress.dropped_partitions);
+    }
+    text
+}
+
+/// The words that follow the number of events after a dry run.
+const fn predicted_effect(action: Action) -> &'static str {
+    match action {
+        Action::RetryBlocked | Action::Redrive | Action::Replay => "would be sent again",
+        Action::RetryNow => "would be retried now",
+        Action::SkipBlocked => "would become dead letters",
+        Action::Discard | Action::DiscardEvents => "would be deleted",
+        Action::CancelScheduled => "would be cancelled",
+        Action::PurgeHistory => "published events would be removed",
+    }
+}
+
+/// The words that follow the number of events after a change. Sending is left to the relays, so it is still to come.
+const fn actual_effect(action: Action) -> &'static str {
+    match action {
+        Action::RetryBlocked | Action::Redrive | Action::Replay => "will be sent again",
+        Action::RetryNow => "will be retried now",
+        Action::SkipBlocked => "became dead letters",
+        Action::Discard | Action::DiscardEvents => "deleted",
+        Action::CancelScheduled => "cancelled",
+        Action::PurgeHistory => "published events removed",
     }
 }
 

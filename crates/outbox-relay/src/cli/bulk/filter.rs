@@ -89,7 +89,7 @@ impl From<FilterWithErrorArgs> for Filter {
 }
 
 impl<F: Args + Into<Filter>> ListArgs<F> {
-    pub(crate) fn split(self) -> (Filter, Page) {
+    pub(crate) fn into_filter_and_page(self) -> (Filter, Page) {
         (self.filter.into(), Page { after: self.after, limit: self.limit })
     }
 }

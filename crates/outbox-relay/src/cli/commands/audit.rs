@@ -6,7 +6,7 @@ use crate::admin::AdminService;
 use crate::admin::failure::CommandError;
 use crate::admin::response::AuditEntry;
 use crate::cli::print::columns::Columns;
-use crate::cli::print::notes::note_unlisted_outboxes;
+use crate::cli::print::notes::note_outboxes_after_list;
 use crate::cli::print::output::Output;
 use crate::cli::selection::Selection;
 
@@ -39,7 +39,7 @@ pub(crate) async fn run(
     }
 
     list.print(output, &found)?;
-    note_unlisted_outboxes(selection, output);
+    note_outboxes_after_list(selection, output);
     Ok(())
 }
 

@@ -19,7 +19,7 @@ use outbox_pg::queues::Queue;
 use crate::admin::escape::{excerpt, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, BACKFILL_REASON, Change, RouteChange};
-use crate::cli::bulk::change::{ResumeHint, os_user, run_to_end};
+use crate::cli::bulk::change::{BulkChange, ResumeHint, os_user, run_to_end};
 use crate::cli::print::output::{Output, print};
 use crate::cli::print::program;
 use crate::cli::settings::{Outbox, for_admin};
@@ -31,7 +31,7 @@ pub(crate) async fn run(
     outbox_admin: AdminService,
     outbox: &Outbox,
     name: &str,
-    mut change: Change,
+    mut bulk: BulkChange,
     allows_late: bool,
     output: Output,
 ) -> Result<(), CommandError> {
@@ -41,41 +41,28 @@ pub(crate) async fn run(
         return Err(CommandError::Usage("--into: history.keep is off, so there are no past events".to_owned()));
     }
 
-    // Replay only this route's events. That is a condition, so it must replace `--all`, which conflicts with any.
-    change.filter.route = Some(route.name.clone());
-    change.filter.all = false;
-    // The field `into` sends the copies to the queue's schema, instead of back to the outbox.
-    change.into = Some(queue.schema().clone());
-    change.validate(Action::Replay)?;
+    direct_into_queue(&mut bulk.change, &route.name, queue);
+    bulk.change.validate(Action::Replay)?;
 
     if output == Output::Text {
         eprintln!("note: only `{name}` gets these events; it repeats the effects of any that it has had");
     }
-    if change.dry_run {
-        let affected = run_to_end(outbox_admin, Action::Replay, change, ResumeHint::Omit).await?.affected;
+    if bulk.change.dry_run {
+        let affected = run_to_end(outbox_admin, Action::Replay, bulk, ResumeHint::Omit).await?.affected;
         return report(output, &format!("{affected} would be sent to {name}"), affected);
     }
 
-    let queue_outbox = outbox.queue(queue);
-    let mut backfill = Backfill { queue_admin: for_admin::service_as_operator(&queue_outbox), queue, allows_late };
-    backfill.check_set_up().await?;
-    backfill.check_not_late().await?;
+    let queue_admin = for_admin::service_as_operator(&outbox.queue(queue));
+    let mut backfill = Backfill { queue_admin, queue, allows_late };
+    Box::pin(backfill.run(outbox_admin, bulk, route.lease, output)).await
+}
 
-    let paused_by = backfill.pause().await?;
-    let affected = Box::pin(backfill.copy_when_ready(outbox_admin, change, route.lease))
-        .await
-        .map_err(|error| error.context(&format!("`{name}` stays paused until you repeat this command or resume it")))?;
-
-    match paused_by {
-        PausedBy::Backfill => {
-            backfill.resume().await?;
-            report(output, &format!("{affected} will be sent to {name}"), affected)
-        }
-        PausedBy::Operator => {
-            let resume = program::add_flags_for_outbox(&format!("`outbox-relay routes resume {name}`"), name);
-            report(output, &format!("{affected} will be sent to {name} after {resume}"), affected)
-        }
-    }
+/// Makes a replay select only the events of `route`, and send the copies to `queue` instead of back to the outbox.
+fn direct_into_queue(change: &mut Change, route: &str, queue: &Queue) {
+    change.filter.route = Some(route.to_owned());
+    // `--all` cannot be combined with a filter.
+    change.filter.all = false;
+    change.into = Some(queue.schema().clone());
 }
 
 /// Who has paused the queue, and therefore decides when it resumes.
@@ -93,6 +80,34 @@ struct Backfill<'a> {
 }
 
 impl Backfill<'_> {
+    /// Runs the steps and prints the result. `lease` is how long a relay may go on publishing the route after it was
+    /// last heard from.
+    async fn run(
+        &mut self,
+        outbox_admin: AdminService,
+        bulk: BulkChange,
+        lease: Duration,
+        output: Output,
+    ) -> Result<(), CommandError> {
+        let name = self.queue.name();
+        self.check_set_up().await?;
+        self.check_not_late().await?;
+
+        let paused_by = self.pause().await?;
+        let affected = Box::pin(self.copy_when_ready(outbox_admin, bulk, lease)).await.map_err(|error| {
+            error.context(&format!("`{name}` stays paused until you repeat this command or resume it"))
+        })?;
+
+        let text = match paused_by {
+            PausedBy::Backfill => {
+                self.resume().await?;
+                format!("{affected} will be sent to {name}")
+            }
+            PausedBy::Operator => format!("{affected} will be sent to {name} after {}", resume_command(self.queue)),
+        };
+        report(output, &text, affected)
+    }
+
     async fn check_set_up(&mut self) -> Result<(), CommandError> {
         if self.queue_admin.is_queue_set_up(self.queue).await? {
             return Ok(());
@@ -116,8 +131,8 @@ impl Backfill<'_> {
 
     /// Pauses the queue, unless it is paused already.
     async fn pause(&mut self) -> Result<PausedBy, CommandError> {
-        let route = self.route_name().to_owned();
-        let change = RouteChange { route, paused: true, reason: Some(BACKFILL_REASON.to_owned()), actor: os_user() };
+        let reason = Some(BACKFILL_REASON.to_owned());
+        let change = RouteChange { route: self.route_name().to_owned(), paused: true, reason, actor: os_user() };
         self.queue_admin.store_route_change(change).await?;
 
         // An existing pause keeps its reason, so the stored reason shows whose pause is in effect.
@@ -125,16 +140,17 @@ impl Backfill<'_> {
         let pause = routes.iter().find(|route| route.name == self.route_name()).and_then(|route| route.pause.as_ref());
         match pause {
             Some(pause) if pause.reason == BACKFILL_REASON => Ok(PausedBy::Backfill),
-            _ => Ok(PausedBy::Operator),
+            Some(_) => Ok(PausedBy::Operator),
+            // The pause that was just stored is gone, so it is not this command's to end.
+            None => Ok(PausedBy::Operator),
         }
     }
 
     /// Waits until the queue is active and paused, and then copies the history into it. Returns the number of events.
-    /// `lease` is that of the route.
     async fn copy_when_ready(
         &mut self,
         mut outbox_admin: AdminService,
-        mut change: Change,
+        mut bulk: BulkChange,
         lease: Duration,
     ) -> Result<u64, CommandError> {
         await_activation(&mut outbox_admin, self.queue).await?;
@@ -143,21 +159,23 @@ impl Backfill<'_> {
         // Check again, because a relay may have delivered live events before it noticed the pause.
         self.check_not_late().await?;
 
-        // Normally the copy ends one lease after the queue became active, because the queue has every later event. With
-        // `--late`, the destination may have received those already. The copy then goes up to the present, so that the
-        // destination ends on each aggregate's latest event.
+        // Normally, copy only the events that the queue can lack. Relays without the destination may have published
+        // those until one lease after the queue became active.
+        //
+        // With `--late`, the destination may have received the later events already. Copy those too, so that it ends on
+        // each aggregate's latest event.
         if !self.allows_late {
-            change.until = Some(rfc3339_micros(outbox_admin.backfill_end(lease).await?));
+            bulk.change.until = Some(rfc3339_micros(outbox_admin.backfill_end(lease).await?));
         }
 
-        let outcome = run_to_end(outbox_admin, Action::Replay, change, ResumeHint::Omit).await?;
+        let outcome = run_to_end(outbox_admin, Action::Replay, bulk, ResumeHint::Omit).await?;
         Ok(outcome.affected)
     }
 
     /// Waits until every relay has paused the queue.
     ///
-    /// The copies have lower row IDs than a running relay has already read. A relay reads the queue from its start
-    /// again after a pause, so one that missed the pause would not see them.
+    /// A running relay reads the queue in the order of row IDs, and is already past the low IDs that the copies get.
+    /// Only a pause makes it start from the beginning again.
     async fn await_all_relays_paused(&mut self) -> Result<(), CommandError> {
         loop {
             // This waits only for a limited time, and then returns warnings if the pause has not taken effect.
@@ -199,6 +217,12 @@ async fn await_activation(outbox_admin: &mut AdminService, queue: &Queue) -> Res
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
+}
+
+/// The command that resumes the queue. Both its route and its outbox have the queue's name.
+fn resume_command(queue: &Queue) -> String {
+    let route = queue.name();
+    program::add_flags_for_outbox(&format!("`outbox-relay routes resume {route}`"), queue.name())
 }
 
 fn not_queued(name: &str) -> CommandError {

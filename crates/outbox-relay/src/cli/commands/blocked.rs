@@ -8,7 +8,7 @@ use crate::admin::{Action, AdminService};
 use crate::cli::bulk::change::{ChangeArgs, run_and_print};
 use crate::cli::bulk::filter::ListArgs;
 use crate::cli::print::list::{Row, failure, print_page};
-use crate::cli::print::notes::{EventState, note_unchanged_events, note_unlisted_events};
+use crate::cli::print::notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::print::output::Output;
 use crate::cli::selection::Selection;
 
@@ -53,17 +53,17 @@ pub(crate) async fn run(
 ) -> Result<(), CommandError> {
     match command {
         BlockedCommand::List(args) => {
-            let (filter, page) = args.split();
+            let (filter, page) = args.into_filter_and_page();
             print_page(output, page, &admin.blocked(filter, page).await?, describe)?;
-            note_unlisted_events(selection, EventState::Blocked, output).await;
+            note_events_after_list(selection, EventState::Blocked, output).await;
         }
         BlockedCommand::Retry(args) => {
             run_and_print(admin, Action::RetryBlocked, args.into(), output).await?;
-            note_unchanged_events(selection, EventState::Blocked, output).await;
+            note_events_after_change(selection, EventState::Blocked, output).await;
         }
         BlockedCommand::Skip(args) => {
             run_and_print(admin, Action::SkipBlocked, args.into(), output).await?;
-            note_unchanged_events(selection, EventState::Blocked, output).await;
+            note_events_after_change(selection, EventState::Blocked, output).await;
         }
     }
     Ok(())

@@ -12,7 +12,9 @@ use crate::cli::bulk::change::{ChangeArgs, RepublishArgs, run_and_print};
 use crate::cli::bulk::filter::{FilterWithErrorArgs, ListArgs};
 use crate::cli::print::columns::Columns;
 use crate::cli::print::list::{Row, failure, print_page};
-use crate::cli::print::notes::{EventState, note_copies_after_deletion, note_unchanged_events, note_unlisted_events};
+use crate::cli::print::notes::{
+    EventState, note_copies_after_deletion, note_events_after_change, note_events_after_list,
+};
 use crate::cli::print::output::{Output, print};
 use crate::cli::selection::Selection;
 use crate::command_line::quoted;
@@ -81,22 +83,22 @@ pub(crate) async fn run(
 ) -> Result<(), CommandError> {
     match command {
         DeadLettersCommand::List(args) => {
-            let (filter, page) = args.split();
+            let (filter, page) = args.into_filter_and_page();
             print_page(output, page, &admin.dead_letters(filter, page).await?, describe)?;
-            note_unlisted_events(selection, EventState::Dead, output).await;
+            note_events_after_list(selection, EventState::Dead, output).await;
         }
         DeadLettersCommand::Reasons { filter, normalized } => {
             let grouping = if normalized { Grouping::Normalized } else { Grouping::Exact };
             let found = admin.reasons(filter.into(), grouping).await?;
             reason_columns(&found.items, &found.total).print(output, &found)?;
-            note_unlisted_events(selection, EventState::Dead, output).await;
+            note_events_after_list(selection, EventState::Dead, output).await;
         }
         DeadLettersCommand::Show { event_id } => {
             show(admin, selection, EventId::from_uuid(event_id), output).await?;
         }
         DeadLettersCommand::Redrive(args) => {
             run_and_print(admin, Action::Redrive, args.into(), output).await?;
-            note_unchanged_events(selection, EventState::Dead, output).await;
+            note_events_after_change(selection, EventState::Dead, output).await;
         }
         DeadLettersCommand::Discard(args) => {
             run_and_print(admin, Action::Discard, args.into(), output).await?;

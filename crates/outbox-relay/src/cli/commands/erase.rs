@@ -39,7 +39,8 @@ const NEVER_REACHED: [&str; 4] = [
     "backups, WAL and row versions that await vacuum; logs and the audit table keep the aggregate id",
 ];
 
-/// The note below the list of erased events that had not been published. "That event" is one that announces a deletion.
+/// The note below the list of erased events that had not been published. One of them may have been the event that tells
+/// receivers about the deletion.
 const UNPUBLISHED_NOTE: &str = "a receiver may never get these; if it must learn of the deletion, write that event \
                                 again after the last erasure, without personal data";
 
@@ -71,20 +72,20 @@ pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Outp
     // An erasure follows the same rules as `events discard`, such as that it needs a reason.
     change.validate(Action::DiscardEvents)?;
 
-    let discovered = selection.discover().await;
+    let selected = selection.discover().await;
     // Consumers that only the database knows may be another service's. They are not erased, but the report names them.
-    let recorded = selection.recorded_consumers().await?;
+    let recorded_consumers = selection.recorded_consumers().await?;
 
     if !dry_run && output == Output::Text {
         eprintln!("erasing; if interrupted, repeat this command, because some copies may remain");
     }
-    let Erasure { affected, results, is_unfinished } = erase_in_passes(&discovered, &change).await;
+    let Erasure { affected, results, is_unfinished } = erase_in_passes(&selected, &change).await;
 
     let mut not_reached: Vec<String> = NEVER_REACHED.map(str::to_owned).into();
     not_reached.extend(unaware_relays(&results.items));
     not_reached.extend(captured_tables(selection.settings));
     not_reached.extend(copies_with_other_ids(&change.filter));
-    not_reached.extend(unselected_outboxes(selection.settings, &recorded, &discovered));
+    not_reached.extend(unselected_outboxes(selection.settings, &recorded_consumers, &selected));
 
     let report = Report { affected, results, not_reached, is_unfinished };
     print(output, &report.text(dry_run), &report)?;
@@ -103,42 +104,50 @@ struct Erasure {
 
 /// Makes passes over the outboxes until one finds nothing more. A dry run only counts, so it makes one pass.
 async fn erase_in_passes(outboxes: &Discovered, change: &Change) -> Erasure {
-    let mut totals_by_outbox: BTreeMap<String, Copies> = BTreeMap::new();
+    let mut totals = Totals::default();
     let mut passes = 0;
 
     loop {
-        let results = erase_one_pass(outboxes, change, &totals_by_outbox).await;
+        let affected_before = totals.affected();
+        let results = totals.erase_once_more(outboxes, change).await;
+        let affected = totals.affected();
         passes += 1;
 
-        // An outbox that has failed keeps the total of its earlier passes.
-        let affected_before = sum(&totals_by_outbox);
-        for item in &results.items {
-            if let Ok(total) = item.outcome() {
-                totals_by_outbox.insert(item.outbox.clone(), total.clone());
-            }
-        }
-        let affected = sum(&totals_by_outbox);
-
         let needs_another_pass = affected > affected_before && !change.dry_run;
-        if needs_another_pass && passes < MAX_PASSES {
-            continue;
+        if !needs_another_pass || passes == MAX_PASSES {
+            return Erasure { affected, results, is_unfinished: needs_another_pass };
         }
-        return Erasure { affected, results, is_unfinished: needs_another_pass };
     }
 }
 
-/// Makes one pass. Returns for each outbox its `earlier` total, plus the copies that this pass has erased.
-async fn erase_one_pass(outboxes: &Discovered, change: &Change, earlier: &BTreeMap<String, Copies>) -> Results<Copies> {
-    run_on_each(outboxes, async |outbox| {
-        let mut total = earlier.get(&outbox.name).cloned().unwrap_or_default();
-        for_admin::service_as_operator(outbox).erase(change.clone(), &mut total).await?;
-        Ok(total)
-    })
-    .await
+/// The copies that the passes so far have erased.
+#[derive(Default)]
+struct Totals {
+    by_outbox: BTreeMap<String, Copies>,
 }
 
-fn sum(totals_by_outbox: &BTreeMap<String, Copies>) -> u64 {
-    totals_by_outbox.values().map(Copies::total).sum()
+impl Totals {
+    /// Makes one pass, and returns each outbox's new total or its error. An outbox that fails keeps its earlier total.
+    async fn erase_once_more(&mut self, outboxes: &Discovered, change: &Change) -> Results<Copies> {
+        let results = run_on_each(outboxes, async |outbox| {
+            // `erase` adds the copies that it deletes to the total that it is given.
+            let mut total = self.by_outbox.get(&outbox.name).cloned().unwrap_or_default();
+            for_admin::service_as_operator(outbox).erase(change.clone(), &mut total).await?;
+            Ok(total)
+        })
+        .await;
+
+        for item in &results.items {
+            if let Ok(total) = item.outcome() {
+                self.by_outbox.insert(item.outbox.clone(), total.clone());
+            }
+        }
+        results
+    }
+
+    fn affected(&self) -> u64 {
+        self.by_outbox.values().map(Copies::total).sum()
+    }
 }
 
 /// Describes the relays that may still have erased events in memory, and how to make them drop those.
@@ -178,13 +187,15 @@ fn copies_with_other_ids(filter: &Filter) -> Option<String> {
     Some("copies that --new-id or a mapping gave another id; erase their aggregate".to_owned())
 }
 
-/// Describes the configured outboxes and recorded consumers that are not among the `selected` ones. With `[outboxes]`,
-/// the one configured entry is only a template for the tenants, so it is left out.
-fn unselected_outboxes(settings: &Settings, recorded: &[Outbox], selected: &Discovered) -> Vec<String> {
+/// Describes the configured outboxes and recorded consumers that are not among the `selected` ones.
+fn unselected_outboxes(settings: &Settings, recorded_consumers: &[Outbox], selected: &Discovered) -> Vec<String> {
     let mut places = Vec::new();
-    for other in settings.outboxes.iter().chain(recorded) {
+    for other in settings.outboxes.iter().chain(recorded_consumers) {
+        // With `[outboxes]`, the one configured entry is no real outbox. It only holds the settings of the tenants.
+        let is_tenant_template = other.is_tenant();
         let is_selected = selected.outboxes.iter().any(|outbox| outbox.name == other.name);
-        if !other.is_tenant() && !is_selected {
+
+        if !is_tenant_template && !is_selected {
             places.push(format!("another {}; repeat this with --outbox {}", other.noun(), quoted(&other.name)));
         }
     }

@@ -14,7 +14,7 @@ use crate::cli::bulk::change::{ChangeArgs, run_and_print};
 use crate::cli::bulk::filter::{FilterArgs, FilterWithErrorArgs};
 use crate::cli::print::columns::Columns;
 use crate::cli::print::fields::Fields;
-use crate::cli::print::notes::{note_copies_after_deletion, note_event_in_other_outboxes, note_unlisted_outboxes};
+use crate::cli::print::notes::{note_copies_after_deletion, note_event_in_other_outboxes, note_outboxes_after_list};
 use crate::cli::print::output::{Output, print};
 use crate::cli::print::program;
 use crate::cli::selection::Selection;
@@ -111,7 +111,7 @@ async fn list(selection: &Selection<'_>, query: EventQuery, output: Output) -> R
     }
 
     page(&found).print(output, &found)?;
-    note_unlisted_outboxes(selection, output);
+    note_outboxes_after_list(selection, output);
     Ok(())
 }
 

@@ -36,8 +36,7 @@ pub(crate) enum GapsCommand {
 }
 
 pub(crate) async fn run(selection: &Selection<'_>, command: GapsCommand, output: Output) -> Result<(), CommandError> {
-    let mut consumers: Vec<&Outbox> =
-        selection.configured().iter().filter(|outbox| outbox.consumer().is_some()).collect();
+    let mut consumers: Vec<&Outbox> = selection.known().iter().filter(|outbox| outbox.consumer().is_some()).collect();
     if consumers.is_empty() {
         // No consumer is configured, but the selected schema may be that of a consumer that a Rust program runs.
         consumers.push(selection.require_one()?);

@@ -20,7 +20,7 @@ use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
 use crate::admin::{AdminService, TriggerChange};
 use crate::cli::each::{OutboxResult, run_on_each_with};
-use crate::cli::print::output::{Output, print, print_report, print_text};
+use crate::cli::print::output::{Output, print_json, print_report, print_text};
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, OutboxKind, for_admin};
 use crate::cli::source;
@@ -70,7 +70,7 @@ impl OrderArgs {
 
     /// Refuses an option that would have no effect.
     pub(super) fn validate(&self, selection: &Selection<'_>) -> Result<(), CommandError> {
-        if self.order_at_commit && !selection.configured().iter().any(Outbox::has_producers) {
+        if self.order_at_commit && !selection.known().iter().any(Outbox::has_producers) {
             let text =
                 "--order-at-commit applies only to an outbox that a service writes to, not to a consumer or a queue";
             return Err(CommandError::Usage(text.to_owned()));
@@ -106,28 +106,26 @@ pub(crate) async fn up(selection: &Selection<'_>, args: &UpArgs, output: Output)
         return for_each_tenant(selection, async |outbox| migrate_outbox(outbox, args).await, output).await;
     }
 
-    // Migrate one at a time and in order, because a queue can be set up only after the outbox that fills it. Here and
-    // below, `Box::pin` keeps a large future off the stack.
+    // The JSON output lists only the migrations of the first outbox, so its result is kept. Here and below, `Box::pin`
+    // keeps a large future off the stack.
     let first = Box::pin(migrate_outbox(selection.first(), args)).await?;
-    let mut text = first.describe_with_schema(selection.first().schema());
+    let mut lines = vec![first.describe_with_schema(selection.first().schema())];
 
-    for outbox in selection.others() {
-        let done_so_far = text.replace('\n', "; ");
+    // Migrate one at a time and in order, because a queue can be set up only after the outbox that fills it.
+    for outbox in selection.known_after_first() {
+        let done_so_far = lines.join("; ");
         let migrated = Box::pin(migrate_outbox(outbox, args)).await.map_err(|error| error.context(&done_so_far))?;
-        text += &format!("\n{}", migrated.describe_with_schema(outbox.schema()));
+        lines.push(migrated.describe_with_schema(outbox.schema()));
     }
 
-    // The JSON output lists only the migrations of the first outbox.
     let items = first.applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
-    print_report(output, &text, &Items { items })
+    print_report(output, &lines.join("\n"), &Items { items })
 }
 
 /// Lists the migrations of the first outbox, and then fails if any outbox is out of date.
 pub(crate) async fn status(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
     if selection.is_all_tenants() {
-        // A tenant that is up to date is printed as it is by a `migrate up` that has nothing to do.
-        let check = async |outbox: &Outbox| ensure_up_to_date(outbox).await.map(|()| Migrated::UP_TO_DATE);
-        return for_each_tenant(selection, check, output).await;
+        return for_each_tenant(selection, check_tenant, output).await;
     }
 
     let status = for_admin::service_as_relay(selection.first()).migrations().await?;
@@ -135,10 +133,16 @@ pub(crate) async fn status(selection: &Selection<'_>, output: Output) -> Result<
     let text: String = items.iter().map(|item| format!("{} {}\n", item.version, item.state)).collect();
     print_report(output, &text, &Items { items })?;
 
-    for outbox in selection.configured() {
+    for outbox in selection.known() {
         Box::pin(ensure_up_to_date(outbox)).await?;
     }
     Ok(())
+}
+
+/// Fails unless the tenant is up to date. The output has the same form as that of `migrate up` with nothing to apply.
+async fn check_tenant(outbox: &Outbox) -> Result<Migrated, CommandError> {
+    ensure_up_to_date(outbox).await?;
+    Ok(Migrated::UP_TO_DATE)
 }
 
 #[derive(Debug, PartialEq, Eq, Serialize)]
@@ -183,7 +187,7 @@ impl Migrated {
     }
 }
 
-/// Migrates one outbox, switches its triggers, and sets up what its kind needs.
+/// Migrates one outbox, switches its triggers, sets up what its kind needs, and checks that its database is safe.
 async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, CommandError> {
     let schema = outbox.schema();
     let mut admin = for_admin::service_as_relay(outbox);
@@ -196,27 +200,31 @@ async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, Comm
         OutboxKind::Queue(queue) => admin.set_up_queue(queue).await?,
         // A recorded consumer is one that only the database knows of, and that `--outbox` has selected.
         OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
-            let migrated_tables = source::migrate_consumer_tables(outbox.pg()?).await;
-            migrated_tables.map_err(|error| error.context(&migrated.describe_with_schema(schema)))?;
+            let done_so_far = migrated.describe_with_schema(schema);
+            source::migrate_consumer_tables(outbox.pg()?).await.map_err(|error| error.context(&done_so_far))?;
             migrated.remarks.push(describe_consumer_tables(outbox).await?);
         }
         OutboxKind::Main | OutboxKind::Tenant | OutboxKind::RecordedQueue { .. } => {}
     }
 
-    // On a distributed database such as Citus, a crash can lose events unless transactions commit in two phases.
-    let layout = admin.layout().await?;
-    let commits_in_one_phase = layout.one_phase_commit().is_some();
+    check_distributed_database(&mut admin, &migrated.describe_with_schema(schema)).await?;
+    Ok(migrated)
+}
+
+/// Fails if the outbox is in a Citus cluster that does not commit in two phases, because a crash could then lose
+/// events. Logs any other problem with how the tables are distributed.
+async fn check_distributed_database(admin: &mut AdminService, done_so_far: &str) -> Result<(), CommandError> {
+    let distribution = admin.layout().await?;
+
+    let commits_in_one_phase = distribution.one_phase_commit().is_some();
     if commits_in_one_phase {
-        return Err(CommandError::Failed(format!(
-            "{}, but {NO_TWO_PHASE_COMMIT}",
-            migrated.describe_with_schema(schema)
-        )));
-    }
-    if let Some(problem) = layout.problem() {
-        tracing::warn!(target: LOG_TARGET, "{problem}");
+        return Err(CommandError::Failed(format!("{done_so_far}, but {NO_TWO_PHASE_COMMIT}")));
     }
 
-    Ok(migrated)
+    if let Some(problem) = distribution.problem() {
+        tracing::warn!(target: LOG_TARGET, "{problem}");
+    }
+    Ok(())
 }
 
 /// Adds or removes the triggers that the flags name, and describes each change.
@@ -271,10 +279,14 @@ async fn for_each_tenant(
         }
     }
 
-    let results = run_on_each_with(&selection.discover().await, call, |item| print_tenant(item, output)).await?;
+    let tenants = selection.discover().await;
+    let results = run_on_each_with(&tenants, call, |item| print_tenant(item, output)).await?;
 
-    let closing_text = if results.items.is_empty() { "no outboxes were found" } else { "" };
-    print(output, closing_text, &results)?;
+    if output == Output::Json {
+        print_json(&results)?;
+    } else if results.items.is_empty() {
+        print_text("no outboxes were found")?;
+    }
     results.ensure_success()
 }
 

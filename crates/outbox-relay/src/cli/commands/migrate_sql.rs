@@ -85,7 +85,7 @@ fn outboxes_of_one_database<'a>(selection: &'a Selection<'_>) -> Result<&'a [Out
     if selection.is_all_tenants() {
         selection.require_one()?;
     }
-    Ok(selection.configured())
+    Ok(selection.known())
 }
 
 fn outbox_sql(outbox: &Outbox, args: &SqlArgs) -> Result<String, CommandError> {

@@ -4,7 +4,7 @@ use clap::Args;
 
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Change, Filter};
-use crate::cli::bulk::change::run_and_print;
+use crate::cli::bulk::change::{BulkChange, run_and_print};
 use crate::cli::print::output::Output;
 use crate::cli::settings::{Outbox, format_duration};
 
@@ -45,5 +45,6 @@ pub(crate) async fn run(
 
     let filter = Filter { before: Some(before), ..Filter::default() };
     let action = if dead_letters { Action::Discard } else { Action::PurgeHistory };
-    run_and_print(admin, action, Change { filter, dry_run, reason, ..Change::default() }, output).await
+    let change = Change { filter, dry_run, reason, ..Change::default() };
+    run_and_print(admin, action, BulkChange::without_rate(change), output).await
 }

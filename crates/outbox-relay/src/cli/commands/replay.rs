@@ -4,8 +4,8 @@ use clap::Args;
 
 use super::backfill;
 use crate::admin::failure::CommandError;
-use crate::admin::{Action, AdminService, Change, Filter};
-use crate::cli::bulk::change::{NO_PREFIX, RepublishArgs, ResumeHint, announce_recipients, run_to_end};
+use crate::admin::{Action, AdminService, Filter};
+use crate::cli::bulk::change::{BulkChange, RepublishArgs, ResumeHint, announce_recipients, run_to_end};
 use crate::cli::print::output::Output;
 use crate::cli::settings::Outbox;
 
@@ -37,20 +37,20 @@ pub(crate) async fn run(
     output: Output,
 ) -> Result<(), CommandError> {
     let ReplayArgs { republish, into, late } = args;
-    let change = Change::from(republish);
+    let bulk = BulkChange::from(republish);
     if let Some(name) = into {
-        return Box::pin(backfill::run(admin, outbox, &name, change, late, output)).await;
+        return Box::pin(backfill::run(admin, outbox, &name, bulk, late, output)).await;
     }
 
-    let new_id = change.new_id;
-    let has_pattern = has_pattern(&change.filter);
+    let new_id = bulk.change.new_id;
+    let has_pattern = has_pattern(&bulk.change.filter);
 
-    announce_recipients(&mut admin, Action::Replay, &change, NO_PREFIX, output).await?;
+    announce_recipients(&mut admin, Action::Replay, &bulk.change, None, output).await?;
     if new_id && !outbox.is_local_queue() && output == Output::Text {
         eprintln!("note: to have only one consumer handle events again, add --outbox CONSUMER");
     }
 
-    let outcome = run_to_end(admin, Action::Replay, change, ResumeHint::Print).await?;
+    let outcome = run_to_end(admin, Action::Replay, bulk, ResumeHint::Print).await?;
 
     if output == Output::Text {
         if outcome.affected == 0 {

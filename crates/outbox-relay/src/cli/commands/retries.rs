@@ -8,7 +8,7 @@ use crate::admin::{Action, AdminService};
 use crate::cli::bulk::change::{ChangeArgs, run_and_print};
 use crate::cli::bulk::filter::ListArgs;
 use crate::cli::print::list::{Row, failure, print_page};
-use crate::cli::print::notes::{EventState, note_unchanged_events, note_unlisted_events};
+use crate::cli::print::notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::print::output::Output;
 use crate::cli::selection::Selection;
 
@@ -35,13 +35,13 @@ pub(crate) async fn run(
 ) -> Result<(), CommandError> {
     match command {
         RetriesCommand::List(args) => {
-            let (filter, page) = args.split();
+            let (filter, page) = args.into_filter_and_page();
             print_page(output, page, &admin.retries(filter, page).await?, describe)?;
-            note_unlisted_events(selection, EventState::Retrying, output).await;
+            note_events_after_list(selection, EventState::Retrying, output).await;
         }
         RetriesCommand::Now(args) => {
             run_and_print(admin, Action::RetryNow, args.into(), output).await?;
-            note_unchanged_events(selection, EventState::Retrying, output).await;
+            note_events_after_change(selection, EventState::Retrying, output).await;
         }
     }
     Ok(())

@@ -8,7 +8,7 @@ use crate::admin::routes::{Pause, Route, RouteChanged, RouteList, UnroutedType};
 use crate::admin::{AdminService, RouteChange};
 use crate::cli::bulk::change::os_user;
 use crate::cli::print::fields::Fields;
-use crate::cli::print::notes::{note_other_route_problems, note_routes_of_same_name, note_unlisted_outboxes};
+use crate::cli::print::notes::{note_other_route_problems, note_outboxes_after_list, note_routes_of_same_name};
 use crate::cli::print::output::{Output, print, print_report};
 use crate::cli::selection::Selection;
 
@@ -66,7 +66,7 @@ pub(crate) async fn run(
 async fn list(mut admin: AdminService, selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
     let routes = admin.routes().await?;
 
-    note_unlisted_outboxes(selection, output);
+    note_outboxes_after_list(selection, output);
     note_other_route_problems(selection, output).await;
     print_report(output, &text(&routes), &routes)
 }

@@ -8,7 +8,7 @@ use crate::admin::{Action, AdminService};
 use crate::cli::bulk::change::{ChangeArgs, run_and_print};
 use crate::cli::bulk::filter::{FilterArgs, ListArgs};
 use crate::cli::print::list::{Row, print_page};
-use crate::cli::print::notes::{EventState, note_unchanged_events, note_unlisted_events};
+use crate::cli::print::notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::print::output::Output;
 use crate::cli::selection::Selection;
 
@@ -45,13 +45,13 @@ pub(crate) async fn run(
 ) -> Result<(), CommandError> {
     match command {
         ScheduledCommand::List(args) => {
-            let (filter, page) = args.split();
+            let (filter, page) = args.into_filter_and_page();
             print_page(output, page, &admin.scheduled(filter, page).await?, describe)?;
-            note_unlisted_events(selection, EventState::Scheduled, output).await;
+            note_events_after_list(selection, EventState::Scheduled, output).await;
         }
         ScheduledCommand::Cancel(args) => {
             run_and_print(admin, Action::CancelScheduled, args.into(), output).await?;
-            note_unchanged_events(selection, EventState::Scheduled, output).await;
+            note_events_after_change(selection, EventState::Scheduled, output).await;
         }
     }
     Ok(())

@@ -4,7 +4,8 @@
 //! destination with `queue = true`, is an outbox too, with its own dead letters, retries and routes. An empty list
 //! could then look as if all were well, so these notes say what was left out and which command shows it.
 //!
-//! A *recorded* consumer is one that the database has but the configuration lacks, such as a Rust consumer.
+//! A selection *knows* the outboxes of the configuration, and `discover` adds those that only the database has. A
+//! *recorded* consumer is one that the database has but the configuration lacks, such as a Rust consumer.
 
 use outbox_core::EventId;
 use outbox_pg::status::{Count, Status};
@@ -18,54 +19,66 @@ use crate::cli::settings::{Outbox, for_admin};
 use crate::command_line::quoted;
 
 /// After a list, gives the same command for each other outbox.
-pub(crate) fn note_unlisted_outboxes(selection: &Selection<'_>, output: Output) {
+pub(crate) fn note_outboxes_after_list(selection: &Selection<'_>, output: Output) {
     if output != Output::Text {
         return;
     }
 
-    for outbox in selection.others() {
-        let command = command_for(outbox, &program::own_arguments());
+    for outbox in selection.known_after_first() {
+        let command = command_for(outbox, &program::current_arguments());
         note(&format!("this list leaves out {}; see {command}", describe(outbox)));
     }
 }
 
 /// After a list of the events in one state, gives the same command for each other outbox that has such events.
-pub(crate) async fn note_unlisted_events(selection: &Selection<'_>, state: EventState, output: Output) {
-    note_outboxes_with_events(selection, state, &program::own_arguments(), output).await;
+pub(crate) async fn note_events_after_list(selection: &Selection<'_>, state: EventState, output: Output) {
+    note_events_elsewhere(selection, state, &program::current_arguments(), output).await;
 }
 
 /// After a change to the events in one state, names the other outboxes that have such events.
-pub(crate) async fn note_unchanged_events(selection: &Selection<'_>, state: EventState, output: Output) {
-    note_outboxes_with_events(selection, state, state.list_command(), output).await;
+pub(crate) async fn note_events_after_change(selection: &Selection<'_>, state: EventState, output: Output) {
+    note_events_elsewhere(selection, state, state.list_command(), output).await;
 }
 
 /// Names the other outboxes that have events in this state. `arguments` are those of the command that shows them.
-async fn note_outboxes_with_events(selection: &Selection<'_>, state: EventState, arguments: &str, output: Output) {
+async fn note_events_elsewhere(selection: &Selection<'_>, state: EventState, arguments: &str, output: Output) {
     if output != Output::Text {
         return;
     }
 
     let discovered = selection.discover().await;
-    // A user who has chosen one outbox needs no note on consumers. A configuration with `[outboxes]` cannot have any.
-    let recorded = if selection.is_single() || selection.is_all_tenants() {
-        Vec::new()
-    } else {
-        selection.recorded_consumers().await.unwrap_or_default()
-    };
+    let recorded = recorded_consumers(selection).await;
 
-    for outbox in discovered.others() {
+    for outbox in discovered.after_first() {
         match count_events(outbox, state).await {
-            Ok(count) => note_count(outbox, state, count, arguments),
-            Err(_) => note_left_out(outbox, "cannot be read", arguments),
+            Ok(count) if count.rows == 0 => {}
+            Ok(count) => note(&left_out(outbox, &state.describe(count), arguments)),
+            Err(_) => note(&left_out(outbox, "cannot be read", arguments)),
         }
     }
 
     // A recorded consumer that cannot be read is another service's, so it gets no note.
     for outbox in &recorded {
-        if let Ok(count) = count_events(outbox, state).await {
-            note_count(outbox, state, count, arguments);
+        if let Ok(count) = count_events(outbox, state).await
+            && count.rows > 0
+        {
+            note(&left_out(outbox, &state.describe(count), arguments));
         }
     }
+}
+
+/// Returns the recorded consumers that may deserve a note.
+async fn recorded_consumers(selection: &Selection<'_>) -> Vec<Outbox> {
+    // A user who has chosen one outbox needs no note on consumers.
+    if selection.is_single() {
+        return Vec::new();
+    }
+    // A configuration with tenants, which are the many outboxes of `[outboxes]`, cannot have consumers.
+    if selection.is_all_tenants() {
+        return Vec::new();
+    }
+
+    selection.recorded_consumers().await.unwrap_or_default()
 }
 
 async fn count_events(outbox: &Outbox, state: EventState) -> Result<Count, AdminError> {
@@ -73,16 +86,10 @@ async fn count_events(outbox: &Outbox, state: EventState) -> Result<Count, Admin
     Ok(state.count(&status))
 }
 
-fn note_count(outbox: &Outbox, state: EventState, count: Count, arguments: &str) {
-    if count.rows > 0 {
-        let bound = if count.exact { "" } else { " or more" };
-        note_left_out(outbox, &format!("has {} ({}{bound})", state.noun(), count.rows), arguments);
-    }
-}
-
-fn note_left_out(outbox: &Outbox, finding: &str, arguments: &str) {
+/// For example: "this leaves out consumer `billing`, which has dead letters (3); see …".
+fn left_out(outbox: &Outbox, finding: &str, arguments: &str) -> String {
     let command = command_for(outbox, arguments);
-    note(&format!("this leaves out {}, which {finding}; see {command}", describe(outbox)));
+    format!("this leaves out {}, which {finding}; see {command}", describe(outbox))
 }
 
 /// After a deletion, says where copies may remain.
@@ -92,7 +99,7 @@ pub(crate) async fn note_copies_after_deletion(selection: &Selection<'_>, output
     }
 
     let discovered = selection.discover().await;
-    let others = discovered.others();
+    let others = discovered.after_first();
     if others.is_empty() {
         return;
     }
@@ -111,7 +118,7 @@ pub(crate) fn note_routes_of_same_name(selection: &Selection<'_>, route: &str, o
         return;
     }
 
-    for outbox in selection.others().iter().filter(|outbox| outbox.has_route(route)) {
+    for outbox in selection.known_after_first().iter().filter(|outbox| outbox.has_route(route)) {
         note(&format!(
             "{} also has a route of this name, which is unchanged; add --outbox {}",
             describe(outbox),
@@ -127,7 +134,7 @@ pub(crate) async fn note_event_in_other_outboxes(selection: &Selection<'_>, id: 
     }
 
     let discovered = selection.discover().await;
-    for outbox in discovered.others() {
+    for outbox in discovered.after_first() {
         let known_position = None;
         let Ok(found) = Box::pin(for_admin::service_as_operator(outbox).event(id, known_position)).await else {
             continue;
@@ -144,7 +151,7 @@ pub(crate) async fn note_other_route_problems(selection: &Selection<'_>, output:
         return;
     }
 
-    for outbox in selection.others() {
+    for outbox in selection.known_after_first() {
         let Ok(routes) = Box::pin(for_admin::service_as_operator(outbox).routes()).await else { continue };
         for route in routes.items {
             let Some(problem) = route.problem else { continue };
@@ -178,6 +185,12 @@ impl EventState {
         }
     }
 
+    /// For example: "has dead letters (3)".
+    fn describe(self, count: Count) -> String {
+        let qualifier = if count.exact { "" } else { " or more" };
+        format!("has {} ({}{qualifier})", self.noun(), count.rows)
+    }
+
     const fn noun(self) -> &'static str {
         match self {
             Self::Dead => "dead letters",
@@ -206,7 +219,7 @@ fn command_for(outbox: &Outbox, arguments: &str) -> String {
     program::add_flags_for_outbox(&format!("`outbox-relay {arguments}`"), &outbox.name)
 }
 
-/// Names one of the other outboxes. The main outbox always comes first, so any other is a consumer's or a queue.
+/// Names a consumer's outbox or a queue. No note is about the service's own outbox, because that is always the first.
 fn describe(outbox: &Outbox) -> String {
     match for_admin::subject(outbox).consumer {
         Some(consumer) => format!("consumer `{}`", consumer.name),

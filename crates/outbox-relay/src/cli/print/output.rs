@@ -41,6 +41,11 @@ pub(crate) fn print_text(text: &str) -> Result<(), CommandError> {
     print_report(Output::Text, text, &())
 }
 
+/// Prints a result that exists only in JSON output.
+pub(crate) fn print_json(json: &impl Serialize) -> Result<(), CommandError> {
+    print(Output::Json, "", json)
+}
+
 /// Writes bytes to stdout unchanged.
 pub(crate) fn write(bytes: &[u8]) -> Result<(), CommandError> {
     let mut stdout = std::io::stdout().lock();

@@ -48,7 +48,7 @@ pub(crate) fn with_program_name_in_help(mut command: clap::Command) -> clap::Com
 }
 
 /// Returns this process's arguments, for the same command on another outbox.
-pub(crate) fn own_arguments() -> String {
+pub(crate) fn current_arguments() -> String {
     repeatable(std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()))
 }
 

@@ -1,6 +1,7 @@
-//! Lets variables and flags address a file's only `[[consumer]]` by the names of a file with `[source]`.
+//! The top-level names, such as `source.url`, that can stand for the keys of a file's only `[[consumer]]`.
 
-use super::path::{CONSUMER_KEYS, KeyPath};
+use super::key_groups::CONSUMER_KEYS;
+use super::path::KeyPath;
 
 /// Which top-level names stand for those of the consumer. The default is none.
 #[derive(Debug, Clone, Copy, Default)]
@@ -18,7 +19,7 @@ impl Aliases {
             return path;
         }
 
-        let consumer = KeyPath::in_consumer(Some(0), "consumer");
+        let consumer = KeyPath::of_consumer(0);
         match path.key.split_once('.') {
             Some(("source", name)) if self.has_source_aliases && CONSUMER_KEYS.contains(&name) => consumer.child(name),
             Some(("source", _)) if self.has_source_aliases => KeyPath { consumer: Some(0), source: Some(0), ..path },

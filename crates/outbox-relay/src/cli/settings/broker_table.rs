@@ -83,7 +83,7 @@ pub(super) fn validate(
 }
 
 /// Reports destinations that share a stream of lines, such as stdout, with an earlier one.
-pub(super) fn check_line_streams(outboxes: &[Outbox], problems: &mut Vec<InvalidInput>) {
+pub(super) fn refuse_shared_line_streams(outboxes: &[Outbox], problems: &mut Vec<InvalidInput>) {
     let streams: Vec<&Table> = outboxes
         .iter()
         .flat_map(Outbox::destinations)

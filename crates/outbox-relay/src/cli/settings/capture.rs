@@ -36,7 +36,7 @@ pub(super) fn read(
         config.idle_checkpoint = interval;
     }
     if let Some(json) = section.text("table") {
-        config.tables = section.valid("table", parse_tables(&json), problems)?;
+        config.tables = section.ok_or_report("table", parse_tables(&json), problems)?;
     }
 
     if let Err(error) = config.validate() {

@@ -1,6 +1,6 @@
 //! Checks that the `[[consumer]]` tables fit the rest of the configuration and each other.
 //!
-//! `model` calls [`check`] after it has read every outbox. `outboxes` lists those that are valid: the *main* outbox,
+//! [`check_consumers`] runs after every outbox has been read. `outboxes` lists those that are valid: the *main* outbox,
 //! which the service writes to, each consumer's outbox, and the queue of each destination with `queue = true`. A
 //! configuration with consumers but no `[[route]]` does not serve the main outbox.
 
@@ -16,7 +16,12 @@ use super::path::KeyPath;
 use super::section::Section;
 use crate::admin::failure::problem::{InvalidInput, Origin};
 
-pub(super) fn check(lookup: &Lookup<'_>, outboxes: &[Outbox], layout: Layout, problems: &mut Vec<InvalidInput>) {
+pub(super) fn check_consumers(
+    lookup: &Lookup<'_>,
+    outboxes: &[Outbox],
+    layout: Layout,
+    problems: &mut Vec<InvalidInput>,
+) {
     if layout == Layout::MainOnly {
         return;
     }
@@ -69,7 +74,7 @@ fn check_names(lookup: &Lookup<'_>, outboxes: &[Outbox], problems: &mut Vec<Inva
         let checked = taken.claim(outbox).and_then(|()| check_against_consumers(outbox, &table, outboxes));
 
         if let Err(problem) = checked {
-            let origin = lookup.merged.list_items.get(&table).unwrap_or(&Origin::Default);
+            let origin = lookup.merged.array_tables.get(&table).unwrap_or(&Origin::Default);
             problems.push(InvalidInput::new(table.to_string(), problem).at(origin));
         }
     }
@@ -112,7 +117,7 @@ impl<'a> TakenNames<'a> {
 /// not tell them apart. `table` is the outbox's own table in the configuration.
 fn check_against_consumers(outbox: &Outbox, table: &KeyPath, outboxes: &[Outbox]) -> Result<(), String> {
     let mut consumers = outboxes.iter().filter_map(Outbox::consumer);
-    if consumers.any(|consumer| consumer.name == outbox.name && consumer.table != *table) {
+    if consumers.any(|consumer| consumer.name == outbox.name && consumer.path != *table) {
         return Err(format!("a consumer is also named `{}`, so --outbox could not tell them apart", outbox.name));
     }
     Ok(())
@@ -121,7 +126,7 @@ fn check_against_consumers(outbox: &Outbox, table: &KeyPath, outboxes: &[Outbox]
 /// The table at which to report an outbox's problem: its consumer, or else its first route.
 fn table_of(outbox: &Outbox) -> KeyPath {
     match outbox.consumer() {
-        Some(consumer) => consumer.table.clone(),
+        Some(consumer) => consumer.path.clone(),
         None => outbox.routes.first().map(|route| route.scope.table()).unwrap_or_default(),
     }
 }
@@ -130,10 +135,10 @@ fn table_of(outbox: &Outbox) -> KeyPath {
 fn check_subscriptions(lookup: &Lookup<'_>, outboxes: &[Outbox], problems: &mut Vec<InvalidInput>) {
     let mut subscriptions = HashMap::new();
     for source in outboxes.iter().filter_map(Outbox::consumer).flat_map(|consumer| &consumer.sources) {
-        if let Some(earlier) = subscriptions.insert(&source.subscription, &source.table) {
+        if let Some(earlier) = subscriptions.insert(&source.subscription, &source.path) {
             let problem =
                 format!("{earlier} receives from the same {}, so each would get only some events", source.subscription);
-            problems.push(lookup.problem(&source.table.child("url"), problem).remedy("give each its own subscription"));
+            problems.push(lookup.problem(&source.path.child("url"), problem).remedy("give each its own subscription"));
         }
     }
 }

@@ -3,6 +3,8 @@
 //! Some commands, such as `migrate sql`, need no database, and `outboxes.databases` has its own URLs. So `database.url`
 //! is optional here, and `model` calls [`require_url`] if it is needed.
 
+use std::sync::Arc;
+
 use outbox_core::{ConfigError, Routes};
 use outbox_pg::{PasswordSource, PgConfig, SchemaName};
 
@@ -22,9 +24,9 @@ pub(super) fn read(
     lookup: &Lookup<'_>,
     routes: Option<&Routes>,
     problems: &mut Vec<InvalidInput>,
-) -> Option<Connection> {
+) -> Option<DatabaseSection> {
     let section = Section::new(lookup, "database");
-    let schema = section.valid("schema", SchemaName::new(section.text("schema")?), problems);
+    let schema = section.ok_or_report("schema", SchemaName::new(section.text("schema")?), problems);
 
     let max_connections = section.number("max_connections").map(|number| u32::try_from(number).unwrap_or(u32::MAX));
     if let Err(error) = check_max_connections(max_connections, routes) {
@@ -41,8 +43,8 @@ pub(super) fn read(
     }
 
     match url {
-        Some(_) => Some(Connection::Configured(pg)),
-        None => Some(Connection::Placeholder(pg)),
+        Some(_) => Some(DatabaseSection::Configured(pg)),
+        None => Some(DatabaseSection::Placeholder(pg)),
     }
 }
 
@@ -55,25 +57,37 @@ pub(super) fn require_url(lookup: &Lookup<'_>, problems: &mut Vec<InvalidInput>)
 }
 
 /// The connection settings of the section.
-pub(super) enum Connection {
+pub(super) enum DatabaseSection {
     /// `database.url` is set.
     Configured(PgConfig),
     /// The URL is [`PLACEHOLDER_URL`]. The other settings still apply to the URLs of `outboxes.databases`.
     Placeholder(PgConfig),
 }
 
-impl Connection {
-    pub(super) const fn config(&self) -> &PgConfig {
+impl DatabaseSection {
+    pub(super) const fn config_or_placeholder(&self) -> &PgConfig {
         match self {
             Self::Configured(pg) | Self::Placeholder(pg) => pg,
         }
     }
 
-    pub(super) fn into_database(self) -> Database {
-        let schema = self.config().schema.clone();
+    pub(super) const fn schema(&self) -> &SchemaName {
+        &self.config_or_placeholder().schema
+    }
+
+    /// How the relay logs in, if `database.url` is set.
+    pub(super) const fn login(&self) -> Option<&PgConfig> {
         match self {
-            Self::Configured(pg) => Database { schema, pg: Some(pg), operator_login: None },
-            Self::Placeholder(_) => Database { schema, pg: None, operator_login: None },
+            Self::Configured(pg) => Some(pg),
+            Self::Placeholder(_) => None,
+        }
+    }
+
+    pub(super) fn into_database(self, operator_login: Option<Arc<PgConfig>>) -> Database {
+        let schema = self.schema().clone();
+        match self {
+            Self::Configured(pg) => Database { schema, pg: Some(pg), operator_login },
+            Self::Placeholder(_) => Database { schema, pg: None, operator_login },
         }
     }
 }
@@ -112,7 +126,7 @@ fn with_urls(section: &Section<'_>, url: &str, problems: &mut Vec<InvalidInput>)
 fn password_source(section: &Section<'_>, problems: &mut Vec<InvalidInput>) -> Option<PasswordSource> {
     match (section.value("password_command"), section.text("rds_iam_region")) {
         (Some(Value::List(words)), None) => Some(credentials::password_command(words)),
-        (None, Some(region)) => section.valid("rds_iam_region", credentials::rds_iam(&region), problems),
+        (None, Some(region)) => section.ok_or_report("rds_iam_region", credentials::rds_iam(&region), problems),
         (Some(_), Some(_)) => {
             let problem = section.problem("rds_iam_region", "contradicts `database.password_command`");
             problems.push(problem.remedy("keep one of them"));

@@ -8,10 +8,11 @@
 
 use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
 
+use super::key_groups::QUEUE_KEY;
 use super::keys::Value;
 use super::layers::MergedValues;
 use super::lookup::{Lookup, report_once};
-use super::path::{KeyPath, QUEUE_KEY, Scope};
+use super::path::{KeyPath, Scope};
 use super::resolve::{ParsedEntry, ParsedValues};
 use super::section::Section;
 use super::{DestinationSettings, broker_table, template};
@@ -66,7 +67,7 @@ pub(super) fn read(
 
 /// Sets the default `topic` of destinations with the Debezium format to that of Debezium's outbox event router, where
 /// existing consumers subscribe.
-pub(super) fn default_debezium_topics(values: &mut ParsedValues, merged: &MergedValues) {
+pub(super) fn add_debezium_topic_defaults(values: &mut ParsedValues, merged: &MergedValues) {
     for table in merged.broker_tables.keys() {
         let Some(broker) = merged.registry.broker(&table.name) else { continue };
         let has_topic = broker.keys.iter().any(|key| key.name == "topic");
@@ -124,7 +125,7 @@ fn check_list(merged: &MergedValues, route: Scope, destinations: &[Scope]) -> Op
             let problem =
                 InvalidInput::new(scope.to_string(), format!("is set, but there is no destination[{expected}]"));
             let remedy = "destinations are numbered from 0, without gaps, starting with those in the file";
-            return Some(problem.at(merged.list_items.get(&scope.table())?).remedy(remedy));
+            return Some(problem.at(merged.array_tables.get(&scope.table())?).remedy(remedy));
         }
     }
     None

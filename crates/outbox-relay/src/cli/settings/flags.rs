@@ -1,6 +1,7 @@
 //! Adds the `--set KEY=VALUE` arguments to the configuration.
 
 use super::layers::{MergedValues, Raw, RawEntry};
+use super::only_consumer::pin_schema_if_renamed;
 use super::path::{KeyPath, Scope};
 use crate::admin::failure::problem::{InvalidInput, Origin};
 
@@ -9,7 +10,7 @@ pub(super) fn add(merged: &mut MergedValues, flags: &[String]) {
     for flag in flags {
         match parse(merged, flag) {
             Ok((written, raw)) => {
-                merged.pin_schema_if_renamed(&written);
+                pin_schema_if_renamed(merged, &written);
                 let path = merged.aliases.resolve(written);
                 layer.push((path, RawEntry { raw, origin: Origin::Flag }));
             }
@@ -50,5 +51,5 @@ fn with_route_index(merged: &MergedValues, path: KeyPath) -> Result<KeyPath, Inv
         let problem = InvalidInput::new(path.to_string(), "needs a route index").at(&Origin::Flag);
         return Err(problem.remedy(format!("write `route[0].{below}`, counted from 0")));
     }
-    Ok(KeyPath::parse_in(Scope::of_route(None, 0), below))
+    Ok(KeyPath::parse_in_route(Scope::of_route(None, 0), below))
 }

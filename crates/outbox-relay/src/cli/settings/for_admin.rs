@@ -133,5 +133,5 @@ fn debezium_outputs(outbox: &Outbox) -> Vec<DebeziumOutput> {
 }
 
 fn uses_key_converter(outbox: &Outbox, converter: &str) -> bool {
-    outbox.destinations().any(|destination| destination.broker.text("key_converter").as_deref() == Some(converter))
+    outbox.destinations().any(|destination| destination.broker.read_text("key_converter").as_deref() == Some(converter))
 }

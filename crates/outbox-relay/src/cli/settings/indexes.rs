@@ -25,7 +25,7 @@ fn first_gap(
     index_of: fn(&KeyPath) -> Option<usize>,
 ) -> Option<InvalidInput> {
     let (missing, table) = tables.enumerate().find(|(position, table)| index_of(table) != Some(*position))?;
-    let origin = merged.list_items.get(&table)?;
+    let origin = merged.array_tables.get(&table)?;
 
     let list = &table.key;
     let problem = InvalidInput::new(table.to_string(), format!("is set, but there is no {list}[{missing}]"));

@@ -7,30 +7,31 @@
 //!
 //! - `Literal`: this text is parsed and used as the value.
 //! - `Described`: the code that reads the key chooses what happens. The text only tells the reference page.
-//! - `FromField`: the key sets this field of a route's `RouteConfig`, and the field's initial value is the default.
-//! - `Varies`: like `FromField`, but the default depends on other keys.
 //! - `Required`: there is none, and the error for the missing key shows the example.
+//!
+//! A `field_key` has a field of a route's `RouteConfig` in place of a default. The key sets that field, and the field's
+//! initial value is the default.
 //!
 //! `keys` describes each `Kind`. `SecretUrl` is displayed without its password, while `Secret` is hidden entirely.
 
-use super::keys::{Field, Key, KeyDefault, Kind, Place, key};
+use super::keys::{Field, Key, KeyDefault, Kind, Place, field_key, key};
 
-const DATABASE: Place = Place::Table("database");
-const OUTBOXES: Place = Place::Table("outboxes");
-const CONSUMER: Place = Place::Table("consumer");
-const SOURCE: Place = Place::Table("source");
-const RELAY: Place = Place::Table("relay");
+const DATABASE: Place = Place::Section("database");
+const OUTBOXES: Place = Place::Section("outboxes");
+const CONSUMER: Place = Place::Section("consumer");
+const SOURCE: Place = Place::Section("source");
+const RELAY: Place = Place::Section("relay");
 /// A key of `[relay]` that each `[[route]]` can override.
 const RELAY_OR_ROUTE: Place = Place::RelayOrRoute;
-const ROUTE: Place = Place::Table("route");
-const MATCH: Place = Place::Table("route.match");
-const CAPTURE: Place = Place::Table("capture");
-const HISTORY: Place = Place::Table("history");
-const DEAD_LETTERS: Place = Place::Table("dead_letters");
-const WAL: Place = Place::Table("wal");
-const ADMIN: Place = Place::Table("admin");
-const LOG: Place = Place::Table("log");
-const TRACES: Place = Place::Table("traces");
+const ROUTE: Place = Place::Section("route");
+const MATCH: Place = Place::Section("route.match");
+const CAPTURE: Place = Place::Section("capture");
+const HISTORY: Place = Place::Section("history");
+const DEAD_LETTERS: Place = Place::Section("dead_letters");
+const WAL: Place = Place::Section("wal");
+const ADMIN: Place = Place::Section("admin");
+const LOG: Place = Place::Section("log");
+const TRACES: Place = Place::Section("traces");
 
 /// All keys except broker keys, in the order of the reference page.
 pub(crate) const KEYS: &[Key] = &[
@@ -196,88 +197,88 @@ pub(crate) const KEYS: &[Key] = &[
         KeyDefault::Literal("continue"),
         "Action when an event fails permanently. `continue`: dead-letter it and continue with its aggregate. `block`: keep it in the outbox and block its aggregate until `outbox-relay blocked retry` or `skip`.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "max_attempts",
         Kind::Number,
-        KeyDefault::FromField(Field::Attempts(|route| &mut route.max_attempts)),
+        Field::Attempts(|route| &mut route.max_attempts),
         "Failed attempts before `on_dead` applies, 1 to 4,294,967,295. Outages do not use attempts. Higher values tolerate longer transient faults, but a poison event delays its aggregate for longer.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "retry_initial",
         Kind::Duration,
-        KeyDefault::FromField(Field::Duration(|route| &mut route.retry_initial)),
+        Field::Duration(|route| &mut route.retry_initial),
         "Upper bound of the first retry delay, 1ms to `retry_max`. The bound doubles with each attempt. Each delay is random, between half of `retry_initial` and the bound. Set both keys to the same value for a fixed delay.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "retry_max",
         Kind::Duration,
-        KeyDefault::FromField(Field::Duration(|route| &mut route.retry_max)),
+        Field::Duration(|route| &mut route.retry_max),
         "Maximum retry delay, `retry_initial` to 365d.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "blame_after",
         Kind::Duration,
-        KeyDefault::FromField(Field::Duration(|route| &mut route.blame_after)),
+        Field::Duration(|route| &mut route.blame_after),
         "How long an event may get [ambiguous errors](../concepts/retries.md#ambiguous-failures), such as HTTP 500, before they use attempts although no other event succeeds, 0s to 365d. Longer outages cause dead letters.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "publish_timeout",
         Kind::Duration,
-        KeyDefault::FromField(Field::Duration(|route| &mut route.publish_timeout)),
+        Field::Duration(|route| &mut route.publish_timeout),
         "Time to wait for acknowledgements before events count as unconfirmed, 100ms to 365d. It must exceed the adapter's own timeouts. Low values cause duplicates under load; high values delay recovery from lost acknowledgements.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "probe_max",
         Kind::Duration,
-        KeyDefault::FromField(Field::Duration(|route| &mut route.probe_max)),
+        Field::Duration(|route| &mut route.probe_max),
         "Maximum interval between probes of an unavailable broker, 100ms to 365d.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "window",
         Kind::Number,
-        KeyDefault::FromField(Field::Count(|route| &mut route.window)),
+        Field::Count(|route| &mut route.window),
         "Maximum events in flight (sent but not yet deleted), 1 to 100,000. This bounds duplicates after a crash. The relay shrinks the window under backpressure. Low values limit throughput when latency is high. The default on a Kafka route is 6,000.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "window_bytes",
         Kind::Size,
-        KeyDefault::FromField(Field::Size(|route| &mut route.window_bytes)),
+        Field::Size(|route| &mut route.window_bytes),
         "Maximum bytes in flight, at least 1B.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "batch_size",
         Kind::Number,
-        KeyDefault::FromField(Field::Count(|route| &mut route.batch_size)),
+        Field::Count(|route| &mut route.batch_size),
         "Maximum events per publish call and per read, 1 to 10,000. Backlog reads fetch up to five times as many. The default on a Kafka route is 1,500.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "max_batch_bytes",
         Kind::Size,
-        KeyDefault::FromField(Field::Size(|route| &mut route.max_batch_bytes)),
+        Field::Size(|route| &mut route.max_batch_bytes),
         "Maximum bytes per publish call and per read, at least 1B. A larger event is sent in its own batch.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "queue_events",
         Kind::Number,
-        KeyDefault::FromField(Field::Count(|route| &mut route.queue_events)),
+        Field::Count(|route| &mut route.queue_events),
         "Maximum events queued in memory, 1 to 1,000,000. Events that do not fit are reread later. The default on a Kafka route is 12,000.",
     ),
-    key(
+    field_key(
         RELAY_OR_ROUTE,
         "queue_bytes",
         Kind::Size,
-        KeyDefault::FromField(Field::Size(|route| &mut route.queue_bytes)),
+        Field::Size(|route| &mut route.queue_bytes),
         "Maximum bytes queued in memory, at least 1B.",
     ),
     key(
@@ -287,21 +288,21 @@ pub(crate) const KEYS: &[Key] = &[
         KeyDefault::Literal("doorbell"),
         "How an idle relay detects new events. `doorbell`: wait for a `NOTIFY` on commit, polling every 50 ms while `LISTEN` is unavailable. `poll`: read every `poll_interval`.",
     ),
-    key(
-        RELAY,
-        "poll_interval",
-        Kind::Duration,
-        KeyDefault::Varies {
-            field: Field::Duration(|route| &mut route.poll_interval),
-            described_as: "2s with the doorbell, 50ms with `poll`, 1s with `[outboxes]`",
-        },
-        "Interval between idle reads, 10ms to 365d. It determines latency with `poll` and is a fallback with `doorbell`. Scheduled events are picked up within this interval of their due time. Low values increase idle database load.",
-    ),
-    key(
+    Key {
+        default: KeyDefault::Described("2s with the doorbell, 50ms with `poll`, 1s with `[outboxes]`"),
+        ..field_key(
+            RELAY,
+            "poll_interval",
+            Kind::Duration,
+            Field::Duration(|route| &mut route.poll_interval),
+            "Interval between idle reads, 10ms to 365d. It determines latency with `poll` and is a fallback with `doorbell`. Scheduled events are picked up within this interval of their due time. Low values increase idle database load.",
+        )
+    },
+    field_key(
         RELAY,
         "lease",
         Kind::Duration,
-        KeyDefault::FromField(Field::Duration(|route| &mut route.lease)),
+        Field::Duration(|route| &mut route.lease),
         "How long an unresponsive relay keeps its buckets, 3s to 365d. Low values risk losing the lease when the database is slow; high values delay failover.",
     ),
     key(
@@ -311,18 +312,18 @@ pub(crate) const KEYS: &[Key] = &[
         KeyDefault::Literal("true"),
         "Take over from a crashed relay within seconds instead of waiting for its lease. Uses one more connection. Also evicts a live relay that is disconnected for over 1.5 s, which can cause duplicates.",
     ),
-    key(
+    field_key(
         RELAY,
         "full_sweep_interval",
         Kind::Duration,
-        KeyDefault::FromField(Field::Duration(|route| &mut route.full_sweep_interval)),
+        Field::Duration(|route| &mut route.full_sweep_interval),
         "Interval between full scans for missed events, 1s to 365d.",
     ),
-    key(
+    field_key(
         RELAY,
         "shutdown_grace",
         Kind::Duration,
-        KeyDefault::FromField(Field::Duration(|route| &mut route.shutdown_grace)),
+        Field::Duration(|route| &mut route.shutdown_grace),
         "Time to wait for acknowledgements at shutdown, 0s to 365d. Unacknowledged events may be published again.",
     ),
     // [history] and [dead_letters]

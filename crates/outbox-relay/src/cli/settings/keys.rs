@@ -1,8 +1,8 @@
 //! The types that define a configuration key, and the parser for each type of value.
 //!
-//! A [`Key`] says where the key may be set ([`Place`]), which type its value has ([`Kind`]) and what applies if it is
-//! unset ([`KeyDefault`]). `key_table` and the brokers list the keys. Every value reaches [`Key::parse`] as text,
-//! whether it comes from the file, a variable or a flag, and becomes a [`Value`].
+//! A [`Key`] says in which section the key may be set ([`Place`]), which type its value has ([`Kind`]) and what applies
+//! if it is unset ([`KeyDefault`]). Every value reaches [`Key::parse`] as text, whether it comes from the file, an
+//! environment variable or a flag, and becomes a [`Value`].
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -13,7 +13,6 @@ use outbox_core::{Pattern, SecretSource};
 
 use crate::RouteConfig;
 use crate::admin::failure::problem::list;
-use crate::url::parse::BrokerOptions;
 
 /// Keys that do not exist, but get a specific error instead of "unknown key". Each has its message.
 const RESERVED_KEYS: &[(&str, &str)] = &[
@@ -28,20 +27,27 @@ pub(crate) struct Key {
     pub(crate) name: &'static str,
     pub(crate) kind: Kind,
     pub(crate) default: KeyDefault,
+    /// The field of a route's [`RouteConfig`] that the key sets, if any.
+    pub(crate) field: Option<Field>,
     #[cfg_attr(not(test), expect(dead_code, reason = "read by the test that writes the reference page"))]
     pub(crate) doc: &'static str,
 }
 
-/// Shorthand constructor for key tables.
+/// Defines a key.
 pub(crate) const fn key(place: Place, name: &'static str, kind: Kind, default: KeyDefault, doc: &'static str) -> Key {
-    Key { place, name, kind, default, doc }
+    Key { place, name, kind, default, field: None, doc }
+}
+
+/// Defines a key that sets a field of [`RouteConfig`], and has that field's default.
+pub(crate) const fn field_key(place: Place, name: &'static str, kind: Kind, field: Field, doc: &'static str) -> Key {
+    Key { place, name, kind, default: KeyDefault::FromField, field: Some(field), doc }
 }
 
 impl Key {
     /// The path by which messages name the key.
     pub(crate) fn canonical_path(&self) -> String {
         match self.place {
-            Place::Table(table) => format!("{table}.{}", self.name),
+            Place::Section(section) => format!("{section}.{}", self.name),
             Place::RelayOrRoute => format!("relay.{}", self.name),
         }
     }
@@ -49,7 +55,7 @@ impl Key {
     /// The key's allowed paths, in increasing precedence.
     pub(crate) fn paths(&self) -> Vec<String> {
         match self.place {
-            Place::Table(_) => vec![self.canonical_path()],
+            Place::Section(_) => vec![self.canonical_path()],
             Place::RelayOrRoute => vec![self.canonical_path(), format!("route.{}", self.name)],
         }
     }
@@ -93,24 +99,20 @@ impl Key {
 
     /// Like [`default_text`](Self::default_text), but reads a route setting from `defaults`. A route's broker can
     /// change those: a Kafka route has larger batches, for example.
-    pub(crate) fn default_text_in(&self, mut defaults: RouteConfig) -> Option<String> {
-        // `defaults` is only read. It is mutable because a `Field` borrows mutably.
+    pub(crate) fn default_text_in(&self, defaults: RouteConfig) -> Option<String> {
         match self.default {
-            KeyDefault::FromField(Field::Attempts(field)) => Some(field(&mut defaults).to_string()),
-            KeyDefault::FromField(Field::Count(field)) => Some(field(&mut defaults).to_string()),
-            KeyDefault::FromField(Field::Size(field)) => Some(format_size(*field(&mut defaults))),
-            KeyDefault::FromField(Field::Duration(field)) => Some(format_duration(*field(&mut defaults))),
             KeyDefault::Literal(text) => Some(text.to_owned()),
-            KeyDefault::Described(_) | KeyDefault::Required { .. } | KeyDefault::Varies { .. } => None,
+            KeyDefault::FromField => self.field.map(|field| field.format(defaults)),
+            KeyDefault::Described(_) | KeyDefault::Required { .. } => None,
         }
     }
 }
 
-/// The tables in which a key is allowed.
+/// The sections of the configuration in which a key is allowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Place {
-    /// In this table only.
-    Table(&'static str),
+    /// In this section only, such as `database` or `route.kafka`.
+    Section(&'static str),
     /// In `[relay]`, or in a `[[route]]` as an override.
     RelayOrRoute,
 }
@@ -157,14 +159,26 @@ pub(crate) enum Kind {
     Any,
 }
 
-/// The field of [`RouteConfig`] that a key sets, as a function that borrows the field. The same function serves to
-/// write the configured value and to read the default, so the key table need not repeat the default.
+/// A field of [`RouteConfig`], as a function that borrows it. The same function serves to write the configured value
+/// and to read the default.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Field {
     Attempts(fn(&mut RouteConfig) -> &mut u32),
     Count(fn(&mut RouteConfig) -> &mut usize),
     Size(fn(&mut RouteConfig) -> &mut usize),
     Duration(fn(&mut RouteConfig) -> &mut Duration),
+}
+
+impl Field {
+    /// The field's value in `config`, in configuration syntax.
+    fn format(self, mut config: RouteConfig) -> String {
+        match self {
+            Self::Attempts(borrow) => borrow(&mut config).to_string(),
+            Self::Count(borrow) => borrow(&mut config).to_string(),
+            Self::Size(borrow) => format_size(*borrow(&mut config)),
+            Self::Duration(borrow) => format_duration(*borrow(&mut config)),
+        }
+    }
 }
 
 /// What applies if a key is unset.
@@ -175,10 +189,8 @@ pub(crate) enum KeyDefault {
     Literal(&'static str),
     /// No value, so the key's reader decides what happens. The text describes that on the reference page.
     Described(&'static str),
-    /// The key sets this field, whose value in [`RouteConfig::new`] is the default.
-    FromField(Field),
-    /// The key sets `field`, but there is no fixed default to read from it, because that depends on other keys.
-    Varies { field: Field, described_as: &'static str },
+    /// The value that the key's [`Field`] has in [`RouteConfig::new`].
+    FromField,
     /// The key must be set. The error for the missing key shows the example.
     Required { example: &'static str },
 }
@@ -202,9 +214,18 @@ pub(crate) enum Value {
 }
 
 impl Value {
-    /// Returns the value as text, as it would be written in an option of a broker URL. A secret file is read again for
-    /// its current content. Returns `None` for the kinds that no broker's key has.
+    /// Returns the value if it is text. A secret file is read again for its current content.
     pub(super) fn read_text(&self) -> Option<String> {
+        match self {
+            Self::Text(text) => Some(text.clone()),
+            Self::SecretFile(source) => Some(source.current()),
+            _ => None,
+        }
+    }
+
+    /// Like [`read_text`](Self::read_text), but also formats other values, as an option of a broker URL would have
+    /// them. Returns `None` for the types that no such option has.
+    pub(super) fn read_as_url_option(&self) -> Option<String> {
         Some(match self {
             Self::Text(text) => text.clone(),
             Self::SecretFile(source) => source.current(),
@@ -233,12 +254,6 @@ pub(crate) fn reserved_key_error(path: &str) -> Option<&'static str> {
 /// Parses a JSON object whose members are all strings.
 pub(super) fn parse_table(json: &str) -> Result<BTreeMap<String, String>, &'static str> {
     serde_json::from_str(json).map_err(|_| "must be a table of strings, or a JSON object of strings")
-}
-
-/// Parses the URL of a publisher or subscriber, with the error as text.
-pub(super) fn parse_url(text: &str) -> Result<BrokerOptions, String> {
-    // Parsing stops at the first error, so the texts need no separator.
-    BrokerOptions::from_url(text).map_err(|errors| errors.into_iter().map(|error| error.problem).collect())
 }
 
 fn parse_switch(text: &str) -> Result<bool, String> {

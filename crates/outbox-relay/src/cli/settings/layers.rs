@@ -4,6 +4,8 @@
 //! an earlier one at the same path. Nothing is parsed here; `resolve` does that afterwards.
 //!
 //! - A *layer* is the values that were written in one place: one table of the file, the environment or the flags.
+//! - A *path* addresses a value, as in `route[1].kafka.topic`. Its `key` is that name without the indexes,
+//!   `route.kafka.topic`. A table has a path too: `route[1]` has the key `route`.
 //! - A *scope* is a `[[route]]` or one of its `[[route.destination]]` tables.
 //! - A *broker table*, such as `[route.kafka]`, says where a scope publishes.
 //! - The *file form* of a secret key is `<key>_file`, which names a file that holds the secret.
@@ -30,8 +32,9 @@ pub(crate) struct MergedValues {
     pub(crate) values: BTreeMap<KeyPath, RawEntry>,
     /// Every broker table that is mentioned, with its origin.
     pub(crate) broker_tables: BTreeMap<BrokerTable, Origin>,
-    /// The path of every consumer, source, route and destination, with the origin that first mentioned it.
-    pub(crate) list_items: BTreeMap<KeyPath, Origin>,
+    /// Every table that is written with double brackets: each consumer, source, route and destination. It has the
+    /// origin that first mentioned it.
+    pub(crate) array_tables: BTreeMap<KeyPath, Origin>,
     /// Whether there is a configuration file, even an unreadable one.
     pub(crate) has_file: bool,
     /// Whether any of the `problems` came from [`report_fatal`](Self::report_fatal).
@@ -43,12 +46,12 @@ pub(crate) struct MergedValues {
 impl MergedValues {
     /// The indexes of the `[[consumer]]` tables.
     pub(crate) fn consumers(&self) -> impl Iterator<Item = usize> {
-        self.list_items.keys().filter_map(KeyPath::as_consumer_index)
+        self.array_tables.keys().filter_map(KeyPath::as_consumer_index)
     }
 
     /// The `[[consumer.source]]` tables of a consumer, in order.
     pub(crate) fn sources_of(&self, consumer: usize) -> impl Iterator<Item = &KeyPath> {
-        self.list_items.keys().filter(move |item| item.is_in_source_of(consumer))
+        self.array_tables.keys().filter(move |table| table.is_in_source_of(consumer))
     }
 
     /// The `[[route]]` tables that belong to no consumer, in order.
@@ -68,7 +71,7 @@ impl MergedValues {
 
     /// Every route and destination.
     pub(super) fn scopes(&self) -> impl Iterator<Item = Scope> {
-        self.list_items.keys().filter_map(KeyPath::scope)
+        self.array_tables.keys().filter_map(KeyPath::scope)
     }
 
     /// The name and origin of each broker table of a route or destination.
@@ -107,26 +110,29 @@ impl MergedValues {
 
         for (path, entry) in layer {
             // A variable can create a consumer, source or route just by naming one of its keys, even a misplaced one.
-            self.record_enclosing_items(&path, &entry.origin);
+            self.record_consumer_source_and_route(&path, &entry.origin);
 
             match placement::check(&self.registry, &path, &entry.origin) {
-                Some(misplaced) => self.problems.push(misplaced),
-                None => self.add_entry(path, entry, &paths_in_layer),
+                Ok(()) => self.add_entry(path, entry, &paths_in_layer),
+                Err(misplaced) => self.problems.push(misplaced),
             }
         }
     }
 
+    /// Sets one key to text that has no TOML type, and replaces any earlier value.
+    pub(super) fn set_untyped(&mut self, path: KeyPath, text: String, origin: Origin) {
+        self.add_layer(vec![(path, RawEntry { raw: Raw::Untyped(text), origin })]);
+    }
+
     /// Adds a value, or a table, that is in the right place.
-    fn add_entry(&mut self, path: KeyPath, mut entry: RawEntry, paths_in_layer: &[KeyPath]) {
-        // In a variable or flag, `{}` usually declares an empty broker table. For `headers` it is the empty JSON
-        // object, unless a custom publisher has taken that name, so that there is no such key.
-        let is_headers_key = path.key == "route.headers" && self.registry.has_key(&path.key);
-        if is_headers_key && entry.raw == Raw::Table {
-            entry.raw = Raw::Untyped("{}".to_owned());
-        }
+    fn add_entry(&mut self, path: KeyPath, entry: RawEntry, paths_in_layer: &[KeyPath]) {
+        let entry = self.restore_empty_headers(&path, entry);
 
         if let Some(scope) = path.scope() {
-            self.record_item(scope.table(), &entry.origin);
+            // Unlike a route, a destination is not created by a misplaced key, so it is recorded only here.
+            if scope.is_destination() {
+                self.record_array_table(scope.table(), &entry.origin);
+            }
             self.record_broker_table(scope, &path, &entry);
         }
 
@@ -136,6 +142,18 @@ impl MergedValues {
         if entry.raw != Raw::Table {
             self.values.insert(path, entry);
         }
+    }
+
+    /// [`Raw::untyped`] takes every `{}` for an empty broker table, as in `--set route.stdout={}`. This turns it back
+    /// into text for `--set route.headers={}`, where it is an empty JSON object.
+    fn restore_empty_headers(&self, path: &KeyPath, entry: RawEntry) -> RawEntry {
+        if path.key != "route.headers" || entry.raw != Raw::Table {
+            return entry;
+        }
+
+        // A custom publisher named `headers` replaces the key, and `{}` then is its table.
+        let is_custom_publisher = !self.registry.has_key(&path.key);
+        if is_custom_publisher { entry } else { RawEntry { raw: Raw::Untyped("{}".to_owned()), ..entry } }
     }
 
     /// Records that a scope uses `broker`, because its `url` names that broker.
@@ -163,46 +181,36 @@ impl MergedValues {
         self.has_fatal_error = true;
     }
 
-    /// Keeps the consumer in its schema if `written`, the path in a variable or flag, is the alias `source.name`.
-    ///
-    /// Setting the real key `source.name` never changes a schema. As an alias, it sets the consumer's name, and the
-    /// schema defaults to `consumer_<name>`. So renaming `billing` would move it, unless its schema is set explicitly.
-    pub(super) fn pin_schema_if_renamed(&mut self, written: &KeyPath) {
-        let path = self.aliases.resolve(written.clone());
-        let is_alias_of_name = written.key == "source.name" && path != *written;
-
-        if is_alias_of_name && let Some(RawEntry { raw: Raw::String(old_name), origin }) = self.values.get(&path) {
-            let schema = RawEntry { raw: Raw::String(format!("consumer_{old_name}")), origin: origin.clone() };
-            self.values.entry(path.with_key("consumer.schema")).or_insert(schema);
-        }
-    }
-
-    /// Records that the path's consumer, source and route exist.
-    fn record_enclosing_items(&mut self, path: &KeyPath, origin: &Origin) {
+    /// Records that the consumer, source and route which enclose the path exist.
+    fn record_consumer_source_and_route(&mut self, path: &KeyPath, origin: &Origin) {
         if let Some(consumer) = path.consumer {
-            self.record_item(KeyPath::of_consumer(consumer), origin);
-        }
-        if path.source.is_some() {
-            self.record_item(path.with_key("source"), origin);
+            self.record_array_table(KeyPath::of_consumer(consumer), origin);
+
+            if let Some(source) = path.source {
+                self.record_array_table(KeyPath::of_source(consumer, source), origin);
+            }
         }
         if let Some(scope) = path.scope() {
-            self.record_item(scope.whole_route().table(), origin);
+            self.record_array_table(scope.whole_route().table(), origin);
         }
     }
 
-    fn record_item(&mut self, item: KeyPath, origin: &Origin) {
-        self.list_items.entry(item).or_insert_with(|| origin.clone());
+    fn record_array_table(&mut self, table: KeyPath, origin: &Origin) {
+        self.array_tables.entry(table).or_insert_with(|| origin.clone());
     }
 
-    /// If the path is a broker table or one of its keys, records that the table exists. The table's origin is where it
-    /// was declared, or else where its first key was set.
+    /// If the path is a broker table or one of its keys, records that the table exists.
+    ///
+    /// A value in place of the table, as in `route.kafka = 1`, is neither. It stays a value, which `resolve` refuses.
     fn record_broker_table(&mut self, scope: Scope, path: &KeyPath, entry: &RawEntry) {
         let Some(name) = self.registry.broker_named_by(&path.key) else { return };
         let table = BrokerTable { scope, name: name.to_owned() };
 
         if entry.raw == Raw::Table {
+            // The place where the table is declared replaces any earlier origin.
             self.broker_tables.insert(table, entry.origin.clone());
         } else if table.contains(path) {
+            // A key gives the table its origin only if it has none yet.
             self.broker_tables.entry(table).or_insert_with(|| entry.origin.clone());
         }
     }

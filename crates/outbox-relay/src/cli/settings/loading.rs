@@ -13,7 +13,9 @@ use super::table::Broker;
 #[cfg(feature = "traces")]
 use super::traces::otel::OtelVariables;
 use super::{DEFAULT_FILE, Inputs, Needs, Settings};
-use super::{consumer, destinations, flags, indexes, model, route_urls, text_file, toml_file, variables};
+use super::{
+    consumer, destinations, flags, indexes, model, only_consumer, route_urls, text_file, toml_file, variables,
+};
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS};
 
 /// Loads and validates the configuration against the given publisher registry.
@@ -28,7 +30,7 @@ pub(crate) fn load(inputs: &Inputs, needs: Needs, brokers: &'static [Broker]) ->
 pub(super) fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Result<Settings, Vec<InvalidInput>> {
     let mut merged = MergedValues { registry, ..MergedValues::default() };
     add_file(&mut merged, inputs);
-    let with_aliases = consumer::with_aliases(&merged);
+    let with_aliases = only_consumer::aliases(&merged).map(|aliases| MergedValues { aliases, ..merged.clone() });
 
     let problems = match load_on_top_of(merged, inputs, needs) {
         Ok(settings) => return Ok(settings),
@@ -71,8 +73,8 @@ fn load_on_top_of(mut merged: MergedValues, inputs: &Inputs, needs: Needs) -> Re
     let (mut values, invalid_values) = route_urls::expand_and_resolve(&mut merged);
 
     // Add the defaults that depend on other keys.
-    destinations::default_debezium_topics(&mut values, &merged);
-    consumer::default_webhook_responses(&mut values, &merged);
+    destinations::add_debezium_topic_defaults(&mut values, &merged);
+    consumer::add_webhook_response_defaults(&mut values, &merged);
 
     #[cfg(feature = "traces")]
     let mut otel = OtelVariables::new(&inputs.env);

@@ -28,11 +28,7 @@ impl Lookup<'_> {
 
     /// Like [`value`](Self::value), for text. A secret that was given as a file has the file's current content.
     pub(super) fn text(&self, path: &KeyPath) -> Option<String> {
-        match self.value(path)? {
-            Value::Text(text) => Some(text),
-            Value::SecretFile(source) => Some(source.current()),
-            _ => None,
-        }
+        self.value(path)?.read_text()
     }
 
     /// Whether the path or its `_file` form was set, even to something unusable.

@@ -14,6 +14,7 @@
 //! - A *tenant* is one of the many outboxes that `[outboxes]` discovers at run time.
 
 // The keys that exist, and the paths by which values are addressed.
+mod key_groups;
 mod key_table;
 pub(crate) mod keys;
 mod path;
@@ -29,13 +30,17 @@ mod flags;
 mod indexes;
 mod layers;
 mod loading;
+mod only_consumer;
 mod placement;
 mod route_urls;
 pub(crate) mod text_file;
 mod toml_file;
+mod toml_value;
+mod url_file;
 mod variables;
 
 // Step 2: parsing each value.
+mod broker_url;
 pub(crate) mod near_miss;
 mod resolve;
 mod secret_file;
@@ -54,12 +59,15 @@ mod layout;
 mod lookup;
 mod mapping;
 mod model;
+mod outbox_list;
 mod outboxes;
 mod queues;
 mod route_config;
+mod route_list;
 mod routes;
 mod section;
 mod source_address;
+mod source_url;
 mod template;
 pub(crate) mod traces;
 
@@ -153,6 +161,11 @@ impl Settings {
     /// destination instead.
     pub(crate) fn outboxes_except_queues(&self) -> impl Iterator<Item = &Outbox> {
         self.outboxes.iter().filter(|outbox| !outbox.is_queue())
+    }
+
+    /// Whether one of the configured outboxes is in this schema.
+    pub(crate) fn has_outbox_in(&self, schema: &SchemaName) -> bool {
+        self.outboxes.iter().any(|outbox| outbox.schema() == schema)
     }
 
     /// The destinations of all routes, in configuration order.
@@ -320,7 +333,7 @@ impl DestinationSettings {
 /// Whether `[route.<name>]` would collide with a key of `[[route]]`, which rules the name out for a custom publisher.
 pub(crate) fn is_reserved_publisher_name(name: &str) -> bool {
     // A publisher with the name of a replaceable key takes that key's place.
-    let is_replaceable = path::REPLACEABLE_KEYS.contains(&name);
+    let is_replaceable = key_groups::REPLACEABLE_KEYS.contains(&name);
     Registry::without_brokers().is_route_key(name) && !is_replaceable
 }
 

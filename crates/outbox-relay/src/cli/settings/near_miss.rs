@@ -52,7 +52,7 @@ fn intended(name: &str, keys: &[String]) -> Option<String> {
 
     let mut candidates = Vec::new();
     for key in keys {
-        let variable = indexes.with_key(key).variable();
+        let variable = indexes.with_full_key(key).variable();
         let known = normalize(&variable);
         if known.len().abs_diff(given.len()) <= 1 {
             candidates.push((strsim::damerau_levenshtein(&given, &known), variable));

@@ -1,7 +1,7 @@
 //! Paths of configuration values, such as `relay.window`, or `route[1].rabbitmq.url` in the second `[[route]]`.
 //!
-//! A [`KeyPath`] has two parts. Its `key` names a definition in the key table and has no indexes. Its index fields say
-//! which item of each list holds the value:
+//! A [`KeyPath`] has two parts. Its `key` is the full, dotted name under which the setting is defined, without indexes.
+//! Its index fields say which item of each list holds the value:
 //!
 //! - `route[1].rabbitmq.url` has the key `route.rabbitmq.url` and route 1.
 //! - `route[1].destination[0].format` has the key `route.format`, route 1 and destination 0.
@@ -11,21 +11,6 @@
 //! `[source]`. A [`Scope`] is the indexes of one route or destination, without a key.
 
 use std::fmt;
-
-/// The keys of a `[[route.destination]]`, besides a broker table.
-pub(crate) const DESTINATION_KEYS: [&str; 9] =
-    ["name", "url", "url_file", "format", "cloudevents_source", "headers", "body", "content_type", QUEUE_KEY];
-
-/// Keys of a route whose names a custom publisher may take. `route.<name>` then means the publisher's table instead of
-/// the key. This keeps the publishers working that had such a name before the key existed.
-pub(crate) const REPLACEABLE_KEYS: [&str; 5] = ["url", "url_file", "headers", "body", "content_type"];
-
-/// The keys that `[source]` has but `[[consumer.source]]` does not, because they are set once in the `[[consumer]]`.
-pub(crate) const CONSUMER_KEYS: [&str; 3] = ["name", "max_backlog", "inbox_retention"];
-
-/// The one key that a destination has and a `[[route]]` does not. So `[route.queue]` can be a custom publisher's table
-/// without replacing anything.
-pub(crate) const QUEUE_KEY: &str = "queue";
 
 /// The path of a configuration value. Each index is zero-based, and `None` for a key outside such a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,51 +24,42 @@ pub(crate) struct KeyPath {
 }
 
 impl KeyPath {
-    /// The path of a key outside all lists.
-    pub(crate) fn top_level(key: impl Into<String>) -> Self {
-        Self::in_consumer(None, key)
-    }
-
-    /// The path of a key in the given route or destination, or of a top-level key for `None`.
-    pub(crate) fn in_scope(scope: Option<Scope>, key: impl Into<String>) -> Self {
-        match scope {
-            Some(scope) => scope.table().with_key(key),
-            None => Self::top_level(key),
-        }
-    }
-
-    /// The path of a key in the consumer with the given index, or of a top-level key for `None`.
-    pub(crate) fn in_consumer(consumer: Option<usize>, key: impl Into<String>) -> Self {
-        Self { consumer, key: key.into(), ..Self::default() }
+    /// The path of a key outside all lists, such as `relay.window`.
+    pub(crate) fn top_level(full_key: impl Into<String>) -> Self {
+        Self { key: full_key.into(), ..Self::default() }
     }
 
     /// The path of a `[[consumer]]` table.
     pub(crate) fn of_consumer(index: usize) -> Self {
-        Self::in_consumer(Some(index), "consumer")
+        Self { consumer: Some(index), key: "consumer".to_owned(), ..Self::default() }
     }
 
     /// The path of a `[[consumer.source]]` table.
     pub(crate) fn of_source(consumer: usize, source: usize) -> Self {
-        Self { source: Some(source), ..Self::in_consumer(Some(consumer), "source") }
+        Self { consumer: Some(consumer), source: Some(source), key: "source".to_owned(), ..Self::default() }
     }
 
-    /// The path with the same indexes and another `key`. That is a full name, such as `route.url`, and replaces the
-    /// whole of this path's key.
-    pub(crate) fn with_key(&self, key: impl Into<String>) -> Self {
-        Self { key: key.into(), ..*self }
+    /// The path of a whole list of routes: `consumer[1].route`, or `route` if they belong to no consumer.
+    pub(crate) fn of_route_list(consumer: Option<usize>) -> Self {
+        Self { consumer, key: "route".to_owned(), ..Self::default() }
     }
 
-    /// The path of a key in this table.
-    pub(crate) fn child(&self, name: &str) -> Self {
-        self.with_key(format!("{}.{name}", self.key))
+    /// Replaces the whole key and keeps the indexes: `route[1].window` with `route.url` becomes `route[1].url`.
+    pub(crate) fn with_full_key(&self, full_key: impl Into<String>) -> Self {
+        Self { key: full_key.into(), ..*self }
+    }
+
+    /// Appends to the key: `route[1].kafka` with `topic` becomes `route[1].kafka.topic`.
+    pub(crate) fn child(&self, relative_key: &str) -> Self {
+        self.with_full_key(format!("{}.{relative_key}", self.key))
     }
 
     pub(crate) fn with_file_suffix(&self) -> Self {
-        self.with_key(format!("{}_file", self.key))
+        self.with_full_key(format!("{}_file", self.key))
     }
 
     pub(crate) fn without_file_suffix(&self) -> Self {
-        self.with_key(self.key.strip_suffix("_file").unwrap_or(&self.key))
+        self.with_full_key(self.key.strip_suffix("_file").unwrap_or(&self.key))
     }
 
     /// The consumer's index, if this is the path of a `[[consumer]]` table itself.
@@ -96,18 +72,23 @@ impl KeyPath {
         self.consumer == Some(consumer) && self.source.is_some()
     }
 
+    /// Whether this is the path of a `[[route.destination]]`, or of a key in one.
+    pub(crate) const fn is_in_destination(&self) -> bool {
+        self.destination.is_some()
+    }
+
     /// The route or destination that the key belongs to.
     pub(crate) fn scope(&self) -> Option<Scope> {
         Some(Scope { consumer: self.consumer, route: self.route?, destination: self.destination })
     }
 
-    /// Parses `relay.window`, `route[1].window` or `consumer.0.route.1.window`. Text that does not start with an index,
-    /// even `route.window`, becomes the key of a path without indexes.
+    /// Parses `relay.window`, `route[1].window` or `consumer.0.route.1.window`. If the first segment has no index, as
+    /// in `route.window`, the whole text becomes the key of a path without indexes.
     pub(crate) fn parse(text: &str) -> Self {
         if let Some((consumer, below)) = split_index(text, "consumer") {
             Self::parse_in_consumer(consumer, below)
         } else if let Some((route, below)) = split_index(text, "route") {
-            Self::parse_in(Scope::of_route(None, route), below)
+            Self::parse_in_route(Scope::of_route(None, route), below)
         } else {
             Self::top_level(text)
         }
@@ -116,7 +97,7 @@ impl KeyPath {
     /// Parses a path within a consumer: `name`, `route[1].window` or `source.0.url`.
     fn parse_in_consumer(consumer: usize, text: &str) -> Self {
         if let Some((route, below)) = split_index(text, "route") {
-            Self::parse_in(Scope::of_route(Some(consumer), route), below)
+            Self::parse_in_route(Scope::of_route(Some(consumer), route), below)
         } else if let Some((source, below)) = split_index(text, "source") {
             Self::of_source(consumer, source).child(below)
         } else {
@@ -125,7 +106,7 @@ impl KeyPath {
     }
 
     /// Parses a path within a route: `window`, `destination[1].name` or `destination.1.name`.
-    pub(crate) fn parse_in(route: Scope, text: &str) -> Self {
+    pub(crate) fn parse_in_route(route: Scope, text: &str) -> Self {
         match split_index(text, "destination") {
             Some((index, below)) => Scope { destination: Some(index), ..route }.path(below),
             None => route.path(text),
@@ -136,13 +117,14 @@ impl KeyPath {
     /// index for each list, so a missing index becomes 0.
     pub(crate) fn variable(&self) -> String {
         let mut complete = self.clone();
-        // `render` ignores the route index unless the key belongs to a route.
-        complete.route = self.route.or(Some(0));
-        if self.key.starts_with("consumer.") {
-            complete.consumer = self.consumer.or(Some(0));
+        match self.first_segment() {
+            "consumer" => complete.consumer = self.consumer.or(Some(0)),
+            "route" => complete.route = self.route.or(Some(0)),
+            "source" if self.consumer.is_some() => complete.source = self.source.or(Some(0)),
+            // Outside a consumer, `[source]` is a single table and not a list.
+            "source" => complete.source = None,
+            _ => {}
         }
-        // Sources are a list only within a consumer. A key of `[source]` has no consumer index, and so gets none here.
-        complete.source = if self.consumer.is_some() { self.source.or(Some(0)) } else { None };
 
         let dotted = complete.render(Notation::Dots);
         format!("OUTBOX__{}", dotted.to_uppercase().replace('.', "__"))
@@ -151,27 +133,32 @@ impl KeyPath {
     /// Writes the path as a user would, by putting the indexes into the key. The key `route.format` with route 1 and
     /// destination 0 becomes `route[1].destination[0].format`. Indexes that do not apply to the key are left out.
     fn render(&self, notation: Notation) -> String {
-        let table_end = self.key.find('.').unwrap_or(self.key.len());
-        // `rest` keeps its leading dot, if there is one, so that it can be appended as it is.
-        let (table, rest) = self.key.split_at(table_end);
-
-        let mut lists = Vec::new();
-        if self.consumer.is_some() || table == "consumer" {
-            lists.push(notation.item("consumer", self.consumer));
+        let first = self.first_segment();
+        if !matches!(first, "consumer" | "source" | "route") {
+            return self.key.clone();
         }
-        match table {
-            "consumer" => {} // added above
-            "source" => lists.push(notation.item("source", self.source)),
-            "route" => {
-                lists.push(notation.item("route", self.route));
-                if self.destination.is_some() {
-                    lists.push(notation.item("destination", self.destination));
-                }
+
+        let mut segments = Vec::new();
+        if first == "consumer" || self.consumer.is_some() {
+            segments.push(notation.item("consumer", self.consumer));
+        }
+        if first == "source" {
+            segments.push(notation.item("source", self.source));
+        }
+        if first == "route" {
+            segments.push(notation.item("route", self.route));
+            if self.is_in_destination() {
+                segments.push(notation.item("destination", self.destination));
             }
-            _ => return self.key.clone(),
         }
 
-        lists.join(".") + rest
+        segments.extend(self.key.split('.').skip(1).map(str::to_owned));
+        segments.join(".")
+    }
+
+    /// The key up to its first dot, such as `route` for `route.kafka.topic`.
+    fn first_segment(&self) -> &str {
+        self.key.split_once('.').map_or(&self.key, |(first, _)| first)
     }
 }
 
@@ -204,18 +191,14 @@ impl Scope {
         Self { destination: None, ..self }
     }
 
-    /// The path of a key within the table.
-    pub(crate) fn path(self, below: &str) -> KeyPath {
-        self.table().child(below)
+    /// The path of a key within the table: `kafka.topic` in route 1 becomes `route[1].kafka.topic`.
+    pub(crate) fn path(self, relative_key: &str) -> KeyPath {
+        self.table().child(relative_key)
     }
 
     /// The path of the table itself.
     pub(crate) fn table(self) -> KeyPath {
-        KeyPath {
-            route: Some(self.route),
-            destination: self.destination,
-            ..KeyPath::in_consumer(self.consumer, "route")
-        }
+        KeyPath { route: Some(self.route), destination: self.destination, ..KeyPath::of_route_list(self.consumer) }
     }
 
     /// The table's name in a TOML header.

@@ -1,12 +1,13 @@
 //! Finds keys that are set in the wrong table of a route or consumer, or without the index of a list.
 
-use super::path::{CONSUMER_KEYS, DESTINATION_KEYS, KeyPath, Scope};
+use super::key_groups::{CONSUMER_KEYS, DESTINATION_KEYS};
+use super::path::{KeyPath, Scope};
 use super::registry::Registry;
 use crate::admin::failure::problem::{InvalidInput, Origin};
 
-/// Returns the problem with a key that cannot be set at this path.
-pub(super) fn check(registry: &Registry, path: &KeyPath, origin: &Origin) -> Option<InvalidInput> {
-    let (table, below) = path.key.split_once('.')?;
+/// Fails if the key cannot be set at this path.
+pub(super) fn check(registry: &Registry, path: &KeyPath, origin: &Origin) -> Result<(), InvalidInput> {
+    let Some((table, below)) = path.key.split_once('.') else { return Ok(()) };
 
     let problem = match table {
         "route" => check_in_route(registry, path, below, origin),
@@ -14,7 +15,10 @@ pub(super) fn check(registry: &Registry, path: &KeyPath, origin: &Origin) -> Opt
         "consumer" => check_in_consumer(path, below, origin),
         _ => None,
     };
-    problem.map(|problem| problem.at(origin))
+    match problem {
+        Some(problem) => Err(problem.at(origin)),
+        None => Ok(()),
+    }
 }
 
 /// Reports a key of the route that is set in a destination, or a destination without an index.

@@ -4,8 +4,9 @@ use outbox_pg::SchemaName;
 use outbox_pg::queues::Queue;
 
 use super::RouteSettings;
+use super::key_groups::QUEUE_KEY;
 use super::lookup::Lookup;
-use super::path::{QUEUE_KEY, Scope};
+use super::path::Scope;
 use crate::admin::failure::problem::InvalidInput;
 use crate::pg_relay::destination::queue_of;
 

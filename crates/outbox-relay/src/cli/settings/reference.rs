@@ -158,7 +158,7 @@ impl Page {
 fn keys_of(table: &str) -> Vec<&'static Key> {
     let mut keys: Vec<&Key> = registry::keys(brokers::ALL)
         .filter(|key| match key.place {
-            Place::Table(place) => place == table,
+            Place::Section(place) => place == table,
             Place::RelayOrRoute => table == "relay",
         })
         .collect();
@@ -203,8 +203,8 @@ fn kind(key: &Key) -> String {
 fn default(key: &Key) -> String {
     match key.default {
         KeyDefault::Required { .. } => "required".to_owned(),
-        KeyDefault::Described(text) | KeyDefault::Varies { described_as: text, .. } => text.to_owned(),
-        KeyDefault::Literal(_) | KeyDefault::FromField(_) => {
+        KeyDefault::Described(text) => text.to_owned(),
+        KeyDefault::Literal(_) | KeyDefault::FromField => {
             key.default_text().map(|text| format!("`{text}`")).unwrap_or_default()
         }
     }

@@ -6,9 +6,10 @@
 
 use std::collections::BTreeMap;
 
+use super::key_groups::{QUEUE_KEY, REPLACEABLE_KEYS};
 use super::key_table::KEYS;
 use super::keys::{Key, Place, reserved_key_error};
-use super::path::{KeyPath, QUEUE_KEY, REPLACEABLE_KEYS};
+use super::path::KeyPath;
 use super::source_keys;
 use super::table::{Broker, Support};
 use crate::admin::failure::problem::{InvalidInput, list, nearest};
@@ -107,7 +108,7 @@ impl Registry {
     /// The valid top-level table names, with duplicates.
     pub(super) fn table_names(&self) -> impl Iterator<Item = &'static str> + use<> {
         self.keys().map(|key| match key.place {
-            Place::Table(path) => path.split_once('.').map_or(path, |(table, _)| table),
+            Place::Section(path) => path.split_once('.').map_or(path, |(table, _)| table),
             Place::RelayOrRoute => "relay",
         })
     }
@@ -115,6 +116,12 @@ impl Registry {
     /// The full path of every key of sources' broker tables.
     pub(super) fn source_paths(&self) -> impl Iterator<Item = (&String, &'static Key)> {
         self.by_path.iter().filter(|(path, _)| is_in_source_table(path)).map(|(path, key)| (path, *key))
+    }
+
+    /// The keys that a `[source.<broker>]` table can have.
+    pub(super) fn keys_of_source_broker(&self, broker: &str) -> Vec<&'static Key> {
+        let prefix = format!("source.{broker}.");
+        self.source_paths().filter(|(path, _)| path.starts_with(&prefix)).map(|(_, key)| key).collect()
     }
 
     pub(super) fn broker(&self, name: &str) -> Option<&'static Broker> {

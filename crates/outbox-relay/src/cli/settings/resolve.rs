@@ -211,7 +211,7 @@ mod tests {
     use crate::cli::settings::keys::{self, Place, key};
 
     fn read(kind: Kind, raw: &Raw) -> Result<Value, String> {
-        let key = key(Place::Table("table"), "name", kind, keys::KeyDefault::Described("none"), "");
+        let key = key(Place::Section("table"), "name", kind, keys::KeyDefault::Described("none"), "");
         key.parse(&to_text(kind, raw).map_err(|error| error.problem)?)
     }
 

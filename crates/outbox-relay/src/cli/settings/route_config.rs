@@ -11,7 +11,7 @@ use outbox_core::units::parse_duration;
 use outbox_core::{Filter, Pattern};
 
 use super::key_table::KEYS;
-use super::keys::{self, Field, Key, Place, Value};
+use super::keys::{Field, Key, Place, Value};
 use super::layers::{MergedValues, Raw};
 use super::lookup::{Lookup, report_once};
 use super::path::{KeyPath, Scope};
@@ -21,7 +21,7 @@ use crate::{OnDead, Ordering, RouteConfig};
 
 /// Merges `[[route]]` over `[relay]` over the defaults, then validates the result.
 pub(super) fn read(lookup: &Lookup<'_>, route: Option<Scope>, problems: &mut Vec<InvalidInput>) -> RouteConfig {
-    let name = lookup.text(&KeyPath::in_scope(route, "route.name")).unwrap_or_default();
+    let name = lookup.text(&path_for(route, "route.name")).unwrap_or_default();
     let mut config = defaults(lookup.merged, route, name);
 
     config.filter = filter(lookup, route);
@@ -32,11 +32,8 @@ pub(super) fn read(lookup: &Lookup<'_>, route: Option<Scope>, problems: &mut Vec
         config.on_dead = OnDead::Block;
     }
 
-    // The key table links each numeric key to the field of `RouteConfig` that it sets, in the key's `default`.
     for key in KEYS {
-        let (keys::KeyDefault::FromField(field) | keys::KeyDefault::Varies { field, .. }) = key.default else {
-            continue;
-        };
+        let Some(field) = key.field else { continue };
         let Some((path, parsed)) = effective_value(lookup, route, key) else { continue };
         if let Err(problem) = set_field(&mut config, field, &parsed.value) {
             report_once(problems, lookup.problem(path, problem));
@@ -98,8 +95,8 @@ fn default_duration(merged: &MergedValues, key: &str) -> Option<Duration> {
 
 fn filter(lookup: &Lookup<'_>, route: Option<Scope>) -> Filter {
     let mut filter = Filter::default();
-    filter.aggregate_type = patterns(lookup, &KeyPath::in_scope(route, "route.match.aggregate_type"));
-    filter.event_type = patterns(lookup, &KeyPath::in_scope(route, "route.match.event_type"));
+    filter.aggregate_type = patterns(lookup, &path_for(route, "route.match.aggregate_type"));
+    filter.event_type = patterns(lookup, &path_for(route, "route.match.event_type"));
     filter
 }
 
@@ -112,7 +109,7 @@ fn patterns(lookup: &Lookup<'_>, path: &KeyPath) -> Vec<Pattern> {
 
 /// The word that a key has in the `[[route]]`, or else in `[relay]`.
 fn choice(lookup: &Lookup<'_>, route: Option<Scope>, name: &str) -> Option<String> {
-    let in_route = KeyPath::in_scope(route, format!("route.{name}"));
+    let in_route = path_for(route, &format!("route.{name}"));
     let path = if lookup.values.contains_key(&in_route) { in_route } else { KeyPath::top_level("relay").child(name) };
     lookup.text(&path)
 }
@@ -120,28 +117,31 @@ fn choice(lookup: &Lookup<'_>, route: Option<Scope>, name: &str) -> Option<Strin
 /// The key's value in the `[[route]]`, or else in `[relay]`, and the path at which it is set.
 fn effective_value<'a>(lookup: &Lookup<'a>, route: Option<Scope>, key: &Key) -> Option<(&'a KeyPath, &'a ParsedEntry)> {
     // `paths` lists `relay.<key>` before `route.<key>`, so search it backwards to let the route win.
-    key.paths().into_iter().rev().find_map(|path| lookup.values.get_key_value(&path_for(route, path)))
+    key.paths().into_iter().rev().find_map(|path| lookup.values.get_key_value(&path_for(route, &path)))
 }
 
 /// Returns the path at which to report an invalid field of [`RouteConfig`]: where the key of the same name was set, or
 /// else where it would normally be set.
 fn path_of_field(lookup: &Lookup<'_>, route: Option<Scope>, field: &str) -> KeyPath {
     if field == "name" {
-        return KeyPath::in_scope(route, "route.name");
+        return path_for(route, "route.name");
     }
-    let Some(key) = KEYS.iter().find(|key| key.name == field && key.place != Place::Table("database")) else {
+    let Some(key) = KEYS.iter().find(|key| key.name == field && key.place != Place::Section("database")) else {
         return KeyPath::top_level("relay").child(field);
     };
 
     match effective_value(lookup, route, key) {
         Some((path, _)) => path.clone(),
-        None => path_for(route, key.canonical_path()),
+        None => path_for(route, &key.canonical_path()),
     }
 }
 
 /// Adds the route's indexes to the path of a key, unless the key is outside routes.
-fn path_for(route: Option<Scope>, key: String) -> KeyPath {
-    if key.starts_with("route.") { KeyPath::in_scope(route, key) } else { KeyPath::top_level(key) }
+fn path_for(route: Option<Scope>, full_key: &str) -> KeyPath {
+    match route {
+        Some(route) if full_key.starts_with("route.") => route.table().with_full_key(full_key),
+        _ => KeyPath::top_level(full_key),
+    }
 }
 
 fn set_field(config: &mut RouteConfig, field: Field, value: &Value) -> Result<(), String> {

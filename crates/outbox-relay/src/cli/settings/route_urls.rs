@@ -7,158 +7,72 @@
 //! An option can also be set as a key outside the URL. The one with the higher *precedence* then applies: a flag
 //! overrides a variable, which overrides the file. Setting it in both with equal precedence is an error.
 //!
-//! The URL can also come from a file, as `url_file`. Its credentials are then read from the file again on each use, so
-//! that they can be rotated without a restart.
+//! The URL can also come from a file, as `url_file`, so that its credentials can be rotated without a restart.
+//! `MergedValues` holds only fixed text, so such a credential is first added and validated like any other option. After
+//! parsing, a [`ReloadingCredential`] replaces the fixed value.
 
 use std::cmp::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use outbox_core::SecretSource;
 
-use super::keys::{Key, Value, parse_url};
-use super::layers::{MergedValues, Raw, RawEntry};
+use super::broker_url;
+use super::keys::Value;
+use super::layers::{MergedValues, RawEntry};
 use super::path::{KeyPath, Scope};
-use super::registry::Definition;
 use super::resolve::{self, ParsedEntry, ParsedValues};
 use super::table::{Broker, Support};
+use super::url_file::{UrlFile, is_credential};
 use crate::admin::failure::problem::{InvalidInput, Origin};
-use crate::url::parse::BrokerOptions;
 
 /// The options that belong to the route rather than to its broker table.
 const ROUTE_OPTIONS: [&str; 2] = ["format", "cloudevents_source"];
 
-/// The options that are not secrets but are rotated together with one, as a user name is with its password.
-const LOGINS: [&str; 4] = ["user", "username", "access_key_id", "oauth_client_id"];
-
-/// The credentials of `url_file` keys, as values that read the file again on each use.
-type ReloadableCredentials = ParsedValues;
-
 /// Replaces each URL in `merged` with one key for each of its options, and then parses all values with `resolve`.
 pub(super) fn expand_and_resolve(merged: &mut MergedValues) -> (ParsedValues, Vec<InvalidInput>) {
-    let paths: Vec<KeyPath> = merged.values.keys().filter(|path| is_route_url(merged, path)).cloned().collect();
+    let mut credentials = Vec::new();
+    for url in find_urls(merged) {
+        merged.values.remove(&url.path);
 
-    let mut all_credentials = ReloadableCredentials::new();
-    for path in paths {
-        // Neither fails: the path was just taken from `values`, and a route's key is always stored with its index.
-        let Some(entry) = merged.values.remove(&path) else { continue };
-        let Some(scope) = path.scope() else { continue };
-
-        match expand_url(merged, scope, &path, &entry) {
-            Ok(credentials) => all_credentials.extend(credentials),
-            Err(problem) => merged.report_fatal(problem.at(&entry.origin)),
+        match url.expand(merged) {
+            Ok(of_url) => credentials.extend(of_url),
+            Err(problem) => merged.report_fatal(problem.at(&url.entry.origin)),
         }
     }
 
-    // `merged` can hold only fixed text, so the credentials of a `url_file` are parsed as constants. Replace those with
-    // the values that reload.
     let (mut values, problems) = resolve::resolve(merged);
-    values.extend(all_credentials);
+    for ReloadingCredential { path, source, origin } in credentials {
+        values.insert(path, ParsedEntry { value: Value::SecretFile(source), origin });
+    }
     (values, problems)
 }
 
-/// Whether the path is the URL of a route or destination. A destination's keys have the same names as a route's.
-fn is_route_url(merged: &MergedValues, path: &KeyPath) -> bool {
-    // A custom publisher may have taken the name `url` for its table. The registry then has no such key.
-    matches!(path.key.as_str(), "route.url" | "route.url_file") && merged.registry.has_key(&path.key)
+fn find_urls(merged: &MergedValues) -> Vec<RouteUrl> {
+    let mut urls = Vec::new();
+    for (path, entry) in &merged.values {
+        // A destination's keys have the same names as a route's. If a custom publisher has taken the name `url` for its
+        // table, the registry has no such key.
+        let is_url = matches!(path.key.as_str(), "route.url" | "route.url_file") && merged.registry.has_key(&path.key);
+        if is_url && let Some(scope) = path.scope() {
+            urls.push(RouteUrl { scope, path: path.clone(), entry: entry.clone() });
+        }
+    }
+    urls
 }
 
-/// Expands the URL at `path`, which belongs to the route or destination `scope`.
-fn expand_url(
-    merged: &mut MergedValues,
+/// A `url` or `url_file` key, before it is parsed.
+struct RouteUrl {
+    /// The route or destination that has the key.
     scope: Scope,
-    path: &KeyPath,
-    entry: &RawEntry,
-) -> Result<ReloadableCredentials, InvalidInput> {
-    let value = resolve::parse_entry(&merged.registry, path, entry)?;
-    let text = value.read_text().unwrap_or_default();
-    let url = parse_url(&text).map_err(|problem| invalid(path, problem))?;
-
-    // A URL needs a built-in broker whose keys its options can become. `memory:` has none, and a custom publisher that
-    // has replaced a broker has keys of its own.
-    let broker = match merged.registry.broker(url.broker) {
-        Some(broker) if !matches!(broker.support, Support::Custom(_)) => broker,
-        _ => return Err(invalid(path, format!("a `{}` URL works only within a Rust program", url.broker))),
-    };
-
-    // A route with destinations has no broker itself, so the URL needs a `[[route.destination]]` of its own.
-    if merged.destinations_of(scope).next().is_some() {
-        return Err(invalid(path, "can't be combined with destinations").remedy("move it into one of its own"));
-    }
-    merged.choose_broker(scope, broker.name, &entry.origin);
-
-    let file = match value {
-        Value::SecretFile(source) => {
-            let file = UrlFile { path: path.clone(), broker, source, text, url: url.clone() };
-            Some(Arc::new(Mutex::new(file)))
-        }
-        _ => None,
-    };
-
-    let credentials = ReloadableCredentials::new();
-    let mut expansion = Expansion { scope, path, origin: &entry.origin, broker, file, credentials };
-    for (name, text) in url.values {
-        expansion.add_option(merged, &name, text)?;
-    }
-    Ok(expansion.credentials)
+    path: KeyPath,
+    entry: RawEntry,
 }
 
-/// A URL whose options are being added to the configuration.
-struct Expansion<'a> {
-    scope: Scope,
-    /// The path of the URL's key.
-    path: &'a KeyPath,
-    origin: &'a Origin,
-    broker: &'static Broker,
-    /// Set if the URL was given as `url_file`. All of the URL's credentials share it.
-    file: Option<Arc<Mutex<UrlFile>>>,
-    /// The options so far that are reloaded from `file`.
-    credentials: ReloadableCredentials,
-}
-
-impl Expansion<'_> {
-    /// Adds one option of the URL as a key, unless that key is also set with a higher precedence.
-    fn add_option(&mut self, merged: &mut MergedValues, name: &str, text: String) -> Result<(), InvalidInput> {
-        let table = if ROUTE_OPTIONS.contains(&name) { self.scope.table() } else { self.scope.path(self.broker.name) };
-        let option_path = table.child(name);
-        let Some(Definition { key, is_file_form }) = merged.registry.find(&option_path.key) else {
-            let known = self.broker.keys.iter().map(|key| key.name).chain(ROUTE_OPTIONS);
-            return Err(invalid(self.path, format!("a publisher has no option `{name}`")).nearest(name, known));
-        };
-
-        // `password` and `password_file` are one setting, so look for others under the name without `_file`.
-        let base_path = table.child(key.name);
-        if self.choose_winner(merged, &base_path)? == Winner::KeyOutsideUrl {
-            return Ok(());
-        }
-
-        // An option such as `password_file` names a file of its own, and is reloaded from that one instead.
-        if let Some(file) = &self.file
-            && is_credential(key)
-            && !is_file_form
-        {
-            let value = Value::SecretFile(reloaded_option(Arc::clone(file), key.name));
-            self.credentials.insert(option_path.clone(), ParsedEntry { value, origin: self.origin.clone() });
-        }
-
-        // Add the option as if a variable had set its key: as text, which replaces any value of a lower precedence.
-        let entry = RawEntry { raw: Raw::Untyped(text), origin: self.origin.clone() };
-        merged.add_layer(vec![(option_path, entry)]);
-        Ok(())
-    }
-
-    /// Compares the URL's precedence with that of the key at `base_path`, or of its `_file` form, if one is set. Fails
-    /// if they are equal.
-    fn choose_winner(&self, merged: &MergedValues, base_path: &KeyPath) -> Result<Winner, InvalidInput> {
-        let Some((other_path, other)) = merged.find_either_form(base_path) else { return Ok(Winner::Url) };
-
-        match self.origin.precedence().cmp(&other.origin.precedence()) {
-            Ordering::Greater => Ok(Winner::Url),
-            Ordering::Less => Ok(Winner::KeyOutsideUrl),
-            Ordering::Equal => {
-                Err(invalid(self.path, format!("contradicts `{other_path}`, which is set in the same place")))
-            }
-        }
-    }
+/// An option of a `url_file` that is read from the file again on each use.
+struct ReloadingCredential {
+    /// The key that the option has become, such as `route[0].kafka.password`.
+    path: KeyPath,
+    source: SecretSource,
+    origin: Origin,
 }
 
 /// Where the value of an option comes from.
@@ -168,61 +82,109 @@ enum Winner {
     KeyOutsideUrl,
 }
 
-fn invalid(path: &KeyPath, problem: impl Into<String>) -> InvalidInput {
-    InvalidInput::new(path.to_string(), problem)
-}
+impl RouteUrl {
+    /// Adds the URL's broker and options to `merged`. Returns the credentials among them that must be reloaded.
+    fn expand(&self, merged: &mut MergedValues) -> Result<Vec<ReloadingCredential>, InvalidInput> {
+        // Both keys parse to text: `url` to its value, and `url_file` to the content of the file.
+        let value = resolve::parse_entry(&merged.registry, &self.path, &self.entry)?;
+        let url_text = value.read_text().unwrap_or_default();
+        let options = broker_url::parse(&url_text).map_err(|problem| self.invalid(problem))?;
 
-fn is_credential(key: &Key) -> bool {
-    key.is_secret() || LOGINS.contains(&key.name)
-}
+        let broker = self.builtin_broker(merged, options.broker)?;
+        self.refuse_destinations(merged)?;
+        merged.choose_broker(self.scope, broker.name, &self.entry.origin);
 
-/// Returns a source that reads the file again each time the option is used.
-fn reloaded_option(file: Arc<Mutex<UrlFile>>, name: &'static str) -> SecretSource {
-    SecretSource::new(move || {
-        let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
-        file.reload();
-        file.url.values.get(name).cloned().unwrap_or_default()
-    })
-}
+        let file = match value {
+            Value::SecretFile(source) => {
+                Some(UrlFile::new(self.path.clone(), broker, source, url_text, options.clone()))
+            }
+            _ => None,
+        };
 
-/// A `url_file`, whose credentials can change while the relay runs.
-///
-/// The relay derived its settings from the URL's other options at startup, so a change to any of those is refused.
-struct UrlFile {
-    path: KeyPath,
-    broker: &'static Broker,
-    source: SecretSource,
-    /// The content that was last loaded or refused.
-    text: String,
-    /// The last URL that was accepted.
-    url: BrokerOptions,
-}
-
-impl UrlFile {
-    /// Reads the file, and accepts its URL if only credentials have changed. Otherwise logs an error, once per change.
-    fn reload(&mut self) {
-        let text = self.source.current();
-        if text == self.text {
-            return;
+        let mut credentials = Vec::new();
+        for (name, text) in options.values {
+            credentials.extend(self.add_option(merged, broker, file.as_ref(), &name, text)?);
         }
-
-        match BrokerOptions::from_url(&text) {
-            Ok(url) if self.without_credentials(&url) == self.without_credentials(&self.url) => self.url = url,
-            // A URL that no longer parses is refused in the same way.
-            _ => tracing::error!(
-                key = %self.path,
-                "more than the credentials has changed, so the file was not loaded; run `outbox-relay check`, and restart"
-            ),
-        }
-        self.text = text;
+        Ok(credentials)
     }
 
-    /// Blanks the values of the credentials but keeps their names, so that adding or removing one counts as a change.
-    fn without_credentials(&self, url: &BrokerOptions) -> BrokerOptions {
-        let mut url = url.clone();
-        for key in self.broker.keys.iter().filter(|key| is_credential(key)) {
-            url.values.entry(key.name.to_owned()).and_modify(String::clear);
+    /// Returns the broker that the URL names. It must be built in, because the URL's options become its keys.
+    fn builtin_broker(&self, merged: &MergedValues, name: &str) -> Result<&'static Broker, InvalidInput> {
+        let refusal = || self.invalid(format!("a `{name}` URL works only within a Rust program"));
+
+        // A `memory:` URL parses, but the binary has no such broker.
+        let broker = merged.registry.broker(name).ok_or_else(refusal)?;
+        match broker.support {
+            Support::Enabled { .. } | Support::Disabled => Ok(broker),
+            // A custom publisher has replaced the built-in broker, and has other keys.
+            Support::Custom(_) => Err(refusal()),
         }
-        url
+    }
+
+    /// A route with destinations has no broker itself, so the URL needs a `[[route.destination]]` of its own.
+    fn refuse_destinations(&self, merged: &MergedValues) -> Result<(), InvalidInput> {
+        if merged.destinations_of(self.scope).next().is_some() {
+            return Err(self.invalid("can't be combined with destinations").remedy("move it into one of its own"));
+        }
+        Ok(())
+    }
+
+    /// Adds one option of the URL as a key, unless that key is also set with a higher precedence. If the option is a
+    /// credential and the URL came from `file`, also returns its reloading value.
+    fn add_option(
+        &self,
+        merged: &mut MergedValues,
+        broker: &Broker,
+        file: Option<&UrlFile>,
+        written_name: &str,
+        text: String,
+    ) -> Result<Option<ReloadingCredential>, InvalidInput> {
+        let route_table = self.scope.table();
+        let broker_table = route_table.child(broker.name);
+        let table = if ROUTE_OPTIONS.contains(&written_name) { route_table } else { broker_table };
+
+        let path = table.child(written_name);
+        let Some(definition) = merged.registry.find(&path.key) else {
+            return Err(self.unknown_option(broker, written_name));
+        };
+
+        // `password` and `password_file` are one setting, whose canonical name is `password`.
+        let canonical_name = definition.key.name;
+        if self.choose_winner(merged, &table.child(canonical_name))? == Winner::KeyOutsideUrl {
+            return Ok(None);
+        }
+
+        let origin = self.entry.origin.clone();
+        merged.set_untyped(path.clone(), text, origin.clone());
+
+        // Credentials are reloaded from the URL's file, except one such as `password_file`, which has its own.
+        let is_reloaded = is_credential(definition.key) && !definition.is_file_form;
+        match file {
+            Some(file) if is_reloaded => {
+                Ok(Some(ReloadingCredential { path, source: file.option(canonical_name), origin }))
+            }
+            _ => Ok(None),
+        }
+    }
+
+    /// Compares the URL's precedence with that of the key at `path`, or of its `_file` form, if one is set. Fails if
+    /// they are equal.
+    fn choose_winner(&self, merged: &MergedValues, path: &KeyPath) -> Result<Winner, InvalidInput> {
+        let Some((other_path, other)) = merged.find_either_form(path) else { return Ok(Winner::Url) };
+
+        match self.entry.origin.precedence().cmp(&other.origin.precedence()) {
+            Ordering::Greater => Ok(Winner::Url),
+            Ordering::Less => Ok(Winner::KeyOutsideUrl),
+            Ordering::Equal => Err(self.invalid(format!("contradicts `{other_path}`, which is set in the same place"))),
+        }
+    }
+
+    fn unknown_option(&self, broker: &Broker, name: &str) -> InvalidInput {
+        let known = broker.keys.iter().map(|key| key.name).chain(ROUTE_OPTIONS);
+        self.invalid(format!("a publisher has no option `{name}`")).nearest(name, known)
+    }
+
+    fn invalid(&self, problem: impl Into<String>) -> InvalidInput {
+        InvalidInput::new(self.path.to_string(), problem)
     }
 }

@@ -50,7 +50,7 @@ pub(super) fn require(lookup: &Lookup<'_>, consumer: Option<usize>, problems: &m
         return;
     }
 
-    let path = KeyPath::in_consumer(consumer, "route");
+    let path = KeyPath::of_route_list(consumer);
     if consumer.is_some() {
         problems.push(lookup.missing(&path, "a `[[consumer.route]]` with a table `[consumer.route.webhook]`"));
         return;
@@ -105,7 +105,7 @@ fn filter_problem(
 ) -> Option<InvalidInput> {
     let table = match scope {
         Some(scope) => scope.path("match"),
-        None => KeyPath::in_consumer(consumer, "route"),
+        None => KeyPath::of_route_list(consumer),
     };
     let first_key = lookup.values.keys().find(|path| path.scope() == scope && is_filter(path)).unwrap_or(&table);
 

@@ -12,6 +12,7 @@ use crate::admin::failure::problem::InvalidInput;
 /// One table of the configuration, such as `[database]` or the second `[[consumer]]`.
 ///
 /// Its methods take the name of a key in that table. A key that is unset or invalid has its default, if there is one.
+/// Only [`ok_or_report`](Self::ok_or_report) adds to a list of problems. The other methods just return theirs.
 pub(super) struct Section<'a> {
     lookup: &'a Lookup<'a>,
     table: KeyPath,
@@ -94,7 +95,7 @@ impl<'a> Section<'a> {
     }
 
     /// Returns the value, or else adds the error to `problems` as one of this key.
-    pub(super) fn valid<T>(
+    pub(super) fn ok_or_report<T>(
         &self,
         name: &str,
         result: Result<T, impl ToString>,

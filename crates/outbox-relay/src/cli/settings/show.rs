@@ -13,10 +13,11 @@ use serde::Serialize;
 
 use outbox_core::units::{format_duration, format_size};
 
+use super::key_groups::DESTINATION_KEYS;
 use super::key_table::KEYS;
 use super::keys::{Key, Kind, Place, Value};
 use super::layers::MergedValues;
-use super::path::{DESTINATION_KEYS, KeyPath, Scope};
+use super::path::{KeyPath, Scope};
 use super::resolve::ParsedValues;
 use super::route_config;
 use super::secret::SecretUrl;
@@ -108,7 +109,7 @@ impl Listing<'_> {
     fn add_source_brokers(&mut self, source: &KeyPath) {
         // Each `full_name` is complete, such as `source.nats.stream`, and needs only the source's indexes.
         for (full_name, key) in self.merged.registry.source_paths() {
-            self.add_if_set(key, &source.with_key(full_name));
+            self.add_if_set(key, &source.with_full_key(full_name));
         }
     }
 
@@ -117,7 +118,7 @@ impl Listing<'_> {
             if key.place == Place::RelayOrRoute {
                 self.add_override(key, route);
             } else if is_only_in_routes(key) {
-                self.add_value_or_default(key, &route.table().with_key(key.canonical_path()));
+                self.add_value_or_default(key, &route.table().with_full_key(key.canonical_path()));
             }
         }
         self.add_brokers(route);
@@ -187,12 +188,12 @@ impl Listing<'_> {
 }
 
 fn keys_of(table: &'static str) -> impl Iterator<Item = &'static Key> {
-    KEYS.iter().filter(move |key| key.place == Place::Table(table))
+    KEYS.iter().filter(move |key| key.place == Place::Section(table))
 }
 
 /// Whether the key belongs to `[[route]]` or `[route.match]`, and cannot be set in `[relay]`.
 fn is_only_in_routes(key: &Key) -> bool {
-    matches!(key.place, Place::Table(table) if table.starts_with("route"))
+    matches!(key.place, Place::Section(table) if table.starts_with("route"))
 }
 
 fn redacted_text(key: &Key, value: &Value) -> String {
@@ -209,7 +210,7 @@ fn redacted_text(key: &Key, value: &Value) -> String {
 }
 
 fn is_template(key: &Key) -> bool {
-    key.place == Place::Table("route") && matches!(key.name, "headers" | "body")
+    key.place == Place::Section("route") && matches!(key.name, "headers" | "body")
 }
 
 /// Formats a value in configuration syntax, including any secret.

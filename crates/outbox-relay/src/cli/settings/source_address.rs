@@ -9,18 +9,17 @@
 //! If the URL and the table set the same option, the one with the higher *precedence* applies: `--set` overrides an
 //! environment variable, which overrides the configuration file. Setting it in both with equal precedence is an error.
 
-use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::fmt;
 
 use outbox_core::ConfigError;
 
-use super::keys::{Value, parse_url};
-use super::layers::{Raw, RawEntry};
+use super::keys::Value;
 use super::lookup::Lookup;
 use super::path::KeyPath;
-use super::resolve::{self, ParsedEntry};
+use super::resolve::ParsedEntry;
 use super::source_keys;
+use super::source_url::SourceUrl;
 use crate::admin::failure::problem::{InvalidInput, list};
 use crate::url::parse::{self, BrokerOptions};
 
@@ -57,38 +56,20 @@ impl SourceAddress {
 
     /// Merges the URL, its secret files and the broker table.
     fn combine(lookup: &Lookup<'_>, source_path: &KeyPath) -> Result<Self, InvalidInput> {
-        let url_path = source_path.child("url");
-        let url = lookup.value(&url_path);
-        let parsed_url = match url.as_ref().and_then(Value::read_text) {
-            Some(text) => Some(parse_url(&text).map_err(|problem| lookup.problem(&url_path, problem))?),
+        let url_value = lookup.value(&source_path.child("url"));
+        let url = match url_value.as_ref().and_then(Value::read_text) {
+            Some(text) => Some(SourceUrl::parse(lookup, source_path, &text)?),
             None => None,
         };
 
-        // Without a URL, this is the precedence of a default, which is the lowest.
-        let url_precedence = lookup.origin(&url_path).precedence();
-        let broker = only_broker(lookup, source_path, parsed_url.as_ref(), url_precedence)?;
+        let broker = only_broker(lookup, source_path, url.as_ref())?;
+        let table = keys_in_broker_table(lookup, source_path, broker);
+        let overrides = match &url {
+            Some(url) => url.overrides(table)?,
+            None => table.into_iter().map(|(name, entry)| (name, entry.value.clone())).collect(),
+        };
 
-        let url_options = parsed_url.map(|options| options.values).unwrap_or_default();
-        let secrets = read_secret_files(lookup, source_path, broker, &url_options)?;
-
-        let mut overrides = secrets.clone();
-        for (name, table_entry) in keys_in_broker_table(lookup, source_path, broker) {
-            let is_in_url = url_options.contains_key(name) || secrets.contains_key(name);
-            if is_in_url {
-                match url_precedence.cmp(&table_entry.origin.precedence()) {
-                    Ordering::Greater => continue, // the URL wins
-                    Ordering::Less => {}           // the table wins
-                    Ordering::Equal => {
-                        let other = source_path.child(broker).child(name);
-                        let problem = format!("contradicts `{other}`, which is set in the same place");
-                        return Err(lookup.problem(&url_path, problem));
-                    }
-                }
-            }
-            overrides.insert(name, table_entry.value.clone());
-        }
-
-        Ok(Self { source_path: source_path.clone(), broker, url, overrides })
+        Ok(Self { source_path: source_path.clone(), broker, url: url_value, overrides })
     }
 
     /// Returns the combined options. Reads each secret file again, so the result has its current content.
@@ -101,23 +82,29 @@ impl SourceAddress {
         for (&name, value) in &self.overrides {
             // The value replaces both forms of the URL's option, such as `password` and `password_file`.
             options.values.remove(&format!("{name}_file"));
-            if let Some(text) = value.read_text() {
+            if let Some(text) = value.read_as_url_option() {
                 options.values.insert(name.to_owned(), text);
             }
         }
         Ok(options)
     }
 
-    /// Attributes an error of the subscriber to the `url` key, or to a key of the broker table. A secret that the URL
-    /// names by its file counts as a key of the table.
-    pub(crate) fn attribute_to_key(&self, error: ConfigError) -> InvalidInput {
-        let is_written_in_url = self.url.is_some() && !self.overrides.contains_key(&*error.field);
-        if is_written_in_url {
-            let problem = if error.field == "url" { error.problem } else { format!("option {error}") };
-            InvalidInput::new(self.source_path.child("url").to_string(), problem)
-        } else {
-            InvalidInput::new(self.source_path.child(self.broker).child(&error.field).to_string(), error.problem)
+    /// Turns an error of the subscriber, which names an option, into a problem with the key that the user must change.
+    /// If the option `stream` "is missing", that is one of:
+    ///
+    /// - `source.url: option stream: is missing`, if the source has a URL and nothing overrides that option;
+    /// - `source.nats.stream: is missing` otherwise.
+    pub(crate) fn problem_at_key(&self, error: ConfigError) -> InvalidInput {
+        let ConfigError { field: option, problem, .. } = error;
+
+        let blames_url = self.url.is_some() && !self.overrides.contains_key(&*option);
+        if !blames_url {
+            return InvalidInput::new(self.source_path.child(self.broker).child(&option).to_string(), problem);
         }
+
+        let is_about_whole_url = option == "url";
+        let problem = if is_about_whole_url { problem } else { format!("option {option}: {problem}") };
+        InvalidInput::new(self.source_path.child("url").to_string(), problem)
     }
 }
 
@@ -135,17 +122,20 @@ impl fmt::Debug for SourceAddress {
 fn only_broker(
     lookup: &Lookup<'_>,
     source_path: &KeyPath,
-    parsed_url: Option<&BrokerOptions>,
-    url_precedence: u8,
+    url: Option<&SourceUrl<'_>>,
 ) -> Result<&'static str, InvalidInput> {
     let mut brokers = Vec::new();
-    if let Some(options) = parsed_url {
-        brokers.push(options.broker);
+    if let Some(url) = url {
+        brokers.push(url.broker());
     }
-    for (name, _) in source_keys::BY_BROKER {
-        let keys = keys_in_broker_table(lookup, source_path, name);
-        let is_set = keys.values().any(|parsed| parsed.origin.precedence() >= url_precedence);
-        if is_set && !brokers.contains(&name) {
+
+    for name in source_keys::broker_names() {
+        let table = keys_in_broker_table(lookup, source_path, name);
+        let is_in_effect = match url {
+            Some(url) => table.values().any(|entry| !url.outranks(entry)),
+            None => !table.is_empty(),
+        };
+        if is_in_effect && !brokers.contains(&name) {
             brokers.push(name);
         }
     }
@@ -161,51 +151,18 @@ fn only_broker(
     }
 }
 
-/// Reads the file of each `<secret>_file` option of the URL. For `password_file=/run/secret`, the result has the name
-/// `password`, with a value that reads that file.
-fn read_secret_files(
-    lookup: &Lookup<'_>,
-    source_path: &KeyPath,
-    broker: &str,
-    url_options: &BTreeMap<String, String>,
-) -> Result<BTreeMap<&'static str, Value>, InvalidInput> {
-    let registry = &lookup.merged.registry;
-    let url_path = source_path.child("url");
-
-    let mut secrets = BTreeMap::new();
-    for (option_name, file_name) in url_options {
-        // An option has the same definition as the key of its name in the broker table.
-        let option_path = source_path.child(broker).child(option_name);
-        let secret_name = match registry.find(&option_path.key) {
-            Some(definition) if definition.is_file_form => definition.key.name,
-            _ => continue,
-        };
-        if url_options.contains_key(secret_name) {
-            return Err(lookup.problem(&url_path, format!("has both `{secret_name}` and `{option_name}`")));
-        }
-
-        // Parse it as that key, which reads and validates the file.
-        let entry = RawEntry { raw: Raw::Untyped(file_name.clone()), origin: lookup.origin(&url_path).clone() };
-        secrets.insert(secret_name, resolve::parse_entry(registry, &option_path, &entry)?);
-    }
-    Ok(secrets)
-}
-
 /// Returns the keys that are set in the source's table for `broker`, by name.
 fn keys_in_broker_table<'a>(
     lookup: &Lookup<'a>,
     source_path: &KeyPath,
     broker: &str,
 ) -> BTreeMap<&'static str, &'a ParsedEntry> {
-    // The registry lists the keys of all brokers by their full names, such as `source.nats.stream`.
-    let prefix = format!("source.{broker}.");
+    let table_path = source_path.child(broker);
 
     let mut keys = BTreeMap::new();
-    for (full_name, key) in lookup.merged.registry.source_paths() {
-        if full_name.starts_with(&prefix)
-            && let Some(parsed) = lookup.values.get(&source_path.with_key(full_name))
-        {
-            keys.insert(key.name, parsed);
+    for key in lookup.merged.registry.keys_of_source_broker(broker) {
+        if let Some(entry) = lookup.values.get(&table_path.child(key.name)) {
+            keys.insert(key.name, entry);
         }
     }
     keys

@@ -3,7 +3,7 @@
 use super::keys::{Key, KeyDefault, Kind, Place, key};
 
 const fn option(name: &'static str, kind: Kind) -> Key {
-    key(Place::Table("source"), name, kind, KeyDefault::Described(""), "")
+    key(Place::Section("source"), name, kind, KeyDefault::Described(""), "")
 }
 
 pub(super) const SHARED: &[Key] = &[option("format", Kind::Text), option("cloudevents_source", Kind::Text)];
@@ -40,7 +40,12 @@ pub(super) const BY_BROKER: [(&str, &[Key]); 5] = [
     ("sqs", &[option("visibility_timeout", Kind::Duration)]),
 ];
 
+/// The names of the brokers that have a subscriber.
+pub(super) fn broker_names() -> impl Iterator<Item = &'static str> {
+    BY_BROKER.into_iter().map(|(name, _)| name)
+}
+
 /// Whether the path is that of a source's broker table.
 pub(super) fn is_table(path: &str) -> bool {
-    BY_BROKER.iter().any(|(broker, _)| path.strip_prefix("source.") == Some(broker))
+    broker_names().any(|broker| path.strip_prefix("source.") == Some(broker))
 }

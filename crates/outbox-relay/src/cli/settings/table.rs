@@ -27,12 +27,6 @@ use crate::url::{self, parse::BrokerOptions};
 /// The name of the table that drops a route's events. It is not a broker, so lists of brokers leave it out.
 pub(crate) const DISCARD: &str = "discard";
 
-/// A placeholder in [`Broker::destination_keys`], which adds an empty value.
-///
-/// The first brokers share one layout of five slots: `url`, `brokers`, `queue_url`, `exchange` and `topic`. Each fills
-/// the slots that it lacks with this, which keeps its hash equal to that of earlier releases.
-pub(crate) const UNUSED_SLOT: &str = "";
-
 /// An entry of the publisher registry: everything that the binary needs to know about one broker.
 #[derive(Debug, Clone)]
 pub(crate) struct Broker {
@@ -42,13 +36,12 @@ pub(crate) struct Broker {
     #[cfg_attr(not(test), expect(dead_code, reason = "read by the test that writes the reference page"))]
     pub(crate) about: &'static str,
     pub(crate) keys: &'static [Key],
-    /// The keys whose values identify the destination. Relays of different releases compare a hash of the values, so a
-    /// released list must not change.
-    pub(crate) destination_keys: &'static [&'static str],
+    /// The keys whose values say where events go, for [`Table::identity`].
+    pub(crate) destination_keys: DestinationKeys,
     /// The keys that hold URLs, whose embedded credentials are redacted from errors.
     pub(crate) url_keys: &'static [&'static str],
     /// The keys that are used literally but could be mistaken for templates. A placeholder in one causes a warning.
-    pub(crate) literal_keys: &'static [&'static str],
+    pub(crate) non_template_keys: &'static [&'static str],
     /// Whether the destination is a single stream of lines, which allows only one route and the `plain` format.
     pub(crate) is_line_stream: bool,
     /// Renders the `[route.<name>]` table that `init` writes.
@@ -64,11 +57,40 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
+    /// The values of the fields that a broker's description leaves out.
+    pub(crate) const DEFAULTS: Self = Self {
+        name: "",
+        about: "",
+        keys: &[],
+        destination_keys: DestinationKeys::Listed(&[]),
+        url_keys: &[],
+        non_template_keys: &[],
+        is_line_stream: false,
+        init_template: String::new,
+        log_targets: &[],
+        muted_log_targets: &[],
+        messaging_system: "",
+        support: Support::Disabled,
+    };
+
     /// Whether this is the built-in `[route.discard]`, and not a custom publisher that has taken its name.
     pub(crate) fn discards(&self) -> bool {
         self.name == DISCARD && !matches!(self.support, Support::Custom(_))
     }
 }
+
+/// Which values make up a destination's [`Table::identity`]. Relays of different releases compare a hash of that text,
+/// so neither the variant nor the keys of a released broker may change.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum DestinationKeys {
+    /// The values of these keys, in this order.
+    Listed(&'static [&'static str]),
+    /// One value for each of the [`PADDED_KEYS`], which is empty unless the key is among these.
+    Padded(&'static [&'static str]),
+}
+
+/// The keys that earlier releases put into the identity of every broker, whether it had them or not.
+const PADDED_KEYS: [&str; 5] = ["url", "brokers", "queue_url", "exchange", "topic"];
 
 pub(crate) type BuildResult = Result<Arc<dyn Publisher>, CommandError>;
 
@@ -101,7 +123,6 @@ pub(crate) enum Support {
     /// A publisher that a custom binary has registered.
     Custom(&'static dyn Factory),
     /// The binary was built without the broker's feature.
-    #[allow(dead_code, reason = "unused if all brokers are compiled in")]
     Disabled,
 }
 
@@ -130,7 +151,7 @@ impl Table {
 
     /// The path of the route or destination that has this table, such as `route[0]`.
     pub(super) fn scope_path(&self) -> String {
-        self.path.with_key("route").to_string()
+        self.path.scope().map(|scope| scope.to_string()).unwrap_or_default()
     }
 
     /// The broker's name.
@@ -148,12 +169,8 @@ impl Table {
     }
 
     /// The value of a text key. A secret that was given as `<key>_file` is read from its file again on each call.
-    pub(crate) fn text(&self, name: &str) -> Option<String> {
-        match self.values.get(name)? {
-            Value::Text(text) => Some(text.clone()),
-            Value::SecretFile(source) => Some(source.current()),
-            _ => None,
-        }
+    pub(crate) fn read_text(&self, name: &str) -> Option<String> {
+        self.values.get(name)?.read_text()
     }
 
     /// The items of a list. It is empty if the key is not set.
@@ -172,27 +189,33 @@ impl Table {
     }
 
     /// A hash of the table's text values and of the files that they name, to detect a changed secret or certificate.
-    pub(crate) fn files_digest(&self) -> u64 {
+    pub(crate) fn content_digest(&self) -> u64 {
         let mut digest = DefaultHasher::new();
         for key in self.broker.keys {
-            // For a key that names a file, such as `ca_file`, hash the content. `text` itself returns the current
-            // content of a secret's file.
-            match (key.kind, self.text(key.name)) {
+            match (key.kind, self.read_text(key.name)) {
+                // The value is only a path, as for `ca_file`, so read the file here.
                 (Kind::Path, Some(path)) if is_file(&path) => std::fs::read(path).ok().hash(&mut digest),
-                (_, text) => text.hash(&mut digest),
+                // For a secret that was given as a file, the value is the current content already.
+                (_, value) => value.hash(&mut digest),
             }
         }
         digest.finish()
     }
 
-    /// Describes the destination without credentials, so that rotating them does not change the description.
+    /// Describes the destination without credentials, so that rotating them does not change the description. It is the
+    /// broker's name and the values of its [`DestinationKeys`], separated by spaces.
     pub(crate) fn identity(&self) -> String {
+        let values: Vec<Option<String>> = match self.broker.destination_keys {
+            DestinationKeys::Listed(keys) => keys.iter().map(|key| self.read_text(key)).collect(),
+            DestinationKeys::Padded(keys) => {
+                PADDED_KEYS.iter().map(|key| if keys.contains(key) { self.read_text(key) } else { None }).collect()
+            }
+        };
+
         let mut description = self.name().to_owned();
-        for key in self.broker.destination_keys {
-            // An unset key and an `UNUSED_SLOT` both add an empty value.
-            let value = self.text(key).unwrap_or_default();
+        for value in values {
             description.push(' ');
-            description.push_str(without_credentials(&value));
+            description.push_str(without_credentials(&value.unwrap_or_default()));
         }
         description
     }
@@ -201,23 +224,22 @@ impl Table {
     pub(crate) fn redactor(&self) -> Redactor {
         let mut redactor = Redactor::default();
         for key in self.broker.keys {
-            let Some(text) = self.text(key.name) else { continue };
+            let Some(value) = self.read_text(key.name) else { continue };
 
             if self.broker.url_keys.contains(&key.name) {
-                redactor.add_urls(&text);
-            } else if self.names_secret_file(key) && is_file(&text) {
-                // The publisher reads this secret file itself, so `text` is only its path. Read the secret to redact
-                // it.
-                redactor.add(&secret_file::read(&text).unwrap_or_default());
+                redactor.add_urls(&value);
+            } else if self.is_path_of_secret(key) && is_file(&value) {
+                let secret = secret_file::read(&value).unwrap_or_default();
+                redactor.add(&secret);
             } else if key.is_secret() {
-                redactor.add(&text);
+                redactor.add(&value);
             }
         }
         redactor
     }
 
-    /// Whether the key is `<secret>_file` for one of the broker's secret keys.
-    fn names_secret_file(&self, key: &Key) -> bool {
+    /// Whether the key is a `<secret>_file` that the publisher reads itself, so that its value is only a path.
+    fn is_path_of_secret(&self, key: &Key) -> bool {
         let Some(secret) = key.name.strip_suffix("_file") else { return false };
         self.broker.keys.iter().any(|other| other.name == secret && other.is_secret())
     }
@@ -226,7 +248,7 @@ impl Table {
     pub(crate) fn to_options(&self) -> BrokerOptions {
         let mut options = BTreeMap::new();
         for (&name, value) in &self.values {
-            if let Some(text) = value.read_text() {
+            if let Some(text) = value.read_as_url_option() {
                 options.insert(name.to_owned(), text);
             }
         }

@@ -35,7 +35,7 @@ pub(super) fn read(
             Ok(extended) => template = Some(extended),
             Err(error) => {
                 // The error may name something within the key, such as one header.
-                let key = path.with_key("route").child(&error.field).to_string();
+                let key = path.with_full_key("route").child(&error.field).to_string();
                 return Err(InvalidInput::new(key, error.problem).at(lookup.origin(&path)));
             }
         }
@@ -124,7 +124,7 @@ fn refusal_by_broker(name: &str, broker: &Table) -> Option<&'static str> {
 fn is_dropped_by_format(name: &str, format: &Format, broker: &Table) -> bool {
     let cloudevents_prefix = match broker.name() {
         "kafka" => "ce_".to_owned(),
-        _ => broker.text("cloudevents_prefix").unwrap_or_else(|| "ce-".to_owned()),
+        _ => broker.read_text("cloudevents_prefix").unwrap_or_else(|| "ce-".to_owned()),
     };
 
     let event = NewEvent::new("a", "a", "a", Payload::raw_json("1")).with_header(name, "a");

@@ -78,7 +78,7 @@ fn of_webhook(table: &Table) -> Vec<String> {
     let path = table.path();
     let mut warnings = Vec::new();
 
-    let headers = table.text("headers").and_then(|json| parse_table(&json).ok()).unwrap_or_default();
+    let headers = table.read_text("headers").and_then(|json| parse_table(&json).ok()).unwrap_or_default();
     for (name, value) in headers {
         if find_placeholder(&value).is_some() {
             warnings.push(format!(
@@ -88,7 +88,7 @@ fn of_webhook(table: &Table) -> Vec<String> {
         }
     }
 
-    if table.text("authorization").is_some_and(|value| find_placeholder(&value).is_some()) {
+    if table.read_text("authorization").is_some_and(|value| find_placeholder(&value).is_some()) {
         warnings.push(format!("{path}.authorization is not a template and is used literally; use several routes"));
     }
     warnings

@@ -1,18 +1,21 @@
 //! Adds the values of a TOML file to the configuration.
 //!
-//! The reader walks the document and gives `MergedValues` each value under its *path*, such as `route[1].kafka.topic`,
-//! with the line on which it was set. It checks only the shape of the top-level tables and of lists such as
-//! `[[route]]`. Unknown keys and invalid values are reported later, in the same way as for variables and flags.
+//! [`FileReader`] walks the document and gives `MergedValues` each value under its *path*, with the line on which it
+//! was set. It checks only the shape of the top-level tables and of lists such as `[[route]]`. Unknown keys and invalid
+//! values are reported later, in the same way as for environment variables and flags.
 //!
-//! A path keeps its list indexes apart from its `key`, which names a definition. A destination shares the definitions
-//! of a route, so `route[0].destination[1].format` has the key `route.format`, and only its indexes tell it apart.
+//! A path keeps the list indexes apart from the dotted name, and a destination uses the same names as a route:
+//!
+//! ```text
+//! route[1].kafka.topic            KeyPath { route: 1, key: "route.kafka.topic" }
+//! route[1].destination[0].format  KeyPath { route: 1, destination: 0, key: "route.format" }
+//! ```
 
 use toml::de::{DeArray, DeTable, DeValue};
 
-use super::keys::Kind;
 use super::layers::{MAX_LIST_ITEMS, MergedValues, Raw, RawEntry};
 use super::path::KeyPath;
-use super::source_keys;
+use super::{source_keys, toml_value};
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin};
 
 /// Parses a configuration file. Errors never quote its text, which may contain secrets.
@@ -59,32 +62,26 @@ impl FileReader<'_> {
         }
 
         let path = KeyPath::top_level(name);
-        match (name, content) {
-            ("route" | "consumer", DeValue::Table(_)) => {
-                return Err(InvalidInput::new(name, "is a list").remedy(format!("write `[[{name}]]`")));
-            }
-            ("source", DeValue::Array(_)) => {
-                let problem = InvalidInput::new(name, "is one table, not a list");
-                return Err(problem.remedy("for several, write `[[consumer]]` and `[[consumer.source]]`"));
-            }
-            ("route", DeValue::Array(items)) => self.add_list(List::Routes, &path, items),
-            ("consumer", DeValue::Array(items)) => self.add_list(List::Consumers, &path, items),
-            (_, DeValue::Table(entries)) => self.add_table(&path, entries),
-            _ => return Err(InvalidInput::new(name, "is a table, not a value")),
+        let must_be_list = matches!(name, "route" | "consumer");
+        match content {
+            DeValue::Array(items) if name == "route" => self.add_list(List::Routes, &path, items),
+            DeValue::Array(items) if name == "consumer" => self.add_list(List::Consumers, &path, items),
+            DeValue::Table(entries) if !must_be_list => self.add_table(&path, entries),
+            _ => return Err(wrong_shape(name, content)),
         }
         Ok(())
     }
 
     /// Adds each table of a list such as `[[route]]`, under a path that has the table's index.
     fn add_list(&mut self, list: List, path: &KeyPath, items: &DeArray<'_>) {
-        // Each list has a far lower limit of its own, so the reader of a longer list still reports it as too long.
+        // The excess tables are dropped silently, because later validation rejects a list that is this long anyway.
         for (index, item) in items.iter().enumerate().take(MAX_LIST_ITEMS) {
             let table = list.item(path, index);
             let origin = self.origin(item.span().start);
 
             match item.get_ref() {
                 DeValue::Table(entries) => {
-                    self.merged.list_items.insert(table.clone(), origin);
+                    self.merged.array_tables.insert(table.clone(), origin);
                     self.add_table(&table, entries);
                 }
                 _ => self.merged.problems.push(InvalidInput::new(table.to_string(), "is not a table").at(&origin)),
@@ -122,35 +119,18 @@ impl FileReader<'_> {
         {
             return Content::List(list, items);
         }
-        if let Some(text) = self.structured_value_as_text(path, value) {
+
+        // A key such as `headers` takes a whole table or array as its value. That is passed on as text, without a TOML
+        // type to check, just as if an environment variable had set it.
+        if let Some(definition) = self.merged.registry.find(&path.key)
+            && let Some(text) = toml_value::to_variable_text(definition.key.kind, value)
+        {
             return Content::Value(Raw::Untyped(text));
         }
 
         match value {
             DeValue::Table(subtable) if self.is_subtable(path) => Content::Subtable(subtable),
-            _ => Content::Value(to_raw(value)),
-        }
-    }
-
-    /// If the key can take a table or an array as its value, returns the text that a variable would have for this
-    /// value, so that one parser serves both. Returns `None` for any other key.
-    fn structured_value_as_text(&self, path: &KeyPath, value: &DeValue<'_>) -> Option<String> {
-        let definition = self.merged.registry.find(&path.key)?;
-
-        match (definition.key.kind, value) {
-            // An array of tables, such as `[[capture.table]]`.
-            (Kind::Tables, _) => Some(to_json(value).to_string()),
-            // Any value, such as a route's `body`. A variable has a string without quotes, and the rest as JSON.
-            (Kind::Any, _) => match to_json(value) {
-                serde_json::Value::String(text) => Some(text),
-                json => Some(json.to_string()),
-            },
-            // A table of strings. A member that is not a string becomes `null`, which the key's parser refuses.
-            (Kind::SecretTable, DeValue::Table(table)) => {
-                let members = table.iter().map(|(name, value)| (name.get_ref().to_string(), value.get_ref().as_str()));
-                Some(members.collect::<serde_json::Value>().to_string())
-            }
-            _ => None,
+            _ => Content::Value(toml_value::to_raw(value)),
         }
     }
 
@@ -158,7 +138,7 @@ impl FileReader<'_> {
     /// table of a source, route or destination.
     fn is_subtable(&self, path: &KeyPath) -> bool {
         // A destination has no filter of its own.
-        let is_filter = path.key == "route.match" && path.destination.is_none();
+        let is_filter = path.key == "route.match" && !path.is_in_destination();
         is_filter || source_keys::is_table(&path.key) || self.merged.registry.broker_named_by(&path.key).is_some()
     }
 
@@ -196,6 +176,19 @@ impl FileReader<'_> {
     }
 }
 
+/// Returns the error for a known top-level name whose content has the wrong shape. Each message states the shape that
+/// the name must have, and not the one that was found.
+fn wrong_shape(name: &str, found: &DeValue<'_>) -> InvalidInput {
+    match (name, found) {
+        ("route" | "consumer", DeValue::Table(_)) => {
+            InvalidInput::new(name, "is a list").remedy(format!("write `[[{name}]]`"))
+        }
+        ("source", DeValue::Array(_)) => InvalidInput::new(name, "is one table, not a list")
+            .remedy("for several, write `[[consumer]]` and `[[consumer.source]]`"),
+        _ => InvalidInput::new(name, "is a table, not a value"),
+    }
+}
+
 /// What an entry of a table is.
 enum Content<'v, 'i> {
     /// A list of tables, such as `[[route.destination]]`.
@@ -222,7 +215,7 @@ impl List {
             "consumer.source" => Some(Self::Sources),
             "consumer.route" => Some(Self::Routes),
             // A destination has no destinations of its own.
-            "route.destination" if path.destination.is_none() => Some(Self::Destinations),
+            "route.destination" if !path.is_in_destination() => Some(Self::Destinations),
             _ => None,
         }
     }
@@ -230,53 +223,13 @@ impl List {
     /// The path of one table of the list at `path`. It has the indexes of the enclosing lists, and its own.
     fn item(self, path: &KeyPath, index: usize) -> KeyPath {
         match self {
-            Self::Consumers => KeyPath { consumer: Some(index), ..path.with_key("consumer") },
-            Self::Sources => KeyPath { source: Some(index), ..path.with_key("source") },
-            Self::Routes => KeyPath { route: Some(index), ..path.with_key("route") },
-            Self::Destinations => KeyPath { destination: Some(index), ..path.with_key("route") },
+            Self::Consumers => KeyPath { consumer: Some(index), ..path.with_full_key("consumer") },
+            // The keys of a consumer's sources and routes have no `consumer.` prefix, only the consumer's index.
+            Self::Sources => KeyPath { source: Some(index), ..path.with_full_key("source") },
+            Self::Routes => KeyPath { route: Some(index), ..path.with_full_key("route") },
+            // A destination uses the keys of a route. Only the index tells it apart.
+            Self::Destinations => KeyPath { destination: Some(index), ..path.with_full_key("route") },
         }
-    }
-}
-
-fn to_raw(value: &DeValue<'_>) -> Raw {
-    match value {
-        DeValue::String(text) => Raw::String(text.clone().into_owned()),
-        // The keys parse only decimal digits, so an integer such as `0x10` is refused like any other type.
-        DeValue::Integer(number) if number.radix() == 10 => Raw::Integer(number.as_str().to_owned()),
-        DeValue::Array(items) => to_raw_list(items),
-        DeValue::Boolean(switch) => Raw::Boolean(*switch),
-        other => Raw::OtherType(other.type_str()),
-    }
-}
-
-/// Converts an array. Only arrays of strings are supported.
-fn to_raw_list(items: &DeArray<'_>) -> Raw {
-    let mut strings = Vec::new();
-    for item in items.iter() {
-        let DeValue::String(text) = item.get_ref() else { return Raw::OtherType("array") };
-        strings.push(text.clone().into_owned());
-    }
-    Raw::List(strings)
-}
-
-/// Converts a TOML value to JSON. A number that JSON cannot hold becomes text.
-fn to_json(value: &DeValue<'_>) -> serde_json::Value {
-    match value {
-        DeValue::String(text) => text.as_ref().into(),
-        DeValue::Boolean(switch) => (*switch).into(),
-        DeValue::Array(items) => items.iter().map(|item| to_json(item.get_ref())).collect(),
-        DeValue::Table(table) => {
-            table.iter().map(|(key, item)| (key.get_ref().to_string(), to_json(item.get_ref()))).collect()
-        }
-        DeValue::Integer(number) => match i64::from_str_radix(number.as_str(), number.radix()) {
-            Ok(integer) => integer.into(),
-            Err(_) => number.as_str().into(),
-        },
-        DeValue::Float(number) => match number.as_str().parse().ok().and_then(serde_json::Number::from_f64) {
-            Some(finite) => finite.into(),
-            None => number.as_str().into(),
-        },
-        DeValue::Datetime(time) => time.to_string().into(),
     }
 }
 

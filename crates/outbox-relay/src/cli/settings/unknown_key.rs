@@ -4,8 +4,9 @@
 //! wrong table, a misspelt name, and a table that is written as a value. A *broker table* is a subtable of a route or
 //! destination, such as `[route.kafka]`.
 
+use super::key_groups::{CONSUMER_KEYS, DESTINATION_KEYS, QUEUE_KEY};
 use super::keys::{Key, Place};
-use super::path::{CONSUMER_KEYS, DESTINATION_KEYS, KeyPath, QUEUE_KEY, Scope};
+use super::path::{KeyPath, Scope};
 use super::registry::Registry;
 use super::variables;
 use crate::admin::failure::problem::{InvalidInput, Origin, list, nearest};
@@ -63,7 +64,7 @@ impl UnknownKey<'_> {
         known.push("route.destination".to_owned());
         let siblings = self.siblings(&known);
         if let Some(near) = nearest(self.name, siblings.iter().copied()) {
-            return Some(format!("did you mean `{}`?", self.path.with_key(self.table).child(near)));
+            return Some(format!("did you mean `{}`?", self.path.with_full_key(self.table).child(near)));
         }
 
         let listed = list(&siblings);
@@ -123,9 +124,9 @@ impl UnknownKey<'_> {
 
         // A key of another broker is never what the user meant.
         let key = self.registry.keys().find(|key| key.name == self.name && !self.is_of_other_broker(key))?;
-        let intended = self.path.with_key(key.canonical_path());
+        let intended = self.path.with_full_key(key.canonical_path());
 
-        if self.table == "route" && key.place == Place::Table("relay") {
+        if self.table == "route" && key.place == Place::Section("relay") {
             Some(format!("it can't be set per route; set `{intended}`"))
         } else {
             Some(format!("did you mean `{intended}`?"))
@@ -146,7 +147,7 @@ impl UnknownKey<'_> {
 
     /// Whether the unknown key is in a broker table, and `key` belongs to a broker table too.
     fn is_of_other_broker(&self, key: &Key) -> bool {
-        self.is_broker_table(self.table) && matches!(key.place, Place::Table(other) if self.is_broker_table(other))
+        self.is_broker_table(self.table) && matches!(key.place, Place::Section(other) if self.is_broker_table(other))
     }
 
     fn is_broker_table(&self, table: &str) -> bool {

@@ -3,6 +3,7 @@
 use std::ffi::{OsStr, OsString};
 
 use super::layers::{MAX_LIST_ITEMS, MergedValues, Raw, RawEntry};
+use super::only_consumer::pin_schema_if_renamed;
 use super::path::KeyPath;
 use super::registry::Registry;
 use super::secret_file;
@@ -22,7 +23,7 @@ pub(super) fn add(merged: &mut MergedValues, env: &[(OsString, OsString)]) {
             continue;
         };
 
-        merged.pin_schema_if_renamed(&written);
+        pin_schema_if_renamed(merged, &written);
         let path = merged.aliases.resolve(written);
         match parse_value(&name, value) {
             Ok(raw) => layer.push((path, RawEntry { raw, origin: Origin::Env(name) })),
@@ -44,7 +45,7 @@ pub(super) fn unknown(registry: &Registry, name: &str) -> InvalidInput {
     }
 
     // Suggest a variable with the same indexes.
-    let known: Vec<String> = keys.iter().map(|key| path.with_key(key).variable()).collect();
+    let known: Vec<String> = keys.iter().map(|key| path.with_full_key(key).variable()).collect();
     InvalidInput::new(name, "unknown variable").nearest(name, known.iter().map(String::as_str))
 }
 

@@ -44,8 +44,8 @@ fn of_overlap(route: &RouteSettings, earlier_routes: &[RouteSettings]) -> Option
 /// Warns about placeholders in keys that are not templates.
 fn of_literal_keys(table: &Table) -> Vec<String> {
     let mut warnings = Vec::new();
-    for key in table.definition().literal_keys {
-        if table.text(key).is_some_and(|text| text.contains('{')) {
+    for key in table.definition().non_template_keys {
+        if table.read_text(key).is_some_and(|text| text.contains('{')) {
             warnings.push(format!(
                 "{}.{key} is not a template and is used literally; use placeholders in `topic`, or several routes",
                 table.path()
@@ -110,7 +110,7 @@ fn of_tombstones(settings: &Settings) -> Option<String> {
     let marks_tombstones = capture.tables.iter().any(|table| table.tombstone_on_null || table.tombstone_on_empty);
     let sends_tombstones = settings
         .destinations()
-        .any(|destination| destination.broker.text("tombstone_header").as_deref() == Some("outbox-null-payload"));
+        .any(|destination| destination.broker.read_text("tombstone_header").as_deref() == Some("outbox-null-payload"));
     if !marks_tombstones || sends_tombstones {
         return None;
     }

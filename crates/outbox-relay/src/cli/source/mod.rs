@@ -3,6 +3,9 @@
 //! A *consumer* receives events from broker subscriptions and stores them in an outbox schema of its own. Its routes
 //! then deliver them, usually to an HTTP *handler*. Its *inbox* is the table of the event IDs that it has received,
 //! which drops duplicates.
+//!
+//! The configuration calls each subscription a source (`SourceSettings`), while the library's `Source` receives from
+//! all subscriptions of one consumer.
 
 mod reloading;
 
@@ -23,15 +26,17 @@ pub(super) fn build(
     database: &PgConfig,
 ) -> Result<Source, CommandError> {
     // Loading ensures that a consumer has at least one subscription.
-    let mut config = SourceConfig::new(consumer.name.clone(), mapped_subscriber(&consumer.sources[0])?);
-    for source in &consumer.sources[1..] {
-        config.subscribers.push(mapped_subscriber(source)?);
+    let subscriptions = &consumer.sources;
+    let mut config = SourceConfig::new(consumer.name.clone(), mapped_subscriber(&subscriptions[0])?);
+    for subscription in &subscriptions[1..] {
+        config.subscribers.push(mapped_subscriber(subscription)?);
     }
 
     // The handler may record event IDs in the same inbox table, under the consumer's name. Use a prefixed name, or the
     // handler would find every event already recorded and drop it as a duplicate.
     config.inbox_name = format!("source:{}", database.schema.as_str());
-    config.handler = Some(hash_of_destinations(routes));
+
+    config.handler = Some(handler_identity(routes));
     config.max_backlog = consumer.max_backlog;
     config.retention = consumer.inbox_retention;
     // The binary migrates only in `migrate up`, not at startup.
@@ -41,26 +46,26 @@ pub(super) fn build(
 }
 
 /// Returns the subscription's subscriber, wrapped in its mapping if it has one.
-fn mapped_subscriber(source: &SourceSettings) -> Result<Box<dyn Subscriber>, CommandError> {
-    let subscriber = subscriber(source)?;
-    let Some(mapping) = source.mapping.as_deref() else { return Ok(Box::new(subscriber)) };
+fn mapped_subscriber(subscription: &SourceSettings) -> Result<Box<dyn Subscriber>, CommandError> {
+    let subscriber = subscriber(subscription)?;
+    let Some(mapping) = subscription.mapping.as_deref() else { return Ok(Box::new(subscriber)) };
 
     let mapped = Mapped::new(subscriber, mapping.clone()).map_err(|error| CommandError::failed(&error))?;
     Ok(Box::new(mapped))
 }
 
 /// Builds a subscriber that picks up rotated credentials. It does not connect, so it fails only for invalid options.
-pub(super) fn subscriber(source: &SourceSettings) -> Result<ReloadingSubscriber, CommandError> {
-    ReloadingSubscriber::new(source.address.clone()).map_err(|errors| {
-        CommandError::Config(errors.into_iter().map(|error| source.address.attribute_to_key(error)).collect())
+pub(super) fn subscriber(subscription: &SourceSettings) -> Result<ReloadingSubscriber, CommandError> {
+    ReloadingSubscriber::new(subscription.address.clone()).map_err(|errors| {
+        CommandError::Config(errors.into_iter().map(|error| subscription.address.problem_at_key(error)).collect())
     })
 }
 
-/// Identifies where the routes deliver.
+/// Identifies a consumer's handler by where the routes deliver.
 ///
 /// Several processes may run the same consumer, but different consumers must not share a schema. To tell them apart,
 /// each stores this value beside its name and subscriptions. It is a hash, because a URL's path may contain a secret.
-fn hash_of_destinations(routes: &[RouteSettings]) -> String {
+fn handler_identity(routes: &[RouteSettings]) -> String {
     let mut destinations: Vec<String> = routes.iter().map(RouteSettings::destination_identity).collect();
     destinations.sort_unstable();
     destinations.dedup();
@@ -97,8 +102,9 @@ pub(super) async fn provision(
     mut subscriber: ReloadingSubscriber,
     mode: Provision,
 ) -> Result<Vec<BrokerObject>, ProvisionError> {
-    // RabbitMQ does not show whether anything feeds a queue, so tell the subscriber about two signs that something
-    // does. The second is a future, which queries the database only if the subscriber awaits it.
+    // RabbitMQ does not show whether anything publishes to a queue. Tell the subscriber what suggests it: that a route
+    // binds the queue, or that the consumer has received events. The database is asked for the latter only if the
+    // subscriber awaits that future.
     let bindings = rabbitmq_bindings(settings);
     let known = KnownUse { of_routes: &bindings, has_received: Box::pin(has_received(outbox)) };
 
@@ -113,7 +119,7 @@ fn rabbitmq_bindings(settings: &Settings) -> Vec<BrokerObject> {
     let mut objects = Vec::new();
     for table in settings.destinations().map(|destination| &destination.broker) {
         // Among the built-in brokers, only RabbitMQ has this key.
-        let Some(exchange) = table.text("exchange") else { continue };
+        let Some(exchange) = table.read_text("exchange") else { continue };
         for binding in table.list("bindings") {
             // A binding is `QUEUE` or `QUEUE=KEY`.
             let queue = binding.split('=').next().unwrap_or_default();
@@ -142,19 +148,26 @@ pub(super) async fn check_database(
     database: &PgConfig,
 ) -> Result<Vec<Finding>, CommandError> {
     let mut findings = Vec::new();
-
-    // Unusable tables are the more serious finding, and they also explain a failure to read the migrations.
-    let inbox_access = check_inbox(database).await;
-    let pending_migrations = describe_pending_migrations(database).await;
-    if let Err(problem) = inbox_access {
-        findings.push(Finding::new("database", Grade::Error, problem));
-    } else if let Ok(Some(pending)) = pending_migrations {
-        findings.push(Finding::new("database", Grade::Warning, format!("{pending}; run `outbox-relay migrate up`")));
-    }
+    findings.extend(check_tables(database).await);
 
     let source = build(consumer, routes, database)?;
     findings.extend(check_schema_owner(&source).await);
     Ok(findings)
+}
+
+/// Returns an error if the consumer's tables are unusable, or else a warning if they need migrations.
+async fn check_tables(database: &PgConfig) -> Option<Finding> {
+    let inbox_access = check_inbox(database).await;
+    let pending_migrations = describe_pending_migrations(database).await;
+
+    match (inbox_access, pending_migrations) {
+        (Err(problem), _) => Some(Finding::new("database", Grade::Error, problem)),
+        (Ok(()), Ok(Some(pending))) => {
+            Some(Finding::new("database", Grade::Warning, format!("{pending}; run `outbox-relay migrate up`")))
+        }
+        // The tables are usable, and no migration is known to be pending.
+        (Ok(()), Ok(None) | Err(_)) => None,
+    }
 }
 
 /// Returns an error if the schema belongs to another consumer, or if its owner cannot be read.
@@ -185,15 +198,15 @@ async fn check_inbox(database: &PgConfig) -> Result<(), String> {
 
 /// Checks that the subscription is reachable, and warns if messages could be lost without notice.
 pub(super) async fn check_subscription(
-    source: &SourceSettings,
+    subscription: &SourceSettings,
     database: &PgConfig,
 ) -> Result<Vec<Finding>, CommandError> {
-    let subscription = &source.subscription;
-    let mut subscriber = subscriber(source)?;
+    let description = &subscription.subscription;
+    let mut subscriber = subscriber(subscription)?;
 
     if let Err(error) = subscriber.check_subscription().await {
         subscriber.close().await;
-        return Ok(vec![Finding::new("source", Grade::Error, format!("{subscription}: {error}"))]);
+        return Ok(vec![Finding::new("source", Grade::Error, format!("{description}: {error}"))]);
     }
     let progress = subscriber.progress().await;
     subscriber.close().await;
@@ -204,9 +217,9 @@ pub(super) async fn check_subscription(
         Err(error) => vec![format!("the lag is unknown: {error}")],
     };
 
-    let mut findings = vec![Finding::new("source", Grade::Ok, format!("{subscription} is reachable"))];
+    let mut findings = vec![Finding::new("source", Grade::Ok, format!("{description} is reachable"))];
     for warning in warnings {
-        findings.push(Finding::new("source", Grade::Warning, format!("{subscription}: {warning}")));
+        findings.push(Finding::new("source", Grade::Warning, format!("{description}: {warning}")));
     }
     Ok(findings)
 }
@@ -216,7 +229,7 @@ async fn risks(progress: &Progress, database: &PgConfig) -> Option<Vec<String>> 
     let mut connection = database.connect().await.ok()?;
     let mut risks = Vec::new();
 
-    // This says why the subscriber cannot see that the broker has deleted messages, although it could.
+    // A limitation, such as a missing permission, keeps the subscriber from noticing that messages were deleted.
     if let Some(limitation) = &progress.limitation {
         risks.push(limitation.clone());
     }

@@ -38,7 +38,7 @@ pub(crate) fn broker<C: DeserializeOwned + 'static>(
         return Err("the config type must be a struct with named fields and without `flatten`");
     };
 
-    let place = Place::Table(format!("route.{name}").leak());
+    let place = Place::Section(format!("route.{name}").leak());
     // These keys have no default and no description, because they are not on the reference page.
     let keys: Vec<Key> =
         field_names.iter().map(|field| key(place, field, kind_of::<C>(field), KeyDefault::Described(""), "")).collect();
@@ -50,17 +50,12 @@ pub(crate) fn broker<C: DeserializeOwned + 'static>(
 
     Ok(Broker {
         name,
-        about: "",
         keys: keys.leak(),
-        destination_keys: &[],
         url_keys: url_keys.leak(),
-        literal_keys: &[],
-        is_line_stream: false,
-        init_template: String::new,
         log_targets: Vec::from_iter(crate_name).leak(),
-        muted_log_targets: &[],
         messaging_system: name,
         support: Support::Custom(Box::leak(Box::new(Custom { formats, build }))),
+        ..Broker::DEFAULTS
     })
 }
 
@@ -111,7 +106,7 @@ impl<C> fmt::Debug for Custom<C> {
 fn config<C: DeserializeOwned>(table: &Table) -> Result<C, CommandError> {
     let mut values = Vec::new();
     for key in table.definition().keys {
-        if let Some(text) = table.text(key.name) {
+        if let Some(text) = table.read_text(key.name) {
             values.push((key.name, text));
         }
     }

@@ -44,7 +44,7 @@ pub(super) fn build(
     build_publisher: impl Fn(&Table, &DestinationSettings) -> BuildResult + Send + 'static,
 ) -> BuildResult {
     // Hash the files before building the publisher, so that a file that changes meanwhile causes another reload.
-    let digest = settings.broker.files_digest();
+    let digest = settings.broker.content_digest();
     let mut loader = Loader { settings: settings.clone(), build_publisher, digest };
     let first = loader.build()?;
 
@@ -255,7 +255,7 @@ impl<F: Fn(&Table, &DestinationSettings) -> BuildResult> Loader<F> {
 
     /// Returns a new client if the files have changed and are valid.
     fn reload(&mut self) -> Option<Client> {
-        let digest = self.settings.broker.files_digest();
+        let digest = self.settings.broker.content_digest();
         if digest == self.digest {
             return None;
         }

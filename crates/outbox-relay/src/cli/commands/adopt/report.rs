@@ -1,7 +1,9 @@
 //! Formats the output of `adopt`, which helps a service move from its existing outbox table to this relay.
 //!
 //! - A *mapping* is a TOML table that says how the table's columns become an event.
-//! - The *evidence* is the reason for each of its inferred TOML keys.
+//! - A *proposal* is a mapping with what `adopt` has found out about the table, wherever the mapping comes from.
+//! - A *shape* is a well-known table layout that `adopt` has recognized.
+//! - The *evidence* is the reason for each inferred key of the mapping.
 //! - The *old relay* is the program that has read the table so far.
 //! - The *cut-over* is the script that forwards new rows to the outbox and hides them from the old relay.
 //! - The *marker* is the columns by which the old relay recognizes sent rows.
@@ -19,8 +21,8 @@ use crate::admin::escape::one_line;
 /// The number of characters after which a sample's value is cut off.
 const MAX_VALUE_CHARS: usize = 200;
 
-/// The column at which notes are wrapped.
-const WIDTH: usize = 116;
+/// The length at which a bullet's text is wrapped, not counting the dash or indentation before it.
+const BULLET_WIDTH: usize = 115;
 
 /// The start of evidence that is only a weak guess.
 const WEAK_EVIDENCE: &str = "CHECK";
@@ -42,7 +44,8 @@ pub(super) struct Report<'a> {
 impl Report<'_> {
     /// Returns valid TOML, in which everything but the mapping is a comment.
     pub(super) fn text(&self) -> String {
-        let mut sections = vec![comment(&[self.title()]) + &self.annotated_mapping()];
+        let mapping_section = comment(&[self.title()]) + &self.annotated_mapping();
+        let mut sections = vec![mapping_section];
         sections.extend(self.notes_section());
         sections.extend(self.old_relay_section());
 
@@ -106,13 +109,13 @@ impl Report<'_> {
     }
 
     fn old_relay_section(&self) -> Option<String> {
-        let suggested_options = &self.proposal.old_relays;
+        let suggested = suggested_options(self.proposal);
         if self.is_old_relay_known {
             let title = "Unless you pass another option, the cut-over hides new rows from the old relay with:";
-            return bullet_list(title, suggested_options);
+            return bullet_list(title, suggested);
         }
 
-        let mut options = suggested_options.clone();
+        let mut options = suggested.to_vec();
         options.push("--delete-rows (if it sends every row that exists)".to_owned());
         options.push("--old-slot SLOT (if it reads the WAL)".to_owned());
         bullet_list("The cut-over needs the option that says how the old relay finds its rows:", &options)
@@ -128,6 +131,7 @@ pub(super) enum Origin {
 }
 
 impl Origin {
+    /// The name in the output, where only an inferred mapping is called a proposal.
     const fn as_str(self) -> &'static str {
         match self {
             Self::Inferred => "proposal",
@@ -139,36 +143,54 @@ impl Origin {
 
 /// Returns what a person should know before running a cut-over: its marker and timing, the weak guesses and the notes.
 pub(super) fn caveats(proposal: &Proposal, old_relay: &OldRelay, forward_at: ForwardAt) -> Vec<String> {
-    let suggested_options = &proposal.old_relays;
-    let mut lines: Vec<_> = suggested_options.iter().map(|option| format!("The table suggests {option}.")).collect();
-
-    let mut unused = proposal.unused.clone();
-    if let OldRelay::Marks { published, pending } = old_relay {
-        lines.push(marker_note(published, pending));
-        // The mapping does not read the marker's columns, but the cut-over does, so they are not unused.
-        unused.retain(|name| published.iter().all(|(column, _)| column != name));
-    }
-
-    // With a slot, rows are always forwarded at the insert, so there is no choice to point out.
-    if !matches!(old_relay, OldRelay::Slot(_)) {
-        let timing = if forward_at == ForwardAt::Insert { AT_INSERT_NOTE } else { AT_COMMIT_NOTE };
-        lines.push(timing.to_owned());
-    }
-
-    let guesses = proposal.evidence.iter().filter(|(_, evidence)| evidence.starts_with(WEAK_EVIDENCE));
-    lines.extend(guesses.map(|(key, evidence)| format!("{key}: {evidence}.")));
-    lines.extend(unused_note(&unused));
+    let mut lines = Vec::new();
+    lines.extend(suggested_options(proposal).iter().map(|option| format!("The table suggests {option}.")));
+    lines.extend(marker_note(old_relay));
+    lines.extend(timing_note(old_relay, forward_at));
+    lines.extend(weak_guesses(proposal));
+    lines.extend(unused_note(&unused_columns(proposal, old_relay)));
     lines.extend_from_slice(&proposal.notes);
     lines
 }
 
-/// Names the marker's values: the `published` ones that hide a new row from the old relay, and the `pending` ones that
-/// hand it back if the cut-over is undone.
-fn marker_note(published: &[(String, String)], pending: &[(String, Option<String>)]) -> String {
+/// The command-line options for the ways in which the old relay may find its rows, each followed by its evidence.
+fn suggested_options(proposal: &Proposal) -> &[String] {
+    &proposal.old_relays
+}
+
+/// If the old relay uses a marker, names its values: the `published` ones that hide a new row from the old relay, and
+/// the `pending` ones that hand it back if the cut-over is undone.
+fn marker_note(old_relay: &OldRelay) -> Option<String> {
+    let OldRelay::Marks { published, pending } = old_relay else { return None };
+
     let published: Vec<String> = published.iter().map(|(column, value)| format!("{column}={value}")).collect();
     let pending: Vec<String> =
         pending.iter().map(|(column, value)| format!("{column}={}", value.as_deref().unwrap_or("NULL"))).collect();
-    format!("New rows get {}, and a rollback restores {}.", published.join(", "), pending.join(", "))
+    Some(format!("New rows get {}, and a rollback restores {}.", published.join(", "), pending.join(", ")))
+}
+
+fn timing_note(old_relay: &OldRelay, forward_at: ForwardAt) -> Option<String> {
+    // With a replication slot, rows are always forwarded at the insert, so there is no choice to point out.
+    if matches!(old_relay, OldRelay::Slot(_)) {
+        return None;
+    }
+
+    let note = if forward_at == ForwardAt::Insert { AT_INSERT_NOTE } else { AT_COMMIT_NOTE };
+    Some(note.to_owned())
+}
+
+fn weak_guesses(proposal: &Proposal) -> Vec<String> {
+    let guesses = proposal.evidence.iter().filter(|(_, evidence)| evidence.starts_with(WEAK_EVIDENCE));
+    guesses.map(|(key, evidence)| format!("{key}: {evidence}.")).collect()
+}
+
+/// The columns that neither the mapping nor the marker uses.
+fn unused_columns(proposal: &Proposal, old_relay: &OldRelay) -> Vec<String> {
+    let marker_columns: Vec<&String> = match old_relay {
+        OldRelay::Marks { published, .. } => published.iter().map(|(column, _value)| column).collect(),
+        _ => Vec::new(),
+    };
+    proposal.unused.iter().filter(|column| !marker_columns.contains(column)).cloned().collect()
 }
 
 fn unused_note(columns: &[String]) -> Option<String> {
@@ -192,30 +214,26 @@ fn bullet_list(title: &str, items: &[String]) -> Option<String> {
 
     let mut lines = vec![title.to_owned()];
     for item in items {
-        lines.extend(bullet(item));
+        for (index, line) in wrap(item).iter().enumerate() {
+            let prefix = if index == 0 { "- " } else { "  " };
+            lines.push(format!("{prefix}{line}"));
+        }
     }
     Some(comment(&lines))
 }
 
-/// Wraps an item at [`WIDTH`]. Its first line starts with a dash, and the others are indented.
-fn bullet(item: &str) -> Vec<String> {
-    /// The length of the dash or space that starts a line.
-    const PREFIX_LEN: usize = 1;
-
-    let mut lines = Vec::new();
-    let mut line = "-".to_owned();
-
-    for word in item.split(' ') {
-        let has_words = line.len() > PREFIX_LEN;
-        if has_words && line.len() + word.len() > WIDTH {
-            lines.push(line);
-            line = " ".to_owned();
+/// Breaks a text at spaces into lines of up to [`BULLET_WIDTH`] bytes. A longer word gets a line of its own.
+fn wrap(text: &str) -> Vec<String> {
+    let mut lines: Vec<String> = Vec::new();
+    for word in text.split(' ') {
+        match lines.last_mut() {
+            Some(line) if line.len() + " ".len() + word.len() <= BULLET_WIDTH => {
+                line.push(' ');
+                line.push_str(word);
+            }
+            _ => lines.push(word.to_owned()),
         }
-        line.push(' ');
-        line.push_str(word);
     }
-
-    lines.push(line);
     lines
 }
 

@@ -86,7 +86,7 @@ pub(super) fn object_warnings(inspected: Result<Vec<BrokerObject>, ProvisionErro
 
 /// Renders a sample topic from values that contain dots, to show how they are escaped before any event is sent.
 pub(super) fn sample_topic(destination: &DestinationSettings, publisher: &dyn Publisher) -> Option<String> {
-    let template = ["topic", "stream", "topic_arn"].into_iter().find_map(|key| destination.broker.text(key))?;
+    let template = ["topic", "stream", "topic_arn"].into_iter().find_map(|key| destination.broker.read_text(key))?;
 
     let mut event = NewEvent::new("order", "42", "order.placed", Payload::raw_json("{}"));
     for name in header_names(&template) {
@@ -106,7 +106,7 @@ fn header_names(template: &str) -> impl Iterator<Item = &str> {
 /// Returns a warning if a template's sample topic has no NATS stream or Kafka topic.
 async fn unusable_sample_topic(destination: &DestinationSettings, publisher: &dyn Publisher) -> Option<String> {
     let Support::Enabled { build, .. } = destination.broker.support() else { return None };
-    let is_template = destination.broker.text("topic")?.contains('{');
+    let is_template = destination.broker.read_text("topic")?.contains('{');
     if !is_template {
         return None;
     }

@@ -25,7 +25,7 @@ pub(super) async fn check(selection: &Selection<'_>) -> Result<Vec<Finding>, Com
         return check_tenants(selection).await;
     }
 
-    let outboxes = selection.configured();
+    let outboxes = selection.known();
     let first = &outboxes[0];
     let mut findings = Box::pin(check_outbox(selection.settings, first, Connections::All)).await?;
 

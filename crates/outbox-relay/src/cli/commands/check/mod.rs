@@ -144,7 +144,7 @@ fn sample_topics(destinations: &[&DestinationSettings], publishers: &[Arc<dyn Pu
 /// Checks each consumer's subscriptions, and the objects that they need at their brokers.
 async fn check_sources(selection: &Selection<'_>) -> Result<Vec<Finding>, CommandError> {
     let mut findings = Vec::new();
-    for outbox in selection.configured() {
+    for outbox in selection.known() {
         let Some(consumer) = outbox.consumer() else { continue };
 
         for source in &consumer.sources {

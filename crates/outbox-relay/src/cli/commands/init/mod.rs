@@ -4,6 +4,7 @@
 //! is a `[[consumer]]` that receives events from a broker, and delivers them to an HTTP handler or to another broker.
 
 mod file;
+mod plan;
 mod templates;
 
 use std::path::Path;
@@ -11,6 +12,7 @@ use std::path::Path;
 use clap::Args;
 
 use self::file::Existing;
+use self::plan::{Plan, Publisher};
 use self::templates::{Consumer, HEADER, Templates};
 use crate::admin::failure::CommandError;
 use crate::cli::brokers;
@@ -18,14 +20,6 @@ use crate::cli::print::output::{Output, print_report};
 use crate::cli::print::program;
 use crate::cli::settings::DEFAULT_FILE;
 use crate::cli::settings::table::Broker;
-
-/// The destination of a consumer without `--broker`: an HTTP handler.
-const DEFAULT_DESTINATION: &str = "webhook";
-
-const DEFAULT_CONSUMER: &str = "billing";
-
-/// The name of the route that publishes the service's own outbox.
-const DEFAULT_ROUTE: &str = "events";
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -51,29 +45,10 @@ pub(crate) struct InitArgs {
     publish: bool,
 }
 
-impl InitArgs {
-    fn destination(&self) -> &str {
-        self.broker.as_deref().unwrap_or(DEFAULT_DESTINATION)
-    }
-
-    fn consumer_name(&self) -> &str {
-        self.name.as_deref().unwrap_or(DEFAULT_CONSUMER)
-    }
-
-    /// Returns the broker to which the service's own outbox is published, if it is.
-    fn publishes_to(&self) -> Option<&str> {
-        match &self.source {
-            Some(source) if self.publish => Some(source.as_str()),
-            Some(_) => None,
-            None => Some(self.destination()),
-        }
-    }
-}
-
 /// Writes the TOML tables that `args` asks for.
 ///
-/// `required_route` is the name of a route that the configuration must have. A custom binary that transforms the events
-/// of a route refuses to start without that route.
+/// A custom binary can register a function that transforms the events of one route, and refuses to start without that
+/// route. `required_route` is its name.
 pub(crate) fn init(
     brokers: &[Broker],
     args: &InitArgs,
@@ -83,23 +58,23 @@ pub(crate) fn init(
 ) -> Result<(), CommandError> {
     let path = path.unwrap_or(Path::new(DEFAULT_FILE));
     let existing = Existing::read(path)?;
+    let plan = Plan::new(args, existing.as_ref(), required_route);
+
+    // Rendering fails for an unknown broker. It comes first, so that a wrong flag is reported before a conflict with
+    // the existing file.
     let templates = Templates::new(brokers);
-
-    // Only the first route of a new file gets the required name. If the publisher and the consumer both had it, an
-    // event would be transformed twice.
-    let first_route = if existing.is_none() { required_route } else { None };
-    let publisher_route = first_route.unwrap_or(DEFAULT_ROUTE);
-    let consumer_route = match first_route {
-        Some(name) if args.publishes_to().is_none() => name,
-        _ => args.consumer_name(),
-    };
-
     let mut additions = Vec::new();
-    if let Some(broker) = args.publishes_to() {
-        additions.push(new_publisher(&templates, existing.as_ref(), args, broker, publisher_route)?);
+    if let Some(publisher) = &plan.publisher {
+        additions.push(render_publisher(&templates, publisher)?);
+        if let Some(existing) = &existing {
+            existing.check_new_publisher()?;
+        }
     }
-    if let Some(source) = &args.source {
-        additions.push(new_consumer(&templates, existing.as_ref(), args, source, consumer_route)?);
+    if let Some(consumer) = &plan.consumer {
+        additions.push(render_consumer(&templates, consumer)?);
+        if let Some(existing) = &existing {
+            existing.check_new_consumer(consumer.name)?;
+        }
     }
 
     let tables: String = additions.iter().map(|addition| addition.tables.as_str()).collect();
@@ -108,8 +83,8 @@ pub(crate) fn init(
         None => file::create(path, &format!("{}{tables}", program::with_program_name(HEADER)))?,
     }
 
-    let text = summary(path, existing.as_ref(), &additions, args);
-    print_report(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": args.destination() }))
+    let text = summary(path, existing.as_ref(), &additions, &plan);
+    print_report(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": plan.broker }))
 }
 
 /// A publisher or consumer for the file.
@@ -119,45 +94,23 @@ struct Addition {
     description: String,
 }
 
-fn new_publisher(
-    templates: &Templates<'_>,
-    existing: Option<&Existing<'_>>,
-    args: &InitArgs,
-    broker: &str,
-    route: &str,
-) -> Result<Addition, CommandError> {
-    // On RabbitMQ, the publisher's route binds a queue, which is named after the consumer that will read it.
-    let consumer = existing.and_then(Existing::first_consumer_name).unwrap_or(args.consumer_name());
-    let tables = templates.publisher(broker, route, consumer)?;
-    if let Some(existing) = existing {
-        existing.check_new_publisher()?;
-    }
+fn render_publisher(templates: &Templates<'_>, publisher: &Publisher<'_>) -> Result<Addition, CommandError> {
+    let Publisher { broker, route, bound_queue } = *publisher;
+    let tables = templates.publisher(broker, route, bound_queue)?;
 
     Ok(Addition { tables, description: format!("a route from the outbox to {broker}") })
 }
 
-fn new_consumer(
-    templates: &Templates<'_>,
-    existing: Option<&Existing<'_>>,
-    args: &InitArgs,
-    source: &str,
-    route: &str,
-) -> Result<Addition, CommandError> {
-    let name = args.consumer_name();
-    let destination = args.destination();
-    let index = existing.map_or(0, Existing::consumer_count);
+fn render_consumer(templates: &Templates<'_>, consumer: &Consumer<'_>) -> Result<Addition, CommandError> {
+    let Consumer { name, source, destination, .. } = *consumer;
+    let tables = templates.consumer(consumer)?;
 
-    let tables = templates.consumer(&Consumer { name, index, source, route, destination })?;
-    if let Some(existing) = existing {
-        existing.check_new_consumer(name)?;
-    }
-
-    let target = if destination == DEFAULT_DESTINATION { "an HTTP handler" } else { destination };
+    let target = if destination == "webhook" { "an HTTP handler" } else { destination };
     Ok(Addition { tables, description: format!("the consumer `{name}` from {source} to {target}") })
 }
 
 /// Says what was written, and what to do next.
-fn summary(path: &Path, existing: Option<&Existing<'_>>, additions: &[Addition], args: &InitArgs) -> String {
+fn summary(path: &Path, existing: Option<&Existing<'_>>, additions: &[Addition], plan: &Plan<'_>) -> String {
     let verb = if existing.is_some() { "extended" } else { "created" };
     let added = additions.iter().map(|addition| addition.description.as_str()).collect::<Vec<_>>().join(" and ");
     let mut text =
@@ -169,19 +122,22 @@ fn summary(path: &Path, existing: Option<&Existing<'_>>, additions: &[Addition],
     }
 
     // The first consumer gets the SQS queue that a publisher's route fills. Any later one gets a new, empty queue.
-    let had_consumers = existing.is_some_and(|existing| existing.consumer_count() > 0);
-    if args.source.as_deref() == Some("sqs") && had_consumers {
+    if let Some(consumer) = &plan.consumer
+        && consumer.source == "sqs"
+        && consumer.index > 0
+    {
         text += &format!(
             "\nan SQS queue serves one consumer, and nothing feeds {}.fifo yet; make it another \
              `[[route.destination]]` of the producer, or subscribe it to an SNS topic",
-            args.consumer_name()
+            consumer.name
         );
     }
     text
 }
 
-/// The help for `--broker`. It lists every broker, including those that are not compiled in.
+/// The help for `--broker`. It also lists the brokers that are not compiled in.
 fn broker_help() -> String {
+    // `[route.discard]` is registered like a broker, but only drops events.
     let mut names: Vec<&str> =
         brokers::ALL.iter().filter(|broker| !broker.discards()).map(|broker| broker.name).collect();
     let last = names.pop().unwrap_or_default();
@@ -190,12 +146,15 @@ fn broker_help() -> String {
 
 /// Accepts a name that the library accepts for a consumer.
 fn parse_name(name: &str) -> Result<String, String> {
-    // The library validates a consumer's settings together. With valid values for the others, an error is the name's.
-    let inbox_retention = None;
-    let errors = crate::source::problems(name, crate::source::DEFAULT_MAX_BACKLOG, inbox_retention);
-
-    match errors.into_iter().next() {
-        Some(error) => Err(error.problem),
+    match name_problem(name) {
+        Some(problem) => Err(problem),
         None => Ok(name.to_owned()),
     }
+}
+
+/// The library validates a consumer's name only together with its limits, so this passes valid limits.
+fn name_problem(name: &str) -> Option<String> {
+    let inbox_retention = None;
+    let errors = crate::source::problems(name, crate::source::DEFAULT_MAX_BACKLOG, inbox_retention);
+    errors.into_iter().next().map(|error| error.problem)
 }

@@ -10,7 +10,7 @@ use crate::admin::response::{Count, Owner, Status};
 use crate::admin::subscription::SubscriptionState;
 use crate::cli::print::fields::Fields;
 use crate::cli::settings::{Outbox, for_admin};
-use crate::command_line::complete;
+use crate::command_line;
 use crate::problems::Code;
 
 pub(super) const LABEL_WIDTH: usize = 16;
@@ -37,9 +37,13 @@ pub(super) fn text(report: &Report, outbox: &Outbox) -> String {
     add_routes(&mut fields, status, outbox);
     add_problems(&mut fields, status);
 
-    // The remedies quote commands. Add `--outbox` to them, unless this is the main outbox, which needs none.
-    let outbox_flag = for_admin::subject(outbox).outbox;
-    complete(&fields.into_text(), outbox_flag.as_deref())
+    add_outbox_flag(&fields.into_text(), outbox)
+}
+
+/// Adds `--outbox` to the commands that the text quotes, unless this is the service's own outbox, which needs none.
+fn add_outbox_flag(text: &str, outbox: &Outbox) -> String {
+    let flag_value = for_admin::subject(outbox).outbox;
+    command_line::complete(text, flag_value.as_deref())
 }
 
 fn add_backlog(fields: &mut Fields, status: &Status) {
@@ -96,11 +100,11 @@ fn cause_of<'a>(status: &'a Status, codes: &[Code]) -> Option<&'a str> {
 }
 
 fn add_routes(fields: &mut Fields, status: &Status, outbox: &Outbox) {
-    if let Some(config) = &status.config_in_force {
-        fields.add("config", format!("{} is active", short_hash(config)));
+    if let Some(config_hash) = &status.config_in_force {
+        fields.add("config", format!("{} is active", short_hash(config_hash)));
     }
 
-    // An outbox of `[outboxes]` has a relay only while it has work, so having none is normal.
+    // A tenant, which is one of the many outboxes of `[outboxes]`, has a relay only while it has work.
     let is_asleep = outbox.is_tenant() && status.owners.iter().all(|owner| owner.relay_id.is_none());
     if is_asleep {
         fields.add("routes", "asleep; a relay takes this outbox when it has work");
@@ -118,24 +122,27 @@ fn add_routes(fields: &mut Fields, status: &Status, outbox: &Outbox) {
 fn add_relay(fields: &mut Fields, owner: &Owner) {
     // Only a known relay has these, so buckets without an owner get no details.
     let Some(version) = &owner.version else { return };
-    let Some(config) = &owner.config else { return };
+    let Some(config_hash) = &owner.config else { return };
 
     if owner.standby {
         let mut text = "until relays with other routes have stopped".to_owned();
-        if let Some(Condition { difference: Some(difference), .. }) = &owner.condition {
-            text += &format!(": {difference}");
+        if let Some(Condition { difference: Some(how_routes_differ), .. }) = &owner.condition {
+            text += &format!(": {how_routes_differ}");
         }
         fields.add("  standby", text);
     } else if let Some(condition) = &owner.condition {
         add_condition(fields, owner, condition);
     }
 
-    let seconds_since_report = owner.told_seconds;
-    let reported = match seconds_since_report {
-        Some(ago) => format!("reported {ago:.1} s ago"),
+    let reported = describe_report_age(owner.told_seconds);
+    fields.add("  relay", format!("version {version}, config {}, {reported}", short_hash(config_hash)));
+}
+
+fn describe_report_age(seconds: Option<f64>) -> String {
+    match seconds {
+        Some(seconds) => format!("reported {seconds:.1} s ago"),
         None => "no health report".to_owned(),
-    };
-    fields.add("  relay", format!("version {version}, config {}, {reported}", short_hash(config)));
+    }
 }
 
 fn add_condition(fields: &mut Fields, owner: &Owner, condition: &Condition) {
@@ -151,9 +158,8 @@ fn add_condition(fields: &mut Fields, owner: &Owner, condition: &Condition) {
     };
     fields.add("  destination", state);
 
-    if let Some(example) = &condition.paused_topic {
-        let count = condition.paused_topics;
-        fields.add("  topics", format!("{count} paused, including {example}"));
+    if let Condition { paused_topics: paused_count, paused_topic: Some(example), .. } = condition {
+        fields.add("  topics", format!("{paused_count} paused, including {example}"));
     }
 
     // The doorbell is the `NOTIFY` with which a commit wakes an idle relay.
@@ -192,12 +198,13 @@ fn ownership(owner: &Owner) -> String {
 }
 
 /// Abbreviates the hash of a route configuration for display.
-fn short_hash(config: &str) -> &str {
-    config.get(..8).unwrap_or(config)
+fn short_hash(hash: &str) -> &str {
+    hash.get(..8).unwrap_or(hash)
 }
 
+/// Says whether the destination works, and for how long it has been that way. The *breaker* is the circuit breaker,
+/// which is closed while the relay publishes normally.
 fn describe_destination(condition: &Condition) -> String {
-    // This is the time since the destination last changed between failing and healthy.
     let duration = format_seconds(condition.destination_seconds);
     match (condition.breaker, &condition.destination_error) {
         (Some(breaker), Some(error)) => format!("failing for {duration}, breaker {}: {error}", breaker.as_str()),

@@ -9,6 +9,7 @@ use crate::admin::AdminService;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Status;
 use crate::admin::routes::RouteList;
+use crate::cli::each::OutboxResult;
 use crate::cli::settings::{Outbox, OutboxKind, Settings, for_admin};
 use crate::cli::source;
 use crate::problems::{Code, Problem, rules};
@@ -109,4 +110,17 @@ fn fan_outs(routes: &RouteList) -> Vec<String> {
         }
     }
     fan_outs
+}
+
+/// Returns an outbox's problems, or its error as a problem, each with the outbox's name in its scope.
+pub(super) fn scoped_problems(item: &OutboxResult<Report>) -> Vec<Problem> {
+    let mut problems = match item.outcome() {
+        Ok(report) => report.status.problems.clone(),
+        Err(error) => vec![Problem::new(Code::DatabaseError, error)],
+    };
+
+    for problem in &mut problems {
+        problem.scope.outbox = Some(item.outbox.clone());
+    }
+    problems
 }

@@ -3,13 +3,18 @@
 //! `inbox verify` runs one [`Comparison`] for each outbox of the producer. It reads the producer's *history* (its table
 //! of published events) in pages, and looks the IDs up in the consumer's *inbox* (its table of received IDs).
 //!
-//! An event that the inbox lacks is *absent*. That alone does not prove a loss: the consumer may not want the event,
-//! the inbox may have purged its ID, the subscription may leave its type out, or it may be younger than `--grace`. If
-//! none of these applies, the event is *overdue*. The `Tally` counts each case.
+//! An event that the inbox lacks is *absent*. That alone does not prove a loss, so a `Tally` counts it as one of these:
+//!
+//! - `routed_to_no_broker`: the producer sends it only to destinations that no consumer can subscribe to.
+//! - `skipped`: the consumer does not want its type.
+//! - `too_old`: the inbox may have purged its ID.
+//! - `never_received`: no event of its type has ever arrived, so the subscription probably leaves the type out.
+//! - `on_their_way`: it is younger than `--grace`. Those that an operator has replayed also count as `replaying`.
+//! - `overdue`: none of the above, so it should have arrived.
 //!
 //! Overdue events are reported as missing, with a command that sends them again. If there is a *doubt*, which is a
 //! reason why they may not be lost (a stopped consumer, for example), they are reported as unknown instead. A report
-//! is incomplete if it has a doubt, or any other reason why it does not cover every event.
+//! is *incomplete* if it has a doubt, or any other reason why it does not cover every event.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
@@ -22,8 +27,8 @@ use outbox_pg::operator::Selector;
 use super::consumer::Consumer;
 use super::doubt::find_doubt;
 use super::producer::{Producer, is_broker};
-use super::report::{Event, NeverReceived, Report};
-use super::tally::{Bounds, EventType, Tally};
+use super::report::{Report, Verdict};
+use super::tally::{Bounds, Tally, TypeNames};
 use super::{resend, resend_notes};
 use crate::admin::Filter;
 use crate::admin::failure::CommandError;
@@ -68,35 +73,34 @@ impl<'a> Comparison<'a> {
             first_pass
         };
 
-        let mut report = totals(&tally);
+        let verdict = if doubt.is_some() { Verdict::Unknown } else { Verdict::Missing };
+        let mut report = Report::new(&tally, verdict, self.limit);
         report.incomplete.extend(history_problem);
-        report.incomplete.extend(unverified_reasons(&session, &tally));
-        self.add_unpublished(&session, &mut report).await?;
+        report.incomplete.extend(why_incomplete(&session, &tally));
+        report.incomplete.extend(doubt);
 
-        if let Some(doubt) = doubt {
-            report.unknown += tally.overdue;
-            report.incomplete.push(doubt);
-            self.list_overdue(&tally, "unknown", &mut report);
-        } else {
-            report.missing = tally.overdue;
-            self.list_overdue(&tally, "missing", &mut report);
+        self.add_unpublished(&session, &mut report).await?;
+        if tally.overdue > self.limit as u64 {
+            report.notes.push(format!("only {} are listed; raise --limit for more", self.limit));
+        }
+        if verdict == Verdict::Missing {
             self.add_resend_command(&mut session, &tally, &mut report).await?;
         }
         Ok(report)
     }
 
-    /// Connects to the producer and the consumer, and fixes the times by which absent events are classified.
+    /// Connects to the producer and the consumer, and fixes the bounds for the tally.
     async fn open(&self) -> Result<Session<'a>, CommandError> {
         let mut producer = Producer::new(self.producer);
         let selector = producer.admin.selector(self.sql_filter.clone()).await?;
         let now = producer.admin.now().await?;
-        let consumer = Consumer::connect(self.consumer).await?;
+        let consumer = Consumer::open(self.consumer).await?;
 
         let bounds = Bounds {
             inbox_start: consumer.receipts.complete_from(now),
             overdue_before: now.checked_sub(self.grace).unwrap_or(SystemTime::UNIX_EPOCH),
             // The command that resends events may name more of them than the report lists.
-            limit: self.limit.max(resend::MAX_IDS),
+            max_kept_events: self.limit.max(resend::MAX_IDS),
         };
         Ok(Session { producer, consumer, selector, bounds, now })
     }
@@ -115,12 +119,13 @@ impl<'a> Comparison<'a> {
             for event in page {
                 if !lookup.absent.contains(&event.event_id) {
                     tally.add_arrived(event);
-                } else if self.is_routed_to_no_broker(&event.aggregate_type, &event.event_type) {
-                    tally.routed_to_no_broker += 1;
-                } else if session.consumer.skips(&event.aggregate_type, &event.event_type) {
-                    tally.skipped += 1;
-                } else {
-                    tally.add_absent(event, session.bounds);
+                    continue;
+                }
+
+                match self.expectation(&session.consumer, &event.aggregate_type, &event.event_type) {
+                    Expectation::ShouldArrive => tally.add_absent(event, session.bounds),
+                    Expectation::RoutedToNoBroker => tally.routed_to_no_broker += 1,
+                    Expectation::Skipped => tally.skipped += 1,
                 }
             }
 
@@ -134,19 +139,28 @@ impl<'a> Comparison<'a> {
         Ok(tally)
     }
 
-    /// Whether the producer routes this type only to destinations that a consumer cannot subscribe to, such as
-    /// webhooks.
-    fn is_routed_to_no_broker(&self, aggregate_type: &str, event_type: &str) -> bool {
-        // If the producer has no broker at all, a webhook must be how its events reach the consumer, so no route is
-        // ruled out.
+    fn expectation(&self, consumer: &Consumer<'_>, aggregate_type: &str, event_type: &str) -> Expectation {
+        if !self.can_reach_consumer(aggregate_type, event_type) {
+            Expectation::RoutedToNoBroker
+        } else if consumer.skips(aggregate_type, event_type) {
+            Expectation::Skipped
+        } else {
+            Expectation::ShouldArrive
+        }
+    }
+
+    /// Whether the producer's route for this type may lead to the consumer. That takes a broker, because a consumer
+    /// cannot subscribe to a webhook.
+    fn can_reach_consumer(&self, aggregate_type: &str, event_type: &str) -> bool {
+        // If the producer has no broker at all, a webhook must be how its events reach the consumer after all.
         let has_any_broker = self.producer.destinations().any(is_broker);
         if !has_any_broker {
-            return false;
+            return true;
         }
 
+        // A type that no configured route matches cannot be ruled out.
         let route = self.producer.routes.iter().find(|route| route.config.filter.matches(aggregate_type, event_type));
-        let Some(route) = route else { return false };
-        !route.destinations.iter().any(is_broker)
+        route.is_none_or(|route| route.destinations.iter().any(is_broker))
     }
 
     /// Whether overdue events may just be of types that the subscription leaves out. That is ruled out if the operator
@@ -175,22 +189,25 @@ impl<'a> Comparison<'a> {
         &self,
         session: &mut Session<'_>,
         tally: &Tally,
-    ) -> Result<BTreeSet<EventType>, CommandError> {
-        let mut types: BTreeSet<EventType> = tally.overdue_types.difference(&tally.arrived_types).cloned().collect();
+    ) -> Result<BTreeSet<TypeNames>, CommandError> {
+        let mut types: BTreeSet<TypeNames> = tally.overdue_types.difference(&tally.arrived_types).cloned().collect();
         if types.is_empty() {
             return Ok(types);
         }
 
         // No event of these types arrived in the selected period. Search the rest of the history for one that did.
+        let any_aggregate_type = Vec::new();
         let event_types = types.iter().map(|overdue| overdue.event_type.clone()).collect();
-        let selector = session.producer.admin.selector(Filter::default().with_types(Vec::new(), event_types)).await?;
+        let filter = Filter::default().with_types(any_aggregate_type, event_types);
+
+        let selector = session.producer.admin.selector(filter).await?;
         let mut history = session.producer.history(&selector).await?;
 
         while !types.is_empty() {
             let Some(page) = history.next_page().await? else { break };
             let lookup = session.consumer.look_up(&page, self.receiving_period).await?;
             for arrived in page.iter().filter(|event| !lookup.absent.contains(&event.event_id)) {
-                types.remove(&EventType::of(arrived));
+                types.remove(&TypeNames::of(arrived));
             }
         }
         Ok(types)
@@ -227,10 +244,9 @@ impl<'a> Comparison<'a> {
 
         let mut unpublished = Unpublished::default();
         for group in groups {
-            let is_expected = self.type_patterns.matches(&group.aggregate_type, &group.event_type)
-                && !self.is_routed_to_no_broker(&group.aggregate_type, &group.event_type)
-                && !session.consumer.skips(&group.aggregate_type, &group.event_type);
-            if !is_expected {
+            let is_selected = self.type_patterns.matches(&group.aggregate_type, &group.event_type);
+            let expectation = self.expectation(&session.consumer, &group.aggregate_type, &group.event_type);
+            if !is_selected || expectation != Expectation::ShouldArrive {
                 continue;
             }
 
@@ -241,14 +257,6 @@ impl<'a> Comparison<'a> {
             }
         }
         Ok(unpublished)
-    }
-
-    /// Lists the first overdue events, each with `verdict`.
-    fn list_overdue(&self, tally: &Tally, verdict: &'static str, report: &mut Report) {
-        if tally.overdue > self.limit as u64 {
-            report.notes.push(format!("only {} are listed; raise --limit for more", self.limit));
-        }
-        report.events = tally.listed.iter().take(self.limit).map(|event| Event::new(verdict, event.clone())).collect();
     }
 
     /// Adds the command that sends the missing events again, if there are any, and what to know before running it.
@@ -268,9 +276,8 @@ impl<'a> Comparison<'a> {
 
         // The command reaches every destination of the events' routes, not only this consumer.
         let audience = session.producer.admin.audience(&filter).await?;
-        let has_new_ids = false;
         report.notes.push(format!("when they are sent again, {}", audience.recipients()));
-        report.notes.push(audience.effects(has_new_ids).to_owned());
+        report.notes.push(audience.effects_with_same_ids().to_owned());
         report.notes.push("they arrive after any newer events of their aggregates".to_owned());
         report.notes.push(resend_notes::about_cause(self.consumer));
 
@@ -291,6 +298,14 @@ struct Session<'a> {
     now: SystemTime,
 }
 
+/// Whether the events of one type should be in the consumer's inbox.
+#[derive(PartialEq, Eq)]
+enum Expectation {
+    ShouldArrive,
+    RoutedToNoBroker,
+    Skipped,
+}
+
 /// The number of events that an outbox has not published.
 #[derive(Default)]
 struct Unpublished {
@@ -298,25 +313,8 @@ struct Unpublished {
     dead: u64,
 }
 
-/// Reports the counts of everything but the overdue events.
-fn totals(tally: &Tally) -> Report {
-    let never_received =
-        tally.never_received.iter().map(|(kind, events)| NeverReceived { kind: kind.clone(), events: *events });
-
-    Report {
-        published: tally.published,
-        arrived: tally.arrived,
-        received_in_period: tally.received_in_period,
-        skipped: tally.skipped + tally.routed_to_no_broker,
-        on_their_way: tally.on_their_way,
-        unknown: tally.too_old + tally.never_received.values().sum::<u64>(),
-        never_received: never_received.collect(),
-        ..Report::default()
-    }
-}
-
-/// Says why some absent events that are not overdue may be lost nevertheless.
-fn unverified_reasons(session: &Session<'_>, tally: &Tally) -> Vec<String> {
+/// Lists the reasons why an absent event could be lost although it does not count as overdue.
+fn why_incomplete(session: &Session<'_>, tally: &Tally) -> Vec<String> {
     let mut reasons = Vec::new();
     if tally.too_old > 0 {
         let start = rfc3339_micros(session.bounds.inbox_start);
@@ -327,9 +325,11 @@ fn unverified_reasons(session: &Session<'_>, tally: &Tally) -> Vec<String> {
     if tally.replaying > 0 {
         reasons.push(format!("{} replayed events have not arrived yet", tally.replaying));
     }
+
     // Other events that are on their way are normal, unless the consumer is not receiving at all.
-    if tally.on_their_way > tally.replaying {
-        reasons.extend(session.consumer.why_not_receiving());
+    let on_their_way_for_first_time = tally.on_their_way - tally.replaying;
+    if on_their_way_for_first_time > 0 {
+        reasons.extend(session.consumer.subscriptions.why_not_receiving());
     }
 
     if tally.skipped > 0 && session.consumer.may_change_types(&tally.arrived_types) {

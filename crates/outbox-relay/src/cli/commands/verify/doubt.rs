@@ -57,7 +57,7 @@ async fn find_delay(
 ) -> Result<Option<String>, CommandError> {
     // Events that are younger than the grace period may still be at the broker, so that much lag is normal.
     let normal_lag = producer.count_since(bounds.overdue_before).await?;
-    let delay_at_broker = consumer.why_behind(normal_lag);
+    let delay_at_broker = consumer.subscriptions.why_behind(normal_lag);
 
     let mut delay_in_queue = None;
     for queue in producer.queues_to_brokers() {

@@ -11,21 +11,22 @@ mod comparison;
 mod consumer;
 mod doubt;
 mod producer;
+mod received;
 mod report;
 mod resend;
 mod resend_notes;
+mod subscriptions;
 mod tally;
 
-use std::ops::Range;
 use std::path::PathBuf;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use clap::Args;
 use outbox_core::Filter as TypePatterns;
 use serde::Serialize;
 
 use self::comparison::Comparison;
-use self::consumer::Consumer;
+use self::received::Received;
 use self::report::Report;
 use crate::admin::Filter;
 use crate::admin::escape::one_line;
@@ -74,12 +75,8 @@ pub(crate) async fn run(selection: &Selection<'_>, args: VerifyArgs, output: Out
     let producer_settings = other_settings.as_ref().unwrap_or(selection.settings);
     let producers = find_producers(producer_settings).await?;
 
-    // This count only adds a note, so its failure is not fatal. If the consumer cannot be read at all, each comparison
-    // reports that. `Box::pin` keeps the large future off the stack.
-    let received = Box::pin(Received::read(consumer, &sql_filter, args.grace)).await.unwrap_or_else(|error| {
-        tracing::warn!("cannot count the inbox's events from other producers: {}", one_line(&error.message()));
-        Received::NOTHING
-    });
+    // Each comparison counts its own events within `received.period`. The rest of `received.events` was not compared.
+    let received = Received::read_or_nothing(consumer, &sql_filter, args.grace).await;
 
     let results = run_on_each(&producers, async |producer| {
         let comparison = Comparison {
@@ -125,18 +122,19 @@ fn exact_names(names: Vec<&str>) -> Vec<String> {
 
 /// Returns the only consumer among the selected outboxes.
 fn selected_consumer<'a>(selection: &'a Selection<'_>) -> Result<&'a Outbox, CommandError> {
-    // A local queue is the outbox of a consumer, whether that is configured here or not.
-    let consumers: Vec<&Outbox> = selection.configured().iter().filter(|outbox| outbox.is_local_queue()).collect();
+    // A consumer's outbox is called its local queue. `--outbox` can also select one that this configuration lacks.
+    let consumers: Vec<&Outbox> = selection.known().iter().filter(|outbox| outbox.is_local_queue()).collect();
     match consumers[..] {
         [consumer] => Ok(consumer),
         _ => Err(usage("--outbox must name a consumer")),
     }
 }
 
-/// Returns the outboxes whose history is compared: a service's tenants, or its main outbox.
+/// Returns the outboxes whose history is compared: a service's tenants, or its own outbox.
 async fn find_producers(settings: &Settings) -> Result<Discovered, CommandError> {
-    // The main outbox always comes first, so if a consumer's outbox does, there is no main outbox.
-    if settings.first_outbox().is_local_queue() {
+    // The service's own outbox is listed before those of consumers.
+    let has_only_consumers = settings.first_outbox().is_local_queue();
+    if has_only_consumers {
         return Err(usage("--producer must name the file of the service that publishes; this one only has consumers"));
     }
 
@@ -160,26 +158,6 @@ fn usage(text: &str) -> CommandError {
     CommandError::Usage(text.to_owned())
 }
 
-/// What the consumer received from any producer.
-struct Received {
-    /// When these events arrived. It is a part of the period of `--since` and `--before`, which says when events were
-    /// published.
-    period: Range<SystemTime>,
-    events: u64,
-}
-
-impl Received {
-    /// An empty period. The comparisons count no arrivals in it either, so no event is reported as not compared.
-    const NOTHING: Self = Self { period: UNIX_EPOCH..UNIX_EPOCH, events: 0 };
-
-    async fn read(outbox: &Outbox, filter: &Filter, grace: Duration) -> Result<Self, CommandError> {
-        let mut consumer = Consumer::connect(outbox).await?;
-        let period = consumer.receiving_period(filter, grace).await?;
-        let events = consumer.count_received(&period).await?;
-        Ok(Self { period, events })
-    }
-}
-
 /// The results of all comparisons.
 #[derive(Serialize)]
 struct Verification {
@@ -192,13 +170,12 @@ struct Verification {
 impl Verification {
     /// `received` is the number of events that the consumer received in the period, from any producer.
     fn new(mut results: Results<Report>, received: u64) -> Self {
-        let reports = results.items.iter().filter_map(|item| item.outcome().ok());
-        let compared: u64 = reports.map(|report| report.received_in_period).sum();
+        let compared: u64 = results.successes().map(|report| report.received_in_period).sum();
         let not_compared = received.saturating_sub(compared);
 
         // This note concerns all comparisons. But the output has notes only within a report, so it goes into the last.
         if not_compared > 0
-            && let Some(last_report) = results.items.iter_mut().rev().find_map(|item| item.result.as_mut())
+            && let Some(last_report) = results.last_success()
         {
             let note = format!(
                 "the inbox has {not_compared} more events of this period, from another producer or outside the \
@@ -225,7 +202,7 @@ impl Verification {
     fn ensure_success(&self) -> Result<(), CommandError> {
         self.results.ensure_success()?;
 
-        let reports: Vec<&Report> = self.results.items.iter().filter_map(|item| item.result.as_ref()).collect();
+        let reports: Vec<&Report> = self.results.successes().collect();
         let missing: u64 = reports.iter().map(|report| report.missing).sum();
         if missing > 0 {
             return Err(CommandError::Failed(format!("missing events: {missing}")));

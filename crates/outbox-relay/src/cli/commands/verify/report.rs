@@ -4,7 +4,7 @@ use outbox_core::{EventId, rfc3339_micros};
 use outbox_pg::inbox::verify::Publication;
 use serde::Serialize;
 
-use super::tally::EventType;
+use super::tally::{Tally, TypeNames};
 use crate::admin::escape::one_line;
 
 #[derive(Debug, Default, Serialize)]
@@ -32,6 +32,32 @@ pub(super) struct Report {
 }
 
 impl Report {
+    /// Reports the counts, and lists up to `limit` of the overdue events.
+    pub(super) fn new(tally: &Tally, verdict: Verdict, limit: usize) -> Self {
+        let mut missing = 0;
+        let mut unknown = tally.too_old + tally.never_received.values().sum::<u64>();
+        match verdict {
+            Verdict::Missing => missing += tally.overdue,
+            Verdict::Unknown => unknown += tally.overdue,
+        }
+
+        let never_received =
+            tally.never_received.iter().map(|(kind, events)| NeverReceived { kind: kind.clone(), events: *events });
+
+        Self {
+            published: tally.published,
+            arrived: tally.arrived,
+            missing,
+            skipped: tally.skipped + tally.routed_to_no_broker,
+            on_their_way: tally.on_their_way,
+            unknown,
+            events: tally.listed.iter().take(limit).map(|event| Event::new(verdict, event.clone())).collect(),
+            never_received: never_received.collect(),
+            received_in_period: tally.received_in_period,
+            ..Self::default()
+        }
+    }
+
     pub(super) fn text(&self, outbox: &str) -> String {
         let mut lines = Vec::new();
         for Event { state, event_id, aggregate_type, aggregate_id, event_type, published_at } in &self.events {
@@ -61,11 +87,28 @@ impl Report {
     }
 }
 
+/// What the report says of the overdue events, which should have reached the inbox by now.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Verdict {
+    Missing,
+    /// There is a reason why they may not be lost.
+    Unknown,
+}
+
+impl Verdict {
+    const fn as_str(self) -> &'static str {
+        match self {
+            Self::Missing => "missing",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
 /// The events of a type that the consumer has never received.
 #[derive(Debug, Serialize)]
 pub(super) struct NeverReceived {
     #[serde(flatten)]
-    pub(super) kind: EventType,
+    pub(super) kind: TypeNames,
     pub(super) events: u64,
 }
 
@@ -82,7 +125,8 @@ pub(super) struct Event {
 }
 
 impl Event {
-    pub(super) fn new(state: &'static str, event: Publication) -> Self {
+    fn new(verdict: Verdict, event: Publication) -> Self {
+        let state = verdict.as_str();
         let Publication { event_id, aggregate_type, aggregate_id, event_type, published_at, .. } = event;
         Self { state, event_id, aggregate_type, aggregate_id, event_type, published_at: rfc3339_micros(published_at) }
     }

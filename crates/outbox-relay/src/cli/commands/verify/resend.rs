@@ -52,13 +52,13 @@ pub(super) fn narrowed(filter: &Filter, tally: &Tally) -> Filter {
 mod tests {
     use std::time::UNIX_EPOCH;
 
-    use super::super::tally::EventType;
+    use super::super::tally::TypeNames;
     use super::*;
 
     #[test]
     fn many_events_are_selected_by_their_period_their_types_and_the_quoted_filter() {
         let kind =
-            |event_type: &str| EventType { aggregate_type: "order".to_owned(), event_type: event_type.to_owned() };
+            |event_type: &str| TypeNames { aggregate_type: "order".to_owned(), event_type: event_type.to_owned() };
         let overdue_types = [kind("paid"), kind("placed")].into();
         let overdue_period = Some(Period { first: UNIX_EPOCH, last: UNIX_EPOCH });
         let tally = Tally { overdue: 101, overdue_types, overdue_period, ..Tally::default() };

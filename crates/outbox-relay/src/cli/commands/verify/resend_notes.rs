@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use super::producer::is_broker;
 use super::resend;
-use super::tally::{EventType, Period, Tally};
+use super::tally::{Period, Tally, TypeNames};
 use crate::admin::Filter;
 use crate::cli::settings::Outbox;
 use crate::command_line;
@@ -59,7 +59,7 @@ pub(super) fn about_selection(producer: &Outbox, filter: &Filter, tally: &Tally)
 
     // The command selects every combination of its aggregate types and its event types. That can include a type which
     // the consumer has never received, and probably does not want.
-    for EventType { aggregate_type, event_type } in tally.never_received.keys() {
+    for TypeNames { aggregate_type, event_type } in tally.never_received.keys() {
         let is_selected = filter.aggregate_types().contains(&aggregate_type.as_str())
             && filter.event_types().contains(&event_type.as_str());
         if is_selected && selects_period {

@@ -20,7 +20,7 @@ pub(super) struct Tally {
     pub(super) routed_to_no_broker: u64,
 
     pub(super) arrived: u64,
-    pub(super) arrived_types: BTreeSet<EventType>,
+    pub(super) arrived_types: BTreeSet<TypeNames>,
     /// The arrived events that the consumer received within the comparison's receiving period. The command subtracts
     /// them from all arrivals in that period, to count the events of other producers.
     pub(super) received_in_period: u64,
@@ -32,33 +32,33 @@ pub(super) struct Tally {
     /// Absent, but so old that the inbox may have purged their IDs.
     pub(super) too_old: u64,
     /// The absent events of types that the consumer has never received. They count as neither overdue nor on their way.
-    pub(super) never_received: BTreeMap<EventType, u64>,
+    pub(super) never_received: BTreeMap<TypeNames, u64>,
 
     /// Absent, although they should have arrived.
     pub(super) overdue: u64,
-    pub(super) overdue_types: BTreeSet<EventType>,
+    pub(super) overdue_types: BTreeSet<TypeNames>,
     /// When the overdue events were published.
     pub(super) overdue_period: Option<Period>,
-    /// Overdue events, up to [`Bounds::limit`].
+    /// Overdue events, up to [`Bounds::max_kept_events`].
     pub(super) listed: Vec<Publication>,
 }
 
 impl Tally {
     /// Returns an empty tally that counts the absent events of these types separately.
-    pub(super) fn with_never_received(types: BTreeSet<EventType>) -> Self {
+    pub(super) fn with_never_received(types: BTreeSet<TypeNames>) -> Self {
         Self { never_received: types.into_iter().map(|kind| (kind, 0)).collect(), ..Self::default() }
     }
 
     pub(super) fn add_arrived(&mut self, event: Publication) {
         self.arrived += 1;
-        self.arrived_types.insert(EventType { aggregate_type: event.aggregate_type, event_type: event.event_type });
+        self.arrived_types.insert(TypeNames { aggregate_type: event.aggregate_type, event_type: event.event_type });
     }
 
     pub(super) fn add_absent(&mut self, event: Publication, bounds: Bounds) {
         // A replayed event has a new time of publication. The consumer may have received it the first time, so that
         // time decides whether the inbox can have purged its ID.
         let first_published_at = event.replayed_from.unwrap_or(event.published_at);
-        let kind = EventType::of(&event);
+        let kind = TypeNames::of(&event);
 
         if first_published_at < bounds.inbox_start {
             self.too_old += 1;
@@ -70,11 +70,11 @@ impl Tally {
                 self.replaying += 1;
             }
         } else {
-            self.add_overdue(event, kind, bounds.limit);
+            self.add_overdue(event, kind, bounds.max_kept_events);
         }
     }
 
-    fn add_overdue(&mut self, event: Publication, kind: EventType, limit: usize) {
+    fn add_overdue(&mut self, event: Publication, kind: TypeNames, max_kept_events: usize) {
         self.overdue += 1;
         self.overdue_types.insert(kind);
 
@@ -83,7 +83,7 @@ impl Tally {
         period.first = period.first.min(at);
         period.last = period.last.max(at);
 
-        if self.listed.len() < limit {
+        if self.listed.len() < max_kept_events {
             self.listed.push(event);
         }
     }
@@ -97,7 +97,7 @@ pub(super) struct Bounds {
     /// Events that were published since this time may still be on their way.
     pub(super) overdue_before: SystemTime,
     /// How many overdue events are kept for the list.
-    pub(super) limit: usize,
+    pub(super) max_kept_events: usize,
 }
 
 /// The earliest and the latest time at which some events were published.
@@ -107,14 +107,14 @@ pub(super) struct Period {
     pub(super) last: SystemTime,
 }
 
-/// An event's type, together with that of its aggregate.
+/// The names of an event's type and of its aggregate's type.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(super) struct EventType {
+pub(super) struct TypeNames {
     pub(super) aggregate_type: String,
     pub(super) event_type: String,
 }
 
-impl EventType {
+impl TypeNames {
     pub(super) fn of(event: &Publication) -> Self {
         Self { aggregate_type: event.aggregate_type.clone(), event_type: event.event_type.clone() }
     }

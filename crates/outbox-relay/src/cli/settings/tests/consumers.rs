@@ -27,7 +27,7 @@ fn each_consumer_has_its_own_schema_sources_and_routes() {
     let settings = load(&text, &env, &["relay.max_attempts=3", "consumer.0.route.0.max_attempts=4"]).unwrap();
     let describe = |outbox: &Outbox| {
         let route = &outbox.routes[0];
-        let is_handler = route.destinations[0].broker.text("responses").as_deref() == Some("handler");
+        let is_handler = route.destinations[0].broker.read_text("responses").as_deref() == Some("handler");
         let sources = outbox.consumer().map_or(0, |consumer| consumer.sources.len());
         format!("{} {sources} {} {is_handler}", outbox.pg().unwrap().schema, route.config.max_attempts)
     };
@@ -78,7 +78,7 @@ fn names_of_a_source_file_address_the_only_consumer() {
         outbox
     };
     let has_source = |outbox: &Outbox| outbox.consumer().unwrap().sources[0].subscription.contains("OTHER");
-    let has_handler = |outbox: &Outbox| outbox.routes[0].destinations[0].broker.text("url").unwrap() == handler.1;
+    let has_handler = |outbox: &Outbox| outbox.routes[0].destinations[0].broker.read_text("url").unwrap() == handler.1;
     assert!(has_source(&only(&[source], &[])));
     assert!(has_handler(&only(&[handler], &[])));
     assert_eq!(only(&[], &["route.max_attempts=4"]).routes[0].config.max_attempts, 4);

@@ -43,8 +43,8 @@ fn variables_flags_and_secret_files_select_a_destination_by_its_index() {
     let [old, new] = &settings.outboxes[0].routes[0].destinations[..] else {
         panic!("{:?}", settings.outboxes[0].routes)
     };
-    assert_eq!(old.broker.text("url").as_deref(), Some("amqp://rotated"));
-    assert_eq!((old.broker.text("exchange").as_deref(), new.name.as_deref()), (Some("y"), Some("newer")));
+    assert_eq!(old.broker.read_text("url").as_deref(), Some("amqp://rotated"));
+    assert_eq!((old.broker.read_text("exchange").as_deref(), new.name.as_deref()), (Some("y"), Some("newer")));
 
     let found = problems(&format!("{ROUTE}{OLD}"), &[], &["route.destination[0].rabbitmq.url=amqp://geheim"]);
     assert!(found.len() == 1 && found[0].contains("may contain a secret"), "{found:?}");

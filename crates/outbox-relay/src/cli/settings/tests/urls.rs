@@ -62,7 +62,7 @@ async fn url_file_reloads_only_credentials() {
     let settings = load(&format!("[[route]]\nurl_file = '{}'", file.path().display()), &[]).unwrap();
     for options in ["username=b&password=second", "username=c&password=third&topic=other", "@"] {
         write(options);
-        assert_eq!(["username", "password"].map(|key| table(&settings).text(key).unwrap()), ["b", "second"]);
+        assert_eq!(["username", "password"].map(|key| table(&settings).read_text(key).unwrap()), ["b", "second"]);
     }
 }
 
@@ -86,7 +86,7 @@ async fn route_and_source_share_a_password_file_as_urls_or_tables() {
         let source = &settings.outboxes[1].consumer().unwrap().sources[0];
         assert_eq!(source.subscription, "Kafka group `g` of topic `a` at localhost:1");
         assert_eq!(source.address.read_options().unwrap().values["password"], "rotated");
-        assert_eq!(table(&settings).text("password").unwrap(), "rotated");
+        assert_eq!(table(&settings).read_text("password").unwrap(), "rotated");
     }
 }
 

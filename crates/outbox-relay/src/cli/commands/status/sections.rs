@@ -1,0 +1,174 @@
+//! The usual layout of `status`, which has a section for each outbox.
+//!
+//! The first is the service's own outbox, unless `--outbox` selects another or there are only consumers. The others are
+//! the outbox of each consumer, and the *queue* of each destination with `queue = true`. A *former* queue is one that
+//! the database still has although its destination no longer has `queue = true`.
+
+use serde::Serialize;
+
+use super::details::{self, LABEL_WIDTH};
+use super::headline;
+use super::report::{self, Report, scoped_problems};
+use crate::admin::escape::one_line;
+use crate::admin::failure::CommandError;
+use crate::cli::each::OutboxResult;
+use crate::cli::selection::Selection;
+use crate::cli::settings::{Outbox, Settings, for_admin};
+use crate::problems::{Code, Problem, rules};
+use crate::source::stranded;
+
+pub(super) struct Sections<'a> {
+    first_outbox: &'a Outbox,
+    first_report: Report,
+    others: Vec<Section>,
+    /// The warning about events that wait for a consumer which has no section.
+    stranded_events: Option<Problem>,
+    /// The problems of all sections, most urgent first.
+    problems: Vec<Problem>,
+}
+
+/// A queue or a consumer, with its status or the reason why that cannot be read.
+struct Section {
+    outbox: Outbox,
+    result: OutboxResult<Report>,
+}
+
+/// The JSON form of the sections.
+#[derive(Serialize)]
+pub(super) struct Json {
+    /// The first outbox, but with the problems of all, so that a monitor needs to read only one list.
+    #[serde(flatten)]
+    first: Report,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    queues: Vec<OutboxResult<Report>>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    consumers: Vec<OutboxResult<Report>>,
+}
+
+impl<'a> Sections<'a> {
+    /// Reads the status of each selected outbox. Fails only if the first cannot be read.
+    pub(super) async fn read(selection: &'a Selection<'_>) -> Result<Self, CommandError> {
+        let first_outbox = selection.first();
+        let first_report = read_report(selection.settings, first_outbox).await?;
+
+        let discovered = selection.discover().await;
+        let mut others = Vec::new();
+        for outbox in discovered.after_first() {
+            others.extend(Section::read(selection.settings, outbox).await);
+        }
+
+        let mut problems = first_report.status.problems.clone();
+        problems.extend(discovered.errors.iter().map(|error| unknown_health_of_queues(error)));
+        problems.extend(others.iter().flat_map(|section| scoped_problems(&section.result)));
+
+        // Here and below, `Box::pin` keeps a large future off the stack.
+        let stranded_events = Box::pin(check_unconfigured_consumers(selection, &problems)).await;
+        problems.extend(stranded_events.clone());
+
+        rules::sort(&mut problems);
+        Ok(Self { first_outbox, first_report, others, stranded_events, problems })
+    }
+
+    pub(super) fn most_urgent(&self) -> Option<Code> {
+        self.problems.first().map(|problem| problem.code)
+    }
+
+    pub(super) fn text(&self) -> String {
+        let mut text = headline::text(&self.problems);
+        text += &details::text(&self.first_report, self.first_outbox);
+
+        for section in &self.others {
+            text += &section.text();
+        }
+        if let Some(problem) = &self.stranded_events {
+            text += &warning_text(problem);
+        }
+        text
+    }
+
+    pub(super) fn into_json(self) -> Json {
+        let mut json = Json { first: self.first_report, queues: Vec::new(), consumers: Vec::new() };
+        json.first.status.problems = self.problems;
+
+        for Section { outbox, result } in self.others {
+            if outbox.is_queue() {
+                json.queues.push(result);
+            } else {
+                json.consumers.push(result);
+            }
+        }
+        json
+    }
+}
+
+impl Section {
+    /// Returns `None` for a former queue that is empty, which gets no section.
+    async fn read(settings: &Settings, outbox: &Outbox) -> Option<Self> {
+        let outcome = match read_report(settings, outbox).await {
+            Ok(report) if !outbox.is_former_queue() => Ok(report),
+            Ok(report) if is_empty(&report) => return None,
+            // A former queue needs no relay of its own. The relays that used to fill it report what is left in it.
+            Ok(report) => Ok(without_problem(report, Code::NoRelay)),
+            Err(error) => Err(error.message()),
+        };
+
+        Some(Self { outbox: outbox.clone(), result: OutboxResult::new(&outbox.name, outcome) })
+    }
+
+    fn text(&self) -> String {
+        let name = &self.outbox.name;
+        let heading = line(self.outbox.noun(), &format!("{name}; commands act on it with --outbox {name}"));
+        let body = match self.result.outcome() {
+            Ok(report) => details::text(report, &self.outbox),
+            Err(error) => line("error", &one_line(error)),
+        };
+        format!("\n{heading}{body}")
+    }
+}
+
+async fn read_report(settings: &Settings, outbox: &Outbox) -> Result<Report, CommandError> {
+    Box::pin(report::read(for_admin::service_as_relay(outbox), settings, outbox)).await
+}
+
+const fn is_empty(report: &Report) -> bool {
+    report.status.pending.rows == 0 && report.status.dead_letters.rows == 0
+}
+
+fn without_problem(mut report: Report, code: Code) -> Report {
+    report.status.problems.retain(|problem| problem.code != code);
+    report
+}
+
+/// The problem if the queues cannot be listed. `Stale` is the code for any health that is unknown.
+fn unknown_health_of_queues(error: &str) -> Problem {
+    Problem::new(Code::Stale, format!("cannot list the queues: {error}"))
+}
+
+/// Returns a problem if events are *stranded*: they wait in the schema of a consumer that is not in this configuration
+/// and does not run.
+///
+/// Running consumers look for such events too, so the problem may be among the `known` ones already. This search is
+/// only an extra, so it returns `None` if it fails.
+async fn check_unconfigured_consumers(selection: &Selection<'_>, known: &[Problem]) -> Option<Problem> {
+    // With `--outbox`, the user has asked about that outbox alone.
+    if selection.is_single() || known.iter().any(|problem| problem.code == Code::OutboxStranded) {
+        return None;
+    }
+
+    let mut admin = for_admin::service_as_relay(selection.first());
+    let mut consumer_schemas = admin.local_queues().await.ok()?;
+    consumer_schemas.retain(|schema| !selection.settings.has_outbox_in(schema));
+
+    stranded::find_stranded(admin.connect().await.ok()?, &consumer_schemas).await
+}
+
+/// The text for a problem that belongs to no section.
+fn warning_text(problem: &Problem) -> String {
+    let warning = line("warning", &one_line(&problem.to_string()));
+    let remedy = line("  remedy", &problem.remedy());
+    format!("\n{warning}{remedy}")
+}
+
+fn line(label: &str, value: &str) -> String {
+    format!("{label:<LABEL_WIDTH$}{value}\n")
+}

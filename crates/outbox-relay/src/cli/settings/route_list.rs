@@ -1,0 +1,73 @@
+//! The routes of one outbox: the top-level `[[route]]` tables, or the `[[consumer.route]]` tables of one consumer.
+
+use outbox_core::Routes;
+
+use super::layout::Layout;
+use super::lookup::Lookup;
+use super::path::KeyPath;
+use super::table::DISCARD;
+use super::{Needs, RouteSettings, routes};
+use crate::admin::failure::problem::InvalidInput;
+
+pub(super) struct RouteList {
+    /// The index of the `[[consumer]]` that has the routes, or `None` if they are at the top level.
+    consumer: Option<usize>,
+    /// The routes, without the invalid ones.
+    pub(super) valid: Vec<RouteSettings>,
+    /// The `match` filters of all routes together. `None` if there is no route, or if any is invalid.
+    pub(super) filters: Option<Routes>,
+}
+
+impl RouteList {
+    /// Reads the `[[route]]` tables. `needs.route` says whether the command requires each outbox to have a route.
+    pub(super) fn read_top_level(lookup: &Lookup<'_>, needs: Needs, problems: &mut Vec<InvalidInput>) -> Self {
+        // A configuration that has only consumers does not serve the top-level outbox.
+        let is_served = Layout::of(lookup.merged).serves_main();
+        let needs = Needs { route: needs.route && is_served, ..needs };
+        Self::read(lookup, None, needs, problems)
+    }
+
+    /// Like [`read_top_level`](Self::read_top_level), for the `[[consumer]]` with this index.
+    pub(super) fn read_of_consumer(
+        lookup: &Lookup<'_>,
+        index: usize,
+        needs: Needs,
+        problems: &mut Vec<InvalidInput>,
+    ) -> Self {
+        Self::read(lookup, Some(index), needs, problems)
+    }
+
+    fn read(lookup: &Lookup<'_>, consumer: Option<usize>, needs: Needs, problems: &mut Vec<InvalidInput>) -> Self {
+        let valid = routes::read(lookup, consumer, problems);
+        if needs.route {
+            routes::require(lookup, consumer, problems);
+        }
+
+        let filters = routes::combine_filters(lookup, consumer, &valid, problems);
+        Self { consumer, valid, filters }
+    }
+
+    /// For routes that deliver received events: reports it if an event can match none of them.
+    pub(super) fn require_catch_all(&self, problems: &mut Vec<InvalidInput>) {
+        let Some(filters) = &self.filters else { return };
+        if filters.match_all() {
+            return;
+        }
+
+        let header = if self.consumer.is_some() { "consumer.route" } else { "route" };
+        let problem = "received events that match no route would fill the outbox and stop receiving";
+        let remedy = format!("add a last `[[{header}]]` without `match`; with `[{header}.{DISCARD}]`, it drops them");
+        problems.push(InvalidInput::new(KeyPath::of_route_list(self.consumer).to_string(), problem).remedy(remedy));
+    }
+
+    /// For routes that publish the service's own events: reports each `[route.discard]`.
+    pub(super) fn refuse_discard(&self, problems: &mut Vec<InvalidInput>) {
+        for destination in self.valid.iter().flat_map(|route| &route.destinations) {
+            if destination.broker.discards() {
+                let problem = "requires `[source]` or `[[consumer]]`, because it would delete produced events";
+                let remedy = "remove single events with `events discard`";
+                problems.push(InvalidInput::new(destination.broker.path(), problem).remedy(remedy));
+            }
+        }
+    }
+}
