@@ -312,20 +312,20 @@ fn json_envelope(attributes: &[Attribute<'_>], payload: &Payload) -> Vec<u8> {
     let data_bytes = if json.is_some() { data.len() } else { data.len().div_ceil(3) * 4 };
     let mut out = Vec::with_capacity(data_bytes + USUAL_ATTRIBUTE_BYTES);
 
-    // The object opens with the first attribute, and the data follows the last.
+    out.push(b'{');
     let content_type = encode_optional(payload.content_type()).map(|value| ("datacontenttype", value));
-    for (index, (name, value)) in attributes.iter().chain(content_type.as_ref()).enumerate() {
-        out.push(if index == 0 { b'{' } else { b',' });
+    for (name, value) in attributes.iter().chain(content_type.as_ref()) {
         push_attribute(&mut out, name, value);
+        out.push(b',');
     }
 
     match json {
         Some(json) => {
-            out.extend_from_slice(b",\"data\":");
+            out.extend_from_slice(b"\"data\":");
             out.extend_from_slice(json.get().as_bytes());
         }
         None => {
-            out.extend_from_slice(b",\"data_base64\":\"");
+            out.extend_from_slice(b"\"data_base64\":\"");
             out.extend_from_slice(STANDARD.encode(data).as_bytes());
             out.push(b'"');
         }
