@@ -6,7 +6,7 @@
 //!   head.
 //! - An *ordered batch* is a Kafka record batch that holds a head and the items that follow it. Kafka stores a batch
 //!   entirely or not at all, so that is the only safe way to send an item before its predecessor is acknowledged.
-//! - The *pacer* limits the unacknowledged bytes, and lowers that limit while a broker throttles this client.
+//! - The *pacer* limits the unacknowledged bytes. Its limit follows the recent throughput.
 //! - A *wave* is a run of consecutive items that fit into the pacer's limit.
 //!
 //! A call sends one wave at a time. It hands the ordered batches and then the remaining heads to the Kafka client's

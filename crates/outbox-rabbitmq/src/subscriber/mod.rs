@@ -74,8 +74,7 @@ pub struct RabbitMqSubscriber {
 }
 
 impl RabbitMqSubscriber {
-    /// Validates the configuration. Like `connect` in the other adapters, it performs no I/O: the connection opens on
-    /// first use.
+    /// Validates the configuration. It performs no I/O: the connection opens on first use.
     ///
     /// # Errors
     /// Returns the first validation error, naming its field.
