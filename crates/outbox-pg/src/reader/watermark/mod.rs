@@ -107,13 +107,13 @@ impl Watermark {
 
     /// Removes the samples that list none of the `awaited` writers, and raises the watermark to their values.
     fn finish_samples_without(&mut self, awaited: &[&Vxid]) {
-        let (waiting, finished): (VecDeque<_>, VecDeque<_>) =
-            self.samples.drain(..).partition(|sample| sample.lists_any(awaited));
-
-        self.samples = waiting;
-        for sample in finished {
-            self.low = self.low.max(sample.sequence);
+        for sample in &self.samples {
+            if !sample.lists_any(awaited) {
+                self.low = self.low.max(sample.sequence);
+            }
         }
+
+        self.samples.retain(|sample| sample.lists_any(awaited));
     }
 
     fn is_long_writer(&self, vxid: &str) -> bool {
