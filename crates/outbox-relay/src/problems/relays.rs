@@ -16,6 +16,7 @@ use crate::RouteStatus;
 use crate::telemetry::problem::{Code, Problem, WAITING_FOR_HANDLER, describe_relay};
 
 /// Whether a relay has ever run on the outbox. The first one stores the routes, which are unknown until then.
+#[cfg(feature = "admin")]
 pub(crate) const fn any_has_run(routing: &Routing) -> bool {
     routing.routes.is_some()
 }
