@@ -15,11 +15,13 @@ mod ordered;
 mod probe;
 mod provision;
 mod publisher;
+mod publisher_streams;
 mod receive;
 mod request;
 mod response;
 mod stream_api;
 mod stream_info;
+mod stream_selection;
 mod stream_spec;
 #[cfg(feature = "subscriber")]
 mod subscriber;

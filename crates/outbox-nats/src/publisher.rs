@@ -23,7 +23,7 @@ use crate::encode::Encoder;
 use crate::error::closed_error;
 use crate::ordered::{BatchState, OrderedCall, safety};
 use crate::probe::{self, LookupVerdict};
-use crate::provision::{Provisioner, Side};
+use crate::publisher_streams::PublisherStreams;
 use crate::transmit::Transmitter;
 
 /// How long to stop listing streams after a failure, because the server logs each request that it refuses.
@@ -142,8 +142,8 @@ impl NatsPublisher {
         self.connection.session(&self.config).await
     }
 
-    fn provisioner<'a>(&'a self, session: &'a Session, mode: Provision) -> Provisioner<'a> {
-        Provisioner { session, config: &self.config, mode, side: Side::Publisher }
+    fn streams<'a>(&'a self, session: &'a Session, mode: Provision) -> PublisherStreams<'a> {
+        PublisherStreams::new(session, &self.config, mode)
     }
 
     /// Reports events of which none can be encoded, each with its own error.
@@ -260,7 +260,7 @@ impl Publisher for NatsPublisher {
         }
 
         let session = self.session().await.ok()?;
-        match self.provisioner(&session, Provision::Inspect).fullness_warning().await {
+        match self.streams(&session, Provision::Inspect).fullness_warning().await {
             Ok(warning) => {
                 *failed_at = None;
                 warning
@@ -274,7 +274,7 @@ impl Publisher for NatsPublisher {
 
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
         let session = self.session().await?;
-        self.provisioner(&session, mode).provision_for_publisher().await
+        self.streams(&session, mode).provision().await
     }
 
     async fn close(&self) {

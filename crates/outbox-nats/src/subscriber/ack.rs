@@ -1,55 +1,18 @@
-//! The acknowledgement that the reader is working towards, and the last one that it has sent. No I/O.
-//!
-//! Acknowledging a message also acknowledges all earlier ones. The reader therefore acknowledges only the last message
-//! of a pull, and only once the application has stored everything up to it. That can take several batches if the pull
-//! skipped messages, because the reader must first *catch up* by reading those from the stream.
+//! Sends acknowledgements. Acknowledging a message also acknowledges all earlier ones.
 //!
 //! A message has two numbers. `stream_seq` is its place in the stream. `consumer_seq` counts the consumer's deliveries
 //! to all subscribers, so a redelivered message gets a new one.
 
 use async_nats::Subject;
+use bytes::Bytes;
+use outbox_core::SubscribeError;
 
-use super::consumer::ConsumerInfo;
+use super::api::Api;
 use super::pull::Pulled;
-use super::reread::Method;
 
-/// The acknowledgement that the reader will send next, and how far the application has got towards it.
-pub(super) struct NextAck {
-    pub(super) target: AckTarget,
-    /// The consumer's creation time. Sequence numbers do not apply to a recreated consumer.
-    pub(super) consumer_created: String,
-    /// The stream sequence up to which the application has been given all messages, or 0 before the first batch.
-    pub(super) returned_through: u64,
-    /// How to read skipped messages from the stream.
-    pub(super) method: Method,
-    pub(super) confirmation: Confirmation,
-}
-
-impl NextAck {
-    pub(super) const fn new(target: AckTarget, consumer_created: String, confirmation: Confirmation) -> Self {
-        Self { target, consumer_created, returned_through: 0, method: Method::Bulk, confirmation }
-    }
-
-    /// Aims at the last message that the consumer has delivered to any subscriber. Returns `None` if all deliveries
-    /// have been acknowledged.
-    pub(super) fn of_unacknowledged(info: &ConsumerInfo, stream: &str, method: Method) -> Option<Self> {
-        if info.num_ack_pending == 0 {
-            return None;
-        }
-
-        let target = AckTarget {
-            subject: info.ack_subject(stream),
-            stream_seq: info.delivered.stream_seq,
-            first_delivery_seq: None,
-        };
-        Some(Self { method, ..Self::new(target, info.created.clone(), Confirmation::WaitForReply) })
-    }
-
-    /// Makes the next catch-up return all unacknowledged messages again.
-    pub(super) const fn forget_returned_messages(&mut self) {
-        self.returned_through = 0;
-    }
-}
+const ACK: Bytes = Bytes::from_static(b"+ACK");
+/// Asks the server to redeliver a message.
+const NAK: Bytes = Bytes::from_static(b"-NAK");
 
 /// The message that an acknowledgement names.
 pub(super) struct AckTarget {
@@ -69,6 +32,38 @@ impl AckTarget {
             first_delivery_seq: pulled.is_first_delivery.then_some(pulled.consumer_seq),
         })
     }
+
+    /// Acknowledges the message, which the consumer with this creation time has delivered.
+    ///
+    /// Returns `None` for a redelivered message. Only first deliveries follow the order of the stream, so a redelivery
+    /// proves nothing about the pull that follows it.
+    pub(super) async fn acknowledge(
+        self,
+        api: &Api<'_>,
+        confirmation: Confirmation,
+        consumer_created: String,
+    ) -> Result<Option<LastAck>, SubscribeError> {
+        let Self { subject, stream_seq, first_delivery_seq } = self;
+        let unconfirmed_subject = match confirmation {
+            Confirmation::WaitForReply => {
+                api.request(subject, ACK).await?;
+                None
+            }
+            Confirmation::FireAndForget => {
+                api.publish(subject.clone(), ACK).await?;
+                Some(subject)
+            }
+        };
+
+        let Some(consumer_seq) = first_delivery_seq else { return Ok(None) };
+        let message = Acknowledged { stream_seq, consumer_seq, consumer_created };
+        Ok(Some(LastAck { message, unconfirmed_subject }))
+    }
+
+    pub(super) async fn request_redelivery(self, api: &Api<'_>) -> Result<(), SubscribeError> {
+        api.request(self.subject, NAK).await?;
+        Ok(())
+    }
 }
 
 /// Whether the reader waits for the server to confirm an acknowledgement.
@@ -85,8 +80,8 @@ pub(super) enum Confirmation {
 /// next delivery is a first one too, it therefore follows without a gap.
 pub(super) struct LastAck {
     pub(super) message: Acknowledged,
-    /// The acknowledgement's subject, unless the server has confirmed it. The reader repeats it when it closes.
-    pub(super) unconfirmed_subject: Option<Subject>,
+    /// The acknowledgement's subject, unless the server has confirmed it.
+    unconfirmed_subject: Option<Subject>,
 }
 
 impl LastAck {
@@ -96,6 +91,13 @@ impl LastAck {
         messages.iter().zip(consumer_seq + 1..).all(|(pulled, expected)| {
             pulled.is_first_delivery && pulled.consumer_seq == expected && pulled.stream_seq > stream_seq
         })
+    }
+
+    pub(super) async fn repeat_if_unconfirmed(self, api: &Api<'_>) -> Result<(), SubscribeError> {
+        if let Some(subject) = self.unconfirmed_subject {
+            api.request(subject, ACK).await?;
+        }
+        Ok(())
     }
 }
 

@@ -6,12 +6,13 @@
 //! them.
 
 use bytes::Bytes;
-use outbox_core::{SubscribeError, parse_rfc3339, rfc3339_micros};
+use outbox_core::{Position, SubscribeError, parse_rfc3339, rfc3339_micros};
 use serde::Deserialize;
 
 use super::api::{Api, ApiResponse, INVALID_RESPONSE};
 use super::config::NatsSubscriberConfig;
 use super::consumer::{ConsumerInfo, NewDurable};
+use super::filters::{check_filters, check_server_supports_filters};
 use super::retention::{FIRST_SEQ, PARTITION};
 use super::stream;
 use crate::lenient;
@@ -40,26 +41,21 @@ pub(super) async fn find(api: &Api<'_>) -> Result<Option<ConsumerInfo>, Subscrib
     into_usable_consumer(api, response).map(Some)
 }
 
-/// Checks the settings of the stream, and then those of the consumer. A missing consumer is not created.
+/// Checks the settings of the stream, and those of the consumer if it exists. If both have a problem, reports the
+/// stream's.
 pub(super) async fn check_subscription(api: &Api<'_>) -> Result<(), SubscribeError> {
-    let consumer_exists = exists(api).await?;
+    // Any other problem in this response is left for the second request, after the stream has been checked.
+    let is_reported_missing = request_info(api).await?.is_refused_with(CONSUMER_NOT_FOUND);
     check_stream(api).await?;
 
-    if !consumer_exists {
+    if is_reported_missing {
         return check_server_supports_filters(api);
     }
 
-    // `ensure` checks the settings. It would create the consumer only if that has been deleted in the last moment.
+    // This checks the consumer's settings. It creates the consumer only if that was deleted since the first request.
     let info = ensure(api).await?;
     warn_if_filtered_by_operator(api, &info);
     Ok(())
-}
-
-/// Returns `false` if the server says that the consumer is missing. Unlike [`find`], it accepts any settings and any
-/// other refusal, so that the caller can report a problem with the stream first.
-async fn exists(api: &Api<'_>) -> Result<bool, SubscribeError> {
-    let response = request_info(api).await?;
-    Ok(!response.is_refused_with(CONSUMER_NOT_FOUND))
 }
 
 /// Logs a warning if the consumer has filters although the configuration sets none.
@@ -114,67 +110,12 @@ fn into_usable_consumer(api: &Api<'_>, response: ApiResponse<ConsumerInfo>) -> R
     Ok(info)
 }
 
-/// Fails if the consumer's filters differ from the configured ones.
-///
-/// The subscriber never updates the filters, because replicas with different settings would undo each other's
-/// change and skip messages.
-fn check_filters(api: &Api<'_>, info: &ConsumerInfo) -> Result<(), SubscribeError> {
-    let Some(filter_subject) = api.config.filter_subject.as_deref() else {
-        return check_no_leftover_filters(api, info);
-    };
-
-    let found = info.filters();
-    let configured = api.config.filters();
-    if found == configured {
-        return Ok(());
-    }
-
-    // `filter_subject` is a comma-separated list, but a subject may also contain a comma. Suppose that the consumer has
-    // the whole text as its one filter. A list would match no message that way, so if the consumer has delivered one,
-    // the text is a single subject.
-    let has_delivered = info.delivered.consumer_seq > 0;
-    if found == [filter_subject] && has_delivered {
-        return Ok(());
-    }
-
-    Err(filter_conflict(api, info, &format!("filter_subject selects `{}`", configured.join("` and `"))))
-}
-
-/// Checks a consumer for which no filters are configured. Filters that an operator has set are accepted. Those that a
-/// subscriber has set are left over from an earlier configuration, and are an error.
-fn check_no_leftover_filters(api: &Api<'_>, info: &ConsumerInfo) -> Result<(), SubscribeError> {
-    if info.is_filtered() && info.was_created_with_subscriber_filters() {
-        return Err(filter_conflict(api, info, "filter_subject is no longer set"));
-    }
-    Ok(())
-}
-
-fn filter_conflict(api: &Api<'_>, info: &ConsumerInfo, conflict: &str) -> SubscribeError {
-    let found = info.filters().join("` and `");
-    api.error(format!(
-        "the consumer receives only `{found}`, but {conflict}; change the option or the consumer, or use another \
-         consumer name"
-    ))
-}
-
-/// Fails if several filters are configured for an old server, which would ignore them and deliver the whole stream.
-fn check_server_supports_filters(api: &Api<'_>) -> Result<(), SubscribeError> {
-    if api.config.filters().len() > 1 && !supports_filter_lists(api) {
-        return Err(api.error("a list in filter_subject needs nats-server 2.10; use one filter with wildcards"));
-    }
-    Ok(())
-}
-
-fn supports_filter_lists(api: &Api<'_>) -> bool {
-    api.session.client().is_server_compatible(2, 10, 0)
-}
-
 fn supports_consumer_metadata(api: &Api<'_>) -> bool {
     api.session.client().is_server_compatible(2, 10, 0)
 }
 
 async fn create(api: &Api<'_>) -> Result<ConsumerInfo, SubscribeError> {
-    check_creation_allowed(api)?;
+    check_start_is_known(api)?;
     check_server_supports_filters(api)?;
     let mut settings = new_settings(api).await?;
 
@@ -190,10 +131,11 @@ async fn create(api: &Api<'_>) -> Result<ConsumerInfo, SubscribeError> {
     into_usable_consumer(api, response)
 }
 
-/// Fails if the application has put off creating the consumer. It does so until it has compared the stream with the
-/// position that it has stored, so that it can tell where a new consumer must start.
-fn check_creation_allowed(api: &Api<'_>) -> Result<(), SubscribeError> {
-    api.start.permits().map_err(|problem| api.error(problem))
+/// Fails until the application has compared the stream with its stored position. Before that, it is unknown where a new
+/// consumer must start.
+fn check_start_is_known(api: &Api<'_>) -> Result<(), SubscribeError> {
+    let start_policy = api.start;
+    start_policy.permits().map_err(|problem| api.error(problem))
 }
 
 async fn new_settings(api: &Api<'_>) -> Result<NewDurable, SubscribeError> {
@@ -215,24 +157,27 @@ async fn new_settings(api: &Api<'_>) -> Result<NewDurable, SubscribeError> {
     Ok(settings)
 }
 
-/// Returns the first sequence of a new consumer with `start_from_now`:
-/// - The stream's end, if the application has stored no position.
-/// - The stored position, if it is in this stream. The application has then read the stream before, through a consumer
-///   that has since been deleted.
-/// - The stream's beginning, if the stored position is in an earlier stream of the same name.
+/// Returns the first sequence of a new consumer with `start_from_now`.
 async fn first_sequence(api: &Api<'_>) -> Result<u64, SubscribeError> {
     let response = api.request_json(format!("$JS.API.STREAM.INFO.{}", api.config.stream), Bytes::new()).await?;
     let stream: StreamEnd = api.require_success(response)?;
     let last_seq = stream.state.last_seq.ok_or_else(|| api.error(INVALID_RESPONSE))?;
     let end = last_seq + 1;
 
-    // The creation time tells this stream from an earlier one.
+    // The application stores a position for each partition of a broker, and a stream counts as one. The creation time
+    // tells this stream from an earlier one of the same name.
     let identity = parse_rfc3339(&stream.created).map(rfc3339_micros);
-    let resume_at = api.start.position(PARTITION, identity.as_deref()).map_err(|problem| api.error(problem))?;
-    let Some(resume_at) = resume_at else { return Ok(end) };
+    let stored = api.start.position(PARTITION, identity.as_deref()).map_err(|problem| api.error(problem))?;
 
-    // The beginning is position 0, which is no sequence. Starting beyond the end would skip the next messages.
-    Ok(resume_at.number().clamp(FIRST_SEQ, end))
+    match stored.map(Position::number) {
+        // The application has stored no position.
+        None => Ok(end),
+        // Position 0 stands for the beginning. The application's position is then in an earlier stream.
+        Some(0) => Ok(FIRST_SEQ),
+        // The application has read this stream through a consumer that has since been deleted. Starting beyond the end
+        // would skip the next messages.
+        Some(first_unread) => Ok(first_unread.min(end)),
+    }
 }
 
 /// The parts of the response to `$JS.API.STREAM.INFO` that decide where a new consumer starts.

@@ -9,15 +9,24 @@
 
 mod ack;
 mod api;
+mod batch;
+mod catch_up;
 mod config;
 mod consumer;
+mod deletions;
 mod durable;
+mod filters;
+mod gap;
+mod mode;
 mod observation;
+mod observer;
+mod pending;
 mod positions;
 mod pull;
 mod reader;
 mod reread;
 mod retention;
+mod rewind;
 mod standby;
 mod stored;
 mod stream;
@@ -37,13 +46,15 @@ use outbox_core::{
 
 use self::api::Subscription;
 pub use self::config::NatsSubscriberConfig;
-use self::positions::{Activity, Positions};
+use self::observer::Activity;
+use self::positions::Positions;
 use self::pull::Pulled;
 use self::reader::Reader;
 use self::standby::{Rival, Standby};
 use crate::connection::{ConnectionManager, Session};
 use crate::provision::{Provisioner, Side};
 use crate::receive::{is_server_header, receive};
+use crate::stream_selection::StreamSelection;
 
 /// Receives events from a JetStream durable pull consumer, which several processes may share. Needs nats-server 2.9.
 ///
@@ -274,7 +285,8 @@ impl Subscriber for NatsSubscriber {
         let session = Box::pin(self.connection.session(config)).await?;
 
         let provisioner = Provisioner { session: &session, config, mode, side: Side::Subscriber };
-        Ok(vec![provisioner.provision_stream(stream, &config.stream_subjects).await?])
+        let subjects = StreamSelection::of(config).subjects;
+        Ok(vec![provisioner.provision_stream(stream, subjects).await?])
     }
 
     fn subscription(&self) -> Option<String> {

@@ -4,9 +4,8 @@
 //! consumer receives only some of the stream's subjects. The application must not take the sequences of other subjects
 //! for lost messages, so the subscriber reports a `Span` that includes them.
 
-use outbox_core::{Position, Span};
+use outbox_core::{Log, Position, Span};
 
-use super::ack::Acknowledged;
 use super::consumer::ConsumerInfo;
 use super::retention::{PARTITION, StreamSnapshot, position_after};
 
@@ -15,7 +14,7 @@ pub(super) struct Observation {
     pub(super) consumer: ConsumerInfo,
     /// `None` if the user may not read the stream's state.
     pub(super) stream: Option<StreamSnapshot>,
-    /// The sequence of the [`last_acknowledged`] message.
+    /// The sequence of the last message that any subscriber has acknowledged.
     pub(super) last_acknowledged_seq: u64,
     /// The stream's last sequence at an earlier observation.
     pub(super) earlier_last_seq: Option<u64>,
@@ -29,6 +28,11 @@ impl Observation {
     /// Returns the number of messages that have not been acknowledged, whether or not they have been delivered.
     pub(super) const fn lag(&self) -> u64 {
         self.consumer.num_pending + self.consumer.num_ack_pending as u64
+    }
+
+    /// Describes the stream's bounds and the consumer's place in it, if the stream's state is known.
+    pub(super) fn log(&self, identity: Option<String>) -> Option<Log> {
+        Some(self.stream?.log_with_consumer(self.floor(), identity))
     }
 
     /// Returns the sequences that the consumer has moved past without a batch. The span is empty if there are none.
@@ -60,29 +64,5 @@ impl Observation {
             }
             _ => oldest_kept,
         }
-    }
-}
-
-/// Returns the last message that any subscriber has acknowledged. The candidates are the floor, this function's
-/// `previous` result, and this subscriber's `own` last acknowledgement.
-///
-/// It is normally the floor, but deletions move the floor too. Suppose that message 10 was acknowledged as the
-/// consumer's 7th delivery, and that a purge then deletes everything up to 50. The floor's `stream_seq` becomes 50, but
-/// its `consumer_seq` stays 7. A known message with that `consumer_seq` is therefore still the last one.
-pub(super) fn last_acknowledged(
-    consumer: &ConsumerInfo,
-    previous: Option<Acknowledged>,
-    own: Option<Acknowledged>,
-) -> Acknowledged {
-    let floor = Acknowledged {
-        stream_seq: consumer.ack_floor.stream_seq,
-        consumer_seq: consumer.ack_floor.consumer_seq,
-        consumer_created: consumer.created.clone(),
-    };
-
-    match (previous, own) {
-        (Some(previous), _) if previous.is_same_delivery(&floor) => previous,
-        (_, Some(own)) if own.is_same_delivery(&floor) => own,
-        _ => floor,
     }
 }

@@ -42,12 +42,26 @@ impl StreamSnapshot {
         })
     }
 
-    /// Describes the stream's bounds. The cursor says that the consumer is missing, and where a new one would start.
-    pub(super) fn to_log(self, starts_from_now: bool) -> Log {
-        let start = Position::new(self.first_seq.max(FIRST_SEQ));
-        let end = Position::new(self.last_seq + 1);
+    /// Describes the stream's bounds, and where a new consumer would start.
+    pub(super) fn log_without_consumer(self, starts_from_now: bool) -> Log {
+        let start = self.start();
+        let end = self.end();
         let cursor = Cursor::Missing(if starts_from_now { end } else { start });
         Log { partition: PARTITION.to_owned(), identity: self.created.map(rfc3339_micros), start, end, cursor }
+    }
+
+    /// Describes the stream's bounds, and the place of a consumer that has acknowledged everything up to `ack_floor`.
+    pub(super) fn log_with_consumer(self, ack_floor: u64, identity: Option<String>) -> Log {
+        let cursor = Cursor::At(position_after(ack_floor).max(self.start()));
+        Log { partition: PARTITION.to_owned(), identity, start: self.start(), end: self.end(), cursor }
+    }
+
+    fn start(self) -> Position {
+        Position::new(self.first_seq.max(FIRST_SEQ))
+    }
+
+    const fn end(self) -> Position {
+        position_after(self.last_seq)
     }
 
     /// Returns the stream's *identity*: its creation time, which tells it from a recreated stream of the same name.
