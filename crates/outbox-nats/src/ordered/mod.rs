@@ -65,14 +65,17 @@ impl OrderedCall<'_> {
         report
     }
 
-    /// Makes sure that a later call does not batch an event that this one sends without getting an acknowledgement.
-    /// `record_results` lifts both restrictions for what has been stored.
+    /// Keeps *later* calls from batching an event that this call sends without getting an acknowledgement. The plan of
+    /// this call is not affected.
+    ///
+    /// There are two restrictions, and `record_results` lifts both for what has been stored:
+    /// 1. No aggregate of this call may start a batch.
+    /// 2. No event in a batch of this call may join another batch. The first restriction is not enough for these: it
+    ///    ends once the aggregate's first event is stored, but the batch may have sent the later events too.
     fn keep_retries_out_of_batches(self, plan: &Plan) {
-        // For now, no aggregate of this call can start a batch.
         self.state.suspend_batching(self.events);
 
-        // An aggregate can start a batch again once its first event is stored. A batch may also have sent the events
-        // after that one, so its events are excluded individually. A trial sends only an aggregate's first event.
+        // Trials need no exclusion, because a trial sends only the first event of an aggregate.
         let batched_events = plan.batches.values().flatten().map(|item| &self.events[item.index]);
         self.state.exclude_from_later_batches(batched_events);
     }
@@ -95,23 +98,28 @@ impl OrderedCall<'_> {
 
     /// Publishes one batch, and returns the result for the index of each event.
     async fn publish_batch(self, mut items: Vec<Item>) -> Vec<(usize, SendResult)> {
-        // Sending takes the messages' headers. The later steps do not need them, because a resend encodes its event
-        // again.
-        let mut result = match self.send_and_await_result(&mut items).await {
-            Ok(result) => result,
+        let reported = match self.send_and_await_result(&mut items).await {
+            Ok(reported) => reported,
             Err(fault) => return self.fail_events(items, fault),
         };
-
-        if !self.session.has_same_leaders_since(self.started.into_std()) {
-            // A new leader may have skipped IDs that it remembers without having stored them, so count none as stored.
-            result = BatchResult::unacknowledged(BatchSupport::Unknown);
-        } else if self.may_be_in_other_account(&result.support, &items[0].message.subject).await {
-            // Such a stream could change its leader unnoticed, so it must get no further batches.
-            result.support = BatchSupport::Unsupported;
-        }
+        let result = self.trusted_result(reported, &items[0].message.subject).await;
 
         self.update_support_cache(&items, &result);
         self.confirm_resend_or_defer(items, &result).await
+    }
+
+    /// Returns as much of the server's result for a batch on `subject` as can be relied on, given leader changes.
+    async fn trusted_result(self, reported: BatchResult, subject: &str) -> BatchResult {
+        // A new leader may have skipped IDs that it remembers without having stored them, so count none as stored.
+        if !self.session.has_same_leaders_since(self.started.into_std()) {
+            return BatchResult::unacknowledged(BatchSupport::Unknown);
+        }
+
+        // A stream in another account could change its leader unnoticed, so it must get no further batches.
+        if self.may_be_in_other_account(&reported.support, subject).await {
+            return BatchResult { support: BatchSupport::Unsupported, ..reported };
+        }
+        reported
     }
 
     /// Whether a stream has accepted a batch on `subject`, but is not known to be in the user's own NATS account. The
@@ -125,6 +133,9 @@ impl OrderedCall<'_> {
     ///
     /// If the server refuses or interrupts the batch, the result has no stored messages. That is not an error, because
     /// the events may still succeed as standalone messages.
+    ///
+    /// Sending moves the headers out of `items`. They are not needed afterwards, because a resend encodes its event
+    /// again.
     ///
     /// # Errors
     /// Fails if the batch cannot be sent or gets no reply.
@@ -165,24 +176,21 @@ impl OrderedCall<'_> {
     fn update_support_cache(self, items: &[Item], result: &BatchResult) {
         let cache = &self.state.batch_streams;
         let subjects = items.iter().map(|item| &item.message.subject);
+        let has_stopped_midway = 0 < result.stored && result.stored < items.len();
 
         match result.support {
-            // The batch has failed for an unknown reason, so each of its subjects needs a new trial.
+            // The batch has shown nothing reliable about its stream, so each of its subjects needs a new trial.
             BatchSupport::Unknown => subjects.for_each(|subject| cache.forget(subject)),
             BatchSupport::Unsupported => subjects.for_each(|subject| cache.record(subject, &result.support)),
             // A batch of one message, such as a trial, shows which stream captures its subject.
             BatchSupport::SupportedBy(_) if items.len() == 1 => {
                 cache.record(&items[0].message.subject, &result.support);
             }
-            // A longer batch is planned only for subjects that are cached already, so its success adds nothing.
-            BatchSupport::SupportedBy(_) => {
-                // The subject at which the stream stopped may have moved to another stream. A result without stored
-                // messages does not show where it stopped.
-                let has_stopped_midway = 0 < result.stored && result.stored < items.len();
-                if has_stopped_midway {
-                    cache.forget(&items[result.stored].message.subject);
-                }
-            }
+            // The subject of the first message that was not stored may have moved to another stream.
+            BatchSupport::SupportedBy(_) if has_stopped_midway => cache.forget(&items[result.stored].message.subject),
+            // A longer batch is planned only for subjects that are cached already, so its success adds nothing. If it
+            // has stored no message, the result does not show which subject was at fault.
+            BatchSupport::SupportedBy(_) => {}
         }
     }
 
