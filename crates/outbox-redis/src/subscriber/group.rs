@@ -10,12 +10,13 @@ use std::time::Duration;
 
 use outbox_core::{MAX_RECEIVE_BYTES, Start, SubscribeError};
 use redis::{Cmd, Value};
+use tokio::try_join;
 
 use super::client::{Client, CommandError};
 use super::config::RedisSubscriberConfig;
 use super::entry::{Entry, PAGE};
 use super::id::{EntryId, PARTITION};
-use super::info::StreamInfo;
+use super::info::{GroupInfo, StreamInfo};
 use super::inspector::Inspector;
 use crate::connection::Connection;
 
@@ -38,6 +39,19 @@ impl<'a> Group<'a> {
     pub(super) const fn new(connection: &'a Connection, config: &'a RedisSubscriberConfig, start: &'a Start) -> Self {
         let client = Client::new(connection, config);
         Self { client, inspector: Inspector::new(client), config, start }
+    }
+
+    /// Creates the group if it is missing, and returns its state. That takes one round trip if the group exists.
+    pub(super) async fn ensure_exists_and_read_state(&self) -> Result<GroupState, SubscribeError> {
+        let (pending, mut info) = try_join!(self.ensure_exists_and_find_pending(), self.inspector.group_info())?;
+
+        // Creating a missing group takes further round trips, after `XPENDING` has failed with `NOGROUP`. The request
+        // for its info has found nothing by then, so ask again.
+        let was_missing = info.is_none() && !self.inspector.was_refused();
+        if was_missing {
+            info = self.inspector.group_info().await?;
+        }
+        Ok(GroupState { pending, info })
     }
 
     /// Creates the group if it is missing. Then describes its pending entries, or returns `None` if there are none.
@@ -241,6 +255,14 @@ impl<'a> Group<'a> {
         }
         command
     }
+}
+
+/// A group's state before a batch is read.
+pub(super) struct GroupState {
+    /// `None` if no entry is pending.
+    pub(super) pending: Option<Pending>,
+    /// `None` if the server refuses `XINFO`, or if the group has just been deleted.
+    pub(super) info: Option<GroupInfo>,
 }
 
 /// The entries that have been delivered to the group and not acknowledged.

@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 
 use outbox_core::SubscribeError;
 use redis::{Cmd, FromRedisValue, RedisError};
+use tokio::try_join;
 
 use super::client::{Client, CommandError};
 use super::entry::{Entry, PAGE};
@@ -79,11 +80,17 @@ impl<'a> Inspector<'a> {
         self.query_entries(&command).await
     }
 
-    /// Sends `XRANGE` and `XREVRANGE`, only so that [`Self::was_refused`] tells whether the server allows them.
-    pub(super) async fn probe_range_commands(&self) -> Result<(), SubscribeError> {
+    /// Reads the state of the stream and the group, and finds out whether the server allows all three commands.
+    pub(super) async fn inspect(&self) -> Result<Inspection, SubscribeError> {
+        // The server runs these in the order of the arguments. Ask for the stream first. Otherwise entries that another
+        // subscriber reads between the commands, and that are then trimmed, would count as trimmed but not as read.
+        let (stream_info, group_info) = try_join!(self.stream_info(), self.group_info())?;
+
+        // Batches need `XRANGE` and `XREVRANGE` too. Send them only to see whether they are refused.
         self.read_range(EntryId::ZERO, EntryId::ZERO, 1).await?;
         self.entry_before(EntryId::ZERO).await?;
-        Ok(())
+
+        Ok(Inspection { stream_info, group_info, missing_permission: self.missing_permission() })
     }
 
     async fn query_entries(&self, command: &Cmd) -> Result<Vec<Entry>, SubscribeError> {
@@ -107,6 +114,14 @@ impl<'a> Inspector<'a> {
     fn stream(&self) -> &str {
         &self.client.config.stream
     }
+}
+
+/// The state of a stream and its group. Unless a permission is missing, `None` means that one does not exist.
+pub(super) struct Inspection {
+    pub(super) stream_info: Option<StreamInfo>,
+    pub(super) group_info: Option<GroupInfo>,
+    /// The explanation for the operator, if the server has refused a command.
+    pub(super) missing_permission: Option<String>,
 }
 
 /// Whether the login may not use the command, or the server does not offer it.

@@ -17,8 +17,10 @@ mod group;
 mod id;
 mod info;
 mod inspector;
+mod predecessor;
 mod reader;
 mod rewind;
+mod tracker;
 mod trimming;
 
 use std::fmt;
