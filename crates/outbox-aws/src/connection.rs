@@ -8,7 +8,8 @@
 //! 4. The crate applies the [`Overrides`] to each request, in place of that client's retry and timeout settings.
 //!
 //! The user should see as many configuration errors at once as possible. Steps 2 and 3 therefore run even if the caller
-//! has already found errors. They take that list, append their own errors, and fail if the list is not empty.
+//! has already found errors. They take that list and append their own errors. Step 2 also fails without a region, even
+//! if it has no error to report.
 
 use std::fmt;
 use std::path::Path;
@@ -59,12 +60,12 @@ impl Settings<'_> {
     /// Fails if the configuration also contains an access key.
     pub fn provider(
         &self,
-        credentials: impl ProvideCredentials + 'static,
+        custom_provider: impl ProvideCredentials + 'static,
     ) -> Result<SharedCredentialsProvider, Vec<ConfigError>> {
         if self.access_key_id.is_some() || self.secret_access_key.is_some() {
             return Err(vec![ConfigError::new("access_key_id", "must not be set when a credentials provider is used")]);
         }
-        Ok(SharedCredentialsProvider::new(credentials))
+        Ok(SharedCredentialsProvider::new(custom_provider))
     }
 
     /// Validates the settings, and combines `region` with the endpoint: `endpoint_url`, or else `default_endpoint`.
@@ -72,8 +73,8 @@ impl Settings<'_> {
     /// # Errors
     /// Returns `region_errors`, followed by the errors in these settings. They never include credentials.
     ///
-    /// Also fails if `region` is `None`, but adds no error for that. The caller reports the cause, either in
-    /// `region_errors` or as an invalid queue URL or topic ARN.
+    /// Also fails if `region` is `None`, possibly with an empty list. That happens for an invalid queue URL or topic
+    /// ARN, which the caller reports when it validates its other settings.
     pub fn destination(
         &self,
         region: Option<String>,
@@ -89,10 +90,13 @@ impl Settings<'_> {
         }
         self.check_access_key(&mut errors);
 
-        match region {
-            Some(region) if errors.is_empty() => Ok(Destination { region, endpoint, plain }),
-            _ => Err(errors),
+        if !errors.is_empty() {
+            return Err(errors);
         }
+
+        // The caller reports why there is no region, so an error here would repeat that.
+        let Some(region) = region else { return Err(Vec::new()) };
+        Ok(Destination { region, endpoint, plain })
     }
 
     /// Returns `endpoint_url` if it is set, and otherwise `default`. An invalid URL adds an error and gives `None`.
@@ -132,22 +136,27 @@ impl Settings<'_> {
         other_errors: Vec<ConfigError>,
     ) -> Result<Parts, Vec<ConfigError>> {
         let mut errors = other_errors;
-        match &destination {
-            Err(destination_errors) => errors.extend_from_slice(destination_errors),
-            Ok(_) if credentials.is_none() => {
-                let problem = "must be set together with secret_access_key, unless a credentials provider is used";
-                errors.push(ConfigError::new("access_key_id", problem));
+
+        let destination = match destination {
+            Ok(destination) => destination,
+            Err(destination_errors) => {
+                errors.extend(destination_errors);
+                return Err(errors);
             }
-            Ok(_) => {}
+        };
+
+        let Some(credentials) = credentials else {
+            let problem = "must be set together with secret_access_key, unless a credentials provider is used";
+            errors.push(ConfigError::new("access_key_id", problem));
+            return Err(errors);
+        };
+
+        if !errors.is_empty() {
+            return Err(errors);
         }
 
-        match (destination, credentials) {
-            (Ok(destination), Some(credentials)) if errors.is_empty() => {
-                let http_client = http_client(self.ca_file, destination.plain).map_err(|error| vec![error])?;
-                Ok(Parts { destination, credentials, http_client })
-            }
-            _ => Err(errors),
-        }
+        let http_client = http_client(self.ca_file, destination.plain).map_err(|error| vec![error])?;
+        Ok(Parts { destination, credentials, http_client })
     }
 }
 

@@ -278,30 +278,31 @@ impl SqsConfig {
 
     /// Validates the connection settings and resolves the region and endpoint. Error messages never include
     /// credentials.
+    ///
+    /// If an invalid `queue_url` leaves the region unknown, this fails, possibly with an empty list:
+    /// `validate_publish_settings` reports the URL.
     pub(crate) fn resolve_destination(&self) -> Result<Destination, Vec<ConfigError>> {
-        let settings = self.connection_settings();
-        let default_endpoint = Url::parse(&self.queue_url).and_then(|url| custom_endpoint(&url));
-
-        match self.check_region() {
-            Ok(()) => settings.destination(self.signing_region().map(str::to_owned), default_endpoint, Vec::new()),
-            // This call fails too. It returns the region's error together with any in the other connection settings.
-            Err(problem) => settings.destination(None, default_endpoint, vec![ConfigError::new("region", problem)]),
+        let mut region_errors = Vec::new();
+        if let Err(problem) = self.check_region() {
+            region_errors.push(ConfigError::new("region", problem));
         }
+
+        let region = self.signing_region().map(str::to_owned);
+        let default_endpoint = Url::parse(&self.queue_url).and_then(|url| custom_endpoint(&url));
+        self.connection_settings().destination(region, default_endpoint, region_errors)
     }
 
-    /// Checks that `region` and `queue_url` agree, and that one of them names a region unless the URL is invalid.
+    /// Checks the setting `region` against the region in `queue_url`.
     fn check_region(&self) -> Result<(), String> {
-        // Add no region error for an invalid queue URL, which `validate_publish_settings` already reports.
-        if self.region.is_none() && !is_queue_url(&self.queue_url) {
-            return Ok(());
-        }
-
         match (self.region.as_deref(), self.region_in_url()) {
             (Some(""), _) => Err("must not be empty".to_owned()),
             (Some(given), Some(found)) if given != found => {
                 Err(format!("must match the region in queue_url, `{found}`, got `{given}`"))
             }
-            (None, None) => Err("must be set because queue_url contains no region".to_owned()),
+            // If the URL is invalid, the mistake is there and not in `region`.
+            (None, None) if is_queue_url(&self.queue_url) => {
+                Err("must be set because queue_url contains no region".to_owned())
+            }
             _ => Ok(()),
         }
     }
