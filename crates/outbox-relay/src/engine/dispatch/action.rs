@@ -1,4 +1,4 @@
-//! Maps publish outcomes to actions, which `OutcomeHandler` carries out. `docs/concepts/retries.md` has the same table.
+//! Maps publish outcomes to actions, which `outcomes` carries out. `docs/concepts/retries.md` has the same table.
 //!
 //! A *key* is the queue's unit of order, normally an aggregate. A *group* is a request whose events a consumer handles
 //! in one transaction. A publisher *defers* an event by handing it back undelivered, through no fault of the event.
@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use outbox_core::{Capabilities, Claimed, ErrorKind, Outcome, PublishError, Receipt};
 
-use crate::engine::command::{PauseKind, Purpose, StoreAction};
+use crate::engine::command::{PauseKind, StoreAction};
 use crate::engine::event::{Event, KIND_CRASH, Key, MAX_CRASHES};
 use crate::engine::window::InFlight;
 
@@ -33,9 +33,8 @@ pub(super) enum Remedy {
     PauseTopic(PauseKind),
     /// Open the circuit breaker.
     PauseDestination,
-    /// The event lost its acknowledgement although it was sent alone. A health check decides whether the event or the
-    /// destination is at fault.
-    JudgeByHealthCheck,
+    /// The event lost its acknowledgement. That opens the circuit breaker too, but the event may prove to be at fault.
+    HandleLostAck,
     /// The failure is ambiguous. The outcomes of other events decide whether the event or its topic is at fault.
     JudgeByOtherEvents,
 }
@@ -47,7 +46,6 @@ pub(super) enum Remedy {
 pub(super) fn classify(
     batch: &[InFlight],
     outcomes: Vec<Outcome>,
-    purpose: &Purpose,
     capabilities: Capabilities,
     has_groups: bool,
 ) -> Vec<Action> {
@@ -75,7 +73,7 @@ pub(super) fn classify(
             Err(_) if failed_keys.contains(&key) => Action::Requeue,
             Err(error) => {
                 failed_keys.insert(key);
-                Action::Fail(remedy(&error, purpose, capabilities.topics_are_handlers), error)
+                Action::Fail(remedy(&error, capabilities.topics_are_handlers), error)
             }
         };
         actions.push(action);
@@ -84,7 +82,7 @@ pub(super) fn classify(
     actions
 }
 
-fn remedy(error: &PublishError, purpose: &Purpose, topics_are_handlers: bool) -> Remedy {
+fn remedy(error: &PublishError, topics_are_handlers: bool) -> Remedy {
     match (error.kind(), error.topic()) {
         (ErrorKind::Rejected, _) => Remedy::FailPermanently,
         (ErrorKind::Failed | ErrorKind::Misconfigured | ErrorKind::Unconfirmed, _) if error.is_ambiguous() => {
@@ -94,7 +92,7 @@ fn remedy(error: &PublishError, purpose: &Purpose, topics_are_handlers: bool) ->
         (ErrorKind::Misconfigured | ErrorKind::Throttled, Some(_)) => Remedy::PauseTopic(PauseKind::Refused),
         (ErrorKind::Unavailable, Some(_)) if topics_are_handlers => Remedy::PauseTopic(PauseKind::Refused),
         (ErrorKind::Unconfirmed, Some(_)) => Remedy::PauseTopic(PauseKind::Unresponsive),
-        (ErrorKind::Unconfirmed, None) if *purpose == Purpose::ConnectionSuspect => Remedy::JudgeByHealthCheck,
+        (ErrorKind::Unconfirmed, None) => Remedy::HandleLostAck,
         _ => Remedy::PauseDestination,
     }
 }

@@ -10,8 +10,9 @@ use outbox_core::{Capabilities, Envelope, PublishError, Publisher};
 use tokio::time::Instant;
 
 use super::capacity::Reaction;
+use super::reply::EndedRequest;
 use super::requests::RequestLimits;
-use super::slots::{EndedRequest, Slots};
+use super::slots::Slots;
 use super::topics::PausedTopics;
 use crate::engine::command::Published;
 use crate::engine::context::Context;

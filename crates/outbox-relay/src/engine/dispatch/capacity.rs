@@ -64,11 +64,6 @@ impl Capacity {
         self.limit = self.limit.saturating_add(1).min(self.max);
     }
 
-    /// Makes the next refusal of a lone request a [`Reaction::Pause`], unless an acknowledgement comes first.
-    pub(super) fn pause_at_next_refusal(&mut self) {
-        self.acknowledged_at = None;
-    }
-
     /// Lowers the limit after a refusal, and returns how to react to it. `others` is the number of requests that are
     /// still in flight, and `delay` is the wait that the refusal asks for.
     pub(super) fn record_refusal(&mut self, others: usize, delay: Option<Duration>, now: Instant) -> Reaction {
@@ -92,6 +87,19 @@ impl Capacity {
                 self.growth = Growth::Fast;
                 Reaction::Pause
             }
+        }
+    }
+
+    /// Like [`record_refusal`](Self::record_refusal), for the capacity of one topic.
+    pub(super) fn record_topic_refusal(&mut self, others: usize, delay: Option<Duration>, now: Instant) -> Reaction {
+        match self.record_refusal(others, delay, now) {
+            // Only the whole destination's requests can be delayed, so the event is retried instead. Forgetting the
+            // recent acknowledgement makes the topic pause if it refuses again.
+            Reaction::DelayRequests(_) => {
+                self.acknowledged_at = None;
+                Reaction::RetryEvent
+            }
+            reaction => reaction,
         }
     }
 }

@@ -1,7 +1,10 @@
 //! Tracks the health of the route's destination as a whole. The state is kept when the relay loses its lease.
 //!
-//! The circuit breaker decides whether events may be sent, and a health check that passes closes it. The *outage* that
-//! operators see can last longer, because a check proves less than an acknowledged event.
+//! Events are sent only while the circuit breaker is *closed*. It *opens* for a backoff when a publish fails (`trip`)
+//! or a health check fails (`reopen`), and without a backoff when the destination's health is in doubt
+//! (`require_check`). It is then *half-open* while a health check is in flight, and closes if that passes.
+//!
+//! The *outage* that operators see can last longer, because a check proves less than an acknowledged event.
 //!
 //! A *fault* is a reason to think that this relay cannot deliver, so that another relay should take over.
 
@@ -12,7 +15,7 @@ use outbox_core::{BreakerState, ErrorKind, PublishError};
 use tokio::time::Instant;
 
 use super::breaker::Breaker;
-use super::health_check::HealthCheck;
+use super::health_check::{Freshness, HealthCheck};
 use super::outages::Outages;
 use super::streak::FailureStreak;
 use crate::RouteConfig;
@@ -31,12 +34,12 @@ pub(crate) struct Destination {
     pub(super) streak: FailureStreak,
     outages: Outages,
     check: HealthCheck,
-    /// Whether the latest health check that counted found the destination unreachable.
+    /// Set when a health check finds the destination unreachable, until a check for the breaker reaches it again.
     was_found_unreachable: bool,
     /// When the latest acknowledgement or result of a health check arrived.
     last_response_at: Instant,
     /// Whether any health check or publish has completed.
-    is_known: bool,
+    has_any_result: bool,
 }
 
 impl Destination {
@@ -51,7 +54,7 @@ impl Destination {
             check: HealthCheck::new(),
             was_found_unreachable: false,
             last_response_at: now,
-            is_known: false,
+            has_any_result: false,
         }
     }
 
@@ -72,15 +75,15 @@ impl Destination {
         self.outages.time_in_state(now)
     }
 
-    pub(super) fn is_known(&self) -> bool {
-        self.is_known
+    pub(super) fn has_any_result(&self) -> bool {
+        self.has_any_result
     }
 
     /// Returns the state that operators see, in which a destination with an outage is called paused.
     pub(crate) fn state(&self) -> DestinationState {
         match self.error() {
             Some(error) => DestinationState::Paused(error.report()),
-            None if self.is_known => DestinationState::Up,
+            None if self.has_any_result => DestinationState::Up,
             None => DestinationState::Unknown,
         }
     }
@@ -91,27 +94,34 @@ impl Destination {
             fault: self.fault(now),
             // A consumer's destination is its handlers, one for each event type. They can be down separately.
             handler_outages: self.streak.handler_outages().to_vec(),
-            is_known: self.is_known,
+            is_known: self.has_any_result,
             deliveries: self.streak.deliveries(),
             has_ever_delivered: self.streak.has_ever_delivered(),
         }
     }
 
     fn fault(&self, now: Instant) -> Option<Fault> {
-        let is_check_overdue = self.check.is_overdue(now);
+        let kind = self.fault_kind(now)?;
+
+        // The only fault without an error is a check that is overdue.
         let cause = match self.error() {
             Some(error) => error.report(),
-            None if is_check_overdue => "the destination does not respond to a health check".to_owned(),
-            None => return None,
+            None => "the destination does not respond to a health check".to_owned(),
         };
+        Some(Fault { cause, kind, handler: None })
+    }
 
-        if self.was_found_unreachable || is_check_overdue {
-            return Some(Fault { cause, kind: FaultKind::Unreachable, handler: None });
+    fn fault_kind(&self, now: Instant) -> Option<FaultKind> {
+        let has_outage = self.error().is_some();
+
+        if self.check.is_overdue(now) || (has_outage && self.was_found_unreachable) {
+            return Some(FaultKind::Unreachable);
         }
 
-        // The destination is reachable, so its outage is a fault only if one bad event cannot explain it.
-        if self.streak.rules_out_bad_event() {
-            return Some(Fault { cause, kind: FaultKind::Refused, handler: None });
+        // One bad event would fail on any relay. So the outage of a reachable destination is a fault only once the
+        // failures rule out a bad event.
+        if has_outage && self.streak.rules_out_bad_event() {
+            return Some(FaultKind::Refused);
         }
 
         None
@@ -141,25 +151,28 @@ impl Destination {
         if self.check.is_in_flight() { self.check.overdue_at() } else { self.breaker.check_due() }
     }
 
-    /// Prepares for a new owner: the pipeline of a new lease, or the loop that waits for a lease.
+    /// Prepares for other code to send the health checks from now on. That happens whenever the route gets a lease, or
+    /// begins to wait for one.
     pub(crate) fn hand_over(&mut self, now: Instant) {
-        // The result of a check in flight would have gone to the previous owner, so the check is repeated.
-        if self.check.is_in_flight() {
+        // The result of a check in flight would go to the code that sent it, so the check must be repeated.
+        let must_repeat_check = self.check.is_in_flight();
+        if must_repeat_check {
             self.check.abandon();
-            self.breaker.require_check(now);
         }
 
-        // The new owner may have no event with which to prove that the destination works again. So a health check that
-        // passes must be enough, and one must be sent.
-        self.outages.let_check_end_current();
-        if self.error().is_some() && self.breaker.is_closed() {
+        // There may no longer be an event whose acknowledgement could end an outage, so a check must do that. A closed
+        // breaker would not ask for one.
+        self.outages.allow_check_to_end_outage();
+        let outage_needs_check = self.error().is_some() && self.breaker.is_closed();
+
+        if must_repeat_check || outage_needs_check {
             self.breaker.require_check(now);
         }
     }
 
     /// Records a publish failure attributed to the destination, and opens the breaker.
     pub(super) fn record_failure(&mut self, error: &PublishError, now: Instant, jitter: f64) {
-        self.is_known = true;
+        self.has_any_result = true;
 
         // If the breaker is open already, this is a late failure of the same outage.
         if self.breaker.is_closed() {
@@ -181,28 +194,29 @@ impl Destination {
 
     /// Records the result of a health check.
     pub(crate) fn record_check(&mut self, result: Result<(), PublishError>, now: Instant, jitter: f64) {
-        self.is_known = true;
+        self.has_any_result = true;
         self.last_response_at = now;
 
-        let is_superseded_by_ack = self.check.is_superseded();
-        self.check.finish(&result, now);
-
-        // A destination that throttles the check is reachable.
-        let found_unreachable = result.as_ref().is_err_and(|error| error.kind() != ErrorKind::Throttled);
-
-        // A check that the breaker did not ask for was sent only because the destination was silent. It counts only if
-        // it reveals an outage.
-        let reveals_outage = found_unreachable && !is_superseded_by_ack;
-        let counts = self.breaker_awaits_check() || reveals_outage;
-        if !counts {
+        let freshness = self.check.finish(&result, now);
+        if !self.is_result_relevant(&result, freshness) {
             return;
         }
 
-        self.was_found_unreachable = found_unreachable;
+        self.was_found_unreachable = shows_unreachable(&result);
         match result {
             Ok(()) => self.on_check_passed(now),
             Err(error) => self.on_check_failed(error, now, jitter),
         }
+    }
+
+    fn is_result_relevant(&self, result: &Result<(), PublishError>, freshness: Freshness) -> bool {
+        if self.breaker_awaits_check() {
+            return true;
+        }
+
+        // The check was sent only because the destination was silent. It matters only if it reveals an outage, and no
+        // acknowledgement has superseded it by arriving while it was in flight.
+        shows_unreachable(result) && freshness == Freshness::Current
     }
 
     fn on_check_passed(&mut self, now: Instant) {
@@ -226,7 +240,7 @@ impl Destination {
     pub(super) fn record_ack(&mut self, now: Instant) {
         self.last_response_at = now;
         self.check.record_ack();
-        self.is_known = true;
+        self.has_any_result = true;
 
         if self.breaker.is_closed() {
             self.breaker.reset_backoff();
@@ -240,6 +254,11 @@ impl Destination {
             self.outages.end(now);
         }
     }
+}
+
+/// Whether a health check has failed to reach the destination. One that throttles the check is reachable.
+fn shows_unreachable(result: &Result<(), PublishError>) -> bool {
+    result.as_ref().is_err_and(|error| error.kind() != ErrorKind::Throttled)
 }
 
 /// What to do about a destination that is silent while its breaker is closed.

@@ -17,7 +17,7 @@
 //!
 //! The outcomes of one batch must be recorded in this order, so that its acknowledgements count when its failures are
 //! judged: [`Evidence::track_failing_topic`], then [`Evidence::record_ack`], then
-//! [`Evidence::record_ambiguous_failure`].
+//! [`Evidence::record_failure_and_suggest_pause`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -133,7 +133,7 @@ impl Evidence {
     /// events should be paused unless the event is blamed, or `None` if the topic may well work.
     ///
     /// `target_topic` is set if only one target of a fan-out failed, and is the event's topic at that target.
-    pub(super) fn record_ambiguous_failure(
+    pub(super) fn record_failure_and_suggest_pause(
         &mut self,
         id: i64,
         call: CallNumber,
@@ -247,7 +247,7 @@ mod tests {
                 return '.';
             }
             evidence.track_failing_topic(&topic);
-            match evidence.record_ambiguous_failure(id, call, &topic, None, now) {
+            match evidence.record_failure_and_suggest_pause(id, call, &topic, None, now) {
                 _ if would_blame => '!',
                 None => '.',
                 Some(_) => 'p',
@@ -272,7 +272,7 @@ mod tests {
         let mut evidence = Evidence::new(&RouteConfig::new("r"), Arc::default(), now);
         let (failing, other) = (evidence.begin_call(), evidence.begin_call());
         evidence.track_failing_topic(&topic);
-        evidence.record_ambiguous_failure(1, failing, &topic, None, now);
+        evidence.record_failure_and_suggest_pause(1, failing, &topic, None, now);
         evidence.record_ack(2, other, Some(&topic), now);
         assert!(!evidence.would_blame(1, now));
         assert!(evidence.would_blame(1, now + Duration::from_secs(24 * 3600)));
@@ -283,7 +283,7 @@ mod tests {
         let (now, topic, acks) = (Instant::now(), Arc::from("topic"), Arc::<Acks>::default());
         let [mut quiet, mut other] = [(); 2].map(|()| Evidence::new(&RouteConfig::new("r"), Arc::clone(&acks), now));
         quiet.track_failing_topic(&topic);
-        quiet.record_ambiguous_failure(1, quiet.begin_call(), &topic, None, now);
+        quiet.record_failure_and_suggest_pause(1, quiet.begin_call(), &topic, None, now);
         other.record_ack(1, other.begin_call(), Some("another"), now);
         assert!(other.needs_topics() && !quiet.would_blame(1, now));
         other.record_ack(1, other.begin_call(), Some(&topic), now);
@@ -298,7 +298,7 @@ mod tests {
         let mut evidence = Evidence::new(&config, Arc::default(), now);
         let call = evidence.begin_call();
         evidence.track_failing_topic(&topic);
-        evidence.record_ambiguous_failure(1, call, &topic, None, now);
+        evidence.record_failure_and_suggest_pause(1, call, &topic, None, now);
         evidence.record_ack(2, call, None, now + config.retry_max + RETENTION_MARGIN);
         assert!(!evidence.has_failed(1) && !evidence.needs_topics());
     }

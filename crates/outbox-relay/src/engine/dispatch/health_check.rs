@@ -28,11 +28,6 @@ impl HealthCheck {
         matches!(self.state, State::InFlight { .. } | State::Superseded)
     }
 
-    /// Whether a result would come too late to matter, because the destination has responded since the check began.
-    pub(super) fn is_superseded(&self) -> bool {
-        self.unanswered_since().is_none()
-    }
-
     pub(super) fn is_overdue(&self, now: Instant) -> bool {
         self.overdue_at().is_some_and(|at| now >= at)
     }
@@ -53,14 +48,16 @@ impl HealthCheck {
         self.state = State::InFlight { unanswered_since: self.unanswered_since().unwrap_or(now) };
     }
 
-    pub(super) fn finish(&mut self, result: &Result<(), PublishError>, now: Instant) {
-        if result.is_ok()
-            && let Some(started) = self.unanswered_since()
-        {
+    /// Records the result of the check in flight, and returns whether an acknowledgement has superseded it.
+    pub(super) fn finish(&mut self, result: &Result<(), PublishError>, now: Instant) -> Freshness {
+        let unanswered_since = self.unanswered_since();
+        self.state = State::Idle;
+        let Some(started) = unanswered_since else { return Freshness::Superseded };
+
+        if result.is_ok() {
             self.overdue_after = (2 * (now - started)).clamp(MIN_OVERDUE_AFTER, MAX_OVERDUE_AFTER);
         }
-
-        self.state = State::Idle;
+        Freshness::Current
     }
 
     /// Records that the result of the check in flight will never arrive.
@@ -75,6 +72,14 @@ impl HealthCheck {
     pub(super) fn record_ack(&mut self) {
         self.state = if self.is_in_flight() { State::Superseded } else { State::Idle };
     }
+}
+
+/// Whether the result of a check still describes the destination.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Freshness {
+    Current,
+    /// The destination has acknowledged an event since the check began.
+    Superseded,
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -1,30 +1,28 @@
-//! Finds poison events by publishing them alone, which *isolates* them.
+//! Finds an event that keeps crashing the relay, by sending each *suspect* while nothing else is in flight.
 //!
-//! | Symptom | Policy |
-//! |---|---|
-//! | The publisher panicked | The queue gives the event its own batch. Other batches continue |
-//! | Two lost acknowledgements in a row | The event is a *connection suspect*, sent while nothing else is in flight |
-//! | The relay keeps crashing | The event is a *crash suspect*, and is likewise sent while nothing else is in flight |
+//! A crashed relay cannot record what it was publishing. So before a suspect is sent, a *crash marker* commits, which
+//! increments the event's stored crash count in advance. The write that stores the outcome resets the count. If the
+//! relay crashes instead, the count stays, and the next relay isolates the event again. After `MAX_CRASHES` crashes the
+//! event fails permanently.
 //!
-//! This module tracks the suspect that is being isolated. The dispatch stage drives it through each [`Phase`].
+//! Each suspect goes through these steps:
 //!
-//! If a connection suspect loses its acknowledgement even when sent alone, either the event or the destination is at
-//! fault. The event is kept here until a health check has shown which.
-//!
-//! A crashed relay cannot record what it was publishing. So before a crash suspect is sent, a *crash marker* commits,
-//! which increments the event's stored crash count in advance. The write that stores the outcome resets the count. If
-//! the relay crashes instead, the count stays, and the next owner isolates the event again. After `MAX_CRASHES` crashes
-//! the event fails permanently.
+//! 1. [`CrashIsolation::begin`] stops all other publishing.
+//! 2. [`CrashIsolation::request_lock_if_drained`] waits until nothing is in flight, and asks for a process-wide lock. A
+//!    crash stops all routes, so it can be attributed to an event only if one route tests at a time.
+//! 3. [`CrashIsolation::on_locked`] takes a suspect from the queue, and asks for its crash marker.
+//! 4. [`CrashIsolation::on_marker_written`] sends the suspect.
+//! 5. [`CrashIsolation::on_published`] releases the lock, and lets other events go on.
 
 use std::time::Duration;
 
-use outbox_core::{Buckets, Capabilities, Publisher, WriteBack};
+use outbox_core::{Buckets, WriteBack};
 use tokio::sync::OwnedMutexGuard;
-use tokio::time::Instant;
 
 use super::action::action_if_unpublishable;
 use super::groups::Leader;
-use crate::engine::command::{Command, MarkerResult, MarkerStatus, Purpose, StoreAction};
+use super::sender::Sender;
+use crate::engine::command::{Command, LeaseGrant, MarkerResult, MarkerStatus, Published, Purpose, StoreAction};
 use crate::engine::context::Context;
 use crate::engine::event::Event;
 use crate::engine::recovery::Cleared;
@@ -33,213 +31,184 @@ use crate::engine::window::InFlight;
 /// How long an event is postponed if its crash marker could not be stored.
 const MARKER_RETRY: Duration = Duration::from_secs(1);
 
-/// Tracks the event that is published alone.
+/// Takes one suspect at a time through the steps.
 #[derive(Debug)]
-pub(super) struct Isolation {
+pub(super) struct CrashIsolation {
     phase: Phase,
-    /// A connection suspect that lost its acknowledgement even when sent alone.
-    awaiting_health_check: Option<InFlight>,
+    /// A suspect that has left the queue before step 3. See [`CrashIsolation::begin_with_probe`].
+    probe: Option<Suspect>,
 }
 
-/// How far isolation has got.
-///
-/// - A connection suspect goes from `Normal` to `SendingConnectionSuspect` and back.
-/// - A crash suspect goes from `Normal` through `Draining`, `Locking` and `Testing` back to `Normal`. That ends early
-///   if no suspect can be sent once the lock is held, or if the crash marker cannot be stored.
-///
-/// A crash suspect normally stays in the queue until the lock is held. It is *preselected* if it has left the queue
-/// earlier, because it was taken to test whether its paused topic has recovered.
 #[derive(Debug)]
 enum Phase {
-    /// No event is isolated, so any may be published.
-    Normal,
-    /// A connection suspect is in flight alone.
-    SendingConnectionSuspect { since: Instant },
+    Inactive,
     /// Waiting for the other events in flight to finish.
-    Draining { preselected: Option<CrashSuspect> },
-    /// Waiting for the process-wide lock. A crash stops all routes, so it can be attributed to an event only if one
-    /// route tests at a time.
-    Locking { preselected: Option<CrashSuspect> },
-    /// The crash marker is being written, or the suspect is in flight. The outcome normally clears the marker.
-    /// `marker_undo` is for a pipeline that stops before there is an outcome.
-    Testing { _lock: OwnedMutexGuard<()>, marker_undo: WriteBack },
+    Draining,
+    /// Waiting for the lock.
+    Locking,
+    /// The crash marker is being written, or the suspect is in flight.
+    Testing {
+        _lock: OwnedMutexGuard<()>,
+        marker_undo: WriteBack,
+    },
 }
 
-impl Isolation {
+/// A suspect that has left the queue.
+#[derive(Debug)]
+struct Suspect {
+    in_flight: InFlight,
+    /// What its call tests besides the crash. This is `Ordinary` if it tests nothing else.
+    purpose: Purpose,
+}
+
+impl CrashIsolation {
     pub(super) fn new() -> Self {
-        Self { phase: Phase::Normal, awaiting_health_check: None }
+        Self { phase: Phase::Inactive, probe: None }
     }
 
-    /// Whether an event is being isolated, so that no other event may be published.
-    pub(super) fn is_isolating(&self) -> bool {
-        !matches!(self.phase, Phase::Normal)
-    }
-}
-
-/// Connection suspects.
-impl Isolation {
-    pub(super) fn begin_connection_suspect(&mut self, now: Instant) {
-        self.phase = Phase::SendingConnectionSuspect { since: now };
+    /// Whether a suspect is being isolated, so that no other call may start.
+    pub(super) fn is_active(&self) -> bool {
+        !matches!(self.phase, Phase::Inactive)
     }
 
-    /// Lets other events be published again, and returns how long the suspect was in flight.
-    ///
-    /// A connection suspect that is also a crash suspect goes through the phases of the latter. This then does nothing,
-    /// and returns `None`.
-    pub(super) fn end_connection_suspect(&mut self, now: Instant) -> Option<Duration> {
-        let Phase::SendingConnectionSuspect { since } = self.phase else { return None };
-
-        self.phase = Phase::Normal;
-        Some(now - since)
+    /// The write that undoes the current crash marker, for a relay that stops before the suspect has an outcome.
+    pub(super) fn marker_undo(&self) -> Option<&WriteBack> {
+        if let Phase::Testing { marker_undo, .. } = &self.phase { Some(marker_undo) } else { None }
     }
 
-    /// Keeps a connection suspect until the next health check. If another was kept already, it is returned, and the
-    /// caller must put it back in the queue.
-    pub(super) fn keep_until_health_check(&mut self, suspect: InFlight) -> Option<InFlight> {
-        self.awaiting_health_check.replace(suspect)
+    /// Begins to isolate the next suspect in the queue.
+    pub(super) fn begin(&mut self) {
+        self.phase = Phase::Draining;
     }
 
-    pub(super) fn take_awaiting_health_check(&mut self) -> Option<InFlight> {
-        self.awaiting_health_check.take()
-    }
-}
-
-/// Crash suspects, in the order of the steps.
-impl Isolation {
-    /// Stops other events from being published, so that a crash suspect can follow.
-    pub(super) fn begin_draining(&mut self, preselected: Option<CrashSuspect>) {
-        self.phase = Phase::Draining { preselected };
+    /// Begins to isolate a suspect that has already left the queue as a *probe*, which is an event that is sent to see
+    /// whether its paused topic has recovered. One call then tests both the topic and the suspect.
+    pub(super) fn begin_with_probe(&mut self, in_flight: InFlight, purpose: Purpose) {
+        self.probe = Some(Suspect { in_flight, purpose });
+        self.begin();
     }
 
-    /// Records that no event is in flight. If a crash suspect has waited for that, returns the request for the lock.
-    pub(super) fn on_drained(&mut self) -> Option<Command> {
-        let Phase::Draining { preselected } = &mut self.phase else { return None };
+    /// Asks for the lock once no call is in flight, and the rows of all acknowledged events are deleted. Until then,
+    /// the previous suspect still has its crash marker, so a crash would count against both events.
+    pub(super) fn request_lock_if_drained(&mut self, sender: &mut Sender<'_>, are_acks_deleted: bool) {
+        let is_drained = sender.calls.in_flight() == 0 && are_acks_deleted;
 
-        self.phase = Phase::Locking { preselected: preselected.take() };
-        Some(Command::LockCrashIsolation)
+        if matches!(self.phase, Phase::Draining) && is_drained {
+            self.phase = Phase::Locking;
+            sender.commands.push(Command::LockCrashIsolation);
+        }
     }
 
-    pub(super) fn take_preselected(&mut self) -> Option<CrashSuspect> {
-        let Phase::Locking { preselected } = &mut self.phase else { return None };
-        preselected.take()
-    }
-
-    /// Begins to test a suspect, and holds the lock until that is over. `publishable` has the buckets whose events may
-    /// be published now. If the suspect must not be published, isolation ends instead, and the lock is released.
+    /// Asks for a suspect's crash marker. Isolation ends instead if there is no suspect that may be sent.
     pub(super) fn on_locked(
         &mut self,
         cx: &mut Context<'_>,
-        publishable: Buckets,
+        sender: &mut Sender<'_>,
+        grant: LeaseGrant,
         lock: OwnedMutexGuard<()>,
-        suspect: CrashSuspect,
-    ) -> Step {
-        let event = &suspect.in_flight.event;
+    ) {
+        let suspect = self.probe.take().or_else(|| take_from_queue(cx, sender, grant));
+        let Some(Suspect { in_flight, purpose }) = suspect else {
+            self.phase = Phase::Inactive;
+            return;
+        };
+        self.phase = Phase::Testing { _lock: lock, marker_undo: in_flight.event.crash_marker_undo() };
 
-        if !publishable.contains(event.bucket) {
-            self.end_crash_isolation();
-            cx.requeue(suspect.in_flight);
-            return Step::SkipCall(suspect.purpose);
+        if !may_send(sender, grant, &in_flight.event) {
+            cx.requeue(in_flight);
+            self.end_without_call(cx, sender, &purpose);
+        } else if let Some(permanent_failure) = action_if_unpublishable(&in_flight.event) {
+            sender.store(in_flight, permanent_failure);
+            self.end_without_call(cx, sender, &purpose);
+        } else {
+            sender.store(in_flight, StoreAction::WriteCrashMarker(purpose));
         }
-
-        if let Some(action) = action_if_unpublishable(event) {
-            self.end_crash_isolation();
-            return Step::StoreAndSkipCall(suspect, action);
-        }
-
-        self.phase = Phase::Testing { _lock: lock, marker_undo: event.crash_marker_undo() };
-        Step::WriteMarker(suspect)
     }
 
-    /// Handles the result of writing the crash marker. The event is published only if the marker has committed, and its
-    /// bucket is still `publishable`. Otherwise isolation ends.
+    /// Sends the suspect if its crash marker has committed, and it may still be sent. Otherwise isolation ends.
     pub(super) fn on_marker_written(
         &mut self,
         cx: &mut Context<'_>,
-        publishable: Buckets,
+        sender: &mut Sender<'_>,
+        grant: LeaseGrant,
         marker: MarkerResult,
-    ) -> Step {
+    ) {
         let MarkerResult { mut in_flight, purpose, status } = marker;
 
         match status {
-            MarkerStatus::Stored if publishable.contains(in_flight.event.bucket) => {
-                in_flight.event.mark_crash();
-                Step::Publish(CrashSuspect { in_flight, purpose })
-            }
             MarkerStatus::Stored => {
+                // The event in memory must match its row, which now has the marker.
                 in_flight.event.mark_crash();
-                self.end_crash_isolation();
-                Step::StoreAndSkipCall(CrashSuspect { in_flight, purpose }, StoreAction::ClearCrashMarker)
-            }
-            MarkerStatus::EventGone => {
-                cx.remove(in_flight);
-                self.end_crash_isolation();
-                Step::SkipCall(purpose)
+
+                if may_send(sender, grant, &in_flight.event) {
+                    sender.send(cx, grant, vec![in_flight], purpose);
+                    return;
+                }
+                sender.store(in_flight, StoreAction::ClearCrashMarker);
             }
             MarkerStatus::NotStored => {
                 in_flight.event.not_before = Some(cx.now + MARKER_RETRY);
                 cx.requeue(in_flight);
-                self.end_crash_isolation();
-                Step::SkipCall(purpose)
             }
+            MarkerStatus::EventGone => cx.remove(in_flight),
+        }
+
+        self.end_without_call(cx, sender, &purpose);
+    }
+
+    /// Ends isolation if the call that has returned was the suspect's.
+    pub(super) fn on_published(
+        &mut self,
+        cx: &mut Context<'_>,
+        sender: &Sender<'_>,
+        batch: &[InFlight],
+        result: &Published,
+    ) {
+        let Some(suspect) = batch.iter().find(|in_flight| in_flight.event.has_crash_marker) else { return };
+        self.phase = Phase::Inactive;
+
+        let was_sent = !matches!(result, Published::LeaseExpired);
+        if was_sent {
+            record_survival(cx, sender, &suspect.event);
         }
     }
 
-    /// Lets other events be published again, and releases the lock.
-    pub(super) fn end_crash_isolation(&mut self) {
-        self.phase = Phase::Normal;
-    }
-
-    pub(super) fn is_isolating_crash(&self) -> bool {
-        matches!(self.phase, Phase::Draining { .. } | Phase::Locking { .. } | Phase::Testing { .. })
-    }
-
-    /// The write-back that undoes the crash marker of the suspect that is being tested, if there is one.
-    pub(super) fn crash_marker_undo(&self) -> Option<&WriteBack> {
-        if let Phase::Testing { marker_undo, .. } = &self.phase { Some(marker_undo) } else { None }
+    /// Releases the lock and lets other events go on. Whatever else the call would have tested is cancelled too.
+    fn end_without_call(&mut self, cx: &mut Context<'_>, sender: &mut Sender<'_>, purpose: &Purpose) {
+        self.phase = Phase::Inactive;
+        sender.end_purpose(cx, purpose);
     }
 }
 
-/// An event that may be crashing the relay, and that has left the queue.
-#[derive(Debug)]
-pub(super) struct CrashSuspect {
-    pub(super) in_flight: InFlight,
-    /// The purpose of its publish call. The same call may also probe a paused topic or isolate a connection suspect.
-    pub(super) purpose: Purpose,
+/// Takes the next suspect whose topic is not paused, if an event may be sent now.
+fn take_from_queue(cx: &mut Context<'_>, sender: &Sender<'_>, grant: LeaseGrant) -> Option<Suspect> {
+    if !sender.may_publish(grant) || cx.window.free_events() == 0 {
+        return None;
+    }
+
+    let holds = sender.holds();
+    let event = cx.queue.take_crash_suspect(cx.now, |event| holds.paused_topic(event))?;
+
+    // The same event may also be suspected of breaking the connection. Sending it alone then tests that too.
+    let purpose = if event.suspicion.is_connection_suspect() { Purpose::ConnectionSuspect } else { Purpose::Ordinary };
+    Some(Suspect { in_flight: cx.window.admit(event), purpose })
 }
 
-/// What the dispatch stage must do next with a crash suspect.
-#[derive(Debug)]
-pub(super) enum Step {
-    /// Write the crash marker, and pass the result to [`Isolation::on_marker_written`].
-    WriteMarker(CrashSuspect),
-    /// Publish the event, and call [`Isolation::end_crash_isolation`] when that returns.
-    Publish(CrashSuspect),
-    /// The event has returned to the queue or is gone, so there is no publish call. If that call would also have probed
-    /// a topic, as its purpose shows, the probe must be ended.
-    SkipCall(Purpose),
-    /// Pass the event to the completion stage with this action, and then go on as for `SkipCall`.
-    StoreAndSkipCall(CrashSuspect, StoreAction),
+/// Whether publishing is allowed, and the relay's lease covers this event.
+fn may_send(sender: &Sender<'_>, grant: LeaseGrant, event: &Event) -> bool {
+    sender.may_publish(grant) && grant.buckets.contains(event.bucket)
 }
 
-/// Records that the relay has survived a crash suspect, and stops suspecting others once enough have been tested.
+/// Records that the relay has survived a suspect, and stops suspecting others once enough have been tested.
 ///
 /// The event that caused the crash was in flight at the time. So it is enough to test as many of the oldest events as
-/// the publisher can have in flight.
-pub(super) fn record_survival(
-    cx: &mut Context<'_>,
-    survived: &Event,
-    publisher: &dyn Publisher,
-    capabilities: Capabilities,
-) {
-    let events_per_request = events_per_request(cx, survived, publisher);
-    let tests_needed = match capabilities.max_requests {
-        Some(requests) => requests.saturating_mul(events_per_request),
-        None => usize::MAX,
-    };
+/// can have been in flight.
+fn record_survival(cx: &mut Context<'_>, sender: &Sender<'_>, survived: &Event) {
+    let tests_needed = max_events_in_flight(cx, sender, survived);
 
-    // A consumer has a handler for each event type, and each handler needs that many tests.
+    // The destination may be a consumer, with a handler for each event type. Each handler then needs that many tests.
     let event_type = survived.envelope.event_type.as_str();
-    let handler = if capabilities.topics_are_handlers { Some(event_type) } else { None };
+    let handler = if sender.capabilities.topics_are_handlers { Some(event_type) } else { None };
 
     match cx.recovery.record_passed_test(tests_needed, handler) {
         Cleared::Nothing => {}
@@ -254,11 +223,16 @@ pub(super) fn record_survival(
     }
 }
 
-/// How many events a request with this event can have outside isolation: one, unless the event may lead a group of
-/// events that are handled in one transaction.
-fn events_per_request(cx: &Context<'_>, event: &Event, publisher: &dyn Publisher) -> usize {
-    match Leader::of(event, publisher, cx.config) {
+/// How many events like this one the publisher can have in flight at once.
+fn max_events_in_flight(cx: &Context<'_>, sender: &Sender<'_>, event: &Event) -> usize {
+    // A request has one event, unless the route sends such events in groups. A group's first event is its leader.
+    let events_per_request = match Leader::of(event, sender.publisher, cx.config) {
         Some(leader) => leader.grouping.size,
         None => 1,
+    };
+
+    match sender.capabilities.max_requests {
+        Some(requests) => requests.saturating_mul(events_per_request),
+        None => usize::MAX,
     }
 }

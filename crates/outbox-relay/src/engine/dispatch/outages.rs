@@ -98,7 +98,7 @@ impl Outages {
     }
 
     /// Makes a health check that passes enough to end the current outage, if there is one.
-    pub(super) fn let_check_end_current(&mut self) {
+    pub(super) fn allow_check_to_end_outage(&mut self) {
         if let Some(outage) = &mut self.current {
             outage.ended_by = EndedBy::CheckOrAck;
             self.trusts_checks = true;

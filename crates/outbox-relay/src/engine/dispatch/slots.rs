@@ -6,40 +6,40 @@
 //! A topic's number of slots is the lower of two numbers, and neither exceeds [`Slots::max_slots`]:
 //!
 //! - Its *earned* slots. It starts with few, and gains one with each response while its events are waiting.
-//! - Its `Capacity`, which falls when the topic throttles a request.
+//! - Its `Capacity`, which falls when the topic *refuses* a request as one too many, as with HTTP 429.
 //!
-//! For a consumer, each topic is the *handler* of one event type. There are few handlers, so each starts with its
-//! maximum. A slow handler must also stay within the `SlowHandlerLimit`, which all slow handlers share.
+//! A topic is normally an *address*, such as a URL. For a consumer, each topic is the *handler* of one event type.
+//! There are few handlers, so each starts with its maximum. A slow handler must also stay within the
+//! `SlowHandlerLimit`, which all slow handlers share.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashMap;
-use outbox_core::{Capabilities, ErrorKind};
+use outbox_core::Capabilities;
 use tokio::time::Instant;
 
 use super::capacity::{Capacity, Reaction};
+use super::reply::{EndedRequest, Reply};
 use super::slow_handlers::SlowHandlerLimit;
 use super::topics::TopicKind;
 use crate::RouteConfig;
-use crate::engine::command::Published;
 use crate::engine::queue::WaitReason;
 
 const INITIAL_SLOTS: usize = 2;
 
-/// A topic that has used all its slots for this long without a response is *stalled*. Its events then wait like those
-/// of a paused topic.
+/// A topic that has used all its slots for this long without a response is *stalled*.
 const STALLED_AFTER: Duration = Duration::from_secs(1);
 
-/// A handler whose calls take this long on average is *slow*. Its waiting events may be dropped from memory, to make
-/// space for others. For a quicker handler, reading them again would cost throughput.
+/// A handler is *slow* if its requests take this long on average, or if it is stalled. Its waiting events may be
+/// dropped from memory, to make space for others. For a quicker handler, reading them again would cost throughput.
 const SLOW_THRESHOLD: Duration = Duration::from_millis(50);
 
-/// The latest call's weight in the average duration is one in this many.
+/// The latest request's weight in the average duration is one in this many.
 const SMOOTHING: u32 = 8;
 
-/// Beyond this many topics, idle ones are forgotten and start again like new ones.
+/// Once there are this many idle topics, all of them are forgotten, and start again like new ones.
 const MAX_IDLE_TOPICS: usize = 10_000;
 
 /// The request slots of all topics.
@@ -49,7 +49,7 @@ pub(super) struct Slots {
     default_max: usize,
     /// The maximum of each topic for which one is configured.
     configured_max: BTreeMap<String, usize>,
-    /// Present only if the topics are handlers.
+    /// Present only if the topics are handlers, and one handler may not take all requests anyway.
     slow_handler_limit: Option<SlowHandlerLimit>,
     kind: TopicKind,
     /// Topics with requests in flight.
@@ -65,9 +65,11 @@ impl Slots {
         let default_max = capabilities.max_requests_per_topic?.max(1);
 
         let kind = TopicKind::of(capabilities);
-        let slow_handler_limit = match kind {
+
+        // All slow handlers together get only as many slots as one handler may have. There is no such limit if that is
+        // all of `max_requests`, because it would reserve nothing for the quick handlers.
+        let slow_handler_limit: Option<SlowHandlerLimit> = match kind {
             TopicKind::Address => None,
-            // All slow handlers together get only as many slots as one handler may have.
             TopicKind::Handler => SlowHandlerLimit::new(default_max, max_requests),
         };
 
@@ -93,13 +95,13 @@ impl Slots {
         }
 
         let name = Arc::clone(name);
-        if self.are_for_handlers() && topic.is_slow() {
-            Some(WaitReason::TopicSlow(name))
-        } else if topic.is_stalled {
-            Some(WaitReason::TopicPaused(name))
-        } else {
-            Some(WaitReason::TopicBusy(name))
-        }
+        let reason = match self.kind {
+            TopicKind::Handler if topic.is_slow() => WaitReason::TopicSlow(name),
+            // An address is never called slow. While it is stalled, its events wait like those of a paused topic.
+            TopicKind::Address if topic.is_stalled => WaitReason::TopicPaused(name),
+            TopicKind::Handler | TopicKind::Address => WaitReason::TopicBusy(name),
+        };
+        Some(reason)
     }
 
     pub(super) fn has_free_slot(&self, name: &str) -> bool {
@@ -107,23 +109,22 @@ impl Slots {
     }
 
     fn is_full(&self, name: &str, topic: &Topic) -> bool {
-        let has_own_slot = topic.in_flight.len() < topic.slots();
-        let may_start_request = has_own_slot && self.is_within_slow_handler_limit(name, topic);
-        !may_start_request
+        let is_at_own_limit = topic.in_flight.len() >= topic.slots();
+        is_at_own_limit || self.is_at_slow_handler_limit(name, topic)
     }
 
-    /// Whether the limit that all slow handlers share lets this topic start another request.
-    fn is_within_slow_handler_limit(&self, name: &str, topic: &Topic) -> bool {
-        let Some(limit) = self.slow_handler_limit else { return true };
+    /// Whether the limit that all slow handlers share keeps this topic from starting another request.
+    fn is_at_slow_handler_limit(&self, name: &str, topic: &Topic) -> bool {
+        let Some(limit) = self.slow_handler_limit else { return false };
 
         // A configured maximum replaces the shared limit for its handler. If that handler is slow, its requests still
         // count below, against the other slow handlers.
         if self.configured_max.contains_key(name) || !topic.may_be_slow() {
-            return true;
+            return false;
         }
 
         let slow_handlers = self.active.values().filter(|handler| handler.may_be_slow());
-        limit.allows_request(topic.in_flight.len(), slow_handlers.map(|handler| handler.in_flight.len()))
+        !limit.allows_request(topic.in_flight.len(), slow_handlers.map(|handler| handler.in_flight.len()))
     }
 
     /// The most slots that the topic can have.
@@ -166,26 +167,17 @@ impl Slots {
         }
     }
 
-    /// Lowers the capacity of a topic that has throttled a request, and returns how to react. `delay` is the wait that
+    /// Lowers the capacity of a topic that has refused a request, and returns how to react. `delay` is the wait that
     /// the topic has asked for. The refused request must still hold its slot.
     pub(super) fn record_refusal(&mut self, name: &str, delay: Option<Duration>, now: Instant) -> Reaction {
         // Without a capacity to lower, only pausing the topic helps.
         let Some(topic) = self.active.get_mut(name) else { return Reaction::Pause };
 
-        // The capacity starts at the maximum. It must fall from the number of slots that the topic really has.
+        // The capacity may be above the slots that the topic has earned. Lowering it from there would change nothing.
         topic.capacity.lower_to(topic.earned_slots);
 
         let other_requests = topic.in_flight.len() - 1;
-        let reaction = topic.capacity.record_refusal(other_requests, delay, now);
-
-        // Requests can be delayed only for the whole destination, not for one topic. So the event is retried instead,
-        // and the topic pauses if it refuses again.
-        if matches!(reaction, Reaction::DelayRequests(_)) {
-            topic.capacity.pause_at_next_refusal();
-            return Reaction::RetryEvent;
-        }
-
-        reaction
+        topic.capacity.record_topic_refusal(other_requests, delay, now)
     }
 
     /// Frees the slot of a request, which also ends a stall, and adjusts the topic's earned slots.
@@ -194,13 +186,15 @@ impl Slots {
         let was_stalled = topic.is_stalled;
         topic.end_request(request, now);
 
-        // Any response earns a slot if the topic is short of them. After a stall without one, the topic starts over.
-        let has_responded = request.reply != Reply::Missing;
         let is_short_of_slots = has_waiting_events || was_stalled;
-        if has_responded && is_short_of_slots {
-            topic.earned_slots = topic.earned_slots.saturating_add(1).min(self.max_slots(&name));
-        } else if !has_responded && was_stalled {
-            topic.earned_slots = self.initial_slots(&name);
+        match request.reply {
+            // Any response earns a slot if the topic is short of them.
+            Reply::Acknowledged | Reply::Failed if is_short_of_slots => {
+                topic.earned_slots = topic.earned_slots.saturating_add(1).min(self.max_slots(&name));
+            }
+            // A stalled topic that never responded loses what it has earned.
+            Reply::Missing if was_stalled => topic.earned_slots = self.initial_slots(&name),
+            _ => {}
         }
 
         if topic.in_flight.is_empty() {
@@ -250,7 +244,7 @@ struct Topic {
     in_flight: VecDeque<Instant>,
     /// The slots that the topic has gained through its responses.
     earned_slots: usize,
-    /// How many requests the topic accepts, which falls when it throttles one.
+    /// How many requests the topic accepts, which falls when it refuses one.
     capacity: Capacity,
     average_duration: Option<Duration>,
     /// When a request last ended, or the first one started.
@@ -286,47 +280,6 @@ impl Topic {
     fn may_be_slow(&self) -> bool {
         self.is_slow() || self.average_duration.is_none()
     }
-}
-
-/// What a topic learns from a request that has ended.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct EndedRequest {
-    pub(super) reply: Reply,
-    /// The number of events that the request has handled, at least 1. There are more only if a consumer handles several
-    /// events in one transaction.
-    events: u32,
-}
-
-impl EndedRequest {
-    pub(super) fn of(result: &Published) -> Self {
-        let Published::Outcomes(outcomes) = result else {
-            return Self { reply: Reply::Missing, events: 1 };
-        };
-
-        // The first event stands for the whole request.
-        let reply = match outcomes.first() {
-            Some(Ok(_)) => Reply::Acknowledged,
-            Some(Err(error)) if error.kind() == ErrorKind::Unconfirmed => Reply::Missing,
-            Some(Err(_)) => Reply::Failed,
-            None => Reply::Missing,
-        };
-
-        // If nothing was acknowledged, the transaction was rolled back. That says little about any one of its events,
-        // so the duration is spread over them all.
-        let acknowledged = outcomes.iter().filter(|outcome| outcome.is_ok()).count();
-        let events = if acknowledged == 0 { outcomes.len().max(1) } else { acknowledged };
-
-        Self { reply, events: u32::try_from(events).unwrap_or(u32::MAX) }
-    }
-}
-
-/// How a request ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Reply {
-    Acknowledged,
-    Failed,
-    /// No response arrived: the request timed out, panicked or was not sent.
-    Missing,
 }
 
 #[cfg(test)]

@@ -5,7 +5,9 @@
 //! resumes the topic, and a failure prolongs the pause. A topic may also *request a delay*, as with `Retry-After`. It
 //! is then neither probed nor resumed before that is over.
 //!
-//! One publish call can probe several topics. For each such call, the stage goes through these methods:
+//! The two *kinds* of pause are probed in separate calls, because a probe of a refused topic fails at once, whereas a
+//! probe of an unresponsive topic hangs until its timeout. One call can probe several topics. For each such call, the
+//! stage goes through these methods:
 //!
 //! 1. [`PausedTopics::due_probe`] says which kind of pause is due.
 //! 2. [`PausedTopics::take_due_topic`] hands out the topics, one by one.
@@ -62,46 +64,39 @@ impl PausedTopics {
     }
 
     /// Pauses a topic, or prolongs its pause.
-    pub(super) fn pause(
-        &mut self,
-        topic: &str,
-        failure: TopicFailure,
-        now: Instant,
-        mut jitter: impl FnMut() -> f64,
-    ) -> PauseChange {
-        let TopicFailure { kind, scope, reason, requested_delay, awaits_handler } = failure;
-        let backoff_jitter = jitter();
+    pub(super) fn pause(&mut self, topic: &str, failure: TopicFailure, now: Instant, jitter: f64) -> PauseChange {
+        let TopicFailure { kind, scope, reason, awaits_handler } = failure;
 
-        let existing = self.take(topic);
-        let change = match &existing {
-            Some(paused) if paused.kind == kind || paused.is_backing_off(now) => PauseChange::Continued,
-            _ => PauseChange::Started,
-        };
-
-        let mut paused = match existing {
+        let (mut paused, change) = match self.take(topic) {
             None => {
-                let probe_due = now + self.backoff.jittered(1, backoff_jitter);
-                PausedTopic::new(topic, kind, reason, now, probe_due)
+                let probe_due = now + self.backoff.jittered(1, jitter);
+                (PausedTopic::new(topic, kind, reason, now, probe_due), PauseChange::Started)
             }
-            // The backoff grows only once per probe, and not for events that were in flight when the topic was paused.
-            Some(paused) if paused.is_backing_off(now) => paused,
+            // This is no failed probe, but an event that was in flight when the topic was paused. So the pause keeps
+            // its kind and its backoff.
+            Some(paused) if paused.is_backing_off(now) => (paused, PauseChange::Continued),
             Some(mut paused) => {
+                let change = if paused.kind == kind { PauseChange::Continued } else { PauseChange::Started };
                 paused.record_failed_probe(kind, reason);
-                paused.back_off(self.backoff, now, backoff_jitter);
-                paused
+                paused.schedule_probe(self.backoff, now, jitter);
+                (paused, change)
             }
         };
-
-        // A requested delay applies in all three cases, and replaces the time of the next probe.
-        if let Some(delay) = requested_delay {
-            paused.requested_delay_ends = paused.requested_delay_ends.max(due_at(delay, now));
-            paused.back_off(self.backoff, now, jitter());
-        }
 
         paused.applies_to_all_events |= scope == PauseScope::AllEvents;
         paused.awaits_handler = awaits_handler;
         self.insert(paused);
+
         change
+    }
+
+    /// Records that a paused topic has requested a delay, and schedules its next probe anew.
+    pub(super) fn record_requested_delay(&mut self, topic: &str, delay: Duration, now: Instant, jitter: f64) {
+        let Some(mut paused) = self.take(topic) else { return };
+
+        paused.requested_delay_ends = paused.requested_delay_ends.max(due_at(delay, now));
+        paused.schedule_probe(self.backoff, now, jitter);
+        self.insert(paused);
     }
 
     /// Resumes a topic, and returns whether it was paused.
@@ -153,9 +148,9 @@ impl PausedTopics {
         self.paused.get_key_value(topic).map(|(name, _)| Arc::clone(name))
     }
 
-    /// Records that an event waits to be published while no call is in flight. Probes that may hang then become less
-    /// frequent, so that they do not keep it waiting.
-    pub(super) fn record_isolation_wait(&mut self, now: Instant) {
+    /// Leaves a long *gap* between probes of unresponsive topics, for a while. An event that must be sent alone needs
+    /// that gap, because it waits until no probe is in flight.
+    pub(super) fn space_out_probes(&mut self, now: Instant) {
         self.schedule.record_isolation_wait(now);
     }
 
@@ -194,7 +189,7 @@ impl PausedTopics {
     ) {
         self.schedule.end_call(kind);
 
-        // The schedule leaves a gap after probes because they may hang. This call did not, if its topics work again.
+        // If all topics have resumed, the call did not hang, so the next probe needs no gap (see `space_out_probes`).
         let have_all_resumed = topics.iter().all(|topic| !self.paused.contains_key(topic));
         if have_all_resumed {
             self.schedule.end_gap();
@@ -203,7 +198,7 @@ impl PausedTopics {
         for topic in topics {
             let lacks_result = self.paused.get(topic).is_some_and(|paused| paused.probe == ProbeState::InFlight);
             if lacks_result && let Some(mut paused) = self.take(topic) {
-                paused.back_off(self.backoff, now, jitter());
+                paused.schedule_probe(self.backoff, now, jitter());
                 self.insert(paused);
             }
         }
@@ -261,19 +256,12 @@ pub(super) struct TopicFailure {
     kind: PauseKind,
     scope: PauseScope,
     reason: String,
-    requested_delay: Option<Duration>,
     awaits_handler: bool,
 }
 
 impl TopicFailure {
     pub(super) fn new(kind: PauseKind, scope: PauseScope, error: &PublishError) -> Self {
-        Self {
-            kind,
-            scope,
-            reason: error.report(),
-            requested_delay: error.retry_delay(),
-            awaits_handler: error.awaits_handler(),
-        }
+        Self { kind, scope, reason: error.report(), awaits_handler: error.awaits_handler() }
     }
 }
 
@@ -288,7 +276,7 @@ pub(super) enum PauseScope {
 /// What a failure has done to its topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PauseChange {
-    /// The topic was not paused before, or its kind of pause has changed.
+    /// The topic was not paused before, or a failed probe has changed its kind of pause.
     Started,
     Continued,
 }
@@ -331,7 +319,7 @@ impl PausedTopic {
     }
 
     /// Sets the next probe to the end of the backoff or of the requested delay, whichever is later.
-    fn back_off(&mut self, backoff: Backoff, now: Instant, jitter: f64) {
+    fn schedule_probe(&mut self, backoff: Backoff, now: Instant, jitter: f64) {
         let backoff_ends = now + backoff.jittered(self.failures, jitter);
         self.probe = ProbeState::Scheduled(backoff_ends.max(self.requested_delay_ends));
     }
@@ -358,16 +346,16 @@ mod tests {
 
     fn failure(kind: PauseKind, reason: &str) -> TopicFailure {
         let scope = PauseScope::FailedEvents;
-        TopicFailure { kind, scope, reason: reason.to_owned(), requested_delay: None, awaits_handler: false }
+        TopicFailure { kind, scope, reason: reason.to_owned(), awaits_handler: false }
     }
 
     #[test]
     fn topic_is_paused_probed_and_resumed() {
         let now = Instant::now();
         let mut topics = PausedTopics::new(MAX, TopicKind::Address);
-        assert_eq!(topics.pause("a", failure(PauseKind::Refused, "no route"), now, || 1.0), PauseChange::Started);
+        assert_eq!(topics.pause("a", failure(PauseKind::Refused, "no route"), now, 1.0), PauseChange::Started);
         assert_eq!(
-            topics.pause("a", failure(PauseKind::Refused, "no route"), now, || 1.0),
+            topics.pause("a", failure(PauseKind::Refused, "no route"), now, 1.0),
             PauseChange::Continued,
             "a response that was already in flight does not pause the topic again"
         );
@@ -378,7 +366,7 @@ mod tests {
         topics.end_call(PauseKind::Refused, &["a".into()], now, || 1.0);
         assert_eq!(topics.next_due(now), Some(now + INITIAL_PAUSE), "the same delay applies again");
         assert_eq!(topics.take_due_topic(PauseKind::Refused, now + INITIAL_PAUSE).as_deref(), Some("a"));
-        topics.pause("a", failure(PauseKind::Refused, "still no route"), now, || 1.0);
+        topics.pause("a", failure(PauseKind::Refused, "still no route"), now, 1.0);
         topics.end_call(PauseKind::Refused, &["a".into()], now, || 1.0);
         assert_eq!(topics.next_due(now), Some(now + 2 * INITIAL_PAUSE));
         assert_eq!((topics.len(), topics.first_reason()), (1, Some("topic `a`: still no route".to_owned())));
@@ -389,9 +377,9 @@ mod tests {
     fn topic_that_waits_for_a_handler_hides_no_failing_one() {
         let mut topics = PausedTopics::new(MAX, TopicKind::Address);
         let no_handler = TopicFailure { awaits_handler: true, ..failure(PauseKind::Refused, "no handler") };
-        topics.pause("a", no_handler, Instant::now(), || 1.0);
+        topics.pause("a", no_handler, Instant::now(), 1.0);
         assert!(topics.all_await_handler());
-        topics.pause("b", failure(PauseKind::Refused, "denied"), Instant::now(), || 1.0);
+        topics.pause("b", failure(PauseKind::Refused, "denied"), Instant::now(), 1.0);
         assert!(!topics.all_await_handler());
         assert_eq!((topics.len(), topics.first_reason()), (2, Some("topic `b`: denied".to_owned())));
     }
@@ -402,7 +390,7 @@ mod tests {
         let mut topics = PausedTopics::new(MAX, TopicKind::Address);
         assert_eq!(topics.due_probe(now), None);
         for topic in ["a", "b", "c", "d", "e"] {
-            topics.pause(topic, failure(PauseKind::Unresponsive, "no confirm"), now, || 1.0);
+            topics.pause(topic, failure(PauseKind::Unresponsive, "no confirm"), now, 1.0);
         }
         let due = now + INITIAL_PAUSE;
         for _ in 0..MAX_PROBE_CALLS {
@@ -413,9 +401,9 @@ mod tests {
         assert_eq!(topics.due_probe(due), None, "the fifth probe exceeds the call limit");
         topics.end_call(PauseKind::Unresponsive, &["a".into()], due, || 1.0);
         assert_eq!(topics.due_probe(due), Some(PauseKind::Unresponsive));
-        topics.record_isolation_wait(due);
+        topics.space_out_probes(due);
         assert_eq!(topics.due_probe(due + ISOLATION_GAP / 2), None, "probes yield to isolated events");
-        topics.pause("missing", failure(PauseKind::Refused, "no route"), due, || 1.0);
+        topics.pause("missing", failure(PauseKind::Refused, "no route"), due, 1.0);
         assert_eq!(
             topics.due_probe(due + INITIAL_PAUSE),
             Some(PauseKind::Refused),
