@@ -5,8 +5,8 @@
 //! attempt and are not stored. The event then only backs off in memory.
 //!
 //! The retry row also counts the crashes of relays that were sending the event. A relay cannot count its crash
-//! afterwards. Before it sends a suspect, it therefore stores a *crash marker*, which counts one crash in advance. If
-//! it survives, it resets the count.
+//! afterwards. Before it sends an event that may crash it, it therefore stores a *crash marker*, which counts one crash
+//! in advance. If it survives, it resets the count.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,8 +15,8 @@ use outbox_core::{Change, Claimed, Envelope, Retrying, WriteBack};
 use tokio::time::Instant;
 
 use super::suspicion::Suspicion;
-use crate::RouteConfig;
 use crate::telemetry::BatchTimer;
+use crate::{Ordering, RouteConfig};
 
 /// The error kind stored for an event that is suspected of crashing the relay, and for its dead letter if it keeps
 /// doing so.
@@ -57,7 +57,7 @@ pub(super) struct Event {
     pub(super) has_retry_row: bool,
     /// The number of attempts that have been used.
     pub(super) attempts: u32,
-    /// When the next attempt is due, or `None` for at once.
+    /// The stored due time of the next attempt, or `None` for at once.
     pub(super) not_before: Option<Instant>,
     /// The event has failed permanently and holds back its aggregate until an operator acts.
     pub(super) blocked: bool,
@@ -168,9 +168,11 @@ impl Event {
         self.backoff_until.is_some()
     }
 
-    /// Whether the event may follow its predecessor in the same batch.
+    /// Whether the event may follow its predecessor in the same batch. A stored delay rules that out. A backoff in
+    /// memory does not: it holds an event back only while that is the first of its key.
     pub(super) fn may_follow_in_batch(&self) -> bool {
-        self.not_before.is_none() && self.defect.is_none() && self.suspicion.allows_batching() && self.crashes == 0
+        let has_stored_delay = self.not_before.is_some();
+        !has_stored_delay && self.defect.is_none() && self.suspicion.allows_batching() && self.crashes == 0
     }
 
     /// Builds a *write-back*, the request to store a change to the event, with its counts and its latest error.
@@ -187,35 +189,43 @@ impl Event {
         }
     }
 
-    /// Builds the write-back that undoes a crash marker. `Change::Acquit` resets the stored crash count.
+    /// Builds the write-back that undoes a crash marker, by resetting the stored crash count.
     pub(super) fn crash_marker_undo(&self) -> WriteBack {
-        let no_error = String::new();
-        self.to_write_back(KIND_CRASH, no_error, Change::Acquit)
+        let reset_crashes = Change::Acquit;
+        // Every write-back has an error text, but this one reports no error.
+        self.to_write_back(KIND_CRASH, String::new(), reset_crashes)
     }
 }
 
 /// The unit of order: the events of one key are published one after another.
 ///
-/// On an ordered route, each aggregate is a key. On an unordered route, each event is a key of its own. Code that is
-/// shared by both may still convert between keys and aggregates. On an unordered route, a lookup of the result finds
-/// nothing, because a hash practically never equals a row ID.
+/// On an ordered route, each aggregate is a key. On an unordered route, each event is a key of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Key(u64);
 
 impl Key {
+    /// The key that an event from the store has on a route with this ordering.
+    pub(super) fn of_claimed(claimed: &Claimed, ordering: Ordering) -> Self {
+        if ordering == Ordering::Aggregate {
+            Self::of_aggregate(aggregate_of(claimed))
+        } else {
+            Self::of_row(claimed.envelope.id)
+        }
+    }
+
     /// The key that an aggregate has on an ordered route.
     pub(super) const fn of_aggregate(aggregate: AggregateHash) -> Self {
         Self(aggregate)
     }
 
     /// The key that an event has on an unordered route.
-    pub(super) const fn of_row(id: i64) -> Self {
+    const fn of_row(id: i64) -> Self {
         Self(id.cast_unsigned())
     }
 
-    /// The inverse of [`of_aggregate`](Self::of_aggregate).
-    pub(super) const fn as_aggregate(self) -> AggregateHash {
-        self.0
+    /// The aggregate that this key stands for, or `None` on an unordered route.
+    pub(super) fn aggregate(self, ordering: Ordering) -> Option<AggregateHash> {
+        (ordering == Ordering::Aggregate).then_some(self.0)
     }
 }
 

@@ -9,8 +9,10 @@
 //! not block reads. They have a budget instead, beyond which they are dropped from memory.
 
 use std::ops::Range;
+use std::sync::Arc;
 
 use foldhash::HashMap;
+use outbox_core::Buckets;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -39,8 +41,21 @@ impl Keys {
         self.get(key)?.events.first().map(Box::as_ref)
     }
 
-    pub(super) fn head_and_successors(&self, key: Key) -> Option<(&BoxedEvent, &[BoxedEvent])> {
-        self.get(key)?.events.split_first()
+    pub(super) fn heads(&self) -> impl Iterator<Item = &Event> {
+        self.entries.values().filter_map(|entry| entry.events.first()).map(Box::as_ref)
+    }
+
+    /// The key's queued events, if it has any.
+    pub(super) fn queued_events(&self, key: Key) -> Option<QueuedEvents<'_>> {
+        let entry = self.get(key)?;
+        let (head, successors) = entry.events.split_first()?;
+        Some(QueuedEvents { head, successors, max_per_batch: entry.max_per_batch })
+    }
+
+    /// The keys of these buckets, each with its aggregate.
+    pub(super) fn in_buckets(&self, buckets: Buckets) -> Vec<(Key, AggregateHash)> {
+        let entries = self.iter().filter(|(_, entry)| buckets.contains(entry.bucket));
+        entries.map(|(key, entry)| (key, entry.aggregate)).collect()
     }
 
     pub(super) fn is_in(&self, key: Key, state: &State) -> bool {
@@ -48,8 +63,13 @@ impl Keys {
     }
 
     /// The number of keys in the state's list, which may include some that have since left that state.
-    pub(super) fn count_in_state(&self, state: &State) -> usize {
+    pub(super) fn list_len(&self, state: &State) -> usize {
         self.lists.len(state)
+    }
+
+    /// The number of keys that are listed as waiting for one of the topic's requests to end.
+    pub(super) fn waiting_for_request(&self, topic: &Arc<str>) -> usize {
+        self.list_len(&State::TopicBusy(Arc::clone(topic))) + self.list_len(&State::TopicSlow(Arc::clone(topic)))
     }
 
     pub(super) fn lists(&self) -> &StateLists {
@@ -81,7 +101,7 @@ impl Keys {
         Some(result)
     }
 
-    /// Adds an event to its key, in ID order. If that key is new, the caller must then set its state.
+    /// Adds an event to its key, in ID order. If that key is new, the caller must then have it enter a state.
     pub(super) fn insert_event(&mut self, event: BoxedEvent) {
         let entry = self.entries.entry(event.key).or_insert_with(|| KeyEntry::for_event(&event));
 
@@ -92,11 +112,11 @@ impl Keys {
         entry.insert(event);
     }
 
-    /// Moves a key's first `count` events to `batch`, and counts them as in flight.
+    /// Moves a key's first `count` events to `batch`. The key is then in `State::InFlight`, which has no list.
     pub(super) fn take_events(&mut self, key: Key, count: usize, batch: &mut Vec<BoxedEvent>) {
         self.update(key, |entry| {
             batch.extend(entry.drain(0..count));
-            entry.state = State::InFlight;
+            entry.set_state(State::InFlight);
             entry.in_flight += count;
             entry.raise_max_per_batch();
         });
@@ -104,11 +124,23 @@ impl Keys {
 
     /// Like [`take_events`](Self::take_events), for the head alone.
     pub(super) fn take_head(&mut self, key: Key) -> Option<BoxedEvent> {
-        self.head(key)?;
-
         let mut batch = Vec::new();
-        self.take_events(key, 1, &mut batch);
+        if self.head(key).is_some() {
+            self.take_events(key, 1, &mut batch);
+        }
         batch.pop()
+    }
+
+    /// Limits the key's next batch to fewer events than it has in flight now, but to no fewer than one.
+    pub(super) fn lower_max_per_batch(&mut self, key: Key) {
+        if let Some(entry) = self.entries.get_mut(&key) {
+            entry.max_per_batch = entry.max_per_batch.min(entry.in_flight - 1).max(1);
+        }
+    }
+
+    /// Removes and returns all queued events of a key.
+    pub(super) fn remove_all_events(&mut self, key: Key) -> Vec<BoxedEvent> {
+        self.truncate_events(key, 0)
     }
 
     /// Removes and returns all but the first `keep` events of a key.
@@ -123,24 +155,28 @@ impl Keys {
     /// Removes a key that has no events.
     pub(super) fn remove_key(&mut self, key: Key) {
         if let Some(entry) = self.entries.remove(&key) {
+            // The length of a topic's list decides how many of its keys stay in memory, so it should not count this
+            // one. A key is usually removed just after it was listed, so there is no need to search the whole list.
             self.lists.remove_from_ends(key, &entry.state);
         }
     }
 
     /// Sets a key's state, and adds the key to the list for that state.
-    pub(super) fn set_state(&mut self, key: Key, state: State) {
+    pub(super) fn enter_state(&mut self, key: Key, state: State) {
         match state {
-            State::TopicPaused(_) => self.list_for_paused_topic(key, &state),
-            State::CrashSuspect => self.list_as_crash_suspect(key),
+            State::TopicPaused(_) => self.enqueue_for_paused_topic(key, &state),
+            State::CrashSuspect => self.enqueue_crash_suspect(key),
             _ => self.lists.push_back(key, &state),
         }
 
         self.update(key, |entry| entry.set_state(state));
     }
 
-    /// The head of the first key in this list is published to test whether the topic has recovered. The topic may
-    /// refuse only some aggregates, so an event that has already failed on it goes to the back.
-    fn list_for_paused_topic(&mut self, key: Key, state: &State) {
+    /// Adds a key to the front of a paused topic's list, or to the back if its head has already failed on that topic.
+    ///
+    /// The first head in the list is published to test whether the topic has recovered. The topic may refuse only some
+    /// aggregates, so an event that has not failed makes the better test.
+    fn enqueue_for_paused_topic(&mut self, key: Key, state: &State) {
         let has_failed = self.head(key).is_some_and(|head| head.suspicion.has_failed_on_topic());
         if has_failed {
             self.lists.push_back(key, state);
@@ -149,9 +185,9 @@ impl Keys {
         }
     }
 
-    /// An event is a crash suspect if a crash is recorded against it, or merely because the owners of its bucket keep
-    /// crashing. The events with a recorded crash are sent last.
-    fn list_as_crash_suspect(&mut self, key: Key) {
+    /// Adds a key to the list of those whose heads may be crashing the relay. A head with a recorded crash stays behind
+    /// all that are suspected merely because the relays that own their bucket keep crashing.
+    fn enqueue_crash_suspect(&mut self, key: Key) {
         let has_recorded_crash = self.head(key).is_some_and(|head| head.crashes > 0);
         if has_recorded_crash {
             self.lists.push_last_crash_suspect(key);
@@ -229,11 +265,6 @@ impl KeyEntry {
         }
     }
 
-    /// Limits the key's next batch, because the publisher could not keep more events in order.
-    pub(super) fn lower_max_per_batch(&mut self, events: usize) {
-        self.max_per_batch = self.max_per_batch.min(events).max(1);
-    }
-
     /// Lets a limit that was lowered recover with each batch.
     fn raise_max_per_batch(&mut self) {
         self.max_per_batch = self.max_per_batch.saturating_mul(2);
@@ -261,6 +292,15 @@ impl KeyEntry {
         self.bytes -= self.events[range.clone()].iter().map(|event| event.bytes).sum::<usize>();
         self.events.drain(range)
     }
+}
+
+/// A view of a key that has at least one queued event.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct QueuedEvents<'k> {
+    pub(super) head: &'k Event,
+    pub(super) successors: &'k [BoxedEvent],
+    /// How many of these events the next batch may take.
+    pub(super) max_per_batch: usize,
 }
 
 /// A number of events and their size.

@@ -9,12 +9,12 @@
 //! |---|---|
 //! | The database has yet to accept the write that stores the key's latest failure | No further event |
 //! | The key is stuck, and the stuck keys have filled their budget | No further event |
-//! | The key is stuck, or has used its part of the bytes | `EVENTS_PER_KEY` |
+//! | The key is stuck, or has used its part of the bytes | `BASE_EVENT_LIMIT` |
 //! | The events come from a read of new events | [`Limits::for_new_events`] |
 //! | The events come from a reload | [`Limits::for_reload`] |
 
 use super::keys::{KeyEntry, Keys, Load};
-use super::spill::{EVENTS_PER_KEY, SpillTracker};
+use super::spill::{BASE_EVENT_LIMIT, SpillTracker};
 use crate::RouteConfig;
 use crate::engine::event::{AggregateHash, Key};
 
@@ -68,7 +68,7 @@ impl Limits {
         stuck.events >= self.budget.events || stuck.bytes >= self.budget.bytes
     }
 
-    pub(super) fn fills_budget_twice(&self, stuck: Load) -> bool {
+    pub(super) fn reaches_twice_the_budget(&self, stuck: Load) -> bool {
         self.fills_budget(Load { events: stuck.events / 2, bytes: stuck.bytes / 2 })
     }
 
@@ -80,11 +80,11 @@ impl Limits {
     /// How many events a key may hold after a read of new events.
     pub(super) fn for_new_events(&self, spill: &SpillTracker) -> usize {
         if spill.aggregate_count() >= MAX_SPILLED_FOR_READ_AHEAD {
-            return EVENTS_PER_KEY;
+            return BASE_EVENT_LIMIT;
         }
 
         let divisor = if self.has_ordered_batches { ORDERED_BATCH_READ_AHEAD_DIVISOR } else { READ_AHEAD_DIVISOR };
-        (self.budget.events / divisor).max(EVENTS_PER_KEY)
+        (self.budget.events / divisor).max(BASE_EVENT_LIMIT)
     }
 
     /// How many events an aggregate's key may hold after a reload that asked for `requested` of them.
@@ -92,8 +92,9 @@ impl Limits {
     /// The usual limit follows the size of the key's last batch, so it may have shrunk during the read. The key may
     /// still queue what was requested. Otherwise those events would be spilled at once, and read twice.
     pub(super) fn for_reload(keys: &Keys, spill: &SpillTracker, aggregate: AggregateHash, requested: usize) -> usize {
+        // On an unordered route this finds no key, but there each key holds only one event in any case.
         let queued = keys.get(Key::of_aggregate(aggregate)).map_or(0, |entry| entry.events.len());
-        spill.queue_limit(aggregate).max(queued + requested)
+        spill.event_limit(aggregate).max(queued + requested)
     }
 
     /// Whether the key may queue another event, by the table above. `read_limit` is the limit for this kind of read.
@@ -105,7 +106,7 @@ impl Limits {
             return false;
         }
 
-        let limit = if is_stuck || self.has_used_part_of_bytes(entry, spill) { EVENTS_PER_KEY } else { read_limit };
+        let limit = if is_stuck || self.has_used_part_of_bytes(entry, spill) { BASE_EVENT_LIMIT } else { read_limit };
         entry.events.len() < limit && entry.bytes < self.max_key_bytes
     }
 
@@ -124,10 +125,10 @@ impl Limits {
 
         let queued = entry.events.len();
         if self.has_used_part_of_bytes(entry, spill) {
-            return queued <= low_watermark(EVENTS_PER_KEY);
+            return queued <= low_watermark(BASE_EVENT_LIMIT);
         }
 
-        let is_low = queued <= low_watermark(spill.queue_limit(entry.aggregate));
+        let is_low = queued <= low_watermark(spill.event_limit(entry.aggregate));
         let lasts_only_for_the_read = queued <= spill.reload_threshold(entry.aggregate);
         let cannot_fill_batch_handler = spill.handler_batch_size(entry.aggregate).is_some_and(|size| queued < size);
         is_low || lasts_only_for_the_read || cannot_fill_batch_handler

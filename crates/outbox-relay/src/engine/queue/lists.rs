@@ -90,7 +90,7 @@ impl StateLists {
 
     /// Removes a key that has left the queue from the list of a paused or slow topic, if it is at one of the ends.
     ///
-    /// `Memory` drops the keys of such a topic until only a few are left, and counts them with [`len`](Self::len). That
+    /// `Evictor` drops such a topic's keys until only a few are left, and counts them with [`len`](Self::len). That
     /// should not include the dropped ones. A key is usually dropped just after it was added, so the ends are enough.
     pub(super) fn remove_from_ends(&mut self, key: Key, state: &State) {
         let list = match state {

@@ -4,11 +4,10 @@
 //! first queued event, its *head*, is checked. A *spilled* event is one that was dropped from memory.
 
 use outbox_core::{EventId, RetryState, Retrying};
-use tokio::time::Instant;
 
-use super::Queue;
 use super::keys::Keys;
 use super::lists::Listed;
+use super::scheduler::Scheduler;
 use super::state::State;
 use super::waiters::SpilledWaiters;
 use crate::engine::event::{BoxedEvent, Event, Key};
@@ -30,7 +29,7 @@ pub(in crate::engine) struct Waiting {
 pub(in crate::engine) enum Refreshed {
     Done,
     /// An operator has deleted the event's row. The event now counts as in flight. The caller must remove its leftover
-    /// retry row, and then [`finish`](Queue::finish) it.
+    /// retry row, and then pass it to `Queue::finish`.
     Deleted(BoxedEvent),
 }
 
@@ -69,26 +68,26 @@ fn head_of<'k>(keys: &'k Keys, listed: &Listed) -> Option<&'k Event> {
 }
 
 /// Applies the stored state of an event that [`page`] has listed.
-pub(super) fn apply(queue: &mut Queue, waiting: &Waiting, stored: RetryState, now: Instant) -> Refreshed {
+pub(super) fn apply(scheduler: &mut Scheduler<'_>, waiting: &Waiting, stored: RetryState) -> Refreshed {
     let Some(listed) = &waiting.queued else {
         // A spilled event is listed only if it was blocked.
         if !is_blocked(stored) {
-            queue.memory.reload_unblocked(waiting.id, now);
+            scheduler.evictor.reload_unblocked(scheduler.memory, waiting.id, scheduler.now);
         }
         return Refreshed::Done;
     };
 
     // If the key has moved on while the store was being read, the event was published again, and the stored state is
     // out of date.
-    let is_still_waiting = head_of(&queue.keys, listed).is_some_and(|head| head.id() == waiting.id);
+    let is_still_waiting = head_of(scheduler.keys, listed).is_some_and(|head| head.id() == waiting.id);
     if !is_still_waiting {
         return Refreshed::Done;
     }
 
     match stored {
-        RetryState::Gone => take_deleted_head(queue, listed.key),
-        RetryState::Clear => update_head(queue, listed, None, now),
-        RetryState::Waiting(retry_row) => update_head(queue, listed, Some(retry_row), now),
+        RetryState::Gone => take_deleted_head(scheduler, listed.key),
+        RetryState::Clear => update_head(scheduler, listed, None),
+        RetryState::Waiting(retry_row) => update_head(scheduler, listed, Some(retry_row)),
     }
 }
 
@@ -96,35 +95,35 @@ fn is_blocked(stored: RetryState) -> bool {
     matches!(stored, RetryState::Waiting(retry_row) if retry_row.blocked)
 }
 
-fn take_deleted_head(queue: &mut Queue, key: Key) -> Refreshed {
-    spill_successors(queue, key);
+fn take_deleted_head(scheduler: &mut Scheduler<'_>, key: Key) -> Refreshed {
+    spill_successors(scheduler, key);
 
-    match queue.keys.take_head(key) {
+    match scheduler.keys.take_head(key) {
         Some(deleted) => Refreshed::Deleted(deleted),
         None => Refreshed::Done,
     }
 }
 
 /// Applies the retry row of a head that still exists. `None` means that it has no such row.
-fn update_head(queue: &mut Queue, listed: &Listed, retry_row: Option<Retrying>, now: Instant) -> Refreshed {
+fn update_head(scheduler: &mut Scheduler<'_>, listed: &Listed, retry_row: Option<Retrying>) -> Refreshed {
     let key = listed.key;
 
-    let was_blocked = queue.keys.head(key).is_some_and(|head| head.blocked);
+    let was_blocked = scheduler.keys.head(key).is_some_and(|head| head.blocked);
     let is_blocked = retry_row.is_some_and(|row| row.blocked);
     if was_blocked && !is_blocked {
-        spill_successors(queue, key);
+        spill_successors(scheduler, key);
     }
 
     // A key that waits for a paused topic is checked only for the deletion of its head.
     if let State::Delayed(_) = listed.state {
-        queue.keys.update(key, |entry| entry.events[0].apply_retry_row(retry_row, now));
-        queue.update_state(key, now);
+        scheduler.keys.update(key, |entry| entry.events[0].apply_retry_row(retry_row, scheduler.now));
+        scheduler.update_state(key);
     }
     Refreshed::Done
 }
 
 /// An operator who has unblocked or deleted a key's head may also have changed or deleted its later events. Spilling
 /// those has their current state read again.
-fn spill_successors(queue: &mut Queue, key: Key) {
-    queue.memory.spill_all_but(&mut queue.keys, key, 1);
+fn spill_successors(scheduler: &mut Scheduler<'_>, key: Key) {
+    scheduler.memory.spill_all_but(scheduler.keys, key, 1);
 }

@@ -11,8 +11,10 @@
 use std::sync::Arc;
 
 use super::keys::Keys;
+use super::scheduler::Scheduler;
 use super::state::State;
-use crate::engine::event::Key;
+use super::wait_reason::WaitReason;
+use crate::engine::event::{Event, Key};
 
 /// The search leaves a list after skipping this many keys in a row, which bounds the work for each event.
 const MAX_SKIPPED_KEYS: usize = 128;
@@ -35,11 +37,16 @@ impl GroupSearch {
         Self { lists, current: 0, has_first_key: false, skipped: Vec::new(), skipped_in_a_row: 0 }
     }
 
-    /// Returns the next key that could join the group. `pop` takes a key off the list of a state.
-    pub(super) fn next_key(&mut self, mut pop: impl FnMut(&State) -> Option<Key>) -> Option<Key> {
+    /// Pops the next key that could join the group. If there is a `wait_reason` for a key's first event, that key waits
+    /// for its topic instead.
+    pub(super) fn pop_next_key(
+        &mut self,
+        scheduler: &mut Scheduler<'_>,
+        wait_reason: impl Fn(&Event) -> Option<WaitReason>,
+    ) -> Option<Key> {
         loop {
             if self.skipped_in_a_row < MAX_SKIPPED_KEYS
-                && let Some(key) = pop(&self.lists[self.current])
+                && let Some(key) = scheduler.pop_sendable(&self.lists[self.current], &wait_reason)
             {
                 return Some(key);
             }

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use tokio::time::Instant;
 
-use super::crash_tests::CrashSuspects;
+use super::crash_suspects::CrashSuspects;
 use crate::engine::event::Event;
 
 /// What a key's head is waiting for.

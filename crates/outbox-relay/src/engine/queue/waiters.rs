@@ -65,7 +65,7 @@ impl SpilledWaiters {
         self.blocked.remove(&id)
     }
 
-    pub(super) fn forget_blocked_in(&mut self, buckets: Buckets) {
+    pub(super) fn remove_blocked_in(&mut self, buckets: Buckets) {
         self.blocked.retain(|_, blocked| !buckets.contains(blocked.bucket));
     }
 

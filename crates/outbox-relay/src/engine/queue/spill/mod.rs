@@ -1,17 +1,22 @@
 //! Tracks the events that the queue has *spilled* (dropped from memory), and plans the reads that *reload* them.
 //!
-//! For each aggregate, only the range of its spilled IDs is kept. The queue *requests* a reload once the aggregate has
-//! space for more events, or *postpones* it while the aggregate's first event cannot be published. One reload serves
-//! many aggregates, and only one is in flight at a time.
+//! One reload serves many aggregates, and only one is in flight at a time. Each aggregate that has spilled events has a
+//! [`ReloadPlan`], which holds the range of their IDs and is in one of four states:
 //!
-//! A reload fills an aggregate up to its *queue limit*, the number of events that it may hold in memory. [`Sizing`]
-//! derives that limit from the aggregate's [`Demand`], which records how quickly it uses up its events. The limit grows
-//! with each reload. It is also higher for an aggregate that sends several events in each batch (*ordered batches*),
-//! and for one whose events go to a *batch handler*, a consumer's function that takes many events per call.
+//! ```text
+//! Idle ── the aggregate has space for more events ──▶ Requested ── a reload begins ──▶ Reloading
+//! Idle, Requested ── its first event has to wait ──▶ Postponed ── the wait ends ──▶ Requested
+//! Reloading ── the reload ends, and events are left ──▶ Idle or Postponed
+//! ```
+//!
+//! The reload in flight may miss an event that is spilled meanwhile. The plan therefore *sets that event aside* for a
+//! later reload, together with any postponement. An unordered route also does so between two reloads.
 
-mod aggregate;
+mod plan;
 mod range;
+mod reload;
 mod sizing;
+mod unwanted;
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -20,10 +25,12 @@ use foldhash::HashMap;
 use outbox_core::Unwanted;
 use tokio::time::Instant;
 
-use self::aggregate::SpilledIds;
-use self::range::{IdRange, union};
-pub(super) use self::sizing::EVENTS_PER_KEY;
+use self::plan::ReloadPlan;
+pub(crate) use self::reload::Reload;
+use self::reload::ReloadBuilder;
+pub(super) use self::sizing::BASE_EVENT_LIMIT;
 use self::sizing::{Demand, Sizing};
+use self::unwanted::{SpillCount, UnwantedList};
 use crate::Ordering;
 use crate::engine::event::AggregateHash;
 
@@ -31,33 +38,37 @@ use crate::engine::event::AggregateHash;
 /// reading new events until some of those aggregates have drained.
 pub(super) const MAX_SPILLED_AGGREGATES: usize = 1_000_000;
 
-/// The maximum number of aggregates in one reload: enough to fill a batch if each has one event.
-const AGGREGATES_PER_RELOAD: usize = 1_000;
-
-/// The maximum number of aggregates that a read may skip, because the store compares each row with all of them.
-const MAX_SKIPPABLE: usize = 100;
-
-/// The aggregates that have spilled events, each with the range of their IDs.
-///
-/// An aggregate is removed only when a reload that began after its last spill has covered its whole range without
-/// spilling again.
-///
-/// A range always ends at an event that a read has seen, not at the ID where that read stopped. Suppose that a read
-/// sees event 10 and stops at ID 40, while the aggregate's events 20 and 30 are not committed yet. If the range ended
-/// at 40, one reload could scan up to 25 before the commit, and the next would return 30 without 20.
+/// The aggregates that have spilled events.
 #[derive(Debug)]
 pub(super) struct SpillTracker {
     is_ordered: bool,
     sizing: Sizing,
     aggregates: HashMap<AggregateHash, Entry>,
-    /// The aggregates with so many spilled events that reads of new events skip them, to reach others sooner.
-    skippable: Vec<AggregateHash>,
+    /// The aggregates with so many spilled events that reads of new events skip them.
+    unwanted: UnwantedList,
     /// The aggregates whose reload was requested, oldest first. Some may since have been postponed or removed.
     requested: VecDeque<AggregateHash>,
     /// The deadlines of postponed reloads, earliest first. Some may since have been replaced or cancelled.
     postponed: BinaryHeap<Reverse<(Instant, AggregateHash)>>,
 }
 
+/// What is known of one aggregate that has spilled events.
+#[derive(Debug)]
+struct Entry {
+    plan: ReloadPlan,
+    /// How quickly the aggregate uses up its events, which decides how many it may hold in memory.
+    demand: Demand,
+    /// How many events it has spilled, which decides when it becomes unwanted.
+    spill_count: SpillCount,
+}
+
+impl Entry {
+    fn new(id: i64) -> Self {
+        Self { plan: ReloadPlan::new(id), demand: Demand::default(), spill_count: SpillCount::default() }
+    }
+}
+
+/// Which events are spilled.
 impl SpillTracker {
     pub(super) fn new(ordering: Ordering, batch_size: usize) -> Self {
         Self::empty(ordering == Ordering::Aggregate, Sizing { batch_size, ordered_batch_budget: batch_size })
@@ -68,16 +79,10 @@ impl SpillTracker {
             is_ordered,
             sizing,
             aggregates: HashMap::default(),
-            skippable: Vec::new(),
+            unwanted: UnwantedList::default(),
             requested: VecDeque::new(),
             postponed: BinaryHeap::new(),
         }
-    }
-
-    /// Sets how many events may be queued by all spilled aggregates that have ordered batches.
-    pub(super) fn with_ordered_batch_budget(mut self, events: usize) -> Self {
-        self.sizing.ordered_batch_budget = events;
-        self
     }
 
     pub(super) fn aggregate_count(&self) -> usize {
@@ -86,42 +91,58 @@ impl SpillTracker {
 
     /// Whether the aggregate has a spilled event before `id`. Only for routes that keep each aggregate in order.
     pub(super) fn has_spilled_before(&self, aggregate: AggregateHash, id: i64) -> bool {
-        self.aggregates.get(&aggregate).is_some_and(|entry| entry.ids.has_id_before(id))
+        self.plan(aggregate).is_some_and(|plan| plan.has_id_before(id))
     }
 
     /// Whether the aggregate spilled an event after the reload in flight began.
     pub(super) fn has_spilled_during_reload(&self, aggregate: AggregateHash) -> bool {
-        self.aggregates.get(&aggregate).is_some_and(|entry| entry.ids.has_spilled_during_reload())
+        self.plan(aggregate).is_some_and(ReloadPlan::has_spilled_during_reload)
     }
 
     /// Whether a reload of the aggregate will scan this ID.
     pub(super) fn covers(&self, aggregate: AggregateHash, id: i64) -> bool {
-        self.aggregates.get(&aggregate).is_some_and(|entry| entry.ids.contains(id))
+        self.plan(aggregate).is_some_and(|plan| plan.contains(id))
+    }
+
+    fn plan(&self, aggregate: AggregateHash) -> Option<&ReloadPlan> {
+        self.aggregates.get(&aggregate).map(|entry| &entry.plan)
     }
 
     /// Records a spilled event. It is not read again until a reload is requested for its aggregate.
     pub(super) fn add(&mut self, aggregate: AggregateHash, id: i64) {
-        let skip_threshold = self.sizing.skip_threshold(self.aggregates.len());
+        let threshold = self.sizing.unwanted_threshold(self.aggregates.len());
 
         let entry = self
             .aggregates
             .entry(aggregate)
-            .and_modify(|entry| entry.ids.add(id, self.is_ordered))
+            .and_modify(|entry| entry.plan.add(id, self.is_ordered))
             .or_insert_with(|| Entry::new(id));
-        entry.recent_spills += 1;
+        self.unwanted.record_spill(aggregate, &mut entry.spill_count, threshold);
+    }
 
-        let has_large_backlog = entry.recent_spills >= skip_threshold;
-        if has_large_backlog && !entry.is_skippable && self.skippable.len() < MAX_SKIPPABLE {
-            entry.is_skippable = true;
-            self.skippable.push(aggregate);
+    /// Tells a read of new events which aggregates it may skip, and above which ID.
+    ///
+    /// The result is valid only if no reload is in flight, because a reload moves the start of the ranges.
+    pub(super) fn unwanted(&self) -> Unwanted {
+        self.unwanted.for_read(|aggregate| self.plan(aggregate).map(|plan| plan.range().first))
+    }
+
+    /// Counts the events that a read has skipped as spilled.
+    ///
+    /// `last_seen_id` must be the last of those events, not the ID at which the read stopped. Suppose that a read skips
+    /// event 10 and stops at ID 40, while the aggregate's events 20 and 30 are not committed yet. If the range ended at
+    /// 40, a reload could reach its row limit at ID 25 without seeing 20. After the commit, the next reload would
+    /// return 30 alone. A range that ends at 10 is safe, because an event never commits before its predecessors.
+    pub(super) fn record_skipped(&mut self, aggregate: AggregateHash, last_seen_id: i64) {
+        if let Some(entry) = self.aggregates.get_mut(&aggregate) {
+            entry.plan.extend_to(last_seen_id);
         }
     }
 
     /// Stops tracking the aggregate.
-    pub(super) fn forget(&mut self, aggregate: AggregateHash) {
-        let Some(entry) = self.aggregates.remove(&aggregate) else { return };
-        if entry.is_skippable {
-            self.skippable.retain(|other| *other != aggregate);
+    pub(super) fn remove(&mut self, aggregate: AggregateHash) {
+        if let Some(entry) = self.aggregates.remove(&aggregate) {
+            self.unwanted.remove(aggregate, entry.spill_count);
         }
     }
 
@@ -129,79 +150,16 @@ impl SpillTracker {
     pub(super) fn clear(&mut self) {
         *self = Self::empty(self.is_ordered, self.sizing);
     }
+}
 
-    /// Tells a read of new events which aggregates it may skip, and above which ID. Each of them has a spilled event at
-    /// or below that ID, so whatever is skipped extends its range.
-    ///
-    /// The result is valid only if no reload is in flight, because a reload moves the start of the ranges.
-    pub(super) fn unwanted(&self) -> Unwanted {
-        let first_ids = self
-            .skippable
-            .iter()
-            .filter_map(|aggregate| self.aggregates.get(aggregate))
-            .map(|entry| entry.ids.range().first);
-
-        // If there is no such aggregate, no ID may be skipped.
-        let above = first_ids.max().unwrap_or(i64::MAX);
-        Unwanted { above, keys: self.skippable.clone() }
-    }
-
-    /// Counts the events that a read has skipped as spilled. `id` is the last of them that the read has seen.
-    pub(super) fn record_skipped(&mut self, aggregate: AggregateHash, id: i64) {
-        if let Some(entry) = self.aggregates.get_mut(&aggregate) {
-            entry.ids.extend_to(id);
-        }
-    }
-
-    /// The number of events that a spilled aggregate may hold in memory.
-    pub(super) fn queue_limit(&self, aggregate: AggregateHash) -> usize {
-        match self.aggregates.get(&aggregate) {
-            Some(entry) => self.sizing.queue_limit(entry.demand, self.aggregates.len()),
-            None => EVENTS_PER_KEY,
-        }
-    }
-
-    /// How many queued events keep the publisher busy while the aggregate's next ones are being reloaded.
-    pub(super) fn reload_threshold(&self, aggregate: AggregateHash) -> usize {
-        match self.aggregates.get(&aggregate) {
-            Some(entry) => self.sizing.reload_threshold(entry.demand, self.aggregates.len()),
-            None => 0,
-        }
-    }
-
-    /// If the aggregate's events go to a batch handler, returns how many that wants per call.
-    pub(super) fn handler_batch_size(&self, aggregate: AggregateHash) -> Option<usize> {
-        self.aggregates.get(&aggregate)?.demand.handler_batch_size()
-    }
-
-    /// Records that a batch took this many of the aggregate's events. `handler_batch_size` is set if the batch went to
-    /// a batch handler.
-    pub(super) fn record_batch(&mut self, aggregate: AggregateHash, events: usize, handler_batch_size: Option<usize>) {
-        if let Some(entry) = self.aggregates.get_mut(&aggregate) {
-            entry.demand.record_batch(events, handler_batch_size);
-        }
-    }
-
-    /// Forgets which aggregates have ordered batches, so that they lose their higher queue limit.
-    pub(super) fn forget_ordered_batches(&mut self) {
-        for entry in self.aggregates.values_mut() {
-            entry.demand.forget_ordered_batch();
-        }
-    }
-
-    /// Resets the aggregate's queue limit to the minimum, because it has to wait. Its next reload is then small.
-    pub(super) fn reset_queue_limit(&mut self, aggregate: AggregateHash) {
-        if let Some(entry) = self.aggregates.get_mut(&aggregate) {
-            entry.demand.reset_queue_limit();
-        }
-    }
-
-    /// Requests a reload for the aggregate. Does nothing if it has no spilled events, or if its reload is postponed.
+/// When they are reloaded.
+impl SpillTracker {
+    /// Requests a reload, if the aggregate has spilled events and its plan is idle.
     pub(super) fn request_reload(&mut self, aggregate: AggregateHash) {
         if let Some(entry) = self.aggregates.get_mut(&aggregate)
-            && entry.ids.is_unrequested()
+            && entry.plan.is_idle()
         {
-            entry.ids.mark_requested();
+            entry.plan.mark_requested();
             self.requested.push_back(aggregate);
         }
     }
@@ -214,28 +172,29 @@ impl SpillTracker {
     pub(super) fn postpone(&mut self, aggregate: AggregateHash, until: Instant) {
         let Some(entry) = self.aggregates.get_mut(&aggregate) else { return };
 
-        // After the wait, the aggregate starts with a small reload, and counts its spilled events from zero.
-        entry.demand.restart_growth();
-        entry.recent_spills = 0;
+        // The reloads and spills before the wait no longer count after it.
+        entry.demand.restart_reload_count();
+        entry.spill_count.restart();
 
-        let old_deadline = entry.ids.postponed_until();
-        entry.ids.postpone(until);
-        if entry.ids.postponed_until() != old_deadline {
+        let is_new_deadline = entry.plan.postpone(until);
+        if is_new_deadline {
             self.postponed.push(Reverse((until, aggregate)));
         }
     }
 
-    /// Undoes [`postpone`](Self::postpone), because the aggregate's wait has ended before its deadline.
-    pub(super) fn reload_early(&mut self, aggregate: AggregateHash, now: Instant) {
-        let Some(entry) = self.aggregates.get_mut(&aggregate) else { return };
+    /// Undoes [`postpone`](Self::postpone), because the aggregate's wait has ended before its deadline. Returns whether
+    /// the aggregate has any spilled events.
+    pub(super) fn reload_early(&mut self, aggregate: AggregateHash, now: Instant) -> bool {
+        let Some(entry) = self.aggregates.get_mut(&aggregate) else { return false };
 
-        if entry.ids.postponed_until().is_some() {
-            entry.ids.mark_requested();
+        if entry.plan.postponed_until().is_some() {
+            entry.plan.mark_requested();
             self.requested.push_back(aggregate);
         } else {
-            // The next reload is not postponed, but the event that waited may have been set aside for a later one.
-            entry.ids.make_set_aside_due(self.is_ordered, now);
+            // The plan itself is not postponed, but it may have set the postponement aside with the event.
+            entry.plan.make_set_aside_due(self.is_ordered, now);
         }
+        true
     }
 
     /// When the next postponed reload is due.
@@ -252,9 +211,9 @@ impl SpillTracker {
 
             self.postponed.pop();
             if let Some(entry) = self.aggregates.get_mut(&aggregate)
-                && entry.ids.postponed_until() == Some(until)
+                && entry.plan.postponed_until() == Some(until)
             {
-                entry.ids.mark_requested();
+                entry.plan.mark_requested();
                 self.requested.push_back(aggregate);
             }
         }
@@ -262,64 +221,53 @@ impl SpillTracker {
 
     /// Whether the aggregate has spilled events whose reload is not postponed, so that they return as soon as they fit.
     pub(super) fn will_reload(&self, aggregate: AggregateHash) -> bool {
-        self.aggregates.get(&aggregate).is_some_and(|entry| entry.ids.will_reload())
+        self.plan(aggregate).is_some_and(ReloadPlan::will_reload)
     }
 
     pub(super) fn has_requests(&self) -> bool {
         !self.requested.is_empty()
     }
 
-    /// Starts one read that reloads the spilled events of the aggregates that have waited longest. It scans one range
-    /// of IDs that covers them all. Returns `None` if no reload is requested.
+    /// Starts one reload, for the aggregates with the oldest requests. Returns `None` if no reload is requested.
     pub(super) fn begin_reload(&mut self) -> Option<Reload> {
-        let spilled_aggregates = self.aggregates.len();
+        let mut reload = ReloadBuilder::new(self.sizing, self.aggregates.len());
 
-        let mut aggregates = Vec::new();
-        let mut range = None;
-        let mut capacity = 0_usize;
-        let mut has_ordered_batches = false;
-
-        while aggregates.len() < AGGREGATES_PER_RELOAD {
+        while !reload.is_full() {
             let Some(aggregate) = self.requested.pop_front() else { break };
-            let Some(entry) = self.aggregates.get_mut(&aggregate) else { continue };
-            if !entry.ids.is_requested() {
-                continue;
+            if let Some(entry) = self.aggregates.get_mut(&aggregate)
+                && entry.plan.is_requested()
+            {
+                entry.plan.mark_reloading();
+                reload.add(aggregate, entry.plan.range(), entry.demand);
             }
-
-            entry.ids.mark_reloading();
-            aggregates.push(aggregate);
-            range = union(range, Some(entry.ids.range()));
-            capacity = capacity.saturating_add(self.sizing.reload_capacity(entry.demand, spilled_aggregates));
-            has_ordered_batches |= entry.demand.has_ordered_batches();
         }
 
-        let IdRange { first, last } = range?;
-        let limit = if has_ordered_batches { self.sizing.max_ordered_batch_reload() } else { self.sizing.batch_size };
-        // IDs are normally positive; saturate in case the table holds others.
-        Some(Reload { aggregates, after: first.saturating_sub(1), through: last, max_events: capacity.min(limit) })
+        reload.build()
     }
 
-    /// Finishes a reload that scanned all IDs up to `covered`. Events spilled during the read stay spilled. Returns the
-    /// aggregates that still have spilled events.
-    pub(super) fn end_reload(&mut self, reload: &Reload, covered: i64) -> Vec<AggregateHash> {
+    /// Ends a reload, which may have stopped early at its limit. Returns the aggregates that still have spilled events:
+    /// those above `scanned_through_id`, and those that were set aside.
+    pub(super) fn end_reload(&mut self, reload: &Reload, scanned_through_id: i64) -> Vec<AggregateHash> {
         let mut still_spilled = Vec::new();
 
         for &aggregate in &reload.aggregates {
             let Some(entry) = self.aggregates.get_mut(&aggregate) else { continue };
-            let Some(remaining) = entry.ids.after_reload(covered, self.is_ordered) else {
-                self.forget(aggregate);
+            let Some(next_plan) = entry.plan.remaining_after(scanned_through_id, self.is_ordered) else {
+                self.remove(aggregate);
                 continue;
             };
 
-            let has_reached_aggregate = covered >= entry.ids.range().first;
-            if has_reached_aggregate {
+            // A reload that has stopped before this aggregate's first ID does not count as one of its reloads.
+            if scanned_through_id >= entry.plan.range().first {
                 entry.demand.record_reload();
             }
 
-            entry.ids = remaining;
-            if let Some(until) = remaining.postponed_until() {
+            // A postponement that was set aside during the reload takes effect now.
+            if let Some(until) = next_plan.postponed_until() {
                 self.postponed.push(Reverse((until, aggregate)));
             }
+
+            entry.plan = next_plan;
             still_spilled.push(aggregate);
         }
 
@@ -327,29 +275,56 @@ impl SpillTracker {
     }
 }
 
-/// A read that reloads the spilled events of some aggregates, with `after < id <= through`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Reload {
-    pub(crate) aggregates: Vec<AggregateHash>,
-    pub(crate) after: i64,
-    pub(crate) through: i64,
-    pub(crate) max_events: usize,
-}
+/// How many events an aggregate may hold in memory, which is what a reload fills it up to.
+///
+/// That limit starts at [`BASE_EVENT_LIMIT`] and grows with each reload. It grows further for an aggregate with
+/// *ordered batches*, which are batches that carry several of its events.
+impl SpillTracker {
+    /// Sets how many events the aggregates with ordered batches may hold in total.
+    pub(super) fn with_ordered_batch_budget(mut self, events: usize) -> Self {
+        self.sizing.ordered_batch_budget = events;
+        self
+    }
 
-/// What is known of one aggregate that has spilled events.
-#[derive(Debug)]
-struct Entry {
-    ids: SpilledIds,
-    demand: Demand,
-    /// How many events were spilled since the reload was last postponed. Decides when the aggregate becomes skippable.
-    recent_spills: usize,
-    /// Whether the aggregate is in [`SpillTracker::skippable`].
-    is_skippable: bool,
-}
+    pub(super) fn event_limit(&self, aggregate: AggregateHash) -> usize {
+        match self.aggregates.get(&aggregate) {
+            Some(entry) => self.sizing.event_limit(entry.demand, self.aggregates.len()),
+            None => BASE_EVENT_LIMIT,
+        }
+    }
 
-impl Entry {
-    fn new(id: i64) -> Self {
-        Self { ids: SpilledIds::new(id), demand: Demand::default(), recent_spills: 0, is_skippable: false }
+    /// How many queued events keep the publisher busy while the aggregate's next ones are being reloaded.
+    pub(super) fn reload_threshold(&self, aggregate: AggregateHash) -> usize {
+        match self.aggregates.get(&aggregate) {
+            Some(entry) => self.sizing.reload_threshold(entry.demand, self.aggregates.len()),
+            None => 0,
+        }
+    }
+
+    /// If the aggregate's last batch went to a consumer's handler in one call, returns how many events that handler
+    /// wants per call.
+    pub(super) fn handler_batch_size(&self, aggregate: AggregateHash) -> Option<usize> {
+        self.aggregates.get(&aggregate)?.demand.handler_batch_size()
+    }
+
+    /// Records how many of the aggregate's events a batch took, and its [handler's size](Self::handler_batch_size).
+    pub(super) fn record_batch(&mut self, aggregate: AggregateHash, events: usize, handler_batch_size: Option<usize>) {
+        if let Some(entry) = self.aggregates.get_mut(&aggregate) {
+            entry.demand.record_batch(events, handler_batch_size);
+        }
+    }
+
+    /// Takes the higher limit away from all aggregates with ordered batches, until their next such batch.
+    pub(super) fn lower_ordered_batch_limits(&mut self) {
+        for entry in self.aggregates.values_mut() {
+            entry.demand.forget_ordered_batch();
+        }
+    }
+
+    pub(super) fn lower_to_base_limit(&mut self, aggregate: AggregateHash) {
+        if let Some(entry) = self.aggregates.get_mut(&aggregate) {
+            entry.demand.lower_to_base_limit();
+        }
     }
 }
 

@@ -6,7 +6,7 @@
 
 /// The base limit on one aggregate's events in memory; one with a backlog may get more. Enough to keep an aggregate
 /// busy between two reads, and few enough for a thousand busy aggregates to fit.
-pub(in crate::engine::queue) const EVENTS_PER_KEY: usize = 64;
+pub(in crate::engine::queue) const BASE_EVENT_LIMIT: usize = 64;
 
 /// An aggregate that is published in ordered batches may queue the events of this many batches.
 const QUEUED_BATCHES: usize = 5;
@@ -28,7 +28,7 @@ pub(super) struct Sizing {
 
 impl Sizing {
     /// The number of events that an aggregate may hold in memory.
-    pub(super) fn queue_limit(self, demand: Demand, aggregates: usize) -> usize {
+    pub(super) fn event_limit(self, demand: Demand, aggregates: usize) -> usize {
         // An aggregate with ordered batches drains several of them in a few round trips, so it delays reads of other
         // aggregates only briefly.
         let several_batches = demand.events_of(QUEUED_BATCHES).min(self.ordered_batch_budget / aggregates);
@@ -36,22 +36,22 @@ impl Sizing {
 
         // The limit starts low and doubles with each reload, because the aggregate may soon have to wait again. It
         // always allows for one full call of a batch handler.
-        let grown = EVENTS_PER_KEY.saturating_mul(1 << demand.reloads);
+        let grown = BASE_EVENT_LIMIT.saturating_mul(1 << demand.reloads);
         grown.min(max).max(demand.handler_batch_size.unwrap_or(0))
     }
 
     /// How many queued events an aggregate should have left when its reload starts. Zero without ordered batches.
     pub(super) fn reload_threshold(self, demand: Demand, aggregates: usize) -> usize {
-        demand.events_of(RELOAD_AT_BATCHES).min(self.queue_limit(demand, aggregates) / 2)
+        demand.events_of(RELOAD_AT_BATCHES).min(self.event_limit(demand, aggregates) / 2)
     }
 
     /// How many events a reload may bring an aggregate: its limit, less those that it may still hold at that time.
     pub(super) fn reload_capacity(self, demand: Demand, aggregates: usize) -> usize {
-        self.queue_limit(demand, aggregates) - self.reload_threshold(demand, aggregates)
+        self.event_limit(demand, aggregates) - self.reload_threshold(demand, aggregates)
     }
 
     /// How many events an aggregate must have spilled before reads of new events skip it.
-    pub(super) fn skip_threshold(self, aggregates: usize) -> usize {
+    pub(super) fn unwanted_threshold(self, aggregates: usize) -> usize {
         self.part_of_batch(aggregates).min(self.batch_size)
     }
 
@@ -62,7 +62,7 @@ impl Sizing {
 
     /// A small read costs nearly as much as a large one, so a few aggregates divide a whole batch between them.
     fn part_of_batch(self, aggregates: usize) -> usize {
-        (self.batch_size / aggregates.max(1)).max(EVENTS_PER_KEY)
+        (self.batch_size / aggregates.max(1)).max(BASE_EVENT_LIMIT)
     }
 }
 
@@ -100,7 +100,7 @@ impl Demand {
         self.handler_batch_size = handler_batch_size;
     }
 
-    pub(super) fn restart_growth(&mut self) {
+    pub(super) fn restart_reload_count(&mut self) {
         self.reloads = 0;
     }
 
@@ -108,9 +108,9 @@ impl Demand {
         self.events_per_batch = None;
     }
 
-    /// Brings the queue limit back to [`EVENTS_PER_KEY`].
-    pub(super) fn reset_queue_limit(&mut self) {
-        self.restart_growth();
+    /// Brings the event limit back to [`BASE_EVENT_LIMIT`].
+    pub(super) fn lower_to_base_limit(&mut self) {
+        self.restart_reload_count();
         self.handler_batch_size = None;
     }
 }

@@ -120,11 +120,11 @@ fn refills_of_an_aggregate_with_a_large_backlog_double_in_size_up_to_the_batch_s
         rooms.push(reload.max_events);
     }
     assert_eq!(rooms, [64, 128, 256, 512]);
-    assert_eq!((spill.queue_limit(1), spill.queue_limit(2)), (1_000, 64));
+    assert_eq!((spill.event_limit(1), spill.event_limit(2)), (1_000, 64));
     spill.record_skipped(1, 5_000);
     assert!(spill.covers(1, 5_000) && spill.unwanted().above == 901);
     spill.add(2, 6_000);
-    assert_eq!(spill.queue_limit(1), 500, "two keys share one batch");
+    assert_eq!(spill.event_limit(1), 500, "two keys share one batch");
     spill.request_reload(1);
     let reload = reading(&mut spill);
     assert_eq!((reload.after, reload.through), (900, 5_000));
@@ -157,7 +157,7 @@ fn aggregate_published_in_ordered_batches_may_queue_five_batches_up_to_a_limit()
         spill.request_reload(1);
         let reload = reading(spill);
         spill.end_reload(&reload, reload.after + 1);
-        (spill.queue_limit(1), reload.max_events)
+        (spill.event_limit(1), reload.max_events)
     };
     for _ in 0..8 {
         reload_after(&mut spill, 1);
@@ -165,6 +165,6 @@ fn aggregate_published_in_ordered_batches_may_queue_five_batches_up_to_a_limit()
     assert_eq!(reload_after(&mut spill, 1), (1_000, 1_000));
     assert_eq!(reload_after(&mut spill, 500), (2_500, 1_500));
     assert_eq!(reload_after(&mut spill, 1_000), (4_000, 2_000));
-    spill.forget_ordered_batches();
-    assert_eq!((spill.queue_limit(1), spill.reload_threshold(1)), (1_000, 0));
+    spill.lower_ordered_batch_limits();
+    assert_eq!((spill.event_limit(1), spill.reload_threshold(1)), (1_000, 0));
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use outbox_core::{Envelope, NewEvent, Payload, Retrying};
 use uuid::Uuid;
 
-use super::super::spill::EVENTS_PER_KEY;
+use super::super::spill::BASE_EVENT_LIMIT;
 use super::super::*;
 
 use outbox_core::{EventId, RetryState};
@@ -369,7 +369,7 @@ impl Model {
             .map(|(_, key)| key)
             .filter(|key| matches!(key.state, State::Delayed(_) | State::TopicPaused(_)));
         let waiting: usize = waiting.map(|key| key.events.len()).sum();
-        assert!(waiting <= self.budget + TOPICS * EVENTS_PER_KEY, "{waiting} wait, the budget is {}", self.budget);
+        assert!(waiting <= self.budget + TOPICS * BASE_EVENT_LIMIT, "{waiting} wait, the budget is {}", self.budget);
         let out: usize = self.queue.keys.iter().map(|(_, key)| key).map(|key| key.in_flight).sum();
         assert_eq!(out, self.out.iter().map(Vec::len).sum::<usize>());
     }

@@ -13,9 +13,9 @@ use tokio::time::Instant;
 use super::range::{IdRange, union};
 use crate::engine::deadline::earlier;
 
-/// What is remembered of one aggregate's spilled events.
+/// Which of one aggregate's IDs are to be reloaded, and when.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct SpilledIds {
+pub(super) struct ReloadPlan {
     /// The IDs that the next reload reads.
     range: IdRange,
     /// The events for the second pass. Ordered routes leave this empty.
@@ -23,9 +23,9 @@ pub(super) struct SpilledIds {
     state: State,
 }
 
-impl SpilledIds {
+impl ReloadPlan {
     pub(super) fn new(id: i64) -> Self {
-        Self { range: IdRange::single(id), second_pass: SetAside::default(), state: State::Unrequested }
+        Self { range: IdRange::single(id), second_pass: SetAside::default(), state: State::Idle }
     }
 
     /// The IDs that the next reload reads.
@@ -47,8 +47,8 @@ impl SpilledIds {
         self.during_reload().range.is_some()
     }
 
-    pub(super) fn is_unrequested(&self) -> bool {
-        self.state == State::Unrequested
+    pub(super) fn is_idle(&self) -> bool {
+        self.state == State::Idle
     }
 
     pub(super) fn is_requested(&self) -> bool {
@@ -84,7 +84,7 @@ impl SpilledIds {
             State::Reloading { meanwhile } => meanwhile.add(event),
             // No pass is under way while the range is postponed, so even an unordered route widens it.
             State::Postponed(_) => self.range = self.range.union(event),
-            State::Unrequested | State::Requested => {
+            State::Idle | State::Requested => {
                 if is_ordered {
                     self.range = self.range.union(event);
                 } else {
@@ -101,11 +101,15 @@ impl SpilledIds {
 
     /// Postpones the reload of the event that was added last, keeping the earlier of two deadlines. The deadline goes
     /// where [`add`](Self::add) has put that event.
-    pub(super) fn postpone(&mut self, until: Instant) {
+    ///
+    /// Returns whether that has changed [`postponed_until`](Self::postponed_until).
+    pub(super) fn postpone(&mut self, until: Instant) -> bool {
+        let old_deadline = self.postponed_until();
+
         match &mut self.state {
             State::Reloading { meanwhile } => meanwhile.postpone(until),
             State::Postponed(current) => *current = until.min(*current),
-            State::Unrequested | State::Requested => {
+            State::Idle | State::Requested => {
                 if self.second_pass.range.is_some() {
                     self.second_pass.postpone(until);
                 } else {
@@ -113,6 +117,8 @@ impl SpilledIds {
                 }
             }
         }
+
+        self.postponed_until() != old_deadline
     }
 
     /// Ends the postponement of the events that are set aside.
@@ -136,21 +142,21 @@ impl SpilledIds {
         self.state = State::Reloading { meanwhile: SetAside::default() };
     }
 
-    /// Returns what is left after a reload that scanned all IDs up to `covered`, or `None` if nothing is.
-    pub(super) fn after_reload(self, covered: i64, is_ordered: bool) -> Option<Self> {
-        let unread = self.range.after(covered);
+    /// Returns what is left after a reload that scanned the IDs up to this one, or `None` if nothing is.
+    pub(super) fn remaining_after(self, scanned_through_id: i64, is_ordered: bool) -> Option<Self> {
+        let unread = self.range.after(scanned_through_id);
         let set_aside = self.second_pass.union(self.during_reload());
 
         // An unordered route finishes its pass before it starts on what was set aside.
         if !is_ordered && let Some(range) = unread {
-            return Some(Self { range, second_pass: set_aside, state: State::Unrequested });
+            return Some(Self { range, second_pass: set_aside, state: State::Idle });
         }
 
         // Otherwise, all that is left becomes one range.
         let range = union(unread, set_aside.range)?;
         let state = match set_aside.postponed_until {
             Some(until) => State::Postponed(until),
-            None => State::Unrequested,
+            None => State::Idle,
         };
         Some(Self { range, second_pass: SetAside::default(), state })
     }
@@ -160,7 +166,7 @@ impl SpilledIds {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
     /// The spilled events are not needed until the aggregate's queued events have drained.
-    Unrequested,
+    Idle,
     /// A reload has been requested and has not started.
     Requested,
     /// The reload is postponed until this time, because the first event waits for a retry or a paused topic.

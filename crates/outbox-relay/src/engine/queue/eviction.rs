@@ -1,0 +1,205 @@
+//! Keeps the stuck keys within their memory budget.
+//!
+//! A *key* is the queue's unit of order, normally an aggregate. It is *stuck* if its first event, its *head*, may wait
+//! for long: for a retry, for an operator, for its turn to be published alone, or for its topic. That topic is either
+//! paused, or *slow*, which means that all its concurrent requests are in use and take long.
+//!
+//! While the stuck keys exceed their budget, they are *evicted*: all their events are dropped from memory. An evicted
+//! key is reloaded from the store at a deadline, or as soon as its wait ends.
+//!
+//! Some keys of each slow topic are not evicted, so that the topic's next requests need not wait for a reload. They are
+//! its *reserve*. As they are used up, evicted keys are reloaded to replace them.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use outbox_core::Buckets;
+use tokio::time::Instant;
+
+use super::keys::Keys;
+use super::limits::Limits;
+use super::memory::Memory;
+use super::reserve::Reserve;
+use super::state::State;
+use super::waiters::SpilledWaiters;
+use crate::RouteConfig;
+use crate::engine::event::{AggregateHash, Event, Key};
+
+/// An evicted key is reloaded after at most this long, to pick up changes made by operators.
+const MAX_RELOAD_DELAY: Duration = Duration::from_secs(60);
+
+/// Like [`MAX_RELOAD_DELAY`], but for a key that is blocked until an operator acts. It is only a fallback, because
+/// blocked events are also checked against the store periodically.
+const MAX_BLOCKED_RELOAD_DELAY: Duration = Duration::from_secs(600);
+
+/// Evicts stuck keys, and has them reloaded when their wait ends.
+#[derive(Debug)]
+pub(super) struct Evictor {
+    /// The evicted keys that wait for a topic or an operator.
+    waiters: SpilledWaiters,
+    reserve: Reserve,
+}
+
+/// Evicting keys.
+impl Evictor {
+    pub(super) fn new(config: &RouteConfig) -> Self {
+        Self { waiters: SpilledWaiters::default(), reserve: Reserve::new(config) }
+    }
+
+    /// Evicts stuck keys until the others fit the budget, or must stay in memory.
+    pub(super) fn enforce_budget(&mut self, keys: &mut Keys, memory: &mut Memory, now: Instant) {
+        if !memory.limits.exceeds_budget(keys.stuck()) {
+            return;
+        }
+
+        let all_keys: Vec<Key> = keys.iter().map(|(key, _)| key).collect();
+        for key in all_keys {
+            self.evict_if_over_budget(keys, memory, key, now);
+        }
+    }
+
+    /// Evicts the key, if the stuck keys exceed their budget and this one need not stay in memory.
+    pub(super) fn evict_if_over_budget(&mut self, keys: &mut Keys, memory: &mut Memory, key: Key, now: Instant) {
+        if !memory.limits.exceeds_budget(keys.stuck()) {
+            return;
+        }
+
+        let Some(entry) = keys.get(key) else { return };
+        let Some(head) = entry.events.first() else { return };
+        if !self.may_evict(&entry.state, keys, &memory.limits) {
+            return;
+        }
+
+        let aggregate = entry.aggregate;
+        let deadline = reload_deadline(head, &entry.state, now);
+        self.register_waiter(head, aggregate, &entry.state);
+
+        memory.spill_all(keys, key);
+        keys.remove_key(key);
+        memory.spill.postpone(aggregate, deadline);
+    }
+
+    fn may_evict(&self, state: &State, keys: &Keys, limits: &Limits) -> bool {
+        match state {
+            State::Delayed(_) => true,
+            // The last key of a paused topic stays, because an event is needed to test whether the topic has recovered.
+            State::TopicPaused(_) => keys.list_len(state) > 1,
+            State::TopicSlow(_) => keys.list_len(state) > self.reserve_size(keys, limits),
+            // These keys wait to be published alone. The limit on events in flight already bounds their number.
+            State::ConnectionSuspect => false,
+            // These are not stuck.
+            State::New | State::Ready | State::InFlight | State::TopicBusy(_) | State::CrashSuspect => false,
+        }
+    }
+
+    /// How many keys each slow topic keeps in memory now.
+    fn reserve_size(&self, keys: &Keys, limits: &Limits) -> usize {
+        // The keys of a paused topic can take the whole budget, which would leave nothing for a slow topic. So the
+        // reserve shrinks only at twice the budget.
+        if limits.reaches_twice_the_budget(keys.stuck()) { self.reserve.minimum() } else { self.reserve.full() }
+    }
+
+    /// Remembers what a key waits for, if that wait may end before the key's reload deadline.
+    fn register_waiter(&mut self, head: &Event, aggregate: AggregateHash, state: &State) {
+        match state {
+            State::Delayed(_) if head.blocked => self.waiters.add_blocked(head, aggregate),
+            State::TopicPaused(topic) => self.waiters.add_topic_paused(topic, aggregate),
+            State::TopicSlow(topic) => self.waiters.add_topic_slow(topic, head.id(), aggregate),
+            _ => {}
+        }
+    }
+}
+
+/// Reloading evicted keys before their deadline.
+impl Evictor {
+    /// Refills a slow topic's reserve, of which one key is about to be woken.
+    pub(super) fn reload_before_wake(&mut self, keys: &Keys, memory: &mut Memory, topic: &Arc<str>, now: Instant) {
+        let count = self.reserve.reloads_before_wake(keys_in_reserve(keys, topic));
+        self.reload_for_slow_topic(memory, topic, count, now);
+    }
+
+    /// Refills a slow topic's reserve, after a *group* (one request with several events) has taken `taken_keys` keys.
+    pub(super) fn reload_after_group(
+        &mut self,
+        keys: &Keys,
+        memory: &mut Memory,
+        topic: &Arc<str>,
+        taken_keys: usize,
+        now: Instant,
+    ) {
+        let count = self.reserve.reloads_after_group(keys_in_reserve(keys, topic), taken_keys);
+        self.reload_for_slow_topic(memory, topic, count, now);
+    }
+
+    /// Reloads the oldest `count` keys that wait for a slow topic. Reloading all would only evict them again.
+    fn reload_for_slow_topic(&mut self, memory: &mut Memory, topic: &str, count: usize, now: Instant) {
+        let mut reloads = 0;
+        while reloads < count {
+            let Some(aggregate) = self.waiters.pop_topic_slow(topic) else { return };
+
+            // A key stays among the waiters when it is reloaded at its deadline, so it may have nothing left to reload.
+            let has_events_to_reload = memory.spill.reload_early(aggregate, now);
+            if has_events_to_reload {
+                reloads += 1;
+            }
+        }
+    }
+
+    /// Reloads all keys that wait for a topic, now that it is no longer paused.
+    pub(super) fn reload_for_resumed_topic(&mut self, memory: &mut Memory, topic: &str, now: Instant) {
+        for aggregate in self.waiters.take_topic_paused(topic) {
+            memory.spill.reload_early(aggregate, now);
+        }
+    }
+
+    /// Reloads the key whose head has this ID, now that an operator has unblocked it.
+    pub(super) fn reload_unblocked(&mut self, memory: &mut Memory, id: i64, now: Instant) {
+        if let Some(blocked) = self.waiters.remove_blocked(id) {
+            memory.spill.reload_early(blocked.aggregate, now);
+        }
+    }
+}
+
+/// The record of what evicted keys wait for.
+impl Evictor {
+    pub(super) fn waiters(&self) -> &SpilledWaiters {
+        &self.waiters
+    }
+
+    /// The slow topics for which evicted keys wait.
+    pub(super) fn slow_topics(&self) -> impl Iterator<Item = &Arc<str>> {
+        self.waiters.slow_topics()
+    }
+
+    /// The number of evicted keys that are blocked until an operator acts.
+    pub(super) fn blocked_count(&self) -> usize {
+        self.waiters.blocked().len()
+    }
+
+    /// Records that an event is in memory. If it was evicted while it was blocked, that record is now obsolete.
+    pub(super) fn record_in_memory(&mut self, id: i64) {
+        self.waiters.remove_blocked(id);
+    }
+
+    pub(super) fn remove_blocked_in(&mut self, buckets: Buckets) {
+        self.waiters.remove_blocked_in(buckets);
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.waiters.clear();
+    }
+}
+
+/// When a key that is evicted now must be reloaded at the latest.
+fn reload_deadline(head: &Event, state: &State, now: Instant) -> Instant {
+    match state {
+        State::Delayed(_) if head.blocked => now + MAX_BLOCKED_RELOAD_DELAY,
+        State::Delayed(due) => (now + MAX_RELOAD_DELAY).min(*due),
+        _ => now + MAX_RELOAD_DELAY,
+    }
+}
+
+/// The number of keys in memory that wait for this topic because it is slow.
+fn keys_in_reserve(keys: &Keys, topic: &Arc<str>) -> usize {
+    keys.list_len(&State::TopicSlow(Arc::clone(topic)))
+}

@@ -1,0 +1,141 @@
+//! Moves the queue's keys from one [`State`] to the next.
+//!
+//! A *key* is the unit of order, normally an aggregate. Its state says what its first queued event, its *head*, waits
+//! for, and the key waits for its turn in that state's list. *Popping* a key takes it off the list, but does not change
+//! its state. Whoever pops a key must therefore take its events or put it on a list again.
+//!
+//! Memory follows the state. A key that may wait for long, which is called *stuck*, has events *spilled* (dropped from
+//! memory), and may be *evicted* (spilled completely). Any other key has its spilled events reloaded in time.
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+
+use super::crash_suspects::CrashSuspects;
+use super::eviction::Evictor;
+use super::keys::Keys;
+use super::memory::Memory;
+use super::state::State;
+use super::wait_reason::WaitReason;
+use crate::engine::event::{Event, Key};
+
+/// The parts of the queue that a change of state involves, borrowed for one operation.
+pub(super) struct Scheduler<'q> {
+    pub(super) keys: &'q mut Keys,
+    pub(super) memory: &'q mut Memory,
+    pub(super) evictor: &'q mut Evictor,
+    pub(super) crash_suspects: &'q CrashSuspects,
+    pub(super) now: Instant,
+}
+
+impl Scheduler<'_> {
+    /// Derives a key's state from its head, or removes the key if it has no events left.
+    pub(super) fn update_state(&mut self, key: Key) {
+        let Some(entry) = self.keys.get(key) else { return };
+        if entry.in_flight > 0 {
+            // The state stays, but the key may need its spilled events soon.
+            self.memory.reload_if_low(self.keys, key);
+            return;
+        }
+
+        let Some(head) = entry.events.first() else {
+            // If the key has spilled events, it needs them now.
+            self.memory.spill.request_reload(entry.aggregate);
+            self.keys.remove_key(key);
+            return;
+        };
+
+        let next = entry.state.next(head, self.crash_suspects, self.now);
+        self.move_to(key, next);
+    }
+
+    /// Pops the next key in this state whose head can be sent. A key for whose head there is a `wait_reason` is passed
+    /// over, and moves to the state in which it waits for its topic. That must be a different state.
+    pub(super) fn pop_sendable(
+        &mut self,
+        state: &State,
+        wait_reason: impl Fn(&Event) -> Option<WaitReason>,
+    ) -> Option<Key> {
+        while let Some(key) = self.keys.pop_key(state) {
+            match self.keys.head(key).and_then(&wait_reason) {
+                Some(reason) => self.move_to(key, reason.into_state()),
+                None => return Some(key),
+            }
+        }
+        None
+    }
+
+    /// Like [`pop_sendable`](Self::pop_sendable) for the ready keys, but the key stays at the front of their list.
+    pub(super) fn skip_to_sendable(&mut self, wait_reason: impl Fn(&Event) -> Option<WaitReason>) -> Option<Key> {
+        let key = self.pop_sendable(&State::Ready, wait_reason)?;
+        self.keys.return_to_front(key, &State::Ready);
+        Some(key)
+    }
+
+    /// Ends the delays that have elapsed, both of keys in memory and of evicted ones.
+    pub(super) fn wake_due(&mut self) {
+        while let Some(key) = self.keys.pop_due_key(self.now) {
+            self.update_state(key);
+        }
+
+        self.memory.spill.request_due(self.now);
+    }
+
+    /// Wakes the next key that waits for one of the topic's requests to end. Returns 1, or 0 if there is none.
+    pub(super) fn wake_one_for_request(&mut self, topic: &Arc<str>) -> usize {
+        // Most keys that wait for a slow topic may have been evicted. Those in memory must not run out.
+        self.evictor.reload_before_wake(self.keys, self.memory, topic, self.now);
+
+        let woken = self.wake(&State::TopicSlow(Arc::clone(topic)), 1);
+        if woken > 0 {
+            return woken;
+        }
+        self.wake(&State::TopicBusy(Arc::clone(topic)), 1)
+    }
+
+    /// Ends the wait of all keys that are in this state, and returns their number.
+    pub(super) fn wake_all(&mut self, state: &State) -> usize {
+        self.wake(state, usize::MAX)
+    }
+
+    fn wake(&mut self, state: &State, max_keys: usize) -> usize {
+        // Pop all keys first, because some may enter the same state again.
+        let popped: Vec<_> = std::iter::from_fn(|| self.keys.pop_key(state)).take(max_keys).collect();
+
+        for &key in &popped {
+            let Some(head) = self.keys.head(key) else { continue };
+            let next = State::after_wait(head, self.crash_suspects, self.now);
+
+            // The key was popped, so it needs a place in a list even if its state stays the same.
+            self.enter(key, next);
+        }
+
+        popped.len()
+    }
+
+    /// Has a key enter a state, unless it is in that state already.
+    fn move_to(&mut self, key: Key, state: State) {
+        if self.keys.is_in(key, &state) {
+            // The key keeps its place, but it may have gained or lost events.
+            self.adjust_memory(key);
+        } else {
+            self.enter(key, state);
+        }
+    }
+
+    /// Sets a key's state, and adds the key to that state's list.
+    fn enter(&mut self, key: Key, state: State) {
+        if state.is_stuck() {
+            self.memory.shrink_for_wait(self.keys, key);
+        }
+
+        self.keys.enter_state(key, state);
+        self.adjust_memory(key);
+    }
+
+    /// Evicts a stuck key if memory is short, and requests a reload for any other key that is running out of events.
+    fn adjust_memory(&mut self, key: Key) {
+        self.evictor.evict_if_over_budget(self.keys, self.memory, key, self.now);
+        self.memory.reload_if_low(self.keys, key);
+    }
+}

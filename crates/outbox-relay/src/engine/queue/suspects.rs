@@ -1,0 +1,44 @@
+//! Takes the events that are published alone, to find out whether they cause a failure.
+//!
+//! A *connection suspect* keeps losing its acknowledgement, so it may be breaking the connection. A *crash suspect* may
+//! be crashing the relay. Either is the first queued event of its *key*, which is normally an aggregate.
+//!
+//! A suspect whose topic is paused normally waits for that topic instead. The caller's function `paused_topic` returns
+//! an event's topic if that is paused.
+
+use std::sync::Arc;
+
+use super::scheduler::Scheduler;
+use super::state::State;
+use super::wait_reason::WaitReason;
+use crate::engine::event::{BoxedEvent, Event};
+
+pub(super) fn take_connection_suspect(
+    scheduler: &mut Scheduler<'_>,
+    paused_topic: impl Fn(&Event) -> Option<Arc<str>>,
+) -> Option<BoxedEvent> {
+    let key = scheduler.pop_sendable(&State::ConnectionSuspect, |suspect| {
+        let topic = paused_topic(suspect)?;
+
+        // The topic's failure may be why the acknowledgements were lost, so the suspect first waits for the topic. It
+        // may then be sent as a *probe*, which tests whether the topic has recovered. If the probe's acknowledgement is
+        // lost too, the suspect waits no longer.
+        if suspect.suspicion.has_failed_probe() { None } else { Some(WaitReason::TopicPaused(topic)) }
+    })?;
+
+    scheduler.keys.take_head(key)
+}
+
+pub(super) fn take_crash_suspect(
+    scheduler: &mut Scheduler<'_>,
+    paused_topic: impl Fn(&Event) -> Option<Arc<str>>,
+) -> Option<BoxedEvent> {
+    let key =
+        scheduler.pop_sendable(&State::CrashSuspect, |suspect| paused_topic(suspect).map(WaitReason::TopicPaused))?;
+    let suspect = scheduler.keys.take_head(key)?;
+
+    // Connection suspects are single events, but after repeated crashes a key's whole backlog may leave this way. The
+    // part of it that is not in memory must then be reloaded in time.
+    scheduler.memory.reload_if_low(scheduler.keys, key);
+    Some(suspect)
+}
