@@ -1,26 +1,20 @@
 //! Decides when a relay *yields*: leaves its buckets (its part of the route's events) to a relay that can deliver, and
 //! when it takes them back. The pipeline calls [`Yielding::update`] after each lease renewal.
 //!
-//! | Word | Meaning |
-//! |---|---|
-//! | Fault | A reason why this relay delivers nothing |
-//! | Refusal | A fault in which health checks pass but events fail, as with HTTP 401 |
-//! | Handler | A consumer's code for one event type. One handler that is down is a refusal, even if the others work |
-//! | Peer | Another relay with the same routes |
-//! | Substitute | A relay that could deliver instead of this one |
+//! A *fault* is a reason why this relay delivers nothing. Either the destination is unreachable, or the fault is a
+//! *refusal*, in which health checks pass but events fail, as with HTTP 401. A *peer* is another relay with the same
+//! routes, and a *substitute* is a relay that could deliver instead of this one.
 //!
-//! A peer *serves* if it takes buckets, *works* if it can deliver, *fails* if it reports a fault, and *publishes* if it
-//! has delivered an event since its previous report.
+//! | Role | When | Next role |
+//! |---|---|---|
+//! | `Serving` | The relay has a fault and a substitute | `Yielded` |
+//! | `Yielded` | The destination is reachable again | `Serving` |
+//! | `Yielded` | A refusal may be over, which only sending an event can show | `OnTrial` |
+//! | `OnTrial` | The relay delivers an event | `Serving` |
+//! | `OnTrial` | The relay has a fault and a substitute again | `Yielded` |
 //!
-//! A relay has one of three roles:
-//!
-//! 1. It is `Serving` until it has had both a fault and a substitute, for [`YIELD_AFTER`] if it owns buckets.
-//! 2. It has then `Yielded`, until the fault seems to be gone and a backoff is over, or no relay does better.
-//! 3. Only sending an event shows whether a refusal is over, so after one it takes its buckets back `OnTrial`. It
-//!    yields again at once if it fails, and is `Serving` if it delivers.
-//!
-//! The difficulty is a fault that all relays have. A relay that sends nothing seems to work, so the buckets would move
-//! back and forth. [`Yielding`] therefore remembers the faults that have proved to be shared.
+//! [`Role::next`] has the delays and exceptions. Most concern a fault that all relays have. A relay that sends nothing
+//! seems to be healthy, so the buckets would then move back and forth.
 //!
 //! The order of events does not depend on these decisions, because yielding ends the pipeline as an expired lease does.
 
@@ -32,8 +26,8 @@ use tokio::time::Instant;
 use super::health::{Fault, FaultKind, HandlerOutage, Health};
 use crate::telemetry::Reporter;
 
-/// Long enough for an idle peer to check its own destination and report the result, so that an outage of all relays
-/// moves nothing.
+/// How long a relay with a fault keeps its buckets. It is long enough for an idle peer to check its own destination and
+/// report the result, so that an outage of all relays moves nothing.
 const YIELD_AFTER: Duration = Duration::from_secs(5);
 
 /// Each failed return delays some events, so a relay waits longer every time.
@@ -42,37 +36,47 @@ const RETURN_BACKOFF: Backoff = Backoff::new(Duration::from_secs(5), Duration::f
 /// The backoff starts again once a relay has kept its buckets for this long.
 const RESET_AFTER: Duration = Duration::from_secs(300);
 
-/// How long no event may fail before a fault counts as gone.
-const TRIAL: Duration = Duration::from_secs(30);
+/// How long a trial lasts if the relay neither delivers nor fails.
+const TRIAL_LENGTH: Duration = Duration::from_secs(30);
+
+/// A [`FailedHandler`] is forgotten once no relay has had a fault for this long.
+const FORGET_HANDLER_AFTER: Duration = Duration::from_secs(30);
 
 const SERVING: Role = Role::Serving { replaceable_since: None };
 
-/// The role of a relay on one route. It is kept across leases.
+/// The role of a relay on one route, and what it remembers to choose the next. It is kept across leases.
 #[derive(Debug)]
 pub(super) struct Yielding {
     role: Role,
+    backoff: ReturnBackoff,
+
+    // What the latest renewal has shown.
     substitute: Option<Substitute>,
     has_failing_peer: bool,
-    backoff: ReturnBackoff,
-    record: DeliveryRecord,
+    /// The value of `Health::deliveries`.
+    deliveries: u64,
 
-    /// The description of a paused topic that a working peer has reported too, so it is no fault of this relay.
+    // The faults that may not be this relay's alone.
+    failed_handler: Option<FailedHandler>,
+    /// The description of a paused topic that a peer has paused too, although that peer can deliver.
     shared_topic_pause: Option<String>,
-    /// This relay yielded because it was refused, the peer that took over was refused too, and no relay has delivered
-    /// since. Whichever relay has the events is refused, so yielding again would only move them back and forth.
-    were_all_refused: bool,
+    /// Set when this relay takes its buckets back because its peers are refused too, until any relay delivers.
+    refusal_is_shared: bool,
 }
 
 impl Yielding {
     pub(super) const fn new() -> Self {
         Self {
             role: SERVING,
+            backoff: ReturnBackoff { yields_in_a_row: 0, returned_at: None },
+
             substitute: None,
             has_failing_peer: false,
-            backoff: ReturnBackoff { yields_in_a_row: 0, returned_at: None },
-            record: DeliveryRecord { deliveries: 0, failed_handler: None },
+            deliveries: 0,
+
+            failed_handler: None,
             shared_topic_pause: None,
-            were_all_refused: false,
+            refusal_is_shared: false,
         }
     }
 
@@ -88,138 +92,85 @@ impl Yielding {
 
     /// Chooses the role after a lease renewal.
     pub(super) fn update(&mut self, own: &Health, peers: &Peers, owns_buckets: bool, now: Instant) {
-        // These compare with the previous renewal, so they come before any change.
-        let has_delivered = self.record.has_delivered_since(own);
-        let is_any_relay_failing = peers.any_fails || self.unresolved_fault(own).is_some();
+        let has_delivered = self.has_delivered_since_last_renewal(own);
+        self.record_renewal(own, peers, has_delivered, now);
 
-        self.has_failing_peer = peers.any_fails;
-        self.substitute = find_substitute(own, peers);
-        self.record.update(own, is_any_relay_failing, now);
+        // The topic is at fault, and not this relay. So it serves again at once, without a backoff or a trial.
+        if let Some(description) = self.topic_pause_shared_with_peer(own, peers) {
+            self.shared_topic_pause = Some(description);
+            self.role = SERVING;
+        }
 
-        // This comes before the choice of the role, because a fault that is shared is no reason to yield.
-        self.update_shared_faults(own, peers, has_delivered);
-
-        let renewal = Renewal { fault: self.current_unshared_fault(own), peers, owns_buckets, has_delivered, now };
-        let next = self.next_role(renewal);
-        self.change_role(next, renewal);
+        let situation = Situation {
+            fault: self.current_fault(own),
+            has_delivered,
+            owns_buckets,
+            has_substitute: self.substitute.is_some(),
+            any_peer_takes_buckets: peers.any_serves,
+            any_peer_is_refused: peers.any_is_refused,
+            refusal_is_shared: self.refusal_is_shared,
+            now,
+        };
+        let next = self.role.next(situation, &self.backoff);
+        self.change_role(next, situation);
     }
 
-    /// Forgets the shared faults that a delivery has ended, and looks for a new one.
-    fn update_shared_faults(&mut self, own: &Health, peers: &Peers, has_delivered: bool) {
-        if has_delivered || peers.any_publishes {
-            self.were_all_refused = false;
+    /// Updates the role of a relay that gets no buckets, because the active relays have different routes.
+    pub(super) fn update_as_standby(&mut self, own: &Health, now: Instant) {
+        // Such a relay sends no event, so its trial has yet to begin.
+        if let Role::OnTrial { until, .. } = &mut self.role {
+            *until = now + TRIAL_LENGTH;
+        }
+
+        // The active relays keep the buckets in any case, so they count as a peer that can deliver.
+        let mut peers = Peers::default();
+        peers.any_works = true;
+
+        let owns_buckets = false;
+        self.update(own, &peers, owns_buckets, now);
+    }
+
+    fn has_delivered_since_last_renewal(&self, own: &Health) -> bool {
+        match &self.failed_handler {
+            // Only the handler that has failed counts, so that the successes of others do not hide its outage.
+            Some(failed) => failed.has_recovered(own),
+            None => own.deliveries != self.deliveries,
+        }
+    }
+
+    /// Remembers what a renewal has shown, and forgets the faults that it has ended.
+    fn record_renewal(&mut self, own: &Health, peers: &Peers, has_delivered: bool, now: Instant) {
+        self.substitute = find_substitute(own, peers);
+        self.has_failing_peer = peers.any_fails;
+        self.deliveries = own.deliveries;
+
+        let is_any_relay_failing = self.has_failing_peer || self.reported_fault(own).is_some();
+        self.failed_handler = FailedHandler::next(self.failed_handler.take(), own, is_any_relay_failing, now);
+
+        let has_peer_delivered = peers.any_publishes;
+        if has_delivered || has_peer_delivered {
+            self.refusal_is_shared = false;
         }
         if has_delivered {
             self.shared_topic_pause = None;
         }
-
-        // If a working peer has paused the same topic for the same reason, the topic is at fault, and not this relay.
-        // The cause of such a fault is the text with which every relay reports the paused topic.
-        let Some(fault) = self.unresolved_fault(own) else { return };
-        if peers.paused_topics.contains(&fault.cause) {
-            self.shared_topic_pause = Some(fault.cause.clone());
-            self.role = SERVING;
-        }
     }
 
-    fn next_role(&self, renewal: Renewal<'_>) -> Role {
-        match &self.role {
-            Role::Serving { replaceable_since } => self.next_when_serving(*replaceable_since, renewal),
-            Role::Yielded { fault, backoff_since } => self.next_when_yielded(fault, *backoff_since, renewal),
-            Role::OnTrial { fault, until } => self.next_when_on_trial(fault, *until, renewal),
-        }
-    }
-
-    fn next_when_serving(&self, replaceable_since: Option<Instant>, renewal: Renewal<'_>) -> Role {
-        let Some(current) = renewal.fault else { return SERVING };
-        if !self.would_yielding_help(current, renewal) {
-            return SERVING;
-        }
-
-        let since = replaceable_since.unwrap_or(renewal.now);
-        if renewal.owns_buckets && renewal.now - since < YIELD_AFTER {
-            return Role::Serving { replaceable_since: Some(since) };
-        }
-
-        Role::Yielded { fault: current.clone(), backoff_since: None }
-    }
-
-    /// `earlier` is the fault for which the relay has yielded.
-    fn next_when_yielded(&self, earlier: &Fault, backoff_since: Option<Instant>, renewal: Renewal<'_>) -> Role {
-        let Renewal { peers, now, .. } = renewal;
-
-        let can_others_take_buckets = peers.any_serves || self.substitute.is_some();
-        if can_others_take_buckets && let Some(current) = renewal.fault {
-            // The current fault replaces the earlier one, except that an unreachable destination stays marked as such.
-            return Role::Yielded { fault: current.clone().following(earlier), backoff_since: None };
-        }
-
-        // Either the fault has gone, or this relay must take the buckets back even with it. It first waits out its
-        // backoff if another relay delivers meanwhile, or if it would only be refused like the others.
-        let are_all_refused = self.are_all_refused(earlier, peers);
-        let is_waiting_harmless = self.substitute.is_some() || are_all_refused;
-        let backoff_since = backoff_since.unwrap_or(now);
-        if is_waiting_harmless && self.backoff.is_running(backoff_since, now) {
-            return Role::Yielded { fault: earlier.clone(), backoff_since: Some(backoff_since) };
-        }
-
-        // Health checks show when an unreachable destination is back, so only a refusal needs a trial.
-        if !earlier.is_refusal() {
-            return SERVING;
-        }
-
-        // A relay on trial is unready as soon as it has a substitute. If a handler is down on all relays and then
-        // recovers, the first relay to succeed would thus make all others unready. So that case gets no trial.
-        if earlier.handler.is_some() && are_all_refused {
-            return SERVING;
-        }
-
-        Role::OnTrial { fault: earlier.clone(), until: now + TRIAL }
-    }
-
-    /// `earlier` is the fault for which the relay had yielded.
-    fn next_when_on_trial(&self, earlier: &Fault, until: Instant, renewal: Renewal<'_>) -> Role {
-        match renewal.fault {
-            Some(current) if self.would_yielding_help(current, renewal) => {
-                Role::Yielded { fault: current.clone(), backoff_since: None }
-            }
-            Some(_) => SERVING,
-            None if renewal.has_delivered => SERVING,
-            None if renewal.now < until || self.must_extend_trial(earlier) => {
-                Role::OnTrial { fault: earlier.clone(), until }
-            }
-            None => SERVING,
-        }
-    }
-
-    /// Whether a trial without any event must go on after its time, so that failing peers do not yield to this relay in
-    /// the mistaken belief that it can deliver.
-    fn must_extend_trial(&self, earlier: &Fault) -> bool {
-        let is_only_candidate = self.substitute.is_none();
-        // A relay that remembers a failed handler does not claim that it can deliver, even after its trial.
-        let would_claim_to_deliver = earlier.handler.is_none();
-        is_only_candidate && would_claim_to_deliver
-    }
-
-    fn would_yielding_help(&self, current: &Fault, renewal: Renewal<'_>) -> bool {
-        let would_substitute_be_refused = self.were_all_refused && current.is_refusal();
-        self.substitute.is_some() && !renewal.has_delivered && !would_substitute_be_refused
-    }
-
-    /// Whether this relay has yielded because it was refused, a peer that serves is refused too, and no relay does
-    /// better.
-    fn are_all_refused(&self, earlier: &Fault, peers: &Peers) -> bool {
-        earlier.is_refusal() && peers.any_is_refused && self.substitute.is_none()
+    /// If this relay's fault is a paused topic that a peer has paused for the same reason, returns its description.
+    fn topic_pause_shared_with_peer(&self, own: &Health, peers: &Peers) -> Option<String> {
+        // `paused_topics` has the descriptions from the peers that can deliver. Such a fault's cause is the same text.
+        let cause = &self.reported_fault(own)?.cause;
+        peers.paused_topics.contains(cause).then(|| cause.clone())
     }
 
     /// Takes the next role, and remembers if the relay thereby yields its buckets or takes them back.
-    fn change_role(&mut self, next: Role, renewal: Renewal<'_>) {
+    fn change_role(&mut self, next: Role, situation: Situation<'_>) {
         match (&self.role, &next) {
             (Role::Yielded { .. }, Role::Yielded { .. }) => {}
-            (_, Role::Yielded { .. }) => self.backoff.record_yield(renewal.owns_buckets, renewal.now),
-            (Role::Yielded { fault: earlier, .. }, _) => {
-                self.backoff.record_return(renewal.now);
-                self.were_all_refused = self.are_all_refused(earlier, renewal.peers);
+            (_, Role::Yielded { .. }) => self.backoff.record_yield(situation.owns_buckets, situation.now),
+            (Role::Yielded { fault, .. }, _) => {
+                self.backoff.record_return(situation.now);
+                self.refusal_is_shared = situation.are_all_relays_refused(fault);
             }
             _ => {}
         }
@@ -227,29 +178,15 @@ impl Yielding {
         self.role = next;
     }
 
-    /// Updates the role of a relay that gets no buckets, because the active relays have different routes.
-    pub(super) fn update_as_standby(&mut self, own: &Health, now: Instant) {
-        // Such a relay sends no event, so its trial has yet to begin.
-        if let Role::OnTrial { until, .. } = &mut self.role {
-            *until = now + TRIAL;
-        }
-
-        // The active relays keep the buckets in any case, so they count as a working substitute.
-        let mut peers = Peers::default();
-        peers.any_works = true;
-        let owns_buckets = false;
-        self.update(own, &peers, owns_buckets, now);
-    }
-
     /// Adds the role to the report that the other relays read.
     pub(super) fn fill_in_report(&self, own: &Health, report: &mut RouteReport) {
-        let fault = self.unresolved_fault(own);
+        let fault = self.reported_fault(own);
         report.fault = fault.map(|fault| fault.cause.clone());
 
         if let Some(fault) = fault {
             report.can_deliver = Some(false);
             report.is_refused = fault.is_refusal();
-        } else if self.record.failed_handler.is_some() {
+        } else if self.failed_handler.is_some() {
             report.can_deliver = Some(false);
             report.is_refused = true;
         } else {
@@ -259,37 +196,100 @@ impl Yielding {
         }
 
         report.has_yielded = self.has_yielded();
+
+        // A relay with other routes can take over only once this one has left the buckets of all its routes.
         report.has_yielded_all_routes = self.has_yielded() && self.substitute == Some(Substitute::OtherRoutes);
     }
 
-    /// Updates the route's status. A relay that has yielded is unready, which halts a rolling deploy. A relay on trial
-    /// still counts as yielded here while it has a substitute, so that a bad deploy stays halted.
+    /// Updates the route's status, which other tasks read. A relay that has yielded fails its readiness check, which
+    /// halts a rolling deploy.
     pub(super) fn update_status(&self, own: &Health, reporter: &Reporter) {
-        // Update the faults first. Otherwise another task could briefly see a relay that has recovered as one that
-        // fails without yielding.
-        reporter.set_has_fault(self.unresolved_fault(own).is_some());
+        // `has_fault` is updated before `yielded`. Otherwise a relay that has recovered would briefly show `has_fault`
+        // without `yielded`, like one that fails and keeps its buckets.
+        reporter.set_has_fault(self.reported_fault(own).is_some());
         reporter.set_has_failing_peer(self.has_failing_peer);
 
-        let is_replaced = self.substitute.is_some();
+        let has_substitute = self.substitute.is_some();
         match &self.role {
-            Role::Yielded { fault, .. } => reporter.set_yielded(&fault.cause, is_replaced),
-            Role::OnTrial { fault, .. } if is_replaced => reporter.set_yielded(&fault.cause, is_replaced),
+            Role::Yielded { fault, .. } => reporter.set_yielded(&fault.cause, has_substitute),
+            // A relay on trial counts as yielded while it has a substitute, so that a bad deploy stays halted.
+            Role::OnTrial { fault, .. } if has_substitute => reporter.set_yielded(&fault.cause, has_substitute),
             Role::OnTrial { .. } | Role::Serving { .. } => reporter.clear_yielded(),
         }
     }
 
-    /// Returns the current fault, or else the one for which the relay yielded, if that is not known to be gone.
-    fn unresolved_fault<'a>(&'a self, own: &'a Health) -> Option<&'a Fault> {
+    /// Returns the fault that this relay has now. A paused topic does not count if a peer has paused it too.
+    fn current_fault<'a>(&self, own: &'a Health) -> Option<&'a Fault> {
+        own.fault.as_ref().filter(|fault| self.shared_topic_pause.as_ref() != Some(&fault.cause))
+    }
+
+    /// Returns the current fault, or else the one for which the relay yielded, until it is `Serving` again.
+    fn reported_fault<'a>(&'a self, own: &'a Health) -> Option<&'a Fault> {
         let earlier = match &self.role {
             Role::Serving { .. } => None,
             Role::Yielded { fault, .. } | Role::OnTrial { fault, .. } => Some(fault),
         };
-        self.current_unshared_fault(own).or(earlier)
+        self.current_fault(own).or(earlier)
+    }
+}
+
+/// A consumer's handler (its code for one event type) that was recently down on this relay. That is a refusal, even if
+/// the other handlers work.
+///
+/// While the relay remembers one, it reports that it cannot deliver, even if the failing events have moved elsewhere.
+/// If the handler is down on all relays, the buckets therefore stop moving once each relay has tried it.
+#[derive(Debug)]
+struct FailedHandler {
+    outage: HandlerOutage,
+    forget_at: Instant,
+}
+
+impl FailedHandler {
+    /// Returns the handler to remember after a renewal.
+    fn next(previous: Option<Self>, own: &Health, is_any_relay_failing: bool, now: Instant) -> Option<Self> {
+        if let Some(Fault { handler: Some(outage), .. }) = &own.fault {
+            return Some(Self { outage: outage.clone(), forget_at: now + FORGET_HANDLER_AFTER });
+        }
+
+        let mut failed = previous?;
+        if is_any_relay_failing {
+            failed.forget_at = now + FORGET_HANDLER_AFTER;
+        }
+
+        if failed.has_recovered(own) || now >= failed.forget_at { None } else { Some(failed) }
     }
 
-    /// Returns the current fault, unless a working peer has had it too.
-    fn current_unshared_fault<'a>(&self, own: &'a Health) -> Option<&'a Fault> {
-        own.fault.as_ref().filter(|fault| self.shared_topic_pause.as_ref() != Some(&fault.cause))
+    /// An outage stays on the relay's list until a later call shows that the handler is running.
+    fn has_recovered(&self, own: &Health) -> bool {
+        !own.handler_outages.contains(&self.outage)
+    }
+}
+
+/// All that the choice of the next role depends on, besides the current role and the backoff.
+#[derive(Debug, Clone, Copy)]
+struct Situation<'a> {
+    /// The fault that this relay has now.
+    fault: Option<&'a Fault>,
+    /// Whether this relay has delivered an event since the previous renewal.
+    has_delivered: bool,
+    owns_buckets: bool,
+    has_substitute: bool,
+    any_peer_takes_buckets: bool,
+    any_peer_is_refused: bool,
+    /// See [`Yielding::refusal_is_shared`].
+    refusal_is_shared: bool,
+    now: Instant,
+}
+
+impl Situation<'_> {
+    fn would_yielding_help(self, current: &Fault) -> bool {
+        let would_substitute_be_refused = self.refusal_is_shared && current.is_refusal();
+        self.has_substitute && !self.has_delivered && !would_substitute_be_refused
+    }
+
+    /// Whether this relay yielded for a refusal, a peer is now refused too, and no relay does better.
+    fn are_all_relays_refused(self, yielded_for: &Fault) -> bool {
+        yielded_for.is_refusal() && self.any_peer_is_refused && !self.has_substitute
     }
 }
 
@@ -304,25 +304,91 @@ enum Role {
     OnTrial { fault: Fault, until: Instant },
 }
 
-/// The relay that could deliver instead of this one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Substitute {
-    /// A relay with the same routes.
-    Peer,
-    /// A relay with a different route configuration.
-    OtherRoutes,
-}
+impl Role {
+    fn next(&self, situation: Situation<'_>, backoff: &ReturnBackoff) -> Self {
+        match self {
+            Self::Serving { replaceable_since } => Self::after_serving(*replaceable_since, situation),
+            Self::Yielded { fault, backoff_since } => Self::after_yielded(fault, *backoff_since, situation, backoff),
+            Self::OnTrial { fault, until } => Self::after_trial(fault, *until, situation),
+        }
+    }
 
-/// What is known at one lease renewal.
-#[derive(Debug, Clone, Copy)]
-struct Renewal<'a> {
-    /// This relay's current fault, unless a working peer has had it too.
-    fault: Option<&'a Fault>,
-    peers: &'a Peers,
-    owns_buckets: bool,
-    /// Whether this relay has delivered an event since the previous renewal.
-    has_delivered: bool,
-    now: Instant,
+    fn after_serving(replaceable_since: Option<Instant>, situation: Situation<'_>) -> Self {
+        let Some(current) = situation.fault else { return SERVING };
+        if !situation.would_yielding_help(current) {
+            return SERVING;
+        }
+
+        let since = replaceable_since.unwrap_or(situation.now);
+        if situation.owns_buckets && situation.now - since < YIELD_AFTER {
+            return Self::Serving { replaceable_since: Some(since) };
+        }
+
+        Self::Yielded { fault: current.clone(), backoff_since: None }
+    }
+
+    /// Decides whether a relay that has yielded takes its buckets back.
+    fn after_yielded(
+        yielded_for: &Fault,
+        backoff_since: Option<Instant>,
+        situation: Situation<'_>,
+        backoff: &ReturnBackoff,
+    ) -> Self {
+        let can_others_take_buckets = situation.any_peer_takes_buckets || situation.has_substitute;
+        if can_others_take_buckets && let Some(current) = situation.fault {
+            // `following` keeps the fault's kind as unreachable if the earlier one was, so that it gets no trial.
+            let fault = current.clone().following(yielded_for);
+            return Self::Yielded { fault, backoff_since: None };
+        }
+
+        // Either the fault has gone, or this relay must take the buckets back even with it. It first waits out its
+        // backoff if another relay delivers meanwhile, or if it would only be refused like the others.
+        let can_wait = situation.has_substitute || situation.are_all_relays_refused(yielded_for);
+        let since = backoff_since.unwrap_or(situation.now);
+        if can_wait && backoff.is_running(since, situation.now) {
+            return Self::Yielded { fault: yielded_for.clone(), backoff_since: Some(since) };
+        }
+
+        Self::on_return(yielded_for, situation)
+    }
+
+    /// Decides in which role a relay takes its buckets back.
+    fn on_return(yielded_for: &Fault, situation: Situation<'_>) -> Self {
+        // Health checks show when an unreachable destination is back, so only a refusal needs a trial.
+        if !yielded_for.is_refusal() {
+            return SERVING;
+        }
+
+        // A relay on trial fails its readiness check as soon as it has a substitute. If a handler is down on all relays
+        // and then recovers, the first relay to succeed would thus make all others unready. So that case gets no trial.
+        let is_handler_outage = yielded_for.handler.is_some();
+        if is_handler_outage && situation.are_all_relays_refused(yielded_for) {
+            return SERVING;
+        }
+
+        Self::OnTrial { fault: yielded_for.clone(), until: situation.now + TRIAL_LENGTH }
+    }
+
+    fn after_trial(yielded_for: &Fault, until: Instant, situation: Situation<'_>) -> Self {
+        if let Some(current) = situation.fault {
+            if situation.would_yielding_help(current) {
+                return Self::Yielded { fault: current.clone(), backoff_since: None };
+            }
+            return SERVING;
+        }
+
+        if situation.has_delivered {
+            return SERVING;
+        }
+
+        // No event has tested the relay. Once `Serving`, it would report that it can deliver, and without another
+        // substitute, failing peers would yield to it. So its trial goes on. That is needless after a handler's outage,
+        // because `FailedHandler` then keeps it from making that report.
+        let is_handler_outage = yielded_for.handler.is_some();
+        let must_extend = !situation.has_substitute && !is_handler_outage;
+
+        if situation.now < until || must_extend { Self::OnTrial { fault: yielded_for.clone(), until } } else { SERVING }
+    }
 }
 
 /// Decides how long a relay that has yielded waits before it takes its buckets back.
@@ -356,67 +422,21 @@ impl ReturnBackoff {
     }
 }
 
-/// How this relay's deliveries stood at a lease renewal.
-#[derive(Debug)]
-struct DeliveryRecord {
-    /// The value of [`Health::deliveries`].
-    deliveries: u64,
-    /// A handler that was recently down on this relay. While this is set, the relay does not offer itself as a
-    /// substitute, even if the failing events have moved elsewhere. If the handler is down on all relays, the buckets
-    /// therefore stop moving once each relay has tried it.
-    failed_handler: Option<FailedHandler>,
+/// The relay that could deliver instead of this one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Substitute {
+    /// A relay with the same routes.
+    Peer,
+    /// A relay with a different route configuration.
+    OtherRoutes,
 }
 
-impl DeliveryRecord {
-    /// Whether the relay has delivered an event since this record. If a handler has failed, only an event of that
-    /// handler counts, so that the successes of other handlers do not hide its outage.
-    fn has_delivered_since(&self, own: &Health) -> bool {
-        match &self.failed_handler {
-            Some(failed) => failed.has_recovered(own),
-            None => own.deliveries != self.deliveries,
-        }
-    }
-
-    /// Brings the record up to date. A failed handler stays in it until it recovers, or until no relay has failed for
-    /// [`TRIAL`].
-    fn update(&mut self, own: &Health, is_any_relay_failing: bool, now: Instant) {
-        self.deliveries = own.deliveries;
-
-        if let Some(Fault { handler: Some(outage), .. }) = &own.fault {
-            self.failed_handler = Some(FailedHandler { outage: outage.clone(), forget_at: now + TRIAL });
-            return;
-        }
-
-        let Some(failed) = &mut self.failed_handler else { return };
-        if is_any_relay_failing {
-            failed.forget_at = now + TRIAL;
-        }
-        if failed.has_recovered(own) || now >= failed.forget_at {
-            self.failed_handler = None;
-        }
-    }
-}
-
-/// The latest fault of a handler.
-#[derive(Debug)]
-struct FailedHandler {
-    outage: HandlerOutage,
-    forget_at: Instant,
-}
-
-impl FailedHandler {
-    /// An outage stays on the relay's list until a later call shows that the handler is running.
-    fn has_recovered(&self, own: &Health) -> bool {
-        !own.handler_outages.contains(&self.outage)
-    }
-}
-
-/// Returns the relay that could deliver instead of this one, if there is any.
 fn find_substitute(own: &Health, peers: &Peers) -> Option<Substitute> {
-    // A peer that is on trial still reports its earlier refusal, so it does not count as working. It nevertheless
-    // has a better chance than this relay, if this relay cannot even reach the destination.
+    // A peer that is on trial still reports its earlier refusal, so it does not claim that it can deliver. It
+    // nevertheless has a better chance than this relay, if this relay cannot even reach the destination.
     let is_unreachable = own.fault.as_ref().is_some_and(|fault| fault.kind == FaultKind::Unreachable);
-    if peers.any_works || (is_unreachable && peers.any_is_refused) {
+    let can_peer_deliver = peers.any_works;
+    if can_peer_deliver || (is_unreachable && peers.any_is_refused) {
         return Some(Substitute::Peer);
     }
 
