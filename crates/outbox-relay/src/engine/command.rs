@@ -233,12 +233,12 @@ pub(super) enum Stop {
     Shutdown,
     LeaseLost,
     /// Relays with a different route configuration are active.
-    OtherRoutes,
+    OtherRoutesActive,
     /// The database restarted and IDs may have been reset, so the outbox must be rescanned.
     DatabaseRestarted,
     /// An operator resumed the route. Rows may have been deleted during the pause, so queued events must be read from
     /// the database again.
-    Resumed,
+    ResumedAfterPause,
     /// This relay cannot deliver, and another one can.
     Yielded,
 }

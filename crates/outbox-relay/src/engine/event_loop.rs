@@ -1,13 +1,14 @@
 //! Connects a pipeline to the outside: runs its commands as tasks, and waits for their responses, a timer or a wakeup.
 //!
-//! The *pipeline* is the state machine of one route, and does no I/O. A *wakeup* says that new events may have been
-//! committed. Its source must know when the route reads, so this loop tells it about each *forward read*, which is a
-//! read of new events. Reloads of events that were dropped from memory do not concern it.
+//! The *pipeline* is the state machine of one route, and does no I/O. Once it has read all events, it *sleeps*: it
+//! reads no more until a *wakeup* says that new ones may have been committed.
+//!
+//! `Relay::run_until_idle` also needs to know when a route is *idle*, which means that it has published them all too.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Activity, Condition, ReadBatch, Selection, Wakeup};
+use outbox_core::{Condition, Selection, Wakeup};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -18,8 +19,9 @@ use super::deadline::earlier;
 use super::executor::Executor;
 use super::idle::IdleTracker;
 use super::pipeline::Pipeline;
-use super::report::{ProblemSource, Reports};
+use super::report::{ProblemSource, ReportDetails};
 use super::task::RunError;
+use super::wakeups::{NextRead, Wakeups};
 
 /// The loop runs at least this often, so that the liveness check can tell an idle route from a stuck one.
 const HEARTBEAT: Duration = Duration::from_secs(2);
@@ -33,15 +35,10 @@ pub(super) struct EventLoop<'a> {
     tasks: JoinSet<Response>,
     pipeline: Pipeline<'a>,
     executor: &'a Arc<Executor>,
-    /// Which of the outbox's events are this route's.
-    selection: &'a Selection,
-    wakeup: &'a mut dyn Wakeup,
+    wakeups: Wakeups<'a>,
     /// Set if the relay runs only until all its routes are idle.
     idle_tracker: Option<&'a mut IdleTracker>,
-    reports: Reports<'a>,
-    /// Whether the wakeup source has been told that the route is resting, because the pipeline has no buckets (parts of
-    /// the route's events) to read.
-    is_resting: bool,
+    report_details: ReportDetails<'a>,
 }
 
 impl<'a> EventLoop<'a> {
@@ -53,8 +50,14 @@ impl<'a> EventLoop<'a> {
         idle_tracker: Option<&'a mut IdleTracker>,
         problems: Option<&'a dyn ProblemSource>,
     ) -> Self {
-        let reports = Reports::new(executor, problems, Instant::now());
-        Self { tasks: JoinSet::new(), pipeline, executor, selection, wakeup, idle_tracker, reports, is_resting: false }
+        Self {
+            tasks: JoinSet::new(),
+            pipeline,
+            executor,
+            wakeups: Wakeups::new(wakeup, selection),
+            idle_tracker,
+            report_details: ReportDetails::new(executor, problems, Instant::now()),
+        }
     }
 
     /// Runs until the pipeline stops, and returns why it did.
@@ -63,8 +66,8 @@ impl<'a> EventLoop<'a> {
 
         loop {
             let now = Instant::now();
-            let is_stopping = shutdown.is_cancelled();
-            if is_stopping {
+            let has_begun_shutdown = shutdown.is_cancelled();
+            if has_begun_shutdown {
                 self.pipeline.shut_down(now);
             }
 
@@ -73,13 +76,14 @@ impl<'a> EventLoop<'a> {
                 return Ok(stop);
             }
 
-            self.update_resting();
-            for command in commands.drain(..) {
-                self.spawn(command, now);
+            self.wakeups.update_buckets(self.pipeline.buckets());
+            for mut command in commands.drain(..) {
+                self.prepare(&mut command, now);
+                self.tasks.spawn(Arc::clone(self.executor).execute(command).in_current_span());
             }
 
             let deadline = self.next_deadline(idle_deadline, now);
-            let first = self.wait(deadline, shutdown, is_stopping).await;
+            let first = self.wait(deadline, shutdown, has_begun_shutdown).await;
             self.handle_all_finished(first)?;
         }
     }
@@ -98,41 +102,28 @@ impl<'a> EventLoop<'a> {
         tracker.update(&mut self.pipeline, self.executor.config.lease, now)
     }
 
-    /// Tells the wakeup source that the route has stopped reading, if the pipeline no longer has a bucket to read.
-    fn update_resting(&mut self) {
-        let has_no_buckets = self.pipeline.buckets().is_empty();
-        if has_no_buckets && !self.is_resting {
-            self.wakeup.note(Activity::Resting);
-        }
-        self.is_resting = has_no_buckets;
-    }
-
-    fn spawn(&mut self, mut command: Command, now: Instant) {
-        if let Command::RenewLease { condition, .. } = &mut command {
+    /// Does the part of a command that needs state from outside the pipeline.
+    fn prepare(&mut self, command: &mut Command, now: Instant) {
+        if let Command::RenewLease { condition, .. } = command {
             // Only this loop has the wakeup source, so the pipeline has left this field open.
-            condition.listener_up = self.wakeup.is_listening();
+            condition.listener_up = self.wakeups.is_listening();
             self.set_report(condition, now);
         }
-        if command.is_forward_read() {
-            self.before_forward_read();
-        }
 
-        self.tasks.spawn(Arc::clone(self.executor).execute(command).in_current_span());
+        // A forward read looks for new events.
+        if command.is_forward_read() {
+            self.wakeups.on_read_started(self.pipeline.buckets());
+            if let Some(tracker) = &mut self.idle_tracker {
+                tracker.record_read_start();
+            }
+        }
     }
 
     /// Gives the store the route's report, which it saves with the next renewal.
     fn set_report(&mut self, condition: &Condition, now: Instant) {
         let mut report = self.pipeline.route_report();
-        self.reports.fill_in_report(condition, now, &mut report);
+        self.report_details.add_to(&mut report, condition, now);
         self.executor.store.set_report(&self.executor.config.name, report);
-    }
-
-    fn before_forward_read(&mut self) {
-        self.wakeup.set_scope(self.selection, self.pipeline.buckets());
-        self.wakeup.note(Activity::Reading);
-        if let Some(tracker) = &mut self.idle_tracker {
-            tracker.record_read_start();
-        }
     }
 
     fn next_deadline(&self, idle_deadline: Option<Instant>, now: Instant) -> Instant {
@@ -144,20 +135,28 @@ impl<'a> EventLoop<'a> {
     }
 
     /// Waits until the pipeline may have work. Returns the result of a task, if one has ended the wait.
-    async fn wait(&mut self, deadline: Instant, shutdown: &CancellationToken, is_stopping: bool) -> Option<Joined> {
+    ///
+    /// A shutdown ends the wait unless the pipeline knows of it already. The token cannot show that, because it may
+    /// have been cancelled since the last poll.
+    async fn wait(
+        &mut self,
+        deadline: Instant,
+        shutdown: &CancellationToken,
+        has_begun_shutdown: bool,
+    ) -> Option<Joined> {
         // A route that has become idle waits for the other routes instead of new commits.
-        let tracker_if_idle = self.idle_tracker.as_deref_mut().filter(|tracker| tracker.is_idle());
-        let awaits_wakeup = tracker_if_idle.is_none() && self.pipeline.awaits_wakeup();
+        let is_idle = self.idle_tracker.as_ref().is_some_and(|tracker| tracker.is_idle());
+        let awaits_wakeup = !is_idle && self.pipeline.awaits_wakeup();
 
         tokio::select! {
             Some(joined) = self.tasks.join_next() => return Some(joined),
-            cause = self.wakeup.wait(), if awaits_wakeup => {
+            cause = self.wakeups.wait(), if awaits_wakeup => {
                 self.executor.counters.recorded.count_wakeup(cause);
                 self.pipeline.wake(Instant::now());
             }
-            Some(()) = other_route_changed(tracker_if_idle) => {}
+            () = other_route_changed(self.idle_tracker.as_deref_mut()), if is_idle => {}
             () = tokio::time::sleep_until(deadline) => {}
-            () = shutdown.cancelled(), if !is_stopping => {}
+            () = shutdown.cancelled(), if !has_begun_shutdown => {}
         }
         None
     }
@@ -184,42 +183,24 @@ impl<'a> EventLoop<'a> {
             tracker.record_publish();
         }
 
-        let may_sleep = match response.as_forward_read() {
-            Some(read) => self.after_forward_read(read),
-            None => false,
+        let next_read = match response.as_forward_read() {
+            Some(read) => self.wakeups.on_read_ended(read),
+            None => NextRead::AsScheduled,
         };
 
         // Handling a read schedules the next one, so `sleep` must come afterwards to cancel that.
         self.pipeline.handle(response, Instant::now());
-        if may_sleep {
+        if next_read == NextRead::AfterWakeup {
             self.pipeline.sleep();
         }
         Ok(())
     }
-
-    /// Returns whether the next read may wait for a wakeup. If the route goes on reading, the wakeup source is told so.
-    fn after_forward_read(&mut self, read: &ReadBatch) -> bool {
-        // The buckets were released during this read, so no other follows.
-        if self.is_resting {
-            return false;
-        }
-
-        // A route normally reads until it finds nothing. It can stop sooner if it is sure to be woken.
-        let has_caught_up = read.complete && (read.events.is_empty() || self.is_woken_for_missed_commits());
-        if !has_caught_up {
-            self.wakeup.note(Activity::Found);
-        }
-        has_caught_up
-    }
-
-    /// Whether the source promises a wakeup for every commit that the latest read may have missed.
-    fn is_woken_for_missed_commits(&self) -> bool {
-        self.wakeup.is_notified()
-    }
 }
 
-/// Waits until another route's state changes. Without a tracker, it returns `None` at once, which disables its branch
-/// of a `select!`.
-async fn other_route_changed(tracker: Option<&mut IdleTracker>) -> Option<()> {
-    tracker?.changed().await
+/// Waits until another route's state changes, or forever without a tracker.
+async fn other_route_changed(tracker: Option<&mut IdleTracker>) {
+    match tracker {
+        Some(tracker) => tracker.changed().await,
+        None => std::future::pending().await,
+    }
 }

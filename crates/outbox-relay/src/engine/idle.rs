@@ -44,8 +44,9 @@ impl IdleTracker {
     }
 
     /// Waits until another route publishes, becomes idle or becomes busy.
-    pub(super) async fn changed(&mut self) -> Option<()> {
-        self.changes.changed().await.ok()
+    pub(super) async fn changed(&mut self) {
+        // This fails only once all senders are gone, and the tracker holds one itself.
+        let _ = self.changes.changed().await;
     }
 
     /// Reports the pipeline's state and wakes it if it must read again. Returns when to call again.

@@ -18,6 +18,7 @@
 //! | Refuse, reject | The destination refuses a request, and the database rejects a statement |
 
 mod acks;
+mod acquire;
 mod background;
 mod backoff;
 mod command;
@@ -33,28 +34,34 @@ mod fetch;
 mod health;
 mod idle;
 mod lease;
+mod owned_buckets;
 mod pipeline;
 mod queue;
 mod quota;
+mod rebalance;
 mod recovery;
 mod relay;
 mod renewal;
 mod report;
 mod route;
 mod shared;
+mod supervisor;
 mod suspicion;
 mod task;
+mod validation;
+mod wakeups;
 mod window;
 mod yielding;
 
 pub(crate) use self::executor::MAX_PROBE_TIMEOUT;
 pub use self::idle::Rest;
-pub use self::relay::{Relay, RelayBuilder, RelayHealth, RouteError};
+pub use self::relay::{Relay, RelayBuilder, RelayHealth};
 pub use self::route::Route;
 pub use self::task::RunError;
 pub(crate) use self::task::panic_text;
+pub use self::validation::RouteError;
 
 #[cfg_attr(not(feature = "postgres"), allow(unreachable_pub, reason = "only `outboxes` exports it"))]
 pub use self::executor::NAME_HEADER;
 #[cfg(feature = "postgres")]
-pub(crate) use self::{relay::check as check_routes, report::ProblemSource, shared::SharedRoute};
+pub(crate) use self::{report::ProblemSource, shared::SharedRoute, validation::check as check_routes};

@@ -3,14 +3,11 @@
 //! The *promoter* moves scheduled events into the outbox when they are due. The *watcher* reports events that match no
 //! route. If any of these tasks fails, all are stopped.
 
-use std::collections::HashMap;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Errors, IntoPublisher, InvalidRoutes, Publisher, Routes, Store, Wakeup};
+use outbox_core::{Errors, IntoPublisher, Publisher, Routes, Store, Wakeup};
 use tokio::sync::{Mutex, watch};
-use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
@@ -20,13 +17,12 @@ use super::executor::Tenant;
 use super::idle::{self, Rest};
 use super::route::Route;
 use super::shared::SharedRoute;
+use super::supervisor::Supervisor;
 use super::task::{RunError, run_with_shutdown};
+use super::validation::{RouteError, check};
 use crate::observer::{self, Observer, ObserverSender};
 use crate::telemetry::{RouteStatus, Unrouted};
-use crate::{ConfigError, RouteConfig, RouteHealth};
-
-/// The shortest time between two of the promoter's polls, if a wakeup source triggers them.
-const MIN_PROMOTION_GAP: Duration = Duration::from_millis(100);
+use crate::{RouteConfig, RouteHealth};
 
 /// A set of routes over one store. Each event goes only to the first route whose filter matches. Unmatched events stay
 /// in the outbox and are reported.
@@ -34,39 +30,7 @@ const MIN_PROMOTION_GAP: Duration = Duration::from_millis(100);
 /// Each route has its own reader, in-flight window, circuit breaker and lease, so an unavailable, slow or misconfigured
 /// destination does not affect other routes.
 ///
-/// ```
-/// use std::sync::Arc;
-///
-/// use outbox_relay::{Filter, Relay, RouteConfig};
-/// # use outbox_testkit::memory::{MemoryPublisher, MemoryStore};
-/// # #[derive(Debug, Clone, Copy)]
-/// # struct Event(&'static str);
-/// # tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build()?.block_on(async {
-/// # let store = MemoryStore::new();
-/// # let orders = Arc::new(MemoryPublisher::new());
-/// # let others = Arc::new(MemoryPublisher::new());
-/// # let event = |kind: &str| outbox_core::NewEvent::new(kind, "1", "changed", outbox_core::Payload::raw_json("{}"));
-/// # store.insert(&event("order"));
-/// # store.insert(&event("cart"));
-/// # let (to_orders, to_rest) = (Arc::clone(&orders), Arc::clone(&others));
-/// # let watched = store.clone();
-/// # let shutdown = async move {
-/// #     watched.wait_until(|view| view.pending() == 0).await;
-/// # };
-/// // `store` is an Arc<PgStore>; `to_orders` and `to_rest` are publishers, and `shutdown` is any future.
-/// # let store = Arc::new(store);
-/// let only_orders = Filter::default().aggregate_types(["order"])?;
-/// let relay = Relay::builder(store)
-///     .publish(RouteConfig::new("orders").with_filter(only_orders), to_orders)
-///     .publish(RouteConfig::new("rest"), to_rest)
-///     .build()?;
-/// relay.run(shutdown).await?;
-/// # let kinds = |publisher: &MemoryPublisher| publisher.view(|view| view.delivered()[0].aggregate_type.clone());
-/// # assert_eq!((kinds(&orders), kinds(&others)), ("order".to_owned(), "cart".to_owned()));
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// # })?;
-/// # Ok::<(), Box<dyn std::error::Error>>(())
-/// ```
+#[doc = include_str!("relay_example.md")]
 #[derive(Debug)]
 pub struct Relay {
     routes: Vec<Route>,
@@ -81,6 +45,14 @@ impl Relay {
     #[must_use]
     pub fn builder(store: Arc<dyn Store>) -> RelayBuilder {
         RelayBuilder { store, routes: Vec::new(), promotion_interval: promoter::INTERVAL }
+    }
+
+    fn new(routes: Vec<Route>, watcher: Option<Watcher>, promoter: Promoter) -> Self {
+        let health = RelayHealth {
+            routes: routes.iter().map(Route::health).collect(),
+            unrouted: watcher.as_ref().map(Watcher::subscribe),
+        };
+        Self { routes, health, watcher, promoter }
     }
 
     /// Returns a handle to the status of all routes.
@@ -185,28 +157,19 @@ impl Relay {
     /// Runs the routes and the background jobs until `stop` is cancelled. Cancels `stop` itself if a task fails, and
     /// once all routes have ended so that the background jobs end too.
     async fn run_until_cancelled(self, stop: CancellationToken) -> Result<(), RunError> {
-        let mut names = HashMap::new();
+        let mut supervisor = Supervisor::default();
 
-        let mut routes = JoinSet::new();
         for route in self.routes {
             let name = route.name().to_owned();
-            let task = routes.spawn(route.run_until_cancelled(stop.clone()).in_current_span());
-            names.insert(task.id(), name);
+            supervisor.spawn_route(name, route.run_until_cancelled(stop.clone()).in_current_span());
         }
 
-        let mut jobs = JoinSet::new();
-        let task = jobs.spawn(self.promoter.run(stop.clone()).in_current_span());
-        names.insert(task.id(), "(scheduled)".to_owned());
+        supervisor.spawn_job("(scheduled)", self.promoter.run(stop.clone()).in_current_span());
         if let Some(watcher) = self.watcher {
-            let task = jobs.spawn(watcher.run(stop.clone()));
-            names.insert(task.id(), "(unrouted)".to_owned());
+            supervisor.spawn_job("(unrouted)", watcher.run(stop.clone()));
         }
 
-        let result = supervise(&mut routes, &mut jobs, &names, &stop).await;
-
-        stop.cancel();
-        while jobs.join_next().await.is_some() {}
-        result
+        supervisor.wait_for_all(&stop).await
     }
 }
 
@@ -219,7 +182,7 @@ pub struct RelayBuilder {
 }
 
 impl RelayBuilder {
-    /// Appends a route.
+    /// Appends a route that publishes its events to `publisher` once the relay runs.
     ///
     /// `route` is a name or a [`RouteConfig`].
     #[must_use]
@@ -235,7 +198,7 @@ impl RelayBuilder {
         self.publish(config, publisher)
     }
 
-    /// Appends a route that uses a custom wake-up source instead of polling.
+    /// Like [`publish`](Self::publish), for a route that uses a custom wake-up source instead of polling.
     #[must_use]
     pub fn route_with_wakeup(
         mut self,
@@ -259,62 +222,56 @@ impl RelayBuilder {
     /// # Errors
     /// Returns all route configuration errors.
     pub fn build(self) -> Result<Relay, Errors<RouteError>> {
+        let routing_table = self.validate()?;
+
         let crash_isolation_lock = Arc::new(Mutex::new(()));
-        self.assemble(&crash_isolation_lock, None)
+        let mut routes = Vec::new();
+        for added in self.routes {
+            let tenant = None;
+            routes.push(added.into_route(&routing_table, &self.store, &crash_isolation_lock, tenant));
+        }
+
+        let needs_watcher = !routing_table.match_all();
+        let watcher = needs_watcher.then(|| Watcher::new(Arc::clone(&self.store), routing_table, statuses(&routes)));
+        let promoter =
+            Promoter::polling(self.store, self.promotion_interval, promoter_route(&routes), statuses(&routes));
+
+        Ok(Relay::new(routes, watcher, promoter))
     }
 
-    /// Builds the relay for one of the many outboxes that a process serves. This relay adds the outbox's name to each
-    /// event, leaves the publishers open for the other outboxes, and looks for due events only when `promoter_wakeup`
-    /// wakes it.
+    /// Builds the relay for a *tenant*: one of the many outboxes that a process serves. This relay adds the outbox's
+    /// name to each event, leaves the publishers open for the other tenants, and looks for due events only when
+    /// `promoter_wakeup` wakes it.
     ///
     /// `shared` has an entry for each route. `crash_isolation_lock` lets only one route of the process at a time test
     /// whether an event crashes it.
     #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL has many outboxes"))]
     pub(crate) fn build_for_outbox(
         self,
-        outbox: &Arc<str>,
+        tenant_name: &Arc<str>,
         crash_isolation_lock: &Arc<Mutex<()>>,
         shared: &[Arc<SharedRoute>],
         promoter_wakeup: Box<dyn Wakeup>,
     ) -> Result<Relay, Errors<RouteError>> {
-        let tenant_per_route =
-            shared.iter().map(|shared| Tenant { name: Arc::clone(outbox), shared: Arc::clone(shared) }).collect();
-
-        self.assemble(crash_isolation_lock, Some(OneOfManyOutboxes { tenant_per_route, promoter_wakeup }))
-    }
-
-    /// Validates the routes and builds the relay.
-    fn assemble(
-        self,
-        crash_isolation_lock: &Arc<Mutex<()>>,
-        one_of_many: Option<OneOfManyOutboxes>,
-    ) -> Result<Relay, Errors<RouteError>> {
-        let configs: Vec<&RouteConfig> = self.routes.iter().map(|added| &added.config).collect();
-        let routing_table = check(&configs)?;
+        let routing_table = self.validate()?;
 
         let mut routes = Vec::new();
         for (index, added) in self.routes.into_iter().enumerate() {
-            let tenant = one_of_many.as_ref().map(|outbox| outbox.tenant_per_route[index].clone());
-            routes.push(added.into_route(&routing_table, &self.store, crash_isolation_lock, tenant));
+            let tenant = Tenant { name: Arc::clone(tenant_name), shared: Arc::clone(&shared[index]) };
+            routes.push(added.into_route(&routing_table, &self.store, crash_isolation_lock, Some(tenant)));
         }
 
-        // A watcher for each of many outboxes would poll them all. Without one, unrouted events count as pending.
-        let needs_watcher = one_of_many.is_none() && !routing_table.match_all();
-        let watcher = needs_watcher.then(|| Watcher::new(Arc::clone(&self.store), routing_table, statuses(&routes)));
+        // Tenants get no watcher, because every outbox would then be polled. Their unrouted events count as pending.
+        let watcher = None;
+        let promoter = Promoter::woken_by(self.store, promoter_wakeup, promoter_route(&routes), statuses(&routes));
 
-        // The promoter uses the database connections of the first route. `check` has made sure that there is one.
-        let first_route_name = routes[0].name();
-        let promoter = match one_of_many {
-            None => Promoter::new(self.store, self.promotion_interval, first_route_name, statuses(&routes)),
-            Some(outbox) => Promoter::new(self.store, MIN_PROMOTION_GAP, first_route_name, statuses(&routes))
-                .with_wakeup(outbox.promoter_wakeup),
-        };
+        Ok(Relay::new(routes, watcher, promoter))
+    }
 
-        let health = RelayHealth {
-            routes: routes.iter().map(Route::health).collect(),
-            unrouted: watcher.as_ref().map(Watcher::subscribe),
-        };
-        Ok(Relay { routes, health, watcher, promoter })
+    /// Returns the table that assigns events to the added routes, or all their configuration errors.
+    fn validate(&self) -> Result<Routes, Vec<RouteError>> {
+        let configs: Vec<&RouteConfig> = self.routes.iter().map(|added| &added.config).collect();
+        check(&configs)
     }
 }
 
@@ -353,13 +310,6 @@ impl Added {
     }
 }
 
-/// What a relay needs if it serves one of the many outboxes of a process.
-struct OneOfManyOutboxes {
-    /// For each route, the outbox's name and what the route shares with the other outboxes.
-    tenant_per_route: Vec<Tenant>,
-    promoter_wakeup: Box<dyn Wakeup>,
-}
-
 /// A handle to the status of all routes. Cheap to clone and query; never accesses the database.
 #[derive(Debug, Clone)]
 pub struct RelayHealth {
@@ -382,86 +332,12 @@ impl RelayHealth {
     }
 }
 
-/// A configuration error in one route or in the route list.
-#[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct RouteError {
-    /// The zero-based route index, or `None` if the error concerns the whole list.
-    pub route: Option<usize>,
-    /// The invalid setting and the reason.
-    pub error: ConfigError,
+/// The route whose database connections the promoter uses. Validation has made sure that there is one.
+fn promoter_route(routes: &[Route]) -> &str {
+    routes[0].name()
 }
-
-impl fmt::Display for RouteError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.route {
-            Some(route) => write!(f, "route[{route}].{}", self.error),
-            None => write!(f, "route: {}", self.error.problem),
-        }
-    }
-}
-
-impl std::error::Error for RouteError {}
 
 /// Subscribes to the status of each route.
 fn statuses(routes: &[Route]) -> Vec<watch::Receiver<RouteStatus>> {
     routes.iter().map(|route| route.reporter.subscribe()).collect()
-}
-
-/// Validates the configurations and returns their routes in order, or all errors.
-pub(crate) fn check(configs: &[&RouteConfig]) -> Result<Routes, Vec<RouteError>> {
-    let mut errors = Vec::new();
-    for (index, config) in configs.iter().enumerate() {
-        if let Err(invalid) = config.validate() {
-            errors.extend(invalid.into_iter().map(|error| RouteError { route: Some(index), error }));
-        }
-    }
-
-    let routes = Routes::new(configs.iter().map(|config| (&config.name, config.filter.clone())));
-    if let Err(invalid) = &routes {
-        for error in invalid {
-            let field = if matches!(error, InvalidRoutes::Name { .. }) { "name" } else { "match" };
-            errors.push(RouteError { route: error.route(), error: ConfigError::new(field, error.to_string()) });
-        }
-    }
-
-    match routes {
-        Ok(routes) if errors.is_empty() => Ok(routes),
-        _ => Err(errors),
-    }
-}
-
-/// Waits until all routes have ended. Cancels `stop` if a route or a job fails, and returns the first such failure.
-async fn supervise(
-    routes: &mut JoinSet<Result<(), RunError>>,
-    jobs: &mut JoinSet<()>,
-    names: &HashMap<Id, String>,
-    stop: &CancellationToken,
-) -> Result<(), RunError> {
-    let mut result = Ok(());
-
-    loop {
-        let ended = tokio::select! {
-            joined = routes.join_next() => match joined {
-                Some(Ok(ended)) => ended,
-                Some(Err(error)) => Err(task_failure(names, error)),
-                None => return result,
-            },
-            Some(joined) = jobs.join_next() => joined.map_err(|error| task_failure(names, error)),
-        };
-
-        if let Err(error) = ended {
-            tracing::error!(error = %error, "a core task failed; shutting down");
-            if result.is_ok() {
-                result = Err(error);
-            }
-            stop.cancel();
-        }
-    }
-}
-
-/// Describes a task that panicked or was cancelled.
-fn task_failure(names: &HashMap<Id, String>, error: JoinError) -> RunError {
-    let name = names.get(&error.id()).cloned().unwrap_or_default();
-    RunError::of_own_task(name, error)
 }

@@ -14,7 +14,7 @@ use crate::telemetry::{Counters, DestinationFigures};
 
 /// Fills in the successive reports of one route, and computes the rates between them.
 #[derive(Debug)]
-pub(super) struct Reports<'a> {
+pub(super) struct ReportDetails<'a> {
     destination: String,
     is_ordered: bool,
     counters: &'a Counters,
@@ -28,7 +28,7 @@ pub(super) struct Reports<'a> {
     failing_since: Option<Instant>,
 }
 
-impl<'a> Reports<'a> {
+impl<'a> ReportDetails<'a> {
     pub(super) fn new(executor: &'a Executor, problems: Option<&'a dyn ProblemSource>, now: Instant) -> Self {
         let Executor { config, publisher, counters, .. } = executor;
 
@@ -44,7 +44,7 @@ impl<'a> Reports<'a> {
         }
     }
 
-    pub(super) fn fill_in_report(&mut self, condition: &Condition, now: Instant, report: &mut RouteReport) {
+    pub(super) fn add_to(&mut self, report: &mut RouteReport, condition: &Condition, now: Instant) {
         report.destination.clone_from(&self.destination);
         report.is_ordered = self.is_ordered;
         self.add_rates(report, now);

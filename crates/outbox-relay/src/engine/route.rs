@@ -3,56 +3,42 @@
 //! The *lease* gives this relay some *buckets*, its part of the route's events. It reads them through a *lane*, the
 //! store's cursor. The *pipeline* holds all state that is valid for one lease. Two things outlive it: the destination's
 //! health, and the decision to *yield*, which leaves the buckets to another relay because this one cannot deliver.
-//!
-//! If the active relays have a different route configuration, this one gets no lease and is a *standby*.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{
-    Acquisition, Activity, Buckets, Condition, ConfigError, Errors, Lane, Ownership, PublishError, Publisher,
-    RouteReport, Routes, Selection, Store, StoreErrorKind, Wakeup,
+    Activity, Buckets, ConfigError, Errors, Lane, Ownership, Publisher, Routes, Selection, Store, StoreErrorKind,
+    Wakeup,
 };
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use tracing::Instrument as _;
 
+use super::acquire::{Acquired, Acquirer, LEASE_CALL};
 use super::command::{Stop, StoreResult};
 use super::context::Context;
-use super::dispatch::{Destination, Dispatch, IfSilent};
+use super::dispatch::{Destination, Dispatch};
 use super::event_loop::EventLoop;
 use super::executor::{Executor, Tenant};
 use super::idle::IdleTracker;
 use super::lease::Lease;
 use super::pipeline::Pipeline;
 use super::quota::Quota;
-use super::report::{ProblemSource, Reports};
+use super::report::ProblemSource;
 use super::task::{RunError, pause, run_with_shutdown};
 use super::yielding::Yielding;
-use crate::telemetry::{LogLimit, Reporter, RouteHealth, StoreCall};
+use crate::telemetry::{Reporter, RouteHealth};
 use crate::{PollWakeup, RouteConfig};
 
 /// The timeout for releasing the lease, and for closing the publisher.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a shutdown waits for a request for the lease that is in flight.
-const ACQUIRE_GRACE: Duration = Duration::from_secs(5);
-
-/// The errors of acquiring the lease, opening its lane and releasing it are all reported as this one kind of call.
-const LEASE_CALL: StoreCall = StoreCall::AcquireLease;
-
 /// The timeout for the write of [`undo_crash_marker`].
 const UNDO_MARKER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// The longest wait between two attempts to acquire the lease.
-const MAX_ACQUIRE_INTERVAL: Duration = Duration::from_secs(1);
-
 /// The wait before another attempt to open the lane or to release the lease.
 const STORE_RETRY: Duration = Duration::from_millis(250);
-
-const STANDBY_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One outbox reader and one publisher.
 ///
@@ -195,10 +181,12 @@ impl Route {
             };
             self.report_pipeline_ended();
 
-            let reason = result?;
-            match reason {
+            // Each pipeline starts with a new lease, so this one is released even if the route goes on.
+            match result? {
                 Stop::LeaseLost => {}
-                Stop::Shutdown | Stop::OtherRoutes | Stop::Resumed => self.release_once(ownership).await,
+                Stop::Shutdown | Stop::OtherRoutesActive | Stop::ResumedAfterPause => {
+                    self.release_once(ownership).await
+                }
                 Stop::DatabaseRestarted | Stop::Yielded => self.release_with_retries(ownership, shutdown).await,
             }
         }
@@ -206,17 +194,39 @@ impl Route {
         Ok(())
     }
 
-    fn report_pipeline_ended(&mut self) {
-        self.reporter.set_buckets(Buckets::NONE);
-        self.reporter.gauges.clear();
+    /// Registers this relay for the route and acquires buckets. Retries until shutdown, and then returns `None`.
+    async fn acquire(&mut self, destination: &mut Destination, shutdown: &CancellationToken) -> Option<Acquired> {
+        let acquirer = Acquirer {
+            executor: &self.executor,
+            selection: &self.selection,
+            problems: self.problems.as_deref(),
+            reporter: &mut self.reporter,
+            yielding: &mut self.yielding,
+            destination,
+        };
+        acquirer.run(shutdown).await
+    }
 
-        // The route reads nothing until it has a new lease, so it needs no wakeups.
-        self.wakeup.note(Activity::Resting);
+    /// Opens the lane over the owned buckets. Retries until shutdown, and then returns `None`.
+    async fn open_lane(&mut self, ownership: &Ownership, shutdown: &CancellationToken) -> Option<Box<dyn Lane>> {
+        while !shutdown.is_cancelled() {
+            self.reporter.record_heartbeat(Instant::now());
 
-        // Events may still be waiting for the route, so a relay that runs until it is idle must go on.
-        if let Some(tracker) = &mut self.idle_tracker {
-            tracker.report_busy();
+            match self.executor.store.open_lane(ownership).await {
+                Ok(mut lane) => {
+                    self.reporter.clear_store_error(LEASE_CALL);
+                    if let Some(max_bytes) = self.executor.publisher.capabilities().max_event_bytes {
+                        lane.limit_event_bytes(max_bytes);
+                    }
+                    return Some(lane);
+                }
+                Err(error) => self.reporter.report_store_error(LEASE_CALL, &error),
+            }
+
+            pause(STORE_RETRY, shutdown).await;
         }
+
+        None
     }
 
     /// Runs a pipeline until it stops.
@@ -244,127 +254,17 @@ impl Route {
         Ok(stop)
     }
 
-    /// Registers this relay for the route and acquires buckets. Retries until shutdown, and then returns `None`.
-    async fn acquire(&mut self, destination: &mut Destination, shutdown: &CancellationToken) -> Option<Acquired> {
-        let mut standby_log = LogLimit::once_per(STANDBY_LOG_INTERVAL);
-        let mut health_checks = HealthChecks::new();
+    fn report_pipeline_ended(&mut self) {
+        self.reporter.set_buckets(Buckets::NONE);
+        self.reporter.gauges.clear();
 
-        // This loop takes the destination over from the last pipeline. A health check that was in flight is repeated.
-        destination.hand_over(Instant::now());
+        // The route reads nothing until it has a new lease, so it needs no wakeups.
+        self.wakeup.note(Activity::Resting);
 
-        while !shutdown.is_cancelled() {
-            let sent_at = Instant::now();
-            self.executor.store.set_report(self.name(), self.report_without_lease(destination, sent_at));
-            self.reporter.record_heartbeat(sent_at);
-
-            // After a success, this flag stays set while the lane is opened. The pipeline then updates it at each poll.
-            self.reporter.set_awaits_store(true);
-            match self.request_buckets(shutdown).await? {
-                Ok(Acquisition::Owned(ownership)) => {
-                    self.reporter.clear_standby();
-                    return Some(Acquired { ownership, sent_at });
-                }
-                Ok(Acquisition::OtherRoutes { in_force }) => {
-                    self.report_standby(in_force.as_ref(), &mut standby_log, sent_at);
-                    self.check_as_standby(destination, &mut health_checks);
-                }
-                // This relay has no lease that it could lose, so it simply tries again.
-                Ok(Acquisition::Lost) => {}
-                Err(error) => self.reporter.report_store_error(LEASE_CALL, &error),
-            }
-            self.reporter.set_awaits_store(false);
-
-            wait_before_retry(&self.executor.config, destination, &mut health_checks, shutdown).await;
+        // Events may still be waiting for the route, so a relay that runs until it is idle must go on.
+        if let Some(tracker) = &mut self.idle_tracker {
+            tracker.report_busy();
         }
-
-        None
-    }
-
-    /// Asks the store for buckets once. Returns `None` if a shutdown has given up on the response.
-    async fn request_buckets(&mut self, shutdown: &CancellationToken) -> Option<StoreResult<Acquisition>> {
-        let mut acquiring = self.executor.store.acquire(&self.selection, self.executor.config.lease);
-        let response = tokio::select! {
-            result = &mut acquiring => Some(result),
-            // Wait for the call even on shutdown. If it were dropped, it could still acquire buckets that are never
-            // released.
-            () = shutdown.cancelled() => timeout(ACQUIRE_GRACE, acquiring).await.ok(),
-        };
-
-        if let Some(Ok(_)) = response {
-            self.reporter.clear_all_store_errors();
-        }
-        response
-    }
-
-    /// Reports that this relay stands by, because the active relays have the routes `in_force` instead of its own.
-    fn report_standby(&mut self, in_force: Option<&Routes>, log: &mut LogLimit, now: Instant) {
-        let difference = match in_force {
-            Some(in_force) => self.selection.routes().difference(in_force),
-            None => "this version cannot read the active route configuration".to_owned(),
-        };
-
-        if log.permit(now) {
-            tracing::warn!(
-                route = self.name(),
-                difference,
-                "standing by: active relays have a different route configuration"
-            );
-        }
-
-        self.reporter.set_standby(difference);
-        self.reporter.replace_paused(self.executor.store.is_paused(self.name()));
-    }
-
-    /// Checks the destination while this relay is a standby. A rolling deploy stops the active relays as soon as the
-    /// standby is ready, so it must not report that it is ready unless it can reach the destination.
-    fn check_as_standby(&mut self, destination: &mut Destination, checks: &mut HealthChecks) {
-        // A standby publishes nothing, so only a health check can show that its destination works. One is therefore due
-        // not only after a failure, but also if the destination is *silent*: it has not been heard from for a while.
-        let must_check = destination.try_begin_check(IfSilent::Check, Instant::now());
-        if must_check {
-            let executor = Arc::clone(&self.executor);
-            checks.spawn(async move { executor.check_health().await }.in_current_span());
-        }
-
-        let health = destination.health(Instant::now());
-        self.yielding.update_as_standby(&health, Instant::now());
-        self.yielding.update_status(&health, &self.reporter);
-
-        // Having published nothing, it has no topic that is paused to wait for a consumer's handler.
-        let awaits_handler = false;
-        self.reporter.set_destination(destination.state(), awaits_handler);
-    }
-
-    /// Builds the report that the store saves with a request for the lease, when no pipeline exists to supply one.
-    fn report_without_lease(&self, destination: &Destination, now: Instant) -> RouteReport {
-        let mut report = RouteReport::default();
-        self.yielding.fill_in_report(&destination.health(now), &mut report);
-
-        let mut reports = Reports::new(&self.executor, self.problems.as_deref(), now);
-        reports.fill_in_report(&Condition::default(), now, &mut report);
-        report
-    }
-
-    /// Opens the lane over the owned buckets. Retries until shutdown, and then returns `None`.
-    async fn open_lane(&mut self, ownership: &Ownership, shutdown: &CancellationToken) -> Option<Box<dyn Lane>> {
-        while !shutdown.is_cancelled() {
-            self.reporter.record_heartbeat(Instant::now());
-
-            match self.executor.store.open_lane(ownership).await {
-                Ok(mut lane) => {
-                    self.reporter.clear_store_error(LEASE_CALL);
-                    if let Some(max_bytes) = self.executor.publisher.capabilities().max_event_bytes {
-                        lane.limit_event_bytes(max_bytes);
-                    }
-                    return Some(lane);
-                }
-                Err(error) => self.reporter.report_store_error(LEASE_CALL, &error),
-            }
-
-            pause(STORE_RETRY, shutdown).await;
-        }
-
-        None
     }
 
     /// Releases the lease, retrying through an outage. Two cases need this:
@@ -391,35 +291,6 @@ impl Route {
     async fn release_once(&mut self, ownership: &Ownership) {
         let failure = "failed to release the route lease; leaving it to expire";
         best_effort(self.name(), CLOSE_TIMEOUT, self.executor.store.release(ownership), failure).await;
-    }
-}
-
-/// A lease that the store has granted.
-struct Acquired {
-    ownership: Ownership,
-    /// When the successful request was sent, from which the lease is measured.
-    sent_at: Instant,
-}
-
-/// The running health checks of a standby.
-type HealthChecks = JoinSet<Result<(), PublishError>>;
-
-/// Waits before the next request for the lease. If a health check finishes, this records its result and returns early.
-async fn wait_before_retry(
-    config: &RouteConfig,
-    destination: &mut Destination,
-    health_checks: &mut HealthChecks,
-    shutdown: &CancellationToken,
-) {
-    let interval = (config.lease / 10).min(MAX_ACQUIRE_INTERVAL);
-    let jittered = interval.mul_f64(0.5 + 0.5 * fastrand::f64());
-
-    tokio::select! {
-        () = pause(jittered, shutdown) => {}
-        Some(Ok(result)) = health_checks.join_next() => {
-            let jitter = fastrand::f64();
-            destination.record_check(result, Instant::now(), jitter);
-        }
     }
 }
 
@@ -455,6 +326,7 @@ async fn undo_crash_marker(event_loop: &mut EventLoop<'_>, executor: &Executor) 
     let Some((ownership, undo)) = event_loop.pipeline().crash_marker_undo() else { return };
 
     let write = executor.store.write_back(ownership, std::slice::from_ref(undo));
+    // The log calls the marker a "crash attempt".
     let failure = "failed to undo a crash attempt counted against an event; it is cleared once the event is confirmed";
     best_effort(&executor.config.name, UNDO_MARKER_TIMEOUT, write, failure).await;
 }

@@ -15,6 +15,9 @@ use crate::telemetry::{OutageLog, RouteStatus};
 /// The default polling interval.
 pub(crate) const INTERVAL: Duration = Duration::from_secs(2);
 
+/// The shortest time between two polls, if a wakeup source triggers them.
+const MIN_WOKEN_INTERVAL: Duration = Duration::from_millis(100);
+
 /// The minimum delay after an error, to avoid hammering a server that is starting or denies access.
 const AFTER_ERROR: Duration = Duration::from_secs(5);
 
@@ -47,7 +50,8 @@ pub(crate) struct Promoter {
 }
 
 impl Promoter {
-    pub(crate) fn new(
+    /// Creates a promoter that polls once per `interval`.
+    pub(crate) fn polling(
         store: Arc<dyn Store>,
         interval: Duration,
         route: &str,
@@ -58,10 +62,14 @@ impl Promoter {
         Self { store, interval, route: route.to_owned(), routes, log, errors: 0, wakeup: None }
     }
 
-    /// Makes each poll wait for this source too. The interval is then only the shortest time between two polls.
-    pub(crate) fn with_wakeup(mut self, wakeup: Box<dyn Wakeup>) -> Self {
-        self.wakeup = Some(wakeup);
-        self
+    /// Creates a promoter that polls when `wakeup` wakes it.
+    pub(crate) fn woken_by(
+        store: Arc<dyn Store>,
+        wakeup: Box<dyn Wakeup>,
+        route: &str,
+        routes: Vec<watch::Receiver<RouteStatus>>,
+    ) -> Self {
+        Self { wakeup: Some(wakeup), ..Self::polling(store, MIN_WOKEN_INTERVAL, route, routes) }
     }
 
     /// Promotes all due events except those that the database rejects, stopping early on shutdown. Waits through

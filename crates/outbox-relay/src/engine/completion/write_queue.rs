@@ -112,7 +112,7 @@ impl WriteQueue {
     }
 
     /// Records that the running statement has ended, and that none of its rows needs bisecting.
-    pub(super) fn on_finished(&mut self) {
+    pub(super) fn on_resolved(&mut self) {
         self.in_flight = false;
         self.batch_size.succeeded();
     }
@@ -123,8 +123,8 @@ impl WriteQueue {
         self.stuck.add([write], now);
     }
 
-    /// Puts the write-backs of a failed statement back at the front of the queue.
-    pub(super) fn put_back(&mut self, writes: Vec<Write>) {
+    /// Takes back the writes of a statement that failed for a reason unrelated to its rows. They stay first in line.
+    pub(super) fn on_outage(&mut self, writes: Vec<Write>) {
         self.in_flight = false;
         self.waiting.splice(..0, writes);
     }
@@ -132,13 +132,14 @@ impl WriteQueue {
     /// Handles a statement that the database rejected. If it had only one write, that is the offending one, and it is
     /// returned for logging. All writes stay in this queue to be retried.
     pub(super) fn on_rejected(&mut self, mut writes: Vec<Write>, now: Instant, jitter: f64) -> Option<&Write> {
+        self.in_flight = false;
         self.batch_size.failed(writes.len());
+
         if writes.len() != 1 {
-            self.put_back(writes);
+            self.waiting.splice(..0, writes);
             return None;
         }
 
-        self.in_flight = false;
         let mut write = writes.pop()?;
         PLAIN_REASON.clone_into(&mut write.write_back.error);
 

@@ -30,17 +30,18 @@ impl LaneBuckets {
         self.acquired = self.acquired.union(buckets);
     }
 
-    /// Points the lane at the granted buckets, and returns those that it has gained. If there are any, the lane reads
-    /// from the start again.
-    pub(super) fn update_lane(&mut self, lane: &mut dyn Lane, grant: LeaseGrant) -> Buckets {
+    /// Points the lane at the granted buckets, and returns whether that has rewound it. A lane that gains buckets
+    /// reads from the start again.
+    pub(super) fn update_lane(&mut self, lane: &mut dyn Lane, grant: LeaseGrant) -> bool {
         // A bucket that was acquired may already have been released again.
         let gained = self.acquired.difference(not_granted(grant));
-        if !gained.is_empty() || grant.buckets != self.current {
+        let must_rewind = !gained.is_empty();
+        if must_rewind || grant.buckets != self.current {
             lane.turn_to(grant.buckets, gained);
         }
 
         *self = Self::new(grant);
-        gained
+        must_rewind
     }
 
     /// The buckets that this relay has not held without a break since the lane's last update.

@@ -3,122 +3,115 @@
 //! The pipeline calls [`Fetch::poll`] for the next command, and `on_read` or `on_swept` with its response. All commands
 //! use one *lane*, the store's cursor over the outbox, so only one runs at a time. Each does one [`Job`]:
 //!
-//! - A *forward read* returns new events, including those that committed late, below IDs that were already read.
+//! - A *forward read* returns new events.
 //! - A *reload* brings back events that the queue has *spilled*, which means dropped from memory for lack of space.
-//! - A page of the *full sweep* looks for events that reads have missed. It is only a safeguard.
-//! - A *failover check* is a forward read of one event. Like every read, it fails if the database has been restarted or
-//!   replaced.
+//! - A page of the *sweep* looks for events that reads have missed. It is only a safeguard.
+//! - A *failover check* is a forward read of one event, which shows whether the database has been replaced.
 //!
-//! The route's events are divided into *buckets*, and the lane reads only those that the lease grants.
+//! The route's events are divided into *buckets*. The lane reads only those in the lease's current *grant*.
 
 mod buckets;
+mod failover;
+mod lane;
 mod recent;
 mod refresh;
+mod request;
+mod schedule;
 mod size;
 mod space;
 mod stall;
 mod sweep;
 mod turns;
 
-use std::time::Duration;
+use std::ops::ControlFlow::{self, Break, Continue};
 
-use outbox_core::{Buckets, Claimed, Lane, ReadBatch, ReadRequest, ReadScope, StoreError, StoreErrorKind, SweepPage};
+use outbox_core::{Buckets, Claimed, Lane, ReadBatch, StoreError, StoreErrorKind, SweepPage};
 use tokio::time::Instant;
 
 use self::buckets::LaneBuckets;
+use self::failover::FailoverCheck;
+use self::lane::LaneSlot;
 use self::recent::RecentEvents;
 pub(super) use self::refresh::Refresh;
-use self::size::FetchSize;
-use self::space::{QueueSpace, Space};
+use self::schedule::ReadSchedule;
+use self::space::QueueSpace;
 use self::sweep::Sweep;
 use self::turns::{DueJobs, Job, Turns};
 use super::command::{Command, LeaseGrant, Stop, StoreResult};
 use super::context::Context;
-use super::event::AggregateHash;
 use super::queue::Reload;
 use crate::Ordering;
-use crate::telemetry::{BatchTimer, Counters, LogKind, StoreCall};
-
-/// After a read that found events, the next read waits twice that read's duration, within these bounds. Events that
-/// arrive one by one are then read in batches, and a slow database gets fewer reads.
-const MIN_LINGER: Duration = Duration::from_millis(2);
-const MAX_LINGER: Duration = Duration::from_secs(1);
-
-/// The interval between reads while nothing can be published. Reads must continue, because they detect a database
-/// failover or restore, which invalidates the queued events.
-const OUTAGE_READ_INTERVAL: Duration = Duration::from_secs(2);
+use crate::telemetry::{BatchTimer, Counters, StoreCall};
 
 /// Decides what the lane reads next, and queues the events that it returns.
 #[derive(Debug)]
 pub(super) struct Fetch {
-    /// `None` while a read or sweep is in flight.
-    lane: Option<Box<dyn Lane>>,
-    buckets: LaneBuckets,
-    turns: Turns,
+    /// The lane, or else what it is busy with.
+    lane: LaneSlot,
+    /// The buckets that the lane has been told to read.
+    lane_buckets: LaneBuckets,
 
-    /// When the next forward read is due, or `None` to wait for a wakeup.
-    next_read: Option<Instant>,
-    /// When the latest read of any kind started. A page of the sweep is not a read.
-    last_read_started: Instant,
-    /// Whether that read is still in flight.
-    is_reading: bool,
-    size: FetchSize,
-    /// Whether the last forward read stopped at one of its limits.
-    has_backlog: bool,
-    space: QueueSpace,
-
+    /// When the next forward read is due, and for how many events.
+    schedule: ReadSchedule,
     sweep: Sweep,
     failover_check: FailoverCheck,
-    recent: RecentEvents,
+    /// Decides whether the events of another read would fit into the queue.
+    queue_space: QueueSpace,
+    /// Chooses among the jobs that are due, so that none starves.
+    turns: Turns,
+
+    /// The latest events read, which are kept to warn of producers that commit out of order.
+    recent_events: RecentEvents,
 }
 
 impl Fetch {
     pub(super) fn new(cx: &Context<'_>, lane: Box<dyn Lane>, grant: LeaseGrant) -> Self {
         Self {
-            lane: Some(lane),
-            buckets: LaneBuckets::new(grant),
-            turns: Turns::default(),
-            next_read: Some(cx.now),
-            last_read_started: cx.now,
-            is_reading: false,
-            size: FetchSize::new(cx.config.batch_size, cx.config.queue_events),
-            has_backlog: false,
-            space: QueueSpace::default(),
+            lane: LaneSlot::new(lane, cx.now),
+            lane_buckets: LaneBuckets::new(grant),
+            schedule: ReadSchedule::new(cx),
             sweep: Sweep::new(cx.config.full_sweep_interval, cx.now),
             failover_check: FailoverCheck::NotNeeded,
-            recent: RecentEvents::default(),
+            queue_space: QueueSpace::default(),
+            turns: Turns::default(),
+            recent_events: RecentEvents::default(),
         }
     }
 
     pub(super) fn deadlines(&self) -> [Option<Instant>; 3] {
-        [self.next_read, self.space.deadline(), Some(self.sweep.due())]
+        [self.schedule.next_read(), self.queue_space.deadline(), Some(self.sweep.due())]
     }
 
-    /// Whether the next forward read waits for a wakeup.
+    /// Whether the next forward read waits for [`wake`](Self::wake).
     pub(super) fn is_asleep(&self) -> bool {
-        self.next_read.is_none()
+        self.schedule.next_read().is_none()
     }
 
-    /// Whether the lane's buckets have been updated since a bucket was last gained or released.
-    pub(super) fn is_lane_up_to_date(&self, grant: LeaseGrant) -> bool {
-        self.buckets.is_up_to_date(grant)
+    /// Whether no read is in flight, and none is needed until more events are committed.
+    pub(super) fn has_read_everything(&self, grant: LeaseGrant) -> bool {
+        if self.reading_since().is_some() {
+            return false;
+        }
+
+        let has_caught_up = self.is_asleep() && self.lane_buckets.is_up_to_date(grant);
+        has_caught_up || grant.buckets.is_empty()
     }
 
     /// When the read in flight started, if there is one.
     pub(super) fn reading_since(&self) -> Option<Instant> {
-        self.is_reading.then_some(self.last_read_started)
+        self.lane.reading_since()
     }
 
     pub(super) fn has_backlog(&self) -> bool {
-        self.has_backlog
+        self.schedule.has_backlog()
     }
 
     pub(super) fn sleep(&mut self) {
-        self.next_read = None;
+        self.schedule.sleep();
     }
 
     pub(super) fn wake(&mut self, now: Instant) {
-        self.next_read.get_or_insert(now);
+        self.schedule.wake(now);
     }
 
     /// Asks for a read that shows whether the database has failed over. If it has, the queued events may be obsolete.
@@ -133,107 +126,72 @@ impl Fetch {
 
     /// Records newly acquired buckets. The lane may be busy, so the next poll passes them on.
     pub(super) fn record_gained(&mut self, buckets: Buckets) {
-        self.buckets.record_acquired(buckets);
+        self.lane_buckets.record_acquired(buckets);
     }
 
     /// Returns the next read or sweep command, if one is due. Unless `can_publish`, reads are less frequent.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, can_publish: bool) -> Option<Command> {
-        let mut lane = self.lane.take()?;
+        let lane = self.lane.if_idle()?;
 
-        let gained = self.buckets.update_lane(&mut *lane, grant);
-        if !gained.is_empty() {
+        let was_rewound = self.lane_buckets.update_lane(lane, grant);
+        if was_rewound {
             self.on_lane_rewound(cx);
         }
-
-        let job = if grant.buckets.is_empty() { None } else { self.take_next_job(cx, can_publish) };
-        let Some(job) = job else {
-            self.lane = Some(lane);
+        if grant.buckets.is_empty() {
             return None;
-        };
+        }
 
-        Some(self.start(cx, lane, job))
+        self.queue_space.log_if_too_many_spilled(cx);
+        let job = self.begin_next_job(cx, can_publish)?;
+        Some(self.lend_lane(cx, job))
     }
 
     /// A lane that has gained buckets reads from the start again, and returns the spilled events as new ones.
     fn on_lane_rewound(&mut self, cx: &mut Context<'_>) {
         cx.queue.forget_all_spilled();
-        self.recent.clear();
-        self.next_read = Some(cx.now);
+        self.recent_events.clear();
+        self.schedule.read_at(cx.now);
     }
 
-    /// Decides what the lane does next. The caller must start that job.
-    fn take_next_job(&mut self, cx: &mut Context<'_>, can_publish: bool) -> Option<Job> {
+    /// Chooses the lane's next job, and records that it has had its turn.
+    fn begin_next_job(&mut self, cx: &mut Context<'_>, can_publish: bool) -> Option<Job> {
         // Any forward read may spill the events of more aggregates, and the queue can track only so many.
-        self.space.log_if_too_many_spilled(cx);
         let may_read_forward = !cx.queue.has_too_many_spilled_aggregates();
+        if !may_read_forward {
+            // The check is a forward read, and publishing waits for it. But forward reads resume only once spilled
+            // events have been published, so that would be a deadlock.
+            self.failover_check.cancel_if_due();
+        }
 
-        let must_check = self.failover_check.try_begin(may_read_forward);
-        if must_check {
+        let must_check_failover = self.failover_check.try_begin();
+        if must_check_failover {
             self.turns.record_failover_check();
             return Some(Job::FailoverCheck);
         }
 
-        let space = self.space.update(cx, &self.size, can_publish);
+        // This first makes room, if a full queue has blocked reads for too long.
+        let room = self.queue_space.update(cx, self.schedule.size(), can_publish);
+        let is_forward_due = self.schedule.is_due(cx, can_publish, self.lane.since_last_read_started(cx.now));
         let due = DueJobs {
-            forward_read: may_read_forward && space != Space::Full && self.is_forward_due(cx, can_publish),
-            reload: space == Space::ForWholeRead && cx.queue.wants_reload(),
+            forward_read: is_forward_due && may_read_forward && room.allows_forward_read(),
+            reload: cx.queue.wants_reload() && room.allows_reload(),
             sweep: cx.now >= self.sweep.due(),
         };
         self.turns.next_job(cx, due)
     }
 
-    fn is_forward_due(&self, cx: &Context<'_>, can_publish: bool) -> bool {
-        // If ready events are queued and cannot be published, there is no hurry to read more.
-        let is_useful = can_publish || !cx.queue.has_ready() || cx.now - self.last_read_started >= OUTAGE_READ_INTERVAL;
-        is_useful && self.next_read.is_some_and(|at| at <= cx.now)
-    }
+    /// Returns the command for a job. It takes the lane with it, and its response brings the lane back.
+    fn lend_lane(&mut self, cx: &mut Context<'_>, job: Job) -> Command {
+        let lane = self.lane.lend(&job, cx.now);
 
-    /// Returns the command for a job, which takes the lane with it.
-    fn start(&mut self, cx: &mut Context<'_>, lane: Box<dyn Lane>, job: Job) -> Command {
         match job {
-            Job::Sweep => Command::Sweep { lane, after_id: self.sweep.begin_page(cx.now) },
             Job::ForwardRead => {
-                let request = self.begin_read(cx);
+                let request = request::forward_read(cx, self.schedule.size().events());
                 Command::Read { lane, request, reload: None }
             }
-            Job::FailoverCheck => {
-                let mut request = self.begin_read(cx);
-                // The queue may have no space for more.
-                request.max_events = 1;
-                Command::Read { lane, request, reload: None }
-            }
-            Job::Reload(reload) => {
-                let mut request = self.begin_read(cx);
-                request.scope =
-                    ReadScope::Keys { keys: reload.aggregates.clone(), after: reload.after, through: reload.through };
-                request.max_events = reload.max_events;
-                request.max_bytes = cx.queue.max_reload_bytes();
-                Command::Read { lane, request, reload: Some(reload) }
-            }
-        }
-    }
-
-    /// Records that a read starts, and returns its request with the scope and the limits of a forward read.
-    ///
-    /// Every kind of read also tells the lane which events have left memory since the last one.
-    fn begin_read(&mut self, cx: &mut Context<'_>) -> ReadRequest {
-        self.last_read_started = cx.now;
-        self.is_reading = true;
-
-        let spilled = cx.queue.take_newly_spilled();
-        cx.recovery.record_spilled(&spilled);
-        Counters::increment(&cx.reporter.counters.spilled, spilled.len());
-
-        ReadRequest {
-            scope: ReadScope::Forward,
-            max_events: cx.quota.event_limit(self.size.events()),
-            max_bytes: cx.quota.byte_limit(cx.config.max_batch_bytes),
-            // Events that were deleted, or whose bucket was released.
-            forget: cx.queue.take_forgotten(),
-            // Events that only a reload is to return.
-            dropped: spilled,
-            // Aggregates that the read may pass over, because their events would only be spilled.
-            unwanted: cx.queue.unwanted(),
+            Job::Reload(reload) => Command::Read { lane, request: request::reload(cx, &reload), reload: Some(reload) },
+            Job::Sweep => Command::Sweep { lane, after_id: self.sweep.begin_page(cx.now) },
+            Job::FailoverCheck => Command::Read { lane, request: request::failover_check(cx), reload: None },
         }
     }
 
@@ -245,9 +203,8 @@ impl Fetch {
         lane: Box<dyn Lane>,
         reload: Option<Reload>,
         result: StoreResult<ReadBatch>,
-    ) -> Result<(), Stop> {
-        self.lane = Some(lane);
-        self.is_reading = false;
+    ) -> ControlFlow<Stop> {
+        self.lane.put_back(lane);
         Counters::increment(&cx.reporter.counters.reads, 1);
 
         let store_call = if reload.is_some() { StoreCall::Reload } else { StoreCall::Read };
@@ -269,76 +226,73 @@ impl Fetch {
             Some(reload) => self.on_reloaded(cx, grant, &reload, batch),
             None => self.on_forward_read(cx, grant, batch),
         }
-        Ok(())
+        Continue(())
     }
 
     fn on_reloaded(&self, cx: &mut Context<'_>, grant: LeaseGrant, reload: &Reload, mut batch: ReadBatch) {
         self.discard_released(cx, grant, &mut batch.events);
 
-        let timer = BatchTimer::begin(&cx.reporter.counters, cx.now);
-        cx.queue.end_reload(reload, batch.covered_through, batch.events, Some(timer), cx.now);
+        let delivery_timer = Some(BatchTimer::begin(&cx.reporter.counters, cx.now));
+        cx.queue.end_reload(reload, batch.covered_through, batch.events, delivery_timer, cx.now);
     }
 
-    /// Queues new events, and schedules the next forward read.
     fn on_forward_read(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, mut batch: ReadBatch) {
-        let found = batch.events.len();
-        let has_reached_end = batch.complete;
-
+        // These two steps count the events that the store has returned, so they come before any is discarded.
+        self.schedule.record_read(&batch, self.lane.since_last_read_started(cx.now), cx.now);
         if cx.config.ordering == Ordering::Aggregate {
-            self.recent.report_out_of_order(cx, &batch.events, batch.late);
-            self.recent.record(&batch.events);
+            self.recent_events.report_out_of_order(cx, &batch.events, batch.late);
+            self.recent_events.record(&batch.events);
         }
+
         self.discard_released(cx, grant, &mut batch.events);
-
-        // After a takeover from a crashed relay, crash recovery tracks the events that the relay left behind. It needs
-        // the key under which each is queued.
-        let with_keys = batch.events.iter().map(|event| (event, cx.queue.key_of(event)));
-        let has_read_all = has_reached_end && self.is_lane_up_to_date(grant);
-        cx.recovery.record_read(with_keys, has_read_all);
-
-        let queued_before = cx.queue.active().events;
-        let timer = BatchTimer::begin(&cx.reporter.counters, cx.now);
-        cx.queue.add_new_events(batch.events, &batch.passed_over, Some(timer), cx.now);
-        self.space.record_forward_read(cx, queued_before);
-
-        // No reload is needed any more, so clear the error of any that failed earlier.
-        if cx.queue.spilled_aggregates() == 0 {
-            cx.reporter.clear_store_error(StoreCall::Reload);
-        }
-
-        self.size.record(found, has_reached_end);
-        self.has_backlog = !has_reached_end;
-        self.next_read = if has_reached_end { self.next_read_once_caught_up(found, cx.now) } else { Some(cx.now) };
-    }
-
-    /// When to read again after a read that found this many events and reached the end, or `None` to wait for a wakeup.
-    fn next_read_once_caught_up(&self, found: usize, now: Instant) -> Option<Instant> {
-        if found == 0 {
-            return None;
-        }
-
-        let took = now - self.last_read_started;
-        Some(now + (2 * took).clamp(MIN_LINGER, MAX_LINGER))
+        self.inform_crash_recovery(cx, grant, &batch);
+        self.enqueue_new_events(cx, batch);
     }
 
     /// Discards the events of buckets that were released during the read, even if they have been acquired again. Their
     /// next owner, which may be this relay, scans them from the start.
     fn discard_released(&self, cx: &mut Context<'_>, grant: LeaseGrant, events: &mut Vec<Claimed>) {
-        let not_held = self.buckets.not_held_throughout(grant);
+        let not_held = self.lane_buckets.not_held_throughout(grant);
         for event in events.extract_if(.., |event| not_held.contains(event.bucket)) {
             cx.queue.forget(event.envelope.id);
         }
     }
 
-    /// Handles a page of the full sweep.
+    /// Shows a forward read to crash recovery, which tracks the events that a crashed owner of the buckets left behind.
+    fn inform_crash_recovery(&self, cx: &mut Context<'_>, grant: LeaseGrant, batch: &ReadBatch) {
+        // Even a read that reached the end of the outbox has not covered the buckets that were gained while it ran.
+        let has_read_all_buckets = batch.complete && self.lane_buckets.is_up_to_date(grant);
+
+        let events_with_queue_keys = batch.events.iter().map(|event| (event, cx.queue.key_of(event)));
+        cx.recovery.record_read(events_with_queue_keys, has_read_all_buckets);
+    }
+
+    fn enqueue_new_events(&mut self, cx: &mut Context<'_>, batch: ReadBatch) {
+        // The lane may skip the aggregates whose events would only be spilled. The queue must reload those later.
+        let ReadBatch { events, passed_over: skipped_aggregates, .. } = batch;
+        let delivery_timer = Some(BatchTimer::begin(&cx.reporter.counters, cx.now));
+
+        // How much the queue grows shows whether forward reads are mostly being spilled. Its `active` events are those
+        // that can be published soon.
+        let queued_before = cx.queue.active().events;
+        cx.queue.add_new_events(events, &skipped_aggregates, delivery_timer, cx.now);
+        self.queue_space.record_forward_read(cx, queued_before);
+
+        // If no reload is needed any more, clear the error of any that failed earlier.
+        if cx.queue.spilled_aggregates() == 0 {
+            cx.reporter.clear_store_error(StoreCall::Reload);
+        }
+    }
+
+    /// Handles a page of the sweep.
     pub(super) fn on_swept(
         &mut self,
         cx: &mut Context<'_>,
         grant: LeaseGrant,
         lane: Box<dyn Lane>,
         result: StoreResult<SweepPage>,
-    ) -> Result<(), Stop> {
-        self.lane = Some(lane);
+    ) -> ControlFlow<Stop> {
+        self.lane.put_back(lane);
 
         let page = match result {
             Ok(page) => page,
@@ -351,50 +305,15 @@ impl Fetch {
 
         // While buckets are gained or released, the lane forgets events that it did return, so the sweep would wrongly
         // report them as missed.
-        let is_reliable = self.is_lane_up_to_date(grant) && !grant.is_releasing;
+        let is_reliable = self.lane_buckets.is_up_to_date(grant) && !grant.is_releasing;
         if is_reliable {
             for (id, aggregate) in page.unknown {
-                schedule_reload_if_missed(cx, id, aggregate);
+                sweep::reload_if_missed(cx, id, aggregate);
             }
         }
 
         self.sweep.end_page(page.next, cx.now);
-        Ok(())
-    }
-}
-
-/// The progress of a read that shows whether the queued events come from a server that has been replaced.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum FailoverCheck {
-    NotNeeded,
-    Due,
-    /// The read has been sent. If it fails, the pipeline asks for another.
-    Sent,
-}
-
-impl FailoverCheck {
-    /// Begins the check if it is due, and returns whether the caller must now send it.
-    fn try_begin(&mut self, may_read_forward: bool) -> bool {
-        if *self != Self::Due {
-            return false;
-        }
-
-        // The check is a forward read. While those are stopped, it would wait until spilled events have been published.
-        // But publishing waits for the check. To avoid that deadlock, the check is skipped.
-        if !may_read_forward {
-            *self = Self::NotNeeded;
-            return false;
-        }
-
-        *self = Self::Sent;
-        true
-    }
-
-    /// Ends a check that was sent. A read that began before the check was due proves nothing.
-    fn record_successful_read(&mut self) {
-        if *self == Self::Sent {
-            *self = Self::NotNeeded;
-        }
+        Continue(())
     }
 }
 
@@ -411,25 +330,12 @@ fn report_read(cx: &Context<'_>, batch: &ReadBatch) {
     );
 }
 
-/// Handles an event that the sweep has found, and that is not in memory. Unless it is spilled, reads have missed it.
-fn schedule_reload_if_missed(cx: &mut Context<'_>, id: i64, aggregate: AggregateHash) {
-    if cx.queue.is_spilled(aggregate, id) {
-        return;
-    }
-    cx.queue.reload_missed(aggregate, id);
-
-    Counters::increment(&cx.reporter.counters.late_full_sweep, 1);
-    if cx.reporter.take_log_permit(LogKind::Sweep, cx.now) {
-        tracing::error!(route = cx.config.name, id, "only the full sweep found this event; please report this bug");
-    }
-}
-
 /// Handles a failed read or sweep. Only a restart of the database stops the pipeline.
-fn on_store_error(cx: &mut Context<'_>, call: StoreCall, reason: &StoreError) -> Result<(), Stop> {
+fn on_store_error(cx: &mut Context<'_>, call: StoreCall, reason: &StoreError) -> ControlFlow<Stop> {
     if reason.kind() == StoreErrorKind::Restarted {
-        return Err(cx.stop_for_restart(reason));
+        return Break(cx.stop_for_restart(reason));
     }
 
     cx.report_and_back_off(call, reason);
-    Ok(())
+    Continue(())
 }

@@ -91,6 +91,17 @@ pub(super) enum Space {
     Full,
 }
 
+impl Space {
+    pub(super) fn allows_forward_read(self) -> bool {
+        self != Self::Full
+    }
+
+    /// A reload is useful only if its events stay in memory, so it needs space for all of them.
+    pub(super) fn allows_reload(self) -> bool {
+        self == Self::ForWholeRead
+    }
+}
+
 fn fits_whole_read(cx: &Context<'_>, size: &FetchSize) -> bool {
     // `size` assumes the full limits. If the process serves many outboxes, this one has only a fraction of them, so
     // each of its events counts that many times.

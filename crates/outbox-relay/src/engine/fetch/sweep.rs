@@ -4,6 +4,12 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use crate::engine::context::Context;
+use crate::engine::event::AggregateHash;
+use crate::telemetry::{Counters, LogKind};
+
+const LOG_TARGET: &str = "outbox_relay::engine::fetch";
+
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// A sweep is followed by a pause of at least this many times its duration, up to [`MAX_PAUSE`].
@@ -55,5 +61,24 @@ impl Sweep {
     pub(super) fn record_failure(&mut self, now: Instant) {
         self.started = None;
         self.due = now + RETRY_DELAY;
+    }
+}
+
+/// Handles an event that the sweep has found, and that is not in memory. Unless the queue has *spilled* it (dropped it
+/// for lack of space), reads have missed it.
+pub(super) fn reload_if_missed(cx: &mut Context<'_>, id: i64, aggregate: AggregateHash) {
+    if cx.queue.is_spilled(aggregate, id) {
+        return;
+    }
+    cx.queue.reload_missed(aggregate, id);
+
+    Counters::increment(&cx.reporter.counters.late_full_sweep, 1);
+    if cx.reporter.take_log_permit(LogKind::Sweep, cx.now) {
+        tracing::error!(
+            target: LOG_TARGET,
+            route = cx.config.name,
+            id,
+            "only the full sweep found this event; please report this bug"
+        );
     }
 }

@@ -7,18 +7,23 @@
 //! | `Dispatch` | Publishes queued events, and decides what each outcome means |
 //! | `Completion` | Stores the outcomes: *settles* (deletes) acknowledged events, and writes failures back |
 //!
-//! A pipeline that must stop starts no new work, and waits for the calls in flight. One reason to stop is a *fault*:
-//! a sign, found by dispatch, that this relay cannot deliver. The relay then *yields* its buckets to one that can.
+//! A pipeline that must stop starts no new work, and waits for the calls in flight. For example, a relay that cannot
+//! deliver stops in order to *yield* its buckets to one that can.
 //!
-//! In *crash isolation*, an event that may have crashed a relay is published alone. A *crash marker* is stored first,
-//! which counts a crash against the event in advance.
+//! A *crash suspect* is an event that may have crashed a relay. Dispatch publishes it alone, after completion has
+//! stored a *crash marker*, which counts a crash against the event in advance.
 
+mod status;
+mod stopping;
+
+use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
-use std::time::Duration;
 
 use outbox_core::{Buckets, Lane, Ownership, Peers, RouteReport, WriteBack};
 use tokio::time::Instant;
 
+use self::status::Announcements;
+use self::stopping::Stopping;
 use super::command::{Command, LeaseGrant, Response, Stop, StoreAction};
 use super::completion::{Completion, WriteEffects};
 use super::context::Context;
@@ -26,11 +31,6 @@ use super::dispatch::{Dispatch, ExtraChecks};
 use super::fetch::{Fetch, Refresh};
 use super::lease::Lease;
 use super::yielding::Yielding;
-use crate::telemetry::{Counters, Gauges};
-
-/// How long a relay that yields waits for its calls. It then releases its buckets even if a publish still hangs. The
-/// destination may receive that event later, as a duplicate, which can also happen when a lease expires.
-const YIELD_GRACE: Duration = Duration::from_secs(1);
 
 /// The stages of one route. The caller alternates [`poll`](Self::poll), which returns commands, with
 /// [`handle`](Self::handle), which takes their responses.
@@ -44,14 +44,9 @@ pub(super) struct Pipeline<'a> {
     completion: Completion,
     /// Decides whether the relay yields. It outlives the pipeline, because yielding ends the lease.
     yielding: &'a mut Yielding,
-    /// Whether the relay had a fault at the last poll.
-    had_fault: bool,
-    /// Whether operators are told that an event is in crash isolation, or waits for it.
-    reports_crash_suspect: bool,
-    /// Set once the pipeline is stopping.
-    stop: Option<Stop>,
-    /// When a stopping pipeline ends even if calls are still in flight.
-    grace_ends: Option<Instant>,
+    announcements: Announcements,
+    /// Set once the pipeline has begun to stop.
+    stopping: Option<Stopping>,
 }
 
 impl<'a> Pipeline<'a> {
@@ -73,10 +68,8 @@ impl<'a> Pipeline<'a> {
             dispatch,
             completion: Completion::new(),
             yielding,
-            had_fault: false,
-            reports_crash_suspect: false,
-            stop: None,
-            grace_ends: None,
+            announcements: Announcements::default(),
+            stopping: None,
         }
     }
 
@@ -86,13 +79,13 @@ impl<'a> Pipeline<'a> {
     }
 
     fn is_running(&self) -> bool {
-        self.stop.is_none()
+        self.stopping.is_none()
     }
 
     /// Appends the commands that can start now. Returns the reason for stopping once the pipeline has stopped.
     pub(super) fn poll(&mut self, now: Instant, commands: &mut Vec<Command>) -> Option<Stop> {
         self.cx.now = now;
-        self.announce_new_fault();
+        self.announcements.update_fault(self.dispatch.health(now).fault.is_some(), &mut self.lease);
         self.adapt_limits();
 
         if self.is_running() {
@@ -106,34 +99,13 @@ impl<'a> Pipeline<'a> {
 
         self.dispatch.clear_outage_if_empty(&self.cx);
         self.update_status();
-        self.announce_crash_suspect();
 
-        let stop = self.stop?;
-        if !self.has_finished_stopping() {
+        let stopping = self.stopping?;
+        if !self.has_finished_calls() && !stopping.is_grace_over(now) {
             return None;
         }
-        self.report_stopped(stop);
-        Some(stop)
-    }
-
-    /// Renews the lease early if a fault has appeared, so that the other relays learn of it.
-    fn announce_new_fault(&mut self) {
-        let has_fault = self.dispatch.health(self.cx.now).fault.is_some();
-        if has_fault && !self.had_fault {
-            self.lease.renew_soon();
-        }
-        self.had_fault = has_fault;
-    }
-
-    /// Reports when crash isolation begins or ends. Operators see the route's report as of its last renewal, so that
-    /// brings the next one forward.
-    fn announce_crash_suspect(&mut self) {
-        let has_crash_suspect = self.has_crash_suspect();
-        if has_crash_suspect != self.reports_crash_suspect {
-            self.reports_crash_suspect = has_crash_suspect;
-            self.cx.reporter.set_isolates_crash(has_crash_suspect);
-            self.lease.renew_soon();
-        }
+        stopping.report_stopped(&mut self.cx, self.dispatch.calls_in_flight());
+        Some(stopping.reason())
     }
 
     /// Adapts the limits that depend on how many other pipelines are running.
@@ -148,28 +120,31 @@ impl<'a> Pipeline<'a> {
 
     /// Collects the commands of all stages.
     fn poll_while_running(&mut self, commands: &mut Vec<Command>) {
-        let is_store_ready = self.is_store_ready();
-
         self.poll_renewal(commands);
-        if is_store_ready {
-            self.poll_settle(commands);
-            // The rebalance comes before dispatch and fetch, because it may take buckets out of their grant.
-            self.poll_rebalance(commands);
+
+        // Only dispatch can work without the store.
+        if !self.is_store_ready() {
+            self.run_dispatch(self.grant());
+            commands.extend(self.dispatch.take_commands());
+            return;
         }
+
+        self.poll_settle(commands);
+
+        // The rebalance may take buckets out of the grant, so it comes before the stages that use that.
+        self.poll_rebalance(commands);
         let grant = self.grant();
 
-        // Dispatch comes before the write-backs, because it may add some, such as a crash marker.
+        // Dispatch runs before the write-backs are collected, because it may add some, such as a crash marker.
         self.run_dispatch(grant);
-        if is_store_ready {
-            self.poll_write_backs(commands);
-        }
+        self.poll_write_backs(commands);
         commands.extend(self.dispatch.take_commands());
 
+        // After a takeover from a crashed relay, its stored crash counts are reset once this relay has caught up.
+        commands.extend(self.lease.poll_crash_reset(&mut self.cx));
+
         // Reads come last, because they depend on the space that dispatch has left in the queue.
-        if is_store_ready {
-            commands.extend(self.lease.poll_recovery(&mut self.cx));
-            self.poll_reads(grant, commands);
-        }
+        self.poll_reads(grant, commands);
     }
 
     /// Collects only the commands that keep the lease and finish the work that has begun.
@@ -190,7 +165,7 @@ impl<'a> Pipeline<'a> {
     }
 
     fn poll_renewal(&mut self, commands: &mut Vec<Command>) {
-        if self.stop == Some(Stop::LeaseLost) {
+        if self.stopping.is_some_and(|stopping| stopping.reason() == Stop::LeaseLost) {
             return;
         }
 
@@ -200,7 +175,8 @@ impl<'a> Pipeline<'a> {
     }
 
     fn poll_settle(&mut self, commands: &mut Vec<Command>) {
-        // A stop, a release of buckets and crash isolation each wait for the settles, so those are not delayed then.
+        // Settles are normally delayed to form larger batches. But a stop, a release of buckets and a crash suspect
+        // must each wait until the acknowledged events are deleted.
         let is_releasing = !self.lease.buckets_to_release().is_empty();
         let is_urgent = !self.is_running() || is_releasing || self.has_crash_suspect();
         commands.extend(self.completion.poll_settle(&self.cx, is_urgent));
@@ -224,7 +200,7 @@ impl<'a> Pipeline<'a> {
         // A bucket is released once none of its events is in flight, so stop retrying rows that cannot be written.
         let to_release = self.lease.buckets_to_release();
         if !to_release.is_empty() {
-            self.completion.abandon_stuck_rows(&mut self.cx, to_release);
+            self.completion.abandon_unwritable_rows(&mut self.cx, to_release);
         }
         commands.extend(self.lease.poll_release(&mut self.cx));
     }
@@ -233,8 +209,8 @@ impl<'a> Pipeline<'a> {
     fn run_dispatch(&mut self, grant: LeaseGrant) {
         self.cx.queue.update_states(self.cx.now);
 
-        // A health check during a call that hangs is worthwhile only if another relay could take over. A process that
-        // serves many outboxes must assume so, because its peers join an outbox only when needed.
+        // A health check during a call that hangs is worthwhile only if another relay could take over. In a process
+        // that serves many outboxes, the count of relays is too low to tell, because they join one only when needed.
         let serves_many_outboxes = self.cx.quota.shared_route().is_some();
         let may_have_peers = self.lease.relays() > 1 || serves_many_outboxes;
         let extra_checks = ExtraChecks { while_idle: self.yielding.needs_checks(), while_call_hangs: may_have_peers };
@@ -242,7 +218,7 @@ impl<'a> Pipeline<'a> {
 
         // Until a read has ruled out a failover of the database, the queued events may be obsolete.
         let dispatch_grant = grant.publishing_only_if(!self.fetch.awaits_failover_check());
-        self.dispatch.poll(&mut self.cx, dispatch_grant, self.completion.is_settled());
+        self.dispatch.poll(&mut self.cx, dispatch_grant, self.completion.are_acks_deleted());
         self.forward_store_actions();
     }
 
@@ -253,50 +229,33 @@ impl<'a> Pipeline<'a> {
         }
     }
 
-    /// Whether an event is in crash isolation or waits for it.
+    /// Whether a crash suspect is being published, or waits for its turn.
     fn has_crash_suspect(&self) -> bool {
         self.dispatch.is_isolating_crash() || self.cx.queue.has_crash_suspect()
     }
 
-    /// Whether a stopping pipeline has finished its calls, or its grace period is over.
-    fn has_finished_stopping(&self) -> bool {
-        let now = self.cx.now;
-        let is_drained = self.dispatch.calls_in_flight() == 0
-            && self.completion.is_finished(now)
-            && !self.lease.has_rebalance_call_in_flight();
-        is_drained || self.grace_ends.is_some_and(|ends| now >= ends)
-    }
-
-    fn report_stopped(&mut self, stop: Stop) {
-        let calls = self.dispatch.calls_in_flight();
-        if calls > 0 && stop == Stop::Shutdown {
-            tracing::warn!(
-                route = self.cx.config.name,
-                calls,
-                shutdown_grace = ?self.cx.config.shutdown_grace,
-                "cancelling calls that outlasted shutdown_grace; their events will be delivered again"
-            );
-        }
-
-        self.cx.reporter.set_isolates_crash(false);
-
-        let acked_but_not_deleted = self.cx.window.stuck_events();
-        self.cx.reporter.on_pipeline_stopped(acked_but_not_deleted);
+    /// Whether nothing is left for a stopping pipeline to wait for.
+    fn has_finished_calls(&self) -> bool {
+        self.dispatch.calls_in_flight() == 0
+            && self.completion.may_stop(self.cx.now)
+            && !self.lease.has_rebalance_call_in_flight()
     }
 
     /// Returns when to poll again if no response arrives first. Past deadlines are ignored: their work is blocked until
     /// a response arrives, so waking for them would cause a busy loop.
     pub(super) fn next_deadline(&self) -> Option<Instant> {
         let cx = &self.cx;
-        let deadlines: [&[Option<Instant>]; 5] = [
-            &[Some(cx.store_ready_at()), Some(self.refresh.deadline()), cx.queue.next_due(), self.grace_ends],
-            &self.lease.deadlines(cx),
-            &self.fetch.deadlines(),
-            &self.dispatch.deadlines(cx.now),
-            &self.completion.deadlines(),
-        ];
+        let grace_ends = self.stopping.and_then(Stopping::grace_ends);
 
-        deadlines.into_iter().flatten().filter_map(|deadline| *deadline).filter(|at| *at > cx.now).min()
+        [Some(cx.store_ready_at()), Some(self.refresh.deadline()), cx.queue.next_due(), grace_ends]
+            .into_iter()
+            .chain(self.lease.deadlines(cx))
+            .chain(self.fetch.deadlines())
+            .chain(self.dispatch.deadlines(cx.now))
+            .chain(self.completion.deadlines())
+            .flatten()
+            .filter(|at| *at > cx.now)
+            .min()
     }
 
     /// Takes the response to a command.
@@ -309,16 +268,19 @@ impl<'a> Pipeline<'a> {
             self.fetch.request_failover_check();
         }
 
-        if let Err(stop) = self.pass_to_stage(response) {
-            self.begin_stop(stop);
+        // A pipeline that is already stopping keeps its first reason.
+        if let Break(reason) = self.pass_to_stage(response)
+            && self.is_running()
+        {
+            self.stopping = Some(Stopping::begin(&self.cx, reason, self.lease.owns_buckets()));
         }
 
         self.forward_store_actions();
         self.cx.queue.update_states(now);
     }
 
-    /// Passes a response to its stage. An error is a reason to stop the pipeline.
-    fn pass_to_stage(&mut self, response: Response) -> Result<(), Stop> {
+    /// Passes a response to its stage, which may find a reason to stop the pipeline.
+    fn pass_to_stage(&mut self, response: Response) -> ControlFlow<Stop> {
         let grant = self.grant();
         let cx = &mut self.cx;
 
@@ -351,43 +313,31 @@ impl<'a> Pipeline<'a> {
 
             Response::Settled { events, history, result } => self.completion.on_settled(cx, events, history, result)?,
             Response::WrittenBack { writes, result } => {
-                let effects = self.completion.on_written_back(cx, writes, result);
-                self.apply_write_effects(grant, effects)?;
+                if let Some(effects) = self.completion.on_written_back(cx, writes, result) {
+                    self.apply_write_effects(grant, effects)?;
+                }
             }
         }
 
-        Ok(())
+        Continue(())
     }
 
-    /// Continues crash isolation if its marker was among the writes, and stops if they show that the lease is lost.
-    fn apply_write_effects(&mut self, grant: LeaseGrant, effects: WriteEffects) -> Result<(), Stop> {
+    /// Tells dispatch if its crash marker was among the writes, and stops if they show that the lease is lost.
+    fn apply_write_effects(&mut self, grant: LeaseGrant, effects: WriteEffects) -> ControlFlow<Stop> {
         if let Some(marker) = effects.crash_marker {
             let grant = grant.publishing_only_if(!effects.is_lease_lost);
             self.dispatch.on_crash_marker_written(&mut self.cx, grant, marker);
         }
 
-        if effects.is_lease_lost { Err(Stop::LeaseLost) } else { Ok(()) }
-    }
-
-    /// Starts to stop, unless the pipeline is already stopping for an earlier reason.
-    fn begin_stop(&mut self, stop: Stop) {
-        if self.stop.is_some() {
-            return;
-        }
-        self.stop = Some(stop);
-
-        if stop == Stop::LeaseLost && self.lease.owns_buckets() {
-            Counters::increment(&self.cx.reporter.counters.lease_losses, 1);
-            tracing::warn!(route = self.cx.config.name, "lost the route lease; another relay may have taken over");
-        }
+        if effects.is_lease_lost { Break(Stop::LeaseLost) } else { Continue(()) }
     }
 
     /// Yields the buckets or takes some back, now that a renewal has returned the state of the other relays.
-    fn on_peers(&mut self, peers: &Peers) -> Result<(), Stop> {
+    fn on_peers(&mut self, peers: &Peers) -> ControlFlow<Stop> {
         // If relays with different routes own the buckets, this one can only stand by.
         let owns_buckets = self.lease.owns_buckets();
         if peers.other_routes_are_active && !owns_buckets {
-            return Err(Stop::OtherRoutes);
+            return Break(Stop::OtherRoutesActive);
         }
 
         let had_yielded = self.yielding.has_yielded();
@@ -396,27 +346,23 @@ impl<'a> Pipeline<'a> {
         self.yielding.update_status(&health, self.cx.reporter);
 
         if self.yielding.has_yielded() && !had_yielded {
-            self.grace_ends = Some(self.cx.now + YIELD_GRACE);
-            return Err(Stop::Yielded);
+            return Break(Stop::Yielded);
         }
 
         // The other relays give up buckets only once a renewal has told them that this relay is back.
         if had_yielded && !self.yielding.has_yielded() {
             self.lease.renew_soon();
         }
-        Ok(())
+        Continue(())
     }
 
-    /// Stops reading and publishing, and waits at most `shutdown_grace` for the calls in flight.
-    ///
-    /// Shutdown replaces any earlier reason to stop. A grace period that is already running is kept, so this may be
-    /// called again and again.
+    /// Stops reading and publishing, and waits at most `shutdown_grace` for the calls in flight. This may be called
+    /// again and again.
     pub(super) fn shut_down(&mut self, now: Instant) {
-        self.stop = Some(Stop::Shutdown);
-        self.grace_ends.get_or_insert(now + self.cx.config.shutdown_grace);
+        self.stopping = Some(Stopping::for_shutdown(self.stopping, now, self.cx.config.shutdown_grace));
     }
 
-    /// If an event is in crash isolation, returns the write-back that undoes its crash marker.
+    /// If a crash suspect has a crash marker, returns the write-back that undoes it.
     pub(super) fn crash_marker_undo(&self) -> Option<(&Arc<Ownership>, &WriteBack)> {
         let undo = self.dispatch.crash_marker_undo()?;
         Some((self.lease.ownership(), undo))
@@ -431,7 +377,7 @@ impl<'a> Pipeline<'a> {
     pub(super) fn route_report(&self) -> RouteReport {
         let mut report = RouteReport::default();
         report.locked = self.cx.reporter.locked_events() as u64;
-        report.isolates_crash = self.reports_crash_suspect;
+        report.isolates_crash = self.announcements.has_crash_suspect();
         report.paused_topics = self.dispatch.paused_topic_reasons().take(RouteReport::MAX_TOPICS).collect();
         // The field is optional only because older relays do not report it.
         report.awaits_handler = Some(self.dispatch.awaits_handler());
@@ -458,13 +404,13 @@ impl<'a> Pipeline<'a> {
         self.fetch.wake(now);
     }
 
-    /// Helps the pipeline to become [idle](Self::is_idle) soon. Settles normally *linger* to form larger batches, which
-    /// is pointless once nothing is left to send.
+    /// Helps the pipeline to become [idle](Self::is_idle) soon. Once nothing is left to send, there is no point in
+    /// delaying a settle to form a larger batch.
     pub(super) fn hurry_to_idle(&mut self, now: Instant) {
         self.cx.queue.update_states(now);
 
         if self.has_read_everything() && self.has_sent_everything() {
-            self.completion.stop_lingering();
+            self.completion.hurry_next_settle();
         }
     }
 
@@ -476,15 +422,8 @@ impl<'a> Pipeline<'a> {
             && (self.is_paused() || (self.has_read_everything() && self.has_sent_everything()))
     }
 
-    /// Whether no read is in flight, and none is needed until the next wakeup.
     fn has_read_everything(&self) -> bool {
-        let is_reading = self.fetch.reading_since().is_some();
-        if is_reading {
-            return false;
-        }
-
-        let has_caught_up = self.fetch.is_asleep() && self.fetch.is_lane_up_to_date(self.grant());
-        has_caught_up || self.buckets().is_empty()
+        self.fetch.has_read_everything(self.grant())
     }
 
     /// Whether the queued events, if there are any, all wait for a stored retry or an operator.
@@ -494,7 +433,7 @@ impl<'a> Pipeline<'a> {
 
     /// Whether the outcome of every sent event has been stored, except for acknowledged rows that cannot be deleted.
     fn has_stored_everything(&self) -> bool {
-        self.cx.window.active_events() == 0 && self.completion.is_settled()
+        self.cx.window.active_events() == 0 && self.completion.are_acks_deleted()
     }
 
     /// Updates what operators see of the route.
@@ -503,18 +442,10 @@ impl<'a> Pipeline<'a> {
         self.cx.reporter.track_read(self.fetch.reading_since(), self.cx.now);
 
         self.dispatch.report(&self.cx);
-        self.update_gauges();
-    }
+        status::update_gauges(&self.cx, self.completion.rejected_writes());
 
-    fn update_gauges(&self) {
-        let cx = &self.cx;
-        let gauges = &cx.reporter.gauges;
-
-        Gauges::set(&gauges.in_flight, cx.window.events());
-        // A queued event is stuck if it may wait for long, such as for a retry or a paused topic.
-        Gauges::set(&gauges.waiting, cx.queue.stuck().events);
-        Gauges::set(&gauges.spilled_aggregates, cx.queue.spilled_aggregates());
-        Gauges::set(&gauges.refused_write_backs, self.completion.rejected_writes());
+        let has_crash_suspect = self.has_crash_suspect();
+        self.announcements.update_crash_suspect(has_crash_suspect, &mut self.cx, &mut self.lease);
     }
 }
 

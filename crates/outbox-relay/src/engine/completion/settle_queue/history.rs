@@ -78,7 +78,7 @@ impl HistoryRetry {
             return HistoryStep::GiveUp(events);
         }
 
-        if self.is_table_broken() { HistoryStep::WaitForTable } else { HistoryStep::Nothing }
+        if self.is_table_broken() { HistoryStep::WaitForTable } else { HistoryStep::Proceed }
     }
 
     /// Takes one event with which to try the history table again, if that is due.
@@ -152,6 +152,12 @@ impl HistoryRetry {
         }
     }
 
+    /// Records that an event's latest statement failed for another reason, such as a lock or an outage. That says
+    /// nothing about the table, so its next rejection of the event counts as a new one.
+    pub(super) fn record_unrelated_failure(event: &mut Acked) {
+        event.was_history_rejected = false;
+    }
+
     /// Keeps an event that the table has rejected as the only one of a statement.
     pub(super) fn on_rejected(&mut self, event: Acked, now: Instant) {
         if !event.was_history_rejected {
@@ -173,5 +179,5 @@ pub(super) enum HistoryStep {
     /// The table is broken, so no statement runs until its next test.
     WaitForTable,
     /// The statement is free for the untried events.
-    Nothing,
+    Proceed,
 }

@@ -1,17 +1,17 @@
 //! Batches the deletion of acknowledged events, which is called *settling* them. Does no I/O.
 //!
-//! The completion stage calls [`SettleQueue::begin`] for the next DELETE, and reports its result with one of the `on_*`
-//! methods. One statement runs at a time. If a history is kept, the same statement copies the events to the history
-//! table. Three things can go wrong, and none may hold up the other events:
+//! The caller gets the next DELETE from [`SettleQueue::begin`], and ends it with one of the `on_*` methods. One
+//! statement runs at a time. If a history is kept, the same statement copies the events to the history table.
 //!
-//! | Problem | Remedy |
-//! |---|---|
-//! | Another transaction has locked a row | The row is *stuck*: retry it periodically, in a separate statement |
-//! | A trigger or foreign key rejects the DELETE | Retry its events apart from the others. The offending row is stuck |
-//! | The history table rejects the copy | Let its events wait again. [`HistoryRetry`] takes the offending one |
+//! Events start in the list `waiting`. Three things can go wrong with one, and none may hold up the others:
 //!
-//! In the last two cases, statements are halved in size until the offending event fails alone. Each case has its own
-//! batch size for that. A row that has been stuck for too long to wait for it is *stale*.
+//! | Problem | Where the statement's events go | Where the offending event goes |
+//! |---|---|---|
+//! | Another transaction has locked a row | The others are deleted | `stuck` |
+//! | A trigger or foreign key rejects the DELETE | `to_bisect` | `stuck` |
+//! | The history table rejects the copy | Back to `waiting` | `history_retry` |
+//!
+//! A rejection does not say which event caused it. Statements are therefore halved in size until that one fails alone.
 
 mod history;
 
@@ -34,33 +34,35 @@ const MAX_SETTLE: usize = 5_000;
 pub(super) struct SettleQueue {
     /// Events to delete. Statements take them from the end.
     waiting: Vec<Acked>,
-    /// The number of rows per DELETE of events from `waiting`. It is halved whenever the history table rejects a copy.
-    copy_batch_size: Bisect,
+    /// The number of rows per DELETE from `waiting`. It is halved whenever the history table rejects a copy.
+    waiting_batch_size: Bisect,
     history_retry: HistoryRetry,
 
+    /// The events of rejected DELETEs, among which the offending one has yet to be found.
+    to_bisect: VecDeque<ToBisect>,
+    /// Rows that cannot be deleted for now, and are retried periodically. After a few seconds here, a row is *stale*:
+    /// a shutdown or a rebalance no longer waits for it.
     stuck: StuckRows<Acked>,
-    /// The events of rejected DELETEs, among which the offending row has yet to be found.
-    rejected: VecDeque<Rejected>,
-    /// The number of rows per DELETE of events from `rejected` or `stuck`. It is halved whenever a DELETE is rejected.
-    delete_batch_size: Bisect,
+    /// The number of rows per DELETE from `to_bisect` or `stuck`. It is halved whenever a DELETE is rejected.
+    retry_batch_size: Bisect,
 
     /// Where the events of the running statement came from, if there is one.
     in_flight: Option<Source>,
-    /// Whether `rejected` had the last turn, rather than `waiting`.
-    took_rejected_last: bool,
+    /// Whether `to_bisect` had the last turn, rather than `waiting`.
+    bisected_last: bool,
 }
 
 impl SettleQueue {
     pub(super) fn new() -> Self {
         Self {
             waiting: Vec::new(),
-            copy_batch_size: Bisect::new(MAX_SETTLE),
+            waiting_batch_size: Bisect::new(MAX_SETTLE),
             history_retry: HistoryRetry::default(),
+            to_bisect: VecDeque::new(),
             stuck: StuckRows::new(),
-            rejected: VecDeque::new(),
-            delete_batch_size: Bisect::new(MAX_SETTLE),
+            retry_batch_size: Bisect::new(MAX_SETTLE),
             in_flight: None,
-            took_rejected_last: false,
+            bisected_last: false,
         }
     }
 
@@ -69,14 +71,14 @@ impl SettleQueue {
     }
 
     /// Whether every event has been deleted, apart from any whose rows are stuck.
-    pub(super) fn has_only_stuck_rows(&self) -> bool {
-        let are_others_in_flight = matches!(self.in_flight, Some(Source::Waiting | Source::Rejected));
-        self.waiting.is_empty() && self.history_retry.is_empty() && self.rejected.is_empty() && !are_others_in_flight
+    pub(super) fn is_drained_except_stuck(&self) -> bool {
+        let are_others_in_flight = matches!(self.in_flight, Some(Source::Waiting | Source::ToBisect));
+        self.waiting.is_empty() && self.history_retry.is_empty() && self.to_bisect.is_empty() && !are_others_in_flight
     }
 
     /// Whether the pipeline may stop, because no statement is running and any remaining rows are stale.
-    pub(super) fn is_finished(&self, now: Instant) -> bool {
-        self.has_only_stuck_rows()
+    pub(super) fn may_stop(&self, now: Instant) -> bool {
+        self.is_drained_except_stuck()
             && self.in_flight.is_none()
             && self.stuck.rows().iter().all(|event| is_stale(event.stuck_since, now))
     }
@@ -96,105 +98,100 @@ impl SettleQueue {
 
     /// Returns the events of the next DELETE, unless one is already running.
     ///
-    /// If events wait for a failing history table, `must_skip_history` receives their number and size. It returns
+    /// If events wait for a failing history table, `must_give_up_history` receives their number and size. It returns
     /// whether to stop waiting, and delete them without history rows now.
     pub(super) fn begin(
         &mut self,
         now: Instant,
-        must_skip_history: impl Fn(Load) -> bool,
+        must_give_up_history: impl Fn(Load) -> bool,
     ) -> Option<(Vec<Acked>, History)> {
         if self.in_flight.is_some() {
             return None;
         }
 
-        if let Some(events) = self.stuck.take_due(self.delete_batch_size.size(), now) {
+        if let Some(events) = self.stuck.take_due(self.retry_batch_size.size(), now) {
             self.in_flight = Some(Source::Stuck);
             return Some((events, History::Keep));
         }
 
-        // Rejected events alternate with waiting ones, so that neither starve.
-        let is_turn_of_rejected = !self.took_rejected_last || self.waiting.is_empty();
-        if is_turn_of_rejected && let Some(statement) = self.take_rejected() {
-            self.took_rejected_last = true;
-            self.in_flight = Some(Source::Rejected);
+        // `to_bisect` alternates with `waiting`, so that neither starves.
+        let may_bisect = !self.bisected_last || self.waiting.is_empty();
+        if may_bisect && let Some(statement) = self.take_to_bisect() {
+            self.bisected_last = true;
+            self.in_flight = Some(Source::ToBisect);
             return Some(statement);
         }
+        self.bisected_last = false;
 
-        self.took_rejected_last = false;
-        let statement = self.take_waiting(now, must_skip_history)?;
+        // While the history table rejects everything, `history_retry` takes events out of `waiting` too.
+        let statement = match self.history_retry.next_step(&mut self.waiting, now, MAX_SETTLE, must_give_up_history) {
+            HistoryStep::Proceed => (self.take_waiting()?, History::Keep),
+            HistoryStep::Retry(event) => (vec![event], History::Keep),
+            HistoryStep::GiveUp(events) => (events, History::Skip),
+            HistoryStep::WaitForTable => return None,
+        };
         self.in_flight = Some(Source::Waiting);
         Some(statement)
     }
 
-    /// Takes the first events of `rejected` that can share a statement: either all or none of them get a history row.
-    fn take_rejected(&mut self) -> Option<(Vec<Acked>, History)> {
-        let history = self.rejected.front()?.history;
+    /// Takes the first events of `to_bisect` that can share a statement: either all or none of them get a history row.
+    fn take_to_bisect(&mut self) -> Option<(Vec<Acked>, History)> {
+        let history = self.to_bisect.front()?.history;
         let count =
-            self.rejected.iter().take(self.delete_batch_size.size()).take_while(|row| row.history == history).count();
+            self.to_bisect.iter().take(self.retry_batch_size.size()).take_while(|row| row.history == history).count();
 
-        let events = self.rejected.drain(..count).map(|row| row.event).collect();
+        let events = self.to_bisect.drain(..count).map(|row| row.event).collect();
         Some((events, history))
     }
 
-    /// Takes the next events of `waiting`, unless trouble with the history table calls for another statement.
-    fn take_waiting(
-        &mut self,
-        now: Instant,
-        must_skip_history: impl Fn(Load) -> bool,
-    ) -> Option<(Vec<Acked>, History)> {
-        // While the history table is broken, `history_retry` also takes events from `waiting`.
-        match self.history_retry.next_step(&mut self.waiting, now, MAX_SETTLE, must_skip_history) {
-            HistoryStep::Retry(event) => Some((vec![event], History::Keep)),
-            HistoryStep::GiveUp(events) => Some((events, History::Skip)),
-            HistoryStep::WaitForTable => None,
-            HistoryStep::Nothing if self.waiting.is_empty() => None,
-            HistoryStep::Nothing => {
-                let first = self.waiting.len().saturating_sub(self.copy_batch_size.size());
-                Some((self.waiting.split_off(first), History::Keep))
-            }
+    fn take_waiting(&mut self) -> Option<Vec<Acked>> {
+        if self.waiting.is_empty() {
+            return None;
         }
+
+        let first = self.waiting.len().saturating_sub(self.waiting_batch_size.size());
+        Some(self.waiting.split_off(first))
     }
 
     /// Records that the running statement committed and deleted `events`. The caller passes those that it left in place
     /// to [`mark_stuck`](Self::mark_stuck).
     pub(super) fn on_deleted(&mut self, events: &[Acked], history: History) {
         let source = self.in_flight.take();
-        if matches!(source, Some(Source::Stuck | Source::Rejected)) {
-            self.delete_batch_size.succeeded();
+        if matches!(source, Some(Source::Stuck | Source::ToBisect)) {
+            self.retry_batch_size.succeeded();
         }
 
         // Any copy shows that the history table works, wherever its events came from.
         let has_copied = history == History::Keep && !events.is_empty();
         if has_copied {
-            self.copy_batch_size.succeeded();
+            self.waiting_batch_size.succeeded();
             self.history_retry.on_copied(events);
         }
     }
 
     /// Keeps events whose rows are stuck, to retry them periodically.
     pub(super) fn mark_stuck(&mut self, events: impl IntoIterator<Item = Acked>, now: Instant) {
-        let stuck = events.into_iter().map(|event| {
-            let since = event.stuck_since.unwrap_or(now);
-            // This attempt did not fail because of the history table.
-            Acked { was_history_rejected: false, stuck_since: Some(since), ..event }
+        let stuck = events.into_iter().map(|mut event| {
+            event.stuck_since.get_or_insert(now);
+            HistoryRetry::record_unrelated_failure(&mut event);
+            event
         });
         self.stuck.add(stuck, now);
     }
 
     /// Ends the running statement, whose events the caller drops.
-    pub(super) fn abort_statement(&mut self) {
+    pub(super) fn on_aborted(&mut self) {
         self.in_flight = None;
     }
 
-    /// Takes back the events of a statement that failed for a reason unrelated to its rows, such as an outage.
-    pub(super) fn put_back(&mut self, mut events: Vec<Acked>) {
-        // An outage is no evidence that the history table is failing.
+    /// Takes back the events of a statement that failed for a reason unrelated to its rows.
+    pub(super) fn on_outage(&mut self, mut events: Vec<Acked>) {
         for event in &mut events {
-            event.was_history_rejected = false;
+            HistoryRetry::record_unrelated_failure(event);
         }
 
-        // Stuck rows stay stuck. All other events start afresh, even those that were rejected or had given up on their
-        // history row. If that problem remains, the next statement finds it again.
+        // Stuck rows stay stuck. All other events start afresh, even those that were being bisected or had given up on
+        // their history row. If that problem remains, the next statement finds it again.
         let source = self.in_flight.take();
         if source == Some(Source::Stuck) {
             self.stuck.put_back(events);
@@ -204,28 +201,29 @@ impl SettleQueue {
     }
 
     /// Handles a DELETE that the database rejected.
-    pub(super) fn on_delete_rejected(&mut self, mut events: Vec<Acked>, history: History) -> Rejection {
+    ///
+    /// If it had several events, they stay here to be retried in smaller statements. If it had only one, that is the
+    /// offending event. It is returned, and the caller must pass it to [`mark_stuck`](Self::mark_stuck).
+    pub(super) fn on_delete_rejected(&mut self, mut events: Vec<Acked>, history: History) -> Option<Acked> {
         let source = self.in_flight.take();
-
-        // Wherever these events came from, they are retried from `stuck` or `rejected`, which use this size.
-        self.delete_batch_size.failed(events.len());
+        self.retry_batch_size.failed(events.len());
 
         if events.len() == 1 {
-            return Rejection::CausedBy(events.swap_remove(0));
+            return events.pop();
         }
 
         if source == Some(Source::Stuck) {
             self.stuck.put_back(events);
         } else {
-            self.rejected.extend(events.into_iter().map(|event| Rejected { event, history }));
+            self.to_bisect.extend(events.into_iter().map(|event| ToBisect { event, history }));
         }
-        Rejection::CauseUnknown
+        None
     }
 
     /// Handles a DELETE whose copy the history table rejected.
     pub(super) fn on_history_rejected(&mut self, mut events: Vec<Acked>, now: Instant) {
         self.in_flight = None;
-        self.copy_batch_size.failed(events.len());
+        self.waiting_batch_size.failed(events.len());
 
         if events.len() > 1 {
             // Insert them at the front, which is taken last, so that they do not delay the others.
@@ -236,27 +234,18 @@ impl SettleQueue {
     }
 }
 
-/// What is known after the database has rejected a DELETE.
-#[derive(Debug)]
-pub(super) enum Rejection {
-    /// The statement had only this event. The caller must pass it to [`SettleQueue::mark_stuck`].
-    CausedBy(Acked),
-    /// It had several, which stay in the queue to be retried in smaller statements.
-    CauseUnknown,
-}
-
 /// Where the events of a DELETE come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     Stuck,
-    Rejected,
+    ToBisect,
     /// From `waiting`, or from `history_retry`.
     Waiting,
 }
 
 /// An event of a DELETE that the database rejected.
 #[derive(Debug)]
-struct Rejected {
+struct ToBisect {
     event: Acked,
     /// Whether that statement was to copy it to the history table. Its retries do the same.
     history: History,

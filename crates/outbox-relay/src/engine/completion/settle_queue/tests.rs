@@ -66,7 +66,7 @@ fn rejected_history_rows_do_not_affect_other_events() {
         assert_eq!((table.copied.len(), table.lost.len()), (1_029 - count, 0));
         assert!(queue.next_due().is_some_and(|due| due <= begun + HISTORY_TIMEOUT));
         table.settle(&mut queue, begun + HISTORY_TIMEOUT, false, refuses);
-        assert_eq!((table.lost.len(), queue.has_only_stuck_rows(), queue.next_due()), (count, true, None));
+        assert_eq!((table.lost.len(), queue.is_drained_except_stuck(), queue.next_due()), (count, true, None));
     }
 }
 
@@ -81,7 +81,7 @@ fn failed_history_insert_is_retried_once_per_second() {
     assert!(table.statements < 60, "{} statements", table.statements);
     // The history table recovers before the timeout, so every event gets its history row.
     table.settle(&mut queue, begun + 29 * SECOND, false, |_| false);
-    assert_eq!((table.copied.len(), table.lost.len(), queue.has_only_stuck_rows()), (2_900, 0, true));
+    assert_eq!((table.copied.len(), table.lost.len(), queue.is_drained_except_stuck()), (2_900, 0, true));
     // A later rejection starts a new timeout, so its event is retried instead of being deleted without a history row.
     queue.push(unsettled(0));
     table.settle(&mut queue, begun + 40 * SECOND, false, |_| true);
@@ -93,14 +93,14 @@ fn urgent_settle_deletes_events_without_copying_them_to_history_if_the_copy_fail
     let (mut queue, mut table, now) = (SettleQueue::new(), Table::default(), Instant::now());
     (0..20_000).for_each(|id| queue.push(unsettled(id)));
     table.settle(&mut queue, now, true, |_| true);
-    assert_eq!((table.lost.len(), queue.has_only_stuck_rows()), (20_000, true));
+    assert_eq!((table.lost.len(), queue.is_drained_except_stuck()), (20_000, true));
     assert!(table.statements < 60, "{} statements", table.statements);
     // Once one insert into the history table succeeds, later events get history rows again.
     for tenth in 0..20 {
         queue.push(unsettled(i64::from(tenth)));
         table.settle(&mut queue, now + tenth * SECOND / 10, true, |_| false);
     }
-    assert_eq!((table.copied.len(), queue.has_only_stuck_rows()), (10, true));
+    assert_eq!((table.copied.len(), queue.is_drained_except_stuck()), (10, true));
 }
 
 /// Other events keep being acknowledged and settled meanwhile.
@@ -116,7 +116,7 @@ fn event_whose_delete_fails_is_identified_while_other_events_keep_settling() {
             continue;
         }
         refused += 1;
-        if let Rejection::CausedBy(event) = queue.on_delete_rejected(events, history) {
+        if let Some(event) = queue.on_delete_rejected(events, history) {
             assert_eq!(event.confirmed.id, 300);
             break;
         }
@@ -125,7 +125,7 @@ fn event_whose_delete_fails_is_identified_while_other_events_keep_settling() {
     while let Some((events, history)) = queue.begin(now, |_| false) {
         queue.on_deleted(&events, history);
     }
-    assert!(queue.has_only_stuck_rows());
+    assert!(queue.is_drained_except_stuck());
 }
 
 /// A database outage is no evidence that the history is failing.
@@ -137,7 +137,7 @@ fn settle_retried_after_a_database_outage_still_writes_history() {
     queue.on_history_rejected(events, now);
     let (events, history) = queue.begin(now, |_| true).unwrap();
     assert_eq!(history, History::Skip);
-    queue.put_back(events);
+    queue.on_outage(events);
     let (events, history) = queue.begin(now, |_| false).unwrap();
     assert_eq!((events.len(), history, events[0].was_history_rejected), (1, History::Keep, false));
 }
@@ -159,7 +159,7 @@ fn locked_events_are_retried_separately_once_per_second() {
     (0..10).for_each(|id| queue.push(unsettled(id)));
     assert_eq!(settle_past(&mut queue, begun, |id| id < 3), Some((0..10).collect()));
     assert_eq!(queue.next_due(), Some(begun + SECOND));
-    assert!(queue.has_only_stuck_rows() && !queue.is_finished(begun), "the locks may be released soon");
+    assert!(queue.is_drained_except_stuck() && !queue.may_stop(begun), "the locks may be released soon");
     for second in 1..10 {
         let now = begun + second * SECOND;
         queue.push(unsettled(10));
@@ -167,17 +167,17 @@ fn locked_events_are_retried_separately_once_per_second() {
         assert_eq!(settle_past(&mut queue, now, |id| id < 3), Some(vec![10]));
         assert_eq!(settle_past(&mut queue, now, |id| id < 3), None);
         let stale = if now - begun < STALE_AFTER { 0 } else { 3 };
-        assert_eq!((queue.stale_rows(now), queue.is_finished(now)), (stale, stale == 3), "after {second} s");
+        assert_eq!((queue.stale_rows(now), queue.may_stop(now)), (stale, stale == 3), "after {second} s");
     }
     // After a failed statement, locked events are still retried separately from the others.
     let now = begun + 10 * SECOND;
     queue.push(unsettled(10));
     let (events, _) = queue.begin(now, |_| false).unwrap();
-    assert!(queue.has_only_stuck_rows() == queue.waiting.is_empty() && !queue.is_finished(now));
-    queue.put_back(events);
+    assert!(queue.is_drained_except_stuck() == queue.waiting.is_empty() && !queue.may_stop(now));
+    queue.on_outage(events);
     assert_eq!(settle_past(&mut queue, now, |_| false), Some(vec![10]));
     assert_eq!(settle_past(&mut queue, now + SECOND, |_| false), Some(vec![0, 1, 2]));
-    assert!(queue.is_finished(now) && queue.next_due().is_none());
+    assert!(queue.may_stop(now) && queue.next_due().is_none());
 }
 
 #[test]

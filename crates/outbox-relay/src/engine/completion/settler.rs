@@ -1,0 +1,227 @@
+//! *Settles* acknowledged events: deletes their rows, and may copy them to an optional history table.
+//!
+//! [`SettleQueue`] chooses the events of each statement. This module decides when one starts, and applies its result to
+//! the rest of the pipeline. Until its deletion has committed, an event keeps its permit in the *window*, which limits
+//! the events in flight.
+//!
+//! A row is *stuck* if another transaction has locked it, or if the database rejects its DELETE.
+
+use std::time::Duration;
+
+use outbox_core::{Buckets, Confirmed, Envelope, StoreError};
+use tokio::time::Instant;
+
+use super::settle_queue::SettleQueue;
+use crate::engine::command::{Acked, Command, History};
+use crate::engine::context::Context;
+use crate::engine::queue::Load;
+use crate::engine::window::InFlight;
+use crate::telemetry::{BatchTimer, Counters, LogKind};
+
+const LOG_TARGET: &str = "outbox_relay::engine::completion";
+
+/// How long an acknowledged event waits to be settled, unless the window is half full. Events that are acknowledged
+/// one by one then share a commit. If the relay crashes meanwhile, they are published again, but the window limits the
+/// number of those duplicates.
+///
+/// The delay is multiplied by the number of pipelines (routes times relays), so that many pipelines together commit
+/// about as often as one would.
+const LINGER: Duration = Duration::from_millis(100);
+const MAX_LINGER: Duration = Duration::from_secs(1);
+
+/// Takes care of an event from its acknowledgement until its row is deleted.
+#[derive(Debug)]
+pub(super) struct Settler {
+    settles: SettleQueue,
+    /// The current delay before a settle; see [`LINGER`].
+    linger: Duration,
+    /// When that delay ends, if it is running.
+    linger_until: Option<Instant>,
+    /// Why the history table last rejected a statement.
+    history_error: String,
+}
+
+impl Settler {
+    pub(super) fn new() -> Self {
+        Self { settles: SettleQueue::new(), linger: LINGER, linger_until: None, history_error: String::new() }
+    }
+
+    /// Sets the number of pipelines that settle events of this outbox, in all relays.
+    pub(super) fn set_pipelines(&mut self, pipelines: usize) {
+        let pipelines = u32::try_from(pipelines).unwrap_or(u32::MAX);
+        self.linger = LINGER.saturating_mul(pipelines).clamp(LINGER, MAX_LINGER);
+    }
+
+    /// Whether no row is left to delete, apart from any that are stuck.
+    pub(super) fn is_drained_except_stuck(&self) -> bool {
+        self.settles.is_drained_except_stuck()
+    }
+
+    /// Whether no statement is running, and any remaining rows have been stuck for too long to wait for them.
+    pub(super) fn may_stop(&self, now: Instant) -> bool {
+        self.settles.may_stop(now)
+    }
+
+    pub(super) fn long_stuck_count(&self, now: Instant) -> usize {
+        self.settles.stale_rows(now)
+    }
+
+    pub(super) fn linger_until(&self) -> Option<Instant> {
+        self.linger_until
+    }
+
+    pub(super) fn next_retry(&self) -> Option<Instant> {
+        self.settles.next_due()
+    }
+
+    /// Takes an acknowledged event to be settled.
+    pub(super) fn push(&mut self, cx: &mut Context<'_>, InFlight { event, permit }: InFlight) {
+        let Envelope { id, event_id, created_at, .. } = event.envelope;
+
+        Counters::increment(&cx.reporter.counters.published, 1);
+        cx.reporter.counters.recorded.observe_delivery_latency(created_at);
+        cx.reporter.observers.published(&event.envelope);
+
+        // The aggregate's next event may be published at once. It need not wait for the DELETE.
+        cx.queue.finish(&event);
+        cx.recovery.record_finished(id);
+
+        self.linger_until.get_or_insert(cx.now + self.linger);
+        let confirmed = Confirmed { id, event_id, retried: event.has_retry_row, locked: false };
+        self.settles.push(Acked {
+            confirmed,
+            permit,
+            timer: event.timer,
+            was_history_rejected: false,
+            stuck_since: None,
+        });
+    }
+
+    /// Returns the next settle, if one is due. `is_urgent` skips all delays, because the pipeline waits for the result.
+    pub(super) fn poll(&mut self, cx: &Context<'_>, is_urgent: bool) -> Option<Command> {
+        let is_lingering = self.linger_until.is_some_and(|until| cx.now < until);
+        if is_lingering && !is_urgent && !cx.window.is_half_full() {
+            return None;
+        }
+
+        // This is asked only if the history table has rejected a copy, which holds up some events until it recovers.
+        // They must not stall the route, so they are deleted without a history row if the pipeline waits for them, or
+        // if they fill half of the window.
+        let must_give_up_history =
+            |held_up: Load| is_urgent || cx.window.is_half_full_of(held_up.events, held_up.bytes);
+        let (events, history) = self.settles.begin(cx.now, must_give_up_history)?;
+
+        self.linger_until = None;
+        Some(Command::Settle { events, history })
+    }
+
+    /// Lets the next poll settle the acknowledged events without their usual delay.
+    pub(super) fn stop_lingering(&mut self) {
+        self.linger_until = None;
+    }
+
+    /// Frees the events that a statement has deleted, and keeps the locked ones for a retry.
+    pub(super) fn on_committed(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut events: Vec<Acked>,
+        history: History,
+        mut locked_ids: Vec<i64>,
+    ) {
+        locked_ids.sort_unstable();
+        for locked in events.extract_if(.., |acked| locked_ids.binary_search(&acked.confirmed.id).is_ok()) {
+            self.mark_stuck(cx, locked);
+        }
+
+        self.settles.on_deleted(&events, history);
+        tracing::debug!(
+            target: LOG_TARGET,
+            route = cx.config.name,
+            events = events.len(),
+            "deleted acknowledged events"
+        );
+        if history == History::Skip {
+            self.report_history_loss(cx, &events);
+        }
+
+        for acked in events {
+            BatchTimer::record_settle(acked.timer.as_ref(), cx.now);
+            release(cx, acked);
+        }
+    }
+
+    pub(super) fn on_history_rejected(&mut self, cx: &Context<'_>, events: Vec<Acked>, error: &StoreError) {
+        self.settles.on_history_rejected(events, cx.now);
+        self.history_error = error.to_string();
+    }
+
+    /// Retries a rejected DELETE in smaller statements. Once the offending row is known, it is stuck.
+    pub(super) fn on_delete_rejected(
+        &mut self,
+        cx: &mut Context<'_>,
+        events: Vec<Acked>,
+        history: History,
+        error: &StoreError,
+    ) {
+        let Some(offending) = self.settles.on_delete_rejected(events, history) else { return };
+
+        if cx.reporter.take_log_permit(LogKind::Rejections, cx.now) {
+            let Confirmed { id, event_id, .. } = offending.confirmed;
+            tracing::error!(
+                target: LOG_TARGET,
+                route = cx.config.name, id, %event_id, %error,
+                "failed to delete a delivered event; will retry, but a restart or takeover before then causes a \
+                 duplicate"
+            );
+        }
+        self.mark_stuck(cx, offending);
+    }
+
+    /// Drops the events of a settle that found the database restarted or replaced. This pipeline then ends, and the
+    /// next one reads them again, if the new server has them.
+    pub(super) fn on_database_restarted(&mut self, cx: &mut Context<'_>, events: Vec<Acked>) {
+        self.settles.on_aborted();
+        for acked in events {
+            cx.window.release(acked.permit);
+        }
+    }
+
+    /// Takes back the events of a settle that failed for a reason unrelated to its rows.
+    pub(super) fn on_outage(&mut self, events: Vec<Acked>) {
+        self.settles.on_outage(events);
+    }
+
+    /// Gives up the rows of these buckets that have been stuck for long. The next owner publishes their events again.
+    pub(super) fn abandon(&mut self, cx: &mut Context<'_>, buckets: Buckets) {
+        for acked in self.settles.abandon(buckets, cx.now) {
+            release(cx, acked);
+        }
+    }
+
+    /// Retries an event's settle periodically. Meanwhile it counts for less in the window, so publishing goes on.
+    fn mark_stuck(&mut self, cx: &mut Context<'_>, mut acked: Acked) {
+        cx.window.mark_stuck(&mut acked.permit);
+        self.settles.mark_stuck([acked], cx.now);
+    }
+
+    fn report_history_loss(&self, cx: &mut Context<'_>, events: &[Acked]) {
+        Counters::increment(&cx.reporter.counters.history_lost, events.len());
+
+        if cx.reporter.take_log_permit(LogKind::History, cx.now) {
+            tracing::error!(
+                target: LOG_TARGET,
+                route = cx.config.name,
+                events = events.len(),
+                event_id = events.first().map(|acked| acked.confirmed.event_id.to_string()),
+                error = self.history_error,
+                "events were delivered but could not be recorded in the history"
+            );
+        }
+    }
+}
+
+/// Frees an event's permit, and drops the record of its ID, which has kept the row from being read again.
+fn release(cx: &mut Context<'_>, acked: Acked) {
+    cx.window.release(acked.permit);
+    cx.queue.forget(acked.confirmed.id);
+}

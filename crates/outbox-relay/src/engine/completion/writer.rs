@@ -1,0 +1,231 @@
+//! Stores *write-backs*: an event's retry, dead letter, blocked aggregate or change of the crash count.
+//!
+//! [`WriteQueue`] chooses the writes of each statement, and this module applies their results. The rest of an event's
+//! aggregate waits until its write-back has committed. The event then returns to the queue, unless it has left the
+//! outbox.
+//!
+//! A *crash marker* is the exception. It counts a crash against a suspect event before that is sent, because a relay
+//! that crashes cannot count it afterwards. Its event therefore returns to the dispatch stage, to be sent.
+
+use std::sync::Arc;
+
+use outbox_core::{Buckets, Change, Envelope, Ownership, StoreError, WriteBack, WriteBackStatus};
+use tokio::time::Instant;
+
+use super::write_queue::WriteQueue;
+use crate::engine::command::{Command, MarkerResult, MarkerStatus, Purpose, Write, WriteKind};
+use crate::engine::context::Context;
+use crate::engine::event::due_at;
+use crate::engine::window::InFlight;
+use crate::telemetry::{BatchTimer, Counters, LogKind, StoreCall};
+
+const LOG_TARGET: &str = "outbox_relay::engine::completion";
+
+/// Takes care of an event until its write-back has committed.
+#[derive(Debug)]
+pub(super) struct Writer {
+    writes: WriteQueue,
+}
+
+impl Writer {
+    pub(super) fn new() -> Self {
+        Self { writes: WriteQueue::new() }
+    }
+
+    /// Whether no statement is running, and any remaining writes have been rejected or found their row locked.
+    pub(super) fn may_stop(&self) -> bool {
+        self.writes.is_drained()
+    }
+
+    /// The number of writes that the database has rejected, and that wait for a retry.
+    pub(super) fn rejected_count(&self) -> usize {
+        self.writes.rejected_count()
+    }
+
+    /// The number of writes that are *stuck*, because another transaction has locked their row.
+    pub(super) fn stuck_count(&self) -> usize {
+        self.writes.stuck_count()
+    }
+
+    pub(super) fn long_stuck_count(&self, now: Instant) -> usize {
+        self.writes.stale_rows(now)
+    }
+
+    pub(super) fn next_retry(&self) -> Option<Instant> {
+        self.writes.next_due()
+    }
+
+    pub(super) fn push(&mut self, write_back: WriteBack, in_flight: InFlight, kind: WriteKind) {
+        self.writes.push(Write { write_back, in_flight, kind, rejections: 0, stuck_since: None });
+    }
+
+    /// Returns the next statement, if one is due.
+    pub(super) fn poll(&mut self, now: Instant, ownership: &Arc<Ownership>) -> Option<Command> {
+        let writes = self.writes.begin(now)?;
+        Some(Command::WriteBack { ownership: Arc::clone(ownership), writes })
+    }
+
+    /// Moves each event on, according to the status of its write-back.
+    pub(super) fn on_committed(
+        &mut self,
+        cx: &mut Context<'_>,
+        writes: Vec<Write>,
+        statuses: Vec<WriteBackStatus>,
+    ) -> WriteEffects {
+        self.writes.on_resolved();
+        report_database_available(cx);
+
+        let mut effects = WriteEffects::default();
+        for (write, status) in writes.into_iter().zip(statuses) {
+            // The store ignores (*fences*) a write if this relay no longer owns the event.
+            effects.is_lease_lost |= status == WriteBackStatus::Fenced;
+
+            // The event of a crash marker returns to the dispatch stage, whatever the status.
+            if let WriteKind::CrashMarker(purpose) = write.kind {
+                let status = marker_status(status);
+                effects.crash_marker = Some(MarkerResult { in_flight: write.in_flight, purpose, status });
+                continue;
+            }
+
+            match status {
+                WriteBackStatus::Done => apply_committed(cx, write),
+                WriteBackStatus::Gone => cx.remove(write.in_flight),
+                WriteBackStatus::Fenced => cx.requeue(write.in_flight),
+                WriteBackStatus::Locked => {
+                    // The aggregate waits for this write, so its other events are dropped from memory (spilled).
+                    cx.queue.spill_until_written_back(write.in_flight.event.key);
+                    self.writes.mark_stuck(write, cx.now);
+                }
+            }
+        }
+
+        effects
+    }
+
+    /// Handles a statement that the database rejected. Returns `None` if its writes stay here to be retried.
+    pub(super) fn on_rejected(
+        &mut self,
+        cx: &mut Context<'_>,
+        mut writes: Vec<Write>,
+        error: &StoreError,
+    ) -> Option<WriteEffects> {
+        // A crash marker that shares a statement is retried like any other write, until it is alone.
+        if let [only] = writes.as_slice()
+            && let WriteKind::CrashMarker(purpose) = &only.kind
+        {
+            let purpose = purpose.clone();
+            let in_flight = writes.remove(0).in_flight;
+            return Some(self.on_marker_rejected(cx, in_flight, purpose, error));
+        }
+
+        report_database_available(cx);
+
+        // Statements shrink until the offending write fails alone. Its aggregate then waits for it, as for a lock.
+        let jitter = cx.rng.f64();
+        if let Some(offending) = self.writes.on_rejected(writes, cx.now, jitter) {
+            cx.queue.spill_until_written_back(offending.in_flight.event.key);
+            log_rejected_write(cx, offending, error);
+        }
+        None
+    }
+
+    /// The whole route waits for a crash marker, so a rejected one is not retried here. The dispatch stage postpones
+    /// the event instead, and goes on with others.
+    fn on_marker_rejected(
+        &mut self,
+        cx: &mut Context<'_>,
+        in_flight: InFlight,
+        purpose: Purpose,
+        error: &StoreError,
+    ) -> WriteEffects {
+        let error = format!("cannot record the attempt required for crash isolation: {error}");
+        cx.log_event(&in_flight.event, "refused", &error, "event deferred; will retry");
+
+        self.writes.on_resolved();
+        report_database_available(cx);
+
+        let marker = MarkerResult { in_flight, purpose, status: MarkerStatus::NotStored };
+        WriteEffects { is_lease_lost: false, crash_marker: Some(marker) }
+    }
+
+    /// Takes back the writes of a statement that failed for a reason unrelated to its rows.
+    pub(super) fn on_outage(&mut self, writes: Vec<Write>) {
+        self.writes.on_outage(writes);
+    }
+
+    /// Gives up the stuck and rejected writes of these buckets.
+    pub(super) fn abandon(&mut self, cx: &mut Context<'_>, buckets: Buckets) {
+        for write in self.writes.abandon(buckets) {
+            cx.requeue(write.in_flight);
+        }
+    }
+}
+
+/// What a statement of write-backs means for the other stages.
+#[derive(Debug, Default)]
+pub(in crate::engine) struct WriteEffects {
+    /// Whether the store ignored a write, because this relay no longer owns its event.
+    pub(in crate::engine) is_lease_lost: bool,
+    pub(in crate::engine) crash_marker: Option<MarkerResult>,
+}
+
+/// Clears the reported error of write-backs. Even a rejection shows that the database is available. It does not
+/// reset the backoff between failed calls to the store.
+fn report_database_available(cx: &mut Context<'_>) {
+    cx.reporter.clear_store_error(StoreCall::WriteBack);
+}
+
+fn marker_status(status: WriteBackStatus) -> MarkerStatus {
+    match status {
+        WriteBackStatus::Done => MarkerStatus::Stored,
+        WriteBackStatus::Gone => MarkerStatus::EventGone,
+        WriteBackStatus::Fenced | WriteBackStatus::Locked => MarkerStatus::NotStored,
+    }
+}
+
+fn log_rejected_write(cx: &mut Context<'_>, write: &Write, error: &StoreError) {
+    if cx.reporter.take_log_permit(LogKind::Rejections, cx.now) {
+        let Envelope { id, event_id, event_type, aggregate_type, aggregate_id, .. } = &write.in_flight.event.envelope;
+        tracing::error!(
+            target: LOG_TARGET,
+            route = cx.config.name, id, %event_id, event_type, aggregate_type, aggregate_id,
+            attempt = write.write_back.attempts, kind = write.write_back.kind, %error,
+            "failed to record the outcome of an event; its aggregate waits while the write is retried"
+        );
+    }
+}
+
+/// Applies a committed write-back to its event, which then returns to the queue unless it is a dead letter.
+///
+/// The store keeps the failures of an event that is still in the outbox in a separate table, as its *retry row*.
+fn apply_committed(cx: &mut Context<'_>, write: Write) {
+    let Write { write_back, mut in_flight, .. } = write;
+    let event = &mut in_flight.event;
+    let counters = &cx.reporter.counters;
+
+    cx.reporter.observers.wrote_back(&event.envelope, &write_back);
+
+    match write_back.change {
+        Change::Dead => {
+            Counters::increment(&counters.dead_letters, 1);
+            counters.recorded.count_dead_letter(write_back.kind);
+            BatchTimer::record_settle(event.timer.as_ref(), cx.now);
+            cx.remove(in_flight);
+            return;
+        }
+        Change::Block => {
+            Counters::increment(&counters.blocked, 1);
+            event.has_retry_row = true;
+            event.block(cx.now);
+        }
+        Change::Retry { delay } => {
+            event.has_retry_row = true;
+            // The delay starts after the commit, so the retry is never earlier than the due time in the database.
+            event.not_before = Some(due_at(delay, cx.now));
+        }
+        // This change clears a crash marker. The retry row remains only if the event has also used an attempt.
+        Change::Acquit => event.has_retry_row = event.attempts > 0,
+    }
+
+    cx.requeue(in_flight);
+}

@@ -1,0 +1,36 @@
+//! Tracks the *failover check*: a read that shows whether the queued events come from a server that has been replaced.
+//!
+//! Any read fails if the database has been restarted or replaced, so the check only has to succeed.
+
+/// The progress of the check.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum FailoverCheck {
+    NotNeeded,
+    Due,
+    /// The read has been sent. If it fails, `Pipeline::handle` makes the check due again, as after any failed read.
+    Sent,
+}
+
+impl FailoverCheck {
+    /// Begins the check if it is due, and returns whether the caller must now send it.
+    pub(super) fn try_begin(&mut self) -> bool {
+        let is_due = *self == Self::Due;
+        if is_due {
+            *self = Self::Sent;
+        }
+        is_due
+    }
+
+    pub(super) fn cancel_if_due(&mut self) {
+        if *self == Self::Due {
+            *self = Self::NotNeeded;
+        }
+    }
+
+    /// Ends a check that was sent. A read that began before the check was due proves nothing.
+    pub(super) fn record_successful_read(&mut self) {
+        if *self == Self::Sent {
+            *self = Self::NotNeeded;
+        }
+    }
+}

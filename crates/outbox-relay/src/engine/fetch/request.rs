@@ -1,0 +1,44 @@
+//! Builds the request for each kind of read.
+//!
+//! The *lane*, the store's cursor, remembers the events that it has returned, so as not to return them twice. Every
+//! request therefore also tells it which events have left memory since the previous request.
+
+use outbox_core::{ReadRequest, ReadScope};
+
+use crate::engine::context::Context;
+use crate::engine::queue::Reload;
+use crate::telemetry::Counters;
+
+/// Asks for up to `max_events` new events, or for fewer if this outbox shares its limits with others.
+pub(super) fn forward_read(cx: &mut Context<'_>, max_events: usize) -> ReadRequest {
+    let max_events = cx.quota.event_limit(max_events);
+    let max_bytes = cx.quota.byte_limit(cx.config.max_batch_bytes);
+    build(cx, ReadScope::Forward, max_events, max_bytes)
+}
+
+/// Asks for one new event, only to see whether the read succeeds. The queue may have no space for more.
+pub(super) fn failover_check(cx: &mut Context<'_>) -> ReadRequest {
+    let max_events = 1;
+    let max_bytes = cx.quota.byte_limit(cx.config.max_batch_bytes);
+    build(cx, ReadScope::Forward, max_events, max_bytes)
+}
+
+/// Asks for events that the queue has *spilled*: dropped from memory for lack of space.
+pub(super) fn reload(cx: &mut Context<'_>, reload: &Reload) -> ReadRequest {
+    let scope = ReadScope::Keys { keys: reload.aggregates.clone(), after: reload.after, through: reload.through };
+    let max_bytes = cx.queue.max_reload_bytes();
+    build(cx, scope, reload.max_events, max_bytes)
+}
+
+/// Moves the queue's record of the events that have left memory into a request, which must therefore be sent.
+fn build(cx: &mut Context<'_>, scope: ReadScope, max_events: usize, max_bytes: usize) -> ReadRequest {
+    let spilled = cx.queue.take_newly_spilled();
+    cx.recovery.record_spilled(&spilled);
+    Counters::increment(&cx.reporter.counters.spilled, spilled.len());
+
+    let deleted_or_released = cx.queue.take_forgotten();
+    // The lane may skip these aggregates, because their events would only be spilled.
+    let unwanted = cx.queue.unwanted();
+
+    ReadRequest { scope, max_events, max_bytes, forget: deleted_or_released, dropped: spilled, unwanted }
+}
