@@ -6,7 +6,9 @@
 
 mod combine;
 mod destination;
+mod failure;
 mod progress;
+mod responses;
 
 use std::borrow::Cow;
 use std::collections::HashSet;
@@ -23,6 +25,7 @@ use outbox_core::{
 
 use self::destination::{BatchPanic, Destination};
 use self::progress::{Acks, Progress};
+use self::responses::{Responses, Sent};
 use super::method::Method;
 use crate::engine::MAX_PROBE_TIMEOUT;
 
@@ -115,19 +118,20 @@ impl FanOut {
     async fn publish_to_all(&self, events: &[Envelope], method: Method) -> PublishReport {
         let responses = self.collect_responses(events, method).await;
 
+        // For events A and B of one aggregate, an ordered call must not confirm B if A has failed. The destinations
+        // cannot ensure that: if `progress` was full and has forgotten only the acknowledgement of A, then A is sent
+        // again alone, and may fail although B is complete.
         let is_ordered = method == Method::PublishInOrder || self.capabilities.keeps_order_in_batch;
         let mut failed_aggregates = HashSet::new();
+
         let mut outcomes: Vec<Outcome> = Vec::with_capacity(events.len());
         for (event, Responses { acks, failures }) in events.iter().zip(responses) {
             let aggregate = (&event.aggregate_type, &event.aggregate_id);
-            let outcome = match self.combined_error(event, failures) {
+            let outcome = match failure::combined_error(self, event, failures) {
                 Some(error) => {
                     failed_aggregates.insert(aggregate);
                     Err(error)
                 }
-                // An ordered call must not confirm an event if an earlier one of its aggregate has failed. Consider a
-                // destination that has acknowledged both. If `progress` was full and has evicted the first
-                // acknowledgement, the first event is sent again alone. It may then fail, while the second is complete.
                 None if is_ordered && failed_aggregates.contains(&aggregate) => Err(PublishError::deferred()),
                 None => Ok(acks.receipt()),
             };
@@ -143,27 +147,14 @@ impl FanOut {
     async fn collect_responses(&self, events: &[Envelope], method: Method) -> Vec<Responses<'_>> {
         let earlier_acks = self.progress.recall(events);
         let calls = (0..self.destinations.len()).map(|index| self.send(index, events, &earlier_acks, method));
-        let by_destination = join_all(calls).await;
+        let results: Result<Vec<Sent>, BatchPanic> = join_all(calls).await.into_iter().collect();
 
-        let mut by_event: Vec<_> =
-            earlier_acks.into_iter().map(|acks| Responses { acks, failures: Vec::new() }).collect();
-        for (destination_index, call_result) in by_destination.into_iter().enumerate() {
-            let destination = &self.destinations[destination_index];
-            let Sent { event_indexes, outcomes } = match call_result {
-                Ok(sent) => sent,
-                // The panic was caught so that the other destinations could finish. Passing it on now makes the relay
-                // resend each event alone, to find the one that causes it.
-                Err(BatchPanic { message }) => resume_unwind(Box::new(message)),
-            };
-
-            for (event_index, outcome) in event_indexes.into_iter().zip(outcomes) {
-                match outcome {
-                    Ok(receipt) => by_event[event_index].acks.insert(destination_index, &receipt),
-                    Err(error) => by_event[event_index].failures.push(Failure { destination, error }),
-                }
-            }
+        match results {
+            Ok(sent) => responses::by_event(&self.destinations, sent, earlier_acks),
+            // The panic was caught so that the other destinations could finish. Passing it on now makes the relay
+            // resend each event alone, to find the one that causes it.
+            Err(BatchPanic { message }) => resume_unwind(Box::new(message)),
         }
-        by_event
     }
 
     /// Sends one destination the events that it has not acknowledged. `earlier_acks` has one entry per event.
@@ -187,36 +178,6 @@ impl FanOut {
         // Remember these at once, because the relay may cancel the call while another destination is still busy.
         self.progress.remember(destination_index, acknowledged(&batch, &outcomes));
         Ok(Sent { event_indexes, outcomes })
-    }
-
-    /// Returns one error for all of an event's failures, or `None` if it has none.
-    fn combined_error(&self, event: &Envelope, failures: Vec<Failure<'_>>) -> Option<PublishError> {
-        let is_only_failure = failures.len() == 1;
-
-        let mut errors = Vec::with_capacity(failures.len());
-        for Failure { destination, mut error } in failures {
-            // An ambiguous error, such as HTTP 500, may be the fault of the event or of the destination. The relay
-            // decides by whether other events succeed on the same topic of that destination, so it needs that topic. An
-            // error has room for only one, so it gets none if several destinations have failed.
-            if is_only_failure && error.is_ambiguous() {
-                error = error.with_destination_topic(&destination.labelled_topic(event));
-            }
-
-            error = self.translate_topic_to_pause(error, event, destination);
-
-            // For the operator, the message starts with the destination's name.
-            errors.push(destination.label(error));
-        }
-
-        combine::errors(errors)
-    }
-
-    /// If the error asks the relay to pause the event's topic, replaces the destination's topic with the fan-out's.
-    ///
-    /// The relay knows only the latter. For example, `orders` becomes `old: orders, new: orders`.
-    fn translate_topic_to_pause(&self, error: PublishError, event: &Envelope, failed: &Destination) -> PublishError {
-        let pauses_topic_of_event = error.topic().is_some_and(|paused| failed.publisher.topic(event) == paused);
-        if pauses_topic_of_event { error.with_topic(self.topic(event)) } else { error }
     }
 }
 
@@ -294,27 +255,6 @@ impl Publisher for FanOut {
     async fn close(&self) {
         join_all(self.destinations.iter().map(|destination| destination.publisher.close())).await;
     }
-}
-
-/// The events that one destination was sent, and what it said about them.
-#[derive(Default)]
-struct Sent {
-    /// The index of each of these events in the fan-out's own batch.
-    event_indexes: Vec<usize>,
-    /// One for each of `event_indexes`.
-    outcomes: Vec<Outcome>,
-}
-
-/// What the destinations have said about one event.
-struct Responses<'a> {
-    /// The destinations that have acknowledged the event, in this call or an earlier one.
-    acks: Acks,
-    failures: Vec<Failure<'a>>,
-}
-
-struct Failure<'a> {
-    destination: &'a Destination,
-    error: PublishError,
 }
 
 /// Validates a destination's name, given the names before it.
