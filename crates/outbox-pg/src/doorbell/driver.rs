@@ -1,27 +1,31 @@
-//! Runs the doorbell's [state machine](super::state) on one listening session.
+//! Runs the doorbell's state machine on one listening session, so that an idle relay can sleep instead of polling.
 //!
-//! A producer takes the *doorbell lock* in shared mode for its transaction. If it cannot, because some relay holds the
-//! lock exclusively, it sends a notification when it commits. The relay cycles through these states:
+//! A relay reads events through its *routes*. A producer takes the *doorbell lock* in shared mode for its transaction.
+//! If it cannot, because some relay holds the lock exclusively, it sends a notification when it commits.
 //!
-//! 1. `Awake`: its routes poll, until their reads find no events and they are *idle*.
-//! 2. `Locking`: it tries the lock. If producers have it, the relay is `Awake` again. If another relay has it, this one
-//!    goes on as if it had succeeded, because notifications reach all relays.
-//! 3. `Verifying`: each route reads once more, for the commits that came before the lock and did not notify.
-//! 4. `Asleep`: it waits for a notification. A periodic *fallback poll* covers a notification that was lost.
+//! | State | What the relay does | Usual next state |
+//! |---|---|---|
+//! | `Awake` | Its routes poll, until they find no events and so are *idle*. | `Locking` |
+//! | `Locking` | It tries the lock. If another relay has it, that will do: all relays are notified. | `Verifying` |
+//! | `Verifying` | Its routes make the reads that it has requested, until they are idle. | `Asleep` |
+//! | `Asleep` | It waits for a notification. In case one is lost, it makes a periodic *fallback poll*. | See below |
+//! | `Unlocking` | It releases the lock. Its routes already poll again, so this counts as awake too. | `Awake` |
 //!
 //! Notifications slow producers down, so what follows one depends on the commit rate. At a low rate, the lock stays
-//! held and the relay returns to `Verifying`. At a high rate, it releases the lock (`Unlocking`) and is `Awake` again.
+//! held and the relay returns to `Verifying`. At a high rate, it *wakes*: through `Unlocking` if it has the lock.
 
 use std::time::Duration;
 
-use outbox_core::{Backoff, Beat, WakeCause};
+use outbox_core::{Backoff, WakeCause};
 use tokio::time::{Instant, sleep, timeout};
 
+use super::fallback::FallbackSchedule;
 use super::hint::Hint;
 use super::listener::{ListenError, Listener, Notification};
 use super::notify_rate::{NotifyRate, POLLING_SAMPLE};
 use super::routes::{ReadUntil, Routes};
 use super::state::{Holder, Input, LockResult, State};
+use super::unseen_events::UnseenEvents;
 
 /// At a high commit rate, the time for which routes must stay idle before the relay tries to sleep. Sleeping between
 /// frequent commits would make each of them notify.
@@ -34,19 +38,18 @@ const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::f
 /// If the listening session does not respond within this time, it may be dead, so the routes poll until it does.
 const SLOW_RESPONSE: Duration = Duration::from_millis(100);
 
-/// Does the I/O that each state calls for, and feeds the results to the state machine.
+/// Does the I/O that each state calls for, and passes the result to the state machine as an `Input`.
 pub(super) struct Driver<'a> {
     routes: &'a Routes,
     listener: Listener,
     state: State,
-    reason_for_reads: ReasonForReads,
     rate: NotifyRate,
     fallback: FallbackSchedule,
+    unseen_events: UnseenEvents<'a>,
+    /// Whether a commit notification has arrived since the routes were last idle, which shows that producers notify.
+    is_notified_since_idle: bool,
     /// The step of [`BUSY_BACKOFF`], counted from 1.
     busy_backoff_step: u32,
-    /// The routes count their *nonempty* reads, those that have found events. This is that count when the driver last
-    /// looked, so a higher one means new events.
-    seen_nonempty_reads: u64,
 }
 
 impl<'a> Driver<'a> {
@@ -55,11 +58,11 @@ impl<'a> Driver<'a> {
             routes,
             listener,
             state: State::Awake,
-            reason_for_reads: ReasonForReads::Routine,
             rate: NotifyRate::default(),
             fallback: FallbackSchedule::starting_now(fallback),
+            unseen_events: UnseenEvents::new(routes),
+            is_notified_since_idle: false,
             busy_backoff_step: 1,
-            seen_nonempty_reads: routes.nonempty_reads(),
         }
     }
 
@@ -76,91 +79,79 @@ impl<'a> Driver<'a> {
     async fn next_input(&mut self) -> Result<Input, ListenError> {
         match self.state {
             State::Awake => self.wait_while_awake().await,
-            State::Locking => self.try_lock().await,
+            State::Locking => self.attempt_lock().await,
             State::Verifying(holder) | State::Asleep(holder) => self.wait_while_locked(holder).await,
             State::Unlocking => self.unlock().await,
         }
     }
 
-    /// Moves to the next state, and tells the routes what it requires of them.
+    /// Moves to the next state. The routes poll for as long as the relay is awake.
     fn apply(&mut self, input: Input) {
-        let reason = self.reason_for_reads.next(input);
-        let previous = self.state;
-        let next = if self.can_handle_events_without_waking(reason) {
-            previous.next(input.without_waking())
-        } else {
-            previous.next(input)
-        };
+        let was_awake = self.state.is_awake();
+        self.state = self.state.next(input);
+        let is_awake = self.state.is_awake();
 
-        self.reason_for_reads = reason;
-        self.state = next;
-
-        if next.is_awake() && !previous.is_awake() {
+        if is_awake && !was_awake {
             self.routes.start_polling(WakeCause::Doorbell);
-        } else if !next.is_awake() && previous.is_awake() {
+        } else if was_awake && !is_awake {
             self.routes.stop_polling();
         }
-
-        // These two inputs look for commits that have not notified, which may belong to any route.
-        let must_all_routes_read = matches!(input, Input::LockAttempted(_) | Input::FallbackPollDue);
-        if must_all_routes_read && matches!(next, State::Verifying(_)) {
-            self.routes.request_read_from_all(reason.read_until());
-        }
     }
 
-    /// Whether the relay can go on relying on notifications, and leave the lock held, although events arrive.
-    fn can_handle_events_without_waking(&self, reason: ReasonForReads) -> bool {
-        // If events appear without a notification, producers may have stopped notifying.
-        if reason != ReasonForReads::CommitNotified {
-            return false;
-        }
-
-        // Frequent notifications would slow producers down.
-        if !self.rate.is_low() {
-            return false;
-        }
-
-        // A relay that owns no buckets (shares of the outbox) reads nothing, so it has no reason to keep the lock.
-        self.routes.has_buckets()
-    }
-
-    /// Waits until the routes are idle.
-    ///
-    /// An awake relay ignores notifications, so it cannot time them. While the commit rate is high, it estimates from
-    /// the routes' reads instead whether the rate has fallen.
+    /// Waits until the routes are idle. While the commit rate is high, this also keeps checking whether it has fallen.
     async fn wait_while_awake(&mut self) -> Result<Input, ListenError> {
+        // An awake relay discards notifications, so it cannot time them.
         self.rate.stop_measuring();
+
         loop {
-            let count_before = self.routes.nonempty_reads();
-            let linger = if self.rate.is_low() { Duration::ZERO } else { LINGER };
+            let is_rate_high = !self.rate.is_low();
+            let linger = if is_rate_high { LINGER } else { Duration::ZERO };
+            let reads_before = self.routes.nonempty_reads();
 
             tokio::select! {
-                () = self.routes.until_idle(linger) => return Ok(Input::Idle),
-                lost = self.listener.discard_notifications() => return Err(lost),
-                () = sleep(POLLING_SAMPLE), if !self.rate.is_low() => {
-                    // These routes see only their share of the events, so the estimate needs the size of that share.
-                    let new_nonempty_reads = self.routes.nonempty_reads() - count_before;
-                    self.rate.record_polling(new_nonempty_reads, self.routes.mean_buckets());
-                }
+                () = self.routes.until_idle(linger) => return Ok(self.on_idle()),
+                error = self.listener.discard_notifications() => return Err(error),
+                () = sleep(POLLING_SAMPLE), if is_rate_high => self.sample_rate(reads_before),
             }
         }
     }
 
-    async fn try_lock(&mut self) -> Result<Input, ListenError> {
+    /// Estimates the commit rate from how many reads have found events since that count was `reads_before`.
+    fn sample_rate(&mut self, reads_before: u64) {
+        let reads = self.routes.nonempty_reads() - reads_before;
+
+        // Relays divide the outbox into *buckets*, and this one sees only the commits in its share of them.
+        let share = self.routes.mean_buckets();
+        self.rate.record_polling(reads, share);
+    }
+
+    async fn attempt_lock(&mut self) -> Result<Input, ListenError> {
         let result = poll_routes_if_slow(self.routes, self.listener.try_lock()).await?;
 
-        // Mark the events found so far as seen, so that they do not wake the relay as soon as the lock is held.
-        let seen_before = self.seen_nonempty_reads;
-        self.mark_events_seen();
+        // The events found so far must not wake the relay as soon as the lock is held.
+        let has_found_events = self.unseen_events.mark_seen();
 
-        if result == LockResult::HeldByProducers {
-            self.rate.record_lock_conflict();
-
-            let has_found_events = self.seen_nonempty_reads != seen_before;
-            self.busy_backoff_step = if has_found_events { 1 } else { self.busy_backoff_step.saturating_add(1) };
-            sleep(BUSY_BACKOFF.delay(self.busy_backoff_step)).await;
+        match result {
+            // The commits before the lock was taken have not notified.
+            LockResult::Acquired | LockResult::HeldByRelay => self.request_read_from_all_routes(),
+            LockResult::HeldByProducers => {
+                self.rate.record_lock_conflict();
+                self.back_off(has_found_events).await;
+            }
         }
         Ok(Input::LockAttempted(result))
+    }
+
+    async fn back_off(&mut self, has_found_events: bool) {
+        self.busy_backoff_step = if has_found_events { 1 } else { self.busy_backoff_step.saturating_add(1) };
+        sleep(BUSY_BACKOFF.delay(self.busy_backoff_step)).await;
+    }
+
+    /// Looks for commits that have not notified, which may belong to any route.
+    fn request_read_from_all_routes(&self) {
+        // While producers notify, one read to the end of the table is enough. A commit that it misses will notify.
+        let until = if self.is_notified_since_idle { ReadUntil::EndOfTable } else { ReadUntil::Empty };
+        self.routes.request_read_from_all(until);
     }
 
     async fn unlock(&mut self) -> Result<Input, ListenError> {
@@ -168,47 +159,50 @@ impl<'a> Driver<'a> {
         Ok(Input::Unlocked)
     }
 
-    fn has_unseen_events(&self) -> bool {
-        self.routes.nonempty_reads() != self.seen_nonempty_reads
-    }
-
-    fn mark_events_seen(&mut self) {
-        self.seen_nonempty_reads = self.routes.nonempty_reads();
-    }
-
     /// Waits for the routes' reads, a notification or the fallback poll, whichever comes first. `holder` has the lock.
     async fn wait_while_locked(&mut self, holder: Holder) -> Result<Input, ListenError> {
         self.rate.start_measuring(Instant::now());
-        let is_verifying = matches!(self.state, State::Verifying(_));
 
         tokio::select! {
-            () = self.routes.until_nonempty_reads_exceed(self.seen_nonempty_reads) => Ok(self.on_events_found()),
-            () = self.routes.until_idle(Duration::ZERO), if is_verifying => {
-                // If a route has found events and then become idle, the branch above is ready too. `select!` picks
-                // either at random, so this one must not miss the events.
-                Ok(if self.has_unseen_events() { self.on_events_found() } else { Input::Idle })
-            }
-            notification = self.listener.recv(holder) => match notification? {
-                Notification::Commit(hint) => self.on_commit(&hint).await,
-                Notification::Release => {
-                    // The other relay probably released the lock because of a high commit rate. Assume the same rate
-                    // here, so that each relay need not measure it again.
-                    self.rate.assume_high_rate();
-                    Ok(Input::ReleaseNotified)
-                }
-            },
+            () = self.unseen_events.until_any_exist() => Ok(self.on_events_found()),
+            () = self.routes.until_idle(Duration::ZERO), if self.state.is_verifying() => Ok(self.on_reads_finished()),
+            notification = self.listener.recv(holder) => self.on_notification(notification?).await,
             // A slow destination can delay one route's read for a long time, so this also runs while verifying.
             () = sleep(self.fallback.time_until_next()) => self.on_fallback_due(holder).await,
         }
     }
 
     fn on_events_found(&mut self) -> Input {
-        self.mark_events_seen();
-        Input::EventsFound
+        self.unseen_events.mark_seen();
+        self.avoid_waking_if_possible(Input::EventsFound)
     }
 
-    /// Asks the routes that a commit notification concerns to read, and updates the estimate of the commit rate.
+    fn on_reads_finished(&mut self) -> Input {
+        // A route may have found events and then become idle. `select!` then picks either branch at random.
+        if self.unseen_events.exist() { self.on_events_found() } else { self.on_idle() }
+    }
+
+    fn on_idle(&mut self) -> Input {
+        self.is_notified_since_idle = false;
+        Input::Idle
+    }
+
+    async fn on_notification(&mut self, notification: Notification) -> Result<Input, ListenError> {
+        match notification {
+            Notification::Commit(hint) => self.on_commit(&hint).await,
+            Notification::Release => {
+                // The other relay probably released the lock because of a high commit rate. Assume the same rate here,
+                // so that each relay need not measure it again.
+                self.rate.assume_high_rate();
+                Ok(Input::ReleaseNotified)
+            }
+        }
+    }
+
+    /// Asks the routes that may own the commit's event to read, and updates the estimate of the commit rate.
     async fn on_commit(&mut self, hint: &Hint) -> Result<Input, ListenError> {
+        self.is_notified_since_idle = true;
+
         // Each route that reads adds to the cost of a commit, so the estimate weighs the commit by their number.
         let reader_count = self.routes.request_read_from_owners(hint);
 
@@ -216,10 +210,13 @@ impl<'a> Driver<'a> {
         let now = Instant::now();
         let is_new_commit = self.rate.record_commit_if_new(now, hint.transaction, reader_count);
 
-        if is_new_commit && self.rate.is_contention_check_due(now) && self.state.holds_lock() {
+        // Only the lock's holder can stop the notifications, so only it checks whether they hold producers up.
+        let is_own_lock = self.state.holds_lock();
+        if is_own_lock && is_new_commit && self.rate.is_contention_check_due(now) {
             self.check_contention(now).await?;
         }
-        Ok(Input::CommitNotified)
+
+        Ok(self.avoid_waking_if_possible(Input::CommitNotified))
     }
 
     /// Finds out whether the commit rate looks low only because producers queue up to notify.
@@ -233,70 +230,43 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// Normally starts a fallback poll, after testing the session if that has been quiet for long.
-    ///
-    /// If another relay has the lock, a new lock attempt takes the place of that test. It also shows whether the other
-    /// relay is still the holder.
+    /// `EventsFound` and `CommitNotified` wake the relay. If it can go on relying on notifications, this replaces
+    /// either with `EventsAtLowRate`, which leads to `Verifying` and leaves the lock held.
+    fn avoid_waking_if_possible(&self, input: Input) -> Input {
+        if self.can_rely_on_notifications() { input.without_waking() } else { input }
+    }
+
+    fn can_rely_on_notifications(&self) -> bool {
+        // If events appear without a notification, producers may have stopped notifying.
+        if !self.is_notified_since_idle {
+            return false;
+        }
+
+        // Frequent notifications would slow producers down.
+        if !self.rate.is_low() {
+            return false;
+        }
+
+        // A relay without a share of the outbox reads nothing, so it has no reason to keep the lock.
+        self.routes.has_buckets()
+    }
+
+    /// Starts a fallback poll. If the session has been quiet for long, it is tested first.
     async fn on_fallback_due(&mut self, holder: Holder) -> Result<Input, ListenError> {
+        // Under another relay's lock, the test is a new lock attempt, which also shows whether that relay still has it.
         if holder == Holder::OtherRelay && self.listener.is_health_check_due() {
-            return Ok(Input::HolderUnconfirmed);
+            return Ok(Input::HolderUnconfirmed); // leads to `Locking`
         }
 
         poll_routes_if_slow(self.routes, self.listener.check_health_if_due()).await?;
+        self.request_read_from_all_routes();
         Ok(Input::FallbackPollDue)
-    }
-}
-
-/// Why the routes have been reading since they were last idle.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum ReasonForReads {
-    /// They poll, or read in case a commit has not notified. They go on until a read is empty.
-    Routine,
-    /// A commit notification has arrived. Producers evidently notify, so one read to the end of the table is enough.
-    CommitNotified,
-}
-
-impl ReasonForReads {
-    const fn next(self, input: Input) -> Self {
-        match input {
-            Input::CommitNotified => Self::CommitNotified,
-            Input::Idle => Self::Routine,
-            _ => self,
-        }
-    }
-
-    const fn read_until(self) -> ReadUntil {
-        match self {
-            Self::Routine => ReadUntil::Empty,
-            Self::CommitNotified => ReadUntil::EndOfTable,
-        }
-    }
-}
-
-/// The times of the fallback polls.
-///
-/// A notification can wake all relays at once, after which ordinary timers would fire together. This schedule fires at
-/// a fixed random offset within each interval instead.
-struct FallbackSchedule {
-    started: Instant,
-    beat: Beat,
-}
-
-impl FallbackSchedule {
-    fn starting_now(interval: Duration) -> Self {
-        Self { started: Instant::now(), beat: Beat::new(interval, fastrand::f64()) }
-    }
-
-    fn time_until_next(&self) -> Duration {
-        // A `Beat` calls the time until it next fires its `pause`.
-        self.beat.pause(self.started.elapsed())
     }
 }
 
 /// Awaits a response from the listening session, and lets the routes poll while it is late.
 ///
-/// Do not call this while the relay is awake. Its routes must then go on polling, and the final `stop_polling` would
-/// end that.
+/// This stops their polling afterwards, so it is only for the states without any: `Locking`, `Verifying` and `Asleep`.
 async fn poll_routes_if_slow<T>(routes: &Routes, response: impl Future<Output = T>) -> T {
     let mut response = std::pin::pin!(response);
     if let Ok(response) = timeout(SLOW_RESPONSE, &mut response).await {

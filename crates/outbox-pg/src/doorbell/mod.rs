@@ -77,8 +77,8 @@
 //!   disabled trigger and a replaced table.
 //! - If the relay's own session fails, its routes poll until it has reconnected.
 //! - A read lists the events that the route has fetched and not yet deleted, in order to exclude them. With more than
-//!   `MAX_EXCLUDED` in `reader::cursor`, it stops at the row ID that earlier reads have reached. An empty result then
-//!   does not rule out newer events, which the fallback poll finds.
+//!   `MAX_EXCLUDED` in `reader::cursor::bounds`, it stops at the row ID that earlier reads have reached. An empty
+//!   result then does not rule out newer events, which the fallback poll finds.
 //!
 //! PostgreSQL refuses to prepare a transaction that has notified, so two-phase commit cannot be used with the doorbell.
 //!
@@ -87,16 +87,19 @@
 //! - `state` holds the state machine for steps 3 to 8. Its tests search every interleaving with the fallback poll
 //!   disabled.
 //! - `driver` runs the state machine, and `listener` is its database session.
+//! - `fallback` schedules the fallback polls, and `unseen_events` tells the driver that a route has found events.
 //! - `routes` tracks which routes are idle, and `wakeup` makes each route wait between its reads.
 //! - `hint` says which routes a notification concerns.
 //! - `notify_rate` decides whether the commit rate is low.
 
 mod driver;
+mod fallback;
 mod hint;
 mod listener;
 mod notify_rate;
 mod routes;
 mod state;
+mod unseen_events;
 mod wakeup;
 
 use std::convert::Infallible;

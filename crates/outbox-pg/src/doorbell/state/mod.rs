@@ -67,6 +67,11 @@ impl State {
         matches!(self, Self::Verifying(Holder::ThisRelay) | Self::Asleep(Holder::ThisRelay))
     }
 
+    #[must_use]
+    pub(super) const fn is_verifying(self) -> bool {
+        matches!(self, Self::Verifying(_))
+    }
+
     /// Whether the routes poll on their own.
     #[must_use]
     pub(super) const fn is_awake(self) -> bool {
