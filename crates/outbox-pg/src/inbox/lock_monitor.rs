@@ -58,7 +58,7 @@ impl LockMonitor {
         // the `JoinSet` aborts them.
         let (check_sender, last_check) = watch::channel(Instant::now());
         let mut checks = JoinSet::new();
-        checks.spawn(self.clone().check_until_blocked(transaction.process, check_sender));
+        checks.spawn(self.clone().check_until_blocked(transaction.backend_pid, check_sender));
 
         loop {
             // If the last check has expired, for example because this process has stalled, the handler may already
@@ -78,12 +78,12 @@ impl LockMonitor {
         }
     }
 
-    /// Checks the backend `process` periodically, and sends `last_check` the start of each check that found no wait.
-    async fn check_until_blocked(self, process: i32, last_check: watch::Sender<Instant>) -> LockWait {
+    /// Checks the backend periodically, and sends `last_check` the start of each check that found no wait.
+    async fn check_until_blocked(self, backend_pid: i32, last_check: watch::Sender<Instant>) -> LockWait {
         loop {
             sleep(INTERVAL).await;
             let started = Instant::now();
-            let is_waiting = statement::query(include_str!("sql/group_waiting.sql")).bind(process);
+            let is_waiting = statement::query(include_str!("sql/group_waiting.sql")).bind(backend_pid);
             match self.ask(is_waiting).await {
                 Ok(false) => {}
                 Ok(true) => return LockWait::Seen,
@@ -105,7 +105,7 @@ impl LockMonitor {
     /// of the next transaction, with an error that its handler can catch.
     pub async fn terminate(&self, transaction: &GroupTransaction) {
         let query = statement::query(include_str!("sql/group_terminate.sql"))
-            .bind(transaction.process)
+            .bind(transaction.backend_pid)
             .bind(transaction.id.clone());
         if let Err(error) = self.ask(query).await {
             tracing::debug!(error, "failed to end a group's session; it rolls back when its statement ends");
@@ -143,8 +143,8 @@ pub enum LockWait {
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct GroupTransaction {
-    /// The process ID of its backend.
-    pub(super) process: i32,
+    /// Identifies the server process that runs it.
+    pub(super) backend_pid: i32,
     /// The transaction ID.
     pub(super) id: String,
 }
@@ -170,7 +170,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn group_gives_up_at_once_after_a_stall() {
         let monitor = LockMonitor::beside(&PgPool::connect_lazy("postgres://127.0.0.1:1/unused").unwrap());
-        let transaction = GroupTransaction { process: 1, id: "1".to_owned() };
+        let transaction = GroupTransaction { backend_pid: 1, id: "1".to_owned() };
         let mut blocked = pin!(monitor.until_blocked(&transaction));
         assert!(blocked.as_mut().now_or_never().is_none());
         tokio::time::advance(Duration::from_millis(900)).await;

@@ -31,8 +31,10 @@ mod error;
 mod gap;
 mod gap_queries;
 mod handled;
+mod history_start;
 mod host;
 mod host_selector;
+mod inbox_queries;
 mod insert;
 mod intake;
 mod key_ordering;
@@ -42,11 +44,14 @@ mod migrations;
 mod pool;
 mod position_text;
 mod positions;
+mod publications;
 mod queue;
+mod receipts;
 mod redriven;
 mod replicas;
 mod row;
 mod undecodable;
+mod unpublished;
 #[doc(hidden)]
 pub mod verify;
 

@@ -1,28 +1,22 @@
 //! A consumer's local queue: an outbox schema that holds received events until they are handled.
 //!
-//! The consumer stores each batch of messages here, and only then acknowledges it to the broker. Its processes take the
-//! *queue's lock*, so that they store one batch at a time. The *inbox*, a table of the received event IDs, shows which
-//! messages are duplicates.
+//! 1. The consumer stores each batch of messages here, and only then acknowledges it to the broker. Its processes take
+//!    the *queue's lock*, so that they store one batch at a time. The *inbox*, a table of the received event IDs, shows
+//!    which messages are duplicates.
+//! 2. A relay passes the queued events to the handlers. Each handler's transaction *completes* its event: removes it.
 //!
-//! With each batch, the consumer can store its *positions*: how far it has read each partition at the broker. A batch's
-//! `Advance` says which range it covers, so a batch that would leave a gap after a position can be refused.
-//!
-//! A relay passes the queued events to the handlers. Each handler's transaction *completes* its event by removing it.
-//!
-//! An undecodable message is stored as a placeholder event, which the relay dead-letters. When an operator *redrives*
-//! (requeues) it, the consumer takes it out of the queue and decodes it again.
+//! [`LocalQueue`] is the entry point for all of this, and has one `impl` block for each task.
 
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Delivery, Envelope, EventId, StoreError, Undecodable};
-use sqlx::postgres::PgRow;
-use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection, PgTransaction, Row as _};
-use uuid::Uuid;
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgTransaction, Row as _};
 
-use super::access::{begin_locked, fetch_bool_if_accessible};
+use super::access::begin_locked;
 use super::completion::Completer;
+use super::inbox_queries::{AggregateIdAndEventType, InboxQueries};
 use super::insert::{InsertSql, Inserter, Intent, Outcome};
 use super::key_ordering::{KeyKind, KeyOrdering};
 use super::row::{PLACEHOLDER_TYPE, Row};
@@ -30,54 +24,51 @@ use super::{Advance, GroupTransaction, Inbox, Positions, redriven};
 use crate::SchemaName;
 use crate::db::error::store_error;
 use crate::db::fence::ServerFence;
-use crate::db::schema::filled;
 use crate::db::{session, statement};
 
 /// Stores received events exactly once and in order, for a relay that runs the consumer's handlers. This is the storage
 /// of the `outbox-consumer` crate, which is the way to use it.
 #[derive(Debug, Clone)]
 pub struct LocalQueue {
-    consumer: String,
+    consumer: Arc<str>,
     schema: SchemaName,
-    inbox_schema: SchemaName,
-    /// See [`set_direct`](Self::set_direct).
-    is_direct: bool,
-    /// Whether the statements of a handler's transaction may be named prepared statements.
-    uses_named_statements: bool,
+
+    /// Whether the insert that stores a batch bypasses any pooler. See [`set_direct`](Self::set_direct).
+    is_insert_direct: bool,
+    /// Whether the statements in a handler's transaction are named prepared statements.
+    are_handler_statements_named: bool,
 
     completer: Completer,
     key_ordering: KeyOrdering,
-
+    inbox: InboxQueries,
     insert_sql: InsertSql,
     count_sql: Arc<str>,
-    look_up_ids_sql: Arc<str>,
-    record_ids_sql: Arc<str>,
 }
 
 impl LocalQueue {
     /// Creates a handle to the queue in `schema`. `inbox` records the received event IDs under the name `consumer`.
     #[must_use]
     pub fn new(inbox: &Inbox, consumer: &str, schema: SchemaName) -> Self {
+        let consumer: Arc<str> = consumer.into();
+
         Self {
-            consumer: consumer.to_owned(),
-            inbox_schema: inbox.schema.clone(),
-            is_direct: false,
-            uses_named_statements: true,
+            is_insert_direct: false,
+            are_handler_statements_named: true,
             completer: Completer::new(&schema),
             key_ordering: KeyOrdering::new(&schema, &inbox.schema),
+            inbox: InboxQueries::new(Arc::clone(&consumer), &schema, &inbox.schema),
             insert_sql: InsertSql::new(&schema, &inbox.schema),
             count_sql: schema.sql(include_str!("sql/queue_count.sql")),
-            look_up_ids_sql: render(include_str!("sql/queue_known.sql"), &schema, inbox),
-            record_ids_sql: render(include_str!("sql/queue_record.sql"), &schema, inbox),
+            consumer,
             schema,
         }
     }
 
-    /// Disables named prepared statements. See
+    /// Disables named prepared statements in the handlers' transactions. See
     /// [`Outbox::without_named_statements`](crate::Outbox::without_named_statements).
     #[must_use]
     pub const fn without_named_statements(mut self) -> Self {
-        self.uses_named_statements = false;
+        self.are_handler_statements_named = false;
         self
     }
 
@@ -106,17 +97,14 @@ impl LocalQueue {
     /// [`Self::store`] then takes one round trip, with a named statement and no explicit transaction. In return, no
     /// timeout applies if it must wait for a lock on a whole table.
     pub const fn set_direct(&mut self, is_direct: bool) {
-        self.is_direct = is_direct;
+        self.is_insert_direct = is_direct;
     }
 }
 
-/// Storing received messages, in one of three ways:
+/// Storing received messages.
 ///
-/// | Method | Advances the positions | If a message is a duplicate | Returns |
-/// |---|---|---|---|
-/// | `store` | No | Skips it | The number of messages stored |
-/// | `store_at` | If asked to | Skips it | The same, or `None` if it refuses the batch |
-/// | `store_if_new` | If asked to | Stores nothing | Whether it has stored the batch |
+/// With each batch, the consumer can store its *positions*: how far it has read each partition at the broker. An
+/// `Advance` says which range the batch covers. If that would leave a gap after a position, the batch is *refused*.
 impl LocalQueue {
     /// Stores the messages that have not been received before, and returns their number. A message that is undecodable,
     /// or that the table rejects, is stored so that the relay dead-letters it.
@@ -129,10 +117,8 @@ impl LocalQueue {
         Ok(outcome.queued_count())
     }
 
-    /// Like [`store`](Self::store). With an `advance`, the same statement also moves the consumer's
-    /// [`positions`](Self::positions) to the end of the batch.
-    ///
-    /// If messages may be missing between a position and the batch, this refuses the batch and returns `None`.
+    /// Like [`store`](Self::store), but the same statement also advances the positions, if there is an `advance`.
+    /// Returns `None` if it refuses the batch.
     ///
     /// # Errors
     /// As for [`store`](Self::store).
@@ -150,13 +136,10 @@ impl LocalQueue {
         }
     }
 
-    /// Like [`store_at`](Self::store_at), but stores either all messages or none, and returns whether it stored them.
+    /// Stores either all messages or none, and returns whether it has stored them. Like [`store_at`](Self::store_at),
+    /// it also advances the positions.
     ///
-    /// It stores none, without saying why, in each of these cases:
-    ///
-    /// - An event ID occurs twice in the batch, or is already in the inbox.
-    /// - The table rejects a message.
-    /// - `store_at` would refuse the batch.
+    /// It stores none if any message is a duplicate, if the table rejects one, or if the batch is refused.
     ///
     /// # Errors
     /// Returns the database error.
@@ -187,6 +170,13 @@ impl LocalQueue {
         Ok(())
     }
 
+    /// Returns the record of how far the consumer has stored each partition at the broker.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn positions(&self) -> Positions {
+        Positions::new(self.schema.clone())
+    }
+
     /// Begins a transaction that holds the queue's lock.
     ///
     /// # Errors
@@ -197,29 +187,26 @@ impl LocalQueue {
     }
 
     fn inserter(&self) -> Inserter<'_> {
-        Inserter { schema: &self.schema, consumer: &self.consumer, is_direct: self.is_direct, sql: &self.insert_sql }
-    }
-
-    /// Returns the record of how far the consumer has stored each partition at the broker.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn positions(&self) -> Positions {
-        Positions::new(self.schema.clone())
+        Inserter {
+            schema: &self.schema,
+            consumer: &self.consumer,
+            is_direct: self.is_insert_direct,
+            sql: &self.insert_sql,
+        }
     }
 }
 
-/// Switching to ordering CloudEvents by their message keys. **Both methods can make a permanent change.**
+/// Switching to ordering CloudEvents by their message keys.
 ///
 /// Events are handled in order per aggregate ID. Old releases take that ID from a CloudEvent's subject, and newer ones
 /// from its message key. An aggregate that was queued under both IDs would lose its order. A consumer therefore
-/// *switches* to keys only once that is safe: its queue is empty, and none of its processes runs an old release.
+/// *switches* to keys, permanently, only once its queue is empty and none of its processes runs an old release.
 ///
 /// Support for text keys came one release before that for binary keys, so each kind has its own switch.
 impl LocalQueue {
-    /// Takes the queue's lock, and switches to text keys if that is safe.
+    /// Does what [`begin`](Self::begin) does, and then tries to switch to text keys.
     ///
-    /// Returns `(tx, has_switched)`: the transaction that holds the lock, and whether the switch has been made, now or
-    /// earlier.
+    /// Returns the transaction, and whether the consumer has switched, now or earlier.
     ///
     /// # Errors
     /// Returns the database error.
@@ -230,8 +217,8 @@ impl LocalQueue {
         Ok((tx, has_switched))
     }
 
-    /// Switches to binary keys if that is safe. Returns whether the switch has been made, now or earlier. `tx` must
-    /// hold the queue's lock.
+    /// Tries to switch to binary keys. Returns whether the consumer has switched, now or earlier. `tx` must hold the
+    /// queue's lock.
     ///
     /// # Errors
     /// Returns the database error.
@@ -243,10 +230,9 @@ impl LocalQueue {
 
 /// Reading and writing the inbox.
 impl LocalQueue {
-    /// Looks up which of the `ids` have been received before. The map has an entry for each of those, and no others.
+    /// Looks up which of the `ids` have been received before, and returns an entry for each of those.
     ///
-    /// The values matter only with `also_search_queue`. An event that is still queued then has
-    /// `Some((aggregate_id, event_type))`, and one that has left the queue has `None`.
+    /// An entry's value is `None`, unless `also_search_queue` is set and the event is still in the queue.
     ///
     /// # Errors
     /// Returns the database error.
@@ -256,21 +242,8 @@ impl LocalQueue {
         tx: &mut PgConnection,
         ids: &[EventId],
         also_search_queue: bool,
-    ) -> Result<HashMap<EventId, Option<(String, String)>>, StoreError> {
-        if ids.is_empty() {
-            return Ok(HashMap::new());
-        }
-
-        let ids: Vec<Uuid> = ids.iter().map(EventId::as_uuid).collect();
-        let rows: Vec<KnownRow> = statement::query_as(AssertSqlSafe(Arc::clone(&self.look_up_ids_sql)))
-            .bind(&self.consumer)
-            .bind(ids)
-            .bind(also_search_queue)
-            .fetch_all(tx)
-            .await
-            .map_err(|error| store_error("looking up received IDs", error))?;
-
-        Ok(rows.into_iter().map(|row| (EventId::from_uuid(row.event_id), row.queued_as)).collect())
+    ) -> Result<HashMap<EventId, Option<AggregateIdAndEventType>>, StoreError> {
+        self.inbox.look_up_known_ids(tx, ids, also_search_queue).await
     }
 
     /// Whether the inbox shows that this consumer has received a message. If `within` is set, only messages that
@@ -280,10 +253,7 @@ impl LocalQueue {
     /// Returns the database error. A missing inbox is not an error.
     #[doc(hidden)]
     pub async fn has_received(&self, conn: &mut PgConnection, within: Option<Duration>) -> Result<bool, StoreError> {
-        let sql = self.inbox_schema.sql(include_str!("sql/queue_has_received.sql"));
-        let query =
-            statement::query(AssertSqlSafe(sql)).bind(&self.consumer).bind(within.map(|time| time.as_secs_f64()));
-        fetch_bool_if_accessible(conn, "reading the inbox", query).await
+        self.inbox.has_received(conn, within).await
     }
 
     /// Whether an *untracked replica* has recently received from `subscription`.
@@ -295,26 +265,23 @@ impl LocalQueue {
     /// Returns the database error. A missing table is not an error.
     #[doc(hidden)]
     pub async fn has_untracked_replica(&self, conn: &mut PgConnection, subscription: &str) -> Result<bool, StoreError> {
-        let sql = self.inbox_schema.sql(include_str!("sql/replicas_untracked.sql"));
-        let query =
-            statement::query(AssertSqlSafe(sql)).bind(&self.consumer).bind(subscription).bind(self.schema.as_str());
-        fetch_bool_if_accessible(conn, "reading the replicas", query).await
+        self.inbox.has_untracked_replica(conn, &self.schema, subscription).await
     }
 
-    /// Adds `ids` to the inbox, without queueing events.
+    /// Records in the inbox that the `ids` have been received, without queueing their events.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn record(&self, tx: &mut PgConnection, ids: &[EventId]) -> Result<(), StoreError> {
-        let ids: Vec<Uuid> = ids.iter().map(EventId::as_uuid).collect();
-        let query = statement::query(AssertSqlSafe(Arc::clone(&self.record_ids_sql))).bind(&self.consumer).bind(ids);
-        tx.execute(query).await.map_err(|error| store_error("recording received IDs", error))?;
-        Ok(())
+        self.inbox.record_received_ids(tx, ids).await
     }
 }
 
-/// Decoding redriven messages again.
+/// Decoding messages again.
+///
+/// An undecodable message is stored as a placeholder event, which the relay dead-letters. When an operator *redrives*
+/// (requeues) it, the consumer takes it out of the queue and decodes it again.
 impl LocalQueue {
     /// Whether an event that the relay delivers is the placeholder of an undecodable message. The relay dead-letters a
     /// new placeholder without delivering it, so this one has been redriven.
@@ -324,8 +291,9 @@ impl LocalQueue {
     }
 
     /// Takes the oldest redriven messages out of the queue, and stores what `decode` makes of them, in order and in one
-    /// transaction. A message for which `decode` returns `None` is dropped. The messages that `decode` receives have an
-    /// empty `reason` field.
+    /// transaction. A message for which `decode` returns `None` is dropped.
+    ///
+    /// `decode` is not told why a message failed before, so `Undecodable::reason` is empty.
     ///
     /// `event` is the placeholder that the relay is trying to deliver. Returns whether any messages were taken. Call
     /// this until it returns `false`, which means that `event` is no longer queued.
@@ -395,7 +363,7 @@ impl LocalQueue {
     /// # Errors
     /// Returns the database error, which is also the case if an earlier statement of the transaction failed.
     pub async fn complete(&self, tx: &mut PgConnection, event: &Envelope) -> Result<bool, sqlx::Error> {
-        let removed = self.completer.complete_one(tx, event, self.uses_named_statements).await?;
+        let removed = self.completer.complete_one(tx, event, self.are_handler_statements_named).await?;
         Ok(removed > 0)
     }
 
@@ -411,46 +379,21 @@ impl LocalQueue {
     /// Starts a *group* in `tx`: several handler calls that share one transaction. Returns the transaction's identity,
     /// with which another connection can watch it for lock waits.
     ///
-    /// An `exclusive` group does not start while another exclusive group of this consumer runs. That is the only case
-    /// in which this returns `None`.
+    /// Only one `exclusive` group of a consumer runs at a time, so for a second one this returns `None`. Any other
+    /// group always starts.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn begin_group(&self, tx: &mut PgConnection, exclusive: bool) -> sqlx::Result<Option<GroupTransaction>> {
         let query = statement::query(include_str!("sql/group_begin.sql"))
-            .persistent(self.uses_named_statements)
+            .persistent(self.are_handler_statements_named)
             .bind(self.schema.as_str())
             .bind(exclusive);
+
         let Some(row) = tx.fetch_optional(query).await? else { return Ok(None) };
-        Ok(Some(GroupTransaction { process: row.try_get(0)?, id: row.try_get(1)? }))
+        Ok(Some(GroupTransaction { backend_pid: row.try_get(0)?, id: row.try_get(1)? }))
     }
-}
-
-/// A row of `queue_known.sql`: an event that is in the inbox.
-struct KnownRow {
-    event_id: Uuid,
-    /// Its aggregate ID and event type, if it was found in the queue.
-    queued_as: Option<(String, String)>,
-}
-
-impl FromRow<'_, PgRow> for KnownRow {
-    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        let event_id = row.try_get(0)?;
-        let aggregate_id: Option<String> = row.try_get(1)?;
-        let event_type: Option<String> = row.try_get(2)?;
-
-        let queued_as = match (aggregate_id, event_type) {
-            (Some(aggregate_id), Some(event_type)) => Some((aggregate_id, event_type)),
-            _ => None,
-        };
-        Ok(Self { event_id, queued_as })
-    }
-}
-
-/// Fills in the schemas of the queue and the inbox.
-fn render(template: &str, schema: &SchemaName, inbox: &Inbox) -> Arc<str> {
-    filled(&schema.sql(template), &[("{inbox}", inbox.schema.quoted())]).into()
 }
 
 fn store_failed(error: sqlx::Error) -> StoreError {
