@@ -86,6 +86,12 @@ impl Change {
         self.validate_reason(action)
     }
 
+    /// Validates a request to erase events. That is no [`Action`], because it is not done in batches, but it deletes
+    /// events as `DiscardEvents` does, so the same rules apply.
+    pub(crate) fn validate_erasure(&self) -> Result<()> {
+        self.validate(Action::DiscardEvents)
+    }
+
     /// Returns the faults of the reason or actor that do not prevent the change.
     pub(crate) fn warnings(&self, action: Action) -> Vec<String> {
         let mut warnings = length_warnings(self.reason.as_deref(), self.actor.as_deref());
@@ -95,8 +101,15 @@ impl Change {
         warnings
     }
 
+    /// Returns when the job began. A job that continues an earlier one counts as having begun when that one did.
+    pub(super) fn job_began_at(&self, now: SystemTime) -> Result<SystemTime> {
+        let began_at = self.earlier_job_began_at()?.unwrap_or(now);
+        ensure(began_at <= now, "until", "must not be in the future; use the value from the previous response")?;
+        Ok(began_at)
+    }
+
     /// Parses `until`, the time at which the job that this change continues began.
-    pub(super) fn earlier_job_began_at(&self) -> Result<Option<SystemTime>> {
+    fn earlier_job_began_at(&self) -> Result<Option<SystemTime>> {
         let Some(text) = &self.until else { return Ok(None) };
         match parse_rfc3339(text) {
             Some(time) => Ok(Some(time)),

@@ -19,7 +19,7 @@ use outbox_pg::{blocked, dead_letters, events, retention, retries, scheduled};
 use super::attribution::to_operator;
 use super::change::{Action, BEFORE_FIRST_ROW, Change};
 use super::database::{Database, read, run_query};
-use super::error::{Result, ensure};
+use super::error::Result;
 use super::progress::{Batch, Progress};
 use super::redrive::Redriver;
 use super::replay::{Replayer, scan_history};
@@ -31,9 +31,8 @@ use super::response::{Count, Preview};
 pub(crate) struct Job {
     database: Database,
     action: Action,
-    /// The events to change. Its `before` is `cutoff`.
+    /// The events to change. Its `before` is the cutoff.
     selector: Selector,
-    cutoff: SystemTime,
     /// The actor and the reason, for the audit log.
     operator: Operator,
     dry_run: bool,
@@ -56,34 +55,34 @@ impl Job {
         let redriver = Redriver::new(&change);
         let replayer = Replayer::new(&change);
 
-        // A job that continues an earlier one counts as having begun when that one did. The response says when that
-        // was, in its field `until`, and the request that continues the job repeats it.
-        let began_at = change.earlier_job_began_at()?.unwrap_or(now);
-        ensure(began_at <= now, "until", "must not be in the future; use the value from the previous response")?;
-
+        let began_at = change.job_began_at(now)?;
+        let mut selector = change.filter.resolve(now, routes)?;
         let mut progress = Progress { next: Some(change.after), ..Progress::default() };
+
+        // A purge deletes history by its age, so the filter's `before` alone is its cutoff.
         if action != Action::PurgeHistory {
-            progress.until = Some(began_at);
+            progress.began_at = Some(began_at);
+            selector.before = match selector.before {
+                Some(before) => Some(before.min(began_at)),
+                None => Some(began_at),
+            };
         }
 
-        let mut selector = change.filter.resolve(now, routes)?;
-        let cutoff = choose_cutoff(action, selector.before, began_at);
-        selector.before = Some(cutoff);
-
         let operator = to_operator(change.reason, change.actor);
-        Ok(Self { database, action, selector, cutoff, operator, dry_run: change.dry_run, redriver, replayer, progress })
+        Ok(Self { database, action, selector, operator, dry_run: change.dry_run, redriver, replayer, progress })
     }
 
     pub(crate) const fn progress(&self) -> &Progress {
         &self.progress
     }
 
-    pub(crate) const fn cutoff(&self) -> SystemTime {
-        self.cutoff
+    pub(crate) fn cutoff(&self) -> SystemTime {
+        // Only a purge could lack a cutoff, and `Change::validate` rejects that. The fallback would select nothing.
+        self.selector.before.unwrap_or(SystemTime::UNIX_EPOCH)
     }
 
     /// Returns advice on how to fix the rows in `progress().rejected`. Only a replay or a redrive has such rows.
-    pub(crate) fn fix(&self) -> &'static str {
+    pub(crate) fn rejected_rows_advice(&self) -> &'static str {
         if self.action == Action::Replay {
             "fix the rows in the history table, or the constraint, then replay them"
         } else {
@@ -101,11 +100,12 @@ impl Job {
             Count { rows: first_batch.affected, exact: first_batch.next.is_none() }
         };
 
-        Ok(Preview { count, since: self.selector.since.map(rfc3339_micros), before: rfc3339_micros(self.cutoff) })
+        Ok(Preview { count, since: self.selector.since.map(rfc3339_micros), before: rfc3339_micros(self.cutoff()) })
     }
 
-    /// Counts far more dead letters than one batch holds, by taking the total of the query that groups them by error.
+    /// Counts the selected dead letters, up to `dead_letters::MAX_GROUPED`, which is far above the size of a batch.
     async fn count_dead_letters(&mut self) -> Result<Count> {
+        // The query that groups dead letters by error also returns their total, however few groups are requested.
         let max_groups = 1;
         let (_groups, total) = read!(self.database, dead_letters::reasons, &self.selector, max_groups).await?;
         Ok(Count::from(total))
@@ -161,7 +161,8 @@ impl Job {
             }
             // One query counts all batches of a purge, but it stops counting at a limit.
             Action::PurgeHistory => {
-                let count = read!(self.database, retention::count, self.cutoff).await?;
+                let cutoff = self.cutoff();
+                let count = read!(self.database, retention::count, cutoff).await?;
                 self.progress.is_lower_bound = !count.exact;
                 Ok(Batch::last(count.rows))
             }
@@ -170,6 +171,7 @@ impl Job {
 
     /// Changes one batch of the events with row IDs above `after_id`.
     async fn apply_batch(&mut self, after_id: i64) -> Result<Batch> {
+        let cutoff = self.cutoff();
         let limits = self.database.limits;
         let selector = &self.selector;
         let operator = &self.operator;
@@ -204,25 +206,13 @@ impl Job {
                 self.replayer.run_batch(&mut cx, after_id).await
             }
             Action::PurgeHistory => {
-                let purged = run_query(schema, retention::purge(conn, schema, self.cutoff, operator, after_id)).await?;
+                let purged = run_query(schema, retention::purge(conn, schema, cutoff, operator, after_id)).await?;
                 if purged.partition.is_some() {
                     progress.dropped_partitions += 1;
                 }
                 Ok(Batch { affected: purged.events, next: purged.next })
             }
         }
-    }
-}
-
-/// Returns the end of the time range that a job selects. `filter_end` is the filter's `before`.
-fn choose_cutoff(action: Action, filter_end: Option<SystemTime>, began_at: SystemTime) -> SystemTime {
-    match (action, filter_end) {
-        // A purge goes by its filter alone.
-        (Action::PurgeHistory, Some(end)) => end,
-        // `Change::validate` rejects this case. The earliest cutoff would select nothing.
-        (Action::PurgeHistory, None) => SystemTime::UNIX_EPOCH,
-        (_, Some(end)) => end.min(began_at),
-        (_, None) => began_at,
     }
 }
 

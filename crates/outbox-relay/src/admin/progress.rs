@@ -13,8 +13,9 @@ pub(crate) struct Progress {
     pub(crate) is_lower_bound: bool,
     /// The ID after which the next batch starts; `None` when the job is complete.
     pub(crate) next: Option<i64>,
-    /// The job leaves out the events after this time. A caller that resumes the job must pass the same time again.
-    pub(crate) until: Option<SystemTime>,
+    /// When the job began. It leaves out later events, so a caller that resumes it must pass this time again. `None`
+    /// for a purge, which goes by its filter alone.
+    pub(crate) began_at: Option<SystemTime>,
     /// Rows that the `events` table rejected, each with the reason.
     pub(crate) rejected: Vec<String>,
     /// History rows that another session removed or replayed after the scan.

@@ -16,20 +16,15 @@ use std::time::{Duration, SystemTime};
 
 use outbox_core::{EventId, NewEvent, Routes};
 use outbox_pg::events::{Copies, Receipt, Search};
-use outbox_pg::inbox::directory;
-use outbox_pg::layout::{self, Layout};
-use outbox_pg::migrate::{self, MigrationStatus};
 use outbox_pg::operator::Selector;
-use outbox_pg::queues::{self, Contents, Queue, RecordedQueue};
 use outbox_pg::routes::Routing;
+use outbox_pg::status::{Status as Counts, status as query_counts};
 use outbox_pg::{PgConfig, SchemaName, audit, blocked, dead_letters, retries, scheduled};
 use sqlx::PgConnection;
 
 use super::attribution::to_operator;
 use super::audience::Audience;
 use super::change::{Action, Change};
-#[cfg(feature = "cli")]
-use super::check::{Connections, Finding, Requirements, check_database};
 use super::database::{Database, Limits, read, run_query, scan};
 use super::error::{AdminError, ErrorCode, Result};
 use super::events::{self, Event, EventDetail, EventList};
@@ -37,20 +32,19 @@ use super::filter::Filter;
 use super::job::Job;
 use super::local::LocalConfig;
 use super::overview::{CaptureRead, OverviewReader};
-use super::request::{Due, EventQuery, Grouping, Page, RouteChange, TriggerChange, parse_cursor, parse_state};
+use super::queues::QueueAdmin;
+use super::request::{Due, EventQuery, Grouping, Page, RouteChange, parse_cursor, parse_state};
 use super::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Preview, Reasons, ScheduledEvent, Status, WaitingEvent,
     WholeDeadLetter,
 };
 use super::routes::{RouteChanged, RouteList};
+use super::setup::SetupAdmin;
 use super::{enqueue, pause};
 use crate::problems::state::ProcessState;
 
-/// The most groups that [`AdminService::reasons`] returns.
+/// The most groups that [`AdminService::group_dead_letters`] returns.
 const MAX_REASONS: u32 = 100;
-
-/// The number of events in each state, and the leases, as one query returns them.
-type Counts = outbox_pg::status::Status;
 
 /// Runs operations on one outbox. It has its own connection, which it opens only once a request has proved valid.
 #[derive(Debug)]
@@ -94,31 +88,41 @@ impl AdminService {
         let (connection, schema) = self.database.ensure_open().await?;
         run_query(schema, outbox_pg::operator::now(connection)).await
     }
+
+    /// The operations on the outbox's tables and triggers, such as migrations.
+    pub(crate) const fn setup(&mut self) -> SetupAdmin<'_> {
+        SetupAdmin { database: &mut self.database }
+    }
+
+    /// The operations on the outboxes of queued destinations and of consumers.
+    pub(crate) const fn queues(&mut self) -> QueueAdmin<'_> {
+        QueueAdmin { database: &mut self.database }
+    }
 }
 
 // The state of the outbox. These methods go from the most complete and costly to the cheapest.
 impl AdminService {
     /// Returns the outbox's status and its routes, both with their problems.
-    pub(crate) async fn overview(&mut self) -> Result<(Status, RouteList)> {
+    pub(crate) async fn read_overview(&mut self) -> Result<(Status, RouteList)> {
         let capture = None;
-        Box::pin(self.overview_with(capture)).await
+        Box::pin(self.read_overview_with(capture)).await
     }
 
-    /// Like [`overview`](Self::overview), for a caller that may have read the state of change data capture itself. The
-    /// command line does that, because its `[capture]` settings let it examine more.
-    pub(crate) async fn overview_with(&mut self, capture: Option<CaptureRead>) -> Result<(Status, RouteList)> {
+    /// Like [`read_overview`](Self::read_overview), for a caller that may have read the state of change data capture
+    /// itself. The command line does that, because its `[capture]` settings let it examine more.
+    pub(crate) async fn read_overview_with(&mut self, capture: Option<CaptureRead>) -> Result<(Status, RouteList)> {
         self.overview_reader().read_status_and_routes(capture).await
     }
 
-    /// Returns the outbox's status, with its problems. Finding those takes the whole [`overview`](Self::overview).
-    pub(crate) async fn status(&mut self) -> Result<Status> {
-        let (status, _routes) = self.overview().await?;
+    /// Returns the outbox's status, with its problems. Finding those takes the whole overview.
+    pub(crate) async fn read_status(&mut self) -> Result<Status> {
+        let (status, _routes) = self.read_overview().await?;
         Ok(status)
     }
 
-    /// Returns only the event counts and the leases, without looking for problems.
-    pub(crate) async fn counts(&mut self) -> Result<Counts> {
-        read!(self.database, outbox_pg::status::status).await
+    /// Returns only the number of events in each state, and the leases, without looking for problems.
+    pub(crate) async fn read_counts(&mut self) -> Result<Counts> {
+        read!(self.database, query_counts).await
     }
 
     /// Whether a scheduled event has been due for longer than `age`.
@@ -128,7 +132,7 @@ impl AdminService {
 
     /// Checks that the outbox can be read.
     pub(crate) async fn ping(&mut self) -> Result<()> {
-        self.routing().await?;
+        self.read_routing().await?;
         Ok(())
     }
 
@@ -140,18 +144,18 @@ impl AdminService {
 // Routes. A `Routing` is what the database stores about them, and a `RouteList` is what an operator sees.
 impl AdminService {
     /// Returns the active routes, their pauses and their live relays.
-    pub(crate) async fn routing(&mut self) -> Result<Routing> {
+    pub(crate) async fn read_routing(&mut self) -> Result<Routing> {
         read!(self.database, outbox_pg::routes::list).await
     }
 
     /// Lists the routes, each with its backlog and its most urgent problem.
-    pub(crate) async fn routes(&mut self) -> Result<RouteList> {
+    pub(crate) async fn list_routes(&mut self) -> Result<RouteList> {
         self.overview_reader().read_routes().await
     }
 
-    /// Like [`routes`](Self::routes), but without backlogs or problems, which costs less.
-    pub(crate) async fn routes_without_backlog(&mut self) -> Result<RouteList> {
-        let routing = self.routing().await?;
+    /// Like [`list_routes`](Self::list_routes), but without backlogs or problems, which costs less.
+    pub(crate) async fn list_routes_without_backlog(&mut self) -> Result<RouteList> {
+        let routing = self.read_routing().await?;
         Ok(RouteList::without_backlog(&routing))
     }
 
@@ -178,10 +182,10 @@ impl AdminService {
 // Events, dead letters and the audit log.
 impl AdminService {
     /// Returns one page of a search for events in any state.
-    pub(crate) async fn events(&mut self, request: EventQuery) -> Result<EventList> {
+    pub(crate) async fn search_events(&mut self, request: EventQuery) -> Result<EventList> {
         let state = request.state.as_deref().map(parse_state).transpose()?;
         let cursor = parse_cursor("cursor", request.cursor.as_deref())?;
-        let selector = self.selector(request.filter).await?;
+        let selector = self.resolve_filter(request.filter).await?;
 
         let mut search = Search::new(selector, request.limit, self.database.limits.search_budget);
         search.state = state;
@@ -191,35 +195,30 @@ impl AdminService {
 
     /// Returns one event in detail. `at` is the cursor at which a search found it, which saves a scan unless the event
     /// has moved.
-    pub(crate) async fn event(&mut self, id: EventId, at: Option<&str>) -> Result<EventDetail> {
+    pub(crate) async fn read_event_detail(&mut self, id: EventId, at: Option<&str>) -> Result<EventDetail> {
         let at = parse_cursor("at", at)?;
         Box::pin(events::show(&mut self.database, &self.local, id, at)).await
     }
 
     /// Returns an event without its content, or `None` if a complete search did not find it.
-    pub(crate) async fn find_event(&mut self, id: EventId) -> Result<Option<Event>> {
+    pub(crate) async fn find_event_summary(&mut self, id: EventId) -> Result<Option<Event>> {
         Box::pin(events::find_summary(&mut self.database, &self.local, id)).await
     }
 
-    /// Returns when a consumer received an event, if this outbox is its local queue. The time comes from the consumer's
+    /// Returns when a consumer received an event, if this outbox is that consumer's. The time comes from the consumer's
     /// inbox, the table of the event IDs that it has seen.
-    pub(crate) async fn received_at(&mut self, id: EventId) -> Result<Option<SystemTime>> {
+    pub(crate) async fn find_receipt_time(&mut self, id: EventId) -> Result<Option<SystemTime>> {
         let receipt = read!(self.database, outbox_pg::events::receipt, id).await?;
         match receipt {
             Receipt::At(time) => Ok(Some(time)),
             Receipt::Missing => Ok(None),
-            Receipt::Unreadable(inbox) => {
-                // tidy: this line is exempt from the lint against SQL in Rust, because the text is only printed
-                let needs = format!("USAGE on schema {inbox} and SELECT on {inbox}.processed_events");
-                let message = format!("to search the inbox, this database login needs {needs}");
-                Err(AdminError::new(ErrorCode::Denied, message))
-            }
+            Receipt::Unreadable(inbox) => Err(unreadable_inbox(&inbox)),
         }
     }
 
     /// Groups the dead letters by their error, and counts each group.
-    pub(crate) async fn reasons(&mut self, filter: Filter, grouping: Grouping) -> Result<Reasons> {
-        let selector = self.selector(filter).await?;
+    pub(crate) async fn group_dead_letters(&mut self, filter: Filter, grouping: Grouping) -> Result<Reasons> {
+        let selector = self.resolve_filter(filter).await?;
         let groups = match grouping {
             Grouping::Exact => read!(self.database, dead_letters::reasons, &selector, MAX_REASONS).await?,
             Grouping::Normalized => read!(self.database, dead_letters::patterns, &selector, MAX_REASONS).await?,
@@ -228,42 +227,42 @@ impl AdminService {
     }
 
     /// Lists audit records, newest first. `after` is the last ID of the previous page.
-    pub(crate) async fn audit(&mut self, after: Option<i64>, limit: u32) -> Result<Items<AuditEntry>> {
+    pub(crate) async fn list_audit_entries(&mut self, after: Option<i64>, limit: u32) -> Result<Items<AuditEntry>> {
         let rows = read!(self.database, audit::list, after, limit).await?;
         Ok(Items::from(rows))
     }
 
     /// Lists one page of the events that wait for a retry.
-    pub(crate) async fn retries(&mut self, filter: Filter, page: Page) -> Result<Items<WaitingEvent>> {
-        let selector = self.selector(filter).await?;
+    pub(crate) async fn list_retries(&mut self, filter: Filter, page: Page) -> Result<Items<WaitingEvent>> {
+        let selector = self.resolve_filter(filter).await?;
         let rows = read!(self.database, retries::list, &selector, page.after, page.limit).await?;
         Ok(Items::from(rows))
     }
 
     /// Lists one page of the blocked events, which wait for an operator.
-    pub(crate) async fn blocked(&mut self, filter: Filter, page: Page) -> Result<Items<BlockedEvent>> {
-        let selector = self.selector(filter).await?;
+    pub(crate) async fn list_blocked(&mut self, filter: Filter, page: Page) -> Result<Items<BlockedEvent>> {
+        let selector = self.resolve_filter(filter).await?;
         let rows = read!(self.database, blocked::list, &selector, page.after, page.limit).await?;
         Ok(Items::from(rows))
     }
 
     /// Lists one page of the scheduled events.
-    pub(crate) async fn scheduled(&mut self, filter: Filter, page: Page) -> Result<Items<ScheduledEvent>> {
-        let selector = self.selector(filter).await?;
+    pub(crate) async fn list_scheduled(&mut self, filter: Filter, page: Page) -> Result<Items<ScheduledEvent>> {
+        let selector = self.resolve_filter(filter).await?;
         let rows = read!(self.database, scheduled::list, &selector, page.after, page.limit).await?;
         Ok(Items::from(rows))
     }
 
     /// Lists one page of the dead letters, without their payloads.
-    pub(crate) async fn dead_letters(&mut self, filter: Filter, page: Page) -> Result<Items<DeadLetter>> {
-        let selector = self.selector(filter).await?;
+    pub(crate) async fn list_dead_letters(&mut self, filter: Filter, page: Page) -> Result<Items<DeadLetter>> {
+        let selector = self.resolve_filter(filter).await?;
         let rows = read!(self.database, dead_letters::list, &selector, page.after, page.limit).await?;
         Ok(Items::from(rows))
     }
 
     /// Returns the dead letter of one event in full, with its payload. There are several items if the event was
     /// dead-lettered more than once.
-    pub(crate) async fn dead_letter(&mut self, id: EventId) -> Result<Items<WholeDeadLetter>> {
+    pub(crate) async fn read_whole_dead_letter(&mut self, id: EventId) -> Result<Items<WholeDeadLetter>> {
         let bytes = read!(self.database, dead_letters::size, id).await?;
         let max_bytes = self.database.limits.payload_bytes;
         if bytes > max_bytes {
@@ -282,18 +281,18 @@ impl AdminService {
     }
 
     /// Validates a filter and converts it for the queries. An age, such as `1h`, becomes a time by the database clock.
-    pub(crate) async fn selector(&mut self, filter: Filter) -> Result<Selector> {
+    pub(crate) async fn resolve_filter(&mut self, filter: Filter) -> Result<Selector> {
         filter.validate()?;
-        let routes = self.routes_for(&filter).await?;
+        let routes = self.read_routes_if_needed(&filter).await?;
         filter.resolve(self.now().await?, routes)
     }
 
     /// The active routes, if the filter refers to them.
-    async fn routes_for(&mut self, filter: &Filter) -> Result<Option<Routes>> {
+    async fn read_routes_if_needed(&mut self, filter: &Filter) -> Result<Option<Routes>> {
         if !filter.needs_routes() {
             return Ok(None);
         }
-        Ok(self.routing().await?.routes)
+        Ok(self.read_routing().await?.routes)
     }
 }
 
@@ -303,41 +302,51 @@ impl AdminService {
     pub(crate) async fn preview(self, action: Action, filter: Filter) -> Result<Preview> {
         // Counting is harmless, so the operator need not confirm a filter that selects all events.
         let dry_run = Change { filter: filter.confirmed(), dry_run: true, ..Change::default() };
-        let job = self.start(action, dry_run).await?;
+        let job = self.start_job(action, dry_run).await?;
         Box::pin(job.preview()).await
     }
 
     /// Says who would get the selected events if they were sent again.
-    pub(crate) async fn audience(&mut self, filter: &Filter) -> Result<Audience> {
-        let routing = self.routing().await?;
+    pub(crate) async fn find_audience(&mut self, filter: &Filter) -> Result<Audience> {
+        let routing = self.read_routing().await?;
         Ok(Audience::new(&routing, &self.local, filter))
     }
 
     /// Validates a change, and starts a job at its first row. The caller advances the job with [`Job::step`].
-    pub(crate) async fn start(mut self, action: Action, change: Change) -> Result<Job> {
+    pub(crate) async fn start_job(mut self, action: Action, change: Change) -> Result<Job> {
         change.validate(action)?;
         let now = self.now().await?;
-        let routes = self.routes_for(&change.filter).await?;
+        let routes = self.read_routes_if_needed(&change.filter).await?;
         Job::new(self.database, action, change, now, routes)
     }
 
-    /// Deletes the selected events in every state, or only counts them in a dry run.
-    ///
-    /// A deletion adds to `erased` table by table, so that the caller also has the counts if a later table fails. A dry
-    /// run has a single result, which replaces `erased`.
-    pub(crate) async fn erase(&mut self, change: Change, erased: &mut Copies) -> Result<()> {
-        // Erasing has no `Action` of its own. Like `DiscardEvents`, it deletes events, so the same rules apply.
-        change.validate(Action::DiscardEvents)?;
-        let selector = self.selector(change.filter).await?;
+    /// Counts the stored copies of the selected events in every state, which [`erase`](Self::erase) would delete.
+    pub(crate) async fn count_copies(&mut self, filter: Filter) -> Result<Copies> {
+        let selector = self.resolve_filter(filter).await?;
         let timeout = self.database.limits.scan_timeout;
 
         let (conn, schema) = self.database.ensure_open().await?;
-        if change.dry_run {
-            *erased = scan(schema, outbox_pg::events::count_copies(conn, schema, &selector, timeout)).await?;
-            return Ok(());
-        }
+        scan(schema, outbox_pg::events::count_copies(conn, schema, &selector, timeout)).await
+    }
 
+    /// Deletes the selected events in every state. `reason` and `actor` are for the audit log.
+    ///
+    /// It adds to `erased` table by table, so that the caller also has the counts if a later table fails.
+    pub(crate) async fn erase(
+        &mut self,
+        filter: Filter,
+        reason: Option<String>,
+        actor: Option<String>,
+        erased: &mut Copies,
+    ) -> Result<()> {
+        let change = Change { filter, reason, actor, ..Change::default() };
+        change.validate_erasure()?;
+
+        let selector = self.resolve_filter(change.filter).await?;
         let operator = to_operator(change.reason, change.actor);
+        let timeout = self.database.limits.scan_timeout;
+
+        let (conn, schema) = self.database.ensure_open().await?;
         scan(schema, outbox_pg::events::erase(conn, schema, &selector, &operator, timeout, erased)).await
     }
 
@@ -347,87 +356,8 @@ impl AdminService {
     }
 }
 
-// The database's setup.
-impl AdminService {
-    /// Returns the database's layout, which shows whether it is a distributed one, such as Citus.
-    pub(crate) async fn layout(&mut self) -> Result<Layout> {
-        let (connection, schema) = self.database.ensure_open().await?;
-        run_query(schema, layout::read(connection, schema)).await
-    }
-
-    /// Applies pending migrations, without a client-side timeout, and returns their versions.
-    pub(crate) async fn migrate(&mut self) -> Result<Vec<i64>> {
-        // The layout is needed only to explain an error: a migration may fail because of the kind of database.
-        let layout = self.layout().await?;
-
-        let (connection, schema) = self.database.ensure_open().await?;
-        migrate::up(connection, schema)
-            .await
-            .map_err(|error| AdminError::database(&error, schema).explained_by(&layout))
-    }
-
-    /// Adds or removes an optional trigger. Returns whether anything changed.
-    pub(crate) async fn change_trigger(&mut self, change: TriggerChange) -> Result<bool> {
-        let (connection, schema) = self.database.ensure_open().await?;
-        let changed = match change {
-            TriggerChange::AddDoorbell => migrate::add_doorbell(connection, schema).await,
-            TriggerChange::RemoveDoorbell => migrate::remove_doorbell(connection, schema).await,
-            TriggerChange::EnableOrderAtCommit => migrate::enable_order_at_commit(connection, schema).await,
-            TriggerChange::DisableOrderAtCommit => migrate::disable_order_at_commit(connection, schema).await,
-        };
-        changed.map_err(|error| AdminError::database(&error, schema))
-    }
-
-    pub(crate) async fn migrations(&mut self) -> Result<MigrationStatus> {
-        let (connection, schema) = self.database.ensure_open().await?;
-        run_query(schema, migrate::status(connection, schema)).await
-    }
-
-    /// Checks that a relay with these requirements could run on the database.
-    #[cfg(feature = "cli")]
-    pub(crate) async fn check(&mut self, requirements: &Requirements<'_>, connections: Connections) -> Vec<Finding> {
-        match check_database(&mut self.database, requirements, connections).await {
-            Ok(findings) => findings,
-            Err(error) => vec![error.into()],
-        }
-    }
-}
-
-// Queues. A queued destination has a *queue*, and a consumer has a *local queue*. Each is an outbox of its own.
-impl AdminService {
-    /// Lists the queues of the destinations that this outbox's relays have used.
-    pub(crate) async fn queues(&mut self) -> Result<Vec<RecordedQueue>> {
-        read!(self.database, queues::recorded).await
-    }
-
-    /// Lists the schemas of the consumers' local queues in this outbox's database.
-    pub(crate) async fn local_queues(&mut self) -> Result<Vec<SchemaName>> {
-        let (conn, schema) = self.database.ensure_open().await?;
-        run_query(schema, directory::local_queues(conn)).await
-    }
-
-    /// Returns the time up to which past events must be copied from the history into a new queue (a *backfill*).
-    ///
-    /// That is one `lease` after the current routes took over. Until then, a relay with the previous routes may have
-    /// published events without copying them into the queue.
-    pub(crate) async fn backfill_end(&mut self, lease: Duration) -> Result<SystemTime> {
-        read!(self.database, queues::backfill_end, lease).await
-    }
-
-    pub(crate) async fn set_up_queue(&mut self, queue: &Queue) -> Result<()> {
-        run_query(queue.schema(), queue.set_up(self.connect().await?)).await
-    }
-
-    pub(crate) async fn is_queue_set_up(&mut self, queue: &Queue) -> Result<bool> {
-        run_query(queue.schema(), queue.is_set_up(self.connect().await?)).await
-    }
-
-    pub(crate) async fn queue_contents(&mut self, queue: &Queue) -> Result<Contents> {
-        run_query(queue.schema(), queue.contents(self.connect().await?)).await
-    }
-
-    /// Whether the queue has delivered a new event, so that a backfill could no longer come first.
-    pub(crate) async fn queue_has_delivered(&mut self, queue: &Queue) -> Result<bool> {
-        run_query(queue.schema(), queue.has_delivered(self.connect().await?)).await
-    }
+fn unreadable_inbox(inbox: &SchemaName) -> AdminError {
+    // tidy: this text is printed, not executed
+    let privileges = format!("USAGE on schema {inbox} and SELECT on {inbox}.processed_events");
+    AdminError::new(ErrorCode::Denied, format!("to search the inbox, this database login needs {privileges}"))
 }

@@ -20,10 +20,11 @@ use super::commands::retries::{self, RetriesCommand};
 use super::commands::routes::{self, RoutesCommand};
 use super::commands::scheduled::{self, ScheduledCommand};
 use super::commands::{erase, migrate_sql};
+use super::discover::Discovered;
 use super::each::{OutboxResult, Results, run_on_each};
 use super::print::list::{Row, columns};
 use super::print::output::{Output, print};
-use super::selection::{Discovered, NO_OTHER_OUTBOXES, Selection};
+use super::selection::{NO_OTHER_OUTBOXES, Selection};
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::response::Items;
@@ -59,16 +60,16 @@ pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Out
 
         Command::Events(EventsCommand::List(args)) => list_events(selection, (*args).into(), output).await,
         Command::DeadLetters(DeadLettersCommand::List(args)) => {
-            list_first_pages(selection, args, AdminService::dead_letters, dead_letters::describe, output).await
+            list_first_pages(selection, args, AdminService::list_dead_letters, dead_letters::describe, output).await
         }
         Command::Blocked(BlockedCommand::List(args)) => {
-            list_first_pages(selection, args, AdminService::blocked, blocked::describe, output).await
+            list_first_pages(selection, args, AdminService::list_blocked, blocked::describe, output).await
         }
         Command::Retries(RetriesCommand::List(args)) => {
-            list_first_pages(selection, args, AdminService::retries, retries::describe, output).await
+            list_first_pages(selection, args, AdminService::list_retries, retries::describe, output).await
         }
         Command::Scheduled(ScheduledCommand::List(args)) => {
-            list_first_pages(selection, args, AdminService::scheduled, scheduled::describe, output).await
+            list_first_pages(selection, args, AdminService::list_scheduled, scheduled::describe, output).await
         }
 
         Command::Migrate(Migrate::Roles) if selection.is_all_tenants() => print_roles_sql(selection, output).await,
@@ -171,7 +172,7 @@ async fn change_outbox(
 ) -> Result<Reply, CommandError> {
     let mut admin = for_admin::service_as_operator(outbox);
     // Say who will get the events, but only for an outbox that has any to send.
-    if action == Action::Redrive && admin.counts().await?.dead_letters.rows > 0 {
+    if action == Action::Redrive && admin.read_counts().await?.dead_letters.rows > 0 {
         announce_recipients(&mut admin, action, &bulk.change, Some(&outbox.name), output).await?;
     }
 
@@ -187,7 +188,7 @@ async fn list_events(selection: &Selection<'_>, query: EventQuery, output: Outpu
 
     let discovered = discover_unless_only_main(selection).await?;
     let results = run_on_each(&discovered, async |outbox| {
-        let found = for_admin::service_as_operator(outbox).events(query.clone()).await?;
+        let found = for_admin::service_as_operator(outbox).search_events(query.clone()).await?;
         Ok(Reply { text: events::page(&found).plain(), data: json!(found) })
     })
     .await;

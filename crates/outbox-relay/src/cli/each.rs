@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use futures_util::{StreamExt as _, stream};
 use serde::Serialize;
 
-use super::selection::Discovered;
+use super::discover::Discovered;
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::{Outbox, joined};

@@ -1,16 +1,17 @@
 //! Finds the single outbox that `--outbox`, a route or a dead letter refers to.
 //!
 //! A search that returns `None` singles out no outbox. The command then runs as it does without `--outbox`, which for
-//! most commands means on the first outbox.
+//! most commands means on the default outbox.
 //!
-//! - The *main* outbox is the one that the service writes to. It is the first, if there is one.
+//! - The *main* outbox is the one that the service writes to. It is the default, if there is one.
 //! - The *tenants* are the many outboxes of `[outboxes]`, which are discovered in the database.
 //! - A *recorded* consumer or queue is one that the database has but the configuration lacks, such as the consumer of a
 //!   Rust program.
 
 use outbox_core::EventId;
 
-use super::selection::{Discovered, NO_OTHER_OUTBOXES, Selection};
+use super::discover::{self, Discovered};
+use super::selection::{NO_OTHER_OUTBOXES, Selection};
 use crate::admin::escape::{excerpt, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::failure::problem::nearest;
@@ -40,7 +41,7 @@ pub(super) async fn by_name(settings: &Settings, name: &str) -> Result<Outbox, C
         return Ok(outbox.clone());
     }
 
-    let recorded = all.recorded_consumers().await.unwrap_or_else(|error| {
+    let recorded = discover::recorded_consumers(settings).await.unwrap_or_else(|error| {
         tracing::warn!(target: LOG_TARGET, "cannot look for a Rust consumer: {error}");
         Vec::new()
     });
@@ -167,12 +168,12 @@ pub(super) async fn by_dead_letter(settings: &Settings, id: EventId) -> Option<O
     }
 
     let mut outboxes = all.discover().await.outboxes;
-    outboxes.extend(all.recorded_consumers().await.unwrap_or_default());
+    outboxes.extend(discover::recorded_consumers(settings).await.unwrap_or_default());
 
     for outbox in outboxes {
         let mut admin = for_admin::service_as_operator(&outbox);
         // `Box::pin` keeps the large future off the stack.
-        if Box::pin(admin.dead_letter(id)).await.is_ok() {
+        if Box::pin(admin.read_whole_dead_letter(id)).await.is_ok() {
             return Some(outbox);
         }
     }

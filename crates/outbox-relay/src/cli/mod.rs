@@ -11,6 +11,7 @@ mod bulk;
 mod commands;
 mod credentials;
 mod daemon;
+mod discover;
 mod dispatch;
 mod each;
 mod find_outbox;

@@ -1,22 +1,18 @@
 //! The outboxes on which a command acts.
 //!
-//! A [`Selection`] is either all outboxes, or a single one that `find_outbox` has found. A command that can act on only
-//! one takes the first, which is the *main* outbox if there is one: the outbox that the service writes to.
+//! A [`Selection`] is either all outboxes, or a single one that the user has named. These kinds of outbox exist:
 //!
-//! The configuration lists the main outbox, the outbox of each consumer, and the *queue* of each destination with
-//! `queue = true`. Only the database knows the others:
-//!
-//! - the *tenants*, which are the many outboxes of the `[outboxes]` section. The configuration then lists a single
-//!   entry, the *template* whose routes they share.
-//! - the *recorded* queues and consumers, which relays have used but the configuration lacks. They may have been
-//!   removed from it, or belong to another program.
+//! | Kind | What it holds | Known from |
+//! |---|---|---|
+//! | *main* | The events that the service writes | The configuration |
+//! | *consumer* | The events that a consumer has received | The configuration |
+//! | *queue* | The events for one destination with `queue = true` | The configuration or the database |
+//! | *tenant* | The events of one of the many schemas or databases of `[outboxes]` | The database |
 
-use outbox_pg::queues::RecordedQueue;
-
+use super::discover::{self, Discovered};
+use crate::admin::AdminService;
 use crate::admin::failure::CommandError;
-use crate::admin::{AdminError, AdminService};
-use crate::cli::settings::{Outbox, OutboxKind, Settings, for_admin};
-use crate::outboxes::{Discovery, Listing};
+use crate::cli::settings::{Outbox, Settings, for_admin};
 
 /// Why a flag that chooses among outboxes is refused if the main outbox is the only one.
 pub(super) const NO_OTHER_OUTBOXES: &str = "the configuration has no `[outboxes]` section and no queued destination";
@@ -49,8 +45,21 @@ impl<'a> Selection<'a> {
         matches!(self.extent, Extent::Single(_))
     }
 
-    /// Returns the selected outboxes that are known without [`discover`](Self::discover): the single one, or else those
-    /// of the configuration. Never empty.
+    /// Whether the configuration has tenants and none was singled out. Commands then print a result for each.
+    pub(super) const fn is_all_tenants(&self) -> bool {
+        !self.is_single() && self.settings.has_tenants()
+    }
+
+    /// Lists the selected outboxes, including those that only the database knows.
+    pub(super) async fn discover(&self) -> Discovered {
+        match &self.extent {
+            Extent::Single(outbox) => Discovered::single(outbox),
+            Extent::All => discover::all(self.settings).await,
+        }
+    }
+
+    /// Returns the selected outboxes that are known without asking the database: the single one, or else those of the
+    /// configuration. In place of tenants, the configuration has one entry with the settings that they share.
     pub(super) fn known(&self) -> &[Outbox] {
         match &self.extent {
             Extent::Single(outbox) => std::slice::from_ref(outbox),
@@ -58,13 +67,17 @@ impl<'a> Selection<'a> {
         }
     }
 
-    /// The outbox on which a command acts by default.
-    pub(super) fn first(&self) -> &Outbox {
-        &self.known()[0]
+    /// The outbox on which a command acts by default: the single one, or else the main outbox, or else the first that
+    /// is configured.
+    pub(super) fn default_outbox(&self) -> &Outbox {
+        match &self.extent {
+            Extent::Single(outbox) => outbox,
+            Extent::All => self.settings.default_outbox(),
+        }
     }
 
-    /// The [`known`](Self::known) outboxes after the first. Empty if a single outbox is selected.
-    pub(super) fn known_after_first(&self) -> &[Outbox] {
+    /// The [`known`](Self::known) outboxes other than the default one, which is always listed first.
+    pub(super) fn known_others(&self) -> &[Outbox] {
         &self.known()[1..]
     }
 
@@ -76,126 +89,26 @@ impl<'a> Selection<'a> {
         self.known().iter().filter(|outbox| self.is_single() || !outbox.is_queue())
     }
 
-    /// Whether the configuration has tenants and none was singled out. Commands then print a result for each.
-    pub(super) const fn is_all_tenants(&self) -> bool {
-        !self.is_single() && self.settings.tenant_discovery.is_some()
-    }
-
-    /// Returns the [`first`](Self::first) outbox, for a command that acts on only one. Fails if that is no natural
-    /// default: with tenants, or with several consumers and no main outbox.
+    /// Returns the default outbox, for a command that acts on only one. Fails if the choice would be arbitrary: among
+    /// tenants, or among several consumers.
     pub(super) fn require_one(&self) -> Result<&Outbox, CommandError> {
         if self.is_all_tenants() {
             return Err(outbox_required("`[outboxes]`"));
         }
 
-        // The main outbox always comes first, so if a consumer does, there is no main outbox.
-        let has_only_consumers = self.first().consumer().is_some();
-        let consumer_count = self.known().iter().filter_map(Outbox::consumer).count();
-        if has_only_consumers && consumer_count > 1 {
+        let selected_consumers = self.known().iter().filter_map(Outbox::consumer).count();
+        if selected_consumers > 1 && !self.settings.has_main_outbox() {
             return Err(outbox_required("several consumers"));
         }
-        Ok(self.first())
+        Ok(self.default_outbox())
     }
 
     /// Returns an operator's admin service for the outbox of [`require_one`](Self::require_one).
     pub(super) fn admin(&self) -> Result<AdminService, CommandError> {
         self.require_one().map(for_admin::service_as_operator)
     }
-
-    /// Returns the consumers that the database has but the configuration lacks. They may belong to another service, so
-    /// they are not part of "all outboxes", and a command changes one only if `--outbox` names it.
-    pub(super) async fn recorded_consumers(&self) -> Result<Vec<Outbox>, AdminError> {
-        let database = &self.settings.database;
-        // There is no database to ask if `database.url` is unset, as it may be when tenants have their own URLs.
-        if database.pg.is_none() {
-            return Ok(Vec::new());
-        }
-
-        // `local_queues` lists the schemas of all consumers in the database, whichever outbox it is called for. Here
-        // and below, `Box::pin` keeps a large future off the stack.
-        let mut schemas = Box::pin(for_admin::service_as_relay(self.settings.first_outbox()).local_queues()).await?;
-        schemas.retain(|schema| !self.settings.has_outbox_in(schema));
-        Ok(schemas.iter().map(|schema| Outbox::recorded_consumer(database, schema)).collect())
-    }
-
-    /// Lists the selected outboxes, including those that only the database knows. These are the tenants, or else the
-    /// configured outboxes followed by the recorded queues.
-    pub(super) async fn discover(&self) -> Discovered {
-        if let Extent::Single(outbox) = &self.extent {
-            return Discovered::single(outbox);
-        }
-
-        match &self.settings.tenant_discovery {
-            Some(tenants) => self.discover_tenants(&tenants.sources).await,
-            None => self.discover_queues().await,
-        }
-    }
-
-    async fn discover_tenants(&self, sources: &[Discovery]) -> Discovered {
-        let Listing { outboxes, errors, warnings } = Discovery::list(sources).await;
-
-        let template = self.settings.first_outbox();
-        let mut found = Discovered { errors, warnings, ..Discovered::default() };
-        for (name, config) in outboxes {
-            match config {
-                Ok(config) => found.outboxes.push(template.tenant(name, config)),
-                Err(problem) => found.invalid.push(InvalidTenant { name, problem }),
-            }
-        }
-        found
-    }
-
-    async fn discover_queues(&self) -> Discovered {
-        let mut found = Discovered { outboxes: self.settings.outboxes.clone(), ..Discovered::default() };
-        for outbox in self.settings.outboxes_except_queues() {
-            match Box::pin(recorded_queues(outbox)).await {
-                Ok(queues) => found.outboxes.extend(queues),
-                Err(error) => found.errors.push(error.message),
-            }
-        }
-        found
-    }
-}
-
-/// The result of [`Selection::discover`].
-#[derive(Debug, Default)]
-pub(super) struct Discovered {
-    pub(super) outboxes: Vec<Outbox>,
-    pub(super) invalid: Vec<InvalidTenant>,
-    /// Why outboxes may be missing.
-    pub(super) errors: Vec<String>,
-    pub(super) warnings: Vec<String>,
-}
-
-impl Discovered {
-    pub(super) fn single(outbox: &Outbox) -> Self {
-        Self { outboxes: vec![outbox.clone()], ..Self::default() }
-    }
-
-    /// The outboxes after the first. Except with tenants, the first is that of [`Selection::first`].
-    pub(super) fn after_first(&self) -> &[Outbox] {
-        self.outboxes.get(1..).unwrap_or_default()
-    }
-}
-
-/// A tenant whose settings are invalid.
-#[derive(Debug)]
-pub(super) struct InvalidTenant {
-    pub(super) name: String,
-    pub(super) problem: String,
 }
 
 fn outbox_required(reason: &str) -> CommandError {
     CommandError::Usage(format!("--outbox NAME is required with {reason}; `outbox-relay status` lists the names"))
-}
-
-/// Returns the queues that relays have used for `outbox`, and that the configuration lacks.
-async fn recorded_queues(outbox: &Outbox) -> Result<Vec<Outbox>, AdminError> {
-    let mut queues = Vec::new();
-    for RecordedQueue { queue, is_active, .. } in for_admin::service_as_relay(outbox).queues().await? {
-        if !outbox.queues.contains(&queue) {
-            queues.push(Outbox { kind: OutboxKind::RecordedQueue { is_active }, ..outbox.queue(&queue) });
-        }
-    }
-    Ok(queues)
 }

@@ -87,7 +87,8 @@ impl<'a> OutboxReader<'a> {
         let mut queues = Queues { active: self.directory.queues_of(outbox), former: Vec::new() };
 
         // A failure is ignored here, because the caller also reads this outbox, and reports that failure.
-        let recorded = self.read_with_timeout(outbox, |admin| Box::pin(admin.queues())).await.unwrap_or_default();
+        let recorded =
+            self.read_with_timeout(outbox, |admin| Box::pin(admin.queues().list_recorded())).await.unwrap_or_default();
         for RecordedQueue { queue, is_active, .. } in recorded {
             let database = outbox.database.clone().with_schema(queue.schema().clone());
             let queue_outbox = Outbox { name: queue.name().to_owned(), kind: OutboxKind::Queue(queue), database };
@@ -107,7 +108,7 @@ impl<'a> OutboxReader<'a> {
 
     /// Lists an outbox's routes, with the figures of each queued destination.
     pub(super) async fn read_routes(&mut self, outbox: &Outbox) -> Result<RouteList, AdminError> {
-        let mut routes = Box::pin(self.switch_to(outbox).routes()).await?;
+        let mut routes = Box::pin(self.switch_to(outbox).list_routes()).await?;
 
         // Only a route that fans out to named destinations can have queues.
         if routes.items.iter().any(|route| !route.fan_out.is_empty()) {
@@ -120,7 +121,7 @@ impl<'a> OutboxReader<'a> {
 
     /// Returns an outbox's status, with the problems of every other outbox too.
     pub(super) async fn read_status_with_all_problems(&mut self, outbox: &Outbox) -> Result<Status, AdminError> {
-        let mut status = self.switch_to(outbox).status().await?;
+        let mut status = self.switch_to(outbox).read_status().await?;
 
         let mut others = Box::pin(self.read_active_queues(outbox)).await;
         for other in self.directory().top_level_outboxes() {
@@ -179,7 +180,7 @@ impl<'a> OutboxReader<'a> {
     }
 
     async fn read_overview(&mut self, outbox: &Outbox) -> Result<Overview, AdminError> {
-        let (status, routes) = self.read_with_timeout(outbox, |admin| Box::pin(admin.overview())).await?;
+        let (status, routes) = self.read_with_timeout(outbox, |admin| Box::pin(admin.read_overview())).await?;
         Ok(Overview { status, routes })
     }
 }

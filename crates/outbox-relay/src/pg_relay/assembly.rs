@@ -27,11 +27,11 @@ use outbox_pg::wal::{Capture, CaptureConfig};
 use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler, ServerFence, SharedConnections};
 use tokio_util::sync::CancellationToken;
 
-use super::destination::Target;
 use super::health::PgRelayHealth;
 use super::leftovers::{BuildDrain, Leftovers};
 use super::role::Role;
 use super::spans::with_spans;
+use super::target::Target;
 use super::validation::{check_retention_period, route_error};
 use super::{BackgroundJobs, PgRelay};
 use crate::problems::room::CapacityWatch;

@@ -20,10 +20,11 @@ use tokio_util::sync::CancellationToken;
 
 use super::PgRelay;
 use super::assembly::{Inherited, Recipient, Settings, WakeupMode};
-use super::destination::{Destination, Target, queue_of, queue_route};
+use super::destination::{Destination, queue_route, validated_queue};
 use super::leftovers::{BuildDrain, BuiltDrain};
 use super::role::Role;
 use super::schema_claim::SchemaClaim;
+use super::target::Target;
 #[cfg(feature = "cli")]
 pub(crate) use super::validation::RETENTION_PERIODS;
 use crate::RouteConfig;
@@ -221,7 +222,7 @@ impl PgRelayBuilder {
                 continue;
             }
 
-            let queue = queue_of(&self.settings.database.schema, &destination.name, all_names.iter().copied())
+            let queue = validated_queue(&self.settings.database.schema, &destination.name, all_names.iter().copied())
                 .map_err(|error| ConfigError::new("destination.name", error.problem))?;
             let relay = self.settings_for_queue(&queue, route, destination).builder();
             relays.push((queue, relay));

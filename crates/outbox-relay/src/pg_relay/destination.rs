@@ -1,21 +1,15 @@
-//! Where a route sends its events: to one publisher, or to several named destinations (a *fan-out*).
+//! A named destination of a route, and its queue.
 //!
-//! A queued destination has a *queue*: a second outbox, which another relay delivers. A fan-out therefore does not call
-//! a destination's publisher itself, but one of two stand-ins from `outbox_pg::queues`:
-//!
-//! - A *copier* stands in for a queued destination, and copies the events into its queue.
-//! - A *switch* stands in for any other destination, and normally just publishes to it. But the destination may have
-//!   had a queue before the configuration changed. New events must not overtake those in that queue, so the switch
-//!   copies them into it until it is empty.
+//! A queued destination has a *queue*: a second outbox, into which the route copies the destination's events, and which
+//! another relay delivers.
 
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use outbox_core::{ConfigError, Filter, IntoPublisher, Publisher};
 use outbox_pg::SchemaName;
-use outbox_pg::queues::{Configured, Queue, Queues, Switch};
+use outbox_pg::queues::Queue;
 
-use crate::{FanOut, RouteConfig};
+use crate::RouteConfig;
 
 /// One of the destinations of a route that [fans out](crate::PgRelayBuilder::fan_out).
 ///
@@ -38,8 +32,8 @@ pub struct Destination {
     pub(super) name: String,
     pub(super) publisher: Arc<dyn Publisher>,
     pub(super) is_queued: bool,
-    /// The server and the place that the events go to, which the binary takes from its configuration. The store
-    /// recognizes a destination by this, or else by its publisher's description, which leaves out the server.
+    /// Identifies the destination even if it is renamed, as in `redis redis://cache:6379 orders`. Only the binary sets
+    /// it. Without it, the publisher's description serves this purpose.
     pub(crate) address: Option<String>,
 }
 
@@ -59,107 +53,10 @@ impl Destination {
     }
 }
 
-/// Everything that one route sends its events to: a single publisher, or several named [`Destination`]s.
-#[derive(Debug)]
-pub(crate) enum Target {
-    Publisher {
-        publisher: Arc<dyn Publisher>,
-        /// See the field of the same name in [`Destination`].
-        address: Option<String>,
-    },
-    FanOut(Vec<Destination>),
-    /// A fan-out that is already built, because the binary wraps it in the route's transforms. It has no queued
-    /// destination.
-    #[cfg_attr(not(feature = "cli"), allow(dead_code, reason = "only the binary builds a fan-out itself"))]
-    BuiltFanOut {
-        /// Used only to list and describe the destinations.
-        destinations: Vec<Destination>,
-        /// The wrapped fan-out, which the route calls.
-        publisher: Arc<dyn Publisher>,
-        /// The switch through which `publisher` calls each destination. They have yet to be attached to the queues.
-        switches: Vec<Arc<Switch>>,
-    },
-}
-
-impl Target {
-    pub(super) fn destinations(&self) -> &[Destination] {
-        match self {
-            Self::Publisher { .. } => &[],
-            Self::FanOut(destinations) | Self::BuiltFanOut { destinations, .. } => destinations,
-        }
-    }
-
-    pub(super) fn publishers(&self) -> Vec<Arc<dyn Publisher>> {
-        match self {
-            Self::Publisher { publisher, .. } => vec![Arc::clone(publisher)],
-            Self::FanOut(destinations) | Self::BuiltFanOut { destinations, .. } => {
-                destinations.iter().map(|destination| Arc::clone(&destination.publisher)).collect()
-            }
-        }
-    }
-
-    /// Describes the destinations to the store. The store compares them with those of earlier configurations, to find
-    /// out which of them had a queue.
-    pub(super) fn describe_for_store(&self, route: &str) -> Vec<Configured> {
-        match self {
-            Self::Publisher { publisher, address } => destination_names(publisher.as_ref(), route)
-                .into_iter()
-                .map(|name| Configured {
-                    route: route.to_owned(),
-                    name,
-                    description: description(publisher.as_ref(), address.as_deref()),
-                    is_queued: false,
-                })
-                .collect(),
-            Self::FanOut(destinations) | Self::BuiltFanOut { destinations, .. } => destinations
-                .iter()
-                .map(|destination| Configured {
-                    route: route.to_owned(),
-                    name: destination.name.clone(),
-                    description: description(destination.publisher.as_ref(), destination.address.as_deref()),
-                    is_queued: destination.is_queued,
-                })
-                .collect(),
-        }
-    }
-
-    /// Returns the one publisher that the route calls, with its stand-ins connected to the relay's `queues`.
-    pub(super) fn into_publisher(
-        self,
-        route: &RouteConfig,
-        queues: &Arc<Queues>,
-    ) -> Result<Arc<dyn Publisher>, ConfigError> {
-        match self {
-            Self::Publisher { publisher, .. } => Ok(publisher),
-            Self::FanOut(destinations) => {
-                build_fan_out(destinations, route, |name, publisher| copier_or_switch(name, publisher, queues))
-            }
-            Self::BuiltFanOut { publisher, switches, .. } => {
-                for switch in &switches {
-                    switch.attach(queues);
-                }
-                Ok(publisher)
-            }
-        }
-    }
-
-    /// Returns the one publisher that the route calls, for a relay that cannot have queues. Its switches stay
-    /// unattached, so they always publish directly.
-    #[cfg(feature = "cli")]
-    pub(crate) fn into_direct_publisher(self, route: &RouteConfig) -> Result<Arc<dyn Publisher>, ConfigError> {
-        match self {
-            Self::Publisher { publisher, .. } | Self::BuiltFanOut { publisher, .. } => Ok(publisher),
-            Self::FanOut(destinations) => {
-                build_fan_out(destinations, route, |name, publisher| Arc::new(Switch::new(name, publisher)))
-            }
-        }
-    }
-}
-
 /// Checks that the destination `name` can have a queue beside the outbox in `schema`, and describes that queue.
 ///
 /// `all_names` has the names of the relay's routes and destinations, including this one.
-pub(crate) fn queue_of<'a>(
+pub(crate) fn validated_queue<'a>(
     schema: &SchemaName,
     name: &str,
     all_names: impl IntoIterator<Item = &'a str>,
@@ -174,51 +71,7 @@ pub(crate) fn queue_of<'a>(
     Queue::new(schema, name)
 }
 
-/// Returns the settings of the route that delivers a queue. It has the destination's name.
+/// Returns the settings of the route that delivers a queue. The route is named after the destination.
 pub(crate) fn queue_route(route: &RouteConfig, name: &str) -> RouteConfig {
     RouteConfig { name: name.to_owned(), filter: Filter::default(), ..route.clone() }
-}
-
-/// Returns the names under which the store knows a route's single publisher. The last is that of the route.
-///
-/// There are more if the publisher is a `FanOut` that the user has built. Only its statistics name its destinations.
-fn destination_names(publisher: &dyn Publisher, route: &str) -> Vec<String> {
-    let mut names: Vec<String> = publisher.destination_stats().iter().map(|stats| stats.name().to_owned()).collect();
-    names.push(route.to_owned());
-    names
-}
-
-/// Returns the destination's address, or else its publisher's description. A publisher may be the user's code, so a
-/// panic in it only leaves the description empty.
-fn description(publisher: &dyn Publisher, address: Option<&str>) -> String {
-    match address {
-        Some(address) => address.to_owned(),
-        None => catch_unwind(AssertUnwindSafe(|| publisher.describe())).unwrap_or_default(),
-    }
-}
-
-fn build_fan_out(
-    destinations: Vec<Destination>,
-    route: &RouteConfig,
-    stand_in_for: impl Fn(&str, Arc<dyn Publisher>) -> Arc<dyn Publisher>,
-) -> Result<Arc<dyn Publisher>, ConfigError> {
-    let stand_ins = destinations.into_iter().map(|Destination { name, publisher, .. }| {
-        let stand_in = stand_in_for(&name, publisher);
-        (name, stand_in)
-    });
-
-    let fan_out = FanOut::new(stand_ins)?.with_publish_timeout(route.publish_timeout);
-    Ok(Arc::new(fan_out))
-}
-
-/// Returns the stand-in for one destination: a copier if it is queued, and otherwise a switch around its publisher.
-fn copier_or_switch(name: &str, publisher: Arc<dyn Publisher>, queues: &Arc<Queues>) -> Arc<dyn Publisher> {
-    // `queues` has a copier for each destination that `describe_for_store` has described as queued.
-    if let Some(copier) = queues.copier(name) {
-        return copier;
-    }
-
-    let switch = Switch::new(name, publisher);
-    switch.attach(queues);
-    Arc::new(switch)
 }

@@ -21,6 +21,7 @@ mod leftovers;
 mod role;
 mod schema_claim;
 mod spans;
+pub(crate) mod target;
 pub(crate) mod validation;
 
 use std::convert::Infallible;

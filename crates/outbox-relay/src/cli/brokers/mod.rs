@@ -26,9 +26,10 @@ use outbox_pg::queues::Switch;
 
 pub(crate) use self::transforms::Transforms;
 use crate::admin::failure::CommandError;
-use crate::cli::settings::table::{Broker, BuildResult, DestinationKeys, Support};
+use crate::cli::settings::identity::DestinationKeys;
+use crate::cli::settings::table::{Broker, BuildResult, Support};
 use crate::cli::settings::{DestinationSettings, Outbox, RouteSettings};
-use crate::pg_relay::destination::Target;
+use crate::pg_relay::target::Target;
 use crate::{Destination, FanOut, Transform};
 
 /// Every broker, in the order of the reference page.

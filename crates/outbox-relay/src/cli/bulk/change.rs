@@ -108,7 +108,7 @@ pub(crate) async fn announce_recipients(
     // Fail before announcing a change that would be refused.
     change.validate(action)?;
 
-    let audience = admin.audience(&change.filter).await?;
+    let audience = admin.find_audience(&change.filter).await?;
     let prefix = match outbox_label {
         Some(label) => format!("{}: ", one_line(label)),
         None => String::new(),
@@ -132,7 +132,7 @@ pub(crate) async fn run_to_end(
     let rate = if dry_run { None } else { bulk.rate };
     let warnings = change.warnings(action);
 
-    let mut job = admin.start(action, change).await?;
+    let mut job = admin.start_job(action, change).await?;
     for warning in warnings {
         eprintln!("warning: {warning}");
     }
@@ -171,7 +171,7 @@ fn check_none_rejected(job: &Job, summary: &str) -> Result<(), CommandError> {
 
     let count = rejected.len();
     let rows = one_line(&rejected[..count.min(MAX_LISTED)].join("; "));
-    let advice = job.fix();
+    let advice = job.rejected_rows_advice();
     Err(CommandError::Failed(format!("{summary}; {count} skipped as invalid: {rows}; {advice}")))
 }
 

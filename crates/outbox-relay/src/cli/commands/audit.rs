@@ -31,7 +31,7 @@ pub(crate) async fn run(
     output: Output,
 ) -> Result<(), CommandError> {
     let AuditCommand::List { limit, after } = command;
-    let found = admin.audit(after, limit).await?;
+    let found = admin.list_audit_entries(after, limit).await?;
 
     let mut list = columns(&found.items);
     if let Some(last_of_full_page) = found.items.get(limit as usize - 1) {

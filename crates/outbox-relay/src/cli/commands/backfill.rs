@@ -52,7 +52,7 @@ pub(crate) async fn run(
         return report(output, &format!("{affected} would be sent to {name}"), affected);
     }
 
-    let queue_admin = for_admin::service_as_operator(&outbox.queue(queue));
+    let queue_admin = for_admin::service_as_operator(&outbox.outbox_of_queue(queue));
     let mut backfill = Backfill { queue_admin, queue, allows_late };
     Box::pin(backfill.run(outbox_admin, bulk, route.lease, output)).await
 }
@@ -109,7 +109,7 @@ impl Backfill<'_> {
     }
 
     async fn check_set_up(&mut self) -> Result<(), CommandError> {
-        if self.queue_admin.is_queue_set_up(self.queue).await? {
+        if self.queue_admin.queues().has_been_set_up(self.queue).await? {
             return Ok(());
         }
 
@@ -119,7 +119,7 @@ impl Backfill<'_> {
 
     /// Fails if the destination has received live events, unless `--late` allows that.
     async fn check_not_late(&mut self) -> Result<(), CommandError> {
-        if self.allows_late || !self.queue_admin.queue_has_delivered(self.queue).await? {
+        if self.allows_late || !self.queue_admin.queues().has_delivered(self.queue).await? {
             return Ok(());
         }
 
@@ -136,7 +136,7 @@ impl Backfill<'_> {
         self.queue_admin.store_route_change(change).await?;
 
         // An existing pause keeps its reason, so the stored reason shows whose pause is in effect.
-        let routes = self.queue_admin.routes().await?.items;
+        let routes = self.queue_admin.list_routes().await?.items;
         let pause = routes.iter().find(|route| route.name == self.route_name()).and_then(|route| route.pause.as_ref());
         match pause {
             Some(pause) if pause.reason == BACKFILL_REASON => Ok(PausedBy::Backfill),
@@ -165,7 +165,7 @@ impl Backfill<'_> {
         // With `--late`, the destination may have received the later events already. Copy those too, so that it ends on
         // each aggregate's latest event.
         if !self.allows_late {
-            bulk.change.until = Some(rfc3339_micros(outbox_admin.backfill_end(lease).await?));
+            bulk.change.until = Some(rfc3339_micros(outbox_admin.queues().read_backfill_end(lease).await?));
         }
 
         let outcome = run_to_end(outbox_admin, Action::Replay, bulk, ResumeHint::Omit).await?;
@@ -206,7 +206,7 @@ async fn await_activation(outbox_admin: &mut AdminService, queue: &Queue) -> Res
     let mut has_announced = false;
 
     loop {
-        let queues = outbox_admin.queues().await?;
+        let queues = outbox_admin.queues().list_recorded().await?;
         if queues.iter().any(|recorded| recorded.queue == *queue && recorded.is_active) {
             return Ok(());
         }

@@ -8,8 +8,8 @@ use crate::admin::{Action, AdminService};
 use crate::cli::bulk::change::{ChangeArgs, run_and_print};
 use crate::cli::bulk::filter::ListArgs;
 use crate::cli::print::list::{Row, failure, print_page};
-use crate::cli::print::notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::print::output::Output;
+use crate::cli::print::state_notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::selection::Selection;
 
 pub(crate) const EXAMPLES: &str = "\
@@ -54,7 +54,7 @@ pub(crate) async fn run(
     match command {
         BlockedCommand::List(args) => {
             let (filter, page) = args.into_filter_and_page();
-            print_page(output, page, &admin.blocked(filter, page).await?, describe)?;
+            print_page(output, page, &admin.list_blocked(filter, page).await?, describe)?;
             note_events_after_list(selection, EventState::Blocked, output).await;
         }
         BlockedCommand::Retry(args) => {

@@ -12,10 +12,9 @@ use crate::cli::bulk::change::{ChangeArgs, RepublishArgs, run_and_print};
 use crate::cli::bulk::filter::{FilterWithErrorArgs, ListArgs};
 use crate::cli::print::columns::Columns;
 use crate::cli::print::list::{Row, failure, print_page};
-use crate::cli::print::notes::{
-    EventState, note_copies_after_deletion, note_events_after_change, note_events_after_list,
-};
+use crate::cli::print::notes::note_copies_after_deletion;
 use crate::cli::print::output::{Output, print};
+use crate::cli::print::state_notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::selection::Selection;
 use crate::command_line::quoted;
 
@@ -84,12 +83,12 @@ pub(crate) async fn run(
     match command {
         DeadLettersCommand::List(args) => {
             let (filter, page) = args.into_filter_and_page();
-            print_page(output, page, &admin.dead_letters(filter, page).await?, describe)?;
+            print_page(output, page, &admin.list_dead_letters(filter, page).await?, describe)?;
             note_events_after_list(selection, EventState::Dead, output).await;
         }
         DeadLettersCommand::Reasons { filter, normalized } => {
             let grouping = if normalized { Grouping::Normalized } else { Grouping::Exact };
-            let found = admin.reasons(filter.into(), grouping).await?;
+            let found = admin.group_dead_letters(filter.into(), grouping).await?;
             reason_columns(&found.items, &found.total).print(output, &found)?;
             note_events_after_list(selection, EventState::Dead, output).await;
         }
@@ -131,10 +130,10 @@ async fn show(
     id: EventId,
     output: Output,
 ) -> Result<(), CommandError> {
-    let found = admin.dead_letter(id).await?;
+    let found = admin.read_whole_dead_letter(id).await?;
 
     let outbox = &selection.require_one()?.name;
-    let is_default_outbox = *outbox == selection.settings.first_outbox().name;
+    let is_default_outbox = *outbox == selection.settings.default_outbox().name;
     if output == Output::Text && !is_default_outbox {
         eprintln!("note: to change this dead letter, add --outbox {}", one_line(&quoted(outbox)));
     }

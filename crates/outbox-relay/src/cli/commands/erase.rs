@@ -15,12 +15,13 @@ use uuid::Uuid;
 
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
-use crate::admin::{Action, Change, Filter};
+use crate::admin::{Change, Filter};
 use crate::cli::bulk::change::os_user;
+use crate::cli::discover::{self, Discovered};
 use crate::cli::each::{OutboxResult, Results, run_on_each};
 use crate::cli::print::output::{Output, print};
 use crate::cli::print::program;
-use crate::cli::selection::{Discovered, Selection};
+use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, Settings, for_admin};
 use crate::command_line::quoted;
 
@@ -69,12 +70,11 @@ pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Outp
     let event_ids = event_ids.into_iter().map(Into::into).collect();
     let filter = Filter { event_ids, aggregate_type, aggregate_id, ..Filter::default() };
     let change = Change { filter, dry_run, reason, actor: os_user(), ..Change::default() };
-    // An erasure follows the same rules as `events discard`, such as that it needs a reason.
-    change.validate(Action::DiscardEvents)?;
+    change.validate_erasure()?;
 
     let selected = selection.discover().await;
     // Consumers that only the database knows may be another service's. They are not erased, but the report names them.
-    let recorded_consumers = selection.recorded_consumers().await?;
+    let recorded_consumers = discover::recorded_consumers(selection.settings).await?;
 
     if !dry_run && output == Output::Text {
         eprintln!("erasing; if interrupted, repeat this command, because some copies may remain");
@@ -130,9 +130,15 @@ impl Totals {
     /// Makes one pass, and returns each outbox's new total or its error. An outbox that fails keeps its earlier total.
     async fn erase_once_more(&mut self, outboxes: &Discovered, change: &Change) -> Results<Copies> {
         let results = run_on_each(outboxes, async |outbox| {
+            let Change { filter, dry_run, reason, actor, .. } = change.clone();
+            let mut admin = for_admin::service_as_operator(outbox);
+            if dry_run {
+                return Ok(admin.count_copies(filter).await?);
+            }
+
             // `erase` adds the copies that it deletes to the total that it is given.
             let mut total = self.by_outbox.get(&outbox.name).cloned().unwrap_or_default();
-            for_admin::service_as_operator(outbox).erase(change.clone(), &mut total).await?;
+            admin.erase(filter, reason, actor, &mut total).await?;
             Ok(total)
         })
         .await;

@@ -105,7 +105,7 @@ pub(crate) async fn run(selection: &Selection<'_>, command: EventsCommand, outpu
 }
 
 async fn list(selection: &Selection<'_>, query: EventQuery, output: Output) -> Result<(), CommandError> {
-    let found = selection.admin()?.events(query).await?;
+    let found = selection.admin()?.search_events(query).await?;
     if !found.has_history {
         eprintln!("history is off (history.keep), so an event that is not listed may have been delivered");
     }
@@ -121,7 +121,7 @@ async fn show(selection: &Selection<'_>, id: EventId, output: Output) -> Result<
     note_event_in_other_outboxes(selection, id, output).await;
 
     let known_position = None;
-    let found = admin.event(id, known_position).await?;
+    let found = admin.read_event_detail(id, known_position).await?;
     print(output, &render_event(&found), &found)
 }
 

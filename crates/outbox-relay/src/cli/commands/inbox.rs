@@ -63,7 +63,7 @@ async fn purge(
     keep: Duration,
     output: Output,
 ) -> Result<(), CommandError> {
-    let database = selection.first().pg()?;
+    let database = selection.default_outbox().pg()?;
     let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
 
     let purged = Inbox::new(schema).purge(&mut connection, keep).await.map_err(purge_failure)?;

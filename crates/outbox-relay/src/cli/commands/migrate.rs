@@ -108,11 +108,11 @@ pub(crate) async fn up(selection: &Selection<'_>, args: &UpArgs, output: Output)
 
     // The JSON output lists only the migrations of the first outbox, so its result is kept. Here and below, `Box::pin`
     // keeps a large future off the stack.
-    let first = Box::pin(migrate_outbox(selection.first(), args)).await?;
-    let mut lines = vec![first.describe_with_schema(selection.first().schema())];
+    let first = Box::pin(migrate_outbox(selection.default_outbox(), args)).await?;
+    let mut lines = vec![first.describe_with_schema(selection.default_outbox().schema())];
 
     // Migrate one at a time and in order, because a queue can be set up only after the outbox that fills it.
-    for outbox in selection.known_after_first() {
+    for outbox in selection.known_others() {
         let done_so_far = lines.join("; ");
         let migrated = Box::pin(migrate_outbox(outbox, args)).await.map_err(|error| error.context(&done_so_far))?;
         lines.push(migrated.describe_with_schema(outbox.schema()));
@@ -128,7 +128,7 @@ pub(crate) async fn status(selection: &Selection<'_>, output: Output) -> Result<
         return for_each_tenant(selection, check_tenant, output).await;
     }
 
-    let status = for_admin::service_as_relay(selection.first()).migrations().await?;
+    let status = for_admin::service_as_relay(selection.default_outbox()).setup().read_migrations().await?;
     let items = list_migrations(&status);
     let text: String = items.iter().map(|item| format!("{} {}\n", item.version, item.state)).collect();
     print_report(output, &text, &Items { items })?;
@@ -192,12 +192,12 @@ async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, Comm
     let schema = outbox.schema();
     let mut admin = for_admin::service_as_relay(outbox);
 
-    let applied = admin.migrate().await?;
+    let applied = admin.setup().migrate().await?;
     let remarks = switch_triggers(&mut admin, outbox, args).await?;
     let mut migrated = Migrated { applied, remarks };
 
     match &outbox.kind {
-        OutboxKind::Queue(queue) => admin.set_up_queue(queue).await?,
+        OutboxKind::Queue(queue) => admin.queues().set_up(queue).await?,
         // A recorded consumer is one that only the database knows of, and that `--outbox` has selected.
         OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
             let done_so_far = migrated.describe_with_schema(schema);
@@ -214,7 +214,7 @@ async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, Comm
 /// Fails if the outbox is in a Citus cluster that does not commit in two phases, because a crash could then lose
 /// events. Logs any other problem with how the tables are distributed.
 async fn check_distributed_database(admin: &mut AdminService, done_so_far: &str) -> Result<(), CommandError> {
-    let distribution = admin.layout().await?;
+    let distribution = admin.setup().read_layout().await?;
 
     let commits_in_one_phase = distribution.one_phase_commit().is_some();
     if commits_in_one_phase {
@@ -247,7 +247,7 @@ async fn switch_triggers(
 
     let mut changes = Vec::new();
     for (change, description) in requested {
-        let has_changed = admin.change_trigger(change).await?;
+        let has_changed = admin.setup().change_trigger(change).await?;
         if has_changed {
             changes.push(description.to_owned());
         }
@@ -305,7 +305,7 @@ fn print_tenant(item: &OutboxResult<Migrated>, output: Output) -> Result<(), Com
 async fn ensure_up_to_date(outbox: &Outbox) -> Result<(), CommandError> {
     let schema = outbox.schema();
     let mut admin = for_admin::service_as_relay(outbox);
-    let status = admin.migrations().await?;
+    let status = admin.setup().read_migrations().await?;
 
     // The schema's table of applied migrations is foreign if it belongs to another application.
     if status.is_foreign() {
@@ -313,7 +313,7 @@ async fn ensure_up_to_date(outbox: &Outbox) -> Result<(), CommandError> {
     }
 
     if let OutboxKind::Queue(queue) = &outbox.kind {
-        let is_ready = status.is_current() && admin.is_queue_set_up(queue).await?;
+        let is_ready = status.is_current() && admin.queues().has_been_set_up(queue).await?;
         if !is_ready {
             return Err(out_of_date(&format!("schema {schema} is missing or out of date")));
         }

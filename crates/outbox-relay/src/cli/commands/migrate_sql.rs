@@ -51,15 +51,14 @@ pub(crate) fn sql(selection: &Selection<'_>, args: &SqlArgs, output: Output) -> 
 
 /// Prints the roles and privileges of the selected outboxes as one script.
 pub(crate) fn roles(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
-    let first = selection.settings.first_outbox();
-    let has_main_outbox = matches!(first.kind, OutboxKind::Main);
+    let has_main_outbox = selection.settings.has_main_outbox();
 
     let mut scripts = Vec::new();
     for outbox in outboxes_of_one_database(selection)? {
         let mut script = roles_sql(outbox);
         // One process serves the main outbox and the consumers, so the main outbox's roles get the consumer's too.
         if has_main_outbox && matches!(outbox.kind, OutboxKind::Consumer(_)) {
-            script += &Role::grants_sql(outbox.schema(), first.schema());
+            script += &Role::grants_sql(outbox.schema(), selection.settings.default_outbox().schema());
         }
         scripts.push(script);
     }

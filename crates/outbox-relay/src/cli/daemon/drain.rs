@@ -225,7 +225,7 @@ impl Backlog {
         // Another relay may be moving due scheduled events to the pending ones. Read the scheduled events first;
         // otherwise an event that moves between the two queries is missed by both.
         let has_overdue = admin.has_overdue(elapsed).await?;
-        let (status, routes) = admin.overview().await?;
+        let (status, routes) = admin.read_overview().await?;
 
         let has_pending_from_before_run =
             status.oldest_pending_age_seconds.is_some_and(|age| age > elapsed.as_secs_f64());

@@ -28,7 +28,7 @@ use crate::cli::brokers::{self, Transforms};
 use crate::cli::settings::{InvalidInput, Outbox, OutboxKind, Settings, TenantDiscovery, Wakeup, for_admin};
 use crate::http::{AdminRouter, Auth};
 use crate::outboxes::PgOutboxes;
-use crate::pg_relay::destination::Target;
+use crate::pg_relay::target::Target;
 use crate::{ConfigError, Errors, PgRelay, PgRelayBuilder, Service};
 
 /// Runs until a signal. The database and brokers may be unavailable at startup.
@@ -178,7 +178,7 @@ fn tenants_relay(
     tracer: &Tracer,
     transforms: &Transforms,
 ) -> Result<PgOutboxes, CommandError> {
-    let template = settings.first_outbox();
+    let template = settings.tenant_template();
     let mut builder = outboxes::builder(settings, tenants);
 
     for (route, publishers) in template.routes.iter().zip(route_publishers(template, tracer, transforms)?) {

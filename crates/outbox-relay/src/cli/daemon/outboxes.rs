@@ -24,7 +24,7 @@ pub(super) fn builder(settings: &Settings, outboxes: &TenantDiscovery) -> PgOutb
     if settings.wakeup == Wakeup::Poll {
         builder = builder.without_doorbell();
     }
-    if let Some(history) = settings.first_outbox().history {
+    if let Some(history) = settings.tenant_template().history {
         builder = builder.with_history(history.keep, history.partition);
     }
     if let Some(keep) = settings.dead_letter_retention {

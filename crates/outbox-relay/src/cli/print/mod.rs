@@ -6,3 +6,4 @@ pub(super) mod list;
 pub(super) mod notes;
 pub(super) mod output;
 pub(super) mod program;
+pub(super) mod state_notes;

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use outbox_core::wire::Format;
 
 use super::keys::KeyDefault;
-use super::layers::MergedValues;
 use super::lookup::Lookup;
+use super::merged::MergedValues;
 use super::path::Scope;
 use super::section::Section;
 use super::table::{Support, Table};

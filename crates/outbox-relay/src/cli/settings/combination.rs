@@ -9,7 +9,8 @@ use std::collections::{HashMap, HashSet};
 use outbox_pg::SchemaName;
 
 use super::Outbox;
-use super::consumer::{MAX_CONSUMERS, SCHEMA_PREFIX};
+use super::consumer::MAX_CONSUMERS;
+use super::consumer_settings::SCHEMA_PREFIX;
 use super::layout::Layout;
 use super::lookup::Lookup;
 use super::path::KeyPath;

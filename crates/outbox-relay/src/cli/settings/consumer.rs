@@ -9,16 +9,14 @@
 //!
 //! The readers add each error to `problems` and continue where they can, so that one run reports all errors.
 
-use std::time::Duration;
-
-use outbox_core::mapping::MessageMapping;
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::DEFAULT_RETENTION;
 
+use super::consumer_settings::{Consumer, SCHEMA_PREFIX, SourceSettings};
 use super::keys::Value;
-use super::layers::MergedValues;
 use super::lookup::Lookup;
 use super::mapping::parse_mapping;
+use super::merged::MergedValues;
 use super::path::KeyPath;
 use super::resolve::{ParsedEntry, ParsedValues};
 use super::route_list::RouteList;
@@ -32,47 +30,8 @@ use crate::url;
 /// connection limit before this one.
 pub(super) const MAX_CONSUMERS: usize = 256;
 
-/// The required start of every consumer's schema name.
-///
-/// If a consumer stored its events in the outbox that a service writes to, their two relays would take each other's
-/// events. A relay cannot detect that a service writes to a schema, so this naming rule keeps the two apart.
-pub(super) const SCHEMA_PREFIX: &str = "consumer_";
-
 /// The name that the error for a missing one suggests.
 const EXAMPLE_NAME: &str = "billing";
-
-#[derive(Debug, Clone)]
-pub(crate) struct Consumer {
-    /// The path of its `[[consumer]]`, or of `[source]`.
-    pub(super) path: KeyPath,
-    pub(crate) name: String,
-    /// At least one.
-    pub(crate) sources: Vec<SourceSettings>,
-    pub(crate) max_backlog: u64,
-    /// How long the IDs of received events are kept. `None` keeps them all.
-    pub(crate) inbox_retention: Option<Duration>,
-}
-
-#[derive(Debug, Clone)]
-pub(crate) struct SourceSettings {
-    /// The path of its `[[consumer.source]]`, or of `[source]`.
-    pub(super) path: KeyPath,
-    /// Describes the subscription, without credentials.
-    pub(crate) subscription: String,
-    pub(crate) address: SourceAddress,
-    pub(crate) mapping: Option<Box<MessageMapping>>,
-}
-
-impl SourceSettings {
-    /// Names the source of `consumer` in a report.
-    pub(crate) fn label(&self, consumer: &Consumer) -> String {
-        let source_index = self.path.source;
-        match source_index {
-            Some(index) => format!("consumer `{}`, source {index}", consumer.name),
-            None => "source".to_owned(),
-        }
-    }
-}
 
 /// Reads the `[[consumer]]` with this index, and the name of its schema. Returns `None` if it is invalid.
 pub(super) fn read_consumer_table(

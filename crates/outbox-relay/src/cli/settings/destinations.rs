@@ -10,8 +10,8 @@ use outbox_core::wire::{DEBEZIUM_TOPIC, Format};
 
 use super::key_groups::QUEUE_KEY;
 use super::keys::Value;
-use super::layers::MergedValues;
 use super::lookup::{Lookup, report_once};
+use super::merged::MergedValues;
 use super::path::{KeyPath, Scope};
 use super::resolve::{ParsedEntry, ParsedValues};
 use super::section::Section;

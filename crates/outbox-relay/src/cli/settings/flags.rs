@@ -1,8 +1,10 @@
 //! Adds the `--set KEY=VALUE` arguments to the configuration.
 
-use super::layers::{MergedValues, Raw, RawEntry};
+use super::layers;
+use super::merged::MergedValues;
 use super::only_consumer::pin_schema_if_renamed;
 use super::path::{KeyPath, Scope};
+use super::raw::{Raw, RawEntry};
 use crate::admin::failure::problem::{InvalidInput, Origin};
 
 pub(super) fn add(merged: &mut MergedValues, flags: &[String]) {
@@ -18,7 +20,7 @@ pub(super) fn add(merged: &mut MergedValues, flags: &[String]) {
         }
     }
 
-    merged.add_layer(layer);
+    layers::add(merged, layer);
 }
 
 fn parse(merged: &MergedValues, flag: &str) -> Result<(KeyPath, Raw), InvalidInput> {
@@ -35,7 +37,9 @@ fn parse(merged: &MergedValues, flag: &str) -> Result<(KeyPath, Raw), InvalidInp
             InvalidInput::new(path.to_string(), "may contain a secret, and other users can see command lines");
         return Err(problem.at(&Origin::Flag).remedy(format!("set `{path}_file` or a variable")));
     }
-    Ok((path, Raw::untyped(value)))
+
+    let raw = Raw::from_text(value, &path, &merged.registry);
+    Ok((path, raw))
 }
 
 /// Turns `route.KEY` into `route[0].KEY`, which is accepted only if there is at most one route.

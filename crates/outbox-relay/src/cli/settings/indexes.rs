@@ -1,6 +1,6 @@
 //! Finds gaps in the indexes of consumers, sources and routes, which variables and flags can leave.
 
-use super::layers::MergedValues;
+use super::merged::MergedValues;
 use super::path::{KeyPath, Scope};
 use crate::admin::failure::problem::InvalidInput;
 

@@ -1,6 +1,6 @@
 //! Which kinds of outboxes a configuration describes.
 
-use super::layers::MergedValues;
+use super::merged::MergedValues;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {

@@ -6,8 +6,8 @@
 use std::fs::File;
 use std::io::ErrorKind;
 
-use super::layers::MergedValues;
 use super::lookup::Lookup;
+use super::merged::MergedValues;
 use super::registry::{Registry, compiled_in};
 use super::table::Broker;
 #[cfg(feature = "traces")]

@@ -2,7 +2,7 @@
 
 use super::DEFAULT_FILE;
 use super::keys::Value;
-use super::layers::{BrokerTable, MergedValues};
+use super::merged::{BrokerTable, MergedValues};
 use super::path::KeyPath;
 use super::resolve::ParsedValues;
 use crate::admin::failure::problem::{InvalidInput, Origin};

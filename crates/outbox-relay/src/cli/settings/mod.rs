@@ -14,6 +14,7 @@
 //! - A *tenant* is one of the many outboxes that `[outboxes]` discovers at run time.
 
 // The keys that exist, and the paths by which values are addressed.
+pub(crate) mod identity;
 mod key_groups;
 mod key_table;
 pub(crate) mod keys;
@@ -30,8 +31,10 @@ mod flags;
 mod indexes;
 mod layers;
 mod loading;
+mod merged;
 mod only_consumer;
 mod placement;
+mod raw;
 mod route_urls;
 pub(crate) mod text_file;
 mod toml_file;
@@ -72,10 +75,12 @@ mod template;
 pub(crate) mod traces;
 
 // Using and displaying the finished settings.
+mod consumer_settings;
 pub(crate) mod for_admin;
 mod outbox;
 mod secret;
 mod show;
+pub(crate) mod table_secrets;
 mod template_warnings;
 pub(crate) mod warnings;
 
@@ -91,7 +96,7 @@ use outbox_core::{MessageTemplate, SecretSource};
 use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
-pub(crate) use self::consumer::{Consumer, SourceSettings};
+pub(crate) use self::consumer_settings::{Consumer, SourceSettings};
 pub(crate) use self::keys::Value;
 pub(crate) use self::loading::load;
 pub(crate) use self::outbox::{Outbox, OutboxKind};
@@ -153,8 +158,27 @@ impl Settings {
     }
 
     /// The main outbox, or the template of the tenants, or the first consumer of a configuration with only consumers.
-    pub(crate) fn first_outbox(&self) -> &Outbox {
+    pub(crate) fn default_outbox(&self) -> &Outbox {
         &self.outboxes[0]
+    }
+
+    pub(crate) fn has_main_outbox(&self) -> bool {
+        matches!(self.default_outbox().kind, OutboxKind::Main)
+    }
+
+    /// The outbox that the service writes to, or the template of its tenants. `None` if all outboxes are those of
+    /// consumers, which includes a main outbox whose `database.schema` names a consumer's schema.
+    pub(crate) fn own_outbox(&self) -> Option<&Outbox> {
+        Some(self.default_outbox()).filter(|outbox| outbox.has_producers())
+    }
+
+    pub(crate) const fn has_tenants(&self) -> bool {
+        self.tenant_discovery.is_some()
+    }
+
+    /// The settings that all tenants share. Call this only if the configuration [has tenants](Self::has_tenants).
+    pub(crate) fn tenant_template(&self) -> &Outbox {
+        self.default_outbox()
     }
 
     /// The outboxes whose routes are written in the configuration. The one route of a queue is derived from its

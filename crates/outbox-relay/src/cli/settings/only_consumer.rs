@@ -4,8 +4,9 @@
 //! `route[0].name` for `consumer[0].route[0].name`.
 
 use super::aliases::Aliases;
-use super::layers::{MergedValues, Raw, RawEntry};
+use super::merged::MergedValues;
 use super::path::KeyPath;
+use super::raw::{Raw, RawEntry};
 
 /// Returns the aliases that the file allows, or `None` unless it has exactly one `[[consumer]]`.
 pub(super) fn aliases(file: &MergedValues) -> Option<Aliases> {

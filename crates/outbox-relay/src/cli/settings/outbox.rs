@@ -12,8 +12,8 @@
 use outbox_pg::queues::Queue;
 use outbox_pg::{PgConfig, SchemaName};
 
-use super::consumer::SCHEMA_PREFIX;
-use super::{Consumer, Database, DestinationSettings, History, RouteSettings};
+use super::consumer_settings::{Consumer, SCHEMA_PREFIX};
+use super::{Database, DestinationSettings, History, RouteSettings};
 use crate::admin::failure::CommandError;
 use crate::pg_relay::destination::queue_route;
 
@@ -105,8 +105,8 @@ impl Outbox {
         }
     }
 
-    /// Returns one of its queues. The queue's only route has the destination's name, and it keeps no history.
-    pub(crate) fn queue(&self, queue: &Queue) -> Self {
+    /// Returns the outbox of one of its queues. That has one route, named after the destination, and keeps no history.
+    pub(crate) fn outbox_of_queue(&self, queue: &Queue) -> Self {
         Self {
             name: queue.name().to_owned(),
             kind: OutboxKind::Queue(queue.clone()),
@@ -145,7 +145,7 @@ impl Outbox {
 
     /// Returns this outbox, and then the outbox of each of its queues.
     pub(super) fn followed_by_queues(self) -> Vec<Self> {
-        let mut all: Vec<Self> = self.queues.iter().map(|queue| self.queue(queue)).collect();
+        let mut all: Vec<Self> = self.queues.iter().map(|queue| self.outbox_of_queue(queue)).collect();
         all.insert(0, self);
         all
     }

@@ -12,6 +12,10 @@
 
 use std::fmt;
 
+/// The limit on the indexes of a list in the input. It exceeds the route limit, so that excess routes are reported as
+/// too many routes instead of as unknown keys.
+pub(super) const MAX_LIST_ITEMS: usize = 1000;
+
 /// The path of a configuration value. Each index is zero-based, and `None` for a key outside such a table.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct KeyPath {
@@ -65,11 +69,6 @@ impl KeyPath {
     /// The consumer's index, if this is the path of a `[[consumer]]` table itself.
     pub(crate) fn as_consumer_index(&self) -> Option<usize> {
         if self.key == "consumer" { self.consumer } else { None }
-    }
-
-    /// Whether this is the path of a source of the consumer, or of a key in such a source.
-    pub(crate) fn is_in_source_of(&self, consumer: usize) -> bool {
-        self.consumer == Some(consumer) && self.source.is_some()
     }
 
     /// Whether this is the path of a `[[route.destination]]`, or of a key in one.

@@ -8,7 +8,7 @@ use super::key_groups::QUEUE_KEY;
 use super::lookup::Lookup;
 use super::path::Scope;
 use crate::admin::failure::problem::InvalidInput;
-use crate::pg_relay::destination::queue_of;
+use crate::pg_relay::destination::validated_queue;
 
 /// Returns the queue of each queued destination of an outbox's routes.
 pub(super) fn read(
@@ -24,7 +24,7 @@ pub(super) fn read(
 
     let mut queues = Vec::new();
     for destination in queued_destinations(routes) {
-        match queue_of(outbox, destination.name, names.iter().copied()) {
+        match validated_queue(outbox, destination.name, names.iter().copied()) {
             Ok(queue) => queues.push(queue),
             Err(error) => problems.push(lookup.problem(&destination.scope.path("name"), error.problem)),
         }

@@ -7,8 +7,9 @@
 use std::collections::BTreeMap;
 
 use super::keys::{Key, Kind, Value, reserved_key_error};
-use super::layers::{BrokerTable, MergedValues, Raw, RawEntry};
+use super::merged::{BrokerTable, MergedValues};
 use super::path::KeyPath;
+use super::raw::{Raw, RawEntry};
 use super::registry::{Definition, Registry};
 use super::{secret_file, unknown_key};
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin, nearest};

@@ -12,9 +12,10 @@ use outbox_core::{Filter, Pattern};
 
 use super::key_table::KEYS;
 use super::keys::{Field, Key, Place, Value};
-use super::layers::{MergedValues, Raw};
 use super::lookup::{Lookup, report_once};
+use super::merged::MergedValues;
 use super::path::{KeyPath, Scope};
+use super::raw::Raw;
 use super::resolve::ParsedEntry;
 use crate::admin::failure::problem::InvalidInput;
 use crate::{OnDead, Ordering, RouteConfig};

@@ -15,13 +15,14 @@ use std::cmp::Ordering;
 
 use outbox_core::SecretSource;
 
-use super::broker_url;
 use super::keys::Value;
-use super::layers::{MergedValues, RawEntry};
+use super::merged::MergedValues;
 use super::path::{KeyPath, Scope};
+use super::raw::RawEntry;
 use super::resolve::{self, ParsedEntry, ParsedValues};
 use super::table::{Broker, Support};
 use super::url_file::{UrlFile, is_credential};
+use super::{broker_url, layers};
 use crate::admin::failure::problem::{InvalidInput, Origin};
 
 /// The options that belong to the route rather than to its broker table.
@@ -155,7 +156,7 @@ impl RouteUrl {
         }
 
         let origin = self.entry.origin.clone();
-        merged.set_untyped(path.clone(), text, origin.clone());
+        layers::add_untyped(merged, path.clone(), text, origin.clone());
 
         // Credentials are reloaded from the URL's file, except one such as `password_file`, which has its own.
         let is_reloaded = is_credential(definition.key) && !definition.is_file_form;

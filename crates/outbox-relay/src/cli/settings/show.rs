@@ -16,7 +16,7 @@ use outbox_core::units::{format_duration, format_size};
 use super::key_groups::DESTINATION_KEYS;
 use super::key_table::KEYS;
 use super::keys::{Key, Kind, Place, Value};
-use super::layers::MergedValues;
+use super::merged::MergedValues;
 use super::path::{KeyPath, Scope};
 use super::resolve::ParsedValues;
 use super::route_config;

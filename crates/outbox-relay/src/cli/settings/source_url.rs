@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 
 use super::broker_url;
 use super::keys::Value;
-use super::layers::{Raw, RawEntry};
 use super::lookup::Lookup;
 use super::path::KeyPath;
+use super::raw::{Raw, RawEntry};
 use super::resolve::{self, ParsedEntry};
 use crate::admin::failure::problem::{InvalidInput, Origin};
 use crate::url::parse::BrokerOptions;

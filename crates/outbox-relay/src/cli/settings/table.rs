@@ -4,23 +4,19 @@
 //!   build its publisher. `cli/brokers` has one for each built-in broker, and a custom binary can register more.
 //!   Together they form the *registry*.
 //! - A [`Table`] is one `[route.<broker>]` table of the configuration, with its parsed values.
-//!
-//! A secret can be given as a file, `<key>_file`, in two ways. Usually the loader reads the file, and the value of
-//! `<key>` has its content. Some brokers define `<key>_file` as a key of its own, whose value is only the path, because
-//! their publisher reads the file itself.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{ConfigError, PublishError, Publisher, Redactor};
+use outbox_core::{ConfigError, PublishError, Publisher};
 
-use super::keys::{Key, Kind};
+use super::identity::{self, DestinationKeys};
+use super::keys::Key;
 use super::path::KeyPath;
-use super::{DestinationSettings, InvalidInput, Value, secret_file};
+use super::{DestinationSettings, InvalidInput, Value};
 use crate::admin::failure::CommandError;
 use crate::url::{self, parse::BrokerOptions};
 
@@ -79,19 +75,6 @@ impl Broker {
     }
 }
 
-/// Which values make up a destination's [`Table::identity`]. Relays of different releases compare a hash of that text,
-/// so neither the variant nor the keys of a released broker may change.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum DestinationKeys {
-    /// The values of these keys, in this order.
-    Listed(&'static [&'static str]),
-    /// One value for each of the [`PADDED_KEYS`], which is empty unless the key is among these.
-    Padded(&'static [&'static str]),
-}
-
-/// The keys that earlier releases put into the identity of every broker, whether it had them or not.
-const PADDED_KEYS: [&str; 5] = ["url", "brokers", "queue_url", "exchange", "topic"];
-
 pub(crate) type BuildResult = Result<Arc<dyn Publisher>, CommandError>;
 
 /// Resolves to warnings about a destination, or to the reason why it is unusable.
@@ -129,19 +112,19 @@ pub(crate) enum Support {
 /// A `[route.<broker>]` table with defaults applied. All required keys are present.
 #[derive(Clone)]
 pub(crate) struct Table {
-    broker: &'static Broker,
+    definition: &'static Broker,
     path: KeyPath,
     values: BTreeMap<&'static str, Value>,
 }
 
 impl Table {
-    pub(super) fn new(broker: &'static Broker, path: KeyPath, values: BTreeMap<&'static str, Value>) -> Self {
-        Self { broker, path, values }
+    pub(super) fn new(definition: &'static Broker, path: KeyPath, values: BTreeMap<&'static str, Value>) -> Self {
+        Self { definition, path, values }
     }
 
     /// Whether the table drops its events instead of publishing them.
     pub(crate) fn discards(&self) -> bool {
-        self.broker.discards()
+        self.definition.discards()
     }
 
     /// The table's path for messages, such as `route[0].rabbitmq`.
@@ -154,21 +137,21 @@ impl Table {
         self.path.scope().map(|scope| scope.to_string()).unwrap_or_default()
     }
 
-    /// The broker's name.
+    /// The table's name, which is that of its broker: `kafka` for `[route.kafka]`.
     pub(crate) fn name(&self) -> &'static str {
-        self.broker.name
+        self.definition.name
     }
 
     /// The static description of the broker.
     pub(crate) const fn definition(&self) -> &'static Broker {
-        self.broker
+        self.definition
     }
 
     pub(crate) const fn support(&self) -> Support {
-        self.broker.support
+        self.definition.support
     }
 
-    /// The value of a text key. A secret that was given as `<key>_file` is read from its file again on each call.
+    /// The value of a text key. For a secret that comes from a file, this is the file's current content.
     pub(crate) fn read_text(&self, name: &str) -> Option<String> {
         self.values.get(name)?.read_text()
     }
@@ -188,60 +171,9 @@ impl Table {
         copy
     }
 
-    /// A hash of the table's text values and of the files that they name, to detect a changed secret or certificate.
-    pub(crate) fn content_digest(&self) -> u64 {
-        let mut digest = DefaultHasher::new();
-        for key in self.broker.keys {
-            match (key.kind, self.read_text(key.name)) {
-                // The value is only a path, as for `ca_file`, so read the file here.
-                (Kind::Path, Some(path)) if is_file(&path) => std::fs::read(path).ok().hash(&mut digest),
-                // For a secret that was given as a file, the value is the current content already.
-                (_, value) => value.hash(&mut digest),
-            }
-        }
-        digest.finish()
-    }
-
-    /// Describes the destination without credentials, so that rotating them does not change the description. It is the
-    /// broker's name and the values of its [`DestinationKeys`], separated by spaces.
+    /// Says where the table's events go, without credentials, as in `redis redis://cache:6379 orders`.
     pub(crate) fn identity(&self) -> String {
-        let values: Vec<Option<String>> = match self.broker.destination_keys {
-            DestinationKeys::Listed(keys) => keys.iter().map(|key| self.read_text(key)).collect(),
-            DestinationKeys::Padded(keys) => {
-                PADDED_KEYS.iter().map(|key| if keys.contains(key) { self.read_text(key) } else { None }).collect()
-            }
-        };
-
-        let mut description = self.name().to_owned();
-        for value in values {
-            description.push(' ');
-            description.push_str(without_credentials(&value.unwrap_or_default()));
-        }
-        description
-    }
-
-    /// A redactor for the current secrets.
-    pub(crate) fn redactor(&self) -> Redactor {
-        let mut redactor = Redactor::default();
-        for key in self.broker.keys {
-            let Some(value) = self.read_text(key.name) else { continue };
-
-            if self.broker.url_keys.contains(&key.name) {
-                redactor.add_urls(&value);
-            } else if self.is_path_of_secret(key) && is_file(&value) {
-                let secret = secret_file::read(&value).unwrap_or_default();
-                redactor.add(&secret);
-            } else if key.is_secret() {
-                redactor.add(&value);
-            }
-        }
-        redactor
-    }
-
-    /// Whether the key is a `<secret>_file` that the publisher reads itself, so that its value is only a path.
-    fn is_path_of_secret(&self, key: &Key) -> bool {
-        let Some(secret) = key.name.strip_suffix("_file") else { return false };
-        self.broker.keys.iter().any(|other| other.name == secret && other.is_secret())
+        identity::describe(self.name(), self.definition.destination_keys, |key| self.read_text(key))
     }
 
     /// Converts each key to an option, as a broker URL would have it. Publishers are built from that form.
@@ -255,7 +187,8 @@ impl Table {
         BrokerOptions::new(self.name(), options)
     }
 
-    /// Builds the publisher of a built-in broker. The publisher opens its connections later, when it is first used.
+    /// The function that most brokers name as `build` in [`Support::Enabled`]. It builds the publisher as if from a
+    /// broker URL with the table's options. To build the publisher of any table, go through [`support`](Self::support).
     #[allow(dead_code, reason = "unused if only stdout is compiled in")]
     pub(crate) fn build_publisher(&self, destination: &DestinationSettings) -> BuildResult {
         url::publisher::build(self.to_options(), destination.format.clone()).map_err(|errors| {
@@ -269,23 +202,12 @@ impl Table {
     /// The value of a duration key, or zero if it is unset.
     #[allow(dead_code, reason = "unused if only stdout is compiled in")]
     pub(crate) fn duration(&self, name: &str) -> Duration {
-        debug_assert!(self.broker.keys.iter().any(|key| key.name == name), "{} has no key {name}", self.path);
+        debug_assert!(self.definition.keys.iter().any(|key| key.name == name), "{} has no key {name}", self.path);
         match self.values.get(name) {
             Some(Value::Duration(duration)) => *duration,
             _ => Duration::ZERO,
         }
     }
-}
-
-/// Removes a URL's query, and everything up to the `@` that ends its user name and password.
-fn without_credentials(value: &str) -> &str {
-    let address = value.split_once('?').map_or(value, |(address, _query)| address);
-    address.rsplit_once('@').map_or(address, |(_credentials, rest)| rest)
-}
-
-/// Whether the path is a regular file. Reading a pipe here would block, or consume data meant for the publisher.
-fn is_file(path: &str) -> bool {
-    std::path::Path::new(path).is_file()
 }
 
 /// Omits the values, which may contain secrets.

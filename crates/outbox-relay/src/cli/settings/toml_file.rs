@@ -13,9 +13,10 @@
 
 use toml::de::{DeArray, DeTable, DeValue};
 
-use super::layers::{MAX_LIST_ITEMS, MergedValues, Raw, RawEntry};
-use super::path::KeyPath;
-use super::{source_keys, toml_value};
+use super::merged::MergedValues;
+use super::path::{KeyPath, MAX_LIST_ITEMS};
+use super::raw::{Raw, RawEntry};
+use super::{layers, source_keys, toml_value};
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin};
 
 /// Parses a configuration file. Errors never quote its text, which may contain secrets.
@@ -110,7 +111,7 @@ impl FileReader<'_> {
             }
         }
 
-        self.merged.add_layer(layer);
+        layers::add(self.merged, layer);
     }
 
     fn classify<'v, 'i>(&self, path: &KeyPath, value: &'v DeValue<'i>) -> Content<'v, 'i> {

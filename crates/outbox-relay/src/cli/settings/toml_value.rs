@@ -3,7 +3,7 @@
 use toml::de::{DeArray, DeTable, DeValue};
 
 use super::keys::Kind;
-use super::layers::Raw;
+use super::raw::Raw;
 
 /// Converts the value of an ordinary key. The result keeps the TOML type, so that it can be checked against the key.
 pub(super) fn to_raw(value: &DeValue<'_>) -> Raw {

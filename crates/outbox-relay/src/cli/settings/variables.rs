@@ -2,11 +2,12 @@
 
 use std::ffi::{OsStr, OsString};
 
-use super::layers::{MAX_LIST_ITEMS, MergedValues, Raw, RawEntry};
+use super::merged::MergedValues;
 use super::only_consumer::pin_schema_if_renamed;
-use super::path::KeyPath;
+use super::path::{KeyPath, MAX_LIST_ITEMS};
+use super::raw::{Raw, RawEntry};
 use super::registry::Registry;
-use super::secret_file;
+use super::{layers, secret_file};
 use crate::admin::failure::problem::{InvalidInput, Origin};
 
 /// The prefix of the relay's environment variables.
@@ -25,13 +26,16 @@ pub(super) fn add(merged: &mut MergedValues, env: &[(OsString, OsString)]) {
 
         pin_schema_if_renamed(merged, &written);
         let path = merged.aliases.resolve(written);
-        match parse_value(&name, value) {
-            Ok(raw) => layer.push((path, RawEntry { raw, origin: Origin::Env(name) })),
+        match trimmed_text(&name, value) {
+            Ok(text) => {
+                let raw = Raw::from_text(text, &path, &merged.registry);
+                layer.push((path, RawEntry { raw, origin: Origin::Env(name) }));
+            }
             Err(problem) => merged.problems.push(problem),
         }
     }
 
-    merged.add_layer(layer);
+    layers::add(merged, layer);
 }
 
 /// Reports a variable that has the relay's prefix but matches no key.
@@ -64,12 +68,12 @@ fn parse_name(unprefixed: &str) -> Option<KeyPath> {
 }
 
 /// Values are trimmed like secret files, because variables are often filled from such files.
-fn parse_value(name: &str, value: &OsStr) -> Result<Raw, InvalidInput> {
+fn trimmed_text<'a>(name: &str, value: &'a OsStr) -> Result<&'a str, InvalidInput> {
     let Some(text) = value.to_str() else { return Err(InvalidInput::new(name, "is not valid UTF-8")) };
 
     let text = secret_file::trim(text);
     if text.trim().is_empty() {
         return Err(InvalidInput::new(name, "is set but empty").remedy("give it a value or unset it"));
     }
-    Ok(Raw::untyped(text))
+    Ok(text)
 }

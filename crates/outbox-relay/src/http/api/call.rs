@@ -82,13 +82,13 @@ impl OutboxCall {
         let warnings = change.warnings(action);
 
         // Each step of a job is one batch.
-        let mut job = self.admin().start(action, change).await?;
+        let mut job = self.admin().start_job(action, change).await?;
         job.step().await?;
         let progress = job.progress();
 
         // Only the request for the next batch needs `until`.
-        let until = if progress.next.is_some() { progress.until.map(rfc3339_micros) } else { None };
-        let suggested_fix = job.fix();
+        let until = if progress.next.is_some() { progress.began_at.map(rfc3339_micros) } else { None };
+        let suggested_fix = job.rejected_rows_advice();
         let skipped = progress.rejected.iter().map(|row| format!("{row}; {suggested_fix}")).collect();
         Ok(BatchResult { affected: progress.affected, next: progress.next, until, skipped, warnings })
     }

@@ -105,7 +105,7 @@ async fn status(call: AllOutboxesCall, _: Query<NoFields>) -> Reply<Status> {
     let mut reader = OutboxReader::new(call.directory());
     let status = match &call.selected {
         // The request names an outbox, so only that one is read.
-        Some(outbox) => call.run(reader.switch_to(outbox).status()).await?,
+        Some(outbox) => call.run(reader.switch_to(outbox).read_status()).await?,
         None => {
             let outbox = call.default_or_first_outbox()?;
             call.run(Box::pin(reader.read_status_with_all_problems(outbox))).await?
@@ -143,7 +143,7 @@ async fn list_outboxes(call: AllOutboxesCall, _: Query<NoFields>) -> Reply<Outbo
 /// limit sets `cut_short` and returns a cursor, possibly with no items.
 #[utoipa::path(get, path = "/events", params(ListEvents), responses((status = OK, body = EventList)))]
 async fn list_events(call: OutboxCall, Query(query): Query<ListEvents>) -> Reply<EventList> {
-    call.run(call.admin().events(query.into())).await.map(Json)
+    call.run(call.admin().search_events(query.into())).await.map(Json)
 }
 
 /// Show an event, why it is waiting, and the timeline of its aggregate
@@ -154,7 +154,7 @@ async fn list_events(call: OutboxCall, Query(query): Query<ListEvents>) -> Reply
 async fn show_event(call: OutboxCall, uri: Uri, Query(query): Query<ShowEvent>) -> Reply<EventDetail> {
     // `busy` above is the `code` field of the error response.
     let id = event_id(&uri)?;
-    call.run(call.admin().event(id, query.at.as_deref())).await.map(Json)
+    call.run(call.admin().read_event_detail(id, query.at.as_deref())).await.map(Json)
 }
 
 /// Permanently delete undelivered events: pending, unrouted, retrying or blocked
@@ -190,7 +190,7 @@ async fn resume_route(call: OutboxCall, Body(body): Body<ChangeRoute>) -> Reply<
 /// List operator changes, newest first
 #[utoipa::path(get, path = "/audit", params(ListAudit), responses((status = OK, body = Items<AuditEntry>)))]
 async fn list_audit(call: OutboxCall, Query(query): Query<ListAudit>) -> Reply<Items<AuditEntry>> {
-    call.run(call.admin().audit(query.after, query.limit.unwrap_or(DEFAULT_LIMIT))).await.map(Json)
+    call.run(call.admin().list_audit_entries(query.after, query.limit.unwrap_or(DEFAULT_LIMIT))).await.map(Json)
 }
 
 /// End the backoff of failed events, keeping their attempt counts
@@ -203,14 +203,14 @@ async fn retry_now(call: OutboxCall, Body(body): Body<RetryOrSkip>) -> Reply<Bat
 #[utoipa::path(get, path = "/retries", params(ListFailedEvents), responses((status = OK, body = Items<WaitingEvent>)))]
 async fn list_retries(call: OutboxCall, Query(query): Query<ListFailedEvents>) -> Reply<Items<WaitingEvent>> {
     let (filter, page) = query.into_filter_and_page()?;
-    call.run(call.admin().retries(filter, page)).await.map(Json)
+    call.run(call.admin().list_retries(filter, page)).await.map(Json)
 }
 
 /// List the event that blocks each aggregate
 #[utoipa::path(get, path = "/blocked", params(ListFailedEvents), responses((status = OK, body = Items<BlockedEvent>)))]
 async fn list_blocked(call: OutboxCall, Query(query): Query<ListFailedEvents>) -> Reply<Items<BlockedEvent>> {
     let (filter, page) = query.into_filter_and_page()?;
-    call.run(call.admin().blocked(filter, page)).await.map(Json)
+    call.run(call.admin().list_blocked(filter, page)).await.map(Json)
 }
 
 /// Retry blocked events, resetting their attempt and crash counts
@@ -230,14 +230,14 @@ async fn skip_blocked(call: OutboxCall, Body(body): Body<RetryOrSkip>) -> Reply<
     responses((status = OK, body = Items<DeadLetter>)))]
 async fn list_dead_letters(call: OutboxCall, Query(query): Query<ListFailedEvents>) -> Reply<Items<DeadLetter>> {
     let (filter, page) = query.into_filter_and_page()?;
-    call.run(call.admin().dead_letters(filter, page)).await.map(Json)
+    call.run(call.admin().list_dead_letters(filter, page)).await.map(Json)
 }
 
 /// Count dead letters by error, most frequent first
 #[utoipa::path(get, path = "/dead-letters/reasons", params(GroupDeadLetters), responses((status = OK, body = Reasons)))]
 async fn group_dead_letters(call: OutboxCall, Query(query): Query<GroupDeadLetters>) -> Reply<Reasons> {
     let grouping = if query.normalized { Grouping::Normalized } else { Grouping::Exact };
-    call.run(call.admin().reasons(query.into(), grouping)).await.map(Json)
+    call.run(call.admin().group_dead_letters(query.into(), grouping)).await.map(Json)
 }
 
 /// Show a dead letter's failure reason, headers and payload
@@ -247,7 +247,7 @@ async fn group_dead_letters(call: OutboxCall, Query(query): Query<GroupDeadLette
     responses((status = OK, body = Items<WholeDeadLetter>)))]
 async fn show_dead_letter(call: OutboxCall, uri: Uri, _: Query<NoFields>) -> Reply<Items<WholeDeadLetter>> {
     let id = event_id(&uri)?;
-    call.run(call.admin().dead_letter(id)).await.map(Json)
+    call.run(call.admin().read_whole_dead_letter(id)).await.map(Json)
 }
 
 /// Move dead letters back into the outbox in their original order
@@ -272,7 +272,7 @@ async fn discard_dead_letters(call: OutboxCall, Body(body): Body<DiscardDeadLett
 #[utoipa::path(get, path = "/scheduled", params(ListScheduled), responses((status = OK, body = Items<ScheduledEvent>)))]
 async fn list_scheduled(call: OutboxCall, Query(query): Query<ListScheduled>) -> Reply<Items<ScheduledEvent>> {
     let (filter, page) = query.fields.into_filter_and_page()?;
-    call.run(call.admin().scheduled(filter, page)).await.map(Json)
+    call.run(call.admin().list_scheduled(filter, page)).await.map(Json)
 }
 
 /// Cancel scheduled events that have not yet moved to the outbox

@@ -15,8 +15,8 @@ pub(super) async fn page(call: OutboxCall, params: Params) -> Reply {
 
     let mut admin = call.admin();
     let load = async {
-        let entries = admin.audit(after, PAGE_SIZE).await?.items;
-        let counts = admin.counts().await.ok();
+        let entries = admin.list_audit_entries(after, PAGE_SIZE).await?.items;
+        let counts = admin.read_counts().await.ok();
         Ok((entries, counts))
     };
     let (entries, counts) = call.run(load).await?;

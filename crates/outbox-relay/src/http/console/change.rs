@@ -36,7 +36,7 @@ pub(super) async fn confirm(call: OutboxCall, Extension(user): Extension<User>, 
     let load = Box::pin(async {
         let mut admin = call.admin();
         // If the events will be published again, the form warns who will receive them.
-        let audience = if operation.action.sends_again() { Some(admin.audience(&filter).await?) } else { None };
+        let audience = if operation.action.sends_again() { Some(admin.find_audience(&filter).await?) } else { None };
         let preview = admin.preview(operation.action, filter).await?;
         Ok((preview, audience))
     });

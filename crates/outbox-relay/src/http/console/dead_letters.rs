@@ -21,9 +21,9 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
 
     let mut admin = call.admin();
     let load = async {
-        let reasons = admin.reasons(filter, Grouping::Normalized).await?;
-        let found = admin.events(query).await?;
-        let counts = admin.counts().await.ok();
+        let reasons = admin.group_dead_letters(filter, Grouping::Normalized).await?;
+        let found = admin.search_events(query).await?;
+        let counts = admin.read_counts().await.ok();
         Ok((reasons, found, counts))
     };
     let (reasons, found, counts) = call.run(load).await.map_err(Page::refresh_if_transient)?;

@@ -93,7 +93,7 @@ async fn look_up(
     id: EventId,
     location: Option<&str>,
 ) -> Result<Lookup, AdminError> {
-    let here = match reader.switch_to(outbox).event(id, location).await {
+    let here = match reader.switch_to(outbox).read_event_detail(id, location).await {
         Ok(found) => OwnSearch::Found(Box::new(found)),
         Err(error) => match error.code {
             ErrorCode::NotFound => OwnSearch::Missing(error),

@@ -29,9 +29,9 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
 
     let mut admin = call.admin();
     let load = async {
-        let found = admin.events(query).await?;
+        let found = admin.search_events(query).await?;
         // These counts are only for the tabs and the sidebar, so the page is shown even without them.
-        let counts = admin.counts().await.ok();
+        let counts = admin.read_counts().await.ok();
         Ok((found, counts))
     };
     let (found, counts) = call.run(load).await.map_err(Page::refresh_if_transient)?;

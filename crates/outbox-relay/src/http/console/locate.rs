@@ -131,7 +131,7 @@ impl Search<'_, '_> {
     /// Updates the `place` of an origin that does not hold the event with what its inbox says, if it has one.
     async fn look_in_inbox(&mut self, outbox: &Outbox, place: Place) -> Place {
         let id = self.id;
-        let receipt = self.reader.read_with_timeout(outbox, move |admin| Box::pin(admin.received_at(id))).await;
+        let receipt = self.reader.read_with_timeout(outbox, move |admin| Box::pin(admin.find_receipt_time(id))).await;
 
         let received_at = match receipt {
             Ok(Some(received_at)) => received_at,
@@ -155,7 +155,7 @@ impl Search<'_, '_> {
 
     /// Returns no routes if they cannot be read. The places are then shown without the destinations that have no queue.
     async fn routes_of(&mut self, origin: &Outbox) -> Vec<Route> {
-        match self.reader.read_with_timeout(origin, |admin| Box::pin(admin.routes_without_backlog())).await {
+        match self.reader.read_with_timeout(origin, |admin| Box::pin(admin.list_routes_without_backlog())).await {
             Ok(list) => list.items,
             Err(_) => Vec::new(),
         }
@@ -196,7 +196,7 @@ impl Search<'_, '_> {
 
     async fn read_standing(&mut self, outbox: &Outbox) -> Standing {
         let id = self.id;
-        match self.reader.read_with_timeout(outbox, move |admin| Box::pin(admin.find_event(id))).await {
+        match self.reader.read_with_timeout(outbox, move |admin| Box::pin(admin.find_event_summary(id))).await {
             Ok(Some(event)) => Standing::Stored(Box::new(event)),
             Ok(None) => Standing::Absent,
             Err(error) => Standing::Unknown(error.message),

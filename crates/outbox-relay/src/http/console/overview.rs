@@ -35,7 +35,7 @@ pub(super) async fn page(
 ) -> Reply {
     let mut reader = OutboxReader::new(call.directory());
     let load = Box::pin(async {
-        let (status, mut routes) = reader.switch_to(&call.outbox).overview().await?;
+        let (status, mut routes) = reader.switch_to(&call.outbox).read_overview().await?;
         let queues = reader.read_active_queues(&call.outbox).await;
         copy_queue_figures(&queues, &mut routes);
         Ok((status, routes, queues))

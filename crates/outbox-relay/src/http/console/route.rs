@@ -40,7 +40,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
             _ => Failures::default(),
         };
         // These counts are only for the sidebar, so the page is shown even without them.
-        let counts = admin.counts().await.ok();
+        let counts = admin.read_counts().await.ok();
         Ok((route, failures, counts))
     };
     let (route, failures, counts) = call.run(load).await.map_err(|error| Page::from(error).auto_refresh())?;
@@ -85,7 +85,7 @@ impl Failures {
                 limit: MAX_FAILURES,
             };
 
-            match admin.events(query).await {
+            match admin.search_events(query).await {
                 Ok(found) => {
                     // A search is cut short when it reaches its time limit.
                     if found.cut_short && caveat.is_none() {

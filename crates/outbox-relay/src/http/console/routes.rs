@@ -31,7 +31,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>) -> 
 
         // `read_routes` may have moved on to the queues, so return to the outbox itself. Its counts are only for the
         // sidebar, so the page is shown even without them.
-        let counts = reader.switch_to(&call.outbox).counts().await.ok();
+        let counts = reader.switch_to(&call.outbox).read_counts().await.ok();
         Ok((routes, counts))
     });
     let (routes, counts) = call.run(load).await?;

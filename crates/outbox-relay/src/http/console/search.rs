@@ -43,7 +43,7 @@ pub(super) async fn events(call: AllOutboxesCall, params: Params) -> Reply {
         let mut results = Vec::new();
         for outbox in outboxes {
             let query = query.clone();
-            results.push(reader.read_with_timeout(outbox, move |admin| Box::pin(admin.events(query))).await);
+            results.push(reader.read_with_timeout(outbox, move |admin| Box::pin(admin.search_events(query))).await);
         }
         Ok(results)
     });

@@ -19,7 +19,7 @@ use crate::HandlerError;
 use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::keys::{Key, KeyDefault, Kind, Place, key};
 use crate::cli::settings::table::{Broker, BuildResult, Factory, Support};
-use crate::cli::settings::{self, InvalidInput, Table};
+use crate::cli::settings::{self, InvalidInput, Table, table_secrets};
 use crate::url::options;
 
 type Constructor<C> = Box<dyn Fn(C, Format) -> Result<Arc<dyn Publisher>, HandlerError> + Sync>;
@@ -90,7 +90,7 @@ impl<C: DeserializeOwned> Factory for Custom<C> {
         let config = config(table)?;
 
         (self.build)(config, format.clone()).map_err(|error| {
-            let detail = table.redactor().redact(&with_causes(&*error));
+            let detail = table_secrets::redactor(table).redact(&with_causes(&*error));
             CommandError::Failed(format!("{}: {detail}", table.path()))
         })
     }
@@ -113,7 +113,7 @@ fn config<C: DeserializeOwned>(table: &Table) -> Result<C, CommandError> {
 
     options::parse(values.iter().map(|(name, text)| (*name, text.as_str())), &[]).map_err(|error| {
         let key = format!("{}.{}", table.path(), error.field);
-        let problem = table.redactor().redact(&error.problem);
+        let problem = table_secrets::redactor(table).redact(&error.problem);
         CommandError::Config(vec![InvalidInput::new(key, problem)])
     })
 }

@@ -24,7 +24,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::BuildResult;
-use crate::cli::settings::{DestinationSettings, Table};
+use crate::cli::settings::{DestinationSettings, Table, table_secrets};
 
 /// How often the credential files are read, and new credentials that the broker refused are checked again. By default
 /// the relay probes an unavailable broker as often (`probe_max`), so a route whose credentials were revoked recovers as
@@ -44,7 +44,7 @@ pub(super) fn build(
     build_publisher: impl Fn(&Table, &DestinationSettings) -> BuildResult + Send + 'static,
 ) -> BuildResult {
     // Hash the files before building the publisher, so that a file that changes meanwhile causes another reload.
-    let digest = settings.broker.content_digest();
+    let digest = table_secrets::digest(&settings.broker);
     let mut loader = Loader { settings: settings.clone(), build_publisher, digest };
     let first = loader.build()?;
 
@@ -250,12 +250,12 @@ struct Loader<F> {
 impl<F: Fn(&Table, &DestinationSettings) -> BuildResult> Loader<F> {
     fn build(&self) -> Result<Client, CommandError> {
         let publisher = (self.build_publisher)(&self.settings.broker, &self.settings)?;
-        Ok(Client { publisher, redactor: self.settings.broker.redactor() })
+        Ok(Client { publisher, redactor: table_secrets::redactor(&self.settings.broker) })
     }
 
     /// Returns a new client if the files have changed and are valid.
     fn reload(&mut self) -> Option<Client> {
-        let digest = self.settings.broker.content_digest();
+        let digest = table_secrets::digest(&self.settings.broker);
         if digest == self.digest {
             return None;
         }

@@ -95,7 +95,7 @@ async fn check_outbox(
 ) -> Result<Vec<Finding>, CommandError> {
     let mut admin = for_admin::service_as_relay(outbox);
     let requirements = for_admin::requirements(settings, outbox);
-    let mut findings = admin.check(&requirements, connections).await;
+    let mut findings = admin.setup().check(&requirements, connections).await;
     if !is_reachable(&findings) {
         return Ok(findings);
     }
@@ -123,7 +123,7 @@ fn is_reachable(findings: &[Finding]) -> bool {
 }
 
 async fn missing_setup(admin: &mut AdminService, queue: &Queue) -> Option<Finding> {
-    match admin.is_queue_set_up(queue).await {
+    match admin.queues().has_been_set_up(queue).await {
         Ok(true) => None,
         Ok(false) => {
             Some(Finding::new("database", Grade::Error, "is not set up; run `outbox-relay migrate up`".to_owned()))
@@ -135,12 +135,12 @@ async fn missing_setup(admin: &mut AdminService, queue: &Queue) -> Option<Findin
 /// Warns about each queue that relays have used but the configuration lacks, unless it is empty.
 async fn former_queues(admin: &mut AdminService, outbox: &Outbox) -> Vec<Finding> {
     // The outbox's own checks report a failure to read it.
-    let recorded = admin.queues().await.unwrap_or_default();
+    let recorded = admin.queues().list_recorded().await.unwrap_or_default();
     let former = recorded.iter().filter(|recorded| !outbox.queues.contains(&recorded.queue));
 
     let mut findings = Vec::new();
     for RecordedQueue { queue, .. } in former {
-        let text = match admin.queue_contents(queue).await {
+        let text = match admin.queues().read_contents(queue).await {
             Ok(contents) if contents == Contents::default() => continue,
             Ok(Contents { events, dead_letters, .. }) => format!(
                 "is not in this configuration, but is not empty (pending: {events}, dead letters: {dead_letters}); a \

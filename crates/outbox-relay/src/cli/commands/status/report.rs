@@ -47,7 +47,7 @@ pub(super) async fn read(
         _ => None,
     };
 
-    let (mut status, routes) = Box::pin(admin.overview_with(capture)).await?;
+    let (mut status, routes) = Box::pin(admin.read_overview_with(capture)).await?;
     add_consumer_problems(&mut status, outbox).await;
 
     Ok(Report { status, capture_error, fan_outs: fan_outs(&routes) })

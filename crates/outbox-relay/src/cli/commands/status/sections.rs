@@ -48,12 +48,12 @@ pub(super) struct Json {
 impl<'a> Sections<'a> {
     /// Reads the status of each selected outbox. Fails only if the first cannot be read.
     pub(super) async fn read(selection: &'a Selection<'_>) -> Result<Self, CommandError> {
-        let first_outbox = selection.first();
+        let first_outbox = selection.default_outbox();
         let first_report = read_report(selection.settings, first_outbox).await?;
 
         let discovered = selection.discover().await;
         let mut others = Vec::new();
-        for outbox in discovered.after_first() {
+        for outbox in discovered.others() {
             others.extend(Section::read(selection.settings, outbox).await);
         }
 
@@ -155,8 +155,8 @@ async fn check_unconfigured_consumers(selection: &Selection<'_>, known: &[Proble
         return None;
     }
 
-    let mut admin = for_admin::service_as_relay(selection.first());
-    let mut consumer_schemas = admin.local_queues().await.ok()?;
+    let mut admin = for_admin::service_as_relay(selection.default_outbox());
+    let mut consumer_schemas = admin.queues().list_consumer_schemas().await.ok()?;
     consumer_schemas.retain(|schema| !selection.settings.has_outbox_in(schema));
 
     stranded::find_stranded(admin.connect().await.ok()?, &consumer_schemas).await

@@ -92,7 +92,7 @@ impl<'a> Comparison<'a> {
     /// Connects to the producer and the consumer, and fixes the bounds for the tally.
     async fn open(&self) -> Result<Session<'a>, CommandError> {
         let mut producer = Producer::new(self.producer);
-        let selector = producer.admin.selector(self.sql_filter.clone()).await?;
+        let selector = producer.admin.resolve_filter(self.sql_filter.clone()).await?;
         let now = producer.admin.now().await?;
         let consumer = Consumer::open(self.consumer).await?;
 
@@ -200,7 +200,7 @@ impl<'a> Comparison<'a> {
         let event_types = types.iter().map(|overdue| overdue.event_type.clone()).collect();
         let filter = Filter::default().with_types(any_aggregate_type, event_types);
 
-        let selector = session.producer.admin.selector(filter).await?;
+        let selector = session.producer.admin.resolve_filter(filter).await?;
         let mut history = session.producer.history(&selector).await?;
 
         while !types.is_empty() {
@@ -275,7 +275,7 @@ impl<'a> Comparison<'a> {
         report.notes.extend(resend_notes::about_selection(self.producer, &filter, tally));
 
         // The command reaches every destination of the events' routes, not only this consumer.
-        let audience = session.producer.admin.audience(&filter).await?;
+        let audience = session.producer.admin.find_audience(&filter).await?;
         report.notes.push(format!("when they are sent again, {}", audience.recipients()));
         report.notes.push(audience.effects_with_same_ids().to_owned());
         report.notes.push("they arrive after any newer events of their aggregates".to_owned());

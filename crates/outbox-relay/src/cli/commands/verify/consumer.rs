@@ -121,7 +121,7 @@ impl<'a> Consumer<'a> {
         &mut self,
         events: &[Publication],
     ) -> Result<Option<SchemaName>, CommandError> {
-        let consumer_schemas = self.admin.local_queues().await?;
+        let consumer_schemas = self.admin.queues().list_consumer_schemas().await?;
         for schema in consumer_schemas {
             if self.has_stopped_consumer_received(&schema, events).await? {
                 return Ok(Some(schema));

@@ -61,7 +61,7 @@ async fn find_delay(
 
     let mut delay_in_queue = None;
     for queue in producer.queues_to_brokers() {
-        let oldest_age = for_admin::service_as_operator(&queue).counts().await?.pending.oldest_age;
+        let oldest_age = for_admin::service_as_operator(&queue).read_counts().await?.pending.oldest_age;
         if oldest_age.is_some_and(|age| age > grace) {
             delay_in_queue = Some(format!("events wait in the queue of `{}`", queue.name));
         }

@@ -35,7 +35,8 @@ impl<'a> Producer<'a> {
     /// Counts the events that were published since a time. The count is compared with the broker's lag, which includes
     /// events of every type, so it ignores the command's filters too.
     pub(super) async fn count_since(&mut self, since: SystemTime) -> Result<u64, CommandError> {
-        let selector = self.admin.selector(Filter { since: Some(rfc3339_micros(since)), ..Filter::default() }).await?;
+        let selector =
+            self.admin.resolve_filter(Filter { since: Some(rfc3339_micros(since)), ..Filter::default() }).await?;
         let mut history = self.history(&selector).await?;
 
         let mut count = 0;
@@ -50,7 +51,7 @@ impl<'a> Producer<'a> {
         &mut self,
         selector: &Selector,
     ) -> Result<Option<String>, CommandError> {
-        let members = self.admin.routing().await?.members;
+        let members = self.admin.read_routing().await?.members;
         let reports: Vec<_> = members.into_iter().filter_map(|member| member.report).collect();
 
         // Relays report whether they keep a history. If none has reported, this configuration decides.
@@ -90,7 +91,7 @@ impl<'a> Producer<'a> {
     /// Returns the queues of the outbox's broker destinations. A destination with `queue = true` has an outbox of its
     /// own, in which events can still wait after the history shows them as published.
     pub(super) fn queues_to_brokers(&self) -> Vec<Outbox> {
-        let queues = self.outbox.queues.iter().map(|queue| self.outbox.queue(queue));
+        let queues = self.outbox.queues.iter().map(|queue| self.outbox.outbox_of_queue(queue));
         queues.filter(|queue| queue.destinations().any(is_broker)).collect()
     }
 }

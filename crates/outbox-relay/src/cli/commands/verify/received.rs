@@ -26,19 +26,19 @@ const LOG_TARGET: &str = "outbox_relay::cli::commands::verify";
 /// The number of events that the consumer received in the receiving period.
 pub(super) struct Received {
     pub(super) period: Range<SystemTime>,
-    pub(super) events: u64,
+    pub(super) event_count: u64,
 }
 
 impl Received {
     /// An empty period. The comparisons count no events in it either, so none is reported as not compared.
-    const NOTHING: Self = Self { period: UNIX_EPOCH..UNIX_EPOCH, events: 0 };
+    const NOTHING: Self = Self { period: UNIX_EPOCH..UNIX_EPOCH, event_count: 0 };
 
     /// Counts the events, or else logs the error and returns an empty period.
     ///
     /// The comparisons can do without the count. If the consumer cannot be read at all, each of them reports that.
-    pub(super) async fn read_or_nothing(consumer: &Outbox, filter: &Filter, grace: Duration) -> Self {
+    pub(super) async fn count_or_warn(consumer: &Outbox, filter: &Filter, grace: Duration) -> Self {
         // `Box::pin` keeps the large future off the stack.
-        match Box::pin(Self::read(consumer, filter, grace)).await {
+        match Box::pin(Self::count(consumer, filter, grace)).await {
             Ok(received) => received,
             Err(error) => {
                 let reason = one_line(&error.message());
@@ -48,11 +48,11 @@ impl Received {
         }
     }
 
-    async fn read(outbox: &Outbox, filter: &Filter, grace: Duration) -> Result<Self, CommandError> {
+    async fn count(outbox: &Outbox, filter: &Filter, grace: Duration) -> Result<Self, CommandError> {
         let mut consumer = Consumer::open(outbox).await?;
         let period = receiving_period(&mut consumer.admin, filter, grace).await?;
-        let events = consumer.count_received(&period).await?;
-        Ok(Self { period, events })
+        let event_count = consumer.count_received(&period).await?;
+        Ok(Self { period, event_count })
     }
 }
 
@@ -63,7 +63,7 @@ async fn receiving_period(
 ) -> Result<Range<SystemTime>, CommandError> {
     // Resolve ages such as `2h` to times, by the consumer's database clock.
     let only_period = Filter { since: filter.since.clone(), before: filter.before.clone(), ..Filter::default() };
-    let resolved = consumer_admin.selector(only_period).await?;
+    let resolved = consumer_admin.resolve_filter(only_period).await?;
     let now = consumer_admin.now().await?;
 
     let since = resolved.since.unwrap_or(UNIX_EPOCH);

@@ -1,0 +1,127 @@
+//! Tells the user of a command on dead letters, or on events in another state, that other outboxes have such events
+//! too. The notes go to stderr, and JSON output gets none.
+//!
+//! Without `--outbox`, these commands act only on the default outbox. But each consumer, and the queue of each
+//! destination with `queue = true`, is an outbox too. Two groups of them are examined:
+//!
+//! - This service's own consumers and queues.
+//! - The *recorded* consumers, which are in the same database but not in the configuration. They may be this service's,
+//!   such as a consumer written in Rust, or another's.
+
+use outbox_pg::status::{Count, Status};
+
+use super::notes::{command_for, note, outbox_label};
+use super::output::Output;
+use super::program;
+use crate::admin::AdminError;
+use crate::cli::discover;
+use crate::cli::selection::Selection;
+use crate::cli::settings::{Outbox, for_admin};
+
+/// After a list of the events in one state, gives the same command for each other outbox that has such events.
+pub(crate) async fn note_events_after_list(selection: &Selection<'_>, state: EventState, output: Output) {
+    note_events_elsewhere(selection, state, &program::current_arguments(), output).await;
+}
+
+/// After a change to the events in one state, names the other outboxes that have such events.
+pub(crate) async fn note_events_after_change(selection: &Selection<'_>, state: EventState, output: Output) {
+    note_events_elsewhere(selection, state, state.list_command(), output).await;
+}
+
+/// Names the other outboxes that have events in this state. `arguments` are those of the command that shows them.
+async fn note_events_elsewhere(selection: &Selection<'_>, state: EventState, arguments: &str, output: Output) {
+    if output != Output::Text {
+        return;
+    }
+
+    let own_outboxes = selection.discover().await;
+    let recorded = recorded_consumers(selection).await;
+
+    for outbox in own_outboxes.others() {
+        match count_events(outbox, state).await {
+            Ok(count) if count.rows == 0 => {}
+            Ok(count) => note_count(outbox, state, count, arguments),
+            Err(_) => note_unreadable(outbox, arguments),
+        }
+    }
+
+    // A recorded consumer that cannot be read is another service's, so it gets no note.
+    for outbox in &recorded {
+        if let Ok(count) = count_events(outbox, state).await
+            && count.rows > 0
+        {
+            note_count(outbox, state, count, arguments);
+        }
+    }
+}
+
+/// Returns the recorded consumers that may deserve a note.
+async fn recorded_consumers(selection: &Selection<'_>) -> Vec<Outbox> {
+    // A user who has chosen one outbox needs no note on consumers.
+    if selection.is_single() {
+        return Vec::new();
+    }
+    // A configuration with `[outboxes]`, which has an outbox per tenant, cannot have consumers.
+    if selection.settings.has_tenants() {
+        return Vec::new();
+    }
+
+    discover::recorded_consumers(selection.settings).await.unwrap_or_default()
+}
+
+async fn count_events(outbox: &Outbox, state: EventState) -> Result<Count, AdminError> {
+    let counts = Box::pin(for_admin::service_as_operator(outbox).read_counts()).await?;
+    Ok(state.count(&counts))
+}
+
+/// For example: "this leaves out consumer `billing`, which has dead letters (3); see …".
+fn note_count(outbox: &Outbox, state: EventState, count: Count, arguments: &str) {
+    let qualifier = if count.exact { "" } else { " or more" };
+    let events = format!("{} ({}{qualifier})", state.noun(), count.rows);
+
+    let command = command_for(outbox, arguments);
+    note(&format!("this leaves out {}, which has {events}; see {command}", outbox_label(outbox)));
+}
+
+fn note_unreadable(outbox: &Outbox, arguments: &str) {
+    let command = command_for(outbox, arguments);
+    note(&format!("this leaves out {}, which cannot be read; see {command}", outbox_label(outbox)));
+}
+
+/// A state whose events have a list command of their own.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum EventState {
+    Dead,
+    Blocked,
+    Retrying,
+    Scheduled,
+}
+
+impl EventState {
+    const fn count(self, status: &Status) -> Count {
+        match self {
+            Self::Dead => status.dead_letters,
+            Self::Blocked => status.blocked,
+            Self::Retrying => status.retries,
+            Self::Scheduled => status.scheduled,
+        }
+    }
+
+    const fn noun(self) -> &'static str {
+        match self {
+            Self::Dead => "dead letters",
+            Self::Blocked => "blocked events",
+            Self::Retrying => "retrying events",
+            Self::Scheduled => "scheduled events",
+        }
+    }
+
+    const fn list_command(self) -> &'static str {
+        match self {
+            Self::Dead => "dead-letters list",
+            Self::Blocked => "blocked list",
+            Self::Retrying => "retries list",
+            Self::Scheduled => "scheduled list",
+        }
+    }
+}

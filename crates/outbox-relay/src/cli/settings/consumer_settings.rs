@@ -1,0 +1,50 @@
+//! The validated settings of a consumer.
+//!
+//! A *consumer* receives events from one or more broker subscriptions, its *sources*, and stores them in an outbox
+//! schema of its own. It is configured by a `[[consumer]]` table, or by `[source]` if it is the only one in the file.
+
+use std::time::Duration;
+
+use outbox_core::mapping::MessageMapping;
+
+use super::path::KeyPath;
+use super::source_address::SourceAddress;
+
+/// The required start of every consumer's schema name.
+///
+/// If a consumer stored its events in the outbox that a service writes to, their two relays would take each other's
+/// events. A relay cannot detect that a service writes to a schema, so this naming rule keeps the two apart.
+pub(super) const SCHEMA_PREFIX: &str = "consumer_";
+
+#[derive(Debug, Clone)]
+pub(crate) struct Consumer {
+    /// The path of its `[[consumer]]`, or of `[source]`.
+    pub(super) path: KeyPath,
+    pub(crate) name: String,
+    /// At least one.
+    pub(crate) sources: Vec<SourceSettings>,
+    pub(crate) max_backlog: u64,
+    /// How long the IDs of received events are kept. `None` keeps them all.
+    pub(crate) inbox_retention: Option<Duration>,
+}
+
+#[derive(Debug, Clone)]
+pub(crate) struct SourceSettings {
+    /// The path of its `[[consumer.source]]`, or of `[source]`.
+    pub(super) path: KeyPath,
+    /// Describes the subscription, without credentials.
+    pub(crate) subscription: String,
+    pub(crate) address: SourceAddress,
+    pub(crate) mapping: Option<Box<MessageMapping>>,
+}
+
+impl SourceSettings {
+    /// Names the source of `consumer` in a report.
+    pub(crate) fn label(&self, consumer: &Consumer) -> String {
+        let source_index = self.path.source;
+        match source_index {
+            Some(index) => format!("consumer `{}`, source {index}", consumer.name),
+            None => "source".to_owned(),
+        }
+    }
+}
