@@ -244,7 +244,7 @@ impl LockAttempt {
             Holder::OtherProcess
         } else {
             // The attempt has failed because a producer's open transaction has the lock in shared mode.
-            Holder::NoRelay
+            Holder::None
         }
     }
 }

@@ -11,7 +11,8 @@ use outbox_core::Backoff;
 use tokio::time::Instant;
 
 use super::next_probe::NextProbe;
-use super::state::{RelayEnd, State};
+use super::releases::Releases;
+use super::state::{Effect, RelayEnd, State};
 use crate::outboxes::channel::Channel;
 use crate::outboxes::watcher::bell::Bell;
 
@@ -38,7 +39,7 @@ impl Entry {
             state: State::new(),
             relay_bell: None,
             channel: None,
-            lock: Lock { holder: Holder::NoRelay, not_before: now, blocked_attempts: 0 },
+            lock: Lock { holder: Holder::None, not_before: now, blocked_attempts: 0 },
             next_probe: NextProbe::first(now),
             probe_failures: 0,
         }
@@ -59,7 +60,7 @@ impl Entry {
 
     /// Whether no process is known to hold its lock.
     pub(super) fn is_lock_free(&self) -> bool {
-        self.lock.holder == Holder::NoRelay
+        self.lock.holder == Holder::None
     }
 
     /// Whether its commits send notifications. They reach all listening processes, whichever of them holds the lock.
@@ -116,7 +117,7 @@ impl Entry {
 
     /// Records who holds the lock after this process has tried to take it.
     pub(super) fn record_lock_attempt(&mut self, holder: Holder, now: Instant) {
-        if holder == Holder::NoRelay {
+        if holder == Holder::None {
             // The attempt has failed because a producer's open transaction has the lock in shared mode.
             self.lock.blocked_attempts = self.lock.blocked_attempts.saturating_add(1);
             self.next_probe.bring_forward(now + BUSY_BACKOFF.delay(self.lock.blocked_attempts));
@@ -130,27 +131,27 @@ impl Entry {
         self.record_holder_and_tell_relay(holder);
     }
 
-    /// Handles a commit notification, and returns whether that has woken the outbox. If it is left to another process
-    /// to wake it, a probe follows by `probe_at`.
-    pub(super) fn record_commit(&mut self, probe_at: Instant) -> bool {
+    /// Handles a commit notification. If it is left to another process to wake the outbox, a probe follows by
+    /// `probe_at`.
+    pub(super) fn record_commit(&mut self, probe_at: Instant) -> Effect {
         match self.state {
             State::Awake { .. } => {
                 self.request_read();
-                false
+                Effect::NotWoken
             }
             // The process that runs its relay has received the notification too.
-            State::Elsewhere { .. } => false,
+            State::Elsewhere { .. } => Effect::NotWoken,
             State::Asleep { .. } if self.is_locked_here() => {
                 self.state.mark_awake();
                 self.next_probe.require_full();
-                true
+                Effect::Woken
             }
             // The process that holds the lock should wake the outbox, and the probe shows whether it has.
             State::Asleep { .. } => {
                 // A probe ignores *stuck* work, which an earlier relay could not publish. The commit has added to it.
                 self.state.forget_stuck_work();
                 self.next_probe.require_full_catch_up(probe_at);
-                false
+                Effect::NotWoken
             }
         }
     }
@@ -159,7 +160,7 @@ impl Entry {
     pub(super) fn record_release(&mut self, probe_at: Instant) {
         if self.lock.holder == Holder::OtherProcess {
             // The holder has let go of the lock, so commits no longer notify.
-            self.record_holder_and_tell_relay(Holder::NoRelay);
+            self.record_holder_and_tell_relay(Holder::None);
             self.next_probe.require_full_catch_up(probe_at);
         } else if self.state.is_elsewhere() {
             // A process that shuts down notifies all its channels, even without their locks. The outbox's relay may
@@ -168,9 +169,60 @@ impl Entry {
         }
     }
 
+    /// Schedules the probe that follows a failed one. It is a *full* probe: it does not assume that the outbox is still
+    /// empty.
+    pub(super) fn retry_probe_at(&mut self, at: Instant) {
+        self.next_probe.reschedule_as_full(at);
+    }
+
+    /// Stops assuming that any process holds the lock. Commits may then not notify, so a probe is due at once.
+    pub(super) fn forget_lock_and_probe(&mut self, now: Instant) {
+        self.record_holder_and_tell_relay(Holder::None);
+        self.next_probe.reschedule(now);
+    }
+
+    /// Makes this process neither hold nor try the lock before `until`.
+    pub(super) fn suspend_lock(&mut self, until: Instant, releases: &mut Releases) {
+        self.lock.not_before = until;
+
+        if self.is_locked_here() {
+            self.give_up_lock(releases);
+            // A lock is tried only after a probe, so one must run when the suspension ends.
+            self.next_probe.bring_forward(until);
+        }
+    }
+
+    /// Stores the channel that a probe has found, and gives up the previous one if that was another.
+    ///
+    /// The channel is unknown at first. It changes if the table is replaced, or its trigger is added or removed.
+    pub(super) fn replace_channel(&mut self, channel: Option<Channel>, releases: &mut Releases) {
+        if self.channel != channel {
+            self.give_up_channel(releases);
+            self.channel = channel;
+        }
+    }
+
+    /// Gives up the lock, and forgets the channel. Adds to `releases` what the database session must let go of.
+    pub(super) fn give_up_channel(&mut self, releases: &mut Releases) {
+        self.give_up_lock(releases);
+        if let Some(channel) = self.channel.take() {
+            releases.to_unlisten.push(channel);
+        }
+    }
+
+    /// Stops relying on the lock, whichever process holds it. If this one does, the session must release it.
+    fn give_up_lock(&mut self, releases: &mut Releases) {
+        if self.is_locked_here()
+            && let Some(channel) = self.channel
+        {
+            releases.to_unlock.push(channel);
+        }
+        self.record_holder_and_tell_relay(Holder::None);
+    }
+
     /// Records the lock's holder. If that has changed, makes the relay read, because a commit between the two holders
     /// did not notify.
-    pub(super) fn record_holder_and_tell_relay(&mut self, holder: Holder) {
+    fn record_holder_and_tell_relay(&mut self, holder: Holder) {
         if self.lock.holder != holder {
             self.lock.holder = holder;
             self.request_read();
@@ -200,7 +252,7 @@ pub(super) struct Lock {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::outboxes::watcher) enum Holder {
     /// None of them. The lock is free, or only producers hold it.
-    NoRelay,
+    None,
     ThisProcess,
     OtherProcess,
 }

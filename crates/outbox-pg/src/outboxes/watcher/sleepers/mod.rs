@@ -30,8 +30,8 @@ use self::entry::Entry;
 pub(super) use self::entry::Holder;
 pub(super) use self::releases::Releases;
 use self::schedule::Schedule;
-use self::state::Duty;
 pub(super) use self::state::RelayEnd;
+use self::state::{Duty, Effect};
 use super::bell::Bell;
 use crate::SchemaName;
 use crate::outboxes::channel::Channel;
@@ -86,7 +86,7 @@ impl Scheduler {
 
     pub(super) fn remove(&mut self, schema: &SchemaName) {
         if let Some(mut entry) = self.entries.remove(schema) {
-            self.releases.give_up_channel(&mut entry);
+            entry.give_up_channel(&mut self.releases);
         }
     }
 
@@ -136,8 +136,7 @@ impl Scheduler {
         self.releases.to_unlock.clear();
 
         for entry in self.entries.values_mut() {
-            entry.record_holder_and_tell_relay(Holder::NoRelay);
-            entry.next_probe.reschedule(now);
+            entry.forget_lock_and_probe(now);
         }
     }
 
@@ -148,8 +147,7 @@ impl Scheduler {
 
         match notification {
             Notification::Commit => {
-                let has_woken = entry.record_commit(after_head_start);
-                if has_woken {
+                if entry.record_commit(after_head_start) == Effect::Woken {
                     self.notices.push((schema.clone(), Notice::Ready));
                 }
             }
@@ -160,12 +158,7 @@ impl Scheduler {
     /// Leaves the lock of `channel` alone for a while, so that its outbox's producers stop notifying.
     pub(super) fn suspend_notifications(&mut self, channel: Channel, now: Instant) {
         for entry in self.entries.values_mut().filter(|entry| entry.has_channel(channel)) {
-            entry.lock.not_before = now + SUSPENSION;
-            if entry.is_locked_here() {
-                self.releases.give_up_lock(entry);
-                // A lock is tried only after a probe, so one must run when the suspension ends.
-                entry.next_probe.bring_forward(now + SUSPENSION);
-            }
+            entry.suspend_lock(now + SUSPENSION, &mut self.releases);
         }
     }
 
@@ -217,15 +210,16 @@ impl Scheduler {
         let Some(entry) = self.entries.get_mut(schema) else { return };
 
         entry.probe_failures = 0;
-        self.releases.replace_channel(entry, probe.channel);
+        entry.replace_channel(probe.channel, &mut self.releases);
         if let Some(seen) = Notice::seen(probe) {
             self.notices.push((schema.clone(), seen));
         }
 
-        let has_woken = entry.state.apply_probe(&probe.work, duty, now);
-        if has_woken {
+        if entry.state.apply_probe(&probe.work, duty, now) == Effect::Woken {
             self.notices.push((schema.clone(), Notice::Ready));
         }
+
+        // This also applies to an outbox that is left to its owner, because that may be the relay in this process.
         if self.mode == Mode::Wake && probe.work.needs_relay() {
             entry.tell_relay_of_work();
         }
@@ -250,12 +244,12 @@ impl Scheduler {
         let outbox_count = self.entries.len();
         let Some(entry) = self.entries.get_mut(&schema) else { return };
 
-        // The schema may have been renamed. Its table keeps its channel, so that may now be another outbox's.
-        self.releases.give_up_channel(entry);
+        // If the schema has been renamed, its channel now belongs to the outbox with the new name.
+        entry.give_up_channel(&mut self.releases);
 
         entry.probe_failures = entry.probe_failures.saturating_add(1);
         let retry_at = self.schedule.after_failure(entry.probe_failures, outbox_count, now);
-        entry.next_probe.reschedule_as_full(retry_at);
+        entry.retry_probe_at(retry_at);
 
         // A single failure is normal, for example while vacuum truncates the table.
         if entry.probe_failures > 1 {
@@ -318,16 +312,16 @@ pub(super) enum Notification {
 /// What a [`Watcher`](super::Watcher) has learned about an outbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Notice {
-    /// It needs a relay. It is not reported again until [`Watcher::resume`](super::Watcher::resume) is called.
+    /// The outbox needs a relay. It is not reported again until [`Watcher::resume`](super::Watcher::resume) is called.
     Ready,
-    /// It was read.
+    /// A probe, the query that looks for work in the outbox, has succeeded.
     Seen {
         /// Its event counts.
         backlog: Backlog,
         /// Whether it has an owner: a relay, in this process or another, with a lease on it.
         is_leased: bool,
     },
-    /// It cannot be read, for this reason.
+    /// The outbox cannot be probed, for this reason.
     Failed(String),
 }
 

@@ -46,9 +46,9 @@ impl State {
         matches!(self, Self::Elsewhere { .. })
     }
 
-    /// Applies the result of a probe, and returns whether that has woken the outbox. An awake one does not change.
-    pub(super) fn apply_probe(&mut self, work: &Work, duty: Duty, now: Instant) -> bool {
-        let (Self::Asleep { stuck } | Self::Elsewhere { stuck }) = self else { return false };
+    /// Applies the result of a probe. An outbox that is already awake does not change.
+    pub(super) fn apply_probe(&mut self, work: &Work, duty: Duty, now: Instant) -> Effect {
+        let (Self::Asleep { stuck } | Self::Elsewhere { stuck }) = self else { return Effect::NotWoken };
         let stuck = stuck.take().filter(|stuck| stuck.still_applies(work, now));
         let has_new_work = work.needs_relay() && stuck.is_none();
 
@@ -57,7 +57,7 @@ impl State {
             Duty::Serve if has_new_work => Self::Awake { woken_for: work.fingerprint().cloned() },
             Duty::Serve | Duty::Observe => Self::Asleep { stuck },
         };
-        self.is_awake()
+        if self.is_awake() { Effect::Woken } else { Effect::NotWoken }
     }
 
     /// Records that the outbox gets a relay in this process, for another reason than a probe.
@@ -90,6 +90,13 @@ impl State {
         };
         *self = Self::Asleep { stuck };
     }
+}
+
+/// Whether an input has made an outbox `Awake`, so that the process must start a relay for it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Effect {
+    Woken,
+    NotWoken,
 }
 
 /// What this process is to do about an outbox that it has probed.

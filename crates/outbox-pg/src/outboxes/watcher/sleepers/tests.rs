@@ -93,7 +93,7 @@ fn other_process_wakes_an_outbox_only_if_the_lock_holder_has_not_or_hands_it_ove
 fn outbox_is_polled_while_a_producer_holds_the_lock() {
     let mut case = Case::listening();
     case.probe(None, false);
-    case.scheduler.on_lock_attempts(&[(CHANNEL, Holder::NoRelay)], case.now);
+    case.scheduler.on_lock_attempts(&[(CHANNEL, Holder::None)], case.now);
     assert_eq!(case.probe(None, false), (BUSY_BACKOFF.delay(1), vec![CHANNEL], false));
 }
 
