@@ -119,7 +119,7 @@ impl fmt::Debug for PgLane {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("PgLane")
             .field("cursor", &self.state.cursor.position())
-            .field("low", &self.state.cursor.watermark().low())
+            .field("low", &self.state.cursor.watermark().get())
             .field("long_writers", &self.state.cursor.watermark().long_writer_count())
             .finish_non_exhaustive()
     }

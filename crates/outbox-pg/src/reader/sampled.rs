@@ -86,7 +86,7 @@ async fn fetch(source: &Source, state: &mut ReadState, plan: SampledPlan<'_>) ->
     let page = scan.fetch_page(session.connection(), &mut state.sizing).await?;
     let end = match page.end {
         PageEnd::Full => ReadEnd::PageLimit,
-        PageEnd::NoMoreRows => bounds.classify_end(),
+        PageEnd::NoMoreRows => bounds.end_if_exhausted(),
     };
 
     let passed_over = scan.fetch_passed_over(session.connection(), &page).await?;

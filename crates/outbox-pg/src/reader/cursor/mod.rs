@@ -1,4 +1,4 @@
-//! Decides which IDs the next read of a route's events must cover.
+//! Remembers how far the reads of a route's events have got, so that none is skipped or returned twice. No I/O.
 //!
 //! IDs are allocated before commit, so event 8 can become visible after a read has returned event 9. To find such a
 //! *late commit*, a read starts at the lower of two IDs, and excludes the events that were already returned:
@@ -6,32 +6,23 @@
 //! - The cursor's *position* is the ID up to which the table has been scanned.
 //! - The *watermark* is the ID up to which no more late commits are expected.
 //!
-//! With the watermark at 7 and the position at 9, a read scans 8 and 9 again. That part of it is its *look-back*. No
-//! event is skipped, because every event at or below both IDs has been returned, and the position moves only to an ID
-//! that a read has scanned up to.
+//! With the watermark at 7 and the position at 9, a read scans 8 and 9 again. No event is skipped, because every event
+//! at or below both IDs has been returned, and the position moves only to an ID that a read has scanned up to.
 //!
-//! Two things complicate that:
+//! The watermark does not wait for a *long writer*, a transaction that has been open for seconds. When one ends, the
+//! next read starts below its events instead.
 //!
-//! - The watermark does not wait for a *long writer*, a transaction that has been open for seconds. When one ends, the
-//!   next read uses a lower *effective watermark*, to find its events.
-//! - A returned event is *in memory* until the relay has deleted it or, for lack of room, has *spilled* it: dropped it
-//!   from memory. Reads of new events exclude both kinds. Only a *refill* returns a spilled event again.
-//!
-//! This file does no I/O, so the model tests run the same code as the relay.
+//! A returned event is *in memory* until the relay has deleted it or, for lack of room, has *spilled* it: dropped it
+//! from memory. Reads of new events exclude both kinds. Only a *refill* returns a spilled event again.
 
+mod bounds;
 mod returned;
 
 use tokio::time::Instant;
 
+pub(crate) use self::bounds::{Bounds, ReadEnd};
 use self::returned::ReturnedIds;
 use crate::reader::watermark::{LockHolder, Snapshot, Watermark};
-
-/// The limit on the already returned IDs that a read lists in order to exclude them. Each adds 8 bytes to the query.
-/// With more, reads fetch no new events, only late commits.
-///
-/// Normally a few thousand IDs are excluded: the events in memory. But spilled events add to them while they are above
-/// the watermark, so the list could grow indefinitely while an open transaction holds the watermark back.
-const MAX_EXCLUDED: usize = 100_000;
 
 /// The number of IDs that may be allocated after a sample before the next one is needed. Only a sample advances the
 /// watermark, so every quick read until then scans all of these IDs again.
@@ -39,9 +30,6 @@ const MAX_UNSAMPLED_IDS: i64 = 1_000;
 
 /// The maximum number of IDs that a quick read excludes. They are sent as text.
 const MAX_QUICK_EXCLUDED: usize = 1_000;
-
-/// The upper bound of a read that scans to the end of the table.
-const TABLE_END: i64 = i64::MAX;
 
 /// How far one route's reader has got. It allows two kinds of reads of new events:
 ///
@@ -51,7 +39,7 @@ const TABLE_END: i64 = i64::MAX;
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
 pub(crate) struct Cursor {
-    /// It normally grows. It moves back if a read reaches one of its limits within the look-back.
+    /// It normally grows, but can move back: see `advance_after_sampled_read`.
     position: i64,
     watermark: Watermark,
     returned: ReturnedIds,
@@ -68,50 +56,7 @@ impl Cursor {
     /// Returns the bounds of a sampled read in this snapshot, which must have been taken after the latest sample.
     /// Without `max_ids`, a limit on the number of IDs to scan, the read goes to the end of the table.
     pub(crate) fn sampled_bounds(&self, snapshot: &Snapshot, max_ids: Option<i64>) -> Bounds {
-        let effective_watermark = self.watermark.effective_low(snapshot);
-        let after = effective_watermark.min(self.position);
-        let excluded = self.returned.all_above(after);
-
-        let look_back_only = self.is_look_back_overfull(&excluded);
-        let through = if look_back_only {
-            self.position
-        } else if let Some(max_ids) = max_ids {
-            let origin = self.limit_origin(after, effective_watermark);
-            self.extend_to_table_end(origin.saturating_add(max_ids))
-        } else {
-            TABLE_END
-        };
-        Bounds { after, excluded, through, look_back_only }
-    }
-
-    /// Whether the look-back has so many `excluded` IDs that reads must stop at the position, until the watermark has
-    /// advanced.
-    ///
-    /// IDs above the position, which exist after it has moved back, do not count. Suppose that they did, and that there
-    /// were too many of them. Every read would then stop at the position, so it could never move past those IDs.
-    fn is_look_back_overfull(&self, excluded: &[i64]) -> bool {
-        excluded.iter().filter(|id| **id <= self.position).count() > MAX_EXCLUDED
-    }
-
-    /// Returns the ID from which the limit on a read's IDs is counted, for a read that starts above `after`.
-    fn limit_origin(&self, after: i64, effective_watermark: i64) -> i64 {
-        let looks_back_for_long_writer = effective_watermark < self.watermark.low();
-        if looks_back_for_long_writer {
-            // This look-back is made only once, so the limit may cut it short. The next read then continues it.
-            after
-        } else {
-            // While the watermark is held back, every read repeats the same look-back. If that used up the limit, no
-            // read would reach new events.
-            self.position
-        }
-    }
-
-    /// Lifts the limit of a read whose `end` reaches the sequence's value.
-    ///
-    /// Normally no rows are above that value. But if an operator has set the sequence back from 900 to 100, rows 101 to
-    /// 900 may exist and must be found.
-    fn extend_to_table_end(&self, end: i64) -> i64 {
-        if end < self.watermark.sampled_sequence() { end } else { TABLE_END }
+        Bounds::of_new_events(self.position, &self.watermark, &self.returned, snapshot, max_ids)
     }
 
     /// Advances the watermark and the position after a sampled read has returned `ids`, in ascending order. Returns the
@@ -121,23 +66,24 @@ impl Cursor {
         let last = ids.last().copied().unwrap_or(self.position);
 
         self.watermark.advance(snapshot);
-        let new_watermark = self.watermark.low();
 
         self.is_caught_up = end == ReadEnd::EndOfTable;
         self.position = match end {
-            // Either limit can be within the look-back. The position then moves back, so that the next read continues
-            // from there although the watermark may have advanced.
+            // The position can move back here. Suppose that it is 90, and a read from 10 stops at 50. The watermark may
+            // have advanced to 80, so only a position of 50 makes the next read scan 51 to 80.
             ReadEnd::PageLimit => last,
             ReadEnd::RangeLimit(through) => through,
+
             ReadEnd::EndOfLookBack => self.position.max(last),
+
             // The last returned ID can be far behind, if the later rows belong to other routes or were deleted. They
             // have all been scanned, so the position can move up to the watermark. Later reads then avoid those rows.
-            ReadEnd::EndOfTable => self.position.max(last).max(new_watermark),
+            ReadEnd::EndOfTable => self.position.max(last).max(self.watermark.get()),
         };
 
         self.mark_in_memory(ids);
 
-        // A spilled ID is kept only to exclude it from reads of new events, and those now start above this ID.
+        // A spilled ID is kept only to exclude it from reads of new events, so it is not needed below their start.
         self.returned.forget_spilled_through(self.next_read_start());
         late
     }
@@ -181,7 +127,7 @@ impl Cursor {
 
     /// Returns the ID above which the next read starts, unless a long writer has ended.
     fn next_read_start(&self) -> i64 {
-        self.watermark.low().min(self.position)
+        self.watermark.get().min(self.position)
     }
 
     /// Counts the ascending `ids` that the position had already passed when their events committed.
@@ -205,7 +151,7 @@ impl Cursor {
 
     /// Returns the bounds of a refill. It excludes only the events that are in memory.
     pub(crate) fn refill_bounds(&self, after: i64) -> Bounds {
-        Bounds { after, excluded: self.returned.in_memory_above(after), through: TABLE_END, look_back_only: false }
+        Bounds::open_ended(after, self.returned.in_memory_above(after))
     }
 
     /// Resets the position to zero after the relay has taken over aggregates from another relay. Earlier reads have
@@ -221,7 +167,7 @@ impl Cursor {
     /// Returns the highest ID that the *sweep*, a periodic scan for missed events, may check. Every event up to that ID
     /// has been returned, and no new one can appear there, not even from a long writer.
     pub(crate) fn sweep_limit(&self) -> i64 {
-        self.watermark.low_including_long_writers().min(self.position)
+        self.watermark.including_long_writers().min(self.position)
     }
 
     /// Whether this ID is not recorded as returned. If a sweep finds such an event, either the reads have missed it, or
@@ -239,30 +185,6 @@ impl Cursor {
     }
 }
 
-/// The ID range of a read, `after < id <= through`, and the IDs to exclude from it.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Bounds {
-    pub(crate) after: i64,
-    pub(crate) excluded: Vec<i64>,
-    /// [`TABLE_END`] if the read is not limited.
-    pub(crate) through: i64,
-    /// The read ends at the cursor's position, because more than [`MAX_EXCLUDED`] IDs are excluded.
-    pub(crate) look_back_only: bool,
-}
-
-impl Bounds {
-    /// Tells where a sampled read ended if it ran out of rows before it reached its row or byte limit.
-    pub(crate) const fn classify_end(&self) -> ReadEnd {
-        if self.look_back_only {
-            ReadEnd::EndOfLookBack
-        } else if self.through == TABLE_END {
-            ReadEnd::EndOfTable
-        } else {
-            ReadEnd::RangeLimit(self.through)
-        }
-    }
-}
-
 /// The bounds of a quick read, which scans from `after` to the end of the table.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[cfg_attr(test, derive(Hash))]
@@ -273,19 +195,6 @@ pub(crate) struct QuickBounds {
     pub(crate) max_sequence: i64,
     /// There are long writers, whose end only the read's snapshot shows.
     pub(crate) needs_snapshot: bool,
-}
-
-/// Where a sampled read ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ReadEnd {
-    /// The read reached its row or byte limit.
-    PageLimit,
-    /// The read was limited to its look-back, and scanned all of that.
-    EndOfLookBack,
-    /// The read scanned its whole range, up to and including this ID. More rows may follow.
-    RangeLimit(i64),
-    /// The read scanned to the end of the table, including the rows of other routes.
-    EndOfTable,
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! Example-based tests of the cursor: the limit on the row IDs that a read excludes, quick reads and filtered scans.
 
+use super::bounds::MAX_EXCLUDED;
 use super::*;
 
 #[test]
@@ -37,7 +38,7 @@ fn cursor_scans_the_backlog_of_another_route_only_once() {
         cursor.add_sample(300_000, Vec::new(), Instant::now());
         let bounds = cursor.sampled_bounds(&snapshot, Some(100_000));
         reads.push((bounds.after, bounds.through));
-        let end = bounds.classify_end();
+        let end = bounds.end_if_exhausted();
         cursor.advance_after_sampled_read(&snapshot, &[], end);
     }
     let end = (300_000, i64::MAX);
@@ -70,7 +71,7 @@ fn cursor_of_filtered_route_advances_while_an_open_transaction_holds_back_the_wa
         let bounds = cursor.sampled_bounds(&snapshot, Some(100_000));
         let through = if read == 10 { i64::MAX } else { read * 100_000 };
         assert_eq!((bounds.after, bounds.through), (0, through), "the look-back plus one range");
-        let end = bounds.classify_end();
+        let end = bounds.end_if_exhausted();
         assert_eq!(end == ReadEnd::EndOfTable, read == 10);
         cursor.advance_after_sampled_read(&snapshot, &[], end);
     }
@@ -85,7 +86,7 @@ fn cursor_of_filtered_route_skips_no_rows_after_pausing_at_its_limit_of_remember
     let position = cursor.position();
     cursor.add_sample(500_000, holder_without_xid(), Instant::now());
     let bounds = cursor.sampled_bounds(&snapshot, Some(100_000));
-    assert_eq!((bounds.through, bounds.classify_end()), (position, ReadEnd::EndOfLookBack));
+    assert_eq!((bounds.through, bounds.end_if_exhausted()), (position, ReadEnd::EndOfLookBack));
     cursor.advance_after_sampled_read(&snapshot, &[], ReadEnd::EndOfLookBack);
     // After the watermark passes the cursor, reads must still start at the cursor, because the IDs between the two have
     // not been scanned.

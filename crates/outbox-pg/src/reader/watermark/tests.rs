@@ -1,5 +1,8 @@
 //! Tests of snapshot parsing, transaction ID wraparound and watermark advancement.
 
+use std::time::Duration;
+
+use super::writers::LONG_WRITER_AGE;
 use super::*;
 
 fn holder(vxid: &str, xid: Option<u32>) -> LockHolder {
@@ -51,7 +54,7 @@ fn watermark_advances_after_sampled_lock_holders_end() {
     let mut read = |sequence, holders| {
         watermark.add_sample(sequence, holders, now);
         watermark.advance(&snapshot);
-        watermark.low()
+        watermark.get()
     };
     assert_eq!(read(10, vec![holder("3/1", Some(200))]), 0);
     assert_eq!(read(12, vec![holder("3/1", Some(200)), holder("4/1", None)]), 0);
@@ -69,9 +72,9 @@ fn long_running_writer_stops_holding_back_the_watermark_once_its_transaction_id_
     let mut watermark = Watermark::default();
     let read = |watermark: &mut Watermark, sequence, holders, after, snapshot: &Snapshot| {
         watermark.add_sample(sequence, holders, start + after);
-        let start_id = watermark.effective_low(snapshot);
+        let start_id = watermark.effective(snapshot);
         watermark.advance(snapshot);
-        (start_id, watermark.low())
+        (start_id, watermark.get())
     };
     assert_eq!(read(&mut watermark, 5, vec![], Duration::ZERO, &open), (0, 5));
     assert_eq!(read(&mut watermark, 7, vec![], Duration::ZERO, &open), (5, 7));
@@ -80,12 +83,12 @@ fn long_running_writer_stops_holding_back_the_watermark_once_its_transaction_id_
     assert_eq!(read(&mut watermark, 9, writer(None), long, &open), (7, 7), "the writer has no transaction ID yet");
     assert_eq!(read(&mut watermark, 10, writer(Some(50)), long, &open), (7, 10));
     assert_eq!(read(&mut watermark, 20, writer(Some(50)), long, &open), (10, 20));
-    assert_eq!(watermark.low_including_long_writers(), 7, "the long writer can still commit IDs above its floor");
+    assert_eq!(watermark.including_long_writers(), 7, "the long writer can still commit IDs above its floor");
     let ended = Snapshot::parse("60:60:").unwrap();
     assert_eq!(read(&mut watermark, 21, writer(Some(50)), long, &ended).0, 7, "committed after the sample");
-    let low = watermark.low();
+    let low = watermark.get();
     assert_eq!(read(&mut watermark, 22, vec![], long, &ended), (low, 22), "the look-back runs only once");
-    assert_eq!(watermark.low_including_long_writers(), watermark.low());
+    assert_eq!(watermark.including_long_writers(), watermark.get());
 }
 
 #[test]
@@ -100,8 +103,8 @@ fn watermark_keeps_a_bounded_number_of_samples_while_a_transaction_stays_open() 
             watermark.advance(&snapshot);
         }
     }
-    assert_eq!((watermark.samples.len(), watermark.low()), (MAX_SAMPLES, 0));
+    assert_eq!((watermark.sample_count(), watermark.get()), (MAX_SAMPLES, 0));
     watermark.add_sample(6_000, vec![], now);
     watermark.advance(&snapshot);
-    assert_eq!(watermark.low(), 6_000);
+    assert_eq!(watermark.get(), 6_000);
 }

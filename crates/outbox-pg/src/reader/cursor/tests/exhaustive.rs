@@ -284,7 +284,7 @@ fn long_writer_that_is_renumbered_is_read_in_commit_order() {
         while !start.read(CORRECT_ORDER, 9) {}
         start.now += Duration::from_secs(3);
     }
-    assert_eq!((start.cursor.watermark().long_writer_count(), start.cursor.watermark().low()), (1, 1));
+    assert_eq!((start.cursor.watermark().long_writer_count(), start.cursor.watermark().get()), (1, 1));
 
     let mut search = Search {
         order: CORRECT_ORDER,
@@ -332,7 +332,7 @@ fn quick_read_must_leave_the_watermark_and_notice_the_end_of_a_long_writer() {
         while !start.read(CORRECT_ORDER, 9) {}
         start.now += Duration::from_secs(3);
     }
-    assert_eq!((start.cursor.watermark().long_writer_count(), start.cursor.watermark().low()), (1, 2));
+    assert_eq!((start.cursor.watermark().long_writer_count(), start.cursor.watermark().get()), (1, 2));
     assert!(!finds_violation(Variant::Correct, &start));
     assert!(finds_violation(Variant::QuickReadIgnoresLongWriters, &start));
     let start = State::new(&[writes(&[0], true, true), writes(&[1], true, true)], 1, 0, Instant::now());

@@ -350,14 +350,14 @@ impl Schedule {
         let mut bounds = self.cursor.sampled_bounds(snapshot, range);
         bounds.after = match self.variant {
             Variant::NoLookBack => self.cursor.position(),
-            Variant::IgnoresLongWriters => bounds.after.max(self.cursor.watermark().low().min(self.cursor.position())),
+            Variant::IgnoresLongWriters => bounds.after.max(self.cursor.watermark().get().min(self.cursor.position())),
             _ => bounds.after,
         };
         let lane_buckets = self.lane_buckets.clone();
         let (ids, page_end) = self.page(table, &bounds, |_, aggregate| lane_buckets.contains(&aggregate));
         let end = match page_end {
             PageEnd::Full => ReadEnd::PageLimit,
-            PageEnd::NoMoreRows => bounds.classify_end(),
+            PageEnd::NoMoreRows => bounds.end_if_exhausted(),
         };
         let reported = match (self.variant, end) {
             (Variant::KeepsCursorOnFullPage, ReadEnd::PageLimit) => ReadEnd::EndOfLookBack,
