@@ -35,7 +35,7 @@ impl ServerFence {
     }
 
     /// Converts the failure of that check into `Restarted`. Other errors are returned unchanged.
-    pub(crate) fn classify(error: StoreError) -> StoreError {
+    pub(crate) fn failed_check_as_restarted(error: StoreError) -> StoreError {
         if server_error(&error).is_some_and(|cause| cause.to_string().contains(REPLACED)) {
             return StoreError::new(StoreErrorKind::Restarted, REPLACED);
         }

@@ -10,6 +10,9 @@
 //! | Has been renamed | The routes to that destination are *held*, as if paused | The routes resume |
 //! | Is gone | No route sends there, so none has to wait | Nothing changes |
 //!
+//! At startup, the relay does not know which leftovers exist. It therefore registers a *former queue* for each
+//! destination without a queue: a handle to the leftover that this destination may turn out to have.
+//!
 //! # Which relays decide
 //!
 //! A *fingerprint* is a hash of a relay's routes and queues. Relays with different fingerprints never run side by
@@ -19,32 +22,25 @@
 //! If its configuration is in force, that transaction also applies the table above. A relay therefore never overtakes
 //! what its predecessor has queued.
 //!
-//! This file runs the transactions. `RecordUpdate` makes the decisions and writes them to the database's `Record` of
-//! the queues. `Tracker` remembers them in this process.
+//! `RecordUpdate` makes the decisions and writes them to the database's `Record` of the queues. `Tracker` remembers
+//! them in this process, and `Closer` closes the empty leftovers.
 
 use std::collections::BTreeSet;
 use std::panic::RefUnwindSafe;
 use std::sync::Arc;
-use std::time::Duration;
 
-use outbox_core::{ConfigError, Publisher, StoreError, StoreErrorKind};
+use outbox_core::{ConfigError, Publisher, StoreError};
 use sqlx::PgConnection;
 
+use super::closer::Closer;
 use super::copier::Copier;
 use super::leftover::{FormerQueue, Leftover};
 use super::queue::Queue;
 use super::record::{Configured, Record};
 use super::record_update::{Occasion, RecordUpdate, Updated};
-use super::recount::Recount;
 use super::tracker::{Standing, Tracker};
 use crate::SchemaName;
-use crate::db::lock_wait::LockWait;
-use crate::db::session::{Begin, CallError, Pool, Session, Sessions};
-
-/// The timeout for a transaction that counts or closes the leftovers.
-const TIMEOUT: Duration = Duration::from_secs(10);
-
-const NOT_SET_UP: &str = "the outbox is not set up for queued destinations; run `outbox-relay migrate up`";
+use crate::db::session::{CallError, Pool, Sessions};
 
 /// The queues of one relay's outbox: the configured ones, and the leftovers.
 ///
@@ -104,11 +100,10 @@ impl Queues {
         self.tracker.leftovers()
     }
 
-    /// Returns the names of the queues that would become leftovers, because this relay's configuration has renamed
-    /// their destinations. There are none unless this relay is on standby.
+    /// On standby only: returns the names of the queues whose destinations this relay's configuration renames.
     ///
-    /// If it took over, the routes to those destinations would be held until the queues are empty. Reporting the names
-    /// while the old relays still run lets the rollout be halted before that.
+    /// Once this relay takes over, its routes to those destinations are held until the queues are empty. The names let
+    /// an operator halt the rollout before that, while the old relays still run.
     #[must_use]
     pub fn renamed(&self) -> Vec<String> {
         self.tracker.renamed_queues()
@@ -124,10 +119,8 @@ impl Queues {
         self.tracker.is_route_held(route)
     }
 
-    /// Returns a handle to the *former queue* of the destination `name`, which is now configured without a queue.
-    ///
-    /// It is not known yet whether the destination ever had one. The handle starts to receive copies only if an
-    /// acquisition finds a leftover of that name with events.
+    /// Registers and returns the former queue of the destination `name`, which is configured without a queue. It starts
+    /// to receive copies only if an acquisition finds a leftover of that name with events.
     ///
     /// Returns `None` if the name is not valid for a queue, or several destinations have it.
     pub(super) fn register_former_queue(&self, name: &str) -> Option<Arc<FormerQueue>> {
@@ -149,9 +142,9 @@ impl Queues {
         }
     }
 
-    /// Returns the text that the queues add to a configuration before it is hashed into its fingerprint. Relays that
-    /// queue therefore never have the same fingerprint as relays that send directly.
-    pub(crate) fn fingerprint_suffix(&self) -> String {
+    /// Returns what the queues contribute to the text that is hashed into the fingerprint. Relays that queue therefore
+    /// never have the same fingerprint as relays that send directly.
+    pub(crate) fn fingerprint_input(&self) -> String {
         let sorted: BTreeSet<String> =
             self.queued.iter().map(|queued| format!("\n{} {}", queued.name, queued.route)).collect();
         sorted.into_iter().collect()
@@ -166,34 +159,41 @@ impl Queues {
     /// Returns the text to store in that row. It is `fingerprint`, with a suffix while a leftover receives copies or
     /// holds routes. The suffix keeps out relays of releases that know nothing of queues.
     pub(crate) async fn activate(&self, tx: &mut PgConnection, fingerprint: &str) -> Result<String, CallError> {
-        let Updated { fingerprint_to_store, leftovers } =
-            self.update_record(tx, fingerprint, Occasion::Acquisition).await?;
+        let update = RecordUpdate {
+            outbox: &self.outbox,
+            destinations: &self.destinations,
+            tracker: &self.tracker,
+            occasion: Occasion::Acquisition,
+        };
+        let Updated { fingerprint_to_store, leftovers } = update.run(tx, fingerprint).await?;
 
-        self.tracker.record_acquisition(Standing::InForce { fingerprint: fingerprint.to_owned(), leftovers });
+        self.tracker.on_acquisition(Standing::InForce { fingerprint: fingerprint.to_owned(), leftovers });
         Ok(fingerprint_to_store)
     }
 
     /// Handles an acquisition that puts this relay on standby. The relay forgets its leftovers, which the running
     /// relays take care of, and looks for the queues that [`renamed`](Self::renamed) reports.
     pub(crate) async fn stand_by(&self, tx: &mut PgConnection) -> Result<(), CallError> {
-        let record = self.read_record(tx).await?.unwrap_or_default();
+        let record = Record::read_for(tx, &self.outbox, &self.destinations).await?.unwrap_or_default();
         let renamed_queues = record.names().filter(|name| self.is_renamed(&record, name)).map(str::to_owned).collect();
 
-        self.tracker.record_acquisition(Standing::Standby { renamed_queues });
+        self.tracker.on_acquisition(Standing::Standby { renamed_queues });
         Ok(())
     }
 
-    /// Whether the queue `name` is in use, and this relay has its destination only under another name.
+    /// Whether the queue `name` accepts copies, and this relay has its destination only under another name.
     fn is_renamed(&self, record: &Record, name: &str) -> bool {
-        let is_still_queued = self.queued.iter().any(|queued| queued.name == name);
-        let is_now_direct = self.tracker.former_queue(name).is_some();
-        if is_still_queued || is_now_direct {
+        if self.has_queue_or_former_queue(name) {
             return false;
         }
 
-        let is_in_use = record.is_active(name);
-        let has_same_destination = !record.routes_to(name, &self.destinations).is_empty();
-        is_in_use && has_same_destination
+        // The record recognizes a destination by its description, such as its address, whatever its name is now.
+        record.is_active(name) && record.has_destination_among(name, &self.destinations)
+    }
+
+    /// Whether this relay still has a destination `name`: with a queue, or without one and so with a former queue.
+    fn has_queue_or_former_queue(&self, name: &str) -> bool {
+        self.queued.iter().any(|queued| queued.name == name) || self.tracker.former_queue(name).is_some()
     }
 
     /// Copies the route's events again if a failover may have lost their copies. The store calls this before it deletes
@@ -215,98 +215,22 @@ impl Queues {
     /// # Errors
     /// Returns the database error.
     pub async fn recount(&self) -> Result<(), StoreError> {
-        // An acquisition may change the leftovers during the count. With `version`, the tracker then ignores the count.
-        let (version, leftovers) = self.tracker.versioned_leftovers();
-        if leftovers.is_empty() {
-            return Ok(());
-        }
-
-        let counting = self.count_leftovers(leftovers);
-        let recount = self.sessions.within("counting the events in an unused queue", TIMEOUT, counting).await?;
-        self.tracker.record_recount(version, recount.leftovers);
-
-        if recount.is_worth_closing {
-            // The future is large, so it is boxed.
-            Box::pin(self.close_empty()).await?;
-        }
-        Ok(())
-    }
-
-    async fn count_leftovers(&self, leftovers: Vec<Leftover>) -> Result<Recount, CallError> {
-        let mut session = self.begin().await?;
-        let recount = Recount::take(session.connection(), leftovers).await?;
-        session.commit().await?;
-        Ok(recount)
+        self.closer().recount_and_close().await
     }
 
     /// Closes the leftovers that still receive copies, if they are empty or become so within moments. Their
     /// destinations then get their events directly.
     pub(super) async fn close_empty(&self) -> Result<(), StoreError> {
-        // A queue must not count as empty only because a failover has lost this relay's copies.
-        for former in self.tracker.former_queues() {
-            former.copier.restore_lost_copies().await?;
+        self.closer().close_empty().await
+    }
+
+    fn closer(&self) -> Closer<'_> {
+        Closer {
+            outbox: &self.outbox,
+            destinations: &self.destinations,
+            sessions: &self.sessions,
+            tracker: &self.tracker,
         }
-
-        self.sessions.within("closing an unused queue", TIMEOUT, self.run_closing_transaction()).await
-    }
-
-    /// Changes nothing unless this relay's configuration is in force.
-    async fn run_closing_transaction(&self) -> Result<(), CallError> {
-        let mut session = self.begin().await?;
-
-        let Some(fingerprint) = self.lock_record(session.connection()).await? else {
-            return session.commit().await;
-        };
-
-        // Read the version under the lock. If an acquisition follows the commit below and reaches the tracker first,
-        // the version is out of date, and `record_closing` does nothing.
-        let version = self.tracker.version();
-        let Updated { leftovers, .. } =
-            self.update_record(session.connection(), &fingerprint, Occasion::Closing).await?;
-        session.commit().await?;
-
-        // The relay may stop copying into the closed queues only now that the closing has committed.
-        self.tracker.record_closing(version, Standing::InForce { fingerprint, leftovers });
-        Ok(())
-    }
-
-    /// Locks out the acquisitions and closings of all relays until `tx` ends. Returns this relay's fingerprint, or
-    /// `None` if its configuration is not in force.
-    async fn lock_record(&self, tx: &mut PgConnection) -> sqlx::Result<Option<String>> {
-        let fingerprint = self.tracker.fingerprint();
-        let is_in_force = Record::lock_and_compare(tx, &self.outbox, fingerprint.as_deref()).await?;
-        Ok(if is_in_force { fingerprint } else { None })
-    }
-
-    /// Decides what happens to each leftover, and records in the database which queues accept copies.
-    async fn update_record(
-        &self,
-        tx: &mut PgConnection,
-        fingerprint: &str,
-        occasion: Occasion,
-    ) -> Result<Updated, CallError> {
-        let Some(current) = self.read_record(tx).await? else {
-            return Ok(Updated { fingerprint_to_store: fingerprint.to_owned(), leftovers: Vec::new() });
-        };
-
-        let update =
-            RecordUpdate { outbox: &self.outbox, destinations: &self.destinations, tracker: &self.tracker, occasion };
-        Ok(update.run(tx, &current, fingerprint).await?)
-    }
-
-    /// Reads the database's record of the queues. Returns `None` if no queue has been set up and this relay needs none.
-    async fn read_record(&self, tx: &mut PgConnection) -> Result<Option<Record>, CallError> {
-        let record = Record::read(tx, &self.outbox).await?;
-        if record.is_none() && !self.queued.is_empty() {
-            return Err(StoreError::new(StoreErrorKind::Unprepared, NOT_SET_UP).into());
-        }
-        Ok(record)
-    }
-
-    async fn begin(&self) -> Result<Session<'_>, CallError> {
-        let mut session = self.sessions.open().await?;
-        session.begin(&Begin::new(&self.outbox, LockWait::Unlimited), TIMEOUT).await?;
-        Ok(session)
     }
 }
 

@@ -3,6 +3,7 @@
 //! A queue is a second outbox schema. A route copies its events into it, and an ordinary relay delivers them from
 //! there. An aggregate's next event is copied only after the previous copy has committed, so the queue is in order.
 
+mod closer;
 mod copier;
 mod handover;
 mod leftover;

@@ -9,12 +9,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use outbox_core::{StoreError, StoreErrorKind};
 use serde::{Deserialize, Serialize};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
 use crate::SchemaName;
 use crate::db::digest::digest;
+use crate::db::session::CallError;
 use crate::db::statement;
+
+const NOT_SET_UP: &str = "the outbox is not set up for queued destinations; run `outbox-relay migrate up`";
 
 /// Which queues exist, and which of them are active.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +46,19 @@ impl Record {
             .bind(fingerprint.unwrap_or(""))
             .fetch_one(tx)
             .await
+    }
+
+    /// Like [`read`](Self::read), but fails if no queue has been set up although one of the `destinations` needs one.
+    pub(super) async fn read_for(
+        tx: &mut PgConnection,
+        outbox: &SchemaName,
+        destinations: &[Configured],
+    ) -> Result<Option<Self>, CallError> {
+        let record = Self::read(tx, outbox).await?;
+        if record.is_none() && destinations.iter().any(|destination| destination.is_queued) {
+            return Err(StoreError::new(StoreErrorKind::Unprepared, NOT_SET_UP).into());
+        }
+        Ok(record)
     }
 
     /// Returns `None` if no queue has been set up.
@@ -102,6 +119,11 @@ impl Record {
 
     pub(super) fn is_active(&self, name: &str) -> bool {
         self.active.contains(name)
+    }
+
+    /// Whether one of the `destinations` is that of the queue `name`, under that name or another.
+    pub(super) fn has_destination_among(&self, name: &str, destinations: &[Configured]) -> bool {
+        !self.routes_to(name, destinations).is_empty()
     }
 
     /// Returns the routes that may send to the destination of this queue, and so could overtake its events.

@@ -17,6 +17,7 @@ use super::queue::{Contents, Lag, Queue};
 use super::record::{Configured, Record};
 use super::tracker::Tracker;
 use crate::SchemaName;
+use crate::db::session::CallError;
 
 /// The greatest age of a leftover's first event at which a relay waits for that leftover to empty.
 ///
@@ -37,13 +38,16 @@ pub(super) struct RecordUpdate<'a> {
 }
 
 impl RecordUpdate<'_> {
-    /// Replaces the `current` record, which `tx` must have locked. `fingerprint` identifies the relay's configuration.
-    pub(super) async fn run(
-        &self,
-        tx: &mut PgConnection,
-        current: &Record,
-        fingerprint: &str,
-    ) -> sqlx::Result<Updated> {
+    /// Updates the record, which `tx` must have locked. `fingerprint` identifies the relay's configuration.
+    pub(super) async fn run(&self, tx: &mut PgConnection, fingerprint: &str) -> Result<Updated, CallError> {
+        let Some(current) = Record::read_for(tx, self.outbox, self.destinations).await? else {
+            // No queue has ever been set up.
+            return Ok(Updated { fingerprint_to_store: fingerprint.to_owned(), leftovers: Vec::new() });
+        };
+        Ok(self.replace(tx, &current, fingerprint).await?)
+    }
+
+    async fn replace(&self, tx: &mut PgConnection, current: &Record, fingerprint: &str) -> sqlx::Result<Updated> {
         let mut next = current.with_configured(self.destinations);
 
         let mut leftovers = Vec::new();

@@ -97,12 +97,12 @@ impl Tracker {
     }
 
     /// Stores what an acquisition has decided, and completes the futures of `next_acquisition`.
-    pub(super) fn record_acquisition(&self, standing: Standing) {
+    pub(super) fn on_acquisition(&self, standing: Standing) {
         self.latest.send_modify(|latest| self.replace_decision(latest, standing));
     }
 
     /// Stores what a closing has decided, unless there has been another decision since `based_on`.
-    pub(super) fn record_closing(&self, based_on: Version, standing: Standing) {
+    pub(super) fn on_closing(&self, based_on: Version, standing: Standing) {
         self.modify_without_notifying(|latest| {
             if latest.version == based_on {
                 self.replace_decision(latest, standing);
@@ -111,7 +111,7 @@ impl Tracker {
     }
 
     /// Stores the new counts, unless there has been another decision since `based_on`. The version stays the same.
-    pub(super) fn record_recount(&self, based_on: Version, recounted: Vec<Leftover>) {
+    pub(super) fn on_recount(&self, based_on: Version, recounted: Vec<Leftover>) {
         self.modify_without_notifying(|latest| {
             if latest.version == based_on
                 && let Standing::InForce { leftovers, .. } = &mut latest.standing

@@ -3,8 +3,8 @@
 //! To own buckets, a relay needs a *lease* on the route: a row in `relays` that expires unless it is renewed. [`join`]
 //! creates the lease, and [`take_more`] is for a relay that has one. Both take free buckets in two transactions:
 //!
-//! 1. Delete expired leases, which frees their buckets.
-//! 2. Lock the row of `config_in_force`, which serializes all acquisitions, and take buckets.
+//! 1. [`expire_leases`] deletes the expired leases, which frees their buckets.
+//! 2. [`begin_acquisition`] waits for its turn among all relays. The rest of that transaction takes the buckets.
 //!
 //! While relays with another list of routes own buckets, this relay takes none. If it is joining, it then gets no
 //! lease, and waits as a *standby*.
@@ -12,10 +12,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use outbox_core::{Acquisition, Condition, Ownership, Selection, StoreError, StoreErrorKind};
-use sqlx::postgres::{PgArguments, PgConnection};
-use sqlx::query::Query;
-use sqlx::{AssertSqlSafe, Executor as _, Postgres, Row as _};
+use outbox_core::{Acquisition, Ownership, Selection, StoreError};
+use sqlx::{AssertSqlSafe, Executor as _};
 use uuid::Uuid;
 
 use crate::db::allowance::CallKind;
@@ -23,13 +21,10 @@ use crate::db::prepared::Settings;
 use crate::db::session::{CallError, OPEN_DEADLINE, Session, Sessions};
 use crate::db::statement;
 use crate::queues::Queues;
-use crate::store::active_config::{self, ActiveConfig, Conflict};
-use crate::store::buckets;
-use crate::store::lane_check::HIDDEN_ROWS_ERROR;
+use crate::store::active_config::{self, ActiveConfig};
 use crate::store::ownership::{CALL_TIMEOUT, OwnershipSql, ThisRelay};
-
-const MISSING_PRIVILEGES_ERROR: &str = "permission denied: the relay's role must read the tables events and retries, \
-    and delete from events; `outbox-relay check --connect` has the GRANT";
+use crate::store::role_check::check_role;
+use crate::store::{buckets, relay_row};
 
 /// Creates this relay's lease on a route, and takes its part of the buckets.
 ///
@@ -69,37 +64,29 @@ async fn join_inner(
     relay: ThisRelay<'_>,
     ownership: Ownership,
 ) -> Result<Acquisition, CallError> {
-    // The buckets of crashed relays need not wait for their leases to expire.
+    // The check ends the leases of crashed relays, so that their buckets need not wait for the leases to expire.
     if let Some(detector) = relay.detector {
-        let settings = Settings::new(CALL_TIMEOUT, sql.lock_wait);
-        let no_piggybacked_calls = &[];
-        detector.evict_crashed_relays(&mut session, settings, no_piggybacked_calls).await?;
+        detector.check(&mut session, Settings::new(CALL_TIMEOUT, sql.lock_wait)).await?;
     }
+    expire_leases(&mut session, sql, RoleCheck::Run).await?;
 
-    session.begin(&sql.begin, CALL_TIMEOUT).await?;
-    check_role(session.connection(), sql).await?;
-    delete_expired_leases(session.connection(), sql).await?;
-    session.commit_and_continue().await?;
-
-    session.begin(&sql.begin, CALL_TIMEOUT).await?;
+    let active = begin_acquisition(&mut session, sql, queues, &ownership).await?;
     let connection = session.connection();
-    let active = active_config::lock_and_activate(connection, sql, queues, ownership.selection.routes()).await?;
     let fingerprint = match active {
         ActiveConfig::Ours { fingerprint } => fingerprint,
         ActiveConfig::Others(conflict) => {
-            register_standby(connection, sql, relay, &ownership, &conflict).await?;
+            relay_row::register_standby(connection, sql, relay, &ownership, &conflict).await?;
             session.commit().await?;
             return Ok(Acquisition::OtherRoutes { in_force: conflict.active_routes });
         }
     };
 
     buckets::create_if_missing(connection, sql, ownership.route()).await?;
-    create_lease(connection, sql, relay, &ownership, &fingerprint).await?;
+    relay_row::create_lease(connection, sql, relay, &ownership, &fingerprint).await?;
 
     let shortfall = buckets::shortfall(connection, sql, &ownership).await?;
 
-    // A relay *yields* the buckets to others if it cannot deliver, or its process is too busy. `take_more` needs no
-    // such check, because a relay that has renewed its lease as yielded is left out when the buckets are divided.
+    // A relay that cannot deliver, or whose process is too busy, *yields*: it leaves the buckets to the others.
     let wanted = if relay.reports.has_yielded(ownership.route()) { 0 } else { shortfall };
     let taken = buckets::take(connection, sql, &ownership, wanted).await?;
 
@@ -126,119 +113,60 @@ async fn take_more_inner(
     // This can wait for another relay's acquisition, so it must not occupy the connection reserved for renewals.
     let mut session = sessions.open().await?;
 
-    session.begin(&sql.begin, CALL_TIMEOUT).await?;
-    delete_expired_leases(session.connection(), sql).await?;
-    session.commit_and_continue().await?;
+    expire_leases(&mut session, sql, RoleCheck::Skip).await?;
 
-    session.begin(&sql.begin, CALL_TIMEOUT).await?;
+    let active = begin_acquisition(&mut session, sql, queues, ownership).await?;
     let connection = session.connection();
-    let active = active_config::lock_and_activate(connection, sql, queues, ownership.selection.routes()).await?;
     if let ActiveConfig::Others(conflict) = active {
         session.commit().await?;
         return Ok(Acquisition::OtherRoutes { in_force: conflict.active_routes });
     }
 
-    let has_lease = lock_lease(connection, sql, ownership).await?;
+    let has_lease = relay_row::lock_lease(connection, sql, ownership).await?;
     if !has_lease {
         session.roll_back().await?;
         return Ok(Acquisition::Lost);
     }
 
+    // Yielding needs no check here. A renewal records it, and the relay is then left out when buckets are divided.
     let shortfall = buckets::shortfall(connection, sql, ownership).await?;
 
-    // Take no buckets while the route must wait for the queue of a renamed destination to empty. The relay pauses such
-    // a route only after joining or renewing, so it would publish the new buckets until its next renewal.
-    let must_wait_for_queue = queues.is_some_and(|queues| queues.is_route_held(ownership.route()));
-    let wanted = if must_wait_for_queue { 0 } else { shortfall };
+    // A route is *held* while its events could overtake those in an old queue, and must not publish. The relay sees a
+    // new hold only at its next renewal, so it takes no buckets that it would publish until then.
+    let is_held = queues.is_some_and(|queues| queues.is_route_held(ownership.route()));
+    let wanted = if is_held { 0 } else { shortfall };
     let taken = buckets::take(connection, sql, ownership, wanted).await?;
 
     session.commit().await?;
     Ok(Acquisition::Owned(buckets::add_to(ownership.clone(), taken)))
 }
 
-/// Fails if the database role could hold a lease but not deliver events. In a rolling deploy, a relay with such a role
-/// would seem ready until it had replaced the working ones.
-async fn check_role(connection: &mut PgConnection, sql: &OwnershipSql) -> Result<(), CallError> {
-    let row = statement::query(AssertSqlSafe(&*sql.may_deliver)).fetch_one(connection).await?;
-    let has_privileges: bool = row.try_get(0)?;
-    let has_row_level_security: bool = row.try_get(1)?;
-
-    if !has_privileges {
-        return Err(StoreError::new(StoreErrorKind::Unprepared, MISSING_PRIVILEGES_ERROR).into());
+/// Runs the first transaction. The `session` keeps its connection for the second.
+async fn expire_leases(session: &mut Session<'_>, sql: &OwnershipSql, role_check: RoleCheck) -> Result<(), CallError> {
+    session.begin(&sql.begin, CALL_TIMEOUT).await?;
+    if role_check == RoleCheck::Run {
+        check_role(session.connection(), sql).await?;
     }
-    // Row-level security could hide events from the role.
-    if has_row_level_security {
-        return Err(StoreError::new(StoreErrorKind::Unprepared, HIDDEN_ROWS_ERROR).into());
-    }
-    Ok(())
+
+    session.connection().execute(statement::query(AssertSqlSafe(&*sql.delete_expired_leases))).await?;
+    session.commit_and_continue().await
 }
 
-async fn delete_expired_leases(connection: &mut PgConnection, sql: &OwnershipSql) -> sqlx::Result<()> {
-    connection.execute(statement::query(AssertSqlSafe(&*sql.delete_expired_leases))).await?;
-    Ok(())
-}
-
-/// Records this relay as a standby, so that operators can see it and how its routes differ from the active ones. Also
-/// records whether the route is paused.
-async fn register_standby(
-    connection: &mut PgConnection,
+/// Begins the second transaction, and locks the row of `config_in_force`, which serializes all acquisitions. Returns
+/// whether this relay's list of routes may run, or that of other relays does.
+async fn begin_acquisition(
+    session: &mut Session<'_>,
     sql: &OwnershipSql,
-    relay: ThisRelay<'_>,
+    queues: Option<&Queues>,
     ownership: &Ownership,
-    conflict: &Conflict,
-) -> sqlx::Result<()> {
-    let route = ownership.route();
-    let difference = conflict.active_routes.as_ref().map(|active| ownership.selection.routes().difference(active));
-    let state = relay.reports.build_lease_state(route, Condition { difference, ..Condition::default() });
-
-    let common =
-        insert_relay_query(&sql.register_standby, relay.standby_id, relay.name, ownership, &conflict.our_fingerprint);
-    let query = common.bind(state.into_json());
-    connection.execute(query).await?;
-
-    let is_paused = conflict.paused_routes.contains_key(route);
-    relay.pauses.set(route, is_paused);
-    Ok(())
+) -> Result<ActiveConfig, CallError> {
+    session.begin(&sql.begin, CALL_TIMEOUT).await?;
+    active_config::lock_and_activate(session.connection(), sql, queues, ownership.selection.routes()).await
 }
 
-/// Creates this relay's lease, and records whether the route is paused.
-async fn create_lease(
-    connection: &mut PgConnection,
-    sql: &OwnershipSql,
-    relay: ThisRelay<'_>,
-    ownership: &Ownership,
-    fingerprint: &str,
-) -> sqlx::Result<()> {
-    let common = insert_relay_query(&sql.create_lease, ownership.owner, relay.name, ownership, fingerprint);
-    // The statement also deletes the row that the relay had as a standby, if any.
-    let query = common.bind(relay.standby_id);
-    let is_paused: bool = connection.fetch_one(query).await?.try_get(0)?;
-
-    relay.pauses.set(ownership.route(), is_paused);
-    Ok(())
-}
-
-/// Returns a query that inserts this relay's row, with the six parameters that a lease and a standby have in common.
-/// The caller binds the seventh. `fingerprint` is the hash of this relay's list of routes.
-fn insert_relay_query(
-    sql: &str,
-    id: Uuid,
-    name: &str,
-    ownership: &Ownership,
-    fingerprint: &str,
-) -> Query<'static, Postgres, PgArguments> {
-    statement::query(AssertSqlSafe(sql))
-        .bind(id)
-        .bind(name)
-        .bind(ownership.lease.as_secs_f64())
-        .bind(env!("CARGO_PKG_VERSION"))
-        .bind(fingerprint)
-        .bind(ownership.route())
-}
-
-/// Locks this relay's row in `relays`. Returns `false` if another relay has deleted it.
-async fn lock_lease(connection: &mut PgConnection, sql: &OwnershipSql, ownership: &Ownership) -> sqlx::Result<bool> {
-    let row =
-        statement::query(AssertSqlSafe(&*sql.lock_relay)).bind(ownership.owner).fetch_optional(connection).await?;
-    Ok(row.is_some())
+/// Whether the first transaction also checks that the database role can deliver events, as it does for a new lease.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RoleCheck {
+    Run,
+    Skip,
 }

@@ -89,9 +89,9 @@ async fn lock(
     queues: Option<&Queues>,
     routes_json: &str,
 ) -> Result<LockedConfig, CallError> {
-    let suffix = queues.map(Queues::fingerprint_suffix).unwrap_or_default();
+    let queues_text = queues.map(Queues::fingerprint_input).unwrap_or_default();
     let config: Option<LockedConfig> = statement::query_as(AssertSqlSafe(&*sql.lock_config))
-        .bind(format!("{routes_json}{suffix}"))
+        .bind(format!("{routes_json}{queues_text}"))
         .fetch_optional(connection)
         .await?;
 

@@ -2,7 +2,7 @@
 //! [`PgStore`] holds the connections and statements, and passes each call to a submodule.
 //!
 //! A *route* selects the events for one destination. Its aggregates hash into 64 *buckets*, and a relay delivers the
-//! buckets that it owns under its *lease* on the route.
+//! buckets that it owns under its *lease* on the route. It reads their events through a cursor, its *lane*.
 //!
 //! Every call runs in short `READ COMMITTED` transactions with transaction-local settings, and with unnamed
 //! statements or those of `db::prepared`. That makes it safe behind a transaction pooler.
@@ -29,16 +29,18 @@ mod pauses;
 mod promote;
 mod promote_batch;
 mod promote_rejected;
+mod relay_row;
 mod renewal;
 mod reports;
+mod role_check;
 mod roster;
 mod route_overlap;
+mod route_sessions;
 mod settle;
 mod write_back;
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -56,9 +58,10 @@ use self::ownership::{OwnershipSql, ThisRelay};
 use self::pauses::Pauses;
 use self::promote::Promoter;
 use self::reports::Reports;
+use self::route_sessions::{RouteResources, RouteSessions};
 use self::settle::{History, Settler};
 use self::write_back::WriteBackSql;
-use crate::db::config::{PgConfig, default_connections, min_connections};
+use crate::db::config::PgConfig;
 use crate::db::fence::ServerFence;
 use crate::db::session::{Pool, Sessions};
 use crate::queues::{Configured, Queues};
@@ -76,16 +79,11 @@ pub struct PgStore {
 
     // Connections
     pub(crate) pool: Arc<Pool>,
-    /// Each route's resources, which are created on first use.
-    routes: Mutex<HashMap<String, RouteResources>>,
-    /// Opens the sessions that read the events that match no route.
-    unrouted_sessions: Arc<Sessions>,
-    /// Whether the connections that no route reserves have been added to the pool, for all routes to share.
-    has_added_shared_connections: AtomicBool,
+    route_sessions: RouteSessions,
 
     // Handling of events
-    /// A destination can have a queue: a second outbox, into which its route copies events. This is `None` until queues
-    /// are enabled. The relay then knows nothing of them, and so cannot take over from one that has some.
+    /// A destination can have a *queue*: a second outbox, into which its route copies events. While this is `None`, the
+    /// relay knows nothing of queues, and so cannot take over from one that has some.
     queues: Option<Arc<Queues>>,
     /// The routes that may delete an event only on the database server from which they have read it.
     server_fences: HashMap<String, ServerFence>,
@@ -94,6 +92,7 @@ pub struct PgStore {
     settler: Settler,
     /// Moves scheduled events into the outbox when they are due.
     promoter: Promoter,
+    /// Checks that nothing in the database, such as row-level security, can make a lane miss events.
     lane_check: LaneCheck,
     sql: Statements,
 
@@ -126,10 +125,8 @@ impl PgStore {
             config: config.clone(),
             relay_name,
 
-            unrouted_sessions: Sessions::of_reader(&pool),
+            route_sessions: RouteSessions::new(&pool),
             pool,
-            routes: Mutex::default(),
-            has_added_shared_connections: AtomicBool::new(false),
 
             queues: None,
             server_fences: HashMap::new(),
@@ -138,9 +135,9 @@ impl PgStore {
             promoter: Promoter::new(&config.schema, lock_wait),
             lane_check: LaneCheck::new(&config.schema, lock_wait),
             sql: Statements {
-                leases: OwnershipSql::new(&config.schema, lock_wait.for_leases()),
+                ownership: OwnershipSql::new(&config.schema, lock_wait.for_leases()),
                 reads: Arc::new(ReadSql::new(&config.schema, lock_wait)),
-                failures: WriteBackSql::new(&config.schema, lock_wait),
+                write_back: WriteBackSql::new(&config.schema, lock_wait),
             },
 
             destination_hashes: HashMap::new(),
@@ -176,8 +173,8 @@ impl PgStore {
         self
     }
 
-    /// Describes a route's destination. A warning is logged if a live relay describes the same route differently. Only
-    /// a short hash of the description is stored.
+    /// Describes a route's destination, so that a warning is logged if a live relay describes it differently. Only a
+    /// short hash of the description is stored. The description has no effect on delivery.
     #[must_use]
     pub fn with_destination(mut self, route: impl Into<String>, description: &str) -> Self {
         self.destination_hashes.insert(route.into(), DestinationHash::new(description));
@@ -198,8 +195,7 @@ impl PgStore {
 
     /// Enables load balancing, so that the outbox can move to a process that has fewer busy outboxes.
     ///
-    /// `candidate` is this process as a place for the outbox to run, with its current load. The relay reports that load
-    /// to the others when it renews its leases.
+    /// `candidate` has the current load of this process. The relay reports it to the others when it renews its leases.
     #[doc(hidden)]
     #[must_use]
     pub fn with_candidate(mut self, candidate: Arc<Candidate>) -> Self {
@@ -207,8 +203,8 @@ impl PgStore {
         self
     }
 
-    /// Enables the queues of destinations, and returns them. `all` must list every destination of the relay, with or
-    /// without a queue, so that the store can keep events in order when a queue is turned on or off.
+    /// Enables queues, and returns the object that manages them. `all` must list every destination of the relay, with
+    /// or without a queue, so that the store can keep events in order when a queue is turned on or off.
     ///
     /// # Errors
     /// Fails if a queued destination has an invalid name.
@@ -229,20 +225,7 @@ impl PgStore {
 
     /// Returns the source of a route's database sessions.
     fn sessions(&self, route: &str) -> Arc<Sessions> {
-        self.resources(route).sessions
-    }
-
-    /// Returns a route's resources, creating them on first use.
-    fn resources(&self, route: &str) -> RouteResources {
-        // A panic cannot leave the map inconsistent, so poisoning is ignored.
-        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = routes.get(route) {
-            return known.clone();
-        }
-
-        let new = RouteResources { sessions: Sessions::of_route(&self.pool), standby_id: Uuid::new_v4() };
-        routes.insert(route.to_owned(), new.clone());
-        new
+        self.route_sessions.get_or_create(route).sessions
     }
 
     fn this_relay(&self, standby_id: Uuid) -> ThisRelay<'_> {
@@ -258,19 +241,6 @@ impl PgStore {
     /// Fails if `max_connections` is too low for these routes.
     fn check_max_connections(&self, routes: &Routes) -> Result<(), StoreError> {
         self.config.check_routes(routes).map_err(|error| StoreError::new(StoreErrorKind::Unprepared, error.to_string()))
-    }
-
-    /// Lets all routes share the connections that none of them reserves. The constructor cannot do this, because it
-    /// does not know the routes.
-    fn add_shared_connections_once(&self, routes: &Routes) {
-        let was_done = self.has_added_shared_connections.swap(true, Ordering::Relaxed);
-        if was_done {
-            return;
-        }
-
-        let total = self.config.max_connections.unwrap_or_else(|| default_connections(routes));
-        let reserved = min_connections(routes);
-        self.pool.add_shared_connections(total.saturating_sub(reserved));
     }
 
     /// *Settles* acknowledged events: deletes them, and keeps copies as `history` says. Returns the IDs of those that
@@ -290,7 +260,7 @@ impl PgStore {
         self.settler.settle(&self.sessions(route), confirmed, history, self.server_fences.get(route)).await
     }
 
-    /// Opens a reader of the events that `matching` and `buckets` select.
+    /// Opens a lane for the events that `matching` and `buckets` select.
     async fn new_lane(
         &self,
         sessions: Arc<Sessions>,
@@ -308,28 +278,28 @@ impl Store for PgStore {
     /// Joins the route: creates a lease, and takes buckets.
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         self.check_max_connections(route.routes())?;
-        self.add_shared_connections_once(route.routes());
+        self.route_sessions.add_shared_connections_once(&self.config, route.routes());
 
-        let RouteResources { sessions, standby_id } = self.resources(route.name());
+        let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(route.name());
         let relay = self.this_relay(standby_id);
-        acquisition::join(&sessions, &self.sql.leases, self.queues.as_deref(), relay, route, lease).await
+        acquisition::join(&sessions, &self.sql.ownership, self.queues.as_deref(), relay, route, lease).await
     }
 
     async fn take_more(&self, owned: &Ownership) -> Result<Acquisition, StoreError> {
         let sessions = self.sessions(owned.route());
-        acquisition::take_more(&sessions, &self.sql.leases, self.queues.as_deref(), owned).await
+        acquisition::take_more(&sessions, &self.sql.ownership, self.queues.as_deref(), owned).await
     }
 
-    /// Releases some buckets, and keeps the lease.
+    /// Gives some buckets back, and keeps the lease.
     async fn give_back(&self, owned: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
-        ownership::release_buckets(&self.sessions(owned.route()), &self.sql.leases, owned, buckets).await
+        ownership::give_back_buckets(&self.sessions(owned.route()), &self.sql.ownership, owned, buckets).await
     }
 
     async fn renew(&self, owned: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
         let route = owned.route();
-        let RouteResources { sessions, standby_id } = self.resources(route);
+        let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(route);
         let destination = self.destination_hashes.get(route);
-        renewal::renew(&sessions, &self.sql.leases, owned, condition, destination, self.this_relay(standby_id)).await
+        renewal::renew(&sessions, &self.sql.ownership, owned, condition, destination, self.this_relay(standby_id)).await
     }
 
     fn peers(&self, route: &str) -> Peers {
@@ -337,7 +307,7 @@ impl Store for PgStore {
     }
 
     fn is_paused(&self, route: &str) -> bool {
-        // The queues hold a route back while the queue of a renamed destination still has events.
+        // To keep its events in order, a route also waits while they could overtake older ones in a leftover queue.
         self.pauses.contains(route) || self.queues.as_ref().is_some_and(|queues| queues.is_route_held(route))
     }
 
@@ -346,9 +316,9 @@ impl Store for PgStore {
         self.reports.set(route, report);
     }
 
-    /// Ends the lease, which releases all buckets.
+    /// Releases the whole route: ends the lease, which frees all of its buckets.
     async fn release(&self, owned: &Ownership) -> Result<(), StoreError> {
-        ownership::end_lease(&self.sessions(owned.route()), &self.sql.leases, owned).await
+        ownership::release_route(&self.sessions(owned.route()), &self.sql.ownership, owned).await
     }
 
     async fn open_lane(&self, owned: &Ownership) -> Result<Box<dyn Lane>, StoreError> {
@@ -358,7 +328,7 @@ impl Store for PgStore {
     }
 
     async fn open_unrouted_lane(&self, routes: &Routes) -> Result<Box<dyn Lane>, StoreError> {
-        self.new_lane(Arc::clone(&self.unrouted_sessions), Matching::left_over(routes), Buckets::ALL, None).await
+        self.new_lane(self.route_sessions.unrouted(), Matching::left_over(routes), Buckets::ALL, None).await
     }
 
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
@@ -370,16 +340,16 @@ impl Store for PgStore {
     }
 
     async fn write_back(&self, owned: &Ownership, changes: &[WriteBack]) -> Result<Vec<WriteBackStatus>, StoreError> {
-        write_back::write_back(&self.sessions(owned.route()), &self.sql.failures, owned, changes).await
+        write_back::write_back(&self.sessions(owned.route()), &self.sql.write_back, owned, changes).await
     }
 
-    /// Resets the counts of how many of each bucket's owners in a row have crashed.
+    /// Resets each bucket's count of *deaths*: how many of its owners in a row have crashed.
     async fn forget_deaths(&self, owned: &Ownership, buckets: Buckets) -> Result<(), StoreError> {
-        ownership::reset_crash_counts(&self.sessions(owned.route()), &self.sql.leases, owned, buckets).await
+        ownership::forget_deaths(&self.sessions(owned.route()), &self.sql.ownership, owned, buckets).await
     }
 
     async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError> {
-        write_back::retry_states(&self.sessions(route), &self.sql.failures, waiting).await
+        write_back::retry_states(&self.sessions(route), &self.sql.write_back, waiting).await
     }
 
     async fn settle_without_history(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
@@ -390,16 +360,7 @@ impl Store for PgStore {
 /// The store's SQL, with the schema name filled in.
 #[derive(Debug)]
 struct Statements {
-    leases: OwnershipSql,
+    ownership: OwnershipSql,
     reads: Arc<ReadSql>,
-    failures: WriteBackSql,
-}
-
-/// What the store keeps for one route.
-#[derive(Debug, Clone)]
-struct RouteResources {
-    /// Opens the route's sessions, on the connections that it may use.
-    sessions: Arc<Sessions>,
-    /// The ID of this relay's row in `relays` while it is on standby, waiting for relays with different routes to stop.
-    standby_id: Uuid,
+    write_back: WriteBackSql,
 }

@@ -1,4 +1,4 @@
-//! Ends a relay's lease on a route, or releases some of its buckets. Also defines what `acquisition`, which creates
+//! Ends a relay's lease on a route, or gives some of its buckets back. Also defines what `acquisition`, which creates
 //! leases, and `renewal`, which extends them, have in common.
 //!
 //! A route's aggregates hash into 64 *buckets*. A *lease* is a relay's right to own some of them. Each takeover
@@ -31,8 +31,8 @@ use crate::store::reports::Reports;
 /// The timeout for a call that changes leases or buckets, which touches few rows.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Releases some buckets during a rebalance.
-pub(crate) async fn release_buckets(
+/// Gives some buckets back during a rebalance, and keeps the lease.
+pub(crate) async fn give_back_buckets(
     sessions: &Sessions,
     sql: &OwnershipSql,
     ownership: &Ownership,
@@ -44,7 +44,7 @@ pub(crate) async fn release_buckets(
     }
 
     let tokens: Vec<i64> = released.tokens.values().copied().collect();
-    let query = statement::query(AssertSqlSafe(&*sql.release_buckets))
+    let query = statement::query(AssertSqlSafe(&*sql.give_back_buckets))
         .bind(released.route())
         .bind(released.owner)
         .bind(bucket_numbers(&released))
@@ -52,24 +52,24 @@ pub(crate) async fn release_buckets(
     sessions.within("releasing buckets", CALL_TIMEOUT, execute(sessions, sql, CallKind::Ordinary, query)).await
 }
 
-/// Ends a lease, and frees its buckets.
-pub(crate) async fn end_lease(
+/// Ends the lease on a route, and frees its buckets.
+pub(crate) async fn release_route(
     sessions: &Sessions,
     sql: &OwnershipSql,
     ownership: &Ownership,
 ) -> Result<(), StoreError> {
-    let query = statement::query(AssertSqlSafe(&*sql.end_lease)).bind(ownership.route()).bind(ownership.owner);
+    let query = statement::query(AssertSqlSafe(&*sql.release_route)).bind(ownership.route()).bind(ownership.owner);
     sessions.within("releasing the route", CALL_TIMEOUT, execute(sessions, sql, CallKind::Lease, query)).await
 }
 
-/// Resets the crash counts of some buckets, which say how many of a bucket's owners in a row have crashed.
-pub(crate) async fn reset_crash_counts(
+/// Resets some buckets' counts of *deaths*, which say how many of a bucket's owners in a row have crashed.
+pub(crate) async fn forget_deaths(
     sessions: &Sessions,
     sql: &OwnershipSql,
     ownership: &Ownership,
     buckets: Buckets,
 ) -> Result<(), StoreError> {
-    let query = statement::query(AssertSqlSafe(&*sql.reset_crash_counts))
+    let query = statement::query(AssertSqlSafe(&*sql.forget_deaths))
         .bind(ownership.route())
         .bind(ownership.owner)
         .bind(bucket_numbers(&ownership.only(buckets)));
@@ -115,9 +115,9 @@ pub(crate) struct OwnershipSql {
     pub(super) take_buckets: Arc<str>,
     pub(super) renew: Prepared,
     pub(super) may_deliver: Arc<str>,
-    release_buckets: Arc<str>,
-    end_lease: Arc<str>,
-    reset_crash_counts: Arc<str>,
+    give_back_buckets: Arc<str>,
+    release_route: Arc<str>,
+    forget_deaths: Arc<str>,
 }
 
 impl OwnershipSql {
@@ -138,9 +138,9 @@ impl OwnershipSql {
             take_buckets: schema.sql(include_str!("sql/take_buckets.sql")),
             renew: Prepared::in_schema(schema, include_str!("sql/renew.sql")),
             may_deliver: schema.sql(include_str!("sql/may_deliver.sql")),
-            release_buckets: schema.sql(include_str!("sql/give_back.sql")),
-            end_lease: schema.sql(include_str!("sql/release.sql")),
-            reset_crash_counts: schema.sql(include_str!("sql/forget_deaths.sql")),
+            give_back_buckets: schema.sql(include_str!("sql/give_back.sql")),
+            release_route: schema.sql(include_str!("sql/release.sql")),
+            forget_deaths: schema.sql(include_str!("sql/forget_deaths.sql")),
         }
     }
 }

@@ -95,7 +95,7 @@ impl RenewalRequest<'_> {
 
         let with_check = match self.detector {
             Some(detector) => {
-                detector.evict_crashed_relays(&mut session, settings, &[Call::new(renew, &self.arguments())]).await?
+                detector.check_with(&mut session, settings, &[Call::new(renew, &self.arguments())]).await?
             }
             None => Piggybacked::NotSent,
         };

@@ -8,6 +8,9 @@ use outbox_core::unstable::LeaseState;
 use sqlx::Row as _;
 use sqlx::postgres::PgRow;
 
+/// A lease as of one renewal, in the form "relay ID/renewal time". It no longer matches once the lease is renewed.
+pub(super) type LeaseVersion = String;
+
 /// The row of `liveness_check.sql`.
 #[derive(Debug)]
 pub(super) struct Census {
@@ -17,8 +20,7 @@ pub(super) struct Census {
     started: String,
     /// The PIDs of the server's background processes.
     processes: Vec<String>,
-    /// Leases, each as "relay ID/renewal time".
-    leases: Vec<String>,
+    leases: Vec<LeaseVersion>,
     /// The [`LeaseState`] of each of those leases, as JSON.
     states: Vec<String>,
 }
@@ -43,7 +45,7 @@ impl Census {
     }
 
     /// Returns the leases whose relays may have crashed.
-    pub(super) fn missing(&self) -> Vec<String> {
+    pub(super) fn missing(&self) -> Vec<LeaseVersion> {
         let mut missing = Vec::new();
         for (lease, state) in self.leases.iter().zip(&self.states) {
             let marker = LeaseState::from_json(state).liveness;

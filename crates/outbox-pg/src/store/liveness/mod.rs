@@ -12,6 +12,7 @@
 
 mod census;
 mod lock;
+mod own_lock;
 mod shared_lock;
 mod suspects;
 
@@ -20,13 +21,13 @@ use std::time::Duration;
 
 use sqlx::Row as _;
 use sqlx::postgres::PgRow;
-use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use self::census::Census;
-use self::lock::{LockTask, State};
+use self::census::{Census, LeaseVersion};
+use self::lock::State;
+use self::own_lock::OwnLock;
 pub(crate) use self::shared_lock::Liveness;
-use self::suspects::Suspects;
+use self::suspects::{CheckTimes, Suspects};
 use crate::db::config::PgConfig;
 use crate::db::prepared::{self, Call, Prepared, Settings};
 use crate::db::schema::array_literal;
@@ -43,11 +44,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(750);
 /// Holds this relay's liveness lock and checks those of the others. Shared by all routes.
 #[derive(Debug)]
 pub(super) struct CrashDetector {
-    /// The lock's key, and the source of its task. Other detectors in the process may share both.
-    liveness: Arc<Liveness>,
-    /// The task holds the lock for as long as any detector keeps this handle. `None` until the first use, and after
-    /// `stop`.
-    lock_task: Mutex<Option<Arc<LockTask>>>,
+    /// It is taken lazily, so each use begins with `ensure_started`.
+    own_lock: OwnLock,
     /// The relays whose locks are missing, and since when.
     suspects: Mutex<Suspects>,
     /// `None` unless the last check found this relay's own lock.
@@ -59,8 +57,7 @@ pub(super) struct CrashDetector {
 impl CrashDetector {
     pub(super) fn new(config: &PgConfig, liveness: Arc<Liveness>) -> Self {
         Self {
-            liveness,
-            lock_task: Mutex::default(),
+            own_lock: OwnLock::new(liveness),
             suspects: Mutex::default(),
             own_lock_seen: Mutex::default(),
             check_sql: Prepared::in_schema(&config.schema, include_str!("../sql/liveness_check.sql")),
@@ -71,70 +68,72 @@ impl CrashDetector {
     /// Waits briefly for the first attempt to take the lock, so that the first lease renewal can already store a
     /// marker.
     pub(super) async fn wait_for_liveness_lock(&self) {
-        let mut state = self.ensure_lock_task();
+        let mut state = self.own_lock.ensure_started();
         // On timeout, a later renewal adds the marker.
         let _ = timeout(STARTUP_WAIT, state.wait_for(|state| *state != State::Starting)).await;
     }
 
     /// Returns the marker to store with this relay's lease, if the lock is held and a check has confirmed that.
     pub(super) fn marker(&self) -> Option<String> {
-        match self.lock_state() {
+        let state = *self.own_lock.ensure_started().borrow();
+        match state {
             State::Held { .. } => self.own_lock_seen().as_ref().map(|seen| seen.marker.clone()),
             State::Starting | State::Unavailable => None,
         }
     }
 
-    /// Stops holding the lock until the next renewal or join. It is released unless another detector shares it.
+    /// Stops holding the lock until this detector is next used. It is released unless another detector shares it.
     pub(super) fn stop(&self) {
-        *self.lock_task() = None;
+        self.own_lock.stop();
     }
 
     /// Runs a check and evicts crashed relays, if a check is due and this relay holds its own lock.
-    ///
-    /// To save a round trip, the caller can *piggyback* calls of its own on the check. They must be safe to repeat. The
-    /// result says what became of them.
-    pub(super) async fn evict_crashed_relays(
+    pub(super) async fn check(&self, session: &mut Session<'_>, settings: Settings<'_>) -> sqlx::Result<()> {
+        self.check_with(session, settings, &[]).await?;
+        Ok(())
+    }
+
+    /// Like [`check`](Self::check), but *piggybacks* the caller's calls on the check, to save a round trip. They must
+    /// be safe to repeat. The result says what became of them.
+    pub(super) async fn check_with(
         &self,
         session: &mut Session<'_>,
         settings: Settings<'_>,
         piggybacked: &[Call<'_>],
     ) -> sqlx::Result<Piggybacked> {
-        let State::Held { reconnected_at } = self.lock_state() else { return Ok(Piggybacked::NotSent) };
+        let state = *self.own_lock.ensure_started().borrow();
+        let State::Held { reconnected_at } = state else { return Ok(Piggybacked::NotSent) };
+
         let sent_at = Instant::now();
         if !self.is_check_due(sent_at) {
             return Ok(Piggybacked::NotSent);
         }
 
         let previous_marker = self.marker();
-        let (census, rows) = self.send_check(session, settings, piggybacked).await?;
+        let (census, piggybacked_rows) = self.send_check(session, settings, piggybacked).await?;
 
-        let marker = census.marker(self.liveness.key);
+        let marker = census.marker(self.own_lock.key());
         self.record_own_lock(marker.clone(), sent_at);
 
-        // If this relay's own lock is missing, an outage may have hit the others too, so none counts as crashed.
-        let crashed_leases =
-            if marker.is_some() { self.track_suspects(&census, sent_at, reconnected_at) } else { Vec::new() };
+        let crashed_leases = if marker.is_some() {
+            let times = CheckTimes { sent: sent_at, received: Instant::now(), reconnected_at };
+            self.suspects().observe(census.missing(), times)
+        } else {
+            // This relay's own lock is missing. An outage may have hit the others too, so none counts as crashed.
+            Vec::new()
+        };
         if !crashed_leases.is_empty() {
             self.evict(session, settings, &crashed_leases).await?;
         }
 
+        // The piggybacked calls ran before the eviction, and their arguments may have had the previous marker.
         let is_outdated = !crashed_leases.is_empty() || marker != previous_marker;
-        Ok(if is_outdated { Piggybacked::Outdated } else { Piggybacked::Rows(rows) })
+        Ok(if is_outdated { Piggybacked::Outdated } else { Piggybacked::Rows(piggybacked_rows) })
     }
 
     /// Records the `marker` from a check, which is `None` if that has not found this relay's own lock.
     fn record_own_lock(&self, marker: Option<String>, sent_at: Instant) {
         *self.own_lock_seen() = marker.map(|marker| OwnLockSeen { sent_at, marker });
-    }
-
-    /// Records whose locks a check has found missing. Returns the leases whose grace period has run out.
-    ///
-    /// Time spent in a check does not count towards that period, so the check's start and end both matter. Nor does the
-    /// period start soon after `reconnected_at`, when this relay regained its own lock: the others may still be
-    /// recovering from the same outage.
-    fn track_suspects(&self, census: &Census, sent_at: Instant, reconnected_at: Option<Instant>) -> Vec<String> {
-        let received_at = Instant::now();
-        self.suspects().observe(census.missing(), sent_at, received_at, reconnected_at)
     }
 
     /// [`CHECK_INTERVAL`] applies only after a check that found this relay's own lock. Until then the relay has no
@@ -158,8 +157,13 @@ impl CrashDetector {
         Ok((Census::decode(&check_row)?, rows.collect()))
     }
 
-    /// Deletes the `leases`. Each is given as "relay ID/renewal time", so one that has been renewed since is kept.
-    async fn evict(&self, session: &mut Session<'_>, settings: Settings<'_>, leases: &[String]) -> sqlx::Result<()> {
+    /// Deletes the `leases`, except for those that have been renewed since the check.
+    async fn evict(
+        &self,
+        session: &mut Session<'_>,
+        settings: Settings<'_>,
+        leases: &[LeaseVersion],
+    ) -> sqlx::Result<()> {
         let arguments = [array_literal(leases)];
         let evicted = prepared::transaction(session, settings, &[Call::new(&self.evict_sql, &arguments)]).await?;
 
@@ -178,23 +182,9 @@ impl CrashDetector {
     fn own_lock_seen(&self) -> MutexGuard<'_, Option<OwnLockSeen>> {
         self.own_lock_seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
-
-    fn lock_task(&self) -> MutexGuard<'_, Option<Arc<LockTask>>> {
-        self.lock_task.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the state of this relay's lock. The lock is taken lazily, so the first call starts its task.
-    fn lock_state(&self) -> State {
-        *self.ensure_lock_task().borrow()
-    }
-
-    /// Starts the task that holds the liveness lock, unless it is running. Returns a receiver for the lock's state.
-    fn ensure_lock_task(&self) -> watch::Receiver<State> {
-        self.lock_task().get_or_insert_with(|| self.liveness.get_or_spawn_task()).state()
-    }
 }
 
-/// What became of the calls that were piggybacked on [`CrashDetector::evict_crashed_relays`].
+/// What became of the calls that were piggybacked on [`CrashDetector::check_with`].
 pub(super) enum Piggybacked {
     /// They ran, and returned these rows.
     Rows(Vec<PgRow>),

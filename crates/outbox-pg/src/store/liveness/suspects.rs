@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
+use super::census::LeaseVersion;
+
 /// The grace period in which a relay whose liveness lock is missing can take it again or renew its lease, before it
 /// counts as crashed.
 const GRACE: Duration = Duration::from_millis(1_500);
@@ -13,20 +15,16 @@ const GRACE: Duration = Duration::from_millis(1_500);
 /// have hit them. This exceeds the maximum backoff with which they retake their locks.
 const AFTER_RECONNECT: Duration = Duration::from_secs(15);
 
-/// Maps each relay whose lock is missing, keyed by ID and renewal time, to the time when that was first observed.
+/// Maps the lease of each relay whose lock is missing to the time when that was first observed.
 #[derive(Debug, Default)]
-pub(super) struct Suspects(HashMap<String, Instant>);
+pub(super) struct Suspects(HashMap<LeaseVersion, Instant>);
 
 impl Suspects {
-    /// Records the result of a query that ran from `sent` to `received`, and returns the relays to evict.
-    /// `reconnected_at` is when this relay last regained its own lock.
-    pub(super) fn observe(
-        &mut self,
-        mut missing: Vec<String>,
-        sent: Instant,
-        received: Instant,
-        reconnected_at: Option<Instant>,
-    ) -> Vec<String> {
+    /// Records whose locks a query has found `missing`. Returns the leases of the relays that count as crashed: those
+    /// whose locks have been missing in every query for [`GRACE`].
+    pub(super) fn observe(&mut self, mut missing: Vec<LeaseVersion>, times: CheckTimes) -> Vec<LeaseVersion> {
+        let CheckTimes { sent, received, reconnected_at } = times;
+
         if reconnected_at.is_some_and(|reconnected_at| sent < reconnected_at + AFTER_RECONNECT) {
             missing.clear();
         }
@@ -44,6 +42,15 @@ impl Suspects {
     }
 }
 
+/// When a query for the locks ran.
+#[derive(Clone, Copy)]
+pub(super) struct CheckTimes {
+    pub(super) sent: Instant,
+    pub(super) received: Instant,
+    /// When this relay last regained its own lock, if it has ever lost it.
+    pub(super) reconnected_at: Option<Instant>,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -54,7 +61,8 @@ mod tests {
         for &(time, missing, expected) in steps {
             let [sent, received] = [time, time + 100].map(|time| start + Duration::from_millis(time));
             let missing = missing.chars().map(String::from).collect();
-            let evicted = suspects.observe(missing, sent, received, reconnected.then_some(start));
+            let times = CheckTimes { sent, received, reconnected_at: reconnected.then_some(start) };
+            let evicted = suspects.observe(missing, times);
             assert_eq!(evicted.concat(), expected, "at {time} ms");
         }
     }

@@ -8,7 +8,9 @@
 //! 2. If that expires, `delete_skipping_locked` locks the rows with `SKIP LOCKED`, and deletes only those.
 //!
 //! A broken or locked `history` must not stop delivery either. If the statement that copies fails, the error is
-//! `HistoryRefused`, and the caller can settle again without the copy.
+//! `HistoryRefused`, and the caller can settle again without the copy. A lock on `history` can also make a call time
+//! out without showing why. If events are copied, the call after a failure therefore uses the second way at once, and
+//! limits its wait for `history`.
 //!
 //! A *fence* identifies the database server from which the events were read. With one, settling fails if that server
 //! has since restarted or failed over.
@@ -81,8 +83,7 @@ impl Settler {
             fence,
             started: Instant::now(),
             strategy: self.choose_strategy(events, history),
-            // `delete_all` has only this step. `delete_skipping_locked` records each of its own.
-            step: Step::Deleting,
+            step: Step::NotStarted,
         };
 
         let result = sessions.within("settling confirmed events", self.deadline, call.run()).await;
@@ -116,6 +117,7 @@ enum Strategy {
 /// What a call is doing, which shows whether `history` can have caused its error.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Step {
+    NotStarted,
     LockingRows,
     /// If the history is kept, the same statement also copies the events.
     Deleting,
@@ -130,7 +132,7 @@ struct SettleCall<'a> {
     fence: Option<&'a ServerFence>,
     started: Instant,
     strategy: Strategy,
-    /// The step that `run` has reached. After an error, `classify` reads it.
+    /// The step that `run` has reached. It is kept here because `Sessions::within` passes on nothing but the error.
     step: Step,
 }
 
@@ -149,7 +151,8 @@ impl SettleCall<'_> {
     }
 
     /// Deletes all events in one round trip, and waits only briefly for locks.
-    async fn delete_all(&self) -> Result<(), CallError> {
+    async fn delete_all(&mut self) -> Result<(), CallError> {
+        self.step = Step::Deleting;
         let mut session = self.sessions.open().await?;
 
         let settings = self.settings(self.settler.deadline, LockWait::Short);
@@ -182,14 +185,14 @@ impl SettleCall<'_> {
         Ok(skipped.into_iter().collect())
     }
 
-    /// Begins a transaction, with the time that is left until the call's deadline.
+    /// Begins a transaction with the time that is left until the call's deadline, and checks the fence.
     async fn begin(&self, connection: &mut PgConnection) -> sqlx::Result<()> {
         let time_left = self.settler.deadline.saturating_sub(self.started.elapsed());
         let begin = self.settler.begin_sql.sql(time_left);
 
-        // The statement that checks the fence also sets the timeouts, so it gets the same ones as `begin`.
-        let apply_settings = self.settings(time_left, self.settler.lock_wait).unprepared_sql();
-        execute_together(connection, &[&begin, &apply_settings]).await
+        // One statement does both. It sets the same timeouts as `begin`, so they do not change.
+        let check_fence_and_set_timeouts = self.settings(time_left, self.settler.lock_wait).unprepared_sql();
+        execute_together(connection, &[&begin, &check_fence_and_set_timeouts]).await
     }
 
     async fn delete_and_commit(&self, connection: &mut PgConnection, events: &[Confirmed]) -> sqlx::Result<()> {
@@ -197,15 +200,16 @@ impl SettleCall<'_> {
         let delete_sql = delete.statement.unprepared_sql(&delete.arguments);
 
         if self.strategy == Strategy::SkipLockedAndTestHistory {
+            // The events' rows are already locked, so if this timeout expires, the wait was for `history`.
             execute_together(connection, &[SET_LOCK_TIMEOUT, &delete_sql, "COMMIT"]).await
         } else {
             execute_together(connection, &[&delete_sql, "COMMIT"]).await
         }
     }
 
-    /// Turns an error that the copy to `history` may have caused into `HistoryRefused`.
+    /// Reports a failed fence check as `Restarted`, and an error of the copy to `history` as `HistoryRefused`.
     fn classify(&self, error: StoreError) -> StoreError {
-        let error = ServerFence::classify(error);
+        let error = ServerFence::failed_check_as_restarted(error);
 
         let was_copying = self.history == History::Kept && self.step == Step::Deleting;
         if was_copying && is_caused_by_statement(&error) {

@@ -141,7 +141,7 @@ async fn renewal_succeeds_while_all_work_connections_are_busy() {
     let third = tokio::time::timeout(SHORT, sessions.open()).await;
     assert!(third.is_err(), "the route must not exceed its quota");
     assert!(renewal::renew(&sessions, &sql, &owned, &Condition::default(), None, relay()).await.unwrap().is_held());
-    ownership::end_lease(&sessions, &sql, &owned).await.unwrap();
+    ownership::release_route(&sessions, &sql, &owned).await.unwrap();
 }
 
 #[tokio::test]
