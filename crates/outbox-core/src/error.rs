@@ -32,9 +32,9 @@ pub struct PublishError {
     kind: ErrorKind,
     detail: String,
     source: Option<Arc<dyn Error + Send + Sync>>,
-    /// The topic at fault, as `Publisher::topic` names it. `None` means the whole destination.
+    /// The topic at fault, as `Publisher::topic` names it. `None` means all of the publisher's topics.
     topic: Option<String>,
-    /// See [`Self::with_destination_topic`].
+    /// Only for a fan-out: the event's topic at the one destination that has failed.
     destination_topic: Option<Box<str>>,
     /// The response does not show whether the event, its topic or the destination is at fault.
     is_ambiguous: bool,
@@ -67,9 +67,9 @@ impl PublishError {
         }
     }
 
-    /// Creates the error for an event of an [ordered batch](crate::Publisher::publish_in_order) that the publisher held
-    /// back, because the broker might have stored it without the aggregate's previous event. The relay resends it
-    /// immediately, without counting an attempt or pausing anything.
+    /// Creates the error for an event of an [ordered batch](crate::Publisher::publish_in_order) that was not sent. The
+    /// publisher has held it back, because the broker could otherwise store it without the aggregate's previous event.
+    /// The relay offers it again immediately, without counting an attempt or pausing anything.
     ///
     /// The error's kind is `Unavailable`. If the event has no predecessor in the batch, the relay handles the error as
     /// an ordinary `Unavailable` failure.
@@ -99,12 +99,12 @@ impl PublishError {
         self
     }
 
-    /// For a publisher that sends each event to several destinations. If exactly one of them failed, names the
-    /// [topic](crate::Publisher::destination_topics) that the event has at that destination.
+    /// Says which destination of a fan-out has failed, if exactly one has. A *fan-out* is a publisher that sends each
+    /// event to several destinations, and the event has a [topic](crate::Publisher::destination_topics) at each.
     ///
-    /// Suppose that an event goes to Kafka and to a webhook, and only the webhook answers with an
-    /// [ambiguous](Self::ambiguous) error. The relay then judges the failure by the other events with the same topic at
-    /// the webhook.
+    /// The relay uses `topic` to judge an [ambiguous](Self::ambiguous) failure. Suppose that an event goes to Kafka and
+    /// to a webhook, and only the webhook fails. The relay then looks at the other events with the same topic at the
+    /// webhook. In contrast, [`with_topic`](Self::with_topic) names the topic of the fan-out as a whole.
     #[must_use]
     pub fn with_destination_topic(mut self, topic: &str) -> Self {
         self.destination_topic = Some(topic.into());
@@ -215,6 +215,9 @@ impl PublishError {
     }
 
     /// Returns the outermost `PublishError` that `error` is or wraps.
+    ///
+    /// Wrappers such as `anyhow` hide their error from `downcast_ref` and `source`, but forward `Display`. So this
+    /// formats `error`, and the `Display` implementation below reports each `PublishError` that it is called for.
     #[doc(hidden)]
     #[must_use]
     pub fn find_in(error: &(dyn Error + 'static)) -> Option<Self> {
@@ -300,10 +303,8 @@ pub(crate) fn sanitize(mut text: String, max_bytes: usize) -> String {
     text
 }
 
-/// Finds a `PublishError` inside another error.
-///
-/// `anyhow` and `#[error(transparent)]` hide a wrapped error from both `downcast_ref` and `source`, but every wrapper
-/// forwards `Display`. So the search formats the outer error, and a `PublishError` reports itself when it is formatted.
+/// The state of [`PublishError::find_in`]. It is thread-local, because `Display::fmt` has no other way to return a
+/// value.
 mod search {
     use std::cell::RefCell;
     use std::error::Error;

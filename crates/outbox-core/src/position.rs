@@ -10,8 +10,6 @@
 //!   8..9, the consumer knows that it has not seen 5..8.
 //! - Between batches, a subscriber reports its [`Progress`]. It has a [`Log`] for each partition, with the partition's
 //!   bounds and the subscription's [`Cursor`] in it.
-//! - If the subscription does not exist, the consumer tells the subscriber with a [`Start`] whether and where to create
-//!   it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -25,7 +23,7 @@ pub struct Position {
 
 impl Position {
     /// No message lies before this position.
-    const BEGINNING: Self = Self::new(0);
+    pub(crate) const BEGINNING: Self = Self::new(0);
 
     /// Creates a position on a broker that numbers its messages consecutively.
     #[must_use]
@@ -124,14 +122,15 @@ impl Deletion {
         Self { partition: partition.into(), from, until, is_certain }
     }
 
-    /// Returns the first position that was deleted before the consumer stored it, or `None` if there is no sign of one.
-    /// The consumer has stored every message before `stored`.
+    /// Returns the first deleted position that the consumer had not stored, or `None` if no loss is to be reported. The
+    /// consumer has stored every message before `stored`.
     ///
-    /// This ignores `is_certain`, from which the caller decides whether to report a loss or only a possible loss.
+    /// The result says where a loss starts. [`is_certain`](Self::is_certain) says whether to call it a loss or only a
+    /// possible one, which is left to the caller.
     #[doc(hidden)]
     #[must_use]
     pub fn first_lost(&self, stored: Option<Position>) -> Option<Position> {
-        if stored.is_some_and(|stored| self.is_inconclusive_on_redis(stored)) {
+        if stored.is_some_and(|stored| self.is_void_on_redis(stored)) {
             return None;
         }
 
@@ -140,13 +139,14 @@ impl Deletion {
         if first_unread < self.until { Some(first_unread) } else { None }
     }
 
-    /// Whether the deleted range may have held no message beyond what the consumer has `stored`.
+    /// Whether the consumer's `stored` position takes away all evidence of a loss, so that this report is ignored.
     ///
-    /// Timed positions, which Redis has, are not consecutive. A range alone does not show that it held any message.
-    fn is_inconclusive_on_redis(&self, stored: Position) -> bool {
+    /// This concerns timed positions, which Redis has. They are not consecutive, so a range does not show that it ever
+    /// held a message. Suppose that a subscriber reports the range 100-1..300-0, because some entries in it are gone.
+    /// If the consumer has since stored up to 200-1, those entries may all have been before that.
+    fn is_void_on_redis(&self, stored: Position) -> bool {
         match self.from {
-            // The subscriber knows only that some messages after `from` are gone. If another subscriber has received
-            // and stored messages after `from` in the meantime, those may be all that there were.
+            // Another subscriber has received and stored messages from the range.
             Some(from) => from.is_timed() && stored > from,
             // If the consumer has received nothing yet, there is no sign that the range ever held a message.
             None => stored.is_start_of_timed_stream(),
@@ -213,57 +213,6 @@ pub enum Cursor {
     At(Position),
     /// The subscriber cannot tell.
     Unknown,
-}
-
-/// What a subscriber does if its subscription is missing.
-#[doc(hidden)]
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Start {
-    /// It creates the subscription as configured.
-    #[default]
-    Configured,
-    /// It fails, because the caller must first compare the log with its positions.
-    Deferred,
-    /// It creates the subscription. Each pair is a partition's log and a position in it. A subscription that is
-    /// configured to start at the end of each partition starts at these positions instead.
-    At(Vec<(Log, Position)>),
-}
-
-impl Start {
-    /// Checks that the subscriber may create the subscription now.
-    ///
-    /// # Errors
-    /// Fails for [`Start::Deferred`], with a message for operators.
-    pub const fn permits(&self) -> Result<(), &'static str> {
-        match self {
-            Self::Deferred => {
-                Err("the subscription is missing, and is created once its stored position has been checked")
-            }
-            Self::Configured | Self::At(_) => Ok(()),
-        }
-    }
-
-    /// Returns where a new subscription starts in `partition`, if it is configured to start at the end. `identity` is
-    /// the partition's current [`Log::identity`]. The result is:
-    /// - `None` for [`Start::Configured`]: start at the end.
-    /// - The position that [`Start::At`] lists for this partition and identity.
-    /// - The beginning of the partition, if it lists none.
-    ///
-    /// # Errors
-    /// Fails for [`Start::Deferred`], with a message for operators.
-    pub fn position(&self, partition: &str, identity: Option<&str>) -> Result<Option<Position>, &'static str> {
-        self.permits()?;
-        let Self::At(positions) = self else { return Ok(None) };
-
-        for (log, position) in positions {
-            if log.partition == partition && log.identity.as_deref() == identity {
-                return Ok(Some(*position));
-            }
-        }
-
-        // The partition was added or recreated after the positions were stored, so it must be read from the beginning.
-        Ok(Some(Position::BEGINNING))
-    }
 }
 
 #[cfg(test)]

@@ -1,9 +1,9 @@
 //! The ordered routes of a relay. Each event goes to the first route that matches it.
 //!
 //! A *route* has a name and a `Filter`, which selects events by their aggregate type and event type. [`Routes`] is the
-//! validated list, and a [`Selection`] is one route within it. A route's *place* is its index in the list, and it
-//! *takes* the events that it is the first to match.
+//! validated list, and a [`Selection`] is one route within it.
 
+mod changes;
 mod filter;
 mod pattern;
 mod validation;
@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::Errors;
 
+use self::changes::describe_changes;
 pub use self::filter::Filter;
 use self::filter::lists_overlap;
 pub use self::pattern::{InvalidPattern, Pattern};
@@ -27,7 +28,7 @@ pub const MAX_ROUTES: usize = 32;
 /// The maximum number of patterns in one list. PostgreSQL compares each row with them one by one.
 pub const MAX_PATTERNS: usize = 100;
 
-/// One route: a filter with a name.
+/// One route: a named filter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Named {
@@ -82,7 +83,7 @@ impl Routes {
         Some(Selection { routes: self.clone(), index })
     }
 
-    /// Returns the place of the route that takes events of these types, if any.
+    /// Returns the index of the first route that matches events of these types, if any.
     #[must_use]
     #[doc(alias = "index_of")]
     pub fn place_of(&self, aggregate_type: &str, event_type: &str) -> Option<usize> {
@@ -110,45 +111,17 @@ impl Routes {
         pairs
     }
 
-    /// Describes in one line how these routes differ from `in_force`, the routes of the relays that are active.
+    /// Describes in one line why a relay with these routes disagrees with the active relays, which have `in_force`.
     ///
-    /// Call it only once the two configurations are known to differ. Relays must agree on their routes, and on which
-    /// destinations have a queue of their own. If the routes are equal, the result therefore blames the queues.
+    /// Relays must agree on two things: their routes, and which destinations have a queue of their own. Call this only
+    /// for relays that are known to disagree.
     #[must_use]
     pub fn difference(&self, in_force: &Self) -> String {
-        if self == in_force {
-            return "the queued destinations differ".to_owned();
+        match describe_changes(&self.0, &in_force.0) {
+            Some(changes) => changes,
+            // The routes are equal, so the relays must disagree on the other thing.
+            None => "the queued destinations differ".to_owned(),
         }
-
-        let changes = self.changes_since(in_force);
-        if changes.is_empty() { "the same routes in a different order".to_owned() } else { changes.join("; ") }
-    }
-
-    /// Describes each route that was added, changed or removed.
-    fn changes_since(&self, in_force: &Self) -> Vec<String> {
-        let mut parts = Vec::new();
-
-        for Named { name, filter } in &*self.0 {
-            match in_force.filter_of(name) {
-                None => parts.push(format!("`{name}` is new ({filter})")),
-                Some(theirs) if theirs != filter => {
-                    parts.push(format!("`{name}` matches {filter} instead of {theirs}"));
-                }
-                Some(_) => {}
-            }
-        }
-
-        for Named { name, filter } in &*in_force.0 {
-            if self.filter_of(name).is_none() {
-                parts.push(format!("`{name}` was removed ({filter})"));
-            }
-        }
-
-        parts
-    }
-
-    fn filter_of(&self, name: &str) -> Option<&Filter> {
-        self.0.iter().find(|route| route.name == name).map(|route| &route.filter)
     }
 }
 

@@ -1,0 +1,61 @@
+//! Tells a subscriber whether and where to create a subscription that does not exist at the broker.
+//!
+//! A subscription that is configured to start at the end would skip unread messages if it were deleted and created
+//! again. The consumer prevents that with the positions up to which it has stored each partition.
+
+use crate::position::{Log, Position};
+
+const NOT_CHECKED_YET: &str = "the subscription is missing, and is created once its stored position has been checked";
+
+/// What a subscriber does if its subscription is missing.
+#[doc(hidden)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum Start {
+    /// It creates the subscription as configured.
+    #[default]
+    Configured,
+    /// It fails, because the caller must first compare the log with its positions.
+    Deferred,
+    /// It creates the subscription. Each pair is a partition's log and a position in it.
+    ///
+    /// A subscription that is configured to start at the end starts at these positions instead. One that is configured
+    /// to start at the beginning ignores them.
+    At(Vec<(Log, Position)>),
+}
+
+impl Start {
+    /// Ensures that the subscriber may create the subscription now.
+    ///
+    /// # Errors
+    /// Fails for [`Start::Deferred`], with a message for operators.
+    pub const fn permits(&self) -> Result<(), &'static str> {
+        match self {
+            Self::Configured | Self::At(_) => Ok(()),
+            Self::Deferred => Err(NOT_CHECKED_YET),
+        }
+    }
+
+    /// Returns the position in `partition` that overrides a configured start at the end, or `None` if the configuration
+    /// applies. `identity` is the partition's current `Log::identity`.
+    ///
+    /// # Errors
+    /// Fails for [`Start::Deferred`], with a message for operators.
+    pub fn position(&self, partition: &str, identity: Option<&str>) -> Result<Option<Position>, &'static str> {
+        match self {
+            Self::Configured => Ok(None),
+            Self::At(positions) => Ok(Some(listed_or_beginning(positions, partition, identity))),
+            Self::Deferred => Err(NOT_CHECKED_YET),
+        }
+    }
+}
+
+fn listed_or_beginning(positions: &[(Log, Position)], partition: &str, identity: Option<&str>) -> Position {
+    for (log, position) in positions {
+        if log.partition == partition && log.identity.as_deref() == identity {
+            return *position;
+        }
+    }
+
+    // The partition was added or recreated after the positions were stored, so it must be read from the beginning.
+    Position::BEGINNING
+}
