@@ -1,4 +1,4 @@
-//! Runs the wrappers and the handlers of one event type, inside a transaction that the dispatcher has begun.
+//! Runs the wrappers and the handlers of one event type, inside a transaction that the caller has begun.
 //!
 //! - A *wrapper* is the user's middleware. It gets a [`Next`], which runs the remaining wrappers and then the handlers.
 //! - A *chain* is all wrappers together with the handlers of one event type.

@@ -36,6 +36,16 @@ pub struct Context<S = ()> {
 }
 
 impl<S> Context<S> {
+    pub(crate) fn new(tx: PgTransaction<'static>, event: &Envelope, outbox: &Arc<Outbox>, state: &Arc<S>) -> Self {
+        Self {
+            tx,
+            events: vec![event.clone()],
+            outbox: Arc::clone(outbox),
+            state: Arc::clone(state),
+            has_failed_slice: false,
+        }
+    }
+
     /// Returns the event's ID, names, headers, creation time and undecoded payload. In a batch handler, it is the first
     /// of the [`events`](Self::events).
     #[must_use]

@@ -48,6 +48,7 @@
 //! The manual's page is `docs/guides/consuming.md`.
 
 mod admission;
+mod attempt;
 mod chain;
 mod consumer;
 mod context;
@@ -55,8 +56,10 @@ mod dispatcher;
 mod failure;
 mod group;
 mod handler;
+mod handler_database;
 mod health;
 mod message;
+mod missing_handler;
 mod options;
 mod outbox;
 mod registry;

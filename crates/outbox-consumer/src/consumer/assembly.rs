@@ -20,12 +20,13 @@ use sqlx::PgPool;
 
 use super::route::fit_to_handlers;
 use crate::admission::TypeRecord;
-use crate::dispatcher::{Dispatcher, Tables};
+use crate::dispatcher::Dispatcher;
 use crate::group::GroupPolicy;
+use crate::handler_database::{HandlerDatabase, Tables};
 use crate::health::HandlerMetrics;
 use crate::registry::{ChainSettings, Chains, Registry};
 use crate::sharing::Mode;
-use crate::transactions::{Transactions, server_timeout_for};
+use crate::transactions::server_timeout_for;
 
 const DEFAULT_CONCURRENCY: u32 = 8;
 
@@ -98,12 +99,9 @@ impl<S: Send + Sync + 'static> HandlerSettings<S> {
             name: name.to_owned(),
             chains: Arc::new(chains),
             state: Arc::new(self.state),
-            transactions: Transactions::new(pool),
+            database: HandlerDatabase::new(pool, tables),
             group_policy: GroupPolicy::default(),
             type_record: Arc::new(type_record),
-            // The dispatcher uses these if a connection leads through an external pooler, such as PgBouncer.
-            pooler_tables: tables.for_pooler(),
-            direct_tables: tables,
             concurrency: concurrency as usize,
         })
     }

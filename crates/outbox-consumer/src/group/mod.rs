@@ -1,4 +1,4 @@
-//! Handles several events in one transaction, which is called a *group*. The dispatcher begins and commits it.
+//! Handles several events in one transaction, which is called a *group*.
 //!
 //! A group consists of *calls*. A call runs the wrappers and handlers (the *chain*) for one event, or for several if
 //! they have a batch handler.
@@ -12,6 +12,7 @@ mod policy;
 mod rules;
 mod runner;
 mod suspects;
+mod transaction;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,7 +22,7 @@ use outbox_relay::HandlerError;
 use outbox_relay::metrics::handlers::Fallback;
 
 pub(crate) use self::policy::GroupPolicy;
-pub(crate) use self::runner::GroupRunner;
+pub(crate) use self::transaction::{GroupOutcome, GroupTransaction};
 use crate::chain::{Chain, IgnoredFailure};
 use crate::failure::{describe, is_contention};
 

@@ -1,4 +1,4 @@
-//! Runs a *group*: several events in one transaction, which the dispatcher begins and commits.
+//! Runs a *group*: several events in one transaction, which the caller begins and commits.
 //!
 //! A group consists of *calls*. A call runs the wrappers and handlers (the *chain*) for one event, or for several if
 //! they have a batch handler.
@@ -22,7 +22,7 @@ use crate::failure::is_in_failed_transaction;
 const MAX_DURATION: Duration = Duration::from_millis(100);
 
 /// Makes a group's calls, and removes their events from the local queue.
-pub(crate) struct GroupRunner<'a, S> {
+pub(super) struct GroupRunner<'a, S> {
     group: &'a Group<'a, S>,
     cx: &'a mut Context<S>,
     queue: &'a LocalQueue,
@@ -31,12 +31,12 @@ pub(crate) struct GroupRunner<'a, S> {
 }
 
 impl<'a, S: Send + Sync + 'static> GroupRunner<'a, S> {
-    pub(crate) const fn new(group: &'a Group<'a, S>, cx: &'a mut Context<S>, queue: &'a LocalQueue) -> Self {
+    pub(super) const fn new(group: &'a Group<'a, S>, cx: &'a mut Context<S>, queue: &'a LocalQueue) -> Self {
         Self { group, cx, queue, current_call: None }
     }
 
     /// Runs the group. Fails if a call does, or if several calls share the transaction and it waits for a lock.
-    pub(crate) async fn run(mut self, is_serial: bool, locks: &LockMonitor) -> Result<Handled, GroupFailure> {
+    pub(super) async fn run(mut self, is_serial: bool, locks: &LockMonitor) -> Result<Handled, GroupFailure> {
         let all_calls = self.group.calls.as_slice();
         if self.group.is_one_call() {
             return self.call_and_remove(all_calls).await;
