@@ -69,7 +69,7 @@ impl Gate {
         };
 
         match event {
-            Some(event) if !self.decoder.remaps_own_messages() => !is_handled(admission.handled(), event),
+            Some(event) if !self.decoder.own_messages().are_remapped() => !is_handled(admission.handled(), event),
             // The type is not known before the mapping has read the message.
             _ => true,
         }
@@ -85,7 +85,7 @@ impl Gate {
 
     /// Names this gate's subscription in a message that has just been received. If the message is dead-lettered and
     /// redriven, that name selects the gate that decodes it again.
-    pub(super) fn set_origin(&self, delivery: &mut Delivery) {
+    pub(super) fn label_with_subscription(&self, delivery: &mut Delivery) {
         if let Delivery::Undecodable(message) = delivery {
             message.origin.subscription.clone_from(&self.decoder.subscription);
         }
@@ -95,8 +95,7 @@ impl Gate {
     pub(super) fn decode_or_skip(&self, delivery: Delivery, recorded: &[HandledType]) -> Option<Decoded> {
         let handled = self.admission.as_ref().map(|admission| admission.handled()).unwrap_or_default();
 
-        let decoded =
-            self.decoder.decode_delivery(delivery, |event_type| aggregate_types(event_type, handled, recorded))?;
+        let decoded = self.decoder.decode(delivery, &|event_type| aggregate_types(event_type, handled, recorded))?;
 
         if let Some(admission) = &self.admission
             && let Delivery::Event(event) = &decoded.delivery

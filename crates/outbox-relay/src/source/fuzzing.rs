@@ -16,6 +16,6 @@ pub fn decode(format: Format, mapping: &[u8], message: Undecodable) -> Option<De
     decoding.mapping = Some(Box::new(mapping));
     let decoder = Decoder::new(None, Some(decoding), None);
 
-    let decoded = decoder.decode(message, |_| Vec::new())?;
+    let decoded = decoder.decode(Delivery::Undecodable(message), &|_| Vec::new())?;
     Some(decoded.delivery)
 }

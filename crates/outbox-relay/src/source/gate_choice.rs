@@ -46,7 +46,7 @@ fn try_to_read<'a>(gate: &'a Gate, message: &Undecodable) -> Option<Reader<'a>> 
     // the comparison does without them.
     let no_aggregate_types = |_event_type: &str| Vec::new();
 
-    match gate.decoder.decode(message.clone(), no_aggregate_types) {
+    match gate.decoder.decode(Delivery::Undecodable(message.clone()), &no_aggregate_types) {
         Some(Decoded { delivery: Delivery::Undecodable(_), .. }) => None,
         Some(event) => Some(Reader { gate, result: Some(event) }),
         None => Some(Reader { gate, result: None }),

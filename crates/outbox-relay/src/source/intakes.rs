@@ -84,7 +84,7 @@ fn build_intake(
     // A subscriber normally decodes the messages that an outbox relay has published, and returns only their events. If
     // the user's mapping reads those messages too, the subscriber must also return them as they arrived.
     let decoder = Decoder::new(subscriber.subscription(), subscriber.decoding(), config.mapping.clone());
-    if decoder.mapping_reads_own_messages() {
+    if decoder.own_messages().are_read_by_mapping() {
         subscriber.keep_originals();
     }
     let gate = Arc::new(Gate { decoder, admission: config.admission.clone() });

@@ -8,11 +8,15 @@
 //!   schema and the subscriptions, so that no other consumer uses them.
 
 mod admission;
+mod backpressure;
+mod batch_decoding;
+mod batch_writer;
 mod claims;
 mod clash;
 mod config;
 mod database;
 mod decoder;
+mod endpoints;
 mod error;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
@@ -25,7 +29,10 @@ mod known_ids;
 mod misfits;
 mod order;
 mod pool;
+mod position_table;
+mod queue_connection;
 mod redriven;
+mod retries;
 mod room;
 #[cfg(test)]
 mod simulation;
@@ -33,6 +40,7 @@ mod stall_check;
 mod store;
 pub(crate) mod stranded;
 mod subscription;
+mod surveyor;
 mod tables;
 mod tracker;
 mod upkeep;

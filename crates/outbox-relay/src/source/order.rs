@@ -30,17 +30,17 @@ pub(super) async fn begin_locked_and_switch_keys<'a>(
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum FormerAggregate {
     /// The subject, up to 0.1.3.
-    ReplacedByTextKey(String),
+    ReplacedByTextKey { former_id: String },
     /// The subject or source, up to 0.1.4.
-    ReplacedByBinaryKey(String),
+    ReplacedByBinaryKey { former_id: String },
 }
 
 impl FormerAggregate {
     /// Returns the ID, unless the queue has switched to this kind of key.
     pub(super) fn id_unless_switched(&self, switched: SwitchedKeys) -> Option<&str> {
         match self {
-            Self::ReplacedByTextKey(id) if !switched.text => Some(id),
-            Self::ReplacedByBinaryKey(id) if !switched.binary => Some(id),
+            Self::ReplacedByTextKey { former_id } if !switched.text => Some(former_id),
+            Self::ReplacedByBinaryKey { former_id } if !switched.binary => Some(former_id),
             _ => None,
         }
     }

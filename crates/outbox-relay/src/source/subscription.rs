@@ -179,7 +179,7 @@ impl SubscriptionHealth {
         }
 
         // Without the column for the identity of a stream or topic, a recreated one looks like the original.
-        let problem = if committed.has_identity_column() { None } else { Some(POSITIONS_OUTDATED) };
+        let problem = if committed.stores_log_identities() { None } else { Some(POSITIONS_OUTDATED) };
         self.set_table_state(problem, open_gaps);
     }
 

@@ -6,7 +6,7 @@ use super::reason::Reason;
 pub(super) const ANY_AGGREGATE: &str = "*";
 
 /// A function that takes an event type, and returns the aggregate types for which the consumer handles it.
-pub(super) type HandledAggregateTypes<'f, 'a> = &'f dyn Fn(&str) -> Vec<&'a str>;
+pub(in crate::source) type AggregateTypesFor<'f, 'a> = &'f dyn Fn(&str) -> Vec<&'a str>;
 
 /// Returns the aggregate type for which the event type has a handler.
 ///
@@ -14,9 +14,9 @@ pub(super) type HandledAggregateTypes<'f, 'a> = &'f dyn Fn(&str) -> Vec<&'a str>
 /// different aggregate types, and lose their order.
 pub(super) fn choose_by_handler<'a>(
     event_type: &str,
-    handled_aggregate_types: HandledAggregateTypes<'_, 'a>,
+    aggregate_types_for: AggregateTypesFor<'_, 'a>,
 ) -> Result<&'a str, Reason> {
-    match handled_aggregate_types(event_type).as_slice() {
+    match aggregate_types_for(event_type).as_slice() {
         [] => Ok(ANY_AGGREGATE),
         [only] => Ok(*only),
         several => {

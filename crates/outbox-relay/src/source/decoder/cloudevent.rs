@@ -14,10 +14,10 @@ use outbox_core::wire::{Format, Received, Unreadable};
 use outbox_core::{Delivery, EventId, Headers, parse_rfc3339};
 use serde_json::value::RawValue;
 
-use super::id::{derived_from_position, derived_id, hash_if_long_or_blank};
-use super::message::{self, Key, RawMessage, header};
+use super::cloudevent_aggregate::AggregateCandidates;
+use super::id::{derived_from_position, derived_id};
+use super::message::{self, RawMessage, header};
 use super::{Decoded, EventField};
-use crate::source::order::FormerAggregate;
 
 /// The prefix of the headers that hold the attributes of a decoded event, whatever prefix its message had.
 pub(super) const DEFAULT_PREFIX: &str = "ce-";
@@ -94,37 +94,44 @@ impl<'a> CloudEvent<'a> {
     pub(super) fn read(&self, format: &Format, aggregate_type: &str, parsing: Parsing) -> Result<Decoded, Unreadable> {
         let source = self.required("source")?;
         let event_id = self.event_id(source)?;
-        let message_key = message::key(self.message);
-        let aggregate_id = self.aggregate_id(source, message_key.as_ref());
+        let candidates = self.aggregate_candidates(source);
 
-        let headers = self.headers_in_relay_form(event_id, aggregate_type, aggregate_id);
-        let mut event = self.read_relay_form(format, headers, parsing)?;
+        let mut headers = self.binary_mode_headers();
+        if parsing == Parsing::Lenient {
+            // Drop the time, so that the format cannot reject an invalid one.
+            headers.retain(|name, _| !is_time_header(name));
+        }
 
-        // Restore the producer's own values of the attributes that the relay's form has replaced.
-        event.headers.extend(self.prefixed_attributes());
+        // The format takes the event's ID and aggregate from these three attributes, so it must see the relay's values.
+        headers.insert(header_name("id"), event_id.to_string());
+        headers.insert(header_name("subject"), candidates.aggregate_id());
+        headers.insert(header_name("aggregatetype"), aggregate_type.to_owned());
 
-        let former_aggregate = self.former_aggregate(source, &event.aggregate_id, message_key.as_ref());
-        let mut decoded = Decoded::from(Delivery::Event(event));
-        decoded.former_aggregate = former_aggregate;
+        let mut event = format.read(headers, self.data()?, DEFAULT_PREFIX)?;
+        self.add_original_attributes(&mut event);
 
-        // The producer may have given the same ID to different events. Two events with one ID are therefore duplicates
-        // only if their aggregate IDs and types are equal too.
-        decoded.compared_fields = EventField::ALL;
-        Ok(decoded)
+        Ok(Decoded {
+            former_aggregate: candidates.former_aggregate(&event.aggregate_id),
+            delivery: Delivery::Event(event),
+            variant: None,
+            // The producer may have given one ID to different events, so a duplicate must match in these fields too.
+            compared_fields: &[EventField::AggregateId, EventField::EventType],
+        })
     }
 
-    /// Returns the first that exists of `partitionkey`, the message's key at the broker, `subject` and `source`.
-    fn aggregate_id<'s>(&'s self, source: &'s str, message_key: Option<&'s Key<'_>>) -> &'s str {
-        self.attribute("partitionkey").or(message_key.map(Key::as_str)).or(self.attribute("subject")).unwrap_or(source)
+    fn aggregate_candidates<'s>(&'s self, source: &'s str) -> AggregateCandidates<'s> {
+        AggregateCandidates {
+            partition_key: self.attribute("partitionkey"),
+            message_key: message::key(self.message),
+            subject: self.attribute("subject"),
+            source,
+        }
     }
 
-    /// Returns the headers that an outbox relay would have published for this event, in binary mode.
-    fn headers_in_relay_form(&self, event_id: EventId, aggregate_type: &str, aggregate_id: &str) -> Headers {
+    /// Returns the headers that the message would have in binary mode, with the default prefix.
+    fn binary_mode_headers(&self) -> Headers {
         let mut headers = self.message.headers.clone();
         headers.extend(self.prefixed_attributes());
-        headers.insert(header_name("id"), event_id.to_string());
-        headers.insert(header_name("subject"), hash_if_long_or_blank(aggregate_id));
-        headers.insert(header_name("aggregatetype"), aggregate_type.to_owned());
 
         // In structured mode, the message's content type is that of the whole JSON object, and not that of the data.
         if self.structured_body.is_some() {
@@ -134,17 +141,11 @@ impl<'a> CloudEvent<'a> {
         headers
     }
 
-    /// Lets the format read the converted headers and the data.
-    fn read_relay_form(&self, format: &Format, mut headers: Headers, parsing: Parsing) -> Result<Received, Unreadable> {
-        // The format rejects an invalid `time`. That is what strict parsing wants, so only lenient parsing hides it.
-        if parsing == Parsing::Lenient {
-            headers.retain(|name, _| !is_time_header(name));
-        }
-        let mut event = format.read(headers, self.data()?, DEFAULT_PREFIX)?;
-
-        // In both cases, the event's time is parsed here.
+    /// Adds the attributes to `event`, as the producer sent them. The format has removed the headers that it knows, and
+    /// has not seen the time if parsing is lenient.
+    fn add_original_attributes(&self, event: &mut Received) {
+        event.headers.extend(self.prefixed_attributes());
         event.created_at = self.attribute("time").and_then(parse_time);
-        Ok(event)
     }
 
     fn required(&self, name: &str) -> Result<&str, Unreadable> {
@@ -176,33 +177,6 @@ impl<'a> CloudEvent<'a> {
     /// Returns the content type of the data, in structured mode.
     fn structured_content_type(&self) -> &str {
         self.attribute("datacontenttype").unwrap_or("application/json")
-    }
-
-    /// Returns the aggregate ID that earlier releases gave the event, if they chose it by another rule. A consumer that
-    /// is upgraded keeps the former ID for a while, so that no events are reordered.
-    ///
-    /// The variant says which kind of key has replaced the former ID, because a consumer changes over to each kind
-    /// separately.
-    fn former_aggregate(
-        &self,
-        source: &str,
-        aggregate_id: &str,
-        message_key: Option<&Key<'_>>,
-    ) -> Option<FormerAggregate> {
-        let subject = self.attribute("subject");
-
-        // Releases up to 0.1.4 ignored a binary key, and used the subject or the source.
-        let is_ordered_by_binary_key =
-            matches!(message_key, Some(Key::Binary { .. })) && self.attribute("partitionkey").is_none();
-        if is_ordered_by_binary_key {
-            return Some(FormerAggregate::ReplacedByBinaryKey(hash_if_long_or_blank(subject.unwrap_or(source))));
-        }
-
-        // Releases up to 0.1.3 preferred the subject to any key. That matters only if there is one, and it differs.
-        match subject.map(hash_if_long_or_blank) {
-            Some(former_id) if former_id != aggregate_id => Some(FormerAggregate::ReplacedByTextKey(former_id)),
-            _ => None,
-        }
     }
 }
 

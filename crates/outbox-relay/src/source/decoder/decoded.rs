@@ -62,7 +62,3 @@ pub(in crate::source) enum EventField {
     AggregateId,
     EventType,
 }
-
-impl EventField {
-    pub(in crate::source) const ALL: &[Self] = &[Self::AggregateId, Self::EventType];
-}

@@ -19,7 +19,7 @@ use outbox_core::mapping::{Field, MessageMapping, Part};
 use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, Headers, NewEvent, parse_rfc3339};
 
-use super::aggregate_type::{self, HandledAggregateTypes};
+use super::aggregate_type::{self, AggregateTypesFor};
 use super::identity::{Identity, TypeSource};
 use super::lookup;
 use super::message::{self, Key, RawMessage};
@@ -40,11 +40,11 @@ pub(super) struct MappedReader<'a> {
 }
 
 impl<'a> MappedReader<'a> {
-    /// Builds the event. `handled_aggregate_types` returns the aggregate types for which an event type has a handler.
-    pub(super) fn read(&self, handled_aggregate_types: HandledAggregateTypes<'_, '_>) -> Result<Decoded, Reason> {
+    /// Builds the event. `aggregate_types_for` returns the aggregate types for which an event type has a handler.
+    pub(super) fn read(&self, aggregate_types_for: AggregateTypesFor<'_, '_>) -> Result<Decoded, Reason> {
         let identity = Identity::read(self.mapping, self.message, self.cloudevent)?;
         let event_type = self.event_type()?;
-        let aggregate_type = self.aggregate_type(&event_type.name, handled_aggregate_types)?;
+        let aggregate_type = self.aggregate_type(&event_type.name, aggregate_types_for)?;
         let aggregate_id = self.aggregate_id(identity.event_id)?;
         let payload = payload::read(self.mapping, self.message, self.cloudevent)?;
 
@@ -86,12 +86,12 @@ impl<'a> MappedReader<'a> {
     fn aggregate_type(
         &self,
         event_type: &str,
-        handled_aggregate_types: HandledAggregateTypes<'_, '_>,
+        aggregate_types_for: AggregateTypesFor<'_, '_>,
     ) -> Result<String, Reason> {
         match (&self.mapping.aggregate_type, self.default_aggregate_type) {
             (Some(field), _) => Ok(lookup::require("aggregate_type", field, self.message)?.text()),
             (None, Some(name)) => Ok(name.to_owned()),
-            (None, None) => Ok(aggregate_type::choose_by_handler(event_type, handled_aggregate_types)?.to_owned()),
+            (None, None) => Ok(aggregate_type::choose_by_handler(event_type, aggregate_types_for)?.to_owned()),
         }
     }
 

@@ -8,7 +8,7 @@ use outbox_core::mapping::MessageMapping;
 use outbox_core::wire::{FORWARDED_HEADER, Format, Received};
 
 use super::advice::with_advice;
-use super::aggregate_type::{self, ANY_AGGREGATE, HandledAggregateTypes};
+use super::aggregate_type::{self, ANY_AGGREGATE, AggregateTypesFor};
 use super::cloudevent::{self, CloudEvent, Parsing};
 use super::decoded::Decoded;
 use super::fields::MappedReader;
@@ -21,7 +21,7 @@ pub(super) struct ForeignReader<'f, 'a> {
     pub(super) format: &'f Format,
     pub(super) mapping: Option<&'f MessageMapping>,
     pub(super) cloudevent_parsing: Parsing,
-    pub(super) handled_aggregate_types: HandledAggregateTypes<'f, 'a>,
+    pub(super) aggregate_types_for: AggregateTypesFor<'f, 'a>,
 }
 
 impl ForeignReader<'_, '_> {
@@ -48,8 +48,7 @@ impl ForeignReader<'_, '_> {
         if *self.format == Format::Debezium {
             return self.read_debezium_record(mapping, message);
         }
-        MappedReader { mapping, message, cloudevent: None, default_aggregate_type: None }
-            .read(self.handled_aggregate_types)
+        MappedReader { mapping, message, cloudevent: None, default_aggregate_type: None }.read(self.aggregate_types_for)
     }
 
     const fn expects_cloudevents(&self) -> bool {
@@ -71,7 +70,7 @@ impl ForeignReader<'_, '_> {
         json::check_limits(&message.body)?;
 
         let default_aggregate_type = debezium::aggregate_type(message);
-        MappedReader { mapping, message, cloudevent: None, default_aggregate_type }.read(self.handled_aggregate_types)
+        MappedReader { mapping, message, cloudevent: None, default_aggregate_type }.read(self.aggregate_types_for)
     }
 
     fn read_cloudevent(&self, cloudevent: &CloudEvent<'_>) -> Result<Decoded, Reason> {
@@ -91,7 +90,7 @@ impl ForeignReader<'_, '_> {
             Some(declared) => declared,
             None => aggregate_type::choose_by_handler(
                 cloudevent.attribute("type").unwrap_or_default(),
-                self.handled_aggregate_types,
+                self.aggregate_types_for,
             )?,
         };
         Ok(cloudevent.read(self.format, aggregate_type, self.cloudevent_parsing)?)
@@ -106,7 +105,7 @@ impl ForeignReader<'_, '_> {
 
         let message = cloudevent.message;
         let reader = MappedReader { mapping, message, cloudevent: Some(event), default_aggregate_type: declared_type };
-        let mut mapped = reader.read(self.handled_aggregate_types)?;
+        let mut mapped = reader.read(self.aggregate_types_for)?;
 
         // Earlier releases gave some CloudEvents another aggregate ID, which an upgraded consumer keeps for a while so
         // that no events are reordered. That is irrelevant if the mapping chooses the aggregate ID.

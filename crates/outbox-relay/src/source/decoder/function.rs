@@ -1,4 +1,4 @@
-//! Calls the user's mapping function, which gets the messages that a subscription's settings cannot read.
+//! Calls the user's *fallback* function, which gets the messages that a subscription's settings cannot read.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -15,8 +15,14 @@ use crate::HandlerError;
 /// an error dead-letters it.
 pub type Mapping = Arc<dyn Fn(&Undecodable) -> Result<Option<NewEvent>, HandlerError> + Send + Sync>;
 
+/// The decoder's name for the function, which sets it apart from the mapping in a subscription's configuration.
+pub(in crate::source) type FallbackFunction = Mapping;
+
 /// Calls the function. A panic is an error, and `None` skips the message.
-pub(super) fn call(function: &Mapping, message: &RawMessage) -> Result<Option<Decoded>, HandlerError> {
+pub(super) fn call_fallback(
+    function: &FallbackFunction,
+    message: &RawMessage,
+) -> Result<Option<Decoded>, HandlerError> {
     let Ok(mapped) = catch_unwind(AssertUnwindSafe(|| function(message))) else { return Err("it panicked".into()) };
     let Some(event) = mapped? else { return Ok(None) };
 

@@ -11,6 +11,7 @@
 mod advice;
 mod aggregate_type;
 mod cloudevent;
+mod cloudevent_aggregate;
 mod debezium;
 mod decoded;
 mod fields;
@@ -27,19 +28,21 @@ mod reason;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod triage;
 
 use std::fmt;
 
 use outbox_core::wire::text_or_hex;
 use outbox_core::{Decoding, Delivery, InvalidEvent, Payload};
 
-use self::aggregate_type::HandledAggregateTypes;
+use self::aggregate_type::AggregateTypesFor;
 pub(super) use self::decoded::{Decoded, EventField, Variant};
-use self::function::Mapping as FallbackFunction;
+use self::function::{FallbackFunction, call_fallback};
 use self::message::{RawMessage, is_lost_entry, is_tombstone};
 use self::own::OwnMessages;
 use self::reason::Reason;
 use self::settings::Settings;
+use self::triage::{Triage, triage};
 
 /// Decodes the messages of one subscription.
 pub(super) struct Decoder {
@@ -59,103 +62,76 @@ impl Decoder {
         Self { subscription, settings, fallback }
     }
 
-    /// Whether the mapping builds the events even of own messages.
-    pub(super) fn remaps_own_messages(&self) -> bool {
-        matches!(self.own_messages(), OwnMessages::Remap)
-    }
-
-    /// Whether the mapping must see own messages at all, to build their events or just to read an ID from them.
-    pub(super) fn mapping_reads_own_messages(&self) -> bool {
-        matches!(self.own_messages(), OwnMessages::Remap | OwnMessages::KeepWithMappedId(_))
-    }
-
-    const fn own_messages(&self) -> &OwnMessages {
+    /// Returns whether and how the mapping applies to own messages.
+    pub(super) const fn own_messages(&self) -> &OwnMessages {
         match &self.settings {
             Some(settings) => &settings.own_messages,
             None => &OwnMessages::Keep,
         }
     }
 
-    /// Like [`decode`](Self::decode), for anything that a subscriber returns.
-    pub(super) fn decode_delivery<'a>(
-        &self,
-        delivery: Delivery,
-        handled_aggregate_types: impl Fn(&str) -> Vec<&'a str>,
-    ) -> Option<Decoded> {
-        match delivery {
-            Delivery::Undecodable(raw) => self.decode(raw, handled_aggregate_types),
-            // The mapping needs a message, but this subscriber returns only the event that it has decoded.
-            Delivery::Event(event) if self.mapping_reads_own_messages() => {
-                self.decode(own::rebuild_message(event), handled_aggregate_types)
-            }
-            Delivery::Event(event) => Some(own::keep(event, None)),
-        }
-    }
-
-    /// Returns what to store for a message, or `None` if it is skipped, as a tombstone or by the fallback function.
+    /// Returns what to store for a delivery, or `None` if it is skipped, as a tombstone or by the fallback function.
     ///
-    /// `handled_aggregate_types` takes an event type, and returns the aggregate types for which that has a handler. It
-    /// supplies the aggregate type of a message that names none.
-    pub(super) fn decode<'a>(
-        &self,
-        mut raw: RawMessage,
-        handled_aggregate_types: impl Fn(&str) -> Vec<&'a str>,
-    ) -> Option<Decoded> {
-        // A subscriber that has decoded an own message attaches its event. That is kept, unless it must be remapped.
-        let attached_event = raw.event.take();
-        if !self.remaps_own_messages()
-            && let Some(event) = attached_event
-        {
-            return Some(match &self.settings {
-                Some(settings) => settings.keep_decoded(*event, raw),
-                None => own::keep(*event, None),
-            });
+    /// If the message names no aggregate type, `aggregate_types_for` looks up the candidates by its event type.
+    pub(super) fn decode(&self, delivery: Delivery, aggregate_types_for: AggregateTypesFor<'_, '_>) -> Option<Decoded> {
+        let original = match triage(delivery, self.settings.as_ref()) {
+            // The subscriber has already decoded an own message.
+            Triage::Done(decoded) => return Some(decoded),
+            Triage::Unread(original) => original,
+        };
+
+        let skips_tombstones = self.settings.as_ref().is_some_and(|settings| settings.skips_tombstones);
+        if skips_tombstones && is_tombstone(&original) {
+            return None;
         }
 
-        match self.try_decode(&raw, &handled_aggregate_types) {
+        // Read a copy, because a dead letter must keep the message as it arrived.
+        match self.read(original.clone(), aggregate_types_for) {
             Ok(decoded) => Some(decoded),
             Err(NoEvent::Skipped) => None,
-            Err(NoEvent::Undecodable(reason)) => Some(keep_undecodable(raw, reason)),
+            Err(NoEvent::Undecodable(reason)) => Some(keep_undecodable(original, reason)),
         }
     }
 
-    fn try_decode(
+    /// Reads a message with the settings, or else with the fallback function.
+    fn read(
         &self,
-        raw: &RawMessage,
-        handled_aggregate_types: HandledAggregateTypes<'_, '_>,
+        mut message: RawMessage,
+        aggregate_types_for: AggregateTypesFor<'_, '_>,
     ) -> Result<Decoded, NoEvent> {
-        let skips_tombstones = self.settings.as_ref().is_some_and(|settings| settings.skips_tombstones);
-        if skips_tombstones && is_tombstone(raw) {
-            return Err(NoEvent::Skipped);
-        }
-
-        // Work on a copy, because a dead letter must keep the message as it arrived.
-        let mut message = raw.clone();
         if message.origin.subscription.is_none() {
             message.origin.subscription.clone_from(&self.subscription);
         }
 
-        let decoded = match &self.settings {
-            None => self.fall_back(&message, Reason::from_subscriber(raw).unwrap_or(Reason::NoDecoding))?,
-            // Redis has deleted the entry and left only its ID, so there is nothing to unpack or to read.
-            Some(_) if is_lost_entry(raw) => {
-                self.fall_back(&message, Reason::from_subscriber(raw).unwrap_or(Reason::LostEntry))?
-            }
-            Some(settings) => self.unpack_and_read(settings, message, handled_aggregate_types)?,
+        let decoded = match self.settings_for(&message) {
+            Ok(settings) => self.unpack_and_read(settings, message, aggregate_types_for)?,
+            // If the subscriber has said why it could not decode the message, that reason is preferred.
+            Err(reason) => self.fall_back(&message, Reason::from_subscriber(&message).unwrap_or(reason))?,
         };
         make_storable(decoded).map_err(NoEvent::Undecodable)
+    }
+
+    /// Returns the settings with which to read a message, or why none apply.
+    fn settings_for(&self, message: &RawMessage) -> Result<&Settings, Reason> {
+        let Some(settings) = &self.settings else { return Err(Reason::NoDecoding) };
+
+        // Redis has deleted the entry and left only its ID, so there is nothing to unpack or to read.
+        if is_lost_entry(message) {
+            return Err(Reason::LostEntry);
+        }
+        Ok(settings)
     }
 
     fn unpack_and_read(
         &self,
         settings: &Settings,
         message: RawMessage,
-        handled_aggregate_types: HandledAggregateTypes<'_, '_>,
+        aggregate_types_for: AggregateTypesFor<'_, '_>,
     ) -> Result<Decoded, NoEvent> {
         // The fallback function expects an unpacked message too, so it gets no chance if this fails.
         let unpacked = settings.unpack(message).map_err(|error| NoEvent::Undecodable(error.into()))?;
 
-        match settings.read(&unpacked, handled_aggregate_types) {
+        match settings.read(&unpacked, aggregate_types_for) {
             Ok(decoded) => Ok(decoded),
             Err(reason) => self.fall_back(&unpacked, reason),
         }
@@ -165,7 +141,7 @@ impl Decoder {
     fn fall_back(&self, message: &RawMessage, reason: Reason) -> Result<Decoded, NoEvent> {
         let Some(fallback) = &self.fallback else { return Err(NoEvent::Undecodable(reason)) };
 
-        match function::call(fallback, message) {
+        match call_fallback(fallback, message) {
             Ok(Some(decoded)) => Ok(decoded),
             Ok(None) => Err(NoEvent::Skipped),
             Err(error) => Err(NoEvent::Undecodable(reason.with_function_error(error))),
@@ -203,8 +179,8 @@ fn make_storable(mut decoded: Decoded) -> Result<Decoded, Reason> {
 }
 
 /// Keeps a message as it arrived, with the reason that it is undecodable.
-fn keep_undecodable(mut raw: RawMessage, reason: Reason) -> Decoded {
-    let reason = if is_tombstone(&raw) { Reason::Tombstone { cause: Box::new(reason) } } else { reason };
-    raw.reason = reason.to_string();
-    Delivery::Undecodable(raw).into()
+fn keep_undecodable(mut original: RawMessage, reason: Reason) -> Decoded {
+    let reason = if is_tombstone(&original) { Reason::Tombstone { cause: Box::new(reason) } } else { reason };
+    original.reason = reason.to_string();
+    Delivery::Undecodable(original).into()
 }

@@ -13,7 +13,7 @@ use super::{cloudevent, json, lookup};
 
 /// What a subscription does with own messages.
 #[derive(Debug)]
-pub(super) enum OwnMessages {
+pub(in crate::source) enum OwnMessages {
     /// It keeps their events as they are.
     Keep,
     /// It keeps their events, and reads this field, `mapping.event_id`, to tell copies apart.
@@ -30,6 +30,16 @@ impl OwnMessages {
             _ => Self::Keep,
         }
     }
+
+    /// Whether the mapping builds their events.
+    pub(in crate::source) const fn are_remapped(&self) -> bool {
+        matches!(self, Self::Remap)
+    }
+
+    /// Whether the mapping must see them at all, to build their events or just to read an ID.
+    pub(in crate::source) const fn are_read_by_mapping(&self) -> bool {
+        matches!(self, Self::Remap | Self::KeepWithMappedId(_))
+    }
 }
 
 /// Reads an own message. Fails for any other.
@@ -43,13 +53,19 @@ pub(super) fn read(format: &Format, unpacked: &RawMessage) -> Result<Received, U
     format.read(unpacked.headers.clone(), unpacked.body.clone(), prefix)
 }
 
-/// Keeps an event as it is. Two events with the same ID are no duplicates if their `mapped_id` differs.
-pub(super) fn keep(event: Received, mapped_id: Option<String>) -> Decoded {
-    Decoded { variant: mapped_id.map(Variant::MappedId), ..Decoded::from(Delivery::Event(event)) }
+/// Keeps an event as it is.
+pub(super) fn keep(event: Received) -> Decoded {
+    Decoded::from(Delivery::Event(event))
+}
+
+/// Keeps an event, with the value of `id_field` in its message. Two events with the same ID are no duplicates if that
+/// value differs.
+pub(super) fn keep_with_mapped_id(event: Received, id_field: &Field, unpacked: &RawMessage) -> Decoded {
+    Decoded { variant: mapped_id(id_field, unpacked).map(Variant::MappedId), ..keep(event) }
 }
 
 /// Returns the value of `id_field` in a message, if it has one that can tell copies apart.
-pub(super) fn mapped_id(id_field: &Field, unpacked: &RawMessage) -> Option<String> {
+fn mapped_id(id_field: &Field, unpacked: &RawMessage) -> Option<String> {
     // A body that is too large or too deeply nested would be too costly to search.
     if json::check_limits(&unpacked.body).is_err() {
         return None;

@@ -5,15 +5,15 @@
 //! - To *unpack* a message is to remove its protocol's own encoding, such as an envelope.
 
 use outbox_core::mapping::MessageMapping;
-use outbox_core::wire::{Format, Received, Unreadable, text_or_hex};
+use outbox_core::wire::{Format, Unreadable, text_or_hex};
 use outbox_core::{Decoding, Delivery, Unpack};
 
-use super::aggregate_type::HandledAggregateTypes;
+use super::aggregate_type::AggregateTypesFor;
 use super::cloudevent::Parsing;
 use super::debezium;
 use super::decoded::Decoded;
 use super::foreign::ForeignReader;
-use super::function::Mapping as FallbackFunction;
+use super::function::FallbackFunction;
 use super::message::RawMessage;
 use super::own::{self, OwnMessages};
 use super::reason::Reason;
@@ -57,26 +57,16 @@ impl Settings {
     pub(super) fn read(
         &self,
         unpacked: &RawMessage,
-        handled_aggregate_types: HandledAggregateTypes<'_, '_>,
+        aggregate_types_for: AggregateTypesFor<'_, '_>,
     ) -> Result<Decoded, Reason> {
         match (own::read(&self.format, unpacked), &self.own_messages) {
-            (Ok(event), OwnMessages::Keep) => Ok(own::keep(event, None)),
-            (Ok(event), OwnMessages::KeepWithMappedId(field)) => Ok(own::keep(event, own::mapped_id(field, unpacked))),
-            (Ok(_), OwnMessages::Remap) => self.read_foreign(unpacked, Reason::MapsAlways, handled_aggregate_types),
+            (Ok(event), OwnMessages::Keep) => Ok(own::keep(event)),
+            (Ok(event), OwnMessages::KeepWithMappedId(field)) => Ok(own::keep_with_mapped_id(event, field, unpacked)),
+            (Ok(_), OwnMessages::Remap) => self.read_foreign(unpacked, Reason::MapsAlways, aggregate_types_for),
             (Err(error), _) => {
                 let why_foreign = Reason::from_subscriber(unpacked).unwrap_or(Reason::Unreadable(error));
-                self.read_foreign(unpacked, why_foreign, handled_aggregate_types)
+                self.read_foreign(unpacked, why_foreign, aggregate_types_for)
             }
-        }
-    }
-
-    /// Keeps the event that the subscriber has already decoded from the own message `raw`.
-    pub(super) fn keep_decoded(&self, event: Received, raw: RawMessage) -> Decoded {
-        let OwnMessages::KeepWithMappedId(field) = &self.own_messages else { return own::keep(event, None) };
-
-        match self.unpack(raw) {
-            Ok(unpacked) => own::keep(event, own::mapped_id(field, &unpacked)),
-            Err(_) => own::keep(event, None),
         }
     }
 
@@ -84,13 +74,13 @@ impl Settings {
         &self,
         unpacked: &RawMessage,
         why_foreign: Reason,
-        handled_aggregate_types: HandledAggregateTypes<'_, '_>,
+        aggregate_types_for: AggregateTypesFor<'_, '_>,
     ) -> Result<Decoded, Reason> {
         let reader = ForeignReader {
             format: &self.format,
             mapping: self.mapping.as_deref(),
             cloudevent_parsing: self.cloudevent_parsing,
-            handled_aggregate_types,
+            aggregate_types_for,
         };
         let decoded = reader.read(unpacked, why_foreign)?;
         Ok(with_binary_headers(decoded, unpacked))

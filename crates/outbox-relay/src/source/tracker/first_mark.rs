@@ -31,7 +31,7 @@ impl<'a> UnmarkedPartition<'a, '_> {
         let next_to_read = match cursor {
             Cursor::At(next) => next,
             Cursor::Missing(configured_start) => configured_start,
-            Cursor::Unknown => self.ranges.empty_span_in(self.partition)?.from,
+            Cursor::Unknown => self.ranges.resume_span_in(self.partition)?.from,
         };
 
         // The mark starts no later than `next_to_read`, because it must not pass messages that are yet to be read.
@@ -95,7 +95,7 @@ impl<'a> UnmarkedPartition<'a, '_> {
 
     fn mark_at(&self, stored_until: Position) -> MarkDraft<'a> {
         let identity =
-            if self.conditions.has_identity_column { lineage::identity(self.logs, self.partition) } else { None };
+            if self.conditions.stores_log_identities { lineage::identity(self.logs, self.partition) } else { None };
 
         let mark = Mark {
             subscription: self.subscription.to_owned(),

@@ -76,7 +76,7 @@ impl<'a> MarkDraft<'a> {
     }
 
     fn set_log_identity(&mut self, identity: &str) {
-        if self.conditions.has_identity_column {
+        if self.conditions.stores_log_identities {
             self.mark.log = Some(identity.to_owned());
         }
     }
@@ -127,7 +127,7 @@ impl<'a> MarkDraft<'a> {
 
     /// Moves the mark to the end of a range that has been read and had no messages. A range with messages moves the
     /// mark only in the statement that stores them.
-    pub(super) fn apply_empty_span(&mut self, span: &Span) {
+    pub(super) fn resume_after(&mut self, span: &Span) {
         self.follow_subscription(span.from);
         self.advance_to(span.until);
     }
@@ -163,7 +163,7 @@ pub(super) struct Conditions<'a> {
     /// Identifies the database server. It changes with every restart, failover and restore, and is never empty.
     pub(super) current_server: &'a str,
     /// Whether the table of marks has been migrated to hold each log's identity.
-    pub(super) has_identity_column: bool,
+    pub(super) stores_log_identities: bool,
     /// Whether it is normal for the subscription to be ahead of the mark. There are two such cases:
     ///
     /// - The broker drops acknowledged messages. Such a broker also moves the subscription by itself.

@@ -5,22 +5,24 @@
 //! - A *survey* reads each log's bounds, and the subscription's place in it, from the broker.
 //! - A *checkpoint* is a transaction that corrects the stored positions according to these reports.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use outbox_core::{Coverage, Cursor, Deletion, Log, Progress, Span};
 
 use super::lineage;
 
-/// The result of a survey.
-#[derive(Debug)]
-pub(super) struct Survey {
+/// What the last successful survey has shown.
+#[derive(Debug, Default)]
+pub(super) struct BrokerState {
+    /// `false` until a survey has succeeded. The other fields have their defaults until then.
+    pub(super) is_known: bool,
     /// By partition.
     pub(super) logs: BTreeMap<String, Log>,
-    /// Whether the broker keeps messages after they were acknowledged.
-    pub(super) keeps_messages: bool,
+    /// Whether the broker drops messages once they are acknowledged.
+    pub(super) drops_acknowledged: bool,
 }
 
-impl Survey {
+impl BrokerState {
     pub(super) fn of(progress: &Progress) -> Self {
         let mut logs = BTreeMap::new();
         for inferred in progress.coverage.spans.iter().filter_map(infer_log) {
@@ -32,7 +34,12 @@ impl Survey {
             logs.insert(reported.partition.clone(), reported.clone());
         }
 
-        Self { logs, keeps_messages: progress.can_rewind }
+        Self { is_known: true, logs, drops_acknowledged: !progress.can_rewind }
+    }
+
+    /// Whether the broker gives its logs an identity, which changes when a log is recreated.
+    pub(super) fn has_log_identities(&self) -> bool {
+        self.logs.values().any(|log| log.identity.is_some())
     }
 }
 
@@ -45,10 +52,11 @@ fn infer_log(span: &Span) -> Option<Log> {
 /// The ranges that the next checkpoint must account for. At first there are none, as after an empty batch.
 #[derive(Debug, Default)]
 pub(super) struct PendingRanges {
-    /// Where `empty_spans` come from.
+    /// Where `resume_spans` come from.
     pub(super) reported_by: Report,
-    /// Spans that hold no message to store, so that a stored position may move over them.
-    pub(super) empty_spans: Vec<Span>,
+    /// Where the subscriber continues in each partition. These spans hold no message to store, so a stored position may
+    /// move over them.
+    resume_spans: Vec<Span>,
     /// The deletions of all reports since the last checkpoint.
     pub(super) deletions: Vec<Deletion>,
 }
@@ -57,7 +65,7 @@ impl PendingRanges {
     /// Records the ranges of a survey, which receives no messages.
     pub(super) fn record_survey(&mut self, coverage: &Coverage) {
         self.reported_by = Report::Survey;
-        self.empty_spans.clone_from(&coverage.spans);
+        self.resume_spans.clone_from(&coverage.spans);
         self.add_deletions(&coverage.deletions);
     }
 
@@ -65,7 +73,8 @@ impl PendingRanges {
     /// the batch starts, so each span is reduced to its first position.
     pub(super) fn record_batch(&mut self, coverage: &Coverage) {
         self.reported_by = Report::Batch;
-        self.empty_spans = coverage.spans.iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect();
+        self.resume_spans =
+            coverage.spans.iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect();
         self.add_deletions(&coverage.deletions);
     }
 
@@ -89,8 +98,16 @@ impl PendingRanges {
         }
     }
 
-    pub(super) fn empty_span_in(&self, partition: &str) -> Option<&Span> {
-        self.empty_spans.iter().find(|span| span.partition == partition)
+    /// Returns the partitions that have a span or a deletion.
+    pub(super) fn partitions(&self) -> BTreeSet<&str> {
+        let mut partitions = BTreeSet::new();
+        partitions.extend(self.resume_spans.iter().map(|span| span.partition.as_str()));
+        partitions.extend(self.deletions.iter().map(|deletion| deletion.partition.as_str()));
+        partitions
+    }
+
+    pub(super) fn resume_span_in(&self, partition: &str) -> Option<&Span> {
+        self.resume_spans.iter().find(|span| span.partition == partition)
     }
 
     pub(super) fn deletions_in(&self, partition: &str) -> impl Iterator<Item = &Deletion> {

@@ -11,16 +11,14 @@
 //! The comparison is made after each *survey*, which reads the logs' bounds and the subscription's place in them from
 //! the broker. It is also made for a batch that cannot be stored as it is.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use outbox_core::{Cursor, Log, Position};
 use outbox_pg::inbox::{Mark, Marks, Revision};
 
-use super::first_mark::UnmarkedPartition;
-use super::lineage::{self, SubscriptionNames};
-use super::log_change::{is_for_other_log, is_subscription_missing, log_identity};
-use super::partition::{Conditions, MarkDraft, StaleSurvey};
-use super::report::PendingRanges;
+use super::input::Input;
+use super::lineage;
+use super::log_change::{is_for_other_log, is_subscription_missing};
+use super::own_marks::OwnMarks;
+use super::partition::{MarkDraft, StaleSurvey};
 
 /// Decides how a survey changes the marks, and where the subscriber continues. `marks_before_survey` are the marks that
 /// this process knew before it asked the broker.
@@ -33,15 +31,18 @@ pub(super) fn decide_after_survey(input: &Input<'_>, marks_before_survey: &Marks
         return Err(StaleSurvey);
     }
 
-    let furthest_before_survey = lineage::furthest_marks(input.names, marks_before_survey, input.logs);
-    let mut partitions = input.partitions_with_ranges();
-    partitions.extend(input.logs.keys().map(String::as_str));
+    let logs = &input.broker.logs;
+    let before_survey_by_partition = lineage::furthest_marks(input.names, marks_before_survey, logs);
+    let mut partitions = input.pending.partitions();
+    partitions.extend(logs.keys().map(String::as_str));
 
     let mut comparison = Comparison::new(input);
     for partition in partitions {
-        match input.logs.get(partition) {
-            Some(log) => comparison.add_surveyed_log(log, furthest_before_survey.get(partition).copied())?,
-            None => comparison.add_partition_without_log(partition),
+        if let Some(log) = logs.get(partition) {
+            comparison.decide_for_surveyed_log(log, before_survey_by_partition.get(partition).copied())?;
+        } else if let Some(draft) = comparison.marks.draft(partition, Cursor::Unknown) {
+            // The subscriber has reported a position or a deletion here, but no log to compare the mark with.
+            comparison.catch_up_with_subscriber(partition, draft);
         }
     }
     Ok(comparison.decision)
@@ -52,39 +53,17 @@ pub(super) fn decide_after_survey(input: &Input<'_>, marks_before_survey: &Marks
 /// Fails if the batch may be from a log that the last survey has not seen.
 pub(super) fn decide_before_batch(input: &Input<'_>) -> Result<Decision, StaleSurvey> {
     let mut comparison = Comparison::new(input);
-    for partition in input.partitions_with_ranges() {
-        comparison.add_partition_of_batch(partition)?;
+
+    for partition in input.pending.partitions() {
+        // The subscription may have moved since the last survey, so its place is unknown.
+        let Some(draft) = comparison.marks.draft(partition, Cursor::Unknown) else { continue };
+
+        if comparison.batch_needs_new_survey(partition, &draft.mark) {
+            return Err(StaleSurvey);
+        }
+        comparison.catch_up_with_subscriber(partition, draft);
     }
     Ok(comparison.decision)
-}
-
-/// What the database holds, and what the subscriber has reported.
-#[derive(Debug)]
-pub(super) struct Input<'a> {
-    /// The marks of all the consumer's subscriptions, as they are now.
-    pub(super) all_marks: &'a Marks,
-    /// The subscription's name, and those of the consumer's other subscriptions.
-    pub(super) names: &'a SubscriptionNames,
-    /// The logs as of the last survey, by partition.
-    pub(super) logs: &'a BTreeMap<String, Log>,
-    /// `false` until a survey has succeeded.
-    pub(super) has_surveyed: bool,
-    /// The ranges that the broker has deleted, and the *empty spans*. An empty span has no message to store, but says
-    /// at which position the subscriber continues.
-    pub(super) ranges: &'a PendingRanges,
-    /// Whether the broker is known to drop messages once they are acknowledged.
-    pub(super) drops_acknowledged: bool,
-    /// Whether an earlier release, which stores messages without moving the marks, has run recently.
-    pub(super) is_upgrading: bool,
-}
-
-impl Input<'_> {
-    fn partitions_with_ranges(&self) -> BTreeSet<&str> {
-        let mut partitions = BTreeSet::new();
-        partitions.extend(self.ranges.empty_spans.iter().map(|span| span.partition.as_str()));
-        partitions.extend(self.ranges.deletions.iter().map(|deletion| deletion.partition.as_str()));
-        partitions
-    }
 }
 
 /// What the caller must do.
@@ -101,29 +80,17 @@ pub(super) struct Decision {
 /// Builds a [`Decision`], one partition at a time.
 struct Comparison<'a> {
     input: &'a Input<'a>,
-    /// This subscription's marks, by partition. If it was renamed, it has several in each, and the furthest counts.
-    furthest_marks: BTreeMap<&'a str, &'a Mark>,
-    conditions: Conditions<'a>,
+    /// Hands out a *draft*, which is a changeable copy, of each partition's mark.
+    marks: OwnMarks<'a>,
     decision: Decision,
 }
 
 impl<'a> Comparison<'a> {
     fn new(input: &'a Input<'a>) -> Self {
-        let furthest_marks = lineage::furthest_marks(input.names, input.all_marks, input.logs);
-
-        let Marks { server, stores_logs: has_identity_column, .. } = input.all_marks;
-        let conditions = Conditions {
-            current_server: server,
-            has_identity_column: *has_identity_column,
-            // Both such a broker and an earlier release move the subscription without moving the marks.
-            expects_subscription_ahead: input.drops_acknowledged || input.is_upgrading,
-        };
-
-        Self { input, furthest_marks, conditions, decision: Decision::default() }
+        Self { input, marks: OwnMarks::new(input), decision: Decision::default() }
     }
 
-    /// Decides for a partition whose log the survey has read.
-    fn add_surveyed_log(&mut self, log: &'a Log, mark_before_survey: Option<&Mark>) -> Result<(), StaleSurvey> {
+    fn decide_for_surveyed_log(&mut self, log: &'a Log, mark_before_survey: Option<&Mark>) -> Result<(), StaleSurvey> {
         if self.is_new_with_backlog(log) {
             // Store no mark yet. If the oldest messages expired before the first batch, a mark at the log's start would
             // report them as a gap. The first batch creates the mark instead.
@@ -131,59 +98,42 @@ impl<'a> Comparison<'a> {
             return Ok(());
         }
 
-        let Some(mut draft) = self.draft_mark(&log.partition, log.cursor) else { return Ok(()) };
+        let Some(mut draft) = self.marks.draft(&log.partition, log.cursor) else { return Ok(()) };
         draft.apply_survey(log, mark_before_survey)?;
-        self.apply_ranges(&log.partition, &mut draft);
+        let stored_until = self.catch_up_with_subscriber(&log.partition, draft);
 
         if is_subscription_missing(log) {
-            self.decision.create_at.push((log.clone(), draft.mark.stored_until));
+            self.decision.create_at.push((log.clone(), stored_until));
         }
-
-        self.add_to_revision(&log.partition, draft);
         Ok(())
     }
 
-    /// Decides for a partition for which the survey has only ranges.
-    fn add_partition_without_log(&mut self, partition: &'a str) {
-        let Some(mut draft) = self.draft_mark(partition, Cursor::Unknown) else { return };
-
-        self.apply_ranges(partition, &mut draft);
-        self.add_to_revision(partition, draft);
-    }
-
-    /// Decides for a partition of a batch that is about to be stored.
-    fn add_partition_of_batch(&mut self, partition: &'a str) -> Result<(), StaleSurvey> {
-        // The subscription may have moved since the last survey, so its place is unknown.
-        let Some(mut draft) = self.draft_mark(partition, Cursor::Unknown) else { return Ok(()) };
-
-        if self.may_be_from_other_log(partition, &draft.mark) {
-            return Err(StaleSurvey);
-        }
-
-        self.apply_ranges(partition, &mut draft);
-        self.add_to_revision(partition, draft);
-        Ok(())
-    }
-
-    /// Moves a mark past the deleted messages, and on to where the subscriber continues. If the database may have lost
+    /// Moves a mark past the deleted messages, and on to where the subscriber resumes. If the database may have lost
     /// the messages in between, has the subscriber rewind to the mark instead.
-    fn apply_ranges(&mut self, partition: &str, draft: &mut MarkDraft<'_>) {
-        for deletion in self.input.ranges.deletions_in(partition) {
+    ///
+    /// Adds the result to the decision, and returns the mark's final position.
+    fn catch_up_with_subscriber(&mut self, partition: &str, mut draft: MarkDraft<'_>) -> Position {
+        for deletion in self.input.pending.deletions_in(partition) {
             draft.apply_deletion(deletion);
         }
 
-        let Some(span) = self.input.ranges.empty_span_in(partition) else { return };
-        if draft.must_rewind(span) {
-            self.decision.rewind_to.push((partition.to_owned(), draft.mark.stored_until));
-        } else {
-            draft.apply_empty_span(span);
+        if let Some(resume_span) = self.input.pending.resume_span_in(partition) {
+            if draft.must_rewind(resume_span) {
+                self.decision.rewind_to.push((partition.to_owned(), draft.mark.stored_until));
+            } else {
+                draft.resume_after(resume_span);
+            }
         }
+
+        let stored_until = draft.mark.stored_until;
+        self.marks.add_changes(draft, &mut self.decision.revision);
+        stored_until
     }
 
     /// Whether the subscription has no mark in any partition, and will be created at the beginning of a log that has
     /// messages.
     fn is_new_with_backlog(&self, log: &Log) -> bool {
-        let has_never_stored = self.furthest_marks.is_empty();
+        let has_never_stored = self.marks.is_empty();
         // The cursor of a missing subscription is where its configuration would have it start.
         let would_start_at_beginning = log.cursor == Cursor::Missing(log.start);
         let has_messages = log.start < log.end;
@@ -191,72 +141,21 @@ impl<'a> Comparison<'a> {
         has_never_stored && would_start_at_beginning && has_messages
     }
 
-    /// Whether a batch may come from another log than the partition's mark is for. A log gets a new *identity* when
-    /// its stream or topic is recreated, and surveys read that.
-    fn may_be_from_other_log(&self, partition: &str, mark: &Mark) -> bool {
-        if !self.input.has_surveyed {
-            // Any stored identity has yet to be compared with the broker's.
-            return self.furthest_marks.values().any(|stored| log_identity(stored).is_some());
+    /// Whether a batch may come from another log than the partition's `mark` is for. A log gets a new *identity* when
+    /// its stream or topic is recreated, and only a survey can settle that.
+    fn batch_needs_new_survey(&self, partition: &str, mark: &Mark) -> bool {
+        let broker = self.input.broker;
+
+        // No survey has compared the stored identities with the broker's yet. The logs of one topic have the same
+        // identity, so the marks of the other partitions count too.
+        if !broker.is_known {
+            return self.marks.has_any_log_identity();
         }
 
-        if let Some(surveyed) = self.input.logs.get(partition) {
-            return is_for_other_log(mark, surveyed);
-        }
-
-        // The last survey has not seen this partition. A new one can identify its log, if the broker has identities.
-        self.broker_reports_identities()
-    }
-
-    fn broker_reports_identities(&self) -> bool {
-        self.input.logs.values().any(|log| log.identity.is_some())
-    }
-
-    /// Returns a changeable copy of the partition's stored mark, or else its first mark. `cursor` is the subscription's
-    /// place in the partition. Returns `None` if there is no mark, and nothing shows where the first one belongs.
-    fn draft_mark(&self, partition: &'a str, cursor: Cursor) -> Option<MarkDraft<'a>> {
-        match self.furthest_marks.get(partition) {
-            Some(&stored) => {
-                // The mark may have been stored under a former name of the subscription.
-                let mark = Mark { subscription: self.input.names.own.clone(), ..stored.clone() };
-                Some(MarkDraft::new(mark, self.conditions))
-            }
-            None => self.first_mark(partition, cursor),
-        }
-    }
-
-    fn first_mark(&self, partition: &'a str, cursor: Cursor) -> Option<MarkDraft<'a>> {
-        let unmarked = UnmarkedPartition {
-            partition,
-            subscription: &self.input.names.own,
-            furthest_marks: &self.furthest_marks,
-            logs: self.input.logs,
-            ranges: self.input.ranges,
-            is_upgrading: self.input.is_upgrading,
-            conditions: self.conditions,
-        };
-        unmarked.first_mark(cursor)
-    }
-
-    /// Adds a draft's jumps to what is written to the database, and its mark if that has changed.
-    fn add_to_revision(&mut self, partition: &str, draft: MarkDraft<'_>) {
-        let MarkDraft { mark, jumps, was_reset, .. } = draft;
-        let revision = &mut self.decision.revision;
-
-        // If the log was recreated or truncated, the marks under the subscription's former names must be reset too.
-        // They are positions in the old log, and one of them could otherwise count as the furthest.
-        if was_reset {
-            for former in lineage::marks_under_all_names(self.input.names, self.input.all_marks, self.input.logs) {
-                if former.partition == partition && former.subscription != mark.subscription {
-                    revision.marks.push(Mark { subscription: former.subscription.clone(), ..mark.clone() });
-                }
-            }
-        }
-
-        revision.jumps.extend(jumps);
-
-        let has_changed = self.furthest_marks.get(partition).copied() != Some(&mark);
-        if has_changed {
-            revision.marks.push(mark);
+        match broker.logs.get(partition) {
+            Some(surveyed) => is_for_other_log(mark, surveyed),
+            // The last survey has not seen this partition. Another survey helps only if the broker has identities.
+            None => broker.has_log_identities(),
         }
     }
 }

@@ -93,7 +93,7 @@ fn body_beyond_the_limits_is_refused() {
 fn tombstone_is_skipped_or_stays_null() {
     let tombstone = || keyed(b"7", &[(NULL_BODY_HEADER, "true")], "");
     let skipping = mapped("plain", r#"{"skip_tombstones": true}"#);
-    assert_eq!(skipping.decode(tombstone(), |_| Vec::new()), None);
+    assert_eq!(skipping.decode(Delivery::Undecodable(tombstone()), &|_| Vec::new()), None);
     assert!(decode(&skipping, keyed(b"7", &[], "")).is_err());
     assert!(decode(&decoder("plain", None), tombstone()).unwrap_err().contains("skip_tombstones"));
     let event = decode(&mapped("plain", r#"{"payload": {"path": ["data"]}}"#), tombstone()).unwrap();
@@ -115,7 +115,7 @@ fn cloudevent_survives_binary_keys_binary_headers_and_a_named_zone() {
     assert_eq!(["count", "size", "app:version"].map(|name| event.header(name).unwrap()), ["0x00000001", "0x00c8", "2"]);
     assert_eq!(event.created_at, parse_rfc3339("2024-02-29T23:59:59Z"));
     let with_function = decoder("cloudevents", Some(std::sync::Arc::new(|_: &Undecodable| Ok(None))));
-    assert_eq!(with_function.decode(message, |_| Vec::new()), None);
+    assert_eq!(with_function.decode(Delivery::Undecodable(message), &|_| Vec::new()), None);
 }
 
 #[test]
@@ -173,7 +173,7 @@ fn binary_key_is_ignored_until_the_queue_has_switched() {
         (r#","subject":"line-1""#, true, "0x0007"),
     ] {
         let message = keyed(&[0, 7], &[], format!(r#"{{{START},"type":"paid"{rest}}}"#));
-        let decoded = decoder("cloudevents", None).decode(message, |_| Vec::new()).unwrap();
+        let decoded = decoder("cloudevents", None).decode(Delivery::Undecodable(message), &|_| Vec::new()).unwrap();
         let delivery = decoded.into_delivery(SwitchedKeys { text: true, binary });
         assert!(matches!(delivery, Delivery::Event(event) if event.aggregate_id == expected), "{expected}");
     }

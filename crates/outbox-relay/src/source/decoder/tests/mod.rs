@@ -25,7 +25,7 @@ fn decode(decoder: &Decoder, message: Undecodable) -> Result<Received, String> {
         "created" => vec!["invoice", "order"],
         _ => Vec::new(),
     };
-    match decoder.decode(message.clone(), handlers).unwrap().delivery {
+    match decoder.decode(Delivery::Undecodable(message.clone()), &handlers).unwrap().delivery {
         Delivery::Event(event) => Ok(event),
         Delivery::Undecodable(kept) => {
             assert_eq!((kept.headers, kept.body), (message.headers, message.body));
@@ -126,7 +126,7 @@ fn mapping_identifies_equal_bodies_by_position_and_keeps_what_it_cannot_map() {
     assert_ne!(at("1", "a").unwrap(), at("2", "a").unwrap());
     assert!(at("1", "panic").unwrap_err().contains("panicked") && at("1", "").unwrap_err().contains("aggregate_id"));
     assert!(decode(&decoder, raw(&[], "a")).unwrap_err().contains("no topic"));
-    assert_eq!(decoder.decode(raw(&[], "skip"), |_| Vec::new()), None);
+    assert_eq!(decoder.decode(Delivery::Undecodable(raw(&[], "skip")), &|_| Vec::new()), None);
 }
 
 #[test]

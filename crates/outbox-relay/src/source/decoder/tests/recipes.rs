@@ -126,7 +126,7 @@ fn mapping_unwraps_what_the_route_of_its_recipe_has_wrapped() {
         let original = published(heading);
         // A subscriber such as that of `memory:` keeps no original.
         let read = Format::Plain.read(original.headers.clone(), original.body.clone(), "").unwrap();
-        assert!(decoder.mapping_reads_own_messages(), "{heading} does not map the relay's own messages");
+        assert!(decoder.own_messages().are_read_by_mapping(), "{heading} does not map the relay's own messages");
         let rebuilt = own::rebuild_message(read);
 
         for message in [original, rebuilt] {

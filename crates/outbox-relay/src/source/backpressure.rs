@@ -1,0 +1,78 @@
+//! Holds back receiving while the *local queue*, the table in which received events wait for their handlers, is full.
+//!
+//! Counting the queue takes a query, so `Room` estimates its free places in between.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use super::database::DatabaseError;
+use super::endpoints::Endpoints;
+use super::error::IntakeError;
+use super::room::Room;
+
+/// How often a full queue is counted again.
+const FULL_INTERVAL: Duration = Duration::from_millis(250);
+
+/// A queue that has had no room for this long is reported as a problem. Shorter waits are ordinary backpressure.
+const FULL_TOO_LONG: Duration = Duration::from_secs(30);
+
+/// One wait for room in the local queue.
+pub(super) struct RoomWait {
+    started: Instant,
+}
+
+impl RoomWait {
+    pub(super) fn start() -> Self {
+        Self { started: Instant::now() }
+    }
+
+    /// Updates `room`, which is used up. Fails if there still is none, and this wait has lasted too long.
+    pub(super) async fn look_for_room(&self, room: &mut Room, endpoints: &mut Endpoints) -> Result<(), IntakeError> {
+        recount_and_pause(room, endpoints).await?;
+
+        if room.is_used_up() && self.started.elapsed() > FULL_TOO_LONG {
+            endpoints.health.is_full.store(true, Relaxed);
+            release_prefetched_messages(room, endpoints).await;
+            return Err(IntakeError::QueueFull { limit: room.limit() });
+        }
+        Ok(())
+    }
+
+    /// Ends the wait, because there is room.
+    pub(super) fn finish(self, endpoints: &Endpoints) {
+        endpoints.health.is_full.store(false, Relaxed);
+    }
+}
+
+/// Counts the queue, and then pauses if it is full or nearly full.
+///
+/// Without the pause, a nearly full queue would be counted again after every few events. Handlers only free more places
+/// meanwhile, so the count is still safe to use afterwards.
+async fn recount_and_pause(room: &mut Room, endpoints: &mut Endpoints) -> Result<(), DatabaseError> {
+    let started = Instant::now();
+    match endpoints.database.count_queued(room.limit()).await {
+        Ok(queued) => {
+            endpoints.on_database_success();
+            room.record_count(queued);
+        }
+        Err(error) => {
+            endpoints.on_database_failure(started).await;
+            return Err(error);
+        }
+    }
+
+    if room.is_nearly_used_up() {
+        sleep(FULL_INTERVAL).await;
+    }
+    Ok(())
+}
+
+/// Returns prefetched messages to the broker, because holding them for long could reorder them.
+async fn release_prefetched_messages(room: &mut Room, endpoints: &mut Endpoints) {
+    let has_released = endpoints.subscriber.release().await;
+    if has_released {
+        room.record_release();
+    }
+}

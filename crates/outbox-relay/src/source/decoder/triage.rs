@@ -1,0 +1,50 @@
+//! Decides whether an event that the subscriber has already decoded is kept.
+//!
+//! A subscriber decodes only the relay's *own* messages, which an outbox relay has published. It delivers:
+//!
+//! - `Delivery::Event`: the event of an own message.
+//! - `Delivery::Undecodable` with an attached event: an own message, if the subscriber was asked to keep the originals.
+//! - `Delivery::Undecodable` without one: any other message.
+//!
+//! The user's *mapping* says where a message has each field of an event. `OwnMessages` lists how it can apply to own
+//! messages.
+
+use outbox_core::Delivery;
+
+use super::decoded::Decoded;
+use super::message::RawMessage;
+use super::own::{self, OwnMessages};
+use super::settings::Settings;
+
+/// What is left to do for a delivery.
+pub(super) enum Triage {
+    /// Nothing, because the subscriber's event is kept.
+    Done(Decoded),
+    /// The message must be read.
+    Unread(RawMessage),
+}
+
+/// Keeps the subscriber's event, unless there is none or the mapping must build it. Without `settings`, there is no
+/// mapping.
+pub(super) fn triage(delivery: Delivery, settings: Option<&Settings>) -> Triage {
+    let mapping_reads_own_messages = settings.is_some_and(|settings| settings.own_messages.are_read_by_mapping());
+
+    let mut message = match delivery {
+        Delivery::Undecodable(message) => message,
+        // This subscriber cannot keep the originals, so the mapping gets a lookalike, with the event attached.
+        Delivery::Event(event) if mapping_reads_own_messages => own::rebuild_message(event),
+        Delivery::Event(event) => return Triage::Done(own::keep(event)),
+    };
+
+    let Some(event) = message.event.take() else { return Triage::Unread(message) };
+    let Some(settings) = settings else { return Triage::Done(own::keep(*event)) };
+
+    match &settings.own_messages {
+        OwnMessages::Keep => Triage::Done(own::keep(*event)),
+        OwnMessages::KeepWithMappedId(id_field) => match settings.unpack(message) {
+            Ok(unpacked) => Triage::Done(own::keep_with_mapped_id(*event, id_field, &unpacked)),
+            Err(_) => Triage::Done(own::keep(*event)),
+        },
+        OwnMessages::Remap => Triage::Unread(message),
+    }
+}

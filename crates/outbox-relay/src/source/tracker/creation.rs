@@ -1,0 +1,48 @@
+//! Decides what the next receive call does if the subscription does not exist at the broker. No I/O.
+//!
+//! A subscription that was deleted must be created again where the consumer has stopped. That takes two steps: a
+//! *survey* reads the partitions' bounds from the broker, and a *checkpoint* compares them with the stored positions.
+//!
+//! | After | The next receive call |
+//! |---|---|
+//! | The process has started | Fails (`Deferred`) |
+//! | A survey that reports bounds | Fails (`Deferred`) |
+//! | A checkpoint that has chosen positions | Creates the subscription there (`At`). The call after it fails again |
+//! | A survey without bounds, or a checkpoint without a table of positions | Creates it as configured (`Configured`) |
+
+use outbox_core::{Log, Position, Start};
+
+/// Whether and where a missing subscription may be created now.
+#[derive(Debug)]
+pub(super) struct Creation(Start);
+
+impl Creation {
+    pub(super) const fn new() -> Self {
+        Self(Start::Deferred)
+    }
+
+    /// `reported_logs` has the bounds of each partition. Any positions that were chosen before are now out of date.
+    pub(super) fn on_survey(&mut self, reported_logs: &[Log]) {
+        self.0 = if reported_logs.is_empty() { Start::Configured } else { Start::Deferred };
+    }
+
+    /// `create_at` is empty if the subscription exists.
+    pub(super) fn on_checkpoint(&mut self, create_at: Vec<(Log, Position)>) {
+        if !create_at.is_empty() {
+            self.0 = Start::At(create_at);
+        }
+    }
+
+    pub(super) fn on_table_unusable(&mut self) {
+        self.0 = Start::Configured;
+    }
+
+    pub(super) const fn has_chosen_positions(&self) -> bool {
+        matches!(self.0, Start::At(_))
+    }
+
+    /// Returns the instruction for one receive call. Chosen positions go out of date, so they are used only once.
+    pub(super) fn take_start(&mut self) -> Start {
+        if self.has_chosen_positions() { std::mem::replace(&mut self.0, Start::Deferred) } else { self.0.clone() }
+    }
+}

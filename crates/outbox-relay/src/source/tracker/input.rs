@@ -1,0 +1,20 @@
+//! Everything from which a checkpoint decides how a subscription's stored positions, its *marks*, must change.
+
+use outbox_pg::inbox::Marks;
+
+use super::lineage::SubscriptionNames;
+use super::report::{BrokerState, PendingRanges};
+
+/// What the database holds, and what the subscriber has reported.
+#[derive(Debug)]
+pub(super) struct Input<'a> {
+    /// The marks of all the consumer's subscriptions, as they are now.
+    pub(super) all_marks: &'a Marks,
+    /// The subscription's name, and those of the consumer's other subscriptions.
+    pub(super) names: &'a SubscriptionNames,
+    pub(super) broker: &'a BrokerState,
+    /// What the broker has deleted, and where the subscriber continues.
+    pub(super) pending: &'a PendingRanges,
+    /// Whether an earlier release, which stores messages without moving the marks, has run recently.
+    pub(super) is_upgrading: bool,
+}

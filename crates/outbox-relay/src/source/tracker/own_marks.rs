@@ -1,0 +1,103 @@
+//! Hands out changeable copies of one subscription's marks, and collects the changes for the database. No I/O.
+//!
+//! A *mark* is the position in a partition up to which the database has stored the messages. It is kept under the
+//! subscription's name. A renamed subscription therefore has several marks in a partition, and the furthest one counts.
+
+use std::collections::BTreeMap;
+
+use outbox_core::Cursor;
+use outbox_pg::inbox::{Mark, Revision};
+
+use super::first_mark::UnmarkedPartition;
+use super::input::Input;
+use super::lineage;
+use super::log_change::log_identity;
+use super::partition::{Conditions, MarkDraft};
+
+/// The marks of one subscription, as a checkpoint has read them.
+pub(super) struct OwnMarks<'a> {
+    input: &'a Input<'a>,
+    /// By partition.
+    furthest_marks: BTreeMap<&'a str, &'a Mark>,
+    conditions: Conditions<'a>,
+}
+
+impl<'a> OwnMarks<'a> {
+    pub(super) fn new(input: &'a Input<'a>) -> Self {
+        let furthest_marks = lineage::furthest_marks(input.names, input.all_marks, &input.broker.logs);
+
+        let conditions = Conditions {
+            current_server: &input.all_marks.server,
+            stores_log_identities: input.all_marks.stores_logs,
+            // A broker that drops acknowledged messages moves the subscription without moving the marks. So does an
+            // earlier release of this software.
+            expects_subscription_ahead: input.broker.drops_acknowledged || input.is_upgrading,
+        };
+
+        Self { input, furthest_marks, conditions }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.furthest_marks.is_empty()
+    }
+
+    /// Whether any mark says which stream or topic it is a position in.
+    pub(super) fn has_any_log_identity(&self) -> bool {
+        self.furthest_marks.values().any(|mark| log_identity(mark).is_some())
+    }
+
+    /// Returns a changeable copy of the partition's stored mark, or else its first mark. `cursor` is the subscription's
+    /// place in the partition. Returns `None` if there is no mark, and nothing shows where the first one belongs.
+    pub(super) fn draft(&self, partition: &'a str, cursor: Cursor) -> Option<MarkDraft<'a>> {
+        match self.furthest_marks.get(partition) {
+            Some(&stored) => {
+                // The mark may have been stored under a former name of the subscription.
+                let mark = Mark { subscription: self.input.names.own.clone(), ..stored.clone() };
+                Some(MarkDraft::new(mark, self.conditions))
+            }
+            None => self.first_mark(partition, cursor),
+        }
+    }
+
+    fn first_mark(&self, partition: &'a str, cursor: Cursor) -> Option<MarkDraft<'a>> {
+        let unmarked = UnmarkedPartition {
+            partition,
+            subscription: &self.input.names.own,
+            furthest_marks: &self.furthest_marks,
+            logs: &self.input.broker.logs,
+            ranges: self.input.pending,
+            is_upgrading: self.input.is_upgrading,
+            conditions: self.conditions,
+        };
+        unmarked.first_mark(cursor)
+    }
+
+    /// Adds a draft's changes to `revision`, which is what the checkpoint writes to the database.
+    pub(super) fn add_changes(&self, draft: MarkDraft<'_>, revision: &mut Revision) {
+        let MarkDraft { mark, jumps, was_reset, .. } = draft;
+
+        // If the stream or topic was recreated or truncated, the marks under the former names must be reset too. They
+        // are positions in the old one, and one of them could otherwise count as the furthest.
+        if was_reset {
+            for former in self.marks_under_former_names(&mark.partition) {
+                revision.marks.push(Mark { subscription: former.subscription.clone(), ..mark.clone() });
+            }
+        }
+
+        // The jumps are the ranges that the mark has passed although their messages were not stored.
+        revision.jumps.extend(jumps);
+
+        let stored = self.furthest_marks.get(mark.partition.as_str()).copied();
+        if stored != Some(&mark) {
+            revision.marks.push(mark);
+        }
+    }
+
+    fn marks_under_former_names(&self, partition: &str) -> Vec<&'a Mark> {
+        let Input { names, all_marks, broker, .. } = self.input;
+
+        let mut marks = lineage::marks_under_all_names(names, all_marks, &broker.logs);
+        marks.retain(|mark| mark.partition == partition && mark.subscription != names.own);
+        marks
+    }
+}

@@ -1,0 +1,48 @@
+//! The result of a *checkpoint*, the transaction that compares the stored positions (*marks*) with the broker's.
+
+use outbox_core::Position;
+use outbox_pg::inbox::{Jump, Marks, Revision};
+
+use super::partition::StaleSurvey;
+use super::rule::Decision;
+
+/// What a checkpoint is about to write. The tracker adopts it only once the transaction has committed.
+#[derive(Debug)]
+pub(in crate::source) struct Proposal {
+    pub(super) marks_as_read: Marks,
+    /// If what is known about the broker is out of date, the checkpoint commits without changing anything.
+    pub(super) decision: Result<Decision, StaleSurvey>,
+}
+
+impl Proposal {
+    /// Returns the marks and jumps to write.
+    pub(in crate::source) fn revision(&self) -> Revision {
+        match &self.decision {
+            Ok(decision) => decision.revision.clone(),
+            Err(StaleSurvey) => Revision::default(),
+        }
+    }
+
+    /// Returns the ranges that the marks jump over although their messages were not stored. Operators see them as gaps.
+    pub(in crate::source) fn jumps(&self) -> &[Jump] {
+        match &self.decision {
+            Ok(decision) => &decision.revision.jumps,
+            Err(StaleSurvey) => &[],
+        }
+    }
+
+    /// Whether the table of marks has been migrated to say which stream or topic each mark is a position in.
+    pub(in crate::source) const fn stores_log_identities(&self) -> bool {
+        self.marks_as_read.stores_logs
+    }
+}
+
+/// What the caller does after a checkpoint.
+#[derive(Debug, PartialEq, Eq)]
+pub(in crate::source) enum AfterCheckpoint {
+    Continue,
+    /// Discard any batch, and receive these partitions again from these positions.
+    Rewind(Vec<(String, Position)>),
+    /// Discard any batch and survey the broker again, because the last survey is out of date.
+    StaleSurvey,
+}
