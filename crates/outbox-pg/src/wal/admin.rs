@@ -17,7 +17,7 @@ use sqlx::PgConnection;
 use tokio::time::sleep;
 
 use super::checks::{self, Purpose};
-use super::cleanup::{self, ProblemScope, Role};
+use super::cleanup::{self, Caller, Role};
 use super::config::{CaptureConfig, TableMapping};
 use super::debezium::{self, DebeziumOutput};
 use super::diagnosis::Diagnosis;
@@ -29,7 +29,7 @@ use super::position::Lsn;
 use super::resume::{self, DataLoss};
 use super::source::WalSender;
 use super::start::{InitProgress, Start};
-use super::state::{CaptureState, Observed, Stored, begin_with_row_locked};
+use super::state::{CaptureState, NO_WAL_SENDER, Observed, Stored, begin_with_row_locked};
 use super::status::CaptureStatus;
 use crate::admin::check::{Finding, Severity};
 use crate::admin::operator::Operator;
@@ -132,14 +132,14 @@ impl CaptureAdmin {
             problems.push(error);
         }
 
-        let scope = ProblemScope { role: Role::Relay, is_capture_running: observed.slot_is_active() };
-        problems.extend(cleanup::find_problems(conn, &self.schema, &self.config, scope).await?);
+        let caller = Caller { role: Role::Relay, is_capture_running: observed.slot_is_active() };
+        problems.extend(cleanup::find_problems(conn, &self.schema, &self.config, caller).await?);
         Ok(problems)
     }
 
     fn require_ready_to_stream(&self, observed: &Observed, wal_sender: &WalSender) -> Result<()> {
         observed.require_same_server(wal_sender)?;
-        observed.require_no_gap_for(wal_sender)?;
+        observed.require_no_gap(Some(wal_sender))?;
         observed.stored.require_on_and_matching(&self.config)?;
 
         match observed.standby_stall() {
@@ -209,7 +209,7 @@ impl CaptureAdmin {
         // Use the insert position rather than the flush position, to include asynchronous commits.
         let target = observed.insert_lsn;
         loop {
-            observed.require_no_gap()?;
+            observed.require_no_gap(NO_WAL_SENDER)?;
             observed.stored.require_on()?;
             if observed.stored.position.lsn >= target {
                 return Ok(());

@@ -2,11 +2,15 @@
 //!
 //! Once a second, the task reads the state that is stored in the database and that of the slot. It then acts on the
 //! [`Situation`]: it waits for an operator, watches the relay that holds the slot, or acquires the slot and streams.
-//! While it streams, a `Reader` decodes the WAL into batches and a `Writer` stores them. The *WAL sender* is the server
-//! process behind the task's replication connection, and tells which server that leads to.
+//! While it streams, a `Reader` decodes the WAL into batches and a `Writer` stores them.
 //!
-//! If the task finds a *gap*, a part of the WAL whose events may be missing, it stores the gap. That halts every relay
-//! until an operator accepts it. Any other error closes the connections, and the task starts over.
+//! Terms:
+//! - The *WAL sender* is the server process behind the task's replication connection. It identifies the server that
+//!   this connection has reached.
+//! - A *gap* is a part of the WAL whose events may be missing. Any relay can *detect* one in the current state. It is
+//!   then *stored* in the database, where it keeps every relay from streaming until an operator accepts it.
+//! - Capture is *halted* while it needs an operator: for a gap, or to fix the configuration or privileges. A halt is
+//!   only a report in [`CaptureHealth`]. The task keeps trying, and so resumes once the cause is fixed.
 //!
 //! Several futures here are large, and are boxed so that they do not enlarge the future of their caller.
 
@@ -20,16 +24,16 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use super::checks::{self, Purpose};
-use super::cleanup::{self, ProblemScope, Role};
+use super::cleanup::{self, Caller, Role};
 use super::config::CaptureConfig;
 use super::decoder::ColumnsRequired;
 use super::endpoints::Endpoints;
 use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, with_timeout};
-use super::health::CaptureHealth;
+use super::health::{CaptureHealth, StreamStatus};
 use super::position::{Checkpoint, Position};
 use super::probe::is_decoding_error;
 use super::source::{ReplicationSession, SlotSnapshot, StartOutcome, WalSender};
-use super::state::{CaptureState, Observed, Stored, begin_with_row_locked};
+use super::state::{CaptureState, NO_WAL_SENDER, Observed, Stored, begin_with_row_locked};
 use super::stream::Reader;
 use super::writer::Writer;
 use crate::admin::check::Finding;
@@ -40,9 +44,9 @@ use crate::db::schema::SchemaName;
 /// How often a relay that is not streaming checks the slot, and how long it waits before reconnecting.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The delay after an error that needs an operator, such as a wrong configuration. It is longer than [`POLL_INTERVAL`],
-/// so that a relay with a working configuration acquires the slot first.
-const NEEDS_OPERATOR_DELAY: Duration = Duration::from_secs(3);
+/// The delay after a `Refused` error, such as a wrong configuration. It is longer than [`POLL_INTERVAL`], so that a
+/// relay with a working configuration acquires the slot first.
+const REFUSED_DELAY: Duration = Duration::from_secs(3);
 
 /// How often a relay checks that the holder of the slot can delete copied rows from their tables.
 const CLEANUP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -96,13 +100,21 @@ impl Capture {
     pub async fn run(mut self) -> Infallible {
         loop {
             let Err(error) = Box::pin(self.run_one_connection()).await;
-            let pause = if needs_operator(&error) { NEEDS_OPERATOR_DELAY } else { POLL_INTERVAL };
 
-            if error.kind() == CaptureErrorKind::Unavailable {
-                self.report_outage(error);
-            } else {
-                self.health.record_halt(&error);
-            }
+            let pause = match error.kind() {
+                CaptureErrorKind::Unavailable => {
+                    self.report_outage(error);
+                    POLL_INTERVAL
+                }
+                CaptureErrorKind::Gap => {
+                    self.health.record_halt(&error);
+                    POLL_INTERVAL
+                }
+                CaptureErrorKind::Refused => {
+                    self.health.record_halt(&error);
+                    REFUSED_DELAY
+                }
+            };
             sleep(pause).await;
         }
     }
@@ -155,20 +167,20 @@ impl Capture {
 
     /// Updates this relay's health with the progress of the relay that holds the slot.
     fn record_holder_progress(&self, observed: &Observed) {
-        // During a gap, the position can advance although events are missing. That must not count as healthy.
-        if observed.detects_gap() {
+        // Until a gap is stored, the position can advance although events are missing. That must not count as healthy.
+        if observed.has_detected_gap() {
             return;
         }
 
         self.health.record_progress(observed, self.config.idle_checkpoint);
-        self.health.record_streaming_at(observed.stored.position);
+        self.health.record_any_relay_streaming_at(observed.stored.position);
     }
 
     /// Checks that the relay that holds the slot can delete copied rows from their tables.
     async fn check_holder_cleanup(&self, conn: &mut PgConnection) -> Result<()> {
-        let scope = ProblemScope { role: Role::Relay, is_capture_running: true };
-        let problems = cleanup::find_problems(conn, &self.schema, &self.config, scope).await?;
-        self.health.record_cleanup_problem(problems.first());
+        let caller = Caller { role: Role::Relay, is_capture_running: true };
+        let problems = cleanup::find_problems(conn, &self.schema, &self.config, caller).await?;
+        self.health.set_cleanup_problem(problems.first());
         Ok(())
     }
 
@@ -201,23 +213,22 @@ impl Capture {
         wal_sender: &WalSender,
     ) -> Result<StreamSettings> {
         observed.require_same_server(wal_sender)?;
-        observed.require_no_gap_for(wal_sender)?;
+        observed.require_no_gap(Some(wal_sender))?;
 
         let report =
             checks::run(conn, &self.schema, &self.config, &wal_sender.application_name, Purpose::Stream).await?;
-        let columns_required = if report.lacks_column {
-            // The table lacks a mapped column even now. Older rows may still have it, as before a rename, so the stream
-            // starts. The first row without the column halts it.
-            ColumnsRequired::Always
-        } else {
-            // A row that is already in the WAL may be older than a mapped column, and is allowed to lack it.
-            ColumnsRequired::From(observed.flush_lsn)
-        };
+
+        // Rows that are already in the WAL may be older than a mapped column, so normally they may lack it. If the
+        // table lacks it even now, that leniency would hide a column that is really missing. The stream still starts,
+        // because older rows may have the column, as before a rename.
+        let columns_required =
+            if report.lacks_column { ColumnsRequired::Always } else { ColumnsRequired::From(observed.flush_lsn) };
 
         let warnings = report.require_no_errors()?;
         self.log_new_warnings(warnings);
 
-        // The stored position has been committed, so that commit lies before the current end of the WAL.
+        // `commit_lsn_bound` is an upper bound for the commit of the transaction that stored the position. That
+        // transaction has committed already, so the current end of the WAL will do.
         let start = Checkpoint { position: observed.stored.position, commit_lsn_bound: observed.flush_lsn };
         let bypasses_pooler = self.endpoints.bypasses_pooler(conn).await?;
         Ok(StreamSettings { start, columns_required, bypasses_pooler })
@@ -234,27 +245,24 @@ impl Capture {
         let config = &self.config;
         let health = &self.health;
 
-        // Another relay could have advanced the stored position or the slot before this one acquired the slot, so
-        // verify both again before copying anything.
         let mut writer =
             Writer::new(conn, &self.schema, config, &replication.wal_sender, health, start, bypasses_pooler);
-        writer.run_checks().await?;
+
+        // Another relay could have advanced the stored position or the slot before this one acquired the slot.
+        writer.verify_state_and_setup().await?;
         self.logged_outage = None;
 
-        // Recording the start clears a halt, unless an error has halted capture at this very position. Such a start is
-        // only a retry, and is not worth logging.
-        health.record_streaming_at(start.position);
-        if health.halted().is_none() {
+        let status = health.record_any_relay_streaming_at(start.position);
+        if status != StreamStatus::RetryingAfterHalt {
             tracing::info!(slot = config.slot, position = %start.position.lsn, "capture started");
         }
 
-        // Full batches go to the writer as submissions, and come back empty in receipts.
-        let (submission_tx, submission_rx) = mpsc::channel(1);
-        let (receipt_tx, receipt_rx) = mpsc::channel(1);
+        let (full_batch_tx, full_batch_rx) = mpsc::channel(1);
+        let (empty_batch_tx, empty_batch_rx) = mpsc::channel(1);
         let reader = Reader::new(replication.connection, config, start, columns_required);
         let result = tokio::select! {
-            result = writer.run(submission_rx, &receipt_tx) => result,
-            result = reader.run(&submission_tx, receipt_rx) => {
+            result = writer.run(full_batch_rx, &empty_batch_tx) => result,
+            result = reader.run(&full_batch_tx, empty_batch_rx) => {
                 let Err(error) = result;
                 Err(with_remedy(error))
             }
@@ -262,7 +270,7 @@ impl Capture {
 
         // The next attempt will connect and then probably fail at the same place. Remember that place, so that a
         // successful connection alone does not count as a recovery.
-        if result.as_ref().is_err_and(needs_operator) {
+        if result.as_ref().is_err_and(|error| error.kind() == CaptureErrorKind::Refused) {
             health.record_halt_position(writer.position());
         }
         result
@@ -278,7 +286,7 @@ impl Capture {
     /// Reports that capture is halted by a stored gap, and keeps checking for worse causes. If the slot is lost in the
     /// meantime, the stored reason is updated so that the operator learns of the data loss.
     async fn recheck_stored_gap(&self, conn: &mut PgConnection, observed: &Observed) -> Result<()> {
-        let current_reason = observed.describe_stored_gap();
+        let current_reason = observed.current_gap_reason(NO_WAL_SENDER);
         self.health.record_halt(&CaptureError::gap(&current_reason));
 
         let is_stored_reason_current = observed.stored.gap_reason.as_ref() == Some(&current_reason);
@@ -298,18 +306,19 @@ impl Capture {
         let mut replication = self.endpoints.connect_replication().await?;
         replication.lock_out_slot_changes(&self.schema).await?;
 
-        let state_with_gap = with_timeout(CALL_TIMEOUT, self.store_gap(conn, &replication.wal_sender)).await?;
-        if let Some(observed) = state_with_gap
-            && observed.slot_is_lost()
-        {
-            with_timeout(REPLACE_SLOT_TIMEOUT, self.replace_slot(&mut replication, &observed)).await?;
+        let Some(gap) = with_timeout(CALL_TIMEOUT, self.store_gap(conn, &replication.wal_sender)).await? else {
+            return Ok(());
+        };
+        self.health.record_halt(&CaptureError::gap(&gap.reason));
+
+        if gap.observed.slot_is_lost() {
+            with_timeout(REPLACE_SLOT_TIMEOUT, self.replace_slot(&mut replication, &gap.observed)).await?;
         }
         Ok(())
     }
 
-    /// Locks the `capture_position` row, checks again for a gap and stores it. Returns the state that showed the gap,
-    /// or `None` if there is no gap.
-    async fn store_gap(&self, conn: &mut PgConnection, wal_sender: &WalSender) -> Result<Option<Observed>> {
+    /// Locks the `capture_position` row, checks again for a gap, and stores it if there is one.
+    async fn store_gap(&self, conn: &mut PgConnection, wal_sender: &WalSender) -> Result<Option<StoredGap>> {
         let mut transaction = begin_with_row_locked(conn, &self.schema, CALL_TIMEOUT).await?;
         let observed = Observed::load(&mut transaction, &self.schema).await?;
         observed.require_same_server(wal_sender)?;
@@ -317,22 +326,22 @@ impl Capture {
 
         // If this relay has seen capture running, it knows a time up to which no event is missing.
         let complete_until = self.health.complete_until();
-        let Some(reason) = observed.describe_gap_with_time(wal_sender, complete_until.as_deref()) else {
+        let Some(reason) = observed.describe_gap(Some(wal_sender), complete_until.as_deref()) else {
             transaction.rollback().await?;
             return Ok(None);
         };
 
         // Discard a stored position that does not refer to this server's WAL, as after a restore. Otherwise capture
         // would later resume from it and skip events.
-        let is_valid = observed.stored_position_is_valid(wal_sender);
-        let position = if is_valid { observed.stored.position } else { Position::default() };
+        let position =
+            if observed.stored_position_is_valid(wal_sender) { observed.stored.position } else { Position::default() };
+
         let row =
             Stored { state: CaptureState::Gap, gap_reason: Some(reason.clone()), position, ..observed.stored.clone() };
         row.save(&mut transaction, &self.schema).await?;
         transaction.commit().await?;
 
-        self.health.record_halt(&CaptureError::gap(&reason));
-        Ok(Some(observed))
+        Ok(Some(StoredGap { reason, observed }))
     }
 
     async fn replace_slot(&self, replication: &mut ReplicationSession, observed: &Observed) -> Result<()> {
@@ -388,9 +397,11 @@ struct StreamSettings {
     bypasses_pooler: bool,
 }
 
-/// Whether the error will recur until an operator changes the configuration, the privileges or the database.
-fn needs_operator(error: &CaptureError) -> bool {
-    error.kind() == CaptureErrorKind::Refused
+/// A gap that this relay has just stored.
+struct StoredGap {
+    reason: String,
+    /// The state that showed the gap.
+    observed: Observed,
 }
 
 /// If the server failed to send a row, adds the command that skips the row's transaction to the message.

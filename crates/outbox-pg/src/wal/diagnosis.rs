@@ -14,7 +14,7 @@ use sqlx::PgConnection;
 use tokio::time::sleep;
 
 use super::checks::{self, Purpose};
-use super::cleanup::{self, ProblemScope, Role};
+use super::cleanup::{self, Caller, Role};
 use super::config::CaptureConfig;
 use super::endpoints::Endpoints;
 use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, with_timeout};
@@ -40,7 +40,7 @@ impl Diagnosis<'_> {
     /// Reads the status and, if capture is on, adds the problems that only the configuration or the relays reveal.
     pub(super) async fn run(&self, conn: &mut PgConnection) -> Result<CaptureStatus> {
         let observed = Observed::load(conn, self.schema).await?;
-        let is_on = observed.stored.state == CaptureState::On && !observed.detects_gap();
+        let is_on = observed.stored.state == CaptureState::On && !observed.has_detected_gap();
         if !is_on {
             return Ok(CaptureStatus::of(observed));
         }
@@ -58,8 +58,8 @@ impl Diagnosis<'_> {
             return Ok(status);
         }
 
-        let scope = ProblemScope { role: Role::Unknown, is_capture_running: status.slot_active };
-        status.cleanup_problem = self.cleanup_problem(conn, scope).await?;
+        let caller = Caller { role: Role::Unknown, is_capture_running: status.slot_active };
+        status.cleanup_problem = self.cleanup_problem(conn, caller).await?;
 
         let mut why_stopped = None;
         if !status.slot_active {
@@ -108,8 +108,8 @@ impl Diagnosis<'_> {
         Ok(())
     }
 
-    async fn cleanup_problem(&self, conn: &mut PgConnection, scope: ProblemScope) -> Result<Option<String>> {
-        let problems = cleanup::find_problems(conn, self.schema, self.config, scope).await?;
+    async fn cleanup_problem(&self, conn: &mut PgConnection, caller: Caller) -> Result<Option<String>> {
+        let problems = cleanup::find_problems(conn, self.schema, self.config, caller).await?;
         if problems.is_empty() {
             return Ok(None);
         }

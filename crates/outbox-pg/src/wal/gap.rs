@@ -64,7 +64,7 @@ impl Gap {
 
     /// Prepends this cause to a stored reason if it is more severe. The earlier text is kept, because it says where the
     /// gap began.
-    pub(super) fn added_if_more_severe(self, stored: &str) -> String {
+    pub(super) fn prepend_to_reason_if_more_severe(self, stored: &str) -> String {
         if Some(self) > Self::named_in(stored) {
             format!("{}; before that, {stored}", self.summary())
         } else {
@@ -84,11 +84,11 @@ mod tests {
     #[test]
     fn recorded_reason_for_a_capture_gap_changes_only_if_a_more_severe_gap_occurs() {
         let changed = "the publication or one of its tables changed (position 0/1)";
-        assert_eq!(Gap::PublicationChanged.added_if_more_severe(changed), changed);
-        let lost = Gap::SlotInvalidated.added_if_more_severe(changed);
+        assert_eq!(Gap::PublicationChanged.prepend_to_reason_if_more_severe(changed), changed);
+        let lost = Gap::SlotInvalidated.prepend_to_reason_if_more_severe(changed);
         assert!(lost.starts_with("data loss") && lost.ends_with(changed), "{lost}");
         assert_eq!(Gap::named_in(&lost), Some(Gap::SlotInvalidated));
         // The slot that replaces a lost one is always ahead of the stored position, which must not change the reason.
-        assert_eq!(Gap::SlotAhead.added_if_more_severe(&lost), lost);
+        assert_eq!(Gap::SlotAhead.prepend_to_reason_if_more_severe(&lost), lost);
     }
 }

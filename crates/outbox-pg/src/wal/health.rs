@@ -127,12 +127,12 @@ impl CaptureHealth {
         inner.malformed_events += malformed_events as u64;
     }
 
-    pub(super) fn record_deleted(&self, rows: u64) {
+    pub(super) fn add_deleted_rows(&self, rows: u64) {
         self.lock().deleted_rows += rows;
     }
 
     /// Records whether source clean-up is failing, and logs each change.
-    pub(super) fn record_cleanup_problem(&self, problem: Option<&CaptureError>) {
+    pub(super) fn set_cleanup_problem(&self, problem: Option<&CaptureError>) {
         let previous = std::mem::replace(&mut self.lock().cleanup_problem, problem.cloned());
         if previous.as_ref() == problem {
             return;
@@ -163,11 +163,11 @@ impl CaptureHealth {
 
     /// Records that this relay or another one is streaming from `position`. That ends an outage. It also ends a halt,
     /// unless capture is still at the position where it halted.
-    pub(super) fn record_streaming_at(&self, position: Position) {
+    pub(super) fn record_any_relay_streaming_at(&self, position: Position) -> StreamStatus {
         let mut inner = self.lock();
         inner.outage = None;
         if inner.halt_position == Some(position) {
-            return;
+            return if inner.halt_reason.is_some() { StreamStatus::RetryingAfterHalt } else { StreamStatus::Running };
         }
 
         let was_halted = inner.halt_reason.take().is_some();
@@ -175,11 +175,20 @@ impl CaptureHealth {
         if was_halted {
             tracing::info!("capture resumed");
         }
+        StreamStatus::Running
     }
 
     fn lock(&self) -> MutexGuard<'_, Inner> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Whether a stream counts as working.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum StreamStatus {
+    Running,
+    /// An error has halted capture at the stream's position, and may recur.
+    RetryingAfterHalt,
 }
 
 /// Returns why capture counts as stalled, if it does. `unchanged_for` is how long the stored position has stood still

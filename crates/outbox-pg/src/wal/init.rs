@@ -7,7 +7,7 @@
 
 use super::backfill::Backfill;
 use super::checks::Purpose;
-use super::cleanup::{self, ProblemScope, Role};
+use super::cleanup::{self, Caller, Role};
 use super::error::{CALL_TIMEOUT, CaptureError, Result};
 use super::locked::{Change, Locked};
 use super::position::{Lsn, Position};
@@ -76,8 +76,8 @@ async fn check_setup(locked: &mut Locked<'_>, progress: &mut impl FnMut(InitProg
         progress(InitProgress::Warning(warning));
     }
 
-    let scope = ProblemScope { role: Role::Relay, is_capture_running: false };
-    for problem in cleanup::find_problems(&mut locked.conn, locked.schema, locked.config, scope).await? {
+    let caller = Caller { role: Role::Relay, is_capture_running: false };
+    for problem in cleanup::find_problems(&mut locked.conn, locked.schema, locked.config, caller).await? {
         progress(InitProgress::Warning(Finding { severity: Severity::Warning, text: problem.to_string() }));
     }
     Ok(())

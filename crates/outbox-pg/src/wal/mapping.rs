@@ -102,11 +102,7 @@ impl<'c> RowMapper<'c> {
         }
 
         let values = Values::read(&self.field_readers, row);
-        let id = match values.text(Field::EventId) {
-            Some(id) => Uuid::try_parse(id).unwrap_or_else(|_| self.hash_id(id, &values, row)),
-            // The row will be a defect, but that needs an ID too.
-            None => origin.event_id(),
-        };
+        let id = self.event_id(&values, row, origin);
         let key = self.key_json(row);
         let zone = self.mapping.time_zone.as_deref();
         let created_at = values.text(Field::CreatedAt).map(|time| extract::zoned(time, zone));
@@ -125,11 +121,25 @@ impl<'c> RowMapper<'c> {
             key: key.as_deref().map(|json| RowKey { table: &self.mapping.name, json }),
             ..Event::default()
         };
-        if let Err(reason) = self.complete_and_push(&partial, &values, row, batch) {
-            let input = json_object(&self.mapped_columns, row);
-            batch.push_defect(&partial, input.as_bytes(), &format!("row of {}: {reason}", self.mapping.name));
+
+        let pushed = self.complete_and_push(&partial, &values, row, batch);
+        if let Err(reason) = pushed {
+            self.push_defect(&partial, &reason, row, batch);
         }
         Ok(())
+    }
+
+    fn push_defect(&self, partial: &Event<'_>, reason: &str, row: &[Option<&str>], batch: &mut Batch) {
+        let input = json_object(&self.mapped_columns, row);
+        batch.push_defect(partial, input.as_bytes(), &format!("row of {}: {reason}", self.mapping.name));
+    }
+
+    fn event_id(&self, values: &Values<'_>, row: &[Option<&str>], origin: Origin) -> Uuid {
+        match values.text(Field::EventId) {
+            Some(id) => Uuid::try_parse(id).unwrap_or_else(|_| self.hash_id(id, values, row)),
+            // The row will be a defect, but that needs an ID too.
+            None => origin.event_id(),
+        }
     }
 
     /// Derives an event ID from an ID that is not a UUID, such as the serial number 42.
@@ -138,24 +148,18 @@ impl<'c> RowMapper<'c> {
     /// scope, the table name and the aggregate. A restored table reuses its numbers, so it also includes the salt,
     /// which is usually the creation time.
     fn hash_id(&self, id: &str, values: &Values<'_>, row: &[Option<&str>]) -> Uuid {
-        let aggregate_type = values.text(Field::AggregateType).unwrap_or_default();
-        let aggregate_id = values.text(Field::AggregateId).unwrap_or_default();
-        let salt = self.id_salt_index.and_then(|index| row[index]);
+        const NUL: &[u8] = b"\0";
 
-        // The event IDs of a mapping without a salt must never change, so for those not even the separator is hashed.
-        let salt_separator = if salt.is_some() { "\0" } else { "" };
+        let prefix = self.id_prefix.as_bytes();
+        let aggregate_type = values.text(Field::AggregateType).unwrap_or_default().as_bytes();
+        let aggregate_id = values.text(Field::AggregateId).unwrap_or_default().as_bytes();
+        let id = id.as_bytes();
 
-        hashed_id(&[
-            self.id_prefix.as_bytes(),
-            b"\0",
-            aggregate_type.as_bytes(),
-            b"\0",
-            aggregate_id.as_bytes(),
-            b"\0",
-            id.as_bytes(),
-            salt_separator.as_bytes(),
-            salt.unwrap_or_default().as_bytes(),
-        ])
+        // These inputs must never change, or the event IDs would.
+        match self.id_salt_index.and_then(|index| row[index]) {
+            Some(salt) => hashed_id(&[prefix, NUL, aggregate_type, NUL, aggregate_id, NUL, id, NUL, salt.as_bytes()]),
+            None => hashed_id(&[prefix, NUL, aggregate_type, NUL, aggregate_id, NUL, id]),
+        }
     }
 
     /// Whether the row passes the mapping's filter. A NULL or unreadable value never does.
@@ -163,7 +167,8 @@ impl<'c> RowMapper<'c> {
         let Some(filter) = &self.filter else { return true };
         let Ok(Some(value)) = filter.reader.read(row) else { return false };
 
-        let text = value.into_text_with_full_booleans();
+        // A boolean is compared as `true` or `false`, not as the `t` or `f` that the row holds.
+        let text = value.into_text_with_true_or_false();
         filter.equals.iter().any(|expected| *expected == text)
     }
 
@@ -188,23 +193,13 @@ impl<'c> RowMapper<'c> {
 
         let source_id = values.text(Field::EventId).ok_or("event_id is NULL")?;
         let headers = self.headers_json(partial.id, source_id, values, row)?;
-        let mut event = Event { headers: headers.as_deref(), ..*partial };
+        let payload = Payload::of(values.get(Field::Payload), partial.content_type)?;
 
-        // `events` has a JSON column and a bytes column for the payload. The JSON column is always published as
-        // application/json, so a payload with any other content type must be stored as bytes.
-        let may_be_json = event.content_type.is_none_or(|text| text == "application/json");
-        let decoded;
-        match values.get(Field::Payload).map(|value| (&*value.text, value.type_oid)) {
-            None => event.payload = Some("null"),
-            Some((json, JSON_OID | JSONB_OID)) if may_be_json => event.payload = Some(json),
-            Some((hex, BYTEA_OID)) => {
-                decoded = extract::bytea(hex).ok_or("payload is not in bytea hex format")?;
-                event.payload_bytes = Some(&decoded);
-            }
-            Some((text, _)) if may_be_json && serde_json::from_str::<IgnoredAny>(text).is_ok() => {
-                event.payload = Some(text);
-            }
-            Some((text, _)) => {
+        let mut event = Event { headers: headers.as_deref(), ..*partial };
+        match &payload {
+            Payload::Json(json) => event.payload = Some(json),
+            Payload::Bytes(bytes) => event.payload_bytes = Some(bytes),
+            Payload::Text(text) => {
                 event.payload_bytes = Some(text.as_bytes());
                 event.content_type.get_or_insert("text/plain; charset=utf-8");
             }
@@ -241,7 +236,7 @@ impl<'c> RowMapper<'c> {
         for HeaderReader { name, reader } in &self.header_readers {
             match reader.read(row) {
                 Ok(Some(value)) => {
-                    headers.insert(name.as_str(), value.into_text_with_full_booleans());
+                    headers.insert(name.as_str(), value.into_text_with_true_or_false());
                 }
                 Ok(None) | Err(Unreadable::NoMember) => {}
                 Err(problem) => return Err(format!("header_columns.{name} {problem}")),
@@ -279,6 +274,34 @@ pub(super) enum MissingColumns {
     Refuse,
     /// Reads an optional column as NULL, because the rows may predate it.
     NullIfOptional,
+}
+
+/// A row's payload. An event stores JSON in one column, and the other kinds in a column of bytes.
+enum Payload<'a> {
+    Json(&'a str),
+    Bytes(Vec<u8>),
+    Text(&'a str),
+}
+
+impl<'a> Payload<'a> {
+    fn of(value: Option<&'a Value<'_>>, content_type: Option<&str>) -> std::result::Result<Self, DefectReason> {
+        let Some(value) = value else { return Ok(Self::Json("null")) };
+        let text = &*value.text;
+
+        if value.type_oid == BYTEA_OID {
+            let bytes = extract::bytea(text).ok_or("payload is not in bytea hex format")?;
+            return Ok(Self::Bytes(bytes));
+        }
+
+        // The JSON column is always published as application/json, so it cannot hold any other content type.
+        if content_type.is_some_and(|content_type| content_type != "application/json") {
+            return Ok(Self::Text(text));
+        }
+
+        let is_json =
+            matches!(value.type_oid, JSON_OID | JSONB_OID) || serde_json::from_str::<IgnoredAny>(text).is_ok();
+        Ok(if is_json { Self::Json(text) } else { Self::Text(text) })
+    }
 }
 
 /// A column's name and its index in a row.
@@ -367,7 +390,7 @@ fn require_columns(mapping: &TableMapping, columns: &[Column<'_>], missing: Miss
     };
 
     if missing == MissingColumns::Refuse {
-        mapping.columns().into_iter().try_for_each(require)?;
+        return mapping.columns().into_iter().try_for_each(require);
     }
 
     // Even a row that may lack optional columns needs the following ones.

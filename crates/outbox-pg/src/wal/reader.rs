@@ -71,7 +71,7 @@ impl<'a> Value<'a> {
     }
 
     /// Returns the text, with PostgreSQL's booleans `t` and `f` spelled out as `true` and `false`.
-    pub(super) fn into_text_with_full_booleans(self) -> Cow<'a, str> {
+    pub(super) fn into_text_with_true_or_false(self) -> Cow<'a, str> {
         match (&*self.text, self.type_oid) {
             ("t", BOOL_OID) => Cow::Borrowed("true"),
             ("f", BOOL_OID) => Cow::Borrowed("false"),

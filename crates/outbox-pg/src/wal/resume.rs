@@ -13,7 +13,7 @@ use super::locked::{Change, Locked};
 use super::position::{Lsn, Position};
 use super::probe;
 use super::source::SlotSnapshot;
-use super::state::{CaptureState, Observed, Stored, begin_with_row_locked, not_initialized};
+use super::state::{CaptureState, Observed, Stored, UNKNOWN_TIME, begin_with_row_locked, not_initialized};
 use crate::admin::operator::Operator;
 
 /// Whether capture may resume although events are lost.
@@ -27,7 +27,7 @@ pub(super) enum DataLoss {
 pub(super) async fn accept(locked: &mut Locked<'_>, operator: &Operator, data_loss: DataLoss) -> Result<()> {
     check_setup(locked, data_loss).await?;
 
-    let gap_reason = locked.observed.describe_gap_for(&locked.replication.wal_sender);
+    let gap_reason = locked.observed.describe_gap(Some(&locked.replication.wal_sender), UNKNOWN_TIME);
     if data_loss == DataLoss::Refuse
         && let Some(reason) = &gap_reason
     {
@@ -117,7 +117,7 @@ async fn turn_back_on(locked: &mut Locked<'_>, gap_reason: Option<&str>, operato
 pub(super) async fn skip(locked: &mut Locked<'_>, operator: &Operator) -> Result<Lsn> {
     let Locked { schema, config, observed, replication, conn } = locked;
     let old = &observed.stored;
-    observed.require_no_gap_for(&replication.wal_sender)?;
+    observed.require_no_gap(Some(&replication.wal_sender))?;
     old.require_on_and_matching(config)?;
 
     // A relay that halts inside a transaction has stored the LSN of that transaction's commit. Stream the transaction

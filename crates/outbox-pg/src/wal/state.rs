@@ -29,6 +29,12 @@ use crate::db::{session, statement};
 /// The value that disables a timeout of [`begin_with_row_locked`] or [`begin_sql`].
 pub(super) const NO_TIMEOUT: Duration = Duration::ZERO;
 
+/// The `wal_sender` of a caller without a replication connection.
+pub(super) const NO_WAL_SENDER: Option<&WalSender> = None;
+
+/// The `complete_until` of a caller that does not know when a gap began.
+pub(super) const UNKNOWN_TIME: Option<&str> = None;
+
 /// The state of the `capture_position` row, the replication slot and the publication, read by one statement.
 #[derive(Debug, Deserialize)]
 pub(super) struct Observed {
@@ -143,8 +149,8 @@ impl Observed {
     }
 
     /// Whether the current state shows a gap, whether or not one is stored.
-    pub(super) fn detects_gap(&self) -> bool {
-        self.detect_gap(None).is_some()
+    pub(super) fn has_detected_gap(&self) -> bool {
+        self.detect_gap(NO_WAL_SENDER).is_some()
     }
 
     /// Returns the most severe reason why events may be missing, if any. Capture must check this itself, because the
@@ -165,8 +171,10 @@ impl Observed {
         // A slot that is ahead of the stored position can no longer send the events in between. But slots are not
         // transactional: if another relay holds the slot, it may have advanced both since this query's snapshot, which
         // still shows the old position. So compare them only if the slot is free or held by the caller.
-        let is_free_or_ours =
-            slot.active_pid.is_none() || slot.active_pid == wal_sender.map(|wal_sender| wal_sender.pid);
+        let is_free_or_ours = match slot.active_pid {
+            None => true,
+            Some(holder) => wal_sender.is_some_and(|ours| ours.pid == holder),
+        };
         if is_free_or_ours && slot.confirmed.is_some_and(|confirmed| confirmed > self.stored.position.lsn) {
             return Some(Gap::SlotAhead);
         }
@@ -181,47 +189,25 @@ impl Observed {
     }
 
     /// Returns the text that explains a stored or detected gap, or `None` if there is neither.
-    pub(super) fn describe_gap(&self) -> Option<String> {
-        self.gap_text(None, None)
-    }
-
-    /// Like [`describe_gap`](Self::describe_gap), for a caller with a replication connection.
-    pub(super) fn describe_gap_for(&self, wal_sender: &WalSender) -> Option<String> {
-        self.gap_text(Some(wal_sender), None)
-    }
-
-    /// Like [`describe_gap_for`](Self::describe_gap_for), for a caller that may know when the gap began.
     /// `complete_until` is a server time before which all committed events are known to be copied.
-    pub(super) fn describe_gap_with_time(
-        &self,
-        wal_sender: &WalSender,
-        complete_until: Option<&str>,
-    ) -> Option<String> {
-        self.gap_text(Some(wal_sender), complete_until)
-    }
-
-    /// Like [`describe_gap`](Self::describe_gap), for a caller that knows that a gap is stored.
-    pub(super) fn describe_stored_gap(&self) -> String {
-        self.stored_gap_text(None)
-    }
-
-    fn gap_text(&self, wal_sender: Option<&WalSender>, complete_until: Option<&str>) -> Option<String> {
+    pub(super) fn describe_gap(&self, wal_sender: Option<&WalSender>, complete_until: Option<&str>) -> Option<String> {
         match self.stored.state {
             CaptureState::Off => None,
             CaptureState::On => {
                 let gap = self.detect_gap(wal_sender)?;
                 Some(gap.reason(self.stored.position.lsn, &self.phrase_for_gap_start(complete_until)))
             }
-            CaptureState::Gap => Some(self.stored_gap_text(wal_sender)),
+            CaptureState::Gap => Some(self.current_gap_reason(wal_sender)),
         }
     }
 
-    /// Returns the stored reason, together with any more severe cause that is detected now.
-    fn stored_gap_text(&self, wal_sender: Option<&WalSender>) -> String {
+    /// Returns the reason for a stored gap as it should read now: a cause that is detected now comes first, if it is
+    /// more severe than those that the stored reason names.
+    pub(super) fn current_gap_reason(&self, wal_sender: Option<&WalSender>) -> String {
         let stored_reason = self.stored.gap_reason.as_deref().unwrap_or("no reason recorded");
 
         match self.detect_gap(wal_sender) {
-            Some(gap) => gap.added_if_more_severe(stored_reason),
+            Some(gap) => gap.prepend_to_reason_if_more_severe(stored_reason),
             None => stored_reason.to_owned(),
         }
     }
@@ -237,16 +223,8 @@ impl Observed {
     }
 
     /// Fails if a gap is stored, or if capture is on and one is detected.
-    pub(super) fn require_no_gap(&self) -> Result<()> {
-        match self.describe_gap() {
-            Some(reason) => Err(CaptureError::gap(&reason)),
-            None => Ok(()),
-        }
-    }
-
-    /// Like [`require_no_gap`](Self::require_no_gap), for a caller with a replication connection.
-    pub(super) fn require_no_gap_for(&self, wal_sender: &WalSender) -> Result<()> {
-        match self.describe_gap_for(wal_sender) {
+    pub(super) fn require_no_gap(&self, wal_sender: Option<&WalSender>) -> Result<()> {
+        match self.describe_gap(wal_sender, UNKNOWN_TIME) {
             Some(reason) => Err(CaptureError::gap(&reason)),
             None => Ok(()),
         }
@@ -401,7 +379,7 @@ pub(super) fn not_initialized() -> CaptureError {
     CaptureError::refused("capture is not initialized; run `outbox-relay wal init`")
 }
 
-/// Returns the SQL that begins a write transaction with these timeouts, and returns the transaction's snapshot.
+/// Returns the SQL that begins a write transaction with these timeouts. The SQL also selects the snapshot.
 pub(super) fn begin_sql(statement_timeout: Duration, idle_timeout: Duration) -> String {
     include_str!("sql/begin.sql")
         .replace("{statement_ms}", &statement_timeout.as_millis().to_string())

@@ -5,7 +5,7 @@ use sqlx::{AssertSqlSafe, PgConnection};
 
 use super::error::{CALL_TIMEOUT, CaptureError, with_timeout};
 use super::position::Lsn;
-use super::state::{CaptureState, Observed};
+use super::state::{CaptureState, NO_WAL_SENDER, Observed, UNKNOWN_TIME};
 use crate::db::schema::SchemaName;
 use crate::db::{session, statement};
 
@@ -80,7 +80,7 @@ impl CaptureStatus {
 
         let retained_from = observed.valid_slot().and_then(|slot| slot.restart);
         let safe_bytes = observed.slot.and_then(|slot| slot.safe_bytes);
-        let gap_reason = observed.describe_gap();
+        let gap_reason = observed.describe_gap(NO_WAL_SENDER, UNKNOWN_TIME);
 
         Self {
             state: observed.stored.state,

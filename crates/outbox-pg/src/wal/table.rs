@@ -1,16 +1,12 @@
-//! The mapping of one captured table: its builder methods, its validation, and its form in the configuration file.
+//! The mapping of one table's rows to events: its builder methods, validation and form in the configuration file.
+//!
+//! Two features use a mapping. *Capture* copies the table's rows from the WAL into the outbox. A *cut-over* forwards
+//! them with a trigger instead.
 //!
 //! A *field* is a part of an event, such as its ID or payload. A *source* says where a row holds the field's value.
-//!
-//! | Source | Kept for a field in | Kept for a header in |
-//! |---|---|---|
-//! | A plain column | The struct member of that name, such as `payload` | `header_columns` |
-//! | Anything else: a part of a column's JSON, a constant, a fallback | `sources` | `header_sources` |
-//!
-//! If both places have an entry, the second takes precedence. `source_ref` and `all_headers` apply that rule.
-//!
-//! A mapping also serves a *cut-over*, in which a trigger that `outbox-relay adopt` generates forwards the table's rows
-//! to the outbox, without capture.
+//! Most sources are a plain column, whose name is kept in a member such as `payload`, or in `header_columns`. Those
+//! strings cannot express a part of a column's JSON, a constant or a fallback, so the maps `sources` and
+//! `header_sources` can override them. `source_ref` and `header_refs` resolve these overrides.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -69,7 +65,7 @@ pub struct TableMapping {
     pub unordered: bool,
     /// Selects the rows that become events. Default `None`: all rows.
     pub filter: Option<RowFilter>,
-    /// How long after copying a row capture deletes it from the table, up to 3,650 days. Default `None`: never.
+    /// How long a row stays in the table after it has been copied, up to 3,650 days. Default `None`: forever.
     pub retention: Option<Duration>,
     /// The columns of a unique key, by which rows are deleted after `retention`. Default: the event ID's column.
     pub retention_key: Vec<String>,
@@ -198,24 +194,20 @@ impl TableMapping {
     /// any other source in [`sources`](Self::sources).
     #[must_use]
     pub fn with_source(mut self, field: Field, source: FieldSource) -> Self {
-        let Some(column) = source.plain_column().map(str::to_owned) else {
-            self.sources.insert(field, source);
-            return self;
-        };
-
-        // An earlier entry in `sources` would override the column.
+        // An earlier entry in `sources` would override a struct member.
         self.sources.remove(&field);
-        match field {
-            Field::EventId => self.event_id = column,
-            Field::AggregateType => self.aggregate_type = column,
-            Field::AggregateId => self.aggregate_id = column,
-            Field::EventType => self.event_type = column,
-            Field::Payload => self.payload = column,
-            Field::CreatedAt => self.created_at = Some(column),
-            Field::Headers => self.headers = Some(column),
-            Field::ContentType => self.content_type = Some(column),
-            // These two have no struct member of their own.
-            Field::DueAt | Field::TraceContext => {
+
+        let plain_column = source.plain_column().map(str::to_owned);
+        match (field, plain_column) {
+            (Field::EventId, Some(column)) => self.event_id = column,
+            (Field::AggregateType, Some(column)) => self.aggregate_type = column,
+            (Field::AggregateId, Some(column)) => self.aggregate_id = column,
+            (Field::EventType, Some(column)) => self.event_type = column,
+            (Field::Payload, Some(column)) => self.payload = column,
+            (Field::CreatedAt, Some(column)) => self.created_at = Some(column),
+            (Field::Headers, Some(column)) => self.headers = Some(column),
+            (Field::ContentType, Some(column)) => self.content_type = Some(column),
+            (Field::DueAt | Field::TraceContext, _) | (_, None) => {
                 self.sources.insert(field, source);
             }
         }
@@ -294,10 +286,7 @@ impl TableMapping {
     /// Returns the source from which a field is read, or `None` for an optional field that is not mapped.
     #[must_use]
     pub fn source(&self, field: Field) -> Option<FieldSource> {
-        match self.source_ref(field)? {
-            SourceRef::ColumnName(column) => Some(FieldSource::column(column)),
-            SourceRef::Full(source) => Some(source.clone()),
-        }
+        self.source_ref(field).map(SourceRef::to_source)
     }
 
     /// Validates the mapping without connecting.
@@ -310,13 +299,7 @@ impl TableMapping {
 
     /// Returns the source of each header in `header_columns` and `header_sources`.
     pub(crate) fn all_headers(&self) -> BTreeMap<String, FieldSource> {
-        let mut headers = BTreeMap::new();
-        for (header, column) in &self.header_columns {
-            headers.insert(header.clone(), FieldSource::column(column));
-        }
-
-        headers.extend(self.header_sources.clone());
-        headers
+        self.header_refs().map(|(header, source)| (header.clone(), source.to_source())).collect()
     }
 
     /// Returns the columns of the unique key by which copied rows are deleted after `retention`.
@@ -338,23 +321,18 @@ impl TableMapping {
         }
     }
 
-    /// Returns each column that the mapping uses once, including those of the filter and the key.
+    /// Returns the columns that the mapping uses, including those of the filter and the key, without duplicates.
     pub(crate) fn columns(&self) -> Vec<&str> {
-        let mut columns: Vec<&str> = Vec::new();
-        for field in Field::ALL {
-            match self.source_ref(field) {
-                Some(SourceRef::ColumnName(column)) => columns.push(column),
-                Some(SourceRef::Full(source)) => columns.extend(source.columns()),
-                None => {}
-            }
-        }
+        let field_sources = Field::ALL.into_iter().filter_map(|field| self.source_ref(field));
+        let header_sources = self.header_refs().map(|(_, source)| source);
 
-        for (header, column) in &self.header_columns {
-            if !self.header_sources.contains_key(header) {
-                columns.push(column);
+        let mut columns: Vec<&str> = Vec::new();
+        for source in field_sources.chain(header_sources) {
+            match source {
+                SourceRef::ColumnName(column) => columns.push(column),
+                SourceRef::Full(source) => columns.extend(source.columns()),
             }
         }
-        columns.extend(self.header_sources.values().flat_map(FieldSource::columns));
 
         columns.extend(self.filter.iter().map(|filter| filter.column.as_str()));
         columns.extend(self.id_salt.as_deref());
@@ -377,6 +355,17 @@ impl TableMapping {
             Some(source) => Some(SourceRef::Full(source)),
             None => self.column_name_for(field).map(SourceRef::ColumnName),
         }
+    }
+
+    /// Returns the name and the source of each header, from the two maps that can hold it.
+    fn header_refs(&self) -> impl Iterator<Item = (&String, SourceRef<'_>)> {
+        let not_overridden = self
+            .header_columns
+            .iter()
+            .filter(|(header, _)| !self.header_sources.contains_key(*header))
+            .map(|(header, column)| (header, SourceRef::ColumnName(column)));
+        let overrides = self.header_sources.iter().map(|(header, source)| (header, SourceRef::Full(source)));
+        not_overridden.chain(overrides)
     }
 
     /// Returns the column that applies to a field unless `sources` overrides it.
@@ -469,16 +458,23 @@ impl TableMapping {
     }
 }
 
-/// The source of a field, as it is kept in a [`TableMapping`].
+/// The source of a field or header, as it is kept in a [`TableMapping`].
 #[derive(Clone, Copy)]
 enum SourceRef<'a> {
-    /// The value of a struct member such as `payload`.
+    /// The value of a struct member such as `payload`, or an entry of `header_columns`.
     ColumnName(&'a str),
-    /// An entry of `sources`.
+    /// An entry of `sources` or `header_sources`.
     Full(&'a FieldSource),
 }
 
 impl<'a> SourceRef<'a> {
+    fn to_source(self) -> FieldSource {
+        match self {
+            Self::ColumnName(column) => FieldSource::column(column),
+            Self::Full(source) => source.clone(),
+        }
+    }
+
     /// Returns the column, if the source is a whole column and nothing else.
     fn plain_column(self) -> Option<&'a str> {
         match self {
@@ -531,7 +527,8 @@ struct ConfigEntry {
     due_at: Option<FieldSource>,
     trace_context: Option<FieldSource>,
     /// Holds every kind of source. A `TableMapping` divides them between its `header_columns` and `header_sources`.
-    header_columns: BTreeMap<String, FieldSource>,
+    #[serde(rename = "header_columns")]
+    header_entries: BTreeMap<String, FieldSource>,
     tombstone_on_null: bool,
     tombstone_on_empty: bool,
     unordered: bool,
@@ -585,7 +582,7 @@ impl<'de> Deserialize<'de> for TableMapping {
             }
         }
 
-        for (header, source) in entry.header_columns {
+        for (header, source) in entry.header_entries {
             table = table.with_header_source(header, source);
         }
         Ok(table)

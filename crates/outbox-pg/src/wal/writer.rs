@@ -102,7 +102,7 @@ impl<'a> Writer<'a> {
         receipts: &mpsc::Sender<Receipt>,
     ) -> Result<()> {
         loop {
-            self.run_checks_if_due().await?;
+            self.verify_if_due().await?;
             self.clean_up_if_due().await?;
 
             let wake_at = match self.cleanup.next_due() {
@@ -124,16 +124,16 @@ impl<'a> Writer<'a> {
         }
     }
 
-    async fn run_checks_if_due(&mut self) -> Result<()> {
+    async fn verify_if_due(&mut self) -> Result<()> {
         if Instant::now() < self.next_check {
             return Ok(());
         }
-        self.run_checks().await
+        self.verify_state_and_setup().await
     }
 
     /// Verifies that no other process has moved the stored position, that no events are missing, and that the
     /// configuration is still valid. Also reports the progress to `health`, and schedules the next checks.
-    pub(super) async fn run_checks(&mut self) -> Result<()> {
+    pub(super) async fn verify_state_and_setup(&mut self) -> Result<()> {
         let observed = self.load_verified_state().await?;
         self.health.record_progress(&observed, self.config.idle_checkpoint);
 
@@ -158,7 +158,7 @@ impl<'a> Writer<'a> {
             return Err(superseded());
         }
 
-        observed.require_no_gap_for(self.wal_sender)?;
+        observed.require_no_gap(Some(self.wal_sender))?;
         Ok(observed)
     }
 
@@ -189,7 +189,7 @@ impl<'a> Writer<'a> {
                 Outcome::Committed(checkpoint) => {
                     self.checkpoint = checkpoint;
                     self.health.record_copied(range.len(), batch.count_defects(range));
-                    self.health.record_streaming_at(position);
+                    self.health.record_any_relay_streaming_at(position);
                 }
                 Outcome::EventRejected(error) => parts.halve_or_replace_event(batch, range, &error),
             }
@@ -231,7 +231,7 @@ impl<'a> Writer<'a> {
             }
 
             self.roll_back().await?;
-            self.run_checks_if_due().await?;
+            self.verify_if_due().await?;
             sleep(pause).await;
             pause = (2 * pause).clamp(Duration::from_millis(1), MAX_VISIBILITY_PAUSE);
         }

@@ -88,11 +88,12 @@ impl<'a> Cleanup<'a> {
         let attempt = Attempt::new(self.schema, schedule.table, idle_timeout(self.config));
         match with_timeout(CALL_TIMEOUT, attempt.run(conn, wal_sender)).await? {
             Outcome::Deleted(deleted) => {
-                self.health.record_deleted(deleted.rows);
+                self.health.add_deleted_rows(deleted.rows);
 
-                // A failure to record keys is otherwise cleared only by the next event, which may be far off. If
-                // deleting had failed too, the cause was probably the same (such as a privilege) and is now fixed.
-                if schedule.failure.is_some() {
+                // Once deleting works again, also clear any failure to write records. The cause was probably the same,
+                // such as a privilege, and otherwise only the next event would clear it, which may be far off.
+                let has_deleting_recovered = schedule.failure.is_some();
+                if has_deleting_recovered {
                     self.recorder.forget_failure();
                 }
 
@@ -108,10 +109,10 @@ impl<'a> Cleanup<'a> {
         Ok(())
     }
 
-    /// Publishes the first failure to delete, or else the failure to record, or else that clean-up works.
+    /// Reports whether clean-up is failing. A failure to delete rows takes precedence over one to write records.
     fn update_health(&self) {
         let failure = self.schedules.iter().find_map(|schedule| schedule.failure.as_ref());
-        self.health.record_cleanup_problem(failure.or_else(|| self.recorder.failure()));
+        self.health.set_cleanup_problem(failure.or_else(|| self.recorder.failure()));
     }
 }
 
@@ -143,9 +144,9 @@ impl<'a> Schedule<'a> {
     }
 }
 
-/// The facts that decide which problems [`find_problems`] reports. It always reports a table without a unique key.
+/// What the caller of [`find_problems`] knows.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct ProblemScope {
+pub(super) struct Caller {
     pub(super) role: Role,
     /// Whether a relay holds the slot. Only then is the error that it last saved in the database up to date.
     pub(super) is_capture_running: bool,
@@ -162,23 +163,20 @@ pub(super) enum Role {
 }
 
 /// Returns the reason for each table whose clean-up does not work. Deletes nothing, and fails only if the connection
-/// does.
+/// does. For each table, it reports the first of these:
+///
+/// 1. A problem of the table itself, such as a missing unique key.
+/// 2. A privilege that the caller's role lacks, if that role runs clean-up.
+/// 3. The error that the relay has saved, if capture is running.
 pub(super) async fn find_problems(
     conn: &mut PgConnection,
     schema: &SchemaName,
     config: &CaptureConfig,
-    scope: ProblemScope,
+    caller: Caller,
 ) -> Result<Vec<CaptureError>> {
     let mut problems = Vec::new();
     for table in tables_with_retention(config) {
-        let diagnosis = async {
-            match diagnose_table(conn, schema, table, idle_timeout(config), scope).await {
-                Ok(reason) => Ok(reason),
-                // If the server refuses one of the queries, that refusal is the reason.
-                Err(error) => Ok(Some(recover_from_refusal(conn, error).await?.message)),
-            }
-        };
-
+        let diagnosis = diagnose_table(conn, schema, table, idle_timeout(config), caller);
         if let Some(reason) = with_timeout(CALL_TIMEOUT, diagnosis).await? {
             problems.push(cleanup_error(table, &reason));
         }
@@ -186,25 +184,48 @@ pub(super) async fn find_problems(
     Ok(problems)
 }
 
-/// Returns the reason why clean-up of one table does not work, if there is one within `scope`.
+/// Returns the reason why clean-up of one table does not work, if any.
 async fn diagnose_table(
     conn: &mut PgConnection,
     schema: &SchemaName,
     table: &TableMapping,
     idle_timeout: Duration,
-    scope: ProblemScope,
+    caller: Caller,
+) -> Result<Option<String>> {
+    match query_problem(conn, schema, table, idle_timeout, caller).await {
+        Ok(reason) => Ok(reason),
+        Err(error) => {
+            // If the server refuses one of the queries, that refusal is the reason.
+            let refusal = recover_from_refusal(conn, error).await?;
+            Ok(Some(refusal.message))
+        }
+    }
+}
+
+async fn query_problem(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    table: &TableMapping,
+    idle_timeout: Duration,
+    caller: Caller,
 ) -> sqlx::Result<Option<String>> {
     let mut transaction = begin(conn, idle_timeout).await?;
 
-    let reason = match Target::inspect(&mut transaction, schema, table).await? {
+    let Some(target) = Target::inspect(&mut transaction, schema, table).await? else {
         // The table does not exist, which the setup checks report.
-        None => None,
-        Some(Target { table_problem: Some(reason), .. }) => Some(reason),
-        Some(Target { role_problem: Some(reason), is_relay, .. }) if is_relay || scope.role == Role::Relay => {
-            Some(reason)
-        }
-        Some(target) if scope.is_capture_running => target.saved_failure(&mut transaction).await?,
-        Some(_) => None,
+        transaction.commit().await?;
+        return Ok(None);
+    };
+
+    let role_runs_cleanup = caller.role == Role::Relay || target.is_relay_role;
+    let reason = if target.table_problem.is_some() {
+        target.table_problem
+    } else if role_runs_cleanup && target.role_problem.is_some() {
+        target.role_problem
+    } else if caller.is_capture_running {
+        target.saved_failure(&mut transaction).await?
+    } else {
+        None
     };
 
     transaction.commit().await?;

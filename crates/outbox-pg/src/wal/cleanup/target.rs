@@ -36,7 +36,7 @@ pub(super) struct Target<'a> {
     /// Why the current role cannot clean up the table, such as a missing privilege.
     pub(super) role_problem: Option<String>,
     /// Whether the current role has a relay's privileges, as opposed to an operator's or a reader's.
-    pub(super) is_relay: bool,
+    pub(super) is_relay_role: bool,
     /// Whether the current role may read `capture_copied`.
     can_read_records: bool,
 }
@@ -64,7 +64,7 @@ impl<'a> Target<'a> {
             key_types: row.try_get("types")?,
             table_problem: row.try_get("problem")?,
             role_problem: row.try_get("denial")?,
-            is_relay: row.try_get("is_relay")?,
+            is_relay_role: row.try_get("is_relay")?,
             can_read_records: row.try_get("reads_records")?,
         }))
     }
