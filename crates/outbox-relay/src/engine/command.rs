@@ -1,13 +1,13 @@
 //! Commands from the pipeline's stages to the executor, their responses, and the values that stages pass each other.
 //!
-//! The stages do no I/O. Each issues a [`Command`], and later gets the [`Response`], which hands back the events or the
-//! lane that the command carried. There are four stages:
+//! The stages do no I/O. Each issues a [`Command`], and later gets the [`Response`], which hands back whatever the
+//! command carried. The stages are `lease`, `fetch`, `dispatch` (which publishes) and `completion` (which stores the
+//! outcomes). They use these terms:
 //!
-//! 1. `lease` holds this relay's *buckets*, which are hash partitions of the route's events.
-//! 2. `fetch` reads them into the queue through a *lane*, the store's cursor. It also reloads the events that the queue
-//!    has *spilled*, which means dropped from memory.
-//! 3. `dispatch` publishes the queued events. It isolates an event that may be crashing the relay, by sending it alone.
-//! 4. `completion` *settles* (deletes) acknowledged events, and stores each failure with a *write-back*.
+//! - A *bucket* is a hash partition of the route's events. A relay's *ownership* lists the buckets that it holds.
+//! - The *lane* is the store's cursor over the outbox.
+//! - To *settle* an acknowledged event is to delete its row.
+//! - A *write-back* stores any other outcome, such as a retry or a dead letter.
 
 use std::sync::Arc;
 
@@ -31,12 +31,12 @@ pub(super) enum Command {
     RenewLease { ownership: Arc<Ownership>, condition: Condition },
     /// Adds free buckets to the ownership.
     AcquireBuckets { ownership: Arc<Ownership> },
-    /// Releases all buckets of this part of the relay's ownership. The relay keeps its other buckets.
-    ReleaseBuckets { ownership: Arc<Ownership> },
+    /// Releases the buckets that have been split off the relay's ownership.
+    ReleaseBuckets { released: Arc<Ownership> },
     /// Resets the stored count of how often the owners of these buckets have crashed.
     ResetCrashes { ownership: Arc<Ownership>, buckets: Buckets },
-    /// Reads new events, or spilled ones if `reload` is set.
-    Read { lane: Box<dyn Lane>, request: ReadRequest, reload: Option<Reload> },
+    /// Reads events from the outbox.
+    Read { lane: Box<dyn Lane>, request: ReadRequest, kind: ReadKind },
     /// Reads one page of the periodic scan for events that reads have missed.
     Sweep { lane: Box<dyn Lane>, after_id: i64 },
     /// Reads the stored state of waiting events, which an operator may have changed.
@@ -56,8 +56,19 @@ pub(super) enum Command {
 impl Command {
     /// Whether this is a read of new events, as opposed to a reload.
     pub(super) fn is_forward_read(&self) -> bool {
-        matches!(self, Self::Read { reload: None, .. })
+        matches!(self, Self::Read { kind: ReadKind::Forward | ReadKind::FailoverCheck, .. })
     }
+}
+
+/// What a read is for.
+#[derive(Debug)]
+pub(super) enum ReadKind {
+    /// Reads new events.
+    Forward,
+    /// Reads one new event, only to see whether the database has failed over.
+    FailoverCheck,
+    /// Reads events again that the queue has dropped from memory.
+    Reload(Reload),
 }
 
 /// The result of a [`Command`]. The variants of both are in the same order.
@@ -67,13 +78,13 @@ pub(super) enum Response {
     BucketsAcquired(StoreResult<Acquisition>),
     BucketsReleased(StoreResult<()>),
     CrashesReset { buckets: Buckets, result: StoreResult<()> },
-    Read { lane: Box<dyn Lane>, reload: Option<Reload>, result: StoreResult<ReadBatch> },
+    Read { lane: Box<dyn Lane>, kind: ReadKind, result: StoreResult<ReadBatch> },
     Swept { lane: Box<dyn Lane>, result: StoreResult<SweepPage> },
     RetryStatesRead { events: Vec<Waiting>, result: StoreResult<Vec<RetryState>> },
     Published { batch: Vec<InFlight>, purpose: Purpose, result: Published },
     HealthChecked(Result<(), PublishError>),
     CrashIsolationLocked(OwnedMutexGuard<()>),
-    Settled { events: Vec<Acked>, history: History, result: StoreResult<Settled> },
+    Settled { events: Vec<Acked>, history: History, result: StoreResult<SettleResult> },
     WrittenBack { writes: Vec<Write>, result: StoreResult<Vec<WriteBackStatus>> },
 }
 
@@ -81,21 +92,23 @@ impl Response {
     /// Returns the result, if this is a successful read of new events.
     pub(super) fn as_forward_read(&self) -> Option<&ReadBatch> {
         match self {
-            Self::Read { reload: None, result: Ok(batch), .. } => Some(batch),
+            Self::Read { kind: ReadKind::Forward | ReadKind::FailoverCheck, result: Ok(batch), .. } => Some(batch),
             _ => None,
         }
     }
 
-    /// Whether this is a failure after which a consumer must check for a failover of its database.
+    /// Whether this is a failure that a failover of the database could have caused.
+    ///
+    /// This matters only on a consumer's route, which publishes by calling the application's event handlers. Those may
+    /// write to the outbox's database, so a failed publish or health check counts too.
     pub(super) fn may_indicate_failover(&self) -> bool {
         match self {
-            // A consumer's publisher is its handlers, which may write to the same database as the store.
             Self::Published { result: Published::Outcomes(outcomes), .. } => {
                 outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(|error| !error.is_deferred()))
             }
             Self::HealthChecked(result) => result.is_err(),
 
-            // Of the store's calls, only those that every running route makes all the time are considered.
+            // Every running route makes these calls to the store all the time. Its occasional calls are ignored.
             Self::LeaseRenewed { result, .. } => result.is_err(),
             Self::Read { result, .. } => result.is_err(),
             Self::Settled { result, .. } => result.is_err(),
@@ -106,7 +119,7 @@ impl Response {
 
 /// The result of a DELETE that has committed.
 #[derive(Debug)]
-pub(super) struct Settled {
+pub(super) struct SettleResult {
     /// The rows that were not deleted, because another transaction has locked them.
     pub(super) locked_ids: Vec<i64>,
 }
@@ -187,7 +200,7 @@ pub(super) enum MarkerStatus {
 /// An acknowledged event whose deletion has not committed.
 #[derive(Debug)]
 pub(super) struct Acked {
-    /// What the store needs to delete the event.
+    /// Identifies the event's row to the store's DELETE.
     pub(super) confirmed: Confirmed,
     /// The event's place among the limited number that may be in flight.
     pub(super) permit: Permit,
@@ -199,10 +212,18 @@ pub(super) struct Acked {
     pub(super) stuck_since: Option<Instant>,
 }
 
+impl Acked {
+    /// Makes the history table's next rejection of this event count as a new one. This is called when a statement has
+    /// failed for another reason, such as a lock or an outage, which says nothing about that table.
+    pub(super) fn forget_history_rejection(&mut self) {
+        self.was_history_rejected = false;
+    }
+}
+
 /// Whether deleted events are copied to the history table, if the store has one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum History {
-    Keep,
+    Record,
     Skip,
 }
 
@@ -218,12 +239,12 @@ pub(super) struct Write {
     pub(super) stuck_since: Option<Instant>,
 }
 
-/// Where an event goes once its write-back has committed.
+/// Whether a write-back is a crash marker.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum WriteKind {
-    /// The event returns to the queue, unless it has left the outbox.
+    /// Any write but a crash marker.
     Ordinary,
-    /// The event returns to the dispatch stage, to be published for this purpose.
+    /// A crash marker, with the purpose for which its event is published afterwards.
     CrashMarker(Purpose),
 }
 

@@ -1,9 +1,10 @@
 //! Connects a pipeline to the outside: runs its commands as tasks, and waits for their responses, a timer or a wakeup.
 //!
 //! The *pipeline* is the state machine of one route, and does no I/O. Once it has read all events, it *sleeps*: it
-//! reads no more until a *wakeup* says that new ones may have been committed.
+//! reads no more until a *wakeup* says that new ones may have been committed. It goes on publishing meanwhile.
 //!
-//! `Relay::run_until_idle` also needs to know when a route is *idle*, which means that it has published them all too.
+//! Only `Relay::run_until_idle` uses the [`IdleTracker`]. It ends the run once all routes are *idle*, which means that
+//! they have nothing left to read or to publish.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,9 +26,6 @@ use super::wakeups::{NextRead, Wakeups};
 
 /// The loop runs at least this often, so that the liveness check can tell an idle route from a stuck one.
 const HEARTBEAT: Duration = Duration::from_secs(2);
-
-/// The result of a command's task.
-type Joined = Result<Response, JoinError>;
 
 /// Drives one pipeline. Dropping it aborts the commands that are still running.
 pub(super) struct EventLoop<'a> {
@@ -66,8 +64,8 @@ impl<'a> EventLoop<'a> {
 
         loop {
             let now = Instant::now();
-            let has_begun_shutdown = shutdown.is_cancelled();
-            if has_begun_shutdown {
+            let is_shutting_down = shutdown.is_cancelled();
+            if is_shutting_down {
                 self.pipeline.shut_down(now);
             }
 
@@ -77,14 +75,17 @@ impl<'a> EventLoop<'a> {
             }
 
             self.wakeups.update_buckets(self.pipeline.buckets());
-            for mut command in commands.drain(..) {
-                self.prepare(&mut command, now);
-                self.tasks.spawn(Arc::clone(self.executor).execute(command).in_current_span());
+            for command in commands.drain(..) {
+                self.start(command, now);
             }
 
             let deadline = self.next_deadline(idle_deadline, now);
-            let first = self.wait(deadline, shutdown, has_begun_shutdown).await;
-            self.handle_all_finished(first)?;
+            self.handle_next_input(deadline, shutdown, is_shutting_down).await?;
+
+            // Take all other responses that are ready too, so that the next poll can batch the work that they cause.
+            while let Some(joined) = self.tasks.try_join_next() {
+                self.handle_response(joined)?;
+            }
         }
     }
 
@@ -102,20 +103,26 @@ impl<'a> EventLoop<'a> {
         tracker.update(&mut self.pipeline, self.executor.config.lease, now)
     }
 
-    /// Does the part of a command that needs state from outside the pipeline.
-    fn prepare(&mut self, command: &mut Command, now: Instant) {
-        if let Command::RenewLease { condition, .. } = command {
-            // Only this loop has the wakeup source, so the pipeline has left this field open.
+    /// Runs a command in a new task.
+    fn start(&mut self, mut command: Command, now: Instant) {
+        // A lease renewal also stores the route's condition and report. The pipeline cannot tell whether the wakeup
+        // source is listening, so that is filled in here.
+        if let Command::RenewLease { condition, .. } = &mut command {
             condition.listener_up = self.wakeups.is_listening();
             self.set_report(condition, now);
         }
-
-        // A forward read looks for new events.
         if command.is_forward_read() {
-            self.wakeups.on_read_started(self.pipeline.buckets());
-            if let Some(tracker) = &mut self.idle_tracker {
-                tracker.record_read_start();
-            }
+            self.on_forward_read_started();
+        }
+
+        self.tasks.spawn(Arc::clone(self.executor).execute(command).in_current_span());
+    }
+
+    /// A *forward read* looks for new events. The wakeup source and the idle tracker must know when one starts.
+    fn on_forward_read_started(&mut self) {
+        self.wakeups.on_read_started(self.pipeline.buckets());
+        if let Some(tracker) = &mut self.idle_tracker {
+            tracker.record_read_start();
         }
     }
 
@@ -134,45 +141,34 @@ impl<'a> EventLoop<'a> {
         }
     }
 
-    /// Waits until the pipeline may have work. Returns the result of a task, if one has ended the wait.
+    /// Waits for whatever gives the pipeline work next, and passes it on if it is a response or a wakeup.
     ///
-    /// A shutdown ends the wait unless the pipeline knows of it already. The token cannot show that, because it may
-    /// have been cancelled since the last poll.
-    async fn wait(
+    /// `is_shutting_down` says that the pipeline has been told of the shutdown. The cancelled token is then ignored,
+    /// because it would end every wait at once.
+    async fn handle_next_input(
         &mut self,
         deadline: Instant,
         shutdown: &CancellationToken,
-        has_begun_shutdown: bool,
-    ) -> Option<Joined> {
+        is_shutting_down: bool,
+    ) -> Result<(), RunError> {
         // A route that has become idle waits for the other routes instead of new commits.
-        let is_idle = self.idle_tracker.as_ref().is_some_and(|tracker| tracker.is_idle());
-        let awaits_wakeup = !is_idle && self.pipeline.awaits_wakeup();
+        let tracker_if_idle = self.idle_tracker.as_deref_mut().filter(|tracker| tracker.is_idle());
+        let awaits_wakeup = tracker_if_idle.is_none() && self.pipeline.awaits_wakeup();
 
         tokio::select! {
-            Some(joined) = self.tasks.join_next() => return Some(joined),
+            Some(joined) = self.tasks.join_next() => self.handle_response(joined)?,
             cause = self.wakeups.wait(), if awaits_wakeup => {
                 self.executor.counters.recorded.count_wakeup(cause);
                 self.pipeline.wake(Instant::now());
             }
-            () = other_route_changed(self.idle_tracker.as_deref_mut()), if is_idle => {}
+            () = other_route_changed(tracker_if_idle) => {}
             () = tokio::time::sleep_until(deadline) => {}
-            () = shutdown.cancelled(), if !has_begun_shutdown => {}
-        }
-        None
-    }
-
-    /// Handles all available responses before the next poll, so that one DELETE covers all their acknowledged events.
-    fn handle_all_finished(&mut self, first: Option<Joined>) -> Result<(), RunError> {
-        if let Some(joined) = first {
-            self.handle_response(joined)?;
-        }
-        while let Some(joined) = self.tasks.try_join_next() {
-            self.handle_response(joined)?;
+            () = shutdown.cancelled(), if !is_shutting_down => {}
         }
         Ok(())
     }
 
-    fn handle_response(&mut self, joined: Joined) -> Result<(), RunError> {
+    fn handle_response(&mut self, joined: Result<Response, JoinError>) -> Result<(), RunError> {
         // A publisher's panic is caught within its task, so a task that fails is one that called the store.
         let response =
             joined.map_err(|error| RunError::new(self.executor.config.name.clone(), "a store task", error))?;
@@ -188,8 +184,9 @@ impl<'a> EventLoop<'a> {
             None => NextRead::AsScheduled,
         };
 
-        // Handling a read schedules the next one, so `sleep` must come afterwards to cancel that.
         self.pipeline.handle(response, Instant::now());
+
+        // `handle` has scheduled another read if this one found events. Cancel that if a wakeup will announce any more.
         if next_read == NextRead::AfterWakeup {
             self.pipeline.sleep();
         }

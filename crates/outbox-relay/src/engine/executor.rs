@@ -3,8 +3,8 @@
 //! Every publish call and health check has a timeout, and a panic in it is caught and returned as a result.
 //!
 //! A command owns what its call needs, and the response hands that back: its events, or the *lane*, which is the
-//! store's cursor over the outbox. There is one lane, so only one read runs at a time. Other fields, such as the plan
-//! of a `reload`, only pass through, so that the pipeline knows what the response is for.
+//! store's cursor over the outbox. There is one lane, so only one read runs at a time. Other fields, such as the
+//! `kind` of a read, only pass through, so that the pipeline knows what the response is for.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use outbox_core::{
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
 
-use super::command::{Acked, Command, History, Published, Response, Settled, StoreResult, Write};
+use super::command::{Acked, Command, History, Published, Response, SettleResult, StoreResult, Write};
 use super::shared::SharedRoute;
 use super::task::panic_text;
 use super::window::InFlight;
@@ -48,6 +48,7 @@ pub(super) struct Executor {
 
 impl Executor {
     pub(super) async fn execute(self: Arc<Self>, command: Command) -> Response {
+        let metrics = &self.counters.recorded;
         let store = &self.store;
         let route = &self.config.name;
         let started = Instant::now();
@@ -62,20 +63,23 @@ impl Executor {
                     result,
                 }
             }
+
+            // A *bucket* is a hash partition of the route's events. The store counts its owners' crashes as "deaths".
             Command::AcquireBuckets { ownership } => Response::BucketsAcquired(store.take_more(&ownership).await),
-            Command::ReleaseBuckets { ownership } => {
-                let all_its_buckets = ownership.buckets();
-                Response::BucketsReleased(store.give_back(&ownership, all_its_buckets).await)
+            Command::ReleaseBuckets { released } => {
+                Response::BucketsReleased(store.give_back(&released, released.buckets()).await)
             }
             Command::ResetCrashes { ownership, buckets } => {
                 let result = store.forget_deaths(&ownership, buckets).await;
                 Response::CrashesReset { buckets, result }
             }
-            Command::Read { mut lane, request, reload } => {
+
+            Command::Read { mut lane, request, kind } => {
                 let result = self.read(&mut *lane, request).await;
-                self.counters.recorded.observe_read_latency(started.elapsed());
-                Response::Read { lane, reload, result }
+                metrics.observe_read_latency(started.elapsed());
+                Response::Read { lane, kind, result }
             }
+            // A sweep scans the table for events that reads have missed.
             Command::Sweep { mut lane, after_id } => {
                 let result = lane.sweep(after_id).await;
                 Response::Swept { lane, result }
@@ -85,19 +89,21 @@ impl Executor {
                 let result = store.retry_states(route, &ids).await;
                 Response::RetryStatesRead { events, result: expect_len(result, ids.len()) }
             }
+
             // Check the lease again, because the process may have been suspended since the pipeline issued the command.
             Command::Publish { batch, purpose, lease_expires } if started >= lease_expires => {
                 Response::Published { batch, purpose, result: Published::LeaseExpired }
             }
             Command::Publish { mut batch, purpose, .. } => {
                 let result = self.publish(&mut batch).await;
-                self.counters.recorded.observe_publish_latency(started.elapsed());
+                metrics.observe_publish_latency(started.elapsed());
                 Response::Published { batch, purpose, result }
             }
             Command::CheckHealth => Response::HealthChecked(self.check_health().await),
             Command::LockCrashIsolation => {
                 Response::CrashIsolationLocked(Arc::clone(&self.crash_isolation_lock).lock_owned().await)
             }
+
             Command::Settle { events, history } => {
                 let result = self.settle(&events, history).await;
                 Response::Settled { events, history, result }
@@ -122,14 +128,14 @@ impl Executor {
 
     /// *Settles* acknowledged events, which means to delete them. The store leaves the rows that another transaction
     /// has locked, and returns their IDs.
-    async fn settle(&self, events: &[Acked], history: History) -> StoreResult<Settled> {
+    async fn settle(&self, events: &[Acked], history: History) -> StoreResult<SettleResult> {
         let rows: Vec<_> = events.iter().map(row_to_delete).collect();
 
         let locked_ids = match history {
-            History::Keep => self.store.settle(&self.config.name, &rows).await?,
+            History::Record => self.store.settle(&self.config.name, &rows).await?,
             History::Skip => self.store.settle_without_history(&self.config.name, &rows).await?,
         };
-        Ok(Settled { locked_ids })
+        Ok(SettleResult { locked_ids })
     }
 
     /// Stores a retry, a dead letter or a crash count for each event, and returns the status of each write.
@@ -175,7 +181,7 @@ impl Executor {
         }
     }
 
-    /// Checks the destination's health. The outboxes of a route share one check, so this one may use another's result.
+    /// Checks the destination's health. If the process serves many outboxes, their concurrent checks are merged.
     pub(super) async fn check_health(&self) -> Result<(), PublishError> {
         match &self.tenant {
             Some(tenant) => tenant.shared.join_or_run_check(self.check_publisher()).await,
@@ -211,11 +217,10 @@ impl Tenant {
     }
 }
 
-/// Describes an acknowledged event to the store. If an earlier DELETE has left its row in place, it is flagged as
-/// `locked`, so that the store does not wait for its lock again.
+/// Describes an acknowledged event's row to the store. If an earlier DELETE has left the row stuck, `locked` tells the
+/// store not to wait for its lock again.
 fn row_to_delete(acked: &Acked) -> Confirmed {
-    let was_left_in_place = acked.stuck_since.is_some();
-    Confirmed { locked: was_left_in_place, ..acked.confirmed }
+    Confirmed { locked: acked.stuck_since.is_some(), ..acked.confirmed }
 }
 
 /// Moves an event's envelope out, and leaves an empty placeholder.

@@ -13,7 +13,7 @@
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::Arc;
 
-use outbox_core::{Acquisition, Buckets, Ownership, Renewal, Standing};
+use outbox_core::{Acquisition, Buckets, Ownership, Renewal};
 use tokio::time::Instant;
 
 use super::command::{Command, LeaseGrant, Stop, StoreResult};
@@ -92,7 +92,7 @@ impl Lease {
         self.rebalance.has_call_in_flight()
     }
 
-    /// Whether any step of acquiring or releasing buckets is under way.
+    /// Whether buckets wait to be released, or a call to acquire or release some is in flight or must be retried.
     pub(super) fn is_rebalancing(&self) -> bool {
         self.rebalance.is_under_way()
     }
@@ -124,32 +124,31 @@ impl Lease {
     ) -> ControlFlow<Stop> {
         self.renewal.end();
 
-        match result {
-            Ok(Renewal::Held(standing)) => self.record_renewal(cx, sent_at, standing),
+        let standing = match result {
+            Ok(Renewal::Held(standing)) => standing,
             Ok(Renewal::Lost) => return Break(Stop::LeaseLost),
             Err(error) => {
-                // Renewals have their own backoff, and do not hold back the other calls to the store.
+                // A failed renewal delays only the next renewal. It does not start the backoff that `cx` keeps for all
+                // other calls to the store.
                 cx.reporter.report_store_error(StoreCall::Renew, &error);
                 self.renewal.back_off(cx);
                 return Continue(());
             }
-        }
+        };
+
+        // A success resets both backoffs. The `standing` has the number of relays, and this one's share of buckets.
+        cx.clear_error_and_backoff(StoreCall::Renew);
+        self.renewal.record_success(sent_at, standing.relays);
+        self.rebalance.record_standing(standing);
 
         self.update_pause(cx, paused)?;
         self.renewal.adapt_to_relays(cx);
 
-        // If no call to acquire or release buckets is pending, clear the error of any that failed earlier.
-        if !self.rebalance.has_unfinished_call() {
+        // The error of an earlier call to acquire or release buckets is obsolete, unless such a call is still open.
+        if !self.rebalance.has_call_in_flight_or_to_retry() {
             cx.reporter.clear_store_error(StoreCall::Rebalance);
         }
         Continue(())
-    }
-
-    /// Records a successful renewal. Its `standing` has the number of relays, and this one's fair share of buckets.
-    fn record_renewal(&mut self, cx: &mut Context<'_>, sent_at: Instant, standing: Standing) {
-        cx.clear_error_and_backoff(StoreCall::Renew);
-        self.renewal.record_success(sent_at, standing.relays);
-        self.rebalance.record_standing(standing);
     }
 
     /// Follows an operator's pause of the route. Stops the pipeline when the pause ends.
@@ -163,7 +162,8 @@ impl Lease {
         if is_resumed { Break(Stop::ResumedAfterPause) } else { Continue(()) }
     }
 
-    /// Chooses some buckets to release if this relay owns more than its fair share, or asks for more if it owns less.
+    /// Asks for more buckets if this relay owns less than its fair share. If it owns more, this only chooses the excess
+    /// buckets, and [`poll_release`](Self::poll_release) releases them later.
     pub(super) fn poll_rebalance(&mut self, cx: &mut Context<'_>) -> Option<Command> {
         self.rebalance.poll(cx, &self.owned)
     }
@@ -214,8 +214,9 @@ impl Lease {
         self.rebalance.on_call_answered();
         cx.reporter.clear_store_error(StoreCall::Rebalance);
 
+        // The excess buckets may be released in several calls, and only the final ownership is reported.
         if self.buckets_to_release().is_empty() {
-            self.owned.report(cx, self.relays());
+            self.owned.report_ownership(cx, self.relays());
         }
     }
 
@@ -237,7 +238,7 @@ impl Lease {
 
     /// Reports newly gained buckets, and starts crash recovery for those whose previous owner crashed.
     fn on_gained(&self, cx: &mut Context<'_>, gained: &Ownership) {
-        self.owned.report(cx, self.relays());
+        self.owned.report_ownership(cx, self.relays());
 
         // If the owners of a bucket have crashed repeatedly, its events are suspected of being the cause.
         cx.recovery.track_gained(gained);

@@ -56,7 +56,7 @@ impl OwnedBuckets {
     }
 
     /// Reports how many buckets this relay owns now, as one of the route's `relays`.
-    pub(super) fn report(&self, cx: &Context<'_>, relays: usize) {
+    pub(super) fn report_ownership(&self, cx: &Context<'_>, relays: usize) {
         cx.reporter.set_buckets(self.buckets);
 
         let route = &cx.config.name;

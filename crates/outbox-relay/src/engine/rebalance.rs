@@ -41,14 +41,13 @@ impl Rebalance {
         matches!(self.call, Call::Acquiring | Call::Releasing(_))
     }
 
-    /// Whether a call is in flight, or has yet to be repeated.
-    pub(super) fn has_unfinished_call(&self) -> bool {
+    pub(super) fn has_call_in_flight_or_to_retry(&self) -> bool {
         !matches!(self.call, Call::Idle)
     }
 
     /// Whether any step of acquiring or releasing buckets is under way.
     pub(super) fn is_under_way(&self) -> bool {
-        !self.to_release.is_empty() || self.has_unfinished_call()
+        !self.to_release.is_empty() || self.has_call_in_flight_or_to_retry()
     }
 
     pub(super) fn record_standing(&mut self, standing: Standing) {
@@ -107,7 +106,7 @@ impl Rebalance {
 
     fn begin_release(&mut self, released: Arc<Ownership>) -> Command {
         self.call = Call::Releasing(Arc::clone(&released));
-        Command::ReleaseBuckets { ownership: released }
+        Command::ReleaseBuckets { released }
     }
 
     /// Sets the excess buckets. The queue drops their events.

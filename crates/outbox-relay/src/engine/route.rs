@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{
-    Activity, Buckets, ConfigError, Errors, Lane, Ownership, Publisher, Routes, Selection, Store, StoreErrorKind,
-    Wakeup,
+    Activity, Buckets, ConfigError, Errors, InvalidRoutes, Lane, Ownership, Publisher, Routes, Selection, Store,
+    StoreErrorKind, Wakeup,
 };
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -34,7 +34,7 @@ use crate::{PollWakeup, RouteConfig};
 /// The timeout for releasing the lease, and for closing the publisher.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The timeout for the write of [`undo_crash_marker`].
+/// The timeout for a stopped pipeline's last write, which takes back a crash that was counted against an event.
 const UNDO_MARKER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The wait before another attempt to open the lane or to release the lease.
@@ -46,6 +46,7 @@ const STORE_RETRY: Duration = Duration::from_millis(250);
 /// scheduled events and report unrouted ones.
 #[derive(Debug)]
 pub struct Route {
+    /// Holds the route's configuration, store and publisher, and runs the pipeline's calls to the latter two.
     executor: Arc<Executor>,
     selection: Selection,
     wakeup: Box<dyn Wakeup>,
@@ -71,10 +72,7 @@ impl Route {
     ) -> Result<Self, Errors<ConfigError>> {
         config.validate()?;
 
-        // `Routes` checks the filter, which the configuration calls `match`.
-        let routes = Routes::new([(&config.name, config.filter.clone())]).map_err(|errors| {
-            errors.iter().map(|error| ConfigError::new("match", error.to_string())).collect::<Vec<_>>()
-        })?;
+        let routes = Routes::new([(&config.name, config.filter.clone())]).map_err(filter_errors)?;
         // `routes` was built from this route.
         let selection = routes.selection(&config.name).expect("the only route has a selection");
 
@@ -101,6 +99,8 @@ impl Route {
 
         let mut reporter = Reporter::new(&config.name);
         reporter.is_one_of_many_outboxes = is_one_of_many_outboxes;
+
+        // If the publisher has several destinations, the route's metrics include the statistics of each.
         let counters = Arc::clone(&reporter.counters);
         counters.recorded.watch_destinations(&publisher.destination_stats());
 
@@ -113,6 +113,7 @@ impl Route {
             reporter,
             idle_tracker: None,
             problems: None,
+            // Many outboxes share one publisher, so none of them may close it.
             closes_publisher: !is_one_of_many_outboxes,
         }
     }
@@ -181,13 +182,20 @@ impl Route {
             };
             self.report_pipeline_ended();
 
-            // Each pipeline starts with a new lease, so this one is released even if the route goes on.
+            // Each pipeline starts with a new lease, so this one must end even if the route goes on. After a shutdown,
+            // `acquire` ends the loop.
             match result? {
+                // There is nothing left to release.
                 Stop::LeaseLost => {}
+                // If this fails, the lease is left to expire.
                 Stop::Shutdown | Stop::OtherRoutesActive | Stop::ResumedAfterPause => {
                     self.release_once(ownership).await
                 }
-                Stop::DatabaseRestarted | Stop::Yielded => self.release_with_retries(ownership, shutdown).await,
+                // The other relays wait for the release, because this one cannot deliver.
+                Stop::Yielded => self.release_with_retries(ownership, shutdown).await,
+                // The restart may have lost recent changes of ownership. Releasing first gives the next lease newer
+                // fencing tokens, with which the store rejects the writes of earlier owners.
+                Stop::DatabaseRestarted => self.release_with_retries(ownership, shutdown).await,
             }
         }
 
@@ -208,6 +216,8 @@ impl Route {
     }
 
     /// Opens the lane over the owned buckets. Retries until shutdown, and then returns `None`.
+    ///
+    /// This is the last step of taking up a lease, so its errors are reported like those of acquiring one.
     async fn open_lane(&mut self, ownership: &Ownership, shutdown: &CancellationToken) -> Option<Box<dyn Lane>> {
         while !shutdown.is_cancelled() {
             self.reporter.record_heartbeat(Instant::now());
@@ -267,11 +277,7 @@ impl Route {
         }
     }
 
-    /// Releases the lease, retrying through an outage. Two cases need this:
-    ///
-    /// - If this relay has stopped because it cannot deliver, the other relays wait for the release.
-    /// - A database restart may have lost recent changes of ownership. Releasing first gives the next lease newer
-    ///   fencing tokens, with which the store rejects the writes of earlier owners.
+    /// Releases the lease, retrying through an outage.
     async fn release_with_retries(&mut self, ownership: &Ownership, shutdown: &CancellationToken) {
         while !shutdown.is_cancelled() {
             self.reporter.record_heartbeat(Instant::now());
@@ -292,6 +298,12 @@ impl Route {
         let failure = "failed to release the route lease; leaving it to expire";
         best_effort(self.name(), CLOSE_TIMEOUT, self.executor.store.release(ownership), failure).await;
     }
+}
+
+/// Reports the problems of a route's filter under its name in the configuration, which is `match`.
+fn filter_errors(errors: Errors<InvalidRoutes>) -> Errors<ConfigError> {
+    let errors: Vec<_> = errors.into_iter().map(|error| ConfigError::new("match", error.to_string())).collect();
+    errors.into()
 }
 
 /// Creates the pipeline for a lease. It borrows the state that outlives the lease.
@@ -318,15 +330,14 @@ fn build_pipeline<'a>(
 
 /// Undoes the *crash marker* of a pipeline that has stopped, if it has one.
 ///
-/// An event that is suspected of crashing the relay has a crash stored against it before it is sent, which its outcome
-/// normally clears. If the pipeline stops before there is an outcome, the relay has not crashed either.
+/// Before an event that is suspected of crashing the relay is sent, the marker raises its stored crash count. A
+/// pipeline that stops cleanly before the outcome is known must lower that count again.
 async fn undo_crash_marker(event_loop: &mut EventLoop<'_>, executor: &Executor) {
     // Abort the publish first, so that it cannot crash the process after the marker is gone.
     event_loop.abort_tasks();
-    let Some((ownership, undo)) = event_loop.pipeline().crash_marker_undo() else { return };
+    let Some((ownership, undo)) = event_loop.pipeline().write_back_to_undo_marker() else { return };
 
     let write = executor.store.write_back(ownership, std::slice::from_ref(undo));
-    // The log calls the marker a "crash attempt".
     let failure = "failed to undo a crash attempt counted against an event; it is cleared once the event is confirmed";
     best_effort(&executor.config.name, UNDO_MARKER_TIMEOUT, write, failure).await;
 }

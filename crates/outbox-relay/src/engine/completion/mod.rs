@@ -28,7 +28,7 @@ use self::settler::Settler;
 use self::write_backs::{clear_crash_marker, crash_marker, fail_permanently, retry_or_fail, retry_row_removal};
 pub(super) use self::writer::WriteEffects;
 use self::writer::Writer;
-use super::command::{Acked, Command, History, Settled, Stop, StoreAction, StoreResult, Write, WriteKind};
+use super::command::{Acked, Command, History, SettleResult, Stop, StoreAction, StoreResult, Write, WriteKind};
 use super::context::Context;
 use super::window::InFlight;
 use crate::telemetry::StoreCall;
@@ -45,13 +45,13 @@ impl Completion {
         Self { settler: Settler::new(), writer: Writer::new() }
     }
 
-    /// Sets the number of pipelines that settle events of this outbox, in all relays.
-    pub(super) fn set_pipelines(&mut self, pipelines: usize) {
-        self.settler.set_pipelines(pipelines);
+    /// Adapts the delay before a settle to the number of pipelines that settle events of this outbox, in all relays.
+    pub(super) fn adapt_settle_delay(&mut self, pipelines: usize) {
+        self.settler.adapt_linger(pipelines);
     }
 
     /// Whether the row of every acknowledged event has been deleted or is stuck.
-    pub(super) fn are_acks_deleted(&self) -> bool {
+    pub(super) fn are_acks_deleted_or_stuck(&self) -> bool {
         self.settler.is_drained_except_stuck()
     }
 
@@ -66,7 +66,7 @@ impl Completion {
     }
 
     pub(super) fn deadlines(&self) -> [Option<Instant>; 3] {
-        [self.settler.linger_until(), self.settler.next_retry(), self.writer.next_retry()]
+        [self.settler.linger_until(), self.settler.next_due(), self.writer.next_due()]
     }
 
     /// Queues the settle or the write-back that carries out this action.
@@ -119,10 +119,10 @@ impl Completion {
         cx: &mut Context<'_>,
         events: Vec<Acked>,
         history: History,
-        result: StoreResult<Settled>,
+        result: StoreResult<SettleResult>,
     ) -> ControlFlow<Stop> {
         match result {
-            Ok(Settled { locked_ids }) => self.settler.on_committed(cx, events, history, locked_ids),
+            Ok(SettleResult { locked_ids }) => self.settler.on_committed(cx, events, history, locked_ids),
             Err(error) if is_history_rejection(&error, history) => self.settler.on_history_rejected(cx, events, &error),
             Err(error) if is_rejection(&error) => self.settler.on_delete_rejected(cx, events, history, &error),
             Err(error) if error.kind() == StoreErrorKind::Restarted => {
@@ -151,7 +151,10 @@ impl Completion {
     ) -> Option<WriteEffects> {
         let effects = match result {
             Ok(statuses) => Some(self.writer.on_committed(cx, writes, statuses)),
-            Err(error) if is_rejection(&error) => self.writer.on_rejected(cx, writes, &error),
+            Err(error) if is_rejection(&error) => {
+                let marker = self.writer.on_rejected(cx, writes, &error);
+                marker.map(|marker| WriteEffects { is_lease_lost: false, crash_marker: Some(marker) })
+            }
             Err(error) => {
                 self.writer.on_outage(writes);
                 cx.report_and_back_off(StoreCall::WriteBack, &error);
@@ -174,7 +177,7 @@ impl Completion {
 
     /// Tells operators of the rows that have been stuck for long, which the route's status calls *locked events*.
     fn report_locked_events(&self, cx: &mut Context<'_>) {
-        let locked_events = self.settler.long_stuck_count(cx.now) + self.writer.long_stuck_count(cx.now);
+        let locked_events = self.settler.stale_count(cx.now) + self.writer.stale_count(cx.now);
 
         // The window limits the events in flight, so nothing more is published once stuck ones fill it.
         let in_flight = cx.window.events();
@@ -193,5 +196,5 @@ fn is_rejection(error: &StoreError) -> bool {
 
 /// Whether a settle failed because its events could not be copied to the history table.
 fn is_history_rejection(error: &StoreError, history: History) -> bool {
-    error.kind() == StoreErrorKind::HistoryRefused && history == History::Keep
+    error.kind() == StoreErrorKind::HistoryRefused && history == History::Record
 }

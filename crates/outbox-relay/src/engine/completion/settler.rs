@@ -4,7 +4,8 @@
 //! the rest of the pipeline. Until its deletion has committed, an event keeps its permit in the *window*, which limits
 //! the events in flight.
 //!
-//! A row is *stuck* if another transaction has locked it, or if the database rejects its DELETE.
+//! A row is *stuck* if another transaction has locked it, or if the database rejects its DELETE. After a few
+//! seconds of that it is *stale*, and a shutdown or a rebalance no longer waits for it.
 
 use std::time::Duration;
 
@@ -32,7 +33,7 @@ const MAX_LINGER: Duration = Duration::from_secs(1);
 /// Takes care of an event from its acknowledgement until its row is deleted.
 #[derive(Debug)]
 pub(super) struct Settler {
-    settles: SettleQueue,
+    pending: SettleQueue,
     /// The current delay before a settle; see [`LINGER`].
     linger: Duration,
     /// When that delay ends, if it is running.
@@ -43,35 +44,36 @@ pub(super) struct Settler {
 
 impl Settler {
     pub(super) fn new() -> Self {
-        Self { settles: SettleQueue::new(), linger: LINGER, linger_until: None, history_error: String::new() }
+        Self { pending: SettleQueue::new(), linger: LINGER, linger_until: None, history_error: String::new() }
     }
 
-    /// Sets the number of pipelines that settle events of this outbox, in all relays.
-    pub(super) fn set_pipelines(&mut self, pipelines: usize) {
+    /// Adapts the delay before a settle to the number of pipelines that settle events of this outbox, in all relays.
+    pub(super) fn adapt_linger(&mut self, pipelines: usize) {
         let pipelines = u32::try_from(pipelines).unwrap_or(u32::MAX);
         self.linger = LINGER.saturating_mul(pipelines).clamp(LINGER, MAX_LINGER);
     }
 
     /// Whether no row is left to delete, apart from any that are stuck.
     pub(super) fn is_drained_except_stuck(&self) -> bool {
-        self.settles.is_drained_except_stuck()
+        self.pending.is_drained_except_stuck()
     }
 
-    /// Whether no statement is running, and any remaining rows have been stuck for too long to wait for them.
+    /// Whether no statement is running, and any remaining rows are stale.
     pub(super) fn may_stop(&self, now: Instant) -> bool {
-        self.settles.may_stop(now)
+        self.pending.may_stop(now)
     }
 
-    pub(super) fn long_stuck_count(&self, now: Instant) -> usize {
-        self.settles.stale_rows(now)
+    pub(super) fn stale_count(&self, now: Instant) -> usize {
+        self.pending.stale_count(now)
     }
 
     pub(super) fn linger_until(&self) -> Option<Instant> {
         self.linger_until
     }
 
-    pub(super) fn next_retry(&self) -> Option<Instant> {
-        self.settles.next_due()
+    /// When a stuck row or a rejected history row is next retried.
+    pub(super) fn next_due(&self) -> Option<Instant> {
+        self.pending.next_due()
     }
 
     /// Takes an acknowledged event to be settled.
@@ -84,11 +86,14 @@ impl Settler {
 
         // The aggregate's next event may be published at once. It need not wait for the DELETE.
         cx.queue.finish(&event);
+
+        // If the event was taken over from a crashed relay, crash recovery no longer waits for it.
         cx.recovery.record_finished(id);
 
-        self.linger_until.get_or_insert(cx.now + self.linger);
+        // `retried` has the store delete the event's row in the retries table too. No DELETE has found it `locked` yet.
         let confirmed = Confirmed { id, event_id, retried: event.has_retry_row, locked: false };
-        self.settles.push(Acked {
+        self.linger_until.get_or_insert(cx.now + self.linger);
+        self.pending.push(Acked {
             confirmed,
             permit,
             timer: event.timer,
@@ -104,12 +109,7 @@ impl Settler {
             return None;
         }
 
-        // This is asked only if the history table has rejected a copy, which holds up some events until it recovers.
-        // They must not stall the route, so they are deleted without a history row if the pipeline waits for them, or
-        // if they fill half of the window.
-        let must_give_up_history =
-            |held_up: Load| is_urgent || cx.window.is_half_full_of(held_up.events, held_up.bytes);
-        let (events, history) = self.settles.begin(cx.now, must_give_up_history)?;
+        let (events, history) = self.pending.begin(cx.now, |held_up| must_give_up_history(cx, held_up, is_urgent))?;
 
         self.linger_until = None;
         Some(Command::Settle { events, history })
@@ -124,34 +124,35 @@ impl Settler {
     pub(super) fn on_committed(
         &mut self,
         cx: &mut Context<'_>,
-        mut events: Vec<Acked>,
+        events: Vec<Acked>,
         history: History,
         mut locked_ids: Vec<i64>,
     ) {
         locked_ids.sort_unstable();
-        for locked in events.extract_if(.., |acked| locked_ids.binary_search(&acked.confirmed.id).is_ok()) {
+        let mut deleted = events;
+        for locked in deleted.extract_if(.., |acked| locked_ids.binary_search(&acked.confirmed.id).is_ok()) {
             self.mark_stuck(cx, locked);
         }
 
-        self.settles.on_deleted(&events, history);
+        self.pending.on_deleted(&deleted, history);
         tracing::debug!(
             target: LOG_TARGET,
             route = cx.config.name,
-            events = events.len(),
+            events = deleted.len(),
             "deleted acknowledged events"
         );
         if history == History::Skip {
-            self.report_history_loss(cx, &events);
+            self.report_history_loss(cx, &deleted);
         }
 
-        for acked in events {
+        for acked in deleted {
             BatchTimer::record_settle(acked.timer.as_ref(), cx.now);
             release(cx, acked);
         }
     }
 
     pub(super) fn on_history_rejected(&mut self, cx: &Context<'_>, events: Vec<Acked>, error: &StoreError) {
-        self.settles.on_history_rejected(events, cx.now);
+        self.pending.on_history_rejected(events, cx.now);
         self.history_error = error.to_string();
     }
 
@@ -163,7 +164,7 @@ impl Settler {
         history: History,
         error: &StoreError,
     ) {
-        let Some(offending) = self.settles.on_delete_rejected(events, history) else { return };
+        let Some(offending) = self.pending.on_delete_rejected(events, history) else { return };
 
         if cx.reporter.take_log_permit(LogKind::Rejections, cx.now) {
             let Confirmed { id, event_id, .. } = offending.confirmed;
@@ -180,7 +181,9 @@ impl Settler {
     /// Drops the events of a settle that found the database restarted or replaced. This pipeline then ends, and the
     /// next one reads them again, if the new server has them.
     pub(super) fn on_database_restarted(&mut self, cx: &mut Context<'_>, events: Vec<Acked>) {
-        self.settles.on_aborted();
+        self.pending.on_aborted();
+
+        // Unlike `release`, this keeps the record of their IDs, which ends with the pipeline anyway.
         for acked in events {
             cx.window.release(acked.permit);
         }
@@ -188,12 +191,12 @@ impl Settler {
 
     /// Takes back the events of a settle that failed for a reason unrelated to its rows.
     pub(super) fn on_outage(&mut self, events: Vec<Acked>) {
-        self.settles.on_outage(events);
+        self.pending.on_outage(events);
     }
 
-    /// Gives up the rows of these buckets that have been stuck for long. The next owner publishes their events again.
+    /// Gives up the stale rows of these buckets. The next owner publishes their events again.
     pub(super) fn abandon(&mut self, cx: &mut Context<'_>, buckets: Buckets) {
-        for acked in self.settles.abandon(buckets, cx.now) {
+        for acked in self.pending.abandon(buckets, cx.now) {
             release(cx, acked);
         }
     }
@@ -201,7 +204,7 @@ impl Settler {
     /// Retries an event's settle periodically. Meanwhile it counts for less in the window, so publishing goes on.
     fn mark_stuck(&mut self, cx: &mut Context<'_>, mut acked: Acked) {
         cx.window.mark_stuck(&mut acked.permit);
-        self.settles.mark_stuck([acked], cx.now);
+        self.pending.mark_stuck([acked], cx.now);
     }
 
     fn report_history_loss(&self, cx: &mut Context<'_>, events: &[Acked]) {
@@ -218,6 +221,12 @@ impl Settler {
             );
         }
     }
+}
+
+/// Whether the events that a failing history table has `held_up` must be deleted without a history row, so that they do
+/// not stall the route.
+fn must_give_up_history(cx: &Context<'_>, held_up: Load, is_urgent: bool) -> bool {
+    is_urgent || cx.window.is_half_full_of(held_up.events, held_up.bytes)
 }
 
 /// Frees an event's permit, and drops the record of its ID, which has kept the row from being read again.

@@ -1,7 +1,7 @@
 //! Batches *write-backs*, the writes that store an event's retry, dead letter or crash count.
 //!
-//! The completion stage calls [`WriteQueue::begin`] for the next statement, and reports its result with one of the
-//! `on_*` methods. If the database rejects a statement, its size is halved until the offending row fails alone. That
+//! The completion stage calls [`WriteQueue::begin`] for the next statement, and then reports how it has
+//! ended. If the database rejects a statement, its size is halved until the offending row fails alone. That
 //! row is then retried alone with a backoff, so that it does not hold up the others.
 
 use std::time::Duration;
@@ -50,9 +50,8 @@ impl WriteQueue {
         self.waiting.push(write);
     }
 
-    /// Whether all write-backs have committed. Those that the database rejected or that wait for a row lock are
-    /// ignored, so they do not delay shutdown.
-    pub(super) fn is_drained(&self) -> bool {
+    /// Whether the pipeline may stop. It does not wait for write-backs that were rejected or found their row locked.
+    pub(super) fn may_stop(&self) -> bool {
         self.waiting.is_empty() && !self.in_flight
     }
 
@@ -64,7 +63,7 @@ impl WriteQueue {
         self.stuck.rows().len()
     }
 
-    pub(super) fn stale_rows(&self, now: Instant) -> usize {
+    pub(super) fn stale_count(&self, now: Instant) -> usize {
         self.stuck.rows().iter().filter(|write| is_stale(write.stuck_since, now)).count()
     }
 
@@ -112,7 +111,7 @@ impl WriteQueue {
     }
 
     /// Records that the running statement has ended, and that none of its rows needs bisecting.
-    pub(super) fn on_resolved(&mut self) {
+    pub(super) fn end_without_retry(&mut self) {
         self.in_flight = false;
         self.batch_size.succeeded();
     }
@@ -131,7 +130,7 @@ impl WriteQueue {
 
     /// Handles a statement that the database rejected. If it had only one write, that is the offending one, and it is
     /// returned for logging. All writes stay in this queue to be retried.
-    pub(super) fn on_rejected(&mut self, mut writes: Vec<Write>, now: Instant, jitter: f64) -> Option<&Write> {
+    pub(super) fn end_and_retry(&mut self, mut writes: Vec<Write>, now: Instant, jitter: f64) -> Option<&Write> {
         self.in_flight = false;
         self.batch_size.failed(writes.len());
 

@@ -1,11 +1,15 @@
-//! Stores *write-backs*: an event's retry, dead letter, blocked aggregate or change of the crash count.
+//! Stores *write-backs*. A write-back records that an event is to be retried, is a dead letter, or blocks its
+//! aggregate, or it changes the event's crash count.
 //!
 //! [`WriteQueue`] chooses the writes of each statement, and this module applies their results. The rest of an event's
-//! aggregate waits until its write-back has committed. The event then returns to the queue, unless it has left the
-//! outbox.
+//! aggregate waits until its write-back has committed. The event then returns to the *event queue* (`cx.queue`), unless
+//! it has left the outbox.
 //!
-//! A *crash marker* is the exception. It counts a crash against a suspect event before that is sent, because a relay
-//! that crashes cannot count it afterwards. Its event therefore returns to the dispatch stage, to be sent.
+//! A *crash marker* is a special write-back, for an event that is suspected of crashing the relay:
+//!
+//! 1. The marker counts a crash against the event in advance, because a relay that has crashed cannot count it.
+//! 2. The event returns to the dispatch stage instead of the event queue, and is published.
+//! 3. If the relay survives, the event's outcome clears the marker.
 
 use std::sync::Arc;
 
@@ -13,7 +17,7 @@ use outbox_core::{Buckets, Change, Envelope, Ownership, StoreError, WriteBack, W
 use tokio::time::Instant;
 
 use super::write_queue::WriteQueue;
-use crate::engine::command::{Command, MarkerResult, MarkerStatus, Purpose, Write, WriteKind};
+use crate::engine::command::{Command, MarkerResult, MarkerStatus, Write, WriteKind};
 use crate::engine::context::Context;
 use crate::engine::event::due_at;
 use crate::engine::window::InFlight;
@@ -32,9 +36,9 @@ impl Writer {
         Self { writes: WriteQueue::new() }
     }
 
-    /// Whether no statement is running, and any remaining writes have been rejected or found their row locked.
+    /// Whether the pipeline may stop. It does not wait for writes that were rejected or found their row locked.
     pub(super) fn may_stop(&self) -> bool {
-        self.writes.is_drained()
+        self.writes.may_stop()
     }
 
     /// The number of writes that the database has rejected, and that wait for a retry.
@@ -47,11 +51,13 @@ impl Writer {
         self.writes.stuck_count()
     }
 
-    pub(super) fn long_stuck_count(&self, now: Instant) -> usize {
-        self.writes.stale_rows(now)
+    /// The number of writes that have been stuck for more than a few seconds.
+    pub(super) fn stale_count(&self, now: Instant) -> usize {
+        self.writes.stale_count(now)
     }
 
-    pub(super) fn next_retry(&self) -> Option<Instant> {
+    /// When a stuck or rejected write is next retried.
+    pub(super) fn next_due(&self) -> Option<Instant> {
         self.writes.next_due()
     }
 
@@ -72,15 +78,16 @@ impl Writer {
         writes: Vec<Write>,
         statuses: Vec<WriteBackStatus>,
     ) -> WriteEffects {
-        self.writes.on_resolved();
-        report_database_available(cx);
+        self.writes.end_without_retry();
+        clear_write_back_error(cx);
 
         let mut effects = WriteEffects::default();
         for (write, status) in writes.into_iter().zip(statuses) {
             // The store ignores (*fences*) a write if this relay no longer owns the event.
             effects.is_lease_lost |= status == WriteBackStatus::Fenced;
 
-            // The event of a crash marker returns to the dispatch stage, whatever the status.
+            // The event of a crash marker returns to the dispatch stage, whatever the status, with the `purpose` for
+            // which it was to be published. Suspects are published one at a time, so there is at most one marker.
             if let WriteKind::CrashMarker(purpose) = write.kind {
                 let status = marker_status(status);
                 effects.crash_marker = Some(MarkerResult { in_flight: write.in_flight, purpose, status });
@@ -102,50 +109,43 @@ impl Writer {
         effects
     }
 
-    /// Handles a statement that the database rejected. Returns `None` if its writes stay here to be retried.
+    /// Handles a statement that the database rejected. Its writes are retried, unless it held only a crash marker,
+    /// whose result is then returned.
     pub(super) fn on_rejected(
         &mut self,
         cx: &mut Context<'_>,
         mut writes: Vec<Write>,
         error: &StoreError,
-    ) -> Option<WriteEffects> {
-        // A crash marker that shares a statement is retried like any other write, until it is alone.
-        if let [only] = writes.as_slice()
-            && let WriteKind::CrashMarker(purpose) = &only.kind
-        {
-            let purpose = purpose.clone();
-            let in_flight = writes.remove(0).in_flight;
-            return Some(self.on_marker_rejected(cx, in_flight, purpose, error));
+    ) -> Option<MarkerResult> {
+        let marker = take_lone_marker(&mut writes);
+        match &marker {
+            Some(marker) => self.give_up_marker(cx, marker, error),
+            None => self.retry_rejected(cx, writes, error),
         }
+        marker
+    }
 
-        report_database_available(cx);
+    /// The whole route waits for a crash marker, so a rejected one is not retried. The dispatch stage postpones the
+    /// event instead, and goes on with others.
+    fn give_up_marker(&mut self, cx: &mut Context<'_>, marker: &MarkerResult, error: &StoreError) {
+        let error_kind = "refused";
+        let error = format!("cannot record the attempt required for crash isolation: {error}");
+        cx.log_event(&marker.in_flight.event, error_kind, &error, "event deferred; will retry");
 
-        // Statements shrink until the offending write fails alone. Its aggregate then waits for it, as for a lock.
+        self.writes.end_without_retry();
+        clear_write_back_error(cx);
+    }
+
+    /// Retries the writes in ever smaller statements, until the offending one fails alone. Its aggregate then waits for
+    /// it, as for a lock.
+    fn retry_rejected(&mut self, cx: &mut Context<'_>, writes: Vec<Write>, error: &StoreError) {
+        clear_write_back_error(cx);
+
         let jitter = cx.rng.f64();
-        if let Some(offending) = self.writes.on_rejected(writes, cx.now, jitter) {
+        if let Some(offending) = self.writes.end_and_retry(writes, cx.now, jitter) {
             cx.queue.spill_until_written_back(offending.in_flight.event.key);
             log_rejected_write(cx, offending, error);
         }
-        None
-    }
-
-    /// The whole route waits for a crash marker, so a rejected one is not retried here. The dispatch stage postpones
-    /// the event instead, and goes on with others.
-    fn on_marker_rejected(
-        &mut self,
-        cx: &mut Context<'_>,
-        in_flight: InFlight,
-        purpose: Purpose,
-        error: &StoreError,
-    ) -> WriteEffects {
-        let error = format!("cannot record the attempt required for crash isolation: {error}");
-        cx.log_event(&in_flight.event, "refused", &error, "event deferred; will retry");
-
-        self.writes.on_resolved();
-        report_database_available(cx);
-
-        let marker = MarkerResult { in_flight, purpose, status: MarkerStatus::NotStored };
-        WriteEffects { is_lease_lost: false, crash_marker: Some(marker) }
     }
 
     /// Takes back the writes of a statement that failed for a reason unrelated to its rows.
@@ -169,9 +169,17 @@ pub(in crate::engine) struct WriteEffects {
     pub(in crate::engine) crash_marker: Option<MarkerResult>,
 }
 
-/// Clears the reported error of write-backs. Even a rejection shows that the database is available. It does not
-/// reset the backoff between failed calls to the store.
-fn report_database_available(cx: &mut Context<'_>) {
+/// If the only write of a rejected statement is a crash marker, removes it and returns its result.
+fn take_lone_marker(writes: &mut Vec<Write>) -> Option<MarkerResult> {
+    let [Write { kind: WriteKind::CrashMarker(purpose), .. }] = writes.as_slice() else { return None };
+    let purpose = purpose.clone();
+
+    let write = writes.pop()?;
+    Some(MarkerResult { in_flight: write.in_flight, purpose, status: MarkerStatus::NotStored })
+}
+
+/// Stops reporting an outage of the database. Even a rejection shows that it is available.
+fn clear_write_back_error(cx: &mut Context<'_>) {
     cx.reporter.clear_store_error(StoreCall::WriteBack);
 }
 
@@ -195,7 +203,7 @@ fn log_rejected_write(cx: &mut Context<'_>, write: &Write, error: &StoreError) {
     }
 }
 
-/// Applies a committed write-back to its event, which then returns to the queue unless it is a dead letter.
+/// Applies a committed write-back to its event, which returns to the event queue unless it is a dead letter.
 ///
 /// The store keeps the failures of an event that is still in the outbox in a separate table, as its *retry row*.
 fn apply_committed(cx: &mut Context<'_>, write: Write) {

@@ -27,8 +27,8 @@ impl FailoverCheck {
         }
     }
 
-    /// Ends a check that was sent. A read that began before the check was due proves nothing.
-    pub(super) fn record_successful_read(&mut self) {
+    /// Ends the check, unless another failure has made it due again since it was sent.
+    pub(super) fn record_success(&mut self) {
         if *self == Self::Sent {
             *self = Self::NotNeeded;
         }

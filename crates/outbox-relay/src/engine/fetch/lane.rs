@@ -28,7 +28,7 @@ impl LaneSlot {
     }
 
     /// Returns the lane, unless a command has it.
-    pub(super) fn if_idle(&mut self) -> Option<&mut dyn Lane> {
+    pub(super) fn idle_lane_mut(&mut self) -> Option<&mut dyn Lane> {
         match &mut self.state {
             State::Idle(lane) => Some(&mut **lane),
             State::Reading | State::Sweeping => None,
@@ -47,11 +47,11 @@ impl LaneSlot {
         now - self.last_read_started
     }
 
-    /// Takes the lane out for a job that starts now. The caller must have found it [idle](Self::if_idle).
+    /// Takes the lane out for a job that starts now. The caller must have found it [idle](Self::idle_lane_mut).
     pub(super) fn lend(&mut self, job: &Job, now: Instant) -> Box<dyn Lane> {
         let busy = match job {
             Job::Sweep => State::Sweeping,
-            Job::ForwardRead | Job::FailoverCheck | Job::Reload(_) => {
+            Job::Read(_) => {
                 self.last_read_started = now;
                 State::Reading
             }

@@ -1,14 +1,14 @@
 //! The fetch stage: reads events from the store and adds them to the queue.
 //!
 //! The pipeline calls [`Fetch::poll`] for the next command, and `on_read` or `on_swept` with its response. All commands
-//! use one *lane*, the store's cursor over the outbox, so only one runs at a time. Each does one [`Job`]:
+//! use the *lane*, which is the store's one cursor over the outbox, so only one runs at a time. Each does one [`Job`]:
 //!
 //! - A *forward read* returns new events.
 //! - A *reload* brings back events that the queue has *spilled*, which means dropped from memory for lack of space.
+//! - A *failover check* is a forward read of one event. It fails if the database has been restarted or replaced.
 //! - A page of the *sweep* looks for events that reads have missed. It is only a safeguard.
-//! - A *failover check* is a forward read of one event, which shows whether the database has been replaced.
 //!
-//! The route's events are divided into *buckets*. The lane reads only those in the lease's current *grant*.
+//! The relays divide a route's events into *buckets*. The `grant` says which of those this relay may read now.
 
 mod buckets;
 mod failover;
@@ -37,7 +37,7 @@ use self::schedule::ReadSchedule;
 use self::space::QueueSpace;
 use self::sweep::Sweep;
 use self::turns::{DueJobs, Job, Turns};
-use super::command::{Command, LeaseGrant, Stop, StoreResult};
+use super::command::{Command, LeaseGrant, ReadKind, Stop, StoreResult};
 use super::context::Context;
 use super::queue::Reload;
 use crate::Ordering;
@@ -47,7 +47,7 @@ use crate::telemetry::{BatchTimer, Counters, StoreCall};
 #[derive(Debug)]
 pub(super) struct Fetch {
     /// The lane, or else what it is busy with.
-    lane: LaneSlot,
+    lane_slot: LaneSlot,
     /// The buckets that the lane has been told to read.
     lane_buckets: LaneBuckets,
 
@@ -67,7 +67,7 @@ pub(super) struct Fetch {
 impl Fetch {
     pub(super) fn new(cx: &Context<'_>, lane: Box<dyn Lane>, grant: LeaseGrant) -> Self {
         Self {
-            lane: LaneSlot::new(lane, cx.now),
+            lane_slot: LaneSlot::new(lane, cx.now),
             lane_buckets: LaneBuckets::new(grant),
             schedule: ReadSchedule::new(cx),
             sweep: Sweep::new(cx.config.full_sweep_interval, cx.now),
@@ -78,6 +78,7 @@ impl Fetch {
         }
     }
 
+    /// The times at which to poll again: for the next forward read, to make space in the queue, and for the sweep.
     pub(super) fn deadlines(&self) -> [Option<Instant>; 3] {
         [self.schedule.next_read(), self.queue_space.deadline(), Some(self.sweep.due())]
     }
@@ -99,7 +100,7 @@ impl Fetch {
 
     /// When the read in flight started, if there is one.
     pub(super) fn reading_since(&self) -> Option<Instant> {
-        self.lane.reading_since()
+        self.lane_slot.reading_since()
     }
 
     pub(super) fn has_backlog(&self) -> bool {
@@ -124,15 +125,17 @@ impl Fetch {
         self.failover_check != FailoverCheck::NotNeeded
     }
 
-    /// Records newly acquired buckets. The lane may be busy, so the next poll passes them on.
-    pub(super) fn record_gained(&mut self, buckets: Buckets) {
+    /// Records newly acquired buckets. The lane starts to read them once a poll finds it idle.
+    pub(super) fn record_acquired(&mut self, buckets: Buckets) {
         self.lane_buckets.record_acquired(buckets);
     }
 
-    /// Returns the next read or sweep command, if one is due. Unless `can_publish`, reads are less frequent.
+    /// Returns the next read or sweep command, if one is due. `can_publish` is false while the queue cannot drain,
+    /// such as during an outage of the destination.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, can_publish: bool) -> Option<Command> {
-        let lane = self.lane.if_idle()?;
+        let lane = self.lane_slot.idle_lane_mut()?;
 
+        // A lane that acquires buckets is rewound: it reads the outbox from the start again.
         let was_rewound = self.lane_buckets.update_lane(lane, grant);
         if was_rewound {
             self.on_lane_rewound(cx);
@@ -146,7 +149,7 @@ impl Fetch {
         Some(self.lend_lane(cx, job))
     }
 
-    /// A lane that has gained buckets reads from the start again, and returns the spilled events as new ones.
+    /// A rewound lane returns the spilled events as new ones, so they need no reload.
     fn on_lane_rewound(&mut self, cx: &mut Context<'_>) {
         cx.queue.forget_all_spilled();
         self.recent_events.clear();
@@ -158,23 +161,26 @@ impl Fetch {
         // Any forward read may spill the events of more aggregates, and the queue can track only so many.
         let may_read_forward = !cx.queue.has_too_many_spilled_aggregates();
         if !may_read_forward {
-            // The check is a forward read, and publishing waits for it. But forward reads resume only once spilled
-            // events have been published, so that would be a deadlock.
+            // Skip the failover check, which is a forward read, and let publishing go on unchecked. Otherwise each
+            // would wait for the other, because only publishing reduces the number of spilled aggregates.
             self.failover_check.cancel_if_due();
         }
 
-        let must_check_failover = self.failover_check.try_begin();
-        if must_check_failover {
+        if self.failover_check.try_begin() {
             self.turns.record_failover_check();
-            return Some(Job::FailoverCheck);
+            return Some(Job::Read(ReadKind::FailoverCheck));
         }
 
-        // This first makes room, if a full queue has blocked reads for too long.
-        let room = self.queue_space.update(cx, self.schedule.size(), can_publish);
-        let is_forward_due = self.schedule.is_due(cx, can_publish, self.lane.since_last_read_started(cx.now));
+        // A full queue must not block reads for long, unless nothing can be published anyway.
+        let read_size = self.schedule.size();
+        self.queue_space.spill_if_stalled(cx, read_size, can_publish);
+        let space = self.queue_space.space_for(cx, read_size);
+
+        // Forward reads are due less often while nothing can be published.
+        let is_forward_due = self.schedule.is_due(cx, can_publish, self.lane_slot.since_last_read_started(cx.now));
         let due = DueJobs {
-            forward_read: is_forward_due && may_read_forward && room.allows_forward_read(),
-            reload: cx.queue.wants_reload() && room.allows_reload(),
+            forward_read: is_forward_due && may_read_forward && space.allows_forward_read(),
+            reload: cx.queue.wants_reload() && space.allows_reload(),
             sweep: cx.now >= self.sweep.due(),
         };
         self.turns.next_job(cx, due)
@@ -182,54 +188,56 @@ impl Fetch {
 
     /// Returns the command for a job. It takes the lane with it, and its response brings the lane back.
     fn lend_lane(&mut self, cx: &mut Context<'_>, job: Job) -> Command {
-        let lane = self.lane.lend(&job, cx.now);
+        let lane = self.lane_slot.lend(&job, cx.now);
 
         match job {
-            Job::ForwardRead => {
-                let request = request::forward_read(cx, self.schedule.size().events());
-                Command::Read { lane, request, reload: None }
+            Job::Read(kind) => {
+                let request = match &kind {
+                    ReadKind::Forward => request::forward_read(cx, self.schedule.size().events()),
+                    ReadKind::FailoverCheck => request::failover_check(cx),
+                    ReadKind::Reload(reload) => request::reload(cx, reload),
+                };
+                Command::Read { lane, request, kind }
             }
-            Job::Reload(reload) => Command::Read { lane, request: request::reload(cx, &reload), reload: Some(reload) },
             Job::Sweep => Command::Sweep { lane, after_id: self.sweep.begin_page(cx.now) },
-            Job::FailoverCheck => Command::Read { lane, request: request::failover_check(cx), reload: None },
         }
     }
 
-    /// Handles the result of a reload or a forward read.
+    /// Handles the result of a forward read, a failover check or a reload.
     pub(super) fn on_read(
         &mut self,
         cx: &mut Context<'_>,
         grant: LeaseGrant,
         lane: Box<dyn Lane>,
-        reload: Option<Reload>,
+        kind: ReadKind,
         result: StoreResult<ReadBatch>,
     ) -> ControlFlow<Stop> {
-        self.lane.put_back(lane);
+        self.lane_slot.put_back(lane);
         Counters::increment(&cx.reporter.counters.reads, 1);
 
-        let store_call = if reload.is_some() { StoreCall::Reload } else { StoreCall::Read };
-        let batch = match result {
-            Ok(batch) => batch,
-            Err(error) => {
-                if let Some(reload) = reload {
-                    cx.queue.abort_reload(&reload);
-                }
-                return on_store_error(cx, store_call, &error);
+        match (kind, result) {
+            (ReadKind::Forward, Ok(batch)) => self.on_forward_read(cx, grant, batch),
+            (ReadKind::FailoverCheck, Ok(batch)) => {
+                self.failover_check.record_success();
+                self.on_forward_read(cx, grant, batch);
             }
-        };
+            (ReadKind::Reload(reload), Ok(batch)) => self.on_reloaded(cx, grant, &reload, batch),
 
-        cx.clear_error_and_backoff(store_call);
-        self.failover_check.record_successful_read();
-        report_read(cx, &batch);
-
-        match reload {
-            Some(reload) => self.on_reloaded(cx, grant, &reload, batch),
-            None => self.on_forward_read(cx, grant, batch),
+            (ReadKind::Forward | ReadKind::FailoverCheck, Err(error)) => {
+                return on_store_error(cx, StoreCall::Read, &error);
+            }
+            (ReadKind::Reload(reload), Err(error)) => {
+                cx.queue.abort_reload(&reload);
+                return on_store_error(cx, StoreCall::Reload, &error);
+            }
         }
         Continue(())
     }
 
     fn on_reloaded(&self, cx: &mut Context<'_>, grant: LeaseGrant, reload: &Reload, mut batch: ReadBatch) {
+        cx.clear_error_and_backoff(StoreCall::Reload);
+        report_read(cx, &batch);
+
         self.discard_released(cx, grant, &mut batch.events);
 
         let delivery_timer = Some(BatchTimer::begin(&cx.reporter.counters, cx.now));
@@ -237,8 +245,12 @@ impl Fetch {
     }
 
     fn on_forward_read(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, mut batch: ReadBatch) {
-        // These two steps count the events that the store has returned, so they come before any is discarded.
-        self.schedule.record_read(&batch, self.lane.since_last_read_started(cx.now), cx.now);
+        cx.clear_error_and_backoff(StoreCall::Read);
+        report_read(cx, &batch);
+
+        // Do these before discarding any event, because they count the events that the store has returned. An event
+        // that commits out of order is worth a warning only if the route promises order.
+        self.schedule.record_read(&batch, self.lane_slot.since_last_read_started(cx.now), cx.now);
         if cx.config.ordering == Ordering::Aggregate {
             self.recent_events.report_out_of_order(cx, &batch.events, batch.late);
             self.recent_events.record(&batch.events);
@@ -260,23 +272,22 @@ impl Fetch {
 
     /// Shows a forward read to crash recovery, which tracks the events that a crashed owner of the buckets left behind.
     fn inform_crash_recovery(&self, cx: &mut Context<'_>, grant: LeaseGrant, batch: &ReadBatch) {
-        // Even a read that reached the end of the outbox has not covered the buckets that were gained while it ran.
+        // Even a read that reached the end of the outbox has not covered the buckets acquired while it ran.
         let has_read_all_buckets = batch.complete && self.lane_buckets.is_up_to_date(grant);
 
-        let events_with_queue_keys = batch.events.iter().map(|event| (event, cx.queue.key_of(event)));
-        cx.recovery.record_read(events_with_queue_keys, has_read_all_buckets);
+        let events_with_ordering_keys = batch.events.iter().map(|event| (event, cx.queue.key_of(event)));
+        cx.recovery.record_read(events_with_ordering_keys, has_read_all_buckets);
     }
 
     fn enqueue_new_events(&mut self, cx: &mut Context<'_>, batch: ReadBatch) {
-        // The lane may skip the aggregates whose events would only be spilled. The queue must reload those later.
-        let ReadBatch { events, passed_over: skipped_aggregates, .. } = batch;
         let delivery_timer = Some(BatchTimer::begin(&cx.reporter.counters, cx.now));
 
-        // How much the queue grows shows whether forward reads are mostly being spilled. Its `active` events are those
-        // that can be published soon.
-        let queued_before = cx.queue.active().events;
-        cx.queue.add_new_events(events, &skipped_aggregates, delivery_timer, cx.now);
-        self.queue_space.record_forward_read(cx, queued_before);
+        // The lane has `passed_over` the aggregates whose events would only be spilled, so the queue must reload those.
+        // If it gains few `active` events, which are those that can be published soon, most of the read was spilled.
+        let active_before = cx.queue.active().events;
+        cx.queue.add_new_events(batch.events, &batch.passed_over, delivery_timer, cx.now);
+        let active_after = cx.queue.active().events;
+        self.queue_space.record_forward_read(cx, active_before, active_after);
 
         // If no reload is needed any more, clear the error of any that failed earlier.
         if cx.queue.spilled_aggregates() == 0 {
@@ -292,7 +303,7 @@ impl Fetch {
         lane: Box<dyn Lane>,
         result: StoreResult<SweepPage>,
     ) -> ControlFlow<Stop> {
-        self.lane.put_back(lane);
+        self.lane_slot.put_back(lane);
 
         let page = match result {
             Ok(page) => page,
@@ -303,8 +314,8 @@ impl Fetch {
         };
         cx.clear_error_and_backoff(StoreCall::Sweep);
 
-        // While buckets are gained or released, the lane forgets events that it did return, so the sweep would wrongly
-        // report them as missed.
+        // The lane remembers the events that it has returned, and lists as `unknown` any other that it has passed. But
+        // it forgets some while buckets are acquired or released, which would then wrongly count as missed.
         let is_reliable = self.lane_buckets.is_up_to_date(grant) && !grant.is_releasing;
         if is_reliable {
             for (id, aggregate) in page.unknown {
@@ -330,7 +341,7 @@ fn report_read(cx: &Context<'_>, batch: &ReadBatch) {
     );
 }
 
-/// Handles a failed read or sweep. Only a restart of the database stops the pipeline.
+/// Handles a failed read or sweep. It stops the pipeline only if the database was restarted or replaced.
 fn on_store_error(cx: &mut Context<'_>, call: StoreCall, reason: &StoreError) -> ControlFlow<Stop> {
     if reason.kind() == StoreErrorKind::Restarted {
         return Break(cx.stop_for_restart(reason));

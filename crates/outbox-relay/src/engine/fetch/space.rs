@@ -21,7 +21,7 @@ pub(super) struct QueueSpace {
 }
 
 impl QueueSpace {
-    /// When [`update`](Self::update) may make space.
+    /// When [`spill_if_stalled`](Self::spill_if_stalled) may make space.
     pub(super) fn deadline(&self) -> Option<Instant> {
         self.stall.map(Stall::deadline)
     }
@@ -41,8 +41,8 @@ impl QueueSpace {
         self.had_too_many_spilled = has_too_many;
     }
 
-    /// Makes space if reads have been blocked for too long, and returns how much there is now.
-    pub(super) fn update(&mut self, cx: &mut Context<'_>, size: &FetchSize, can_publish: bool) -> Space {
+    /// Tracks how long a full queue has blocked reads, and makes space if that is too long.
+    pub(super) fn spill_if_stalled(&mut self, cx: &mut Context<'_>, size: &FetchSize, can_publish: bool) {
         if let Some(stall) = &mut self.stall
             && stall.must_spill(cx.queue.active().events, cx.now)
         {
@@ -51,19 +51,23 @@ impl QueueSpace {
             self.expects_spilling = true;
         }
 
-        if fits_whole_read(cx, size) {
-            self.stall = None;
-            return Space::ForWholeRead;
-        }
-
         // While nothing can be published, spilling would not help any aggregate.
-        if can_publish {
+        if can_publish && !fits_whole_read(cx, size) {
             self.stall.get_or_insert(Stall::new(cx.queue.active().events, cx.now));
         } else {
             self.stall = None;
         }
+    }
 
-        if self.may_read_past_spilled(cx) { Space::ForReadPastSpilled } else { Space::Full }
+    /// Which reads of this size the queue has space for.
+    pub(super) fn space_for(&self, cx: &Context<'_>, size: &FetchSize) -> Space {
+        if fits_whole_read(cx, size) {
+            Space::ForWholeRead
+        } else if self.may_read_past_spilled(cx) {
+            Space::ForReadPastSpilled
+        } else {
+            Space::Full
+        }
     }
 
     fn may_read_past_spilled(&self, cx: &Context<'_>) -> bool {
@@ -73,10 +77,10 @@ impl QueueSpace {
             && cx.queue.active().events < cx.quota.event_limit(cx.config.queue_events)
     }
 
-    /// Learns from a forward read, before which the queue had `queued_before` active events.
-    pub(super) fn record_forward_read(&mut self, cx: &Context<'_>, queued_before: usize) {
+    /// Learns from how many active events a forward read has added whether the next one will mostly be spilled.
+    pub(super) fn record_forward_read(&mut self, cx: &Context<'_>, active_before: usize, active_after: usize) {
         let half_a_batch = cx.quota.event_limit(cx.config.batch_size) / 2;
-        self.expects_spilling = cx.queue.active().events < queued_before + half_a_batch;
+        self.expects_spilling = active_after < active_before + half_a_batch;
     }
 }
 

@@ -2,18 +2,13 @@
 //!
 //! Reloads alternate with forward reads, and pages of the full sweep alternate with both, so that none starves.
 
+use crate::engine::command::ReadKind;
 use crate::engine::context::Context;
-use crate::engine::queue::Reload;
 
 /// What the store's cursor can be asked to do.
 #[derive(Debug)]
 pub(super) enum Job {
-    /// Read new events.
-    ForwardRead,
-    /// A minimal forward read, which only shows whether the database has failed over.
-    FailoverCheck,
-    /// Read events again that the queue has dropped from memory.
-    Reload(Reload),
+    Read(ReadKind),
     /// Read a page of the periodic scan for events that reads have missed.
     Sweep,
 }
@@ -53,12 +48,12 @@ impl Turns {
         let reload = if due.reload && may_reload { cx.queue.begin_reload(cx.now) } else { None };
         if let Some(reload) = reload {
             self.reloaded_last = true;
-            return Some(Job::Reload(reload));
+            return Some(Job::Read(ReadKind::Reload(reload)));
         }
 
         if due.forward_read {
             self.reloaded_last = false;
-            return Some(Job::ForwardRead);
+            return Some(Job::Read(ReadKind::Forward));
         }
         None
     }

@@ -7,6 +7,10 @@
 //! | `Dispatch` | Publishes queued events, and decides what each outcome means |
 //! | `Completion` | Stores the outcomes: *settles* (deletes) acknowledged events, and writes failures back |
 //!
+//! The stages share a `Context`, which holds the time, the *queue* of events to publish, the *window* that limits the
+//! events in flight, and the store's backoff. Fetch reads through a *lane*, the store's cursor, and periodically
+//! *sweeps* the table for events that it has missed.
+//!
 //! A pipeline that must stop starts no new work, and waits for the calls in flight. For example, a relay that cannot
 //! deliver stops in order to *yield* its buckets to one that can.
 //!
@@ -36,6 +40,7 @@ use super::yielding::Yielding;
 /// [`handle`](Self::handle), which takes their responses.
 #[derive(Debug)]
 pub(super) struct Pipeline<'a> {
+    /// The state that all stages share, and that any of them may change.
     cx: Context<'a>,
     lease: Lease,
     fetch: Fetch,
@@ -44,6 +49,7 @@ pub(super) struct Pipeline<'a> {
     completion: Completion,
     /// Decides whether the relay yields. It outlives the pipeline, because yielding ends the lease.
     yielding: &'a mut Yielding,
+    /// Renews the lease early if the other relays must learn of a change, because they see only what a renewal stores.
     announcements: Announcements,
     /// Set once the pipeline has begun to stop.
     stopping: Option<Stopping>,
@@ -85,7 +91,7 @@ impl<'a> Pipeline<'a> {
     /// Appends the commands that can start now. Returns the reason for stopping once the pipeline has stopped.
     pub(super) fn poll(&mut self, now: Instant, commands: &mut Vec<Command>) -> Option<Stop> {
         self.cx.now = now;
-        self.announcements.update_fault(self.dispatch.health(now).fault.is_some(), &mut self.lease);
+        self.announce_fault();
         self.adapt_limits();
 
         if self.is_running() {
@@ -94,18 +100,25 @@ impl<'a> Pipeline<'a> {
             self.poll_while_stopping(commands);
         }
 
-        // The outboxes of one process have a common limit on requests.
-        self.dispatch.report_requests_to_other_outboxes(&mut self.cx);
+        self.report_state();
+        self.try_finish_stopping()
+    }
 
-        self.dispatch.clear_outage_if_empty(&self.cx);
-        self.update_status();
+    /// Renews the lease early if this relay has just become unable to deliver, so that another can take over.
+    fn announce_fault(&mut self) {
+        let has_fault = self.dispatch.health(self.cx.now).fault.is_some();
+        self.announcements.renew_on_new_fault(has_fault, &mut self.lease);
+    }
 
-        let stopping = self.stopping?;
-        if !self.has_finished_calls() && !stopping.is_grace_over(now) {
-            return None;
+    /// Ends a stopping pipeline once its calls have finished or its grace period is over, and returns why it stopped.
+    fn try_finish_stopping(&mut self) -> Option<Stop> {
+        if let Some(stopping) = self.stopping
+            && (self.has_finished_calls() || stopping.is_grace_over(self.cx.now))
+        {
+            stopping.report_stopped(&mut self.cx, self.dispatch.calls_in_flight());
+            return Some(stopping.reason());
         }
-        stopping.report_stopped(&mut self.cx, self.dispatch.calls_in_flight());
-        Some(stopping.reason())
+        None
     }
 
     /// Adapts the limits that depend on how many other pipelines are running.
@@ -113,9 +126,10 @@ impl<'a> Pipeline<'a> {
         // The outboxes of one process divide the memory among those that are busy.
         self.cx.update_quota(self.fetch.has_backlog());
 
-        // Every relay has a pipeline for each route, and all of them delete from the same table.
+        // Every relay has a pipeline for each route, and all of them delete from the same table. The more there are,
+        // the longer each collects events for one DELETE.
         let routes = self.lease.ownership().selection.routes().len();
-        self.completion.set_pipelines(self.lease.relays() * routes);
+        self.completion.adapt_settle_delay(self.lease.relays() * routes);
     }
 
     /// Collects the commands of all stages.
@@ -125,7 +139,7 @@ impl<'a> Pipeline<'a> {
         // Only dispatch can work without the store.
         if !self.is_store_ready() {
             self.run_dispatch(self.grant());
-            commands.extend(self.dispatch.take_commands());
+            self.take_dispatch_commands(commands);
             return;
         }
 
@@ -135,13 +149,12 @@ impl<'a> Pipeline<'a> {
         self.poll_rebalance(commands);
         let grant = self.grant();
 
-        // Dispatch runs before the write-backs are collected, because it may add some, such as a crash marker.
+        // Dispatch may add a write-back, such as a crash marker, which can then start in the same poll.
         self.run_dispatch(grant);
         self.poll_write_backs(commands);
-        commands.extend(self.dispatch.take_commands());
+        self.take_dispatch_commands(commands);
 
-        // After a takeover from a crashed relay, its stored crash counts are reset once this relay has caught up.
-        commands.extend(self.lease.poll_crash_reset(&mut self.cx));
+        self.poll_crash_reset(commands);
 
         // Reads come last, because they depend on the space that dispatch has left in the queue.
         self.poll_reads(grant, commands);
@@ -156,7 +169,7 @@ impl<'a> Pipeline<'a> {
         }
 
         // Dispatch may have issued commands in reply to a response, before the pipeline began to stop.
-        commands.extend(self.dispatch.take_commands());
+        self.take_dispatch_commands(commands);
     }
 
     /// While the store backs off after a failure, it is not ready, and gets only lease renewals.
@@ -186,6 +199,16 @@ impl<'a> Pipeline<'a> {
         commands.extend(self.completion.poll_write(self.cx.now, self.lease.ownership()));
     }
 
+    /// Dispatch buffers its commands, because it also issues some while it handles a response.
+    fn take_dispatch_commands(&mut self, commands: &mut Vec<Command>) {
+        commands.extend(self.dispatch.take_commands());
+    }
+
+    /// After a takeover from a crashed relay, resets its stored crash counts once this relay has caught up.
+    fn poll_crash_reset(&mut self, commands: &mut Vec<Command>) {
+        commands.extend(self.lease.poll_crash_reset(&mut self.cx));
+    }
+
     fn poll_reads(&mut self, grant: LeaseGrant, commands: &mut Vec<Command>) {
         commands.extend(self.refresh.poll(&mut self.cx));
 
@@ -205,27 +228,36 @@ impl<'a> Pipeline<'a> {
         commands.extend(self.lease.poll_release(&mut self.cx));
     }
 
-    /// Lets dispatch start health checks and publish calls. It keeps their commands until they are taken.
+    /// Lets dispatch start health checks and publish calls.
     fn run_dispatch(&mut self, grant: LeaseGrant) {
         self.cx.queue.update_states(self.cx.now);
 
-        // A health check during a call that hangs is worthwhile only if another relay could take over. In a process
-        // that serves many outboxes, the count of relays is too low to tell, because they join one only when needed.
-        let serves_many_outboxes = self.cx.quota.shared_route().is_some();
-        let may_have_peers = self.lease.relays() > 1 || serves_many_outboxes;
-        let extra_checks = ExtraChecks { while_idle: self.yielding.needs_checks(), while_call_hangs: may_have_peers };
+        // A health check during a call that hangs is worthwhile only if another relay could take over.
+        let extra_checks =
+            ExtraChecks { while_idle: self.yielding.needs_checks(), while_call_hangs: self.may_have_peers() };
         self.dispatch.poll_health_check(extra_checks, self.cx.now);
 
-        // Until a read has ruled out a failover of the database, the queued events may be obsolete.
+        // Until a read has ruled out a failover of the database, earlier events may have come back. See `handle`.
         let dispatch_grant = grant.publishing_only_if(!self.fetch.awaits_failover_check());
-        self.dispatch.poll(&mut self.cx, dispatch_grant, self.completion.are_acks_deleted());
+
+        // A crash suspect waits until the acknowledged events are deleted, so that a crash counts against it alone.
+        let are_acks_deleted = self.completion.are_acks_deleted_or_stuck();
+        self.dispatch.poll(&mut self.cx, dispatch_grant, are_acks_deleted);
         self.forward_store_actions();
+    }
+
+    /// Whether another relay might be able to take over.
+    fn may_have_peers(&self) -> bool {
+        // A process that serves many outboxes registers with an outbox only when needed, so the count may miss it. Only
+        // such a process shares a route's quota among outboxes.
+        let serves_many_outboxes = self.cx.quota.shared_route().is_some();
+        self.lease.relays() > 1 || serves_many_outboxes
     }
 
     /// Passes what dispatch wants stored to the completion stage.
     fn forward_store_actions(&mut self) {
-        for (in_flight, action) in self.dispatch.take_store_actions() {
-            self.completion.enqueue(&mut self.cx, in_flight, action);
+        for (event, action) in self.dispatch.take_store_actions() {
+            self.completion.enqueue(&mut self.cx, event, action);
         }
     }
 
@@ -262,8 +294,8 @@ impl<'a> Pipeline<'a> {
     pub(super) fn handle(&mut self, response: Response, now: Instant) {
         self.cx.now = now;
 
-        // Some routes take any failure as a sign of a database failover, and rule that out by a read before they
-        // publish more events.
+        // A consumer's handlers may write to the outbox's database. A failover can lose such a write and bring its
+        // event back, which must then be handled before the queued ones. So a failure makes its route read first.
         if self.cx.config.reads_after_failure && response.may_indicate_failover() {
             self.fetch.request_failover_check();
         }
@@ -280,6 +312,8 @@ impl<'a> Pipeline<'a> {
     }
 
     /// Passes a response to its stage, which may find a reason to stop the pipeline.
+    ///
+    /// Each `?` here returns such a reason. The stages deal with the errors in a `result` themselves.
     fn pass_to_stage(&mut self, response: Response) -> ControlFlow<Stop> {
         let grant = self.grant();
         let cx = &mut self.cx;
@@ -293,17 +327,18 @@ impl<'a> Pipeline<'a> {
                 }
             }
             Response::BucketsAcquired(result) => {
-                let gained = self.lease.on_buckets_acquired(cx, result)?;
-                self.fetch.record_gained(gained);
+                let acquired = self.lease.on_buckets_acquired(cx, result)?;
+                self.fetch.record_acquired(acquired);
             }
             Response::BucketsReleased(result) => self.lease.on_buckets_released(cx, result),
             Response::CrashesReset { buckets, result } => self.lease.on_crashes_reset(cx, buckets, result),
 
-            Response::Read { lane, reload, result } => self.fetch.on_read(cx, grant, lane, reload, result)?,
+            Response::Read { lane, kind, result } => self.fetch.on_read(cx, grant, lane, kind, result)?,
             Response::Swept { lane, result } => self.fetch.on_swept(cx, grant, lane, result)?,
             Response::RetryStatesRead { events, result } => {
-                for deleted in self.refresh.on_refreshed(cx, &events, result) {
-                    self.completion.enqueue(cx, deleted, StoreAction::RemoveRetryRow);
+                let deleted_by_operator = self.refresh.on_refreshed(cx, &events, result);
+                for event in deleted_by_operator {
+                    self.completion.enqueue(cx, event, StoreAction::RemoveRetryRow);
                 }
             }
 
@@ -332,7 +367,7 @@ impl<'a> Pipeline<'a> {
         if effects.is_lease_lost { Break(Stop::LeaseLost) } else { Continue(()) }
     }
 
-    /// Yields the buckets or takes some back, now that a renewal has returned the state of the other relays.
+    /// Decides whether to start or stop yielding, now that a renewal has returned the state of the other relays.
     fn on_peers(&mut self, peers: &Peers) -> ControlFlow<Stop> {
         // If relays with different routes own the buckets, this one can only stand by.
         let owns_buckets = self.lease.owns_buckets();
@@ -345,13 +380,11 @@ impl<'a> Pipeline<'a> {
         self.yielding.update(&health, peers, owns_buckets, self.cx.now);
         self.yielding.update_status(&health, self.cx.reporter);
 
-        if self.yielding.has_yielded() && !had_yielded {
-            return Break(Stop::Yielded);
-        }
-
-        // The other relays give up buckets only once a renewal has told them that this relay is back.
-        if had_yielded && !self.yielding.has_yielded() {
-            self.lease.renew_soon();
+        match (had_yielded, self.yielding.has_yielded()) {
+            (false, true) => return Break(Stop::Yielded),
+            // The other relays give up buckets only once a renewal has told them that this relay is back.
+            (true, false) => self.lease.renew_soon(),
+            _ => {}
         }
         Continue(())
     }
@@ -363,7 +396,7 @@ impl<'a> Pipeline<'a> {
     }
 
     /// If a crash suspect has a crash marker, returns the write-back that undoes it.
-    pub(super) fn crash_marker_undo(&self) -> Option<(&Arc<Ownership>, &WriteBack)> {
+    pub(super) fn write_back_to_undo_marker(&self) -> Option<(&Arc<Ownership>, &WriteBack)> {
         let undo = self.dispatch.crash_marker_undo()?;
         Some((self.lease.ownership(), undo))
     }
@@ -377,7 +410,7 @@ impl<'a> Pipeline<'a> {
     pub(super) fn route_report(&self) -> RouteReport {
         let mut report = RouteReport::default();
         report.locked = self.cx.reporter.locked_events() as u64;
-        report.isolates_crash = self.announcements.has_crash_suspect();
+        report.isolates_crash = self.has_crash_suspect();
         report.paused_topics = self.dispatch.paused_topic_reasons().take(RouteReport::MAX_TOPICS).collect();
         // The field is optional only because older relays do not report it.
         report.awaits_handler = Some(self.dispatch.awaits_handler());
@@ -428,16 +461,23 @@ impl<'a> Pipeline<'a> {
 
     /// Whether the queued events, if there are any, all wait for a stored retry or an operator.
     fn has_sent_everything(&self) -> bool {
+        // Dispatch isolates (sends alone) a crash suspect, and also an event that may be breaking the connection.
         !self.dispatch.is_isolating() && !self.dispatch.has_paused_topics() && self.cx.queue.is_idle()
     }
 
-    /// Whether the outcome of every sent event has been stored, except for acknowledged rows that cannot be deleted.
+    /// Whether the outcome of every sent event has been stored, except for *stuck* rows, which cannot be deleted.
     fn has_stored_everything(&self) -> bool {
-        self.cx.window.active_events() == 0 && self.completion.are_acks_deleted()
+        self.cx.window.active_events() == 0 && self.completion.are_acks_deleted_or_stuck()
     }
 
-    /// Updates what operators see of the route.
-    fn update_status(&mut self) {
+    /// Updates what the process's other outboxes, the operators and the other relays see of the route.
+    fn report_state(&mut self) {
+        // The outboxes of one process have a common limit on requests.
+        self.dispatch.report_requests_to_other_outboxes(&mut self.cx);
+
+        // An outage is no longer reported once no event is left to send.
+        self.dispatch.clear_outage_if_empty(&self.cx);
+
         self.cx.reporter.record_heartbeat(self.cx.now);
         self.cx.reporter.track_read(self.fetch.reading_since(), self.cx.now);
 

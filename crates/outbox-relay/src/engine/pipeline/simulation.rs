@@ -252,7 +252,7 @@ impl World {
             Command::Read { .. } => Call::Read,
             Command::Sweep { .. } => Call::Sweep,
             Command::ReadRetryStates { .. } => Call::RetryStates,
-            Command::Settle { history: History::Keep, .. } => Call::Settle,
+            Command::Settle { history: History::Record, .. } => Call::Settle,
             Command::Settle { history: History::Skip, .. } => Call::SettleWithoutHistory,
             Command::WriteBack { .. } => Call::WriteBack,
             Command::Publish { .. } | Command::CheckHealth | Command::LockCrashIsolation => return,

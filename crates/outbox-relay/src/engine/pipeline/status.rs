@@ -16,12 +16,8 @@ pub(super) struct Announcements {
 }
 
 impl Announcements {
-    pub(super) fn has_crash_suspect(&self) -> bool {
-        self.has_crash_suspect
-    }
-
     /// Announces a fault that has just appeared.
-    pub(super) fn update_fault(&mut self, has_fault: bool, lease: &mut Lease) {
+    pub(super) fn renew_on_new_fault(&mut self, has_fault: bool, lease: &mut Lease) {
         if has_fault && !self.has_fault {
             lease.renew_soon();
         }

@@ -49,7 +49,7 @@ impl HistoryRetry {
         self.rejected.len()
     }
 
-    fn is_table_broken(&self) -> bool {
+    pub(super) fn is_table_broken(&self) -> bool {
         self.rejections_in_a_row >= HISTORY_BROKEN_AFTER
     }
 
@@ -60,29 +60,8 @@ impl HistoryRetry {
         Some(retry_at.min(since + HISTORY_TIMEOUT))
     }
 
-    /// Decides what the next statement does about the history table. The events that it returns may come from
-    /// `untried`. `must_give_up` gets the number and size of the events that wait for the table.
-    pub(super) fn next_step(
-        &mut self,
-        untried: &mut Vec<Acked>,
-        now: Instant,
-        max_events: usize,
-        must_give_up: impl Fn(Load) -> bool,
-    ) -> HistoryStep {
-        if let Some(event) = self.take_due_retry(untried, now) {
-            return HistoryStep::Retry(event);
-        }
-
-        self.give_up_if_overdue(untried, now, must_give_up);
-        if let Some(events) = self.take_given_up(max_events) {
-            return HistoryStep::GiveUp(events);
-        }
-
-        if self.is_table_broken() { HistoryStep::WaitForTable } else { HistoryStep::Proceed }
-    }
-
     /// Takes one event with which to try the history table again, if that is due.
-    fn take_due_retry(&mut self, untried: &mut Vec<Acked>, now: Instant) -> Option<Acked> {
+    pub(super) fn take_due_retry(&mut self, untried: &mut Vec<Acked>, now: Instant) -> Option<Acked> {
         if self.retry_at.is_some_and(|at| at > now) {
             return None;
         }
@@ -106,7 +85,12 @@ impl HistoryRetry {
 
     /// Tracks how long events have waited for the table. Gives up on their history rows after the timeout, or as soon
     /// as `must_give_up` says so for their number and size.
-    fn give_up_if_overdue(&mut self, untried: &mut Vec<Acked>, now: Instant, must_give_up: impl Fn(Load) -> bool) {
+    pub(super) fn give_up_if_overdue(
+        &mut self,
+        untried: &mut Vec<Acked>,
+        now: Instant,
+        must_give_up: impl Fn(Load) -> bool,
+    ) {
         let also_waiting: &[Acked] = if self.is_table_broken() { untried } else { &[] };
         let waiting = Load {
             events: self.rejected.len() + also_waiting.len(),
@@ -133,7 +117,7 @@ impl HistoryRetry {
     }
 
     /// Takes up to `max` events that are to be deleted without a history row.
-    fn take_given_up(&mut self, max: usize) -> Option<Vec<Acked>> {
+    pub(super) fn take_given_up(&mut self, max: usize) -> Option<Vec<Acked>> {
         if self.given_up.is_empty() {
             return None;
         }
@@ -152,12 +136,6 @@ impl HistoryRetry {
         }
     }
 
-    /// Records that an event's latest statement failed for another reason, such as a lock or an outage. That says
-    /// nothing about the table, so its next rejection of the event counts as a new one.
-    pub(super) fn record_unrelated_failure(event: &mut Acked) {
-        event.was_history_rejected = false;
-    }
-
     /// Keeps an event that the table has rejected as the only one of a statement.
     pub(super) fn on_rejected(&mut self, event: Acked, now: Instant) {
         if !event.was_history_rejected {
@@ -167,17 +145,4 @@ impl HistoryRetry {
         self.retry_at = Some(now + HISTORY_RETRY);
         self.rejected.push_back(Acked { was_history_rejected: true, ..event });
     }
-}
-
-/// What the next statement does about the history table.
-#[derive(Debug)]
-pub(super) enum HistoryStep {
-    /// Try the table again, with this event alone.
-    Retry(Acked),
-    /// Delete these events without history rows.
-    GiveUp(Vec<Acked>),
-    /// The table is broken, so no statement runs until its next test.
-    WaitForTable,
-    /// The statement is free for the untried events.
-    Proceed,
 }

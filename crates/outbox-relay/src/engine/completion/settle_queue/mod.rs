@@ -3,15 +3,13 @@
 //! The caller gets the next DELETE from [`SettleQueue::begin`], and ends it with one of the `on_*` methods. One
 //! statement runs at a time. If a history is kept, the same statement copies the events to the history table.
 //!
-//! Events start in the list `waiting`. Three things can go wrong with one, and none may hold up the others:
+//! Events start in the list `waiting`. One that cannot be deleted is set aside, so that it does not hold up the others:
 //!
-//! | Problem | Where the statement's events go | Where the offending event goes |
-//! |---|---|---|
-//! | Another transaction has locked a row | The others are deleted | `stuck` |
-//! | A trigger or foreign key rejects the DELETE | `to_bisect` | `stuck` |
-//! | The history table rejects the copy | Back to `waiting` | `history_retry` |
-//!
-//! A rejection does not say which event caused it. Statements are therefore halved in size until that one fails alone.
+//! - If another transaction has locked its row, the statement skips it, and it goes to `stuck`.
+//! - If a trigger or foreign key rejects the DELETE, the error does not say which event caused that. All events of the
+//!   statement go to `to_bisect`, and are retried in ever smaller statements. One that fails alone goes to `stuck`.
+//! - If the history table rejects the copy, the events return to `waiting`, and are likewise retried in ever smaller
+//!   statements. One that fails alone goes to `history_retry`.
 
 mod history;
 
@@ -20,7 +18,7 @@ use std::collections::VecDeque;
 use outbox_core::{Bisect, Buckets};
 use tokio::time::Instant;
 
-use self::history::{HistoryRetry, HistoryStep};
+use self::history::HistoryRetry;
 use super::locked::{StuckRows, is_stale};
 use crate::engine::command::{Acked, History};
 use crate::engine::deadline::earlier;
@@ -34,8 +32,7 @@ const MAX_SETTLE: usize = 5_000;
 pub(super) struct SettleQueue {
     /// Events to delete. Statements take them from the end.
     waiting: Vec<Acked>,
-    /// The number of rows per DELETE from `waiting`. It is halved whenever the history table rejects a copy.
-    waiting_batch_size: Bisect,
+    /// The events whose copy the history table has rejected.
     history_retry: HistoryRetry,
 
     /// The events of rejected DELETEs, among which the offending one has yet to be found.
@@ -43,8 +40,12 @@ pub(super) struct SettleQueue {
     /// Rows that cannot be deleted for now, and are retried periodically. After a few seconds here, a row is *stale*:
     /// a shutdown or a rebalance no longer waits for it.
     stuck: StuckRows<Acked>,
-    /// The number of rows per DELETE from `to_bisect` or `stuck`. It is halved whenever a DELETE is rejected.
-    retry_batch_size: Bisect,
+
+    /// Limits the statements from `waiting`. A rejected copy halves it, and a successful copy doubles it.
+    copy_limit: Bisect,
+    /// Limits the statements from `to_bisect` and `stuck`. A rejected DELETE halves it, and a successful statement from
+    /// those lists doubles it.
+    delete_limit: Bisect,
 
     /// Where the events of the running statement came from, if there is one.
     in_flight: Option<Source>,
@@ -56,11 +57,11 @@ impl SettleQueue {
     pub(super) fn new() -> Self {
         Self {
             waiting: Vec::new(),
-            waiting_batch_size: Bisect::new(MAX_SETTLE),
             history_retry: HistoryRetry::default(),
             to_bisect: VecDeque::new(),
             stuck: StuckRows::new(),
-            retry_batch_size: Bisect::new(MAX_SETTLE),
+            copy_limit: Bisect::new(MAX_SETTLE),
+            delete_limit: Bisect::new(MAX_SETTLE),
             in_flight: None,
             bisected_last: false,
         }
@@ -72,7 +73,7 @@ impl SettleQueue {
 
     /// Whether every event has been deleted, apart from any whose rows are stuck.
     pub(super) fn is_drained_except_stuck(&self) -> bool {
-        let are_others_in_flight = matches!(self.in_flight, Some(Source::Waiting | Source::ToBisect));
+        let are_others_in_flight = self.in_flight.is_some_and(|source| source != Source::Stuck);
         self.waiting.is_empty() && self.history_retry.is_empty() && self.to_bisect.is_empty() && !are_others_in_flight
     }
 
@@ -83,7 +84,7 @@ impl SettleQueue {
             && self.stuck.rows().iter().all(|event| is_stale(event.stuck_since, now))
     }
 
-    pub(super) fn stale_rows(&self, now: Instant) -> usize {
+    pub(super) fn stale_count(&self, now: Instant) -> usize {
         self.stuck.rows().iter().filter(|event| is_stale(event.stuck_since, now)).count()
     }
 
@@ -109,48 +110,59 @@ impl SettleQueue {
             return None;
         }
 
-        if let Some(events) = self.stuck.take_due(self.retry_batch_size.size(), now) {
-            self.in_flight = Some(Source::Stuck);
-            return Some((events, History::Keep));
-        }
-
-        // `to_bisect` alternates with `waiting`, so that neither starves.
-        let may_bisect = !self.bisected_last || self.waiting.is_empty();
-        if may_bisect && let Some(statement) = self.take_to_bisect() {
-            self.bisected_last = true;
-            self.in_flight = Some(Source::ToBisect);
-            return Some(statement);
-        }
-        self.bisected_last = false;
-
-        // While the history table rejects everything, `history_retry` takes events out of `waiting` too.
-        let statement = match self.history_retry.next_step(&mut self.waiting, now, MAX_SETTLE, must_give_up_history) {
-            HistoryStep::Proceed => (self.take_waiting()?, History::Keep),
-            HistoryStep::Retry(event) => (vec![event], History::Keep),
-            HistoryStep::GiveUp(events) => (events, History::Skip),
-            HistoryStep::WaitForTable => return None,
-        };
-        self.in_flight = Some(Source::Waiting);
-        Some(statement)
-    }
-
-    /// Takes the first events of `to_bisect` that can share a statement: either all or none of them get a history row.
-    fn take_to_bisect(&mut self) -> Option<(Vec<Acked>, History)> {
-        let history = self.to_bisect.front()?.history;
-        let count =
-            self.to_bisect.iter().take(self.retry_batch_size.size()).take_while(|row| row.history == history).count();
-
-        let events = self.to_bisect.drain(..count).map(|row| row.event).collect();
+        let Statement { source, events, history } = self.take_next(now, must_give_up_history)?;
+        self.in_flight = Some(source);
         Some((events, history))
     }
 
-    fn take_waiting(&mut self) -> Option<Vec<Acked>> {
-        if self.waiting.is_empty() {
+    /// Takes a statement's events from the first list that has any to offer.
+    fn take_next(&mut self, now: Instant, must_give_up_history: impl Fn(Load) -> bool) -> Option<Statement> {
+        if let Some(events) = self.stuck.take_due(self.delete_limit.size(), now) {
+            return Some(Statement { source: Source::Stuck, events, history: History::Record });
+        }
+
+        // `to_bisect` alternates with `waiting`, so that neither starves.
+        let must_let_waiting_go = self.bisected_last && !self.waiting.is_empty();
+        let is_bisect_turn = !self.to_bisect.is_empty() && !must_let_waiting_go;
+        self.bisected_last = is_bisect_turn;
+        if is_bisect_turn {
+            return self.take_to_bisect();
+        }
+
+        self.take_history_retry(now, must_give_up_history).or_else(|| self.take_waiting())
+    }
+
+    /// Takes the first events of `to_bisect` that can share a statement: either all or none of them get a history row.
+    fn take_to_bisect(&mut self) -> Option<Statement> {
+        let history = self.to_bisect.front()?.history;
+        let count =
+            self.to_bisect.iter().take(self.delete_limit.size()).take_while(|row| row.history == history).count();
+
+        let events = self.to_bisect.drain(..count).map(|row| row.event).collect();
+        Some(Statement { source: Source::ToBisect, events, history })
+    }
+
+    /// Takes one event with which to try the history table again, or else the events that no longer wait for it.
+    ///
+    /// A table that rejects every copy is *broken*, and holds up the events in `waiting` too. They are then tried and
+    /// given up in the same way, which is why `history_retry` may take them out of that list.
+    fn take_history_retry(&mut self, now: Instant, must_give_up_history: impl Fn(Load) -> bool) -> Option<Statement> {
+        if let Some(event) = self.history_retry.take_due_retry(&mut self.waiting, now) {
+            return Some(Statement { source: Source::HistoryRetry, events: vec![event], history: History::Record });
+        }
+
+        self.history_retry.give_up_if_overdue(&mut self.waiting, now, must_give_up_history);
+        let events = self.history_retry.take_given_up(MAX_SETTLE)?;
+        Some(Statement { source: Source::HistoryRetry, events, history: History::Skip })
+    }
+
+    fn take_waiting(&mut self) -> Option<Statement> {
+        if self.waiting.is_empty() || self.history_retry.is_table_broken() {
             return None;
         }
 
-        let first = self.waiting.len().saturating_sub(self.waiting_batch_size.size());
-        Some(self.waiting.split_off(first))
+        let first = self.waiting.len().saturating_sub(self.copy_limit.size());
+        Some(Statement { source: Source::Waiting, events: self.waiting.split_off(first), history: History::Record })
     }
 
     /// Records that the running statement committed and deleted `events`. The caller passes those that it left in place
@@ -158,13 +170,13 @@ impl SettleQueue {
     pub(super) fn on_deleted(&mut self, events: &[Acked], history: History) {
         let source = self.in_flight.take();
         if matches!(source, Some(Source::Stuck | Source::ToBisect)) {
-            self.retry_batch_size.succeeded();
+            self.delete_limit.succeeded();
         }
 
         // Any copy shows that the history table works, wherever its events came from.
-        let has_copied = history == History::Keep && !events.is_empty();
+        let has_copied = history == History::Record && !events.is_empty();
         if has_copied {
-            self.waiting_batch_size.succeeded();
+            self.copy_limit.succeeded();
             self.history_retry.on_copied(events);
         }
     }
@@ -173,7 +185,7 @@ impl SettleQueue {
     pub(super) fn mark_stuck(&mut self, events: impl IntoIterator<Item = Acked>, now: Instant) {
         let stuck = events.into_iter().map(|mut event| {
             event.stuck_since.get_or_insert(now);
-            HistoryRetry::record_unrelated_failure(&mut event);
+            event.forget_history_rejection();
             event
         });
         self.stuck.add(stuck, now);
@@ -187,7 +199,7 @@ impl SettleQueue {
     /// Takes back the events of a statement that failed for a reason unrelated to its rows.
     pub(super) fn on_outage(&mut self, mut events: Vec<Acked>) {
         for event in &mut events {
-            HistoryRetry::record_unrelated_failure(event);
+            event.forget_history_rejection();
         }
 
         // Stuck rows stay stuck. All other events start afresh, even those that were being bisected or had given up on
@@ -203,10 +215,11 @@ impl SettleQueue {
     /// Handles a DELETE that the database rejected.
     ///
     /// If it had several events, they stay here to be retried in smaller statements. If it had only one, that is the
-    /// offending event. It is returned, and the caller must pass it to [`mark_stuck`](Self::mark_stuck).
+    /// offending event. It is returned, because the caller must log it and mark its permit as stuck before
+    /// passing it to [`mark_stuck`](Self::mark_stuck).
     pub(super) fn on_delete_rejected(&mut self, mut events: Vec<Acked>, history: History) -> Option<Acked> {
         let source = self.in_flight.take();
-        self.retry_batch_size.failed(events.len());
+        self.delete_limit.failed(events.len());
 
         if events.len() == 1 {
             return events.pop();
@@ -223,7 +236,7 @@ impl SettleQueue {
     /// Handles a DELETE whose copy the history table rejected.
     pub(super) fn on_history_rejected(&mut self, mut events: Vec<Acked>, now: Instant) {
         self.in_flight = None;
-        self.waiting_batch_size.failed(events.len());
+        self.copy_limit.failed(events.len());
 
         if events.len() > 1 {
             // Insert them at the front, which is taken last, so that they do not delay the others.
@@ -234,12 +247,19 @@ impl SettleQueue {
     }
 }
 
-/// Where the events of a DELETE come from.
+/// One DELETE.
+struct Statement {
+    source: Source,
+    events: Vec<Acked>,
+    history: History,
+}
+
+/// The list that the events of a DELETE come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Source {
     Stuck,
     ToBisect,
-    /// From `waiting`, or from `history_retry`.
+    HistoryRetry,
     Waiting,
 }
 

@@ -38,11 +38,11 @@ impl Table {
             let ids: Vec<i64> = events.iter().map(|unsettled| unsettled.confirmed.id).collect();
             match history {
                 History::Skip => self.lost.extend(ids),
-                History::Keep if ids.iter().any(|id| refuses(*id)) => {
+                History::Record if ids.iter().any(|id| refuses(*id)) => {
                     queue.on_history_rejected(events, now);
                     continue;
                 }
-                History::Keep => self.copied.extend(ids),
+                History::Record => self.copied.extend(ids),
             }
             queue.on_deleted(&events, history);
         }
@@ -139,7 +139,7 @@ fn settle_retried_after_a_database_outage_still_writes_history() {
     assert_eq!(history, History::Skip);
     queue.on_outage(events);
     let (events, history) = queue.begin(now, |_| false).unwrap();
-    assert_eq!((events.len(), history, events[0].was_history_rejected), (1, History::Keep, false));
+    assert_eq!((events.len(), history, events[0].was_history_rejected), (1, History::Record, false));
 }
 
 /// Executes one settle statement that skips locked rows. Returns the IDs that it attempted.
@@ -167,7 +167,7 @@ fn locked_events_are_retried_separately_once_per_second() {
         assert_eq!(settle_past(&mut queue, now, |id| id < 3), Some(vec![10]));
         assert_eq!(settle_past(&mut queue, now, |id| id < 3), None);
         let stale = if now - begun < STALE_AFTER { 0 } else { 3 };
-        assert_eq!((queue.stale_rows(now), queue.may_stop(now)), (stale, stale == 3), "after {second} s");
+        assert_eq!((queue.stale_count(now), queue.may_stop(now)), (stale, stale == 3), "after {second} s");
     }
     // After a failed statement, locked events are still retried separately from the others.
     let now = begun + 10 * SECOND;
@@ -189,5 +189,5 @@ fn releasing_a_bucket_abandons_the_deletion_of_its_rows_that_have_long_been_lock
     assert!(queue.abandon(leaving, begun).is_empty());
     let abandoned: Vec<i64> =
         queue.abandon(leaving, begun + STALE_AFTER).iter().map(|event| event.confirmed.id).collect();
-    assert_eq!((abandoned, queue.stale_rows(begun + STALE_AFTER)), (vec![1, 3], 2));
+    assert_eq!((abandoned, queue.stale_count(begun + STALE_AFTER)), (vec![1, 3], 2));
 }
