@@ -1,18 +1,25 @@
 //! Runs the doorbell's state machine on one listening session, so that an idle relay can sleep instead of polling.
 //!
 //! A relay reads events through its *routes*. A producer takes the *doorbell lock* in shared mode for its transaction.
-//! If it cannot, because some relay holds the lock exclusively, it sends a notification when it commits.
+//! If it cannot, because some relay holds the lock exclusively, it sends a *commit notification*. A relay that gives
+//! the lock up sends a *release notification*. Notifications slow producers down, so they suit only a low commit rate.
 //!
-//! | State | What the relay does | Usual next state |
+//! | State | What the relay does | Input → next state |
 //! |---|---|---|
-//! | `Awake` | Its routes poll, until they find no events and so are *idle*. | `Locking` |
-//! | `Locking` | It tries the lock. If another relay has it, that will do: all relays are notified. | `Verifying` |
-//! | `Verifying` | Its routes make the reads that it has requested, until they are idle. | `Asleep` |
-//! | `Asleep` | It waits for a notification. In case one is lost, it makes a periodic *fallback poll*. | See below |
-//! | `Unlocking` | It releases the lock. Its routes already poll again, so this counts as awake too. | `Awake` |
+//! | `Awake` | Its routes poll until they are *idle*: they find no events. | `Idle` → `Locking` |
+//! | `Locking` | It tries the lock. | `LockAttempted` → `Verifying` if any relay now has the lock, else `Awake` |
+//! | `Verifying` | Its routes make the reads that it has requested. | `Idle` → `Asleep` |
+//! | `Asleep` | It waits for a notification, or for the periodic *fallback poll*. | See below |
+//! | `Unlocking` | It releases the lock. Its routes already poll again. | `Unlocked` → `Awake` |
 //!
-//! Notifications slow producers down, so what follows one depends on the commit rate. At a low rate, the lock stays
-//! held and the relay returns to `Verifying`. At a high rate, it *wakes*: through `Unlocking` if it has the lock.
+//! Both `Verifying` and `Asleep` also take these inputs:
+//!
+//! | Input | Next state |
+//! |---|---|
+//! | `EventsAtLowRate`, `FallbackPollDue` | `Verifying`, with the lock still held |
+//! | `EventsFound`, `CommitNotified` | `Unlocking` if this relay has the lock, else `Awake` |
+//! | `ReleaseNotified` | `Awake` |
+//! | `HolderUnconfirmed` | `Locking` |
 
 use std::time::Duration;
 
@@ -31,8 +38,8 @@ use super::unseen_events::UnseenEvents;
 /// frequent commits would make each of them notify.
 const LINGER: Duration = Duration::from_millis(20);
 
-/// The delay between lock attempts while producers' open transactions hold the lock. The routes read after each
-/// attempt, so the delay grows while those reads are empty, and starts again when one finds events.
+/// The delay after a lock attempt that producers' open transactions have blocked. It grows while the routes find no
+/// events between attempts.
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(50));
 
 /// If the listening session does not respond within this time, it may be dead, so the routes poll until it does.
@@ -45,6 +52,7 @@ pub(super) struct Driver<'a> {
     state: State,
     rate: NotifyRate,
     fallback: FallbackSchedule,
+    /// Tells whether the routes have read events since this driver last called `take`.
     unseen_events: UnseenEvents<'a>,
     /// Whether a commit notification has arrived since the routes were last idle, which shows that producers notify.
     is_notified_since_idle: bool,
@@ -109,7 +117,7 @@ impl<'a> Driver<'a> {
             let reads_before = self.routes.nonempty_reads();
 
             tokio::select! {
-                () = self.routes.until_idle(linger) => return Ok(self.on_idle()),
+                () = self.routes.wait_until_idle(linger) => return Ok(self.on_idle()),
                 error = self.listener.discard_notifications() => return Err(error),
                 () = sleep(POLLING_SAMPLE), if is_rate_high => self.sample_rate(reads_before),
             }
@@ -120,20 +128,20 @@ impl<'a> Driver<'a> {
     fn sample_rate(&mut self, reads_before: u64) {
         let reads = self.routes.nonempty_reads() - reads_before;
 
-        // Relays divide the outbox into *buckets*, and this one sees only the commits in its share of them.
-        let share = self.routes.mean_buckets();
-        self.rate.record_polling(reads, share);
+        // Relays divide the outbox into *buckets*. This one sees only the commits in its own, so their number matters.
+        self.rate.record_polling(reads, self.routes.buckets_per_route());
     }
 
     async fn attempt_lock(&mut self) -> Result<Input, ListenError> {
         let result = poll_routes_if_slow(self.routes, self.listener.try_lock()).await?;
 
-        // The events found so far must not wake the relay as soon as the lock is held.
-        let has_found_events = self.unseen_events.mark_seen();
+        // Take the events found so far, or they would wake the relay as soon as the lock is held.
+        let has_found_events = self.unseen_events.take();
 
         match result {
             // The commits before the lock was taken have not notified.
             LockResult::Acquired | LockResult::HeldByRelay => self.request_read_from_all_routes(),
+            // The relay returns to `Awake`, so its routes read again before the next attempt.
             LockResult::HeldByProducers => {
                 self.rate.record_lock_conflict();
                 self.back_off(has_found_events).await;
@@ -147,9 +155,10 @@ impl<'a> Driver<'a> {
         sleep(BUSY_BACKOFF.delay(self.busy_backoff_step)).await;
     }
 
-    /// Looks for commits that have not notified, which may belong to any route.
+    /// Makes every route look for earlier commits that have not notified.
     fn request_read_from_all_routes(&self) {
-        // While producers notify, one read to the end of the table is enough. A commit that it misses will notify.
+        // If producers are known to notify now, a route may stop at the end of the table, even if that read has found
+        // events: any later commit will notify. Otherwise it must read again until a read finds nothing.
         let until = if self.is_notified_since_idle { ReadUntil::EndOfTable } else { ReadUntil::Empty };
         self.routes.request_read_from_all(until);
     }
@@ -164,8 +173,11 @@ impl<'a> Driver<'a> {
         self.rate.start_measuring(Instant::now());
 
         tokio::select! {
-            () = self.unseen_events.until_any_exist() => Ok(self.on_events_found()),
-            () = self.routes.until_idle(Duration::ZERO), if self.state.is_verifying() => Ok(self.on_reads_finished()),
+            () = self.unseen_events.wait_until_any_exist() => Ok(self.on_events_found()),
+            () = self.routes.wait_until_idle(Duration::ZERO), if self.state.is_verifying() => {
+                // A route may have found events and then become idle. `select!` then picks either branch at random.
+                Ok(if self.unseen_events.exist() { self.on_events_found() } else { self.on_idle() })
+            }
             notification = self.listener.recv(holder) => self.on_notification(notification?).await,
             // A slow destination can delay one route's read for a long time, so this also runs while verifying.
             () = sleep(self.fallback.time_until_next()) => self.on_fallback_due(holder).await,
@@ -173,13 +185,8 @@ impl<'a> Driver<'a> {
     }
 
     fn on_events_found(&mut self) -> Input {
-        self.unseen_events.mark_seen();
-        self.avoid_waking_if_possible(Input::EventsFound)
-    }
-
-    fn on_reads_finished(&mut self) -> Input {
-        // A route may have found events and then become idle. `select!` then picks either branch at random.
-        if self.unseen_events.exist() { self.on_events_found() } else { self.on_idle() }
+        self.unseen_events.take();
+        if self.can_rely_on_notifications() { Input::EventsAtLowRate } else { Input::EventsFound }
     }
 
     fn on_idle(&mut self) -> Input {
@@ -216,7 +223,7 @@ impl<'a> Driver<'a> {
             self.check_contention(now).await?;
         }
 
-        Ok(self.avoid_waking_if_possible(Input::CommitNotified))
+        Ok(if self.can_rely_on_notifications() { Input::EventsAtLowRate } else { Input::CommitNotified })
     }
 
     /// Finds out whether the commit rate looks low only because producers queue up to notify.
@@ -230,12 +237,7 @@ impl<'a> Driver<'a> {
         Ok(())
     }
 
-    /// `EventsFound` and `CommitNotified` wake the relay. If it can go on relying on notifications, this replaces
-    /// either with `EventsAtLowRate`, which leads to `Verifying` and leaves the lock held.
-    fn avoid_waking_if_possible(&self, input: Input) -> Input {
-        if self.can_rely_on_notifications() { input.without_waking() } else { input }
-    }
-
+    /// Whether the routes can do without polling, although events have arrived.
     fn can_rely_on_notifications(&self) -> bool {
         // If events appear without a notification, producers may have stopped notifying.
         if !self.is_notified_since_idle {
@@ -248,17 +250,20 @@ impl<'a> Driver<'a> {
         }
 
         // A relay without a share of the outbox reads nothing, so it has no reason to keep the lock.
-        self.routes.has_buckets()
+        self.routes.is_any_active()
     }
 
-    /// Starts a fallback poll. If the session has been quiet for long, it is tested first.
+    /// Tests the session if it has been quiet for long, and makes the routes read in case a notification was lost.
     async fn on_fallback_due(&mut self, holder: Holder) -> Result<Input, ListenError> {
-        // Under another relay's lock, the test is a new lock attempt, which also shows whether that relay still has it.
-        if holder == Holder::OtherRelay && self.listener.is_health_check_due() {
-            return Ok(Input::HolderUnconfirmed); // leads to `Locking`
+        if self.listener.is_health_check_due() {
+            match holder {
+                Holder::ThisRelay => poll_routes_if_slow(self.routes, self.listener.check_health()).await?,
+                // A new lock attempt tests the session and shows whether that relay still has the lock. The routes
+                // read after that attempt.
+                Holder::OtherRelay => return Ok(Input::HolderUnconfirmed),
+            }
         }
 
-        poll_routes_if_slow(self.routes, self.listener.check_health_if_due()).await?;
         self.request_read_from_all_routes();
         Ok(Input::FallbackPollDue)
     }

@@ -128,12 +128,8 @@ impl Listener {
         self.last_response.elapsed() >= HEALTH_CHECK_INTERVAL
     }
 
-    /// If a health check is due, verifies that the trigger is still enabled and the table has not been replaced.
-    pub(super) async fn check_health_if_due(&mut self) -> Result<(), ListenError> {
-        if !self.is_health_check_due() {
-            return Ok(());
-        }
-
+    /// Verifies that the trigger is still enabled and the table has not been replaced.
+    pub(super) async fn check_health(&mut self) -> Result<(), ListenError> {
         if checked_table_oid(&mut self.session, &self.schema).await? != self.table_oid {
             return Err(ListenError::Replaced { schema: self.schema.quoted().to_owned() });
         }

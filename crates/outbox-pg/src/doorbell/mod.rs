@@ -16,8 +16,11 @@
 //! A relay has *routes*, each of which reads the events for one publisher. Aggregates hash into *buckets*, and a route
 //! reads only the buckets that it owns.
 //!
-//! While a relay is *awake*, its routes poll. While it *sleeps*, they read only when the doorbell asks them to. A
-//! sleeping relay therefore still reads, and it *wakes* only when its routes start to poll again.
+//! A relay has two modes. While it is *awake*, its routes poll. While it *sleeps*, they read only on request, such as
+//! after a notification. To *wake* is to return to polling.
+//!
+//! A requested read can end in two ways. Normally the route reads again until a read is *empty*: it finds no events.
+//! If later commits are known to notify, it stops once a read reaches the end of the table, with or without events.
 //!
 //! # The doorbell argument
 //!
@@ -39,7 +42,8 @@
 //!    its events are visible. If not, it sends the event's hint when it commits (F1, F2, F3).
 //! 2. **The relay listens before it tries the lock.** One dedicated session does both, so it receives every
 //!    notification sent from then on (F3).
-//! 3. **The relay sleeps only if a relay holds the exclusive lock.** Once the last read of every route was empty:
+//! 3. **The relay sleeps only if some relay, this one or another, holds the exclusive lock.** Once the last read of
+//!    every route was empty:
 //!    - The relay discards the notifications that it has received, and then tries the lock.
 //!    - If producers hold the lock, the relay waits, reads and starts over.
 //!    - If it acquires the lock, or sees in `pg_locks` that another relay holds it, it goes on. Call that moment `T`.
@@ -50,16 +54,16 @@
 //! 5. **Every route reads once more after `T`.** That read finds the events that were visible at `T`, by the
 //!    [watermark argument](crate::reader). The relay sleeps only when every route has reported an empty read that
 //!    *started* after `T`, and it disregards the reads that started earlier. A route without buckets has nothing to
-//!    read. If a read finds events, the relay wakes, unless step 7 lets it sleep on.
+//!    read. If a read finds events, the relay wakes, unless commits are rare and known to notify.
 //! 6. **Every later notification makes the event's owner read.** That read starts after the event is visible (F3).
 //!    - Before each read, a route *announces* its buckets: it tells the doorbell which ones it owns. It also reads
 //!      whenever it gains one. If it has announced the event's bucket when the hint arrives, it is asked to read. If
 //!      not, its first read of that bucket is yet to start.
-//!    - A route that has announced nothing reads after every hint. Every route reads after an unreadable one.
+//!    - A route that has announced nothing reads after every hint. So does every route if the hint cannot be parsed.
 //!    - A transaction's events become visible together, so a route reads once for all of its hints.
 //! 7. **After a notification, the commit rate decides whether the relay wakes.**
-//!    - At a low rate, it sleeps on, and the lock stays held. One read to the end of the table is then enough even if
-//!      it finds events: by step 4, any event that it missed notifies.
+//!    - At a low rate, it stays asleep, and the lock stays held. One read to the end of the table is then enough: by
+//!      step 4, any event that it missed notifies.
 //!    - At a high rate, it wakes, releases the lock if it is the holder, and polls until it returns to step 3.
 //! 8. **The relay that holds the lock unlocks first and then notifies the other relays.** Producers stop notifying
 //!    once the lock is free, so relays that sleep under another relay's lock must wake. Each of them saw the lock held
@@ -76,9 +80,8 @@
 //! - If the trigger does not fire, the fallback poll finds the events. The holder's health check detects a missing or
 //!   disabled trigger and a replaced table.
 //! - If the relay's own session fails, its routes poll until it has reconnected.
-//! - A read lists the events that the route has fetched and not yet deleted, in order to exclude them. With more than
-//!   `MAX_EXCLUDED` in `reader::cursor::bounds`, it stops at the row ID that earlier reads have reached. An empty
-//!   result then does not rule out newer events, which the fallback poll finds.
+//! - A route with very many events in flight can get an empty read although newer events exist. The fallback poll
+//!   finds those. (A read must list the events in flight to exclude them, and `reader::cursor::bounds` limits that.)
 //!
 //! PostgreSQL refuses to prepare a transaction that has notified, so two-phase commit cannot be used with the doorbell.
 //!
@@ -130,7 +133,7 @@ const FALLBACK_RANGE: RangeInclusive<Duration> = Duration::from_millis(10)..=Dur
 /// their sessions together from reconnecting together.
 const RECONNECT_DELAY: Duration = Duration::from_secs(5);
 
-/// Wakes idle routes on commit, using `LISTEN`/`NOTIFY`. While [`run`](Self::run) is not running or cannot listen,
+/// Makes idle routes read on commit, using `LISTEN`/`NOTIFY`. While [`run`](Self::run) is not running or cannot listen,
 /// routes poll with a backoff from 2 ms to 50 ms.
 #[derive(Debug)]
 pub struct Doorbell {

@@ -44,7 +44,7 @@ impl Routes {
         let mut routes = self.routes();
         routes.push(Route {
             signal_sender,
-            state: RouteState::NoBuckets,
+            state: RouteState::Inactive,
             scope: None,
             last_notified_transaction: None,
             nonempty_reads: 0,
@@ -60,7 +60,8 @@ impl Routes {
         }
     }
 
-    /// Makes all routes read now and poll afterwards, because no notifications arrive.
+    /// Makes all routes read now and poll afterwards, because no notifications arrive. A commit may be waiting, so the
+    /// cause is `Doorbell`, which starts the reads at once. Those for a `Check` are staggered.
     pub(super) fn fall_back_to_polling(&self) {
         self.start_polling(WakeCause::Doorbell);
     }
@@ -83,7 +84,7 @@ impl Routes {
         }
     }
 
-    /// Makes the routes that may own a notified event start a new read. Returns how many of them have buckets, and so
+    /// Makes the routes that may own a notified event start a new read. Returns how many of them are active, and so
     /// will read.
     pub(super) fn request_read_from_owners(&self, hint: &Hint) -> u32 {
         let mut reader_count = 0;
@@ -94,7 +95,7 @@ impl Routes {
 
             route.last_notified_transaction = hint.transaction;
             route.request_read(WakeCause::Doorbell, ReadUntil::EndOfTable);
-            if route.has_buckets() {
+            if route.is_active() {
                 reader_count += 1;
             }
         }
@@ -109,44 +110,44 @@ impl Routes {
         self.listening.load(Relaxed)
     }
 
-    /// Waits until all routes are idle, and none has found events for `linger`.
-    pub(super) async fn until_idle(&self, linger: Duration) {
+    /// Waits until the relay [may sleep](Self::may_sleep), and no route has found events for `linger`.
+    pub(super) async fn wait_until_idle(&self, linger: Duration) {
         loop {
-            self.until(|| self.is_idle()).await;
+            self.wait_until(|| self.may_sleep()).await;
             if linger.is_zero() {
                 return;
             }
 
             let count_before = self.nonempty_reads();
             sleep(linger).await;
-            if self.is_idle() && self.nonempty_reads() == count_before {
+            if self.may_sleep() && self.nonempty_reads() == count_before {
                 return;
             }
         }
     }
 
     /// Waits until more than `count` reads have found events.
-    pub(super) async fn until_nonempty_reads_exceed(&self, count: u64) {
-        self.until(|| self.nonempty_reads() > count).await;
+    pub(super) async fn wait_until_nonempty_reads_exceed(&self, count: u64) {
+        self.wait_until(|| self.nonempty_reads() > count).await;
     }
 
-    async fn until(&self, condition: impl Fn() -> bool) {
+    async fn wait_until(&self, condition: impl Fn() -> bool) {
         let mut changes = self.changes.subscribe();
         while !condition() {
             let _ = changes.changed().await; // cannot fail, because `self` has the sender
         }
     }
 
-    /// Whether any route owns buckets.
-    pub(super) fn has_buckets(&self) -> bool {
-        self.routes().iter().any(Route::has_buckets)
+    /// Whether any route owns buckets and can read them.
+    pub(super) fn is_any_active(&self) -> bool {
+        self.routes().iter().any(Route::is_active)
     }
 
-    /// An idle relay goes to sleep, and makes producers send notifications, which slows them down. A relay without
-    /// buckets has no use for notifications, so it never counts as idle.
-    fn is_idle(&self) -> bool {
+    /// Whether all routes are idle, and at least one is active. A sleeping relay makes producers send notifications,
+    /// which slows them down, and a relay without an active route has no use for those.
+    fn may_sleep(&self) -> bool {
         let routes = self.routes();
-        routes.iter().any(Route::has_buckets) && routes.iter().all(Route::is_idle)
+        routes.iter().any(Route::is_active) && routes.iter().all(Route::is_idle)
     }
 
     /// Returns the number of reads that found events, summed over all routes.
@@ -155,9 +156,9 @@ impl Routes {
     }
 
     /// Returns the number of buckets that a route of this relay owns on average.
-    pub(super) fn mean_buckets(&self) -> usize {
+    pub(super) fn buckets_per_route(&self) -> usize {
         let routes = self.routes();
-        routes.iter().map(Route::bucket_count).sum::<usize>() / routes.len().max(1)
+        routes.iter().map(Route::assumed_bucket_count).sum::<usize>() / routes.len().max(1)
     }
 
     pub(super) fn set_state(&self, index: usize, state: RouteState) {
@@ -214,13 +215,13 @@ impl Route {
         self.signal_sender.send_modify(|signal| signal.is_polling = is_polling);
     }
 
-    fn has_buckets(&self) -> bool {
-        self.state != RouteState::NoBuckets
+    fn is_active(&self) -> bool {
+        self.state != RouteState::Inactive
     }
 
     fn is_idle(&self) -> bool {
         match self.state {
-            RouteState::NoBuckets => true,
+            RouteState::Inactive => true,
             RouteState::Reading => false,
             RouteState::Waiting { read_generation } => read_generation >= self.signal_sender.borrow().generation,
         }
@@ -242,7 +243,7 @@ impl Route {
     }
 
     /// Returns the number of buckets that the route owns. Until it has reported them, it counts as owning all.
-    fn bucket_count(&self) -> usize {
+    fn assumed_bucket_count(&self) -> usize {
         match &self.scope {
             Some((_, buckets)) => buckets.len(),
             None => Buckets::COUNT,
@@ -254,7 +255,7 @@ impl Route {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RouteState {
     /// The route does not read, because it owns no buckets or is reopening its reader.
-    NoBuckets,
+    Inactive,
     /// The route is reading, has found events or has no room for more.
     Reading,
     /// The route's last read started in `read_generation`, and left nothing to read.

@@ -5,7 +5,7 @@ use super::routes::Routes;
 /// The routes count their *nonempty* reads, those that have found events. A higher count therefore means new events.
 pub(super) struct UnseenEvents<'a> {
     routes: &'a Routes,
-    /// The count at the last call of `mark_seen`.
+    /// The count at the last call of `take`.
     seen_count: u64,
 }
 
@@ -19,12 +19,12 @@ impl<'a> UnseenEvents<'a> {
         self.routes.nonempty_reads() != self.seen_count
     }
 
-    pub(super) async fn until_any_exist(&self) {
-        self.routes.until_nonempty_reads_exceed(self.seen_count).await;
+    pub(super) async fn wait_until_any_exist(&self) {
+        self.routes.wait_until_nonempty_reads_exceed(self.seen_count).await;
     }
 
     /// Marks all events as seen, and returns whether any had been unseen.
-    pub(super) fn mark_seen(&mut self) -> bool {
+    pub(super) fn take(&mut self) -> bool {
         let count = self.routes.nonempty_reads();
         let had_unseen = count != self.seen_count;
 

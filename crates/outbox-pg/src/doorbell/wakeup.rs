@@ -136,7 +136,7 @@ impl Wakeup for RouteWakeup {
                 self.backoff_step = FIRST_STEP;
                 self.routes.record_nonempty_read(self.index);
             }
-            Activity::Resting => self.routes.set_state(self.index, RouteState::NoBuckets),
+            Activity::Resting => self.routes.set_state(self.index, RouteState::Inactive),
         }
     }
 }

@@ -1,4 +1,4 @@
--- Called by: Listener::open, Listener::check_health_if_due and the migration runner. $1 schema.
+-- Called by: Listener::open, Listener::check_health and the migration runner. $1 schema.
 -- Returns the OID of `events`, from which the lock key and channel are derived, and whether the doorbell trigger exists
 -- and fires in ordinary sessions. A trigger without a WHEN condition is from an older schema version and uses another
 -- channel. Returns no row if `events` does not exist.

@@ -102,19 +102,6 @@ pub(super) enum Input {
     Unlocked,
 }
 
-impl Input {
-    /// Maps an input to the one to apply at a low commit rate, where it is acceptable for every commit to notify.
-    ///
-    /// The relay then neither wakes nor releases the lock, and only the routes that may own the event read.
-    #[must_use]
-    pub(super) const fn without_waking(self) -> Self {
-        match self {
-            Self::EventsFound | Self::CommitNotified => Self::EventsAtLowRate,
-            input => input,
-        }
-    }
-}
-
 /// The relay that holds the doorbell lock while this relay sleeps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) enum Holder {

@@ -97,7 +97,10 @@ enum Defect {
 
 /// Maps an input for the given commit rate. The search tries both rates, because the estimate can change at any time.
 fn for_rate(input: Input, is_low_rate: bool) -> Input {
-    if is_low_rate { input.without_waking() } else { input }
+    match input {
+        Input::EventsFound | Input::CommitNotified if is_low_rate => Input::EventsAtLowRate,
+        input => input,
+    }
 }
 
 impl Relay {
