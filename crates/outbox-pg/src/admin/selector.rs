@@ -26,6 +26,50 @@ use crate::db::schema::filled;
 use crate::db::{session, statement};
 use crate::reader::matching::Matching;
 
+/// A table or subquery that statements filter, with the names that `matches.sql` uses for it.
+struct FilterTarget {
+    /// Marks where a statement takes the condition for this target.
+    placeholder: &'static str,
+    /// The target's alias in that statement.
+    alias: &'static str,
+    time: &'static str,
+    /// The error kind, or `NULL` if the target has none.
+    kind: &'static str,
+    /// The error text, or `NULL` if the target has none.
+    error: &'static str,
+}
+
+impl FilterTarget {
+    /// Returns the condition in `matches.sql`, with this target's names for its columns.
+    fn filter_condition(&self, schema: &SchemaName) -> String {
+        let template = schema.sql(include_str!("sql/matches.sql"));
+        let names = [("{row}", self.alias), ("{time}", self.time), ("{kind}", self.kind), ("{error}", self.error)];
+        filled(&template, &names)
+    }
+}
+
+const FILTER_TARGETS: [FilterTarget; 6] = [
+    FilterTarget {
+        placeholder: "{dead_letter_matches}",
+        alias: "d",
+        time: "died_at",
+        kind: "reason_kind",
+        error: "reason",
+    },
+    FilterTarget {
+        placeholder: "{retry_matches}",
+        alias: "r",
+        time: "updated_at",
+        kind: "last_error_kind",
+        error: "last_error",
+    },
+    // The subquery through which a search of all states reads each table.
+    FilterTarget { placeholder: "{source_matches}", alias: "source", time: "changed_at", kind: "kind", error: "error" },
+    FilterTarget { placeholder: "{event_matches}", alias: "e", time: "created_at", kind: "NULL", error: "NULL" },
+    FilterTarget { placeholder: "{scheduled_matches}", alias: "s", time: "created_at", kind: "NULL", error: "NULL" },
+    FilterTarget { placeholder: "{history_matches}", alias: "h", time: "published_at", kind: "NULL", error: "NULL" },
+];
+
 /// Selects the events that match all conditions. The default matches every event.
 ///
 /// The audit record of a change holds its selector as JSON, with only the conditions that are set.
@@ -44,12 +88,12 @@ pub struct Selector {
     /// Matches this event type.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub event_type: Option<String>,
-    /// Alternatives to `aggregate_type`, for a command of the relay that selects several types at once. They are a
-    /// separate field so that the public one keeps its type.
+    /// Further accepted aggregate types: an event may have `aggregate_type` or any of these. They are a separate field
+    /// because turning `aggregate_type` into a list would break the API.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub more_aggregate_types: Vec<String>,
-    /// Alternatives to `event_type`, in the same way.
+    /// Further accepted event types, in the same way.
     #[doc(hidden)]
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub more_event_types: Vec<String>,
@@ -156,8 +200,8 @@ impl Selector {
         let route_condition = schema.sql(include_str!("sql/in_route.sql"));
         let mut sql = filled(&schema.sql(template), &[("{in_route}", &*route_condition)]);
 
-        for table in FILTERED_TABLES {
-            sql = filled(&sql, &[(table.placeholder, table.filter_condition(schema).as_str())]);
+        for target in FILTER_TARGETS {
+            sql = filled(&sql, &[(target.placeholder, target.filter_condition(schema).as_str())]);
         }
         sql
     }
@@ -195,9 +239,14 @@ impl Selector {
         arguments.add(self.event_id_suffix.as_deref()) // $12
     }
 
-    /// Binds $13 to $18, which `in_route.sql` reads. They are three pairs of lists, each with patterns for the
-    /// aggregate type and for the event type: those that the route matches, those that earlier routes take whatever the
-    /// other type is, and those that earlier routes take in combination.
+    /// Binds $13 to $18, which `in_route.sql` reads. Each is a list of patterns. An event belongs to the first route
+    /// that matches it, so those of earlier routes are excluded.
+    ///
+    /// | Aggregate types | Event types | Meaning |
+    /// |---|---|---|
+    /// | $13 | $14 | The event must match both lists |
+    /// | $15 | $16 | It is excluded if it matches either list |
+    /// | $17 | $18 | It is excluded if it matches both patterns at the same index |
     fn bind_route(&self, arguments: &mut PgArguments) -> Result<(), BoxDynError> {
         let Some(scope) = &self.route else {
             // NULL matches every event.
@@ -207,8 +256,10 @@ impl Selector {
             return Ok(());
         };
 
-        for patterns in scope.matching().patterns() {
-            arguments.add(patterns)?;
+        let type_patterns = scope.type_patterns();
+        let lists: [&Vec<String>; 6] = type_patterns.patterns();
+        for list in lists {
+            arguments.add(list)?;
         }
         Ok(())
     }
@@ -225,8 +276,8 @@ pub enum RouteScope {
 }
 
 impl RouteScope {
-    /// Returns the type patterns that select these events.
-    fn matching(&self) -> Matching {
+    /// Returns the lists of patterns for aggregate types and event types that select these events.
+    fn type_patterns(&self) -> Matching {
         match self {
             Self::Route(route) => Matching::of(route),
             Self::Unrouted(routes) => Matching::left_over(routes),
@@ -242,44 +293,6 @@ impl Serialize for RouteScope {
         })
     }
 }
-
-/// The names that `matches.sql` uses for one table.
-struct Columns {
-    /// Marks where a statement takes the condition for this table.
-    placeholder: &'static str,
-    /// The table's alias in that statement.
-    alias: &'static str,
-    time: &'static str,
-    /// The error kind, or `NULL` if the table has none.
-    kind: &'static str,
-    /// The error text, or `NULL` if the table has none.
-    error: &'static str,
-}
-
-impl Columns {
-    /// Returns the condition in `matches.sql`, with this table's names for its columns.
-    fn filter_condition(&self, schema: &SchemaName) -> String {
-        let template = schema.sql(include_str!("sql/matches.sql"));
-        let names = [("{row}", self.alias), ("{time}", self.time), ("{kind}", self.kind), ("{error}", self.error)];
-        filled(&template, &names)
-    }
-}
-
-const FILTERED_TABLES: [Columns; 6] = [
-    Columns { placeholder: "{dead_letter_matches}", alias: "d", time: "died_at", kind: "reason_kind", error: "reason" },
-    Columns {
-        placeholder: "{retry_matches}",
-        alias: "r",
-        time: "updated_at",
-        kind: "last_error_kind",
-        error: "last_error",
-    },
-    // This is not a table, but the subquery through which a search of all states reads each of them.
-    Columns { placeholder: "{source_matches}", alias: "source", time: "changed_at", kind: "kind", error: "error" },
-    Columns { placeholder: "{event_matches}", alias: "e", time: "created_at", kind: "NULL", error: "NULL" },
-    Columns { placeholder: "{scheduled_matches}", alias: "s", time: "created_at", kind: "NULL", error: "NULL" },
-    Columns { placeholder: "{history_matches}", alias: "h", time: "published_at", kind: "NULL", error: "NULL" },
-];
 
 fn null_if_empty<T>(values: Vec<T>) -> Option<Vec<T>> {
     if values.is_empty() { None } else { Some(values) }

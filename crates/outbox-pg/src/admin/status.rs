@@ -23,6 +23,9 @@ pub const COUNT_LIMIT: u64 = 10_000;
 /// The `above` with which [`pending`] counts all events, because row ids start at 1.
 const ALL_IDS: i64 = 0;
 
+const HAS_OVERDUE_SQL: &str = include_str!("sql/status_overdue.sql");
+const TIME_OVERDUE_SQL: &str = include_str!("sql/status_due.sql");
+
 /// A number of rows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Count {
@@ -68,7 +71,7 @@ pub struct RouteOwner {
     pub fingerprint: Option<String>,
     /// The relay's last health report, or `None` if it sends none or uses a format that this version cannot read.
     pub condition: Option<Condition>,
-    /// How long ago the relay told its `condition`.
+    /// The age of the health report in `condition`.
     #[doc(alias = "report_age")]
     pub told_ago: Option<Duration>,
 }
@@ -153,11 +156,13 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
 
     let pending = pending(conn, schema, ALL_IDS).await.map_err(error_reading(schema, "events"))?;
     let scheduled = scheduled(conn, schema).await.map_err(error_reading(schema, "scheduled"))?;
+    // This reads the same table, so the previous query has already reported a missing privilege.
     let overdue = overdue(conn, schema).await?;
 
     let retry_counts = retry_counts(conn, schema).await.map_err(error_reading(schema, "retries"))?;
     let dead_letters = dead_letters(conn, schema).await.map_err(error_reading(schema, "dead_letters"))?;
 
+    // This reads only the system catalogs, so no `GRANT` on the outbox applies.
     let order_at_commit = migrate::order::is_enabled(conn, schema).await?;
 
     tx.commit().await?;
@@ -209,21 +214,22 @@ pub async fn has_work(conn: &mut PgConnection, schema: &SchemaName) -> Result<bo
 /// Returns the database error.
 #[doc(hidden)]
 pub async fn has_overdue(conn: &mut PgConnection, schema: &SchemaName, age: Duration) -> Result<bool, sqlx::Error> {
-    let exists_sql = schema.sql(include_str!("sql/status_overdue.sql"));
-    let query = statement::query(AssertSqlSafe(exists_sql)).bind(age.as_secs_f64());
+    let query = statement::query(AssertSqlSafe(schema.sql(HAS_OVERDUE_SQL))).bind(age.as_secs_f64());
     let (has_overdue,) = session::fetch_one(conn, query).await?;
     Ok(has_overdue)
 }
 
 /// Returns for how long the first scheduled event has been due, or zero.
 pub(crate) async fn overdue(conn: &mut PgConnection, schema: &SchemaName) -> Result<Duration, sqlx::Error> {
-    let time_due_sql = schema.sql(include_str!("sql/status_due.sql"));
-    let (micros_due,) = session::fetch_one(conn, statement::query(AssertSqlSafe(time_due_sql))).await?;
+    let query = statement::query(AssertSqlSafe(schema.sql(TIME_OVERDUE_SQL)));
+    let (micros_due,) = session::fetch_one(conn, query).await?;
     Ok(duration(micros_due))
 }
 
-/// Summarizes the table `retries` as `(failed_events, blocked_aggregates)`, each capped at [`COUNT_LIMIT`]. The failed
-/// events are [`Status::retries`] plus [`Status::blocked`].
+/// Summarizes the table `retries`. Returns two counts, each capped at [`COUNT_LIMIT`]:
+///
+/// 1. All failed events, whether they wait for their next attempt or for an operator.
+/// 2. The aggregates that have an event which waits for an operator.
 ///
 /// # Errors
 /// Returns the database error.
@@ -237,15 +243,7 @@ pub async fn retries(conn: &mut PgConnection, schema: &SchemaName) -> Result<(Co
 
 async fn retry_counts(conn: &mut PgConnection, schema: &SchemaName) -> Result<RetryCounts, sqlx::Error> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/status_retries.sql"))));
-    let (scanned, retrying, blocked, blocked_aggregates) =
-        session::fetch_one(conn, query.bind(COUNT_LIMIT.cast_signed())).await?;
-
-    let scanned = capped(scanned);
-    Ok(RetryCounts {
-        retrying: count_among(scanned, retrying),
-        blocked: count_among(scanned, blocked),
-        blocked_aggregates: count_among(scanned, blocked_aggregates),
-    })
+    session::fetch_one(conn, query.bind(COUNT_LIMIT.cast_signed())).await
 }
 
 /// Counts the dead letters, up to [`COUNT_LIMIT`].
@@ -340,6 +338,24 @@ struct RetryCounts {
     blocked_aggregates: Count,
 }
 
+impl FromRow<'_, PgRow> for RetryCounts {
+    /// Decodes the row of `status_retries.sql`.
+    fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
+        let scanned = capped(row.try_get(0)?);
+
+        Ok(Self {
+            retrying: count_among(scanned, row.try_get(1)?),
+            blocked: count_among(scanned, row.try_get(2)?),
+            blocked_aggregates: count_among(scanned, row.try_get(3)?),
+        })
+    }
+}
+
+/// Converts a count that was taken among the `scanned` rows. It is exact only if the scan has covered the whole table.
+fn count_among(scanned: Count, rows: i64) -> Count {
+    Count { rows: unsigned(rows).min(COUNT_LIMIT), exact: scanned.exact }
+}
+
 /// Returns a function that converts the error of a query on `table`. A missing privilege gets advice on the `GRANT`.
 fn error_reading(schema: &SchemaName, table: &'static str) -> impl FnOnce(sqlx::Error) -> StatusError {
     move |source| {
@@ -366,11 +382,6 @@ fn grant_advice(schema: &SchemaName, table: &str) -> String {
 pub(crate) fn capped(rows: i64) -> Count {
     let rows = unsigned(rows);
     Count { rows: rows.min(COUNT_LIMIT), exact: rows <= COUNT_LIMIT }
-}
-
-/// Converts a count that was taken among the `scanned` rows. It is exact only if the scan has covered the whole table.
-fn count_among(scanned: Count, rows: i64) -> Count {
-    Count { rows: unsigned(rows).min(COUNT_LIMIT), exact: scanned.exact }
 }
 
 /// Clamps negative values to zero.

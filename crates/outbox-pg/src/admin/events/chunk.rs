@@ -23,10 +23,8 @@ use crate::db::statement;
 /// The `state` of a query that accepts events in every state.
 const ANY_STATE: Option<State> = None;
 
-// To find the start of a chunk of row ids, go back 1,000 existing rows from its end, and then 50,000 more ids.
-/// Going back by rows crosses any stretch of unused ids in one step, but has to read those rows.
+// These two set the size of a chunk of row ids; see `start_of_id_range`.
 const ROWS_BACK: i64 = 1_000;
-/// Going back by ids reads nothing, and so enlarges the chunk at no cost.
 const IDS_BACK: i64 = 50_000;
 
 /// The number of disk blocks in one chunk of the history: 2 MiB with the default block size.
@@ -51,7 +49,7 @@ impl Chunk {
         Self { table, partition, start: position, end: position.saturating_add(1) }
     }
 
-    /// The chunk that ends just before `cursor`. The last chunk of a table starts at zero.
+    /// The chunk that ends just before `cursor`. The oldest chunk of a table starts at zero.
     pub(super) async fn before(
         conn: &mut PgConnection,
         schema: &SchemaName,
@@ -79,7 +77,7 @@ impl Chunk {
         limit: u32,
     ) -> Result<Vec<Record>, sqlx::Error> {
         let sql = self.sql(schema, include_str!("sql/search.sql"));
-        let arguments = self.arguments(selector, state, limit).map_err(sqlx::Error::Encode)?;
+        let arguments = self.arguments(selector, state, Limit::Rows(limit)).map_err(sqlx::Error::Encode)?;
 
         let rows = statement::query_with(AssertSqlSafe(sql), arguments).fetch_all(conn).await?;
         rows.iter().map(|row| Record::from_row(row, self.table, self.partition)).collect()
@@ -107,7 +105,8 @@ impl Chunk {
     ) -> Result<Content, sqlx::Error> {
         let selector = Selector::default().with_event_ids([event_id]);
         let sql = self.sql(schema, include_str!("sql/content.sql"));
-        let arguments = self.arguments(&selector, ANY_STATE, max_length).map_err(sqlx::Error::Encode)?;
+        let arguments =
+            self.arguments(&selector, ANY_STATE, Limit::ValueLength(max_length)).map_err(sqlx::Error::Encode)?;
 
         let rows = statement::query_with(AssertSqlSafe(sql), arguments).fetch_all(conn).await?;
         let row = rows.first().ok_or(sqlx::Error::RowNotFound)?;
@@ -121,17 +120,14 @@ impl Chunk {
         filled(&with_conditions, &[("{source}", &*rows_subquery)])
     }
 
-    /// Binds the parameters that `search.sql` and `content.sql` share. `result_size` bounds what they return: the
-    /// number of rows for the first, and the length of each value for the second.
-    fn arguments(
-        self,
-        selector: &Selector,
-        state: Option<State>,
-        result_size: u32,
-    ) -> Result<PgArguments, BoxDynError> {
+    /// Binds the parameters that `search.sql` and `content.sql` share. A selector's conditions always take $3 to $18,
+    /// so the other parameters lie on both sides of them.
+    fn arguments(self, selector: &Selector, state: Option<State>, limit: Limit) -> Result<PgArguments, BoxDynError> {
+        let (Limit::Rows(limit) | Limit::ValueLength(limit)) = limit;
+
         let mut arguments = PgArguments::default();
         arguments.add(self.end)?; // $1
-        arguments.add(i64::from(result_size))?; // $2
+        arguments.add(i64::from(limit))?; // $2
         selector.bind_conditions(&mut arguments)?; // $3 to $18
         arguments.add(self.start)?; // $19
         arguments.add(state.map(State::as_str))?; // $20
@@ -140,7 +136,19 @@ impl Chunk {
     }
 }
 
+/// Bounds the result of a statement.
+#[derive(Clone, Copy)]
+enum Limit {
+    /// The number of rows that `search.sql` returns.
+    Rows(u32),
+    /// The length of each value that `content.sql` returns.
+    ValueLength(u32),
+}
+
 /// Returns the start of the chunk of row ids that ends at `end`. It can be negative.
+///
+/// This first goes back by [`ROWS_BACK`] existing rows, which has to read them, but skips any number of ids that have
+/// no row. It then goes back by [`IDS_BACK`] more ids, which enlarges the chunk without reading anything.
 async fn start_of_id_range(
     conn: &mut PgConnection,
     schema: &SchemaName,
@@ -150,9 +158,9 @@ async fn start_of_id_range(
     let template = schema.sql(include_str!("sql/chunk.sql"));
     let sql = filled(&template, &[("{table}", table.name())]);
     let query = statement::query_scalar(AssertSqlSafe(sql)).bind(end).bind(ROWS_BACK);
-    let id_rows_back: Option<i64> = query.fetch_optional(conn).await?;
+    let id_of_nth_previous_row: Option<i64> = query.fetch_optional(conn).await?;
 
-    match id_rows_back {
+    match id_of_nth_previous_row {
         Some(id) => Ok(id.saturating_sub(IDS_BACK)),
         // Too few rows are left, so the chunk covers all of them.
         None => Ok(0),
@@ -215,13 +223,11 @@ fn history_scans(partitions: &[Partition], selector: &Selector, resume: Option<C
 /// `partitions` are in the order of the search: the dated ones from the newest to the oldest, and then the default one.
 fn partitions_from(cursor: Cursor, partitions: &[Partition]) -> &[Partition] {
     let dated_count = partitions.iter().filter(|partition| !partition.is_default()).count();
-    let (dated, default) = partitions.split_at(dated_count);
 
-    match dated.iter().position(|partition| partition.oid == cursor.partition) {
-        Some(index) => &partitions[index..],
-        // The cursor is in the default partition, or else its partition has been purged, along with all older ones.
-        None => default,
-    }
+    // If the cursor is in no dated partition, only the default one is left. Either the cursor is in that, or its
+    // partition has been purged, along with all older ones.
+    let current = partitions[..dated_count].iter().position(|partition| partition.oid == cursor.partition);
+    &partitions[current.unwrap_or(dated_count)..]
 }
 
 /// A partition of the history, from `partitions.sql`. The default partition has no time bounds.
