@@ -1,9 +1,11 @@
 //! Publish errors and their effect on retries.
 //!
-//! A publisher classifies each failure, and the relay reacts to the classification in one of two ways:
+//! A publisher sends each event to a *topic* at a *destination*, such as a broker. It classifies each failure, and the
+//! relay reacts in one of two ways:
 //! - If the event is at fault, the failure *uses an attempt*. An event that runs out of attempts is given up.
 //! - Otherwise the relay *pauses* the event's topic or the whole destination, and sends *probes* to test for recovery.
 
+use std::cell::RefCell;
 use std::error::Error;
 use std::fmt;
 use std::num::NonZeroU32;
@@ -20,13 +22,19 @@ const TRUNCATION_SUFFIX: &str = "...";
 
 /// The reason that an event was not acknowledged.
 ///
-/// Its [`ErrorKind`] decides how the relay reacts. These methods refine that reaction for some kinds:
+/// The relay's reaction depends on the [`ErrorKind`], and on whether the error [names a topic](Self::with_topic):
 ///
-/// | Method | Applies to | Effect |
+/// | Kind | Reaction | If it names a topic |
 /// |---|---|---|
-/// | [`with_topic`](Self::with_topic) | Kinds that pause | Pauses one topic instead of the destination |
-/// | [`ambiguous`](Self::ambiguous) | Failures of unclear cause | Lets other events' outcomes decide |
-/// | [`with_retry_delay`](Self::with_retry_delay) | Failed attempts, topic pauses | Sets the time of the next try |
+/// | `Unavailable` | Pauses the destination | (does not apply) |
+/// | `Throttled` | Slows the destination | Pauses only that topic |
+/// | `Unconfirmed` | Sends the event again | Pauses only that topic |
+/// | `Misconfigured` | Pauses the destination | Pauses only that topic |
+/// | `Rejected` | Dead-letters the event | Also resumes that topic, if it is paused |
+/// | `Failed` | Uses an attempt | (does not apply) |
+///
+/// There are two exceptions. If the error is [ambiguous](Self::ambiguous), the outcomes of other events decide what is
+/// at fault. If the event is [deferred](Self::deferred), nothing has failed, and the relay just offers it again.
 #[derive(Debug, Clone)]
 pub struct PublishError {
     kind: ErrorKind,
@@ -85,12 +93,12 @@ impl PublishError {
         self
     }
 
-    /// Names the topic that the failure concerns. The effect depends on the kind:
-    /// - [`ErrorKind::Misconfigured`], [`ErrorKind::Throttled`]: the relay pauses only this topic, and counts no
-    ///   attempt.
-    /// - [`ErrorKind::Unconfirmed`]: the same. Name a topic only if the destination is otherwise responsive.
-    /// - [`ErrorKind::Rejected`]: if the topic is paused, the relay resumes it. Otherwise each of the topic's events
-    ///   would have to wait for a probe of its own, only to be rejected.
+    /// Names the topic that the failure concerns. The table at [`PublishError`] has the effect for each kind.
+    ///
+    /// For [`ErrorKind::Unconfirmed`], name a topic only if the destination responds for other topics.
+    ///
+    /// For [`ErrorKind::Rejected`], the name resumes a paused topic. If that stayed paused, each of its events would
+    /// have to wait for a probe of its own, only to be rejected.
     ///
     /// The topic must match what [`Publisher::topic`](crate::Publisher::topic) returns for the event.
     #[must_use]
@@ -99,12 +107,12 @@ impl PublishError {
         self
     }
 
-    /// Says which destination of a fan-out has failed, if exactly one has. A *fan-out* is a publisher that sends each
-    /// event to several destinations, and the event has a [topic](crate::Publisher::destination_topics) at each.
+    /// Only for a *fan-out*, a publisher that sends each event to several destinations. If exactly one of them has
+    /// failed, pass its entry in [`Publisher::destination_topics`](crate::Publisher::destination_topics).
     ///
-    /// The relay uses `topic` to judge an [ambiguous](Self::ambiguous) failure. Suppose that an event goes to Kafka and
-    /// to a webhook, and only the webhook fails. The relay then looks at the other events with the same topic at the
-    /// webhook. In contrast, [`with_topic`](Self::with_topic) names the topic of the fan-out as a whole.
+    /// This pauses nothing. It selects the events with which the relay compares an [ambiguous](Self::ambiguous)
+    /// failure. If an event goes to Kafka and to a webhook, and only the webhook fails, those are the other events with
+    /// the same topic at the webhook.
     #[must_use]
     pub fn with_destination_topic(mut self, topic: &str) -> Self {
         self.destination_topic = Some(topic.into());
@@ -140,8 +148,10 @@ impl PublishError {
         self
     }
 
-    /// Marks a pause that is not an outage. It is for a publisher that calls an application's event handlers: during a
-    /// deployment, only another version of the application may have a handler for the event's type.
+    /// Makes the relay report the topic's pause as a wait for a handler, and not as an outage.
+    ///
+    /// This is for a publisher that calls an application's event handlers. During a deployment, only another version of
+    /// the application may have a handler for the event's type.
     #[doc(hidden)]
     #[must_use]
     pub const fn awaiting_handler(mut self) -> Self {
@@ -217,19 +227,47 @@ impl PublishError {
     /// Returns the outermost `PublishError` that `error` is or wraps.
     ///
     /// Wrappers such as `anyhow` hide their error from `downcast_ref` and `source`, but forward `Display`. So this
-    /// formats `error`, and the `Display` implementation below reports each `PublishError` that it is called for.
+    /// formats `error` and its causes, and the first `PublishError` to be formatted leaves a copy in `SEARCH`.
     #[doc(hidden)]
     #[must_use]
     pub fn find_in(error: &(dyn Error + 'static)) -> Option<Self> {
-        search::find_by_formatting(error)
+        SEARCH.set(Search::Running);
+        for cause in causes(error) {
+            drop(cause.to_string());
+        }
+
+        match SEARCH.replace(Search::Idle) {
+            Search::Found(error) => Some(error),
+            Search::Idle | Search::Running => None,
+        }
     }
+
+    /// Makes this error the result of the `find_in` that is running on this thread, unless that already has one.
+    fn offer_to_running_search(&self) {
+        // This fails only while the thread exits, when no search is running.
+        let _ = SEARCH.try_with(|search| {
+            let mut search = search.borrow_mut();
+            if matches!(*search, Search::Running) {
+                *search = Search::Found(self.clone());
+            }
+        });
+    }
+}
+
+thread_local! {
+    /// Carries the result of `find_in` out of `Display::fmt`, which has no other way to return a value.
+    static SEARCH: RefCell<Search> = const { RefCell::new(Search::Idle) };
+}
+
+enum Search {
+    Idle,
+    Running,
+    Found(PublishError),
 }
 
 impl fmt::Display for PublishError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // `find_in` relies on this to see through wrappers. It does nothing unless such a search is running.
-        search::record_formatting(self);
-
+        self.offer_to_running_search();
         write!(f, "{}: {}", self.kind, self.detail)
     }
 }
@@ -301,51 +339,6 @@ pub(crate) fn sanitize(mut text: String, max_bytes: usize) -> String {
     }
 
     text
-}
-
-/// The state of [`PublishError::find_in`]. It is thread-local, because `Display::fmt` has no other way to return a
-/// value.
-mod search {
-    use std::cell::RefCell;
-    use std::error::Error;
-
-    use super::PublishError;
-    use crate::causes::causes;
-
-    thread_local! {
-        static SEARCH: RefCell<Search> = const { RefCell::new(Search::Idle) };
-    }
-
-    enum Search {
-        Idle,
-        Running,
-        Found(PublishError),
-    }
-
-    /// Formats `error` and its causes, and returns a copy of the first `PublishError` that is formatted meanwhile.
-    pub(super) fn find_by_formatting(error: &(dyn Error + 'static)) -> Option<PublishError> {
-        SEARCH.set(Search::Running);
-        for cause in causes(error) {
-            // The text is not needed. Formatting a `PublishError` calls `record_formatting`.
-            drop(cause.to_string());
-        }
-
-        match SEARCH.replace(Search::Idle) {
-            Search::Found(error) => Some(error),
-            Search::Idle | Search::Running => None,
-        }
-    }
-
-    /// Makes `error` the result of the search that is running on this thread, if there is one.
-    pub(super) fn record_formatting(error: &PublishError) {
-        // This fails only while the thread exits, when no search is running.
-        let _ = SEARCH.try_with(|search| {
-            let mut search = search.borrow_mut();
-            if matches!(*search, Search::Running) {
-                *search = Search::Found(error.clone());
-            }
-        });
-    }
 }
 
 #[cfg(test)]

@@ -15,9 +15,13 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 /// A place in a partition: a Kafka offset, a NATS stream sequence or a Redis entry ID.
+///
+/// The positions of one broker are either all consecutive or all [timed](Self::timed).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
+    /// The message's number, or the time of a timed position.
     number: u64,
+    /// Set only for a timed position, where it orders the messages with the same time.
     sequence: Option<u64>,
 }
 
@@ -52,11 +56,6 @@ impl Position {
     const fn is_timed(self) -> bool {
         self.sequence.is_some()
     }
-
-    /// Whether this is a timed position before any real time, which is the very start of a Redis stream.
-    const fn is_start_of_timed_stream(self) -> bool {
-        self.is_timed() && self.number == 0
-    }
 }
 
 impl fmt::Display for Position {
@@ -77,8 +76,8 @@ impl fmt::Display for Position {
 pub struct Span {
     /// A stable name of at most 1,000 bytes. It is empty if the subscription has only one sequence of messages.
     pub partition: String,
-    /// The first position. The consumer compares it with its stored position, to find messages that it has missed. If
-    /// in doubt, give a later one: an earlier one could hide such messages, while a later one only causes duplicates.
+    /// The first position. If it lies beyond the consumer's stored position, the consumer rewinds to receive what it
+    /// has missed. So if in doubt, give a later one: that only causes duplicates, while an earlier one can hide a loss.
     pub from: Position,
     /// The first position after this span.
     pub until: Position,
@@ -130,27 +129,30 @@ impl Deletion {
     #[doc(hidden)]
     #[must_use]
     pub fn first_lost(&self, stored: Option<Position>) -> Option<Position> {
-        if stored.is_some_and(|stored| self.is_void_on_redis(stored)) {
-            return None;
-        }
+        let first_unread = match (self.from, stored) {
+            (Some(from), Some(stored)) => {
+                // Timed positions are not consecutive, so a range does not show where its messages were. Suppose that
+                // some entries of 100-1..300-0 are gone, and the consumer has since stored up to 200-1, through another
+                // of its subscribers. All of the deleted entries may then be among the stored ones.
+                let has_read_into_range = stored > from;
+                if from.is_timed() && has_read_into_range {
+                    return None;
+                }
+                from.max(stored)
+            }
+            (None, Some(stored)) => {
+                // At time zero, the consumer has received nothing. There is no sign that the range ever held a message.
+                if stored.is_timed() && stored.number == 0 {
+                    return None;
+                }
+                stored
+            }
+            (Some(from), None) => from,
+            // Nothing shows that any message was unread.
+            (None, None) => return None,
+        };
 
-        // Take the later of the two positions, or the only one that is known.
-        let first_unread = self.from.max(stored)?;
         if first_unread < self.until { Some(first_unread) } else { None }
-    }
-
-    /// Whether the consumer's `stored` position takes away all evidence of a loss, so that this report is ignored.
-    ///
-    /// This concerns timed positions, which Redis has. They are not consecutive, so a range does not show that it ever
-    /// held a message. Suppose that a subscriber reports the range 100-1..300-0, because some entries in it are gone.
-    /// If the consumer has since stored up to 200-1, those entries may all have been before that.
-    fn is_void_on_redis(&self, stored: Position) -> bool {
-        match self.from {
-            // Another subscriber has received and stored messages from the range.
-            Some(from) => from.is_timed() && stored > from,
-            // If the consumer has received nothing yet, there is no sign that the range ever held a message.
-            None => stored.is_start_of_timed_stream(),
-        }
     }
 }
 

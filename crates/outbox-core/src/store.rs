@@ -4,16 +4,11 @@
 //! `Lane` and publishes them. It then calls [`Store::settle`] for the confirmed events, and [`Store::write_back`] for
 //! the failed ones.
 //!
-//! Terms:
-//! - A *route* sends some of the events to one destination. Its aggregates are hashed into 64 *buckets*.
-//! - A relay owns its share of the buckets under a *lease*, which expires unless the relay renews it. As other relays
-//!   come and go, it *takes more* buckets or *gives* some *back*. When it stops, it *releases* the whole lease.
-//! - A bucket's *deaths* are the number of its owners in a row that have crashed. One of its events may be the cause.
-//! - A relay that delivers nothing reports a *fault*. It may then *yield*: leave all its buckets to the other relays.
-//! - Each change of a bucket's owner increases the bucket's *token*. A *fenced* write takes effect only if its token is
-//!   still current, so a relay whose lease has expired cannot overwrite the next owner's changes.
-//! - To *settle* an event is to delete its row after the broker has confirmed it.
-//! - A *dead letter* is an event that has failed for good, and is set aside for an operator.
+//! A *route* sends some of the events to one destination. Its aggregates are hashed into 64 *buckets*, and each relay
+//! owns a share of them under a *lease*, which expires unless the relay renews it.
+//!
+//! Each change of a bucket's owner increases the bucket's *token*. A *fenced* write takes effect only if its token is
+//! still current, so a relay whose lease has expired cannot overwrite the next owner's changes.
 
 use std::fmt;
 use std::time::Duration;
@@ -35,10 +30,18 @@ use crate::{
 /// - A route whose calls hang does not use up the connections of other routes.
 /// - All delays are added to the database's clock and never compared with the caller's.
 /// - Every call is bounded in time.
+///
+/// # What a renewal carries
+/// Three optional methods do no I/O, and exchange their data through [`renew`](Self::renew). It writes what
+/// [`set_report`](Self::set_report) was given, and reads what [`is_paused`](Self::is_paused) and [`peers`](Self::peers)
+/// return.
+///
+/// A relay that cannot deliver may *yield*: leave all its buckets to the other relays. It says so
+/// [in its report](RouteReport::has_yielded). If a store implements `peers`, then `acquire`, `take_more` and `renew`
+/// must give such a relay no share of the buckets.
 #[async_trait]
 pub trait Store: fmt::Debug + Send + Sync + 'static {
-    /// Joins a route and acquires free buckets, up to this relay's share. `route` has the route's name and the relay's
-    /// whole list of routes. Other methods take only the name.
+    /// Joins the route that `selection` names among the relay's routes. Acquires free buckets, up to the relay's share.
     ///
     /// Relays that are configured with the same routes in the same order share the buckets. A relay with different
     /// routes must wait until all of their leases are released or expire. A relay remains a member, even without
@@ -46,7 +49,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a database error. The relay may still have joined, in which case its lease expires normally.
-    async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError>;
+    async fn acquire(&self, selection: &Selection, lease: Duration) -> Result<Acquisition, StoreError>;
 
     /// Takes more free buckets, up to the relay's share, and returns the full ownership. Does not extend the lease.
     ///
@@ -74,7 +77,7 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError>;
 
     /// Ends the lease and leaves the route, so the next relay need not wait for the lease to expire. This is no crash,
-    /// so the next owner finds each bucket's [deaths](Ownership::deaths) at zero.
+    /// so the next owner finds each bucket's [crash count](Ownership::deaths) at zero.
     ///
     /// # Errors
     /// Fails on a database error. The lease then expires normally.
@@ -92,12 +95,13 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Fails on a database error.
     async fn open_unrouted_lane(&self, routes: &Routes) -> Result<Box<dyn Lane>, StoreError>;
 
-    /// Deletes confirmed events, and copies them to the store's *history* of published events if it keeps one. Unfenced
-    /// and idempotent: a missing event is not an error. `route` only selects the connections to use.
+    /// Deletes confirmed events, and returns the row IDs of those that it could **not** delete because they are locked.
     ///
-    /// Returns the row IDs of the locked events. Another session, such as an abandoned transaction, holds their rows,
-    /// so they remain. The call waits only briefly for such a lock, and deletes the other events. Retry the locked ones
-    /// after a backoff, with [`Confirmed::locked`] set.
+    /// It also copies the events to the store's *history* of published events, if there is one. Unfenced and
+    /// idempotent: a missing event is not an error. `route` only selects the connections to use.
+    ///
+    /// An event is *locked* if another session, such as an abandoned transaction, holds its row. The call waits only
+    /// briefly for that. Retry the locked events after a backoff, with [`Confirmed::locked`] set.
     ///
     /// # Errors
     /// Fails on a database error. The events may or may not have been deleted; retry the call. Returns
@@ -106,6 +110,15 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// [`StoreErrorKind::Restarted`](crate::StoreErrorKind::Restarted) to have the events read and published again.
     #[doc(alias = "delete")]
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError>;
+
+    /// Like [`Store::settle`], but writes no history. Used for events whose history insert failed. A store without
+    /// history can treat the two alike.
+    ///
+    /// # Errors
+    /// Fails on a database error; retry the call.
+    async fn settle_without_history(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
+        self.settle(route, confirmed).await
+    }
 
     /// Moves scheduled events that are due into the outbox, ordered by due time. It moves the events of all routes;
     /// `route` only selects the connections to use.
@@ -129,7 +142,8 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
         changes: &[WriteBack],
     ) -> Result<Vec<WriteBackStatus>, StoreError>;
 
-    /// Resets the [deaths](Ownership::deaths) of these buckets to zero. Ignores buckets that this relay no longer owns.
+    /// Resets the [crash count](Ownership::deaths) of these buckets, which is the number of a bucket's owners in a row
+    /// that have crashed. Ignores buckets that this relay no longer owns.
     ///
     /// A new owner calls this once it has sent the events that may have crashed its predecessors, and is still running.
     ///
@@ -145,26 +159,14 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// Fails on a database error.
     async fn retry_states(&self, route: &str, waiting: &[(i64, EventId)]) -> Result<Vec<RetryState>, StoreError>;
 
-    /// Like [`Store::settle`], but writes no history. Used for events whose history insert failed. A store without
-    /// history can treat the two alike.
-    ///
-    /// # Errors
-    /// Fails on a database error; retry the call.
-    async fn settle_without_history(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError> {
-        self.settle(route, confirmed).await
-    }
-
     /// Returns whether an operator had paused the route as of the last [`acquire`](Self::acquire) or
     /// [`renew`](Self::renew). Does no I/O. A relay keeps the leases of a paused route but publishes nothing.
     fn is_paused(&self, _route: &str) -> bool {
         false
     }
 
-    /// Sets the report that the route's next [`renew`](Self::renew) stores for operators. Does no I/O. The default
-    /// implementation discards it.
-    ///
-    /// A store that implements [`peers`](Self::peers) must also act on the report: `acquire`, `take_more` and `renew`
-    /// give no share of the buckets to a relay that [has yielded](RouteReport::has_yielded) them.
+    /// Sets the details, such as rates and destinations, that the route's next [`renew`](Self::renew) stores beside its
+    /// health. Does no I/O. The default implementation discards them.
     fn set_report(&self, _route: &str, _report: RouteReport) {}
 
     /// Returns what the route's last [`renew`](Self::renew) read about the other relays. Does no I/O.
@@ -192,7 +194,8 @@ pub struct Confirmed {
 
 /// A change to an event's state. Only the owner of its bucket may apply it.
 ///
-/// `attempts`, `crashes`, `kind` and `error` describe the event's failure, and `change` says what follows from it.
+/// For a failure, `attempts`, `crashes`, `kind` and `error` describe it, and `change` says what follows from it.
+/// [`Change::Acquit`] reports no failure, so its `error` is empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteBack {
     /// The row ID.
