@@ -52,7 +52,7 @@ impl AmbiguousFailure {
     /// Handles a failure for which the event is not blamed. A `PauseScope` says whether all events of the topic wait,
     /// or only those that have failed.
     fn retry_or_pause(self, cx: &mut Context<'_>, sender: &mut Sender<'_>, suggested_pause: Option<PauseScope>) {
-        pauses::open_breaker_if_many_topics_fail(cx, sender, &self.error);
+        pauses::pause_destination_if_many_topics_fail(cx, sender, &self.error);
 
         let is_unanswered = self.error.kind() == ErrorKind::Unconfirmed;
         let scope = match suggested_pause {

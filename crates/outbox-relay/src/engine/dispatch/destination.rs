@@ -1,12 +1,23 @@
 //! Tracks the health of the route's destination as a whole. The state is kept when the relay loses its lease.
 //!
-//! Events are sent only while the circuit breaker is *closed*. It *opens* for a backoff when a publish fails (`trip`)
-//! or a health check fails (`reopen`), and without a backoff when the destination's health is in doubt
-//! (`require_check`). It is then *half-open* while a health check is in flight, and closes if that passes.
+//! It answers three questions:
 //!
-//! The *outage* that operators see can last longer, because a check proves less than an acknowledged event.
+//! - May events be sent? Only while the circuit *breaker* is closed. An open breaker waits out a backoff, and is then
+//!   half-open while a health check is in flight.
+//! - Do operators see an *outage*? That can outlast the open breaker, because a check proves less than an
+//!   acknowledged event.
+//! - Has this relay a *fault*, so that another should take over? It has if a check is overdue, or if there is an outage
+//!   that one bad event cannot explain.
 //!
-//! A *fault* is a reason to think that this relay cannot deliver, so that another relay should take over.
+//! | What happens | Breaker | Outage | Fault |
+//! |---|---|---|---|
+//! | A publish fails | Opens | Begins | `Refused`, once a bad event is ruled out |
+//! | A check fails | Opens | Begins | `Unreachable`, unless the check was throttled |
+//! | A check passes | Closes | Ends, if `Outages` trusts the check | No longer `Unreachable` |
+//! | An event is acknowledged while the breaker is closed | Stays closed | Ends | Ends |
+//!
+//! A *recovery check* is the one that the half-open breaker waits for. A *silence check* is sent while the breaker is
+//! closed, to a destination that has not responded for a while. It can reveal an outage, but never ends one.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,7 +28,7 @@ use tokio::time::Instant;
 use super::breaker::Breaker;
 use super::health_check::{Freshness, HealthCheck};
 use super::outages::Outages;
-use super::streak::FailureStreak;
+use super::streak::DeliveryHistory;
 use crate::RouteConfig;
 use crate::engine::health::{Fault, FaultKind, Health};
 use crate::engine::shared::SharedRoute;
@@ -30,11 +41,11 @@ pub(super) const SILENT_AFTER: Duration = Duration::from_secs(2);
 #[derive(Debug)]
 pub(crate) struct Destination {
     pub(super) breaker: Breaker,
-    /// The failures since the last acknowledgement.
-    pub(super) streak: FailureStreak,
+    /// The deliveries and failures of single events, which `outcomes` and `failures` record here directly.
+    pub(super) history: DeliveryHistory,
     outages: Outages,
     check: HealthCheck,
-    /// Set when a health check finds the destination unreachable, until a check for the breaker reaches it again.
+    /// Set when a health check finds the destination unreachable, until a recovery check reaches it.
     was_found_unreachable: bool,
     /// When the latest acknowledgement or result of a health check arrived.
     last_response_at: Instant,
@@ -49,7 +60,7 @@ impl Destination {
 
         Self {
             breaker,
-            streak: FailureStreak::default(),
+            history: DeliveryHistory::default(),
             outages: Outages::new(&config.name, counters, now),
             check: HealthCheck::new(),
             was_found_unreachable: false,
@@ -62,12 +73,16 @@ impl Destination {
     /// each, and know of each other's acknowledgements.
     pub(crate) fn share_with(&mut self, route: &SharedRoute) {
         self.outages.share_with(route);
-        self.streak.share_with(route);
+        self.history.share_with(route);
     }
 
     /// The latest error of the current outage, or `None` if there is no outage.
-    pub(super) fn error(&self) -> Option<&PublishError> {
+    pub(super) fn outage_error(&self) -> Option<&PublishError> {
         self.outages.error()
+    }
+
+    pub(super) fn has_outage(&self) -> bool {
+        self.outage_error().is_some()
     }
 
     /// How long the destination has been in its current state, failing or healthy.
@@ -81,7 +96,7 @@ impl Destination {
 
     /// Returns the state that operators see, in which a destination with an outage is called paused.
     pub(crate) fn state(&self) -> DestinationState {
-        match self.error() {
+        match self.outage_error() {
             Some(error) => DestinationState::Paused(error.report()),
             None if self.has_any_result => DestinationState::Up,
             None => DestinationState::Unknown,
@@ -92,11 +107,11 @@ impl Destination {
     pub(in crate::engine) fn health(&self, now: Instant) -> Health {
         Health {
             fault: self.fault(now),
-            // A consumer's destination is its handlers, one for each event type. They can be down separately.
-            handler_outages: self.streak.handler_outages().to_vec(),
+            // The destination may be a consumer, whose handlers (one for each event type) can be down separately.
+            handler_outages: self.history.handler_outages().to_vec(),
             is_known: self.has_any_result,
-            deliveries: self.streak.deliveries(),
-            has_ever_delivered: self.streak.has_ever_delivered(),
+            deliveries: self.history.deliveries(),
+            has_ever_delivered: self.history.has_ever_delivered(),
         }
     }
 
@@ -104,7 +119,7 @@ impl Destination {
         let kind = self.fault_kind(now)?;
 
         // The only fault without an error is a check that is overdue.
-        let cause = match self.error() {
+        let cause = match self.outage_error() {
             Some(error) => error.report(),
             None => "the destination does not respond to a health check".to_owned(),
         };
@@ -112,15 +127,13 @@ impl Destination {
     }
 
     fn fault_kind(&self, now: Instant) -> Option<FaultKind> {
-        let has_outage = self.error().is_some();
-
-        if self.check.is_overdue(now) || (has_outage && self.was_found_unreachable) {
+        if self.check.is_overdue(now) || (self.has_outage() && self.was_found_unreachable) {
             return Some(FaultKind::Unreachable);
         }
 
         // One bad event would fail on any relay. So the outage of a reachable destination is a fault only once the
         // failures rule out a bad event.
-        if has_outage && self.streak.rules_out_bad_event() {
+        if self.has_outage() && self.history.rules_out_bad_event() {
             return Some(FaultKind::Refused);
         }
 
@@ -129,16 +142,15 @@ impl Destination {
 
     /// Begins a health check if one is due, and returns whether the caller must now send it.
     ///
-    /// A check is due when the breaker's backoff ends. With [`IfSilent::Check`], one is also due if the destination is
-    /// silent.
-    pub(crate) fn try_begin_check(&mut self, policy: IfSilent, now: Instant) -> bool {
+    /// A recovery check is due when the breaker's backoff ends. A silence check needs [`IfSilent::Check`].
+    pub(crate) fn try_begin_check(&mut self, if_silent: IfSilent, now: Instant) -> bool {
         if self.check.is_in_flight() {
             return false;
         }
 
         let breaker_needs_check = self.breaker.try_begin_check(now);
         let is_silent = self.breaker.is_closed() && now - self.last_response_at >= SILENT_AFTER;
-        let is_due = breaker_needs_check || (is_silent && policy == IfSilent::Check);
+        let is_due = breaker_needs_check || (is_silent && if_silent == IfSilent::Check);
 
         if is_due {
             self.check.begin(now);
@@ -151,19 +163,19 @@ impl Destination {
         if self.check.is_in_flight() { self.check.overdue_at() } else { self.breaker.check_due() }
     }
 
-    /// Prepares for other code to send the health checks from now on. That happens whenever the route gets a lease, or
-    /// begins to wait for one.
+    /// Passes the sending of health checks between its two owners: the dispatch stage while the route has a lease, and
+    /// the `Acquirer` while it waits for one.
     pub(crate) fn hand_over(&mut self, now: Instant) {
-        // The result of a check in flight would go to the code that sent it, so the check must be repeated.
+        // The new owner would never get the result of a check in flight.
         let must_repeat_check = self.check.is_in_flight();
         if must_repeat_check {
             self.check.abandon();
         }
 
-        // There may no longer be an event whose acknowledgement could end an outage, so a check must do that. A closed
-        // breaker would not ask for one.
+        // Normally only an acknowledgement ends an outage. The new owner may have no event to send, so a recovery check
+        // must do instead.
         self.outages.allow_check_to_end_outage();
-        let outage_needs_check = self.error().is_some() && self.breaker.is_closed();
+        let outage_needs_check = self.has_outage() && self.breaker.is_closed();
 
         if must_repeat_check || outage_needs_check {
             self.breaker.require_check(now);
@@ -174,7 +186,7 @@ impl Destination {
     pub(super) fn record_failure(&mut self, error: &PublishError, now: Instant, jitter: f64) {
         self.has_any_result = true;
 
-        // If the breaker is open already, this is a late failure of the same outage.
+        // Only a closed breaker lets events through. In any other state, this is a late result of an earlier call.
         if self.breaker.is_closed() {
             self.outages.record_failed_publish(error.clone(), now);
         }
@@ -182,14 +194,15 @@ impl Destination {
         self.breaker.trip(now, jitter);
     }
 
-    /// Stops publishing until a health check has passed, without reporting an outage.
-    pub(super) fn pause_until_checked(&mut self, now: Instant, jitter: f64) {
+    /// Opens the breaker after a failure that either the event or the destination may have caused. The recovery check
+    /// will show which.
+    pub(super) fn open_breaker_without_outage(&mut self, now: Instant, jitter: f64) {
         self.breaker.trip(now, jitter);
     }
 
-    /// Whether the breaker asked for the health check in flight, whose result then decides if publishing resumes.
-    pub(super) fn breaker_awaits_check(&self) -> bool {
-        self.breaker.state() == BreakerState::HalfOpen
+    /// The kind of the health check in flight.
+    pub(super) fn check_kind(&self) -> CheckKind {
+        if self.breaker.state() == BreakerState::HalfOpen { CheckKind::Recovery } else { CheckKind::Silence }
     }
 
     /// Records the result of a health check.
@@ -197,26 +210,21 @@ impl Destination {
         self.has_any_result = true;
         self.last_response_at = now;
 
-        let freshness = self.check.finish(&result, now);
-        if !self.is_result_relevant(&result, freshness) {
+        let was_superseded_by_ack = self.check.finish(&result, now) == Freshness::Superseded;
+        let is_unreachable = shows_unreachable(&result);
+        let is_relevant = match self.check_kind() {
+            CheckKind::Recovery => true,
+            CheckKind::Silence => is_unreachable && !was_superseded_by_ack,
+        };
+        if !is_relevant {
             return;
         }
 
-        self.was_found_unreachable = shows_unreachable(&result);
+        self.was_found_unreachable = is_unreachable;
         match result {
             Ok(()) => self.on_check_passed(now),
             Err(error) => self.on_check_failed(error, now, jitter),
         }
-    }
-
-    fn is_result_relevant(&self, result: &Result<(), PublishError>, freshness: Freshness) -> bool {
-        if self.breaker_awaits_check() {
-            return true;
-        }
-
-        // The check was sent only because the destination was silent. It matters only if it reveals an outage, and no
-        // acknowledgement has superseded it by arriving while it was in flight.
-        shows_unreachable(result) && freshness == Freshness::Current
     }
 
     fn on_check_passed(&mut self, now: Instant) {
@@ -228,15 +236,15 @@ impl Destination {
         if error.kind() == ErrorKind::Throttled {
             // The destination has asked for a wait. This must not count as a fault, because a relay that took over
             // would not know of the wait and would send at once.
-            self.streak.forget_failures();
+            self.history.forget_failures();
         }
 
         self.outages.record_failed_check(error, now);
         self.breaker.reopen(now, jitter);
     }
 
-    /// Records an acknowledgement, which ends an outage unless the breaker is open. In that case, the event may
-    /// have been sent before the failure that opened it.
+    /// Records an acknowledgement, which ends an outage if the breaker is closed. In any other state, the event may
+    /// have been sent before the failure that opened the breaker.
     pub(super) fn record_ack(&mut self, now: Instant) {
         self.last_response_at = now;
         self.check.record_ack();
@@ -248,7 +256,7 @@ impl Destination {
         }
     }
 
-    /// Stops reporting the current outage, unless the breaker is still open.
+    /// Stops reporting the current outage, if the breaker is closed.
     pub(super) fn clear_outage(&mut self, now: Instant) {
         if self.breaker.is_closed() {
             self.outages.end(now);
@@ -259,6 +267,13 @@ impl Destination {
 /// Whether a health check has failed to reach the destination. One that throttles the check is reachable.
 fn shows_unreachable(result: &Result<(), PublishError>) -> bool {
     result.as_ref().is_err_and(|error| error.kind() != ErrorKind::Throttled)
+}
+
+/// Why a health check was sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum CheckKind {
+    Recovery,
+    Silence,
 }
 
 /// What to do about a destination that is silent while its breaker is closed.
@@ -327,18 +342,18 @@ mod tests {
         for kind in [ErrorKind::Throttled, ErrorKind::Unconfirmed, ErrorKind::Misconfigured] {
             let (mut destination, now) = destination();
             fails(&mut destination, kind, now);
-            assert!(destination.error().is_some(), "{kind}");
+            assert!(destination.has_outage(), "{kind}");
             destination.record_ack(now);
-            assert!(destination.error().is_none(), "{kind}");
+            assert!(!destination.has_outage(), "{kind}");
         }
         let (mut destination, now) = destination();
         fails(&mut destination, ErrorKind::Unavailable, now);
-        assert!(destination.error().is_none());
+        assert!(!destination.has_outage());
         fails(&mut destination, ErrorKind::Unavailable, now);
-        assert!(destination.error().is_some(), "a probe that was misleading once is not trusted again");
+        assert!(destination.has_outage(), "a probe that was misleading once is not trusted again");
         destination.hand_over(now);
         assert!(destination.breaker.try_begin_check(now));
         destination.record_check(Ok(()), now, 0.5);
-        assert!(destination.error().is_none(), "the failing events belonged to the previous pipeline");
+        assert!(!destination.has_outage(), "the failing events belonged to the previous pipeline");
     }
 }

@@ -1,12 +1,15 @@
 //! Decides whether an event is to blame for an ambiguous failure. If not, `FailingTopics` decides what to pause.
 //!
 //! A failure is *ambiguous* if it could mean either a bad event or an outage, as with a timeout or HTTP 500. To *blame*
-//! the event is to count the failure as one of its attempts. An outage must use no attempts, so an event is blamed only
-//! after this sequence, which neither the start nor the end of an outage produces:
+//! the event is to count the failure as one of its attempts. An outage must use no attempts, so an event is normally
+//! blamed only after this sequence, which neither the start nor the end of an outage produces:
 //!
 //! 1. The event fails.
 //! 2. Another event is sent to the same topic afterwards, and is acknowledged.
 //! 3. The first event is sent again, and fails again.
+//!
+//! The exception is an event that has been failing for the route's `blame_after`. It is blamed without step 2, and if
+//! that setting is zero, even for its first failure.
 //!
 //! Calls overlap, so each gets a *call number* when it starts. "Sent afterwards" means that the other event's call has
 //! a higher number than every call that had started by the time of the failure. If a process serves many outboxes, they
@@ -15,9 +18,11 @@
 //! A *fan-out* is a publisher that sends every event to several targets. If only one target fails, step 2 is also met
 //! when that target acknowledges another event on the same topic.
 //!
-//! The outcomes of one batch must be recorded in this order, so that its acknowledgements count when its failures are
-//! judged: [`Evidence::track_failing_topic`], then [`Evidence::record_ack`], then
-//! [`Evidence::record_failure_and_suggest_pause`].
+//! The outcomes of one batch must be recorded in this order:
+//!
+//! 1. [`Evidence::track_failing_topic`], because a topic's acknowledgements are kept only while it is *tracked*.
+//! 2. [`Evidence::record_ack`] and [`Evidence::record_fan_out_ack`].
+//! 3. [`Evidence::record_failure_and_suggest_pause`], which takes those acknowledgements into account.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +35,7 @@ use super::topics::PauseScope;
 use crate::RouteConfig;
 use crate::engine::acks::{Acks, CallNumber, LatestAcked};
 
-/// The limit on tracked events, each of which costs about 100 bytes. Ambiguous failures of an untracked event use no
+/// The limit on remembered events, each of which costs about 100 bytes. The ambiguous failures of further events use no
 /// attempts.
 const MAX_EVENTS: usize = 100_000;
 
@@ -48,10 +53,11 @@ pub(super) struct Evidence {
     /// How long an event's last failure is remembered.
     retention: Duration,
     next_prune: Instant,
-    /// The call numbers and acknowledgements of all outboxes.
+    /// Shared by all outboxes: the call numbers, and the latest acknowledged call, overall and for each tracked topic.
     acks: Arc<Acks>,
     /// The events whose last publish failed, by row ID.
     events: HashMap<i64, FailingEvent>,
+    /// The topics that this outbox tracks, and how many events have failed on each since its last acknowledgement.
     topics: FailingTopics,
 }
 
@@ -82,13 +88,13 @@ impl Evidence {
 
     /// Whether another event was sent after this one last failed, and was acknowledged where this one failed.
     fn has_later_success(&self, event: &FailingEvent) -> bool {
-        let call = event.last_call_before_failure;
+        let FailingEvent { scope, last_call_before_failure, latest_ack_at_target, .. } = event;
 
-        let in_same_scope = match &event.scope {
-            Scope::Topic(topic) => self.topics.has_ack_after(topic, call),
-            Scope::Connection => self.acks.latest_acked().is_after(call),
+        let in_same_scope = match scope {
+            Scope::Topic(topic) => self.topics.has_ack_after(topic, *last_call_before_failure),
+            Scope::Connection => self.acks.latest_acked().is_after(*last_call_before_failure),
         };
-        let at_same_target = event.target_acks.as_ref().is_some_and(|latest_acked| latest_acked.is_after(call));
+        let at_same_target = latest_ack_at_target.as_ref().is_some_and(|ack| ack.is_after(*last_call_before_failure));
 
         in_same_scope || at_same_target
     }
@@ -107,7 +113,7 @@ impl Evidence {
         self.topics.is_destination_down()
     }
 
-    /// Counts a topic as failing, and follows its acknowledgements from now on.
+    /// Counts a topic as failing, and tracks it from now on.
     pub(super) fn track_failing_topic(&mut self, topic: &Arc<str>) {
         self.topics.track(topic, &self.acks);
     }
@@ -122,17 +128,18 @@ impl Evidence {
         self.prune(now);
     }
 
-    /// Records an acknowledgement for the event's topic at each target of a fan-out.
+    /// Records an acknowledgement at each target of a fan-out. Each of `fan_out_topics` names both a target and the
+    /// event's topic there, as in `audit: orders`, and is tracked like an ordinary topic.
     pub(super) fn record_fan_out_ack(&self, call: CallNumber, fan_out_topics: &[String]) {
         for topic in fan_out_topics {
             self.acks.record(call, Some(topic));
         }
     }
 
-    /// Records that event `id` had an ambiguous failure in the call with this number. Returns which of the topic's
-    /// events should be paused unless the event is blamed, or `None` if the topic may well work.
+    /// Records that event `id` had an ambiguous failure in the call with this number.
     ///
-    /// `target_topic` is set if only one target of a fan-out failed, and is the event's topic at that target.
+    /// Returns which of the topic's events to pause, or `None` for no pause. A caller that blames the event ignores
+    /// this. `target_topic` is set if only one target of a fan-out failed, and names that target and its topic.
     pub(super) fn record_failure_and_suggest_pause(
         &mut self,
         id: i64,
@@ -154,21 +161,23 @@ impl Evidence {
         self.prune(now);
     }
 
-    /// Remembers the event's latest failure, unless it is a new event and too many are tracked.
+    /// Remembers the event's latest failure, unless it is a new event and [`MAX_EVENTS`] is reached.
     fn remember_failure(&mut self, id: i64, scope: Scope, target_topic: Option<&str>, now: Instant) {
         let first_failed_at = match self.events.get(&id) {
-            Some(tracked) => tracked.first_failed_at,
+            Some(known) => known.first_failed_at,
             None if self.events.len() >= MAX_EVENTS => return,
             None => now,
         };
 
-        let target_acks = target_topic.map(|topic| self.acks.track_topic(&topic.into()));
+        // The topic stays tracked for as long as this handle is held.
+        let latest_ack_at_target = target_topic.map(|topic| self.acks.track_topic(&Arc::from(topic)));
+
         let failing = FailingEvent {
             first_failed_at,
             last_failed_at: now,
             last_call_before_failure: self.acks.latest_started(),
             scope,
-            target_acks,
+            latest_ack_at_target,
         };
         self.events.insert(id, failing);
     }
@@ -198,8 +207,7 @@ impl Drop for Evidence {
     }
 }
 
-/// An event whose last publish failed. This is not a field of the event, because the queue may drop the event from
-/// memory and read it again.
+/// An event whose last publish failed. It is kept apart from the in-memory event, which may be evicted and read again.
 #[derive(Debug)]
 struct FailingEvent {
     first_failed_at: Instant,
@@ -209,7 +217,7 @@ struct FailingEvent {
     scope: Scope,
     /// Set if only one target of a fan-out failed. It is the latest acknowledged call on the event's topic at that
     /// target, which `Acks` keeps up to date.
-    target_acks: Option<Arc<LatestAcked>>,
+    latest_ack_at_target: Option<Arc<LatestAcked>>,
 }
 
 /// Where an event has failed, and therefore where another must be acknowledged before it is blamed.

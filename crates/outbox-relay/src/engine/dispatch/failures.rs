@@ -1,13 +1,16 @@
-//! Acts on the events of a batch that have failed. Whatever caused a failure must wait:
+//! Acts on the events of a batch that have failed. Each failure arrives with a `Remedy`:
 //!
-//! | At fault | Result |
-//! |---|---|
-//! | The event | It uses one of its `max_attempts` and is retried later, or it fails permanently |
-//! | Its topic | The topic is paused. The event returns to the queue without using an attempt |
-//! | The destination | All publishing is paused. The event returns to the queue likewise |
+//! | Remedy | At fault | Result |
+//! |---|---|---|
+//! | `CountAttempt` | The event | It uses one of its `max_attempts`, and is retried later |
+//! | `FailPermanently` | The event | It is not retried |
+//! | `PauseTopic` | Its topic | The topic is paused, and the event is requeued without using an attempt |
+//! | `PauseDestination` | The destination | All publishing is paused, and the event is requeued likewise |
+//! | `HandleLostAck` | Unknown, as no response came | `lost_acks` decides between the event and the destination |
+//! | `JudgeByOtherEvents` | Unknown, as with HTTP 500 | Other events' outcomes decide between the event and its topic |
 //!
-//! Each failure arrives with a `Remedy` that says which of these applies. It is *ambiguous* if the error does not show
-//! that, as with a timeout or HTTP 500. The outcomes of other events then decide.
+//! An error is *ambiguous* if it does not show what is at fault. Most such errors get `JudgeByOtherEvents`.
+//! *Throttling*, as with HTTP 429, never does. It is first met by sending less, and then by a pause.
 //!
 //! The destination is a broker, a webhook or a consumer. A consumer has a *handler* for each event type, and those are
 //! its topics.
@@ -21,6 +24,7 @@ use outbox_core::{Capabilities, ErrorKind, PublishError};
 use super::action::Remedy;
 use super::ambiguous::AmbiguousFailure;
 use super::capacity::Reaction;
+use super::hints::PublisherPanic;
 use super::pauses::{self, MAX_DELAY_WITHOUT_ATTEMPT};
 use super::sender::Sender;
 use super::topics::PauseScope;
@@ -33,13 +37,14 @@ use crate::engine::window::InFlight;
 /// The maximum retry delay of an event that is throttled for the first time while others are accepted.
 const MAX_FIRST_THROTTLE_DELAY: Duration = Duration::from_millis(100);
 
-/// Handles the failures of one batch, and remembers what they leave to be done after its acknowledgements.
+/// Handles the failures of one batch. The caller passes each to [`handle`](Self::handle), then handles the batch's
+/// acknowledgements, and then calls [`finish`](Self::finish).
 #[derive(Default)]
 pub(super) struct BatchFailures {
-    /// The failures that have yet to be judged.
+    /// The failures with `JudgeByOtherEvents`, which wait for `finish`.
     ambiguous: Vec<AmbiguousFailure>,
-    /// The topics that the errors of the other failures have named.
-    topics: HashSet<String>,
+    /// The topics of all other failures. An acknowledgement in the same batch must not resume them.
+    failed_topics: HashSet<String>,
     /// Whether a failure has shown that the destination is available, even if it has acknowledged nothing.
     proves_destination_available: bool,
     /// Whether the destination as a whole has throttled the batch, and not just one topic.
@@ -52,25 +57,23 @@ impl BatchFailures {
         &mut self,
         cx: &mut Context<'_>,
         sender: &mut Sender<'_>,
-        in_flight: InFlight,
+        mut in_flight: InFlight,
         purpose: &Purpose,
         remedy: Remedy,
         error: PublishError,
     ) {
         cx.reporter.counters.recorded.count_failure(&in_flight.event.envelope.event_type, error.kind());
 
-        // Throttling first lowers the limit on concurrent requests. If that is enough, the remedy is not needed.
         if error.kind() == ErrorKind::Throttled {
-            match sender.calls.on_throttled(sender.publisher, &in_flight.event.envelope, &error, cx.now) {
-                Reaction::RetryEvent => return retry_throttled(cx, sender, in_flight),
-                Reaction::DelayRequests(_) => return sender.requeue(cx, in_flight),
-                Reaction::Pause => {
-                    // The remedy below pauses the topic or the destination.
-                }
+            let is_absorbed = try_absorb_throttling(cx, sender, &mut in_flight.event, &error);
+            if is_absorbed {
+                sender.requeue(cx, in_flight);
+                return;
             }
         }
 
-        self.remember(remedy, &error, sender.capabilities);
+        self.note_for_finish(remedy, &error, sender.capabilities);
+        self.note_failed_topic(remedy, &error);
         record_for_relay_health(sender, &in_flight.event, remedy, &error);
 
         match remedy {
@@ -85,10 +88,10 @@ impl BatchFailures {
 
     /// Whether the topic has had a failure in this batch, not counting those that have yet to be judged.
     pub(super) fn includes_topic(&self, topic: &str) -> bool {
-        self.topics.contains(topic)
+        self.failed_topics.contains(topic)
     }
 
-    /// Does what has had to wait for the batch's acknowledgements.
+    /// Judges the postponed failures, and acts on what the batch has shown about the destination as a whole.
     pub(super) fn finish(self, cx: &mut Context<'_>, sender: &mut Sender<'_>) {
         for failure in self.ambiguous {
             failure.judge(cx, sender);
@@ -98,61 +101,81 @@ impl BatchFailures {
             sender.destination.clear_outage(cx.now);
         }
 
-        // A broker that throttles gets fewer events at a time. For other destinations, `on_throttled` in `handle` has
-        // lowered the number of requests instead.
+        // A broker has no limit on concurrent requests for `try_absorb_throttling` to lower. So it gets fewer events in
+        // flight instead.
         if self.has_destination_throttled && sender.calls.is_destination_a_broker() {
             cx.window.halve_limit();
         }
     }
 
-    fn remember(&mut self, remedy: Remedy, error: &PublishError, capabilities: Capabilities) {
-        let is_about_one_event = remedy == Remedy::CountAttempt;
+    /// Notes what a failure shows about the destination as a whole.
+    fn note_for_finish(&mut self, remedy: Remedy, error: &PublishError, capabilities: Capabilities) {
+        // `FailPermanently` alone proves nothing: a publisher may reject an event without sending it.
+        let uses_attempt = remedy == Remedy::CountAttempt;
         let has_reached_handler = failed_handler(error, capabilities).is_some();
-        self.proves_destination_available |= is_about_one_event || has_reached_handler;
+        self.proves_destination_available |= uses_attempt || has_reached_handler;
 
         self.has_destination_throttled |= error.kind() == ErrorKind::Throttled && error.topic().is_none();
+    }
 
+    fn note_failed_topic(&mut self, remedy: Remedy, error: &PublishError) {
         if remedy != Remedy::JudgeByOtherEvents
             && let Some(topic) = error.topic()
         {
-            self.topics.insert(topic.to_owned());
+            self.failed_topics.insert(topic.to_owned());
         }
     }
 
     fn postpone_ambiguous(&mut self, sender: &mut Sender<'_>, in_flight: InFlight, error: PublishError) {
         let topic = match render_topic(sender, &in_flight.event) {
             Ok(topic) => topic,
-            Err(panic) => return sender.blame_for_panic(in_flight, &panic),
+            Err(PublisherPanic(message)) => return sender.blame_for_panic(in_flight, &message),
         };
 
-        // Track the topic now, so that the acknowledgements of this batch count for it.
+        // From now on, the topic's acknowledgements are kept as evidence. That includes those of this batch.
         sender.evidence.track_failing_topic(&topic);
         self.ambiguous.push(AmbiguousFailure { in_flight, topic, error });
     }
 }
 
-/// Requeues an event that was throttled because too many requests were in flight.
-fn retry_throttled(cx: &mut Context<'_>, sender: &mut Sender<'_>, mut in_flight: InFlight) {
-    // Each throttled request lowers the concurrency limit, and uses no attempt. An event that is always throttled must
-    // not keep the limit down, so it waits longer if it has had such a failure before.
-    let max_delay =
-        if in_flight.event.has_failed_without_attempt() { MAX_DELAY_WITHOUT_ATTEMPT } else { MAX_FIRST_THROTTLE_DELAY };
+/// Lowers the limit on concurrent requests after a throttled one. Returns whether that is enough, so that the event
+/// only has to be requeued, and nothing is paused.
+fn try_absorb_throttling(
+    cx: &mut Context<'_>,
+    sender: &mut Sender<'_>,
+    event: &mut Event,
+    error: &PublishError,
+) -> bool {
+    match sender.calls.on_throttled(sender.publisher, &event.envelope, error, cx.now) {
+        Reaction::RetryEvent => {
+            delay_throttled(cx, event);
+            true
+        }
+        // All requests are delayed, so the event needs no delay of its own.
+        Reaction::DelayRequests(_) => true,
+        Reaction::Pause => false,
+    }
+}
 
-    pauses::delay_event(cx, &mut in_flight.event, max_delay);
-    sender.requeue(cx, in_flight);
+/// Delays a throttled event. One that is always throttled must not keep the concurrency limit down, so it waits longer
+/// after its first failure.
+fn delay_throttled(cx: &mut Context<'_>, event: &mut Event) {
+    let has_uncounted_failure = event.has_failed_without_attempt();
+    let max_delay = if has_uncounted_failure { MAX_DELAY_WITHOUT_ATTEMPT } else { MAX_FIRST_THROTTLE_DELAY };
+    pauses::delay_event(cx, event, max_delay);
 }
 
 /// Remembers a failure that may show that this relay is broken, so that another relay should take over.
 fn record_for_relay_health(sender: &mut Sender<'_>, event: &Event, remedy: Remedy, error: &PublishError) {
     // Every error of a handler matters, because it shows whether that handler is down or running.
     if let Some(topic) = failed_handler(error, sender.capabilities) {
-        sender.destination.streak.record_handler_failure(topic, error);
+        sender.destination.history.record_handler_failure(topic, error);
         return;
     }
 
     let would_fail_on_any_relay = matches!(remedy, Remedy::CountAttempt | Remedy::FailPermanently);
     if !would_fail_on_any_relay {
-        sender.destination.streak.record_failure(event.id(), error);
+        sender.destination.history.record_failure(event.id(), error);
     }
 }
 
@@ -163,7 +186,7 @@ fn failed_handler(error: &PublishError, capabilities: Capabilities) -> Option<&s
 }
 
 fn fail_permanently(cx: &mut Context<'_>, sender: &mut Sender<'_>, mut in_flight: InFlight, error: &PublishError) {
-    // A topic that rejects one specific event works.
+    // A rejection that names a topic proves that the topic is up, so resume it.
     if let Some(topic) = error.topic() {
         pauses::resume_topic(cx, sender, topic);
     }
@@ -185,14 +208,13 @@ fn on_topic_failure(
 ) {
     let topic = match render_topic(sender, &in_flight.event) {
         Ok(topic) => topic,
-        Err(panic) => return sender.blame_for_panic(in_flight, &panic),
+        Err(PublisherPanic(message)) => return sender.blame_for_panic(in_flight, &message),
     };
 
-    // A topic that throttles is paused even if the error is ambiguous. Such an error may also mean that the whole
-    // destination is overloaded, which shows in the number of topics that fail.
+    // An ambiguous error may mean that the whole destination is overloaded, which shows in how many topics fail.
     if error.is_ambiguous() {
         sender.evidence.track_failing_topic(&topic);
-        pauses::open_breaker_if_many_topics_fail(cx, sender, error);
+        pauses::pause_destination_if_many_topics_fail(cx, sender, error);
     }
 
     if error.topic() == Some(&topic) {
@@ -203,7 +225,6 @@ fn on_topic_failure(
     }
 }
 
-/// Asks the publisher for the event's topic. If the publisher panics, the error is the panic's message.
-fn render_topic(sender: &Sender<'_>, event: &Event) -> Result<Arc<str>, String> {
+fn render_topic(sender: &Sender<'_>, event: &Event) -> Result<Arc<str>, PublisherPanic> {
     hints::try_topic(sender.publisher, &event.envelope).map(Arc::from)
 }

@@ -9,9 +9,12 @@ use outbox_core::{Envelope, Publisher};
 use crate::engine::event::Event;
 use crate::engine::task::panic_text;
 
-/// Renders the event's topic. If the publisher panics, the error is the panic's message.
-pub(super) fn try_topic<'a>(publisher: &'a dyn Publisher, event: &'a Envelope) -> Result<Cow<'a, str>, String> {
-    catch_unwind(AssertUnwindSafe(|| publisher.topic(event))).map_err(|panic| panic_text(&*panic))
+/// The message with which the publisher has panicked.
+pub(super) struct PublisherPanic(pub(super) String);
+
+/// Renders the event's topic.
+pub(super) fn try_topic<'a>(publisher: &'a dyn Publisher, event: &'a Envelope) -> Result<Cow<'a, str>, PublisherPanic> {
+    catch_unwind(AssertUnwindSafe(|| publisher.topic(event))).map_err(|panic| PublisherPanic(panic_text(&*panic)))
 }
 
 /// Renders the event's topic, unless its row is invalid or the publisher panics.

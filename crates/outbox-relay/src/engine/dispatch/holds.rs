@@ -50,7 +50,7 @@ impl<'a> Holds<'a> {
 
         let name = hints::topic_if_valid(self.publisher, event)?;
         let topic = self.topics.find_paused(&name)?;
-        let applies = self.topics.applies_to_all_events(&topic)
+        let applies = self.topics.pauses_all_events_of(&topic)
             || event.suspicion.has_failed_on_topic()
             || self.evidence.has_failed(event.id());
         applies.then_some(topic)

@@ -35,8 +35,8 @@ const MARKER_RETRY: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct CrashIsolation {
     phase: Phase,
-    /// A suspect that has left the queue before step 3. See [`CrashIsolation::begin_with_probe`].
-    probe: Option<Suspect>,
+    /// The suspect to send next, if it was already taken from the queue to see whether its paused topic has recovered.
+    preselected_suspect: Option<Suspect>,
 }
 
 #[derive(Debug)]
@@ -57,13 +57,13 @@ enum Phase {
 #[derive(Debug)]
 struct Suspect {
     in_flight: InFlight,
-    /// What its call tests besides the crash. This is `Ordinary` if it tests nothing else.
+    /// Whether its publish call also probes a paused topic or checks the connection. Otherwise this is `Ordinary`.
     purpose: Purpose,
 }
 
 impl CrashIsolation {
     pub(super) fn new() -> Self {
-        Self { phase: Phase::Inactive, probe: None }
+        Self { phase: Phase::Inactive, preselected_suspect: None }
     }
 
     /// Whether a suspect is being isolated, so that no other call may start.
@@ -82,14 +82,14 @@ impl CrashIsolation {
     }
 
     /// Begins to isolate a suspect that has already left the queue as a *probe*, which is an event that is sent to see
-    /// whether its paused topic has recovered. One call then tests both the topic and the suspect.
+    /// whether its paused topic has recovered. One publish call then serves both purposes.
     pub(super) fn begin_with_probe(&mut self, in_flight: InFlight, purpose: Purpose) {
-        self.probe = Some(Suspect { in_flight, purpose });
+        self.preselected_suspect = Some(Suspect { in_flight, purpose });
         self.begin();
     }
 
-    /// Asks for the lock once no call is in flight, and the rows of all acknowledged events are deleted. Until then,
-    /// the previous suspect still has its crash marker, so a crash would count against both events.
+    /// Asks for the lock once no call is in flight, and the rows of all acknowledged events are deleted. An
+    /// acknowledged suspect keeps its crash marker until its row is deleted, so a crash would count against it too.
     pub(super) fn request_lock_if_drained(&mut self, sender: &mut Sender<'_>, are_acks_deleted: bool) {
         let is_drained = sender.calls.in_flight() == 0 && are_acks_deleted;
 
@@ -107,20 +107,22 @@ impl CrashIsolation {
         grant: LeaseGrant,
         lock: OwnedMutexGuard<()>,
     ) {
-        let suspect = self.probe.take().or_else(|| take_from_queue(cx, sender, grant));
+        let suspect = self.preselected_suspect.take().or_else(|| take_from_queue(cx, sender, grant));
         let Some(Suspect { in_flight, purpose }) = suspect else {
             self.phase = Phase::Inactive;
             return;
         };
-        self.phase = Phase::Testing { _lock: lock, marker_undo: in_flight.event.crash_marker_undo() };
 
         if !may_send(sender, grant, &in_flight.event) {
             cx.requeue(in_flight);
+            drop(lock);
             self.end_without_call(cx, sender, &purpose);
         } else if let Some(permanent_failure) = action_if_unpublishable(&in_flight.event) {
             sender.store(in_flight, permanent_failure);
+            drop(lock);
             self.end_without_call(cx, sender, &purpose);
         } else {
+            self.phase = Phase::Testing { _lock: lock, marker_undo: in_flight.event.crash_marker_undo() };
             sender.store(in_flight, StoreAction::WriteCrashMarker(purpose));
         }
     }
@@ -135,25 +137,18 @@ impl CrashIsolation {
     ) {
         let MarkerResult { mut in_flight, purpose, status } = marker;
 
-        match status {
-            MarkerStatus::Stored => {
-                // The event in memory must match its row, which now has the marker.
-                in_flight.event.mark_crash();
-
-                if may_send(sender, grant, &in_flight.event) {
-                    sender.send(cx, grant, vec![in_flight], purpose);
-                    return;
-                }
-                sender.store(in_flight, StoreAction::ClearCrashMarker);
-            }
-            MarkerStatus::NotStored => {
-                in_flight.event.not_before = Some(cx.now + MARKER_RETRY);
-                cx.requeue(in_flight);
-            }
-            MarkerStatus::EventGone => cx.remove(in_flight),
+        let is_stored = matches!(status, MarkerStatus::Stored);
+        if is_stored {
+            // Apply the marker to the event in memory too, which must match its row.
+            in_flight.event.mark_crash();
         }
 
-        self.end_without_call(cx, sender, &purpose);
+        if is_stored && may_send(sender, grant, &in_flight.event) {
+            sender.send(cx, grant, vec![in_flight], purpose);
+        } else {
+            release_unsent(cx, sender, in_flight, status);
+            self.end_without_call(cx, sender, &purpose);
+        }
     }
 
     /// Ends isolation if the call that has returned was the suspect's.
@@ -173,7 +168,7 @@ impl CrashIsolation {
         }
     }
 
-    /// Releases the lock and lets other events go on. Whatever else the call would have tested is cancelled too.
+    /// Releases the lock if it is held, lets other events go on, and cancels the publish call's other purpose.
     fn end_without_call(&mut self, cx: &mut Context<'_>, sender: &mut Sender<'_>, purpose: &Purpose) {
         self.phase = Phase::Inactive;
         sender.end_purpose(cx, purpose);
@@ -186,12 +181,24 @@ fn take_from_queue(cx: &mut Context<'_>, sender: &Sender<'_>, grant: LeaseGrant)
         return None;
     }
 
-    let holds = sender.holds();
-    let event = cx.queue.take_crash_suspect(cx.now, |event| holds.paused_topic(event))?;
+    let skip_if_paused = |event: &Event| sender.holds().paused_topic(event);
+    let event = cx.queue.take_crash_suspect(cx.now, skip_if_paused)?;
 
-    // The same event may also be suspected of breaking the connection. Sending it alone then tests that too.
+    // The same event may also be suspected of breaking the connection. Sending it alone then checks that too.
     let purpose = if event.suspicion.is_connection_suspect() { Purpose::ConnectionSuspect } else { Purpose::Ordinary };
     Some(Suspect { in_flight: cx.window.admit(event), purpose })
+}
+
+/// Lets go of a suspect that is not sent after all, although its crash marker was requested.
+fn release_unsent(cx: &mut Context<'_>, sender: &mut Sender<'_>, mut in_flight: InFlight, status: MarkerStatus) {
+    match status {
+        MarkerStatus::Stored => sender.store(in_flight, StoreAction::ClearCrashMarker),
+        MarkerStatus::NotStored => {
+            in_flight.event.not_before = Some(cx.now + MARKER_RETRY);
+            cx.requeue(in_flight);
+        }
+        MarkerStatus::EventGone => cx.remove(in_flight),
+    }
 }
 
 /// Whether publishing is allowed, and the relay's lease covers this event.
@@ -201,8 +208,8 @@ fn may_send(sender: &Sender<'_>, grant: LeaseGrant, event: &Event) -> bool {
 
 /// Records that the relay has survived a suspect, and stops suspecting others once enough have been tested.
 ///
-/// The event that caused the crash was in flight at the time. So it is enough to test as many of the oldest events as
-/// can have been in flight.
+/// The event that caused the crash was in flight at the time, and relays send the oldest events first. So it is enough
+/// to test as many events as can have been in flight.
 fn record_survival(cx: &mut Context<'_>, sender: &Sender<'_>, survived: &Event) {
     let tests_needed = max_events_in_flight(cx, sender, survived);
 
@@ -233,6 +240,7 @@ fn max_events_in_flight(cx: &Context<'_>, sender: &Sender<'_>, event: &Event) ->
 
     match sender.capabilities.max_requests {
         Some(requests) => requests.saturating_mul(events_per_request),
+        // A publisher that takes batches has no such limit, so no number of tests is enough.
         None => usize::MAX,
     }
 }

@@ -47,9 +47,9 @@ pub(super) fn handle(
     }
 }
 
-/// Stops publishing until a health check has passed, and keeps the suspect for [`judge_waiting_suspect`].
+/// Stops publishing until a health check has passed, and keeps the suspect for [`judge_connection_suspect`].
 fn wait_for_health_check(cx: &mut Context<'_>, sender: &mut Sender<'_>, suspect: InFlight) {
-    sender.destination.pause_until_checked(cx.now, cx.rng.f64());
+    sender.destination.open_breaker_without_outage(cx.now, cx.rng.f64());
 
     // Only one suspect can wait for that check.
     if let Some(replaced) = sender.suspect_awaiting_check.replace(suspect) {
@@ -59,7 +59,7 @@ fn wait_for_health_check(cx: &mut Context<'_>, sender: &mut Sender<'_>, suspect:
 
 /// Judges the suspect that has waited for a health check, if there is one. It uses an attempt only if the destination
 /// is healthy.
-pub(super) fn judge_waiting_suspect(cx: &mut Context<'_>, sender: &mut Sender<'_>, is_destination_healthy: bool) {
+pub(super) fn judge_connection_suspect(cx: &mut Context<'_>, sender: &mut Sender<'_>, is_destination_healthy: bool) {
     let Some(suspect) = sender.suspect_awaiting_check.take() else { return };
 
     if !is_destination_healthy {

@@ -1,12 +1,17 @@
 //! The dispatch stage: takes events from the queue, starts publish calls and acts on their results.
 //!
-//! The pipeline calls [`Dispatch::poll`] to start calls, and the `on_*` methods with their responses. The stage does no
-//! I/O itself. It produces commands for the executor, and `StoreAction`s for the completion stage, which writes to the
-//! database. Each `LeaseGrant` that it gets says whether this relay's lease allows publishing.
+//! A *pipeline* runs a route's stages for as long as this relay holds a lease. It calls [`Dispatch::poll`] to start
+//! calls, and the `on_*` methods with their responses. This stage does no I/O. It produces `Command`s, such as publish
+//! calls, for the executor to run, and `StoreAction`s for the completion stage to write to the database. Each
+//! `LeaseGrant` that it gets says whether the lease allows publishing.
 //!
 //! A failure can pause one topic, or open the *circuit breaker*, which stops all publishing until a health check of the
-//! destination passes. An event that may be breaking the connection or crashing the relay is a *suspect*. It is
-//! *isolated*, which means sent while nothing else is in flight.
+//! destination passes. Two kinds of event are *isolated*, which means sent while nothing else is in flight:
+//!
+//! - A *connection suspect* may be what breaks the connection. If it fails again, a health check shows whether the
+//!   event or the destination was at fault.
+//! - A *crash suspect* may be what crashes the relay. The stage waits until nothing is in flight, takes a process-wide
+//!   lock, stores a *crash marker* that counts a crash against the event in advance, and only then publishes it.
 //!
 //! This file only connects the parts. Start with [`scheduler`], which decides what is sent next, and [`outcomes`],
 //! which acts on the results.
@@ -61,6 +66,7 @@ use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
 use self::batcher::Batcher;
+use self::destination::CheckKind;
 pub(super) use self::destination::{Destination, IfSilent};
 use self::isolation::CrashIsolation;
 use self::scheduler::Scheduler;
@@ -78,15 +84,19 @@ const LOG_TARGET: &str = "outbox_relay::engine::dispatch";
 /// Takes events from the queue, and produces publish commands and the actions for the completion stage.
 #[derive(Debug)]
 pub(super) struct Dispatch<'a> {
+    /// The state that all parts share: the calls in flight, the destination's health, the paused topics, and the
+    /// commands and store actions that have yet to be taken.
     sender: Sender<'a>,
+    /// Takes the events for each ordinary call from the queue.
     batcher: Batcher<'a>,
+    /// How far the isolation of a crash suspect has got.
     crash_isolation: CrashIsolation,
 }
 
 impl<'a> Dispatch<'a> {
     /// Creates the stage for a new lease. `destination` outlives leases, and keeps what earlier ones have learnt.
     pub(super) fn new(cx: &Context<'_>, publisher: &'a dyn Publisher, destination: &'a mut Destination) -> Self {
-        // The result of a health check that is still in flight would never reach this stage, so the check is repeated.
+        // This stage sends the health checks from now on.
         destination.hand_over(cx.now);
 
         let capabilities = publisher.capabilities();
@@ -99,9 +109,9 @@ impl<'a> Dispatch<'a> {
         }
     }
 
-    /// Starts the publish calls that are possible now, and lets the isolation of a crash suspect go on.
+    /// Starts the publish calls that are possible now, and asks for the lock if a crash suspect is ready for it.
     ///
-    /// `are_acks_deleted` means that the rows of all acknowledged events are gone from the outbox.
+    /// `are_acks_deleted` means that the rows of all acknowledged events are gone, and their crash markers with them.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, are_acks_deleted: bool) {
         let Self { sender, batcher, crash_isolation } = self;
         Scheduler { sender, batcher, crash_isolation, grant }.start_calls(cx);
@@ -109,11 +119,12 @@ impl<'a> Dispatch<'a> {
         self.crash_isolation.request_lock_if_drained(&mut self.sender, are_acks_deleted);
     }
 
-    /// Starts a health check of the destination, if the circuit breaker needs one or `extra` asks for one.
+    /// Starts a health check of the destination, if the circuit breaker needs one. `extra` says when a destination
+    /// that has merely been silent is checked too.
     pub(super) fn poll_health_check(&mut self, extra: ExtraChecks, now: Instant) {
-        let policy = extra.policy(&self.sender.calls, now);
+        let if_silent = extra.if_silent(&self.sender.calls, now);
 
-        let has_begun = self.sender.destination.try_begin_check(policy, now);
+        let has_begun = self.sender.destination.try_begin_check(if_silent, now);
         if has_begun {
             self.sender.commands.push(Command::CheckHealth);
         }
@@ -135,17 +146,19 @@ impl<'a> Dispatch<'a> {
 
         let health_check_due = destination.deadline();
         let paused_topic_due = paused_topics.next_due(now);
-        let suspects_turn_due = turns.next_due();
+        // Suspects take turns with the other events, so that neither starves.
+        let turn_ends_at = turns.next_due();
         let topic_stalls_at = calls.slots().and_then(|slots| slots.next_stall(now));
         let throttling_ends_at = calls.no_request_before();
 
-        [health_check_due, paused_topic_due, suspects_turn_due, topic_stalls_at, throttling_ends_at]
+        [health_check_due, paused_topic_due, turn_ends_at, topic_stalls_at, throttling_ends_at]
     }
 }
 
 /// Responses to the stage's commands.
 impl Dispatch<'_> {
-    /// Handles the result of a publish call.
+    /// Handles the result of a publish call. `purpose` says whether the call also tested a connection suspect or
+    /// paused topics.
     pub(super) fn on_published(
         &mut self,
         cx: &mut Context<'_>,
@@ -154,14 +167,18 @@ impl Dispatch<'_> {
         result: Published,
     ) {
         let sender = &mut self.sender;
-        let call = sender.calls.record_response(&mut batch, &result);
+
+        // The call no longer counts as in flight, but keeps its place in its topic's concurrency limit.
+        let ended_call = sender.calls.record_response(&mut batch, &result);
 
         self.crash_isolation.on_published(cx, sender, &batch, &result);
         outcomes::handle(cx, sender, batch, purpose, result);
 
         // The outcomes may have paused the topic or lowered its concurrency limit. Only now is it known whether another
         // call to that topic may take this one's place.
-        sender.calls.release(cx, call, &sender.paused_topics);
+        sender.calls.release(cx, ended_call, &sender.paused_topics);
+
+        // Let other calls start after a connection suspect, or schedule the next test of the paused topics.
         sender.end_purpose(cx, purpose);
     }
 
@@ -170,16 +187,17 @@ impl Dispatch<'_> {
         let is_healthy = result.is_ok();
 
         // Ask first, because recording the result changes the breaker's state.
-        let was_for_breaker = self.sender.destination.breaker_awaits_check();
-        self.sender.destination.record_check(result, cx.now, cx.rng.f64());
+        let kind = self.sender.destination.check_kind();
+        let jitter = cx.rng.f64();
+        self.sender.destination.record_check(result, cx.now, jitter);
 
-        // A suspect may have opened the breaker. The check shows whether that event or the destination was at fault.
-        if was_for_breaker {
-            lost_acks::judge_waiting_suspect(cx, &mut self.sender, is_healthy);
+        // If a connection suspect has opened the breaker, this check shows whether it was at fault.
+        if kind == CheckKind::Recovery {
+            lost_acks::judge_connection_suspect(cx, &mut self.sender, is_healthy);
         }
     }
 
-    /// Goes on to isolate a crash suspect, now that this route holds the lock that only one route may hold for that.
+    /// Asks for a suspect's crash marker. The lock ensures that only one route at a time isolates a crash suspect.
     pub(super) fn on_crash_isolation_locked(
         &mut self,
         cx: &mut Context<'_>,
@@ -189,7 +207,7 @@ impl Dispatch<'_> {
         self.crash_isolation.on_locked(cx, &mut self.sender, grant, lock);
     }
 
-    /// Publishes the crash suspect if its *crash marker* has been stored, which counts a crash against it in advance.
+    /// Publishes the crash suspect if its crash marker has been stored.
     pub(super) fn on_crash_marker_written(&mut self, cx: &mut Context<'_>, grant: LeaseGrant, marker: MarkerResult) {
         self.crash_isolation.on_marker_written(cx, &mut self.sender, grant, marker);
     }
@@ -231,8 +249,7 @@ impl Dispatch<'_> {
 
         // Even if the destination as a whole works, the paused topics may show a fault of this relay.
         if health.fault.is_none() {
-            let failures = &destination.streak;
-            health.fault = failures.topic_fault(paused_topics).or_else(|| failures.handler_fault(paused_topics));
+            health.fault = destination.history.fault_shown_by(paused_topics);
         }
 
         health
@@ -249,10 +266,11 @@ impl Dispatch<'_> {
             database_error: cx.reporter.store_error(),
             breaker: destination.has_any_result().then(|| destination.breaker.state()),
             destination_seconds: destination.time_in_state(cx.now).as_secs(),
-            destination_error: destination.error().map(PublishError::report),
+            destination_error: destination.outage_error().map(PublishError::report),
             paused_topics: paused_topics.len() as u64,
             paused_topic: paused_topics.first_reason(),
-            // Only a relay without a lease can have routes that differ from the active ones.
+            // This would name a mismatch with the other relays' route configuration. A relay that has one gets no
+            // lease, and this stage exists only under a lease.
             difference: None,
             // The event loop fills this in, because it owns the listener for commits.
             listener_up: None,
@@ -277,7 +295,8 @@ impl Dispatch<'_> {
 
     /// Stops reporting the destination's outage if no event is left whose acknowledgement could end it.
     pub(super) fn clear_outage_if_empty(&mut self, cx: &Context<'_>) {
-        if cx.queue.is_empty() && cx.window.active_events() == 0 {
+        let events_in_flight = cx.window.active_events();
+        if cx.queue.is_empty() && events_in_flight == 0 {
             self.sender.destination.clear_outage(cx.now);
         }
     }
@@ -286,13 +305,15 @@ impl Dispatch<'_> {
     pub(super) fn report(&self, cx: &Context<'_>) {
         let Sender { destination, paused_topics, .. } = &self.sender;
 
-        let state = match (destination.error(), paused_topics.first_reason()) {
-            (None, Some(reason)) => DestinationState::TopicsPaused(paused_topics.len(), reason),
+        // An outage of the whole destination outranks paused topics.
+        let state = match paused_topics.first_reason() {
+            Some(reason) if !destination.has_outage() => DestinationState::TopicsPaused(paused_topics.len(), reason),
             _ => destination.state(),
         };
         cx.reporter.set_destination(state, self.awaits_handler());
 
-        Gauges::set(&cx.reporter.gauges.paused_topics, paused_topics.len());
-        cx.reporter.gauges.set_breaker(destination.breaker.state(), destination.error().is_some());
+        let gauges = &cx.reporter.gauges;
+        Gauges::set(&gauges.paused_topics, paused_topics.len());
+        gauges.set_breaker(destination.breaker.state(), destination.has_outage());
     }
 }

@@ -93,7 +93,7 @@ fn on_acks(cx: &mut Context<'_>, sender: &mut Sender<'_>, acks: Vec<(InFlight, R
 fn record_that_relay_delivers(sender: &mut Sender<'_>, acked: &Event) {
     // If the publisher panics while it renders the topic, the delivery still counts, under an empty name.
     let topic = hints::try_topic(sender.publisher, &acked.envelope).unwrap_or_default();
-    sender.destination.streak.record_delivery(&topic);
+    sender.destination.history.record_delivery(&topic);
 }
 
 /// Keeps an acknowledgement as evidence by which the failures of other events are judged. If its topic is paused, the

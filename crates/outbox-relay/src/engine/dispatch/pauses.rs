@@ -47,7 +47,7 @@ pub(super) fn pause_topic(
         sender.paused_topics.record_requested_delay(topic, delay, cx.now, cx.rng.f64());
     }
 
-    if change == PauseChange::Started && cx.reporter.take_log_permit(LogKind::Topics, cx.now) {
+    if change == PauseChange::StartedOrChangedKind && cx.reporter.take_log_permit(LogKind::Topics, cx.now) {
         tracing::warn!(
             target: LOG_TARGET,
             route = cx.config.name,
@@ -83,8 +83,12 @@ pub(super) fn pause_destination(cx: &mut Context<'_>, sender: &mut Sender<'_>, f
     sender.requeue(cx, failed);
 }
 
-/// Opens the breaker if so many topics have failed in a row that the destination as a whole seems to be down.
-pub(super) fn open_breaker_if_many_topics_fail(cx: &mut Context<'_>, sender: &mut Sender<'_>, error: &PublishError) {
+/// Pauses the destination if so many topics have failed in a row that it seems to be down.
+pub(super) fn pause_destination_if_many_topics_fail(
+    cx: &mut Context<'_>,
+    sender: &mut Sender<'_>,
+    error: &PublishError,
+) {
     if sender.evidence.is_destination_down() {
         open_breaker(cx, sender, error);
     }

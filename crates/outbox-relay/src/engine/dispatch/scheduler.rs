@@ -69,7 +69,7 @@ impl Scheduler<'_, '_> {
     fn start_next_call(&mut self, cx: &mut Context<'_>) -> Round {
         // A suspect needs a moment with no call in flight. Probes that hang one after another would never leave one.
         if has_suspect(cx) {
-            self.sender.paused_topics.space_out_probes(cx.now);
+            self.sender.paused_topics.record_isolation_wait(cx.now);
         }
 
         let turn = self.sender.turns.update(waiting_events(cx), self.sender.calls.in_flight(), cx.now);
@@ -128,7 +128,7 @@ impl Scheduler<'_, '_> {
         self.sender.paused_topics.begin_call(kind, cx.now);
 
         if cx.queue.is_crash_suspect(&event) {
-            self.sender.paused_topics.space_out_probes(cx.now);
+            self.sender.paused_topics.record_isolation_wait(cx.now);
             self.crash_isolation.begin_with_probe(cx.window.admit(event), purpose);
         } else {
             self.sender.admit_and_send(cx, self.grant, vec![event], purpose);

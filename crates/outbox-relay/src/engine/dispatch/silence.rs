@@ -17,7 +17,7 @@ pub(in crate::engine) struct ExtraChecks {
 
 impl ExtraChecks {
     /// Returns what to do if the destination is silent now, with these calls in flight.
-    pub(super) fn policy(self, calls: &Calls, now: Instant) -> IfSilent {
+    pub(super) fn if_silent(self, calls: &Calls, now: Instant) -> IfSilent {
         let is_idle = calls.in_flight() == 0;
         let wants_check = if is_idle { self.while_idle } else { self.while_call_hangs && is_hanging(calls, now) };
 

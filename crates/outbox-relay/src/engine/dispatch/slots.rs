@@ -49,7 +49,7 @@ pub(super) struct Slots {
     default_max: usize,
     /// The maximum of each topic for which one is configured.
     configured_max: BTreeMap<String, usize>,
-    /// Present only if the topics are handlers, and one handler may not take all requests anyway.
+    /// `None` if the topics are addresses, or if `default_max` is all of the publisher's `max_requests`.
     slow_handler_limit: Option<SlowHandlerLimit>,
     kind: TopicKind,
     /// Topics with requests in flight.
@@ -66,8 +66,8 @@ impl Slots {
 
         let kind = TopicKind::of(capabilities);
 
-        // All slow handlers together get only as many slots as one handler may have. There is no such limit if that is
-        // all of `max_requests`, because it would reserve nothing for the quick handlers.
+        // All slow handlers together get only as many slots as one handler may have. `new` returns `None` if that
+        // would reserve nothing for the quick handlers.
         let slow_handler_limit: Option<SlowHandlerLimit> = match kind {
             TopicKind::Address => None,
             TopicKind::Handler => SlowHandlerLimit::new(default_max, max_requests),
@@ -89,6 +89,7 @@ impl Slots {
 
     /// Returns why the topic cannot start another request now, or `None` if it has a free slot.
     pub(super) fn wait_reason(&self, name: &str) -> Option<WaitReason> {
+        // An idle topic always has a free slot, even if the slow handlers are at their limit.
         let (name, topic) = self.active.get_key_value(name)?;
         if !self.is_full(name, topic) {
             return None;
@@ -119,12 +120,18 @@ impl Slots {
 
         // A configured maximum replaces the shared limit for its handler. If that handler is slow, its requests still
         // count below, against the other slow handlers.
-        if self.configured_max.contains_key(name) || !topic.may_be_slow() {
+        if self.configured_max.contains_key(name) {
             return false;
         }
 
-        let slow_handlers = self.active.values().filter(|handler| handler.may_be_slow());
-        !limit.allows_request(topic.in_flight.len(), slow_handlers.map(|handler| handler.in_flight.len()))
+        if !topic.is_slow_or_unmeasured() {
+            return false;
+        }
+
+        let own_requests = topic.in_flight.len();
+        let slow_handlers = self.active.values().filter(|handler| handler.is_slow_or_unmeasured());
+        let requests_per_handler = slow_handlers.map(|handler| handler.in_flight.len());
+        !limit.allows_request(own_requests, requests_per_handler)
     }
 
     /// The most slots that the topic can have.
@@ -141,16 +148,24 @@ impl Slots {
 
     /// Occupies one of the topic's request slots and returns the topic's name as a shared string.
     pub(super) fn take(&mut self, name: &str, now: Instant) -> Arc<str> {
-        let known = self.active.remove_entry(name).or_else(|| self.idle.remove_entry(name));
-        let (name, mut topic) = match known {
+        let name = match self.active.get_key_value(name) {
+            Some((name, _)) => Arc::clone(name),
+            None => self.activate(name, now),
+        };
+
+        if let Some(topic) = self.active.get_mut(&name) {
+            topic.in_flight.push_back(now);
+        }
+        name
+    }
+
+    /// Makes an idle or new topic active, and returns its name as a shared string.
+    fn activate(&mut self, name: &str, now: Instant) -> Arc<str> {
+        let (name, mut topic) = match self.idle.remove_entry(name) {
             Some(entry) => entry,
             None => (name.into(), self.new_topic(name, now)),
         };
-
-        if topic.in_flight.is_empty() {
-            topic.last_progress = now;
-        }
-        topic.in_flight.push_back(now);
+        topic.last_progress = now;
 
         self.active.insert(Arc::clone(&name), topic);
         name
@@ -173,7 +188,7 @@ impl Slots {
         // Without a capacity to lower, only pausing the topic helps.
         let Some(topic) = self.active.get_mut(name) else { return Reaction::Pause };
 
-        // The capacity may be above the slots that the topic has earned. Lowering it from there would change nothing.
+        // First cap the capacity at the earned slots, so that the refusal takes effect.
         topic.capacity.lower_to(topic.earned_slots);
 
         let other_requests = topic.in_flight.len() - 1;
@@ -182,7 +197,10 @@ impl Slots {
 
     /// Frees the slot of a request, which also ends a stall, and adjusts the topic's earned slots.
     pub(super) fn release(&mut self, name: &str, request: EndedRequest, has_waiting_events: bool, now: Instant) {
-        let Some((name, mut topic)) = self.active.remove_entry(name) else { return };
+        let max_slots = self.max_slots(name);
+        let initial_slots = self.initial_slots(name);
+
+        let Some(topic) = self.active.get_mut(name) else { return };
         let was_stalled = topic.is_stalled;
         topic.end_request(request, now);
 
@@ -190,21 +208,21 @@ impl Slots {
         match request.reply {
             // Any response earns a slot if the topic is short of them.
             Reply::Acknowledged | Reply::Failed if is_short_of_slots => {
-                topic.earned_slots = topic.earned_slots.saturating_add(1).min(self.max_slots(&name));
+                topic.earned_slots = topic.earned_slots.saturating_add(1).min(max_slots);
             }
             // A stalled topic that never responded loses what it has earned.
-            Reply::Missing if was_stalled => topic.earned_slots = self.initial_slots(&name),
+            Reply::Missing if was_stalled => topic.earned_slots = initial_slots,
             _ => {}
         }
 
         if topic.in_flight.is_empty() {
-            self.remember_idle(name, topic);
-        } else {
-            self.active.insert(name, topic);
+            self.deactivate(name);
         }
     }
 
-    fn remember_idle(&mut self, name: Arc<str>, topic: Topic) {
+    fn deactivate(&mut self, name: &str) {
+        let Some((name, topic)) = self.active.remove_entry(name) else { return };
+
         if self.idle.len() >= MAX_IDLE_TOPICS {
             self.idle.clear();
         }
@@ -213,12 +231,16 @@ impl Slots {
 
     /// Marks the topic as stalled if it has used all its slots for [`STALLED_AFTER`] without a response.
     pub(super) fn mark_if_stalled(&mut self, name: &str, now: Instant) {
-        let Some(topic) = self.active.get(name) else { return };
-        let is_stalled = now >= topic.last_progress + STALLED_AFTER && self.is_full(name, topic);
-
-        if is_stalled && let Some(topic) = self.active.get_mut(name) {
+        if self.has_stalled(name, now)
+            && let Some(topic) = self.active.get_mut(name)
+        {
             topic.is_stalled = true;
         }
+    }
+
+    fn has_stalled(&self, name: &str, now: Instant) -> bool {
+        let Some(topic) = self.active.get(name) else { return false };
+        now >= topic.last_progress + STALLED_AFTER && self.is_full(name, topic)
     }
 
     pub(super) fn is_stalled(&self, name: &str) -> bool {
@@ -277,7 +299,7 @@ impl Topic {
     }
 
     /// A topic that has not completed a request yet is treated as slow, until it proves to be quick.
-    fn may_be_slow(&self) -> bool {
+    fn is_slow_or_unmeasured(&self) -> bool {
         self.is_slow() || self.average_duration.is_none()
     }
 }

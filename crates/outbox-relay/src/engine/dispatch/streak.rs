@@ -19,9 +19,9 @@ use crate::engine::shared::SharedRoute;
 /// Failures that a bad event could cause count against the relay once this many events have had one.
 const FAILING_EVENTS: usize = 3;
 
-/// The failures since the last acknowledgement.
+/// What this relay has delivered, its *streak* of failures since the last acknowledgement, and its handler outages.
 #[derive(Debug, Default)]
-pub(super) struct FailureStreak {
+pub(super) struct DeliveryHistory {
     /// The topic of the latest acknowledgement. All outboxes of the route share it.
     last_topic: Arc<Mutex<Option<String>>>,
     /// The number of publish calls that had an acknowledgement.
@@ -34,7 +34,7 @@ pub(super) struct FailureStreak {
     handler_outages: Vec<HandlerOutage>,
 }
 
-impl FailureStreak {
+impl DeliveryHistory {
     /// Also considers the acknowledgements of the route's other outboxes.
     pub(super) fn share_with(&mut self, route: &SharedRoute) {
         self.last_topic = Arc::clone(&route.last_topic);
@@ -111,9 +111,14 @@ impl FailureStreak {
         self.has_conclusive_failure || self.failed_events.len() >= FAILING_EVENTS
     }
 
+    /// Returns a reason to hand over, if the paused topics show one.
+    pub(super) fn fault_shown_by(&self, topics: &PausedTopics) -> Option<Fault> {
+        self.topic_fault(topics).or_else(|| self.handler_fault(topics))
+    }
+
     /// Returns a reason to hand over if topics are paused and no topic is known to work. If one works, the paused
     /// topics have a problem of their own, which another relay would have too.
-    pub(super) fn topic_fault(&self, topics: &PausedTopics) -> Option<Fault> {
+    fn topic_fault(&self, topics: &PausedTopics) -> Option<Fault> {
         let may_be_one_bad_event = !self.rules_out_bad_event();
         if may_be_one_bad_event || self.has_working_topic(topics) {
             return None;
@@ -124,7 +129,7 @@ impl FailureStreak {
     }
 
     /// Returns a reason to hand over if one of a consumer's handlers is down, even if the others work.
-    pub(super) fn handler_fault(&self, topics: &PausedTopics) -> Option<Fault> {
+    fn handler_fault(&self, topics: &PausedTopics) -> Option<Fault> {
         self.handler_outages.iter().find_map(|outage| {
             let cause = topics.reason(&outage.topic)?;
             Some(Fault { cause, kind: FaultKind::Refused, handler: Some(outage.clone()) })

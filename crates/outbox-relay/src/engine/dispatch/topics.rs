@@ -5,16 +5,20 @@
 //! resumes the topic, and a failure prolongs the pause. A topic may also *request a delay*, as with `Retry-After`. It
 //! is then neither probed nor resumed before that is over.
 //!
-//! The two *kinds* of pause are probed in separate calls, because a probe of a refused topic fails at once, whereas a
-//! probe of an unresponsive topic hangs until its timeout. One call can probe several topics. For each such call, the
-//! stage goes through these methods:
+//! A paused topic is described in three independent ways:
+//!
+//! - `PauseKind` says why it is paused: it has *refused* events, or it is *unresponsive*.
+//! - [`PauseScope`] says which of its events wait.
+//! - [`TopicKind`] says what a topic is: an address, or a consumer's *handler* of one event type.
+//!
+//! Refused and unresponsive topics are probed in separate calls, because the former fail at once, whereas the latter
+//! hang until a timeout. One call can probe several topics. For each such call, the stage goes through these methods:
 //!
 //! 1. [`PausedTopics::due_probe`] says which kind of pause is due.
 //! 2. [`PausedTopics::take_due_topic`] hands out the topics, one by one.
 //! 3. [`PausedTopics::begin_call`] and [`PausedTopics::end_call`] surround the call.
 //!
-//! For a consumer, each topic is the *handler* of one event type. Each `jitter` is a random number in 0..1 that
-//! shortens a backoff.
+//! Each `jitter` is a random number in 0..1 that shortens a backoff.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,27 +71,30 @@ impl PausedTopics {
     pub(super) fn pause(&mut self, topic: &str, failure: TopicFailure, now: Instant, jitter: f64) -> PauseChange {
         let TopicFailure { kind, scope, reason, awaits_handler } = failure;
 
-        let (mut paused, change) = match self.take(topic) {
-            None => {
-                let probe_due = now + self.backoff.jittered(1, jitter);
-                (PausedTopic::new(topic, kind, reason, now, probe_due), PauseChange::Started)
-            }
-            // This is no failed probe, but an event that was in flight when the topic was paused. So the pause keeps
-            // its kind and its backoff.
-            Some(paused) if paused.is_backing_off(now) => (paused, PauseChange::Continued),
+        let previous = self.take(topic);
+        let previous_kind = previous.as_ref().map(|paused| paused.kind);
+
+        let mut paused = match previous {
+            // The first failure.
+            None => PausedTopic::new(topic, kind, reason, now, now + self.backoff.jittered(1, jitter)),
+            // A late failure of an event that was in flight when the pause began. It leaves kind and backoff alone.
+            Some(paused) if paused.is_backing_off(now) => paused,
+            // A failed probe.
             Some(mut paused) => {
-                let change = if paused.kind == kind { PauseChange::Continued } else { PauseChange::Started };
                 paused.record_failed_probe(kind, reason);
                 paused.schedule_probe(self.backoff, now, jitter);
-                (paused, change)
+                paused
             }
         };
 
+        // The scope only widens until the topic resumes, whereas `awaits_handler` describes the latest failure.
         paused.applies_to_all_events |= scope == PauseScope::AllEvents;
         paused.awaits_handler = awaits_handler;
+
+        let has_same_kind = previous_kind == Some(paused.kind);
         self.insert(paused);
 
-        change
+        if has_same_kind { PauseChange::Continued } else { PauseChange::StartedOrChangedKind }
     }
 
     /// Records that a paused topic has requested a delay, and schedules its next probe anew.
@@ -126,13 +133,17 @@ impl PausedTopics {
     }
 
     /// Whether the topic is paused with [`PauseScope::AllEvents`].
-    pub(super) fn applies_to_all_events(&self, topic: &str) -> bool {
+    pub(super) fn pauses_all_events_of(&self, topic: &str) -> bool {
         self.paused.get(topic).is_some_and(|paused| paused.applies_to_all_events)
     }
 
     /// Whether the topic can be paused without exceeding [`MAX_PAUSED_TOPICS`].
     pub(super) fn has_room_for(&self, topic: &str) -> bool {
-        self.paused.len() < MAX_PAUSED_TOPICS || self.paused.contains_key(topic)
+        self.paused.len() < MAX_PAUSED_TOPICS || self.is_paused(topic)
+    }
+
+    fn is_paused(&self, topic: &str) -> bool {
+        self.paused.contains_key(topic)
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -148,9 +159,10 @@ impl PausedTopics {
         self.paused.get_key_value(topic).map(|(name, _)| Arc::clone(name))
     }
 
-    /// Leaves a long *gap* between probes of unresponsive topics, for a while. An event that must be sent alone needs
-    /// that gap, because it waits until no probe is in flight.
-    pub(super) fn space_out_probes(&mut self, now: Instant) {
+    /// Records that an event waits to be *isolated*, which means sent while no other call is in flight. Probes that
+    /// hang could starve it. So for the next `ISOLATION_GAP`, probes of unresponsive topics start at least that far
+    /// apart.
+    pub(super) fn record_isolation_wait(&mut self, now: Instant) {
         self.schedule.record_isolation_wait(now);
     }
 
@@ -189,9 +201,9 @@ impl PausedTopics {
     ) {
         self.schedule.end_call(kind);
 
-        // If all topics have resumed, the call did not hang, so the next probe needs no gap (see `space_out_probes`).
-        let have_all_resumed = topics.iter().all(|topic| !self.paused.contains_key(topic));
-        if have_all_resumed {
+        // A call that has resumed all its topics did not hang, so the next probe need not wait for `ISOLATION_GAP`.
+        let is_any_still_paused = topics.iter().any(|topic| self.is_paused(topic));
+        if !is_any_still_paused {
             self.schedule.end_gap();
         }
 
@@ -277,7 +289,7 @@ pub(super) enum PauseScope {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PauseChange {
     /// The topic was not paused before, or a failed probe has changed its kind of pause.
-    Started,
+    StartedOrChangedKind,
     Continued,
 }
 
@@ -353,7 +365,10 @@ mod tests {
     fn topic_is_paused_probed_and_resumed() {
         let now = Instant::now();
         let mut topics = PausedTopics::new(MAX, TopicKind::Address);
-        assert_eq!(topics.pause("a", failure(PauseKind::Refused, "no route"), now, 1.0), PauseChange::Started);
+        assert_eq!(
+            topics.pause("a", failure(PauseKind::Refused, "no route"), now, 1.0),
+            PauseChange::StartedOrChangedKind
+        );
         assert_eq!(
             topics.pause("a", failure(PauseKind::Refused, "no route"), now, 1.0),
             PauseChange::Continued,
@@ -401,7 +416,7 @@ mod tests {
         assert_eq!(topics.due_probe(due), None, "the fifth probe exceeds the call limit");
         topics.end_call(PauseKind::Unresponsive, &["a".into()], due, || 1.0);
         assert_eq!(topics.due_probe(due), Some(PauseKind::Unresponsive));
-        topics.space_out_probes(due);
+        topics.record_isolation_wait(due);
         assert_eq!(topics.due_probe(due + ISOLATION_GAP / 2), None, "probes yield to isolated events");
         topics.pause("missing", failure(PauseKind::Refused, "no route"), due, 1.0);
         assert_eq!(
