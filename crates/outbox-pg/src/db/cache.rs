@@ -9,6 +9,8 @@
 //!
 //! A database can hold many outboxes, one in each schema. A connection that has served a schema before is *warm* for
 //! it, because its server process has cached plans and catalog entries. A checkout prefers such a connection.
+//!
+//! Periodic tasks *take turns*, so that they share one connection instead of each opening its own.
 
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
@@ -57,10 +59,10 @@ pub(crate) struct Connections {
     /// The primary that the newest connection reached, or `None` before the first. Connections to any other are not
     /// reused. Receivers are notified only when one primary replaces another.
     primary: watch::Sender<Option<ServerId>>,
-    /// Tells callers when [`check_address`](Self::check_address) is due.
+    /// Tells callers when [`check_address`](Self::check_address) is due, and makes that check.
     pub(crate) address_check: CheckTimer,
-    /// Held by the periodic task whose turn it is. Public types that contain `Connections` must stay
-    /// `UnwindSafe`. Asserting that is safe, because the lock guards no data.
+    /// Held by the periodic task whose turn it is.
+    // Public types that contain `Connections` must stay `UnwindSafe`. The lock guards no data, so a panic is harmless.
     turn_lock: AssertUnwindSafe<tokio::sync::Mutex<()>>,
     /// The schemas for which an open connection is warm, whether it is idle or busy.
     served: ServedSchemas,
@@ -97,7 +99,11 @@ impl Connections {
         }
 
         let Taken { idle, slot } = self.cache.take_or_reserve(self.cache_key, schema).await;
-        let mut pooled = match self.reuse_or_discard_all(idle).await {
+        let reused = match idle {
+            Some(idle) => self.reuse_or_discard_all(idle).await,
+            None => None,
+        };
+        let mut pooled = match reused {
             Some(pooled) => pooled,
             None => self.open_new().await?,
         };
@@ -112,8 +118,8 @@ impl Connections {
 
     /// Waits while all connections that are warm for `schema` are busy.
     ///
-    /// This matters only with more than [`MAX_SCHEMAS`] schemas. If each took whichever connection was idle, every
-    /// connection would soon reach that limit, and new ones would keep replacing them.
+    /// A connection that is warm for [`MAX_SCHEMAS`] schemas is not given to another. With more schemas than that,
+    /// taking whichever connection is idle would soon fill them all up, and force new connections to be opened.
     async fn wait_for_warm_connection(&self, schema: &SchemaName) {
         loop {
             // Subscribe before checking, or a connection that is returned between the two would be missed.
@@ -131,12 +137,17 @@ impl Connections {
     }
 
     /// Returns the idle connection if it still leads to the primary and responds. If not, discards all idle ones.
-    async fn reuse_or_discard_all(&self, idle: Option<IdleConnection>) -> Option<PooledConnection> {
-        let IdleConnection { idle_since, mut pooled, .. } = idle?;
+    async fn reuse_or_discard_all(&self, idle: IdleConnection) -> Option<PooledConnection> {
+        let IdleConnection { idle_since, mut pooled, .. } = idle;
 
-        let is_current = !self.is_former_primary(pooled.server_id);
-        let needs_ping = idle_since.elapsed() >= PING_AFTER_IDLE;
-        if is_current && (!needs_ping || responds(&mut pooled.connection).await) {
+        let is_usable = if self.is_former_primary(pooled.server_id) {
+            false
+        } else if idle_since.elapsed() >= PING_AFTER_IDLE {
+            responds(&mut pooled.connection).await
+        } else {
+            true
+        };
+        if is_usable {
             return Some(pooled);
         }
 
@@ -205,7 +216,9 @@ impl Connections {
     /// is first polled.
     pub(crate) fn next_primary_change(&self) -> impl Future<Output = ()> {
         let mut primary = self.primary.subscribe();
-        async move { drop(primary.changed().await) } // cannot fail, because `self` has the sender
+        async move {
+            let _ = primary.changed().await; // cannot fail, because `self` has the sender
+        }
     }
 
     /// Waits until a connection has reached another primary than `id`.
@@ -224,8 +237,8 @@ impl Connections {
         self.primary.borrow().is_some_and(|primary| primary != id)
     }
 
-    /// Finds out whether the address now leads to another primary, and records it. This opens a connection, unless
-    /// another part of the process has just made the same check.
+    /// Finds out whether the address now leads to another primary, and records it. This connects to the host that
+    /// worked last, and to the others only if that one is read-only. It reuses a recent check by the same process.
     pub(crate) async fn check_address(&self) {
         let Some(known) = *self.primary.borrow() else { return };
         if let Some(new_primary) = self.address_check.successor(&self.connector, known).await {

@@ -220,8 +220,15 @@ impl PgConfig {
             && self.ca_file == other.ca_file
     }
 
+    /// Returns a connector for `url`, or for `url_source` if that is set.
     pub(crate) fn connector(&self) -> Connector {
         self.connector_to(self.url_source.clone().unwrap_or_else(|| fixed_source(self.url.clone())))
+    }
+
+    /// Like [`connector`](Self::connector), but first checks the connection string and `max_connections`.
+    pub(crate) fn validated_connector(&self) -> Result<Connector, ConfigError> {
+        self.connect_options()?;
+        Ok(self.connector())
     }
 
     /// Returns a connector for another connection string, with this configuration's CA file and password source.
@@ -229,6 +236,7 @@ impl PgConfig {
         Connector::new(url, self.ca_file.clone(), self.password_source.clone(), self.dbname.clone())
     }
 
+    /// Returns a connector for sessions that must bypass a pooler. Without a `listen_url`, it uses `url`.
     pub(crate) fn listen_connector(&self) -> Connector {
         match (&self.listen_url_source, &self.listen_url) {
             (Some(source), _) => self.connector_to(source.clone()),
@@ -237,24 +245,10 @@ impl PgConfig {
         }
     }
 
+    /// Like [`listen_connector`](Self::listen_connector), but first checks the connection string.
     pub(crate) fn validated_listen_connector(&self) -> Result<Connector, ConfigError> {
-        self.validate_listen_url()?;
+        self.listen_options()?;
         Ok(self.listen_connector())
-    }
-
-    /// Checks the connection string of listening sessions, by building the driver's options from it.
-    pub(crate) fn validate_listen_url(&self) -> Result<(), ConfigError> {
-        self.listen_options().map(drop)
-    }
-
-    pub(crate) fn validated_connector(&self) -> Result<Connector, ConfigError> {
-        self.validate()?;
-        Ok(self.connector())
-    }
-
-    /// Checks `max_connections` and the connection string, by building the driver's options from them.
-    fn validate(&self) -> Result<(), ConfigError> {
-        self.connect_options().map(drop)
     }
 }
 

@@ -51,7 +51,7 @@ impl Database {
     pub fn new(config: &PgConfig, budget: &Budget) -> Result<Self, ConfigError> {
         let mut config = config.clone();
         config.max_connections = None;
-        config.validate_listen_url()?;
+        config.listen_options()?; // only to validate `listen_url`
 
         let connections = Connections::new(config.validated_connector()?, &budget.cache);
         let limits = DatabaseLimits::new(Arc::clone(&budget.store_limits));
