@@ -124,7 +124,7 @@ fn repeated_events(shape: &Shape, table: &Table, mapping: &TableMapping) -> Opti
         return None;
     }
 
-    let column = shape.copy_column(table)?;
+    let column = shape.discriminator(table)?;
     Some(format!(
         "Each event is stored once per {column}, and would be published as often. Select one with filter = \
          {{ column = \"{column}\", equals = \"VALUE\" }}."

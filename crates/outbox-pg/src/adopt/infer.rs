@@ -4,7 +4,7 @@
 //! The rules share a `Search`, and run one after another. A rule *claims* the column that it chooses, so that no later
 //! rule can use it. `find_column` returns the unclaimed column with the best name, `find_column_where` considers only
 //! those that meet a condition, and `claim_column_where` also claims the result. Each `Guess` has *evidence*, a reason
-//! that is shown to the user.
+//! that is shown to the user. Later rules can also choose a key inside the JSON of the payload or the headers.
 //!
 //! Lists of names have the best one first. They match in any naming convention. `*` is a wildcard for other words, and
 //! a leading `-` for the start of a word: `-able_at` matches `processable_at`.
@@ -74,14 +74,16 @@ pub(super) fn fields(table: &Table, excluded: &[&Column]) -> Inferred {
     // the aggregate's type and ID, so that the event type cannot take them.
     let reserved = aggregate::claim_named_columns(&mut search);
 
-    // Each guess helps with the next: the event type `OrderPaid` suggests the ID `order_id`, and that the type `order`.
-    let event_type = event_type::guess(&mut search);
-    let aggregate_id = aggregate_id::guess(&mut search, reserved.aggregate_id, &event_type.values);
-    let aggregate_type = aggregate_type::guess(&mut search, reserved.aggregate_type, &aggregate_id.source);
+    // Each guess helps with the next. The event type `OrderPaid` suggests the aggregate ID `order_id`, which in turn
+    // suggests the aggregate type `order`.
+    let event_types = event_type::guess(&mut search);
+    guesses.insert(Field::EventType, event_types.guess);
 
-    guesses.insert(Field::AggregateType, aggregate_type);
-    guesses.insert(Field::AggregateId, aggregate_id);
-    guesses.insert(Field::EventType, event_type.guess);
+    let id_guess = aggregate_id::guess(&mut search, reserved.aggregate_id, &event_types.values);
+    let type_guess = aggregate_type::guess(&mut search, reserved.aggregate_type, &id_guess.source);
+    guesses.insert(Field::AggregateId, id_guess);
+    guesses.insert(Field::AggregateType, type_guess);
+
     Inferred { guesses, notes: search.into_notes() }
 }
 
@@ -102,8 +104,9 @@ pub(super) fn header_name(column: &Column) -> Option<String> {
     }
 
     let is_tenant = names::entity_of_id(&column.name).is_some_and(|entity| names::matches(&entity, TENANT));
-    let is_context = is_tenant || column.is_named(&["correlation_id", "causation_id", "trace_id"]);
-    (is_context || column.is_named(DESTINATION_NAMES)).then(|| words.join("_"))
+    let is_correlation_id = column.is_named(&["correlation_id", "causation_id", "trace_id"]);
+    let is_destination = column.is_named(DESTINATION_NAMES);
+    (is_tenant || is_correlation_id || is_destination).then(|| words.join("_"))
 }
 
 fn claim_trace_context(search: &mut Search<'_>) -> Option<Guess> {
@@ -120,9 +123,9 @@ fn claim_content_type(search: &mut Search<'_>) -> Option<Guess> {
 fn claim_payload(search: &mut Search<'_>) -> Option<Guess> {
     let structured: Vec<_> =
         search.unclaimed().filter(|column| holds_structured_data(column) && !is_metadata(column)).collect();
-    let (column, evidence) = find_named_payload(search).or_else(|| find_other_payload(search, &structured))?;
+    let (column, evidence) = find_payload(search, &structured)?;
     search.claim(column);
-    search.offer_members_to_later_rules(column);
+    search.offer_json_keys_to_later_rules(column);
 
     for other in structured.iter().filter(|other| other.name != column.name) {
         let name = &other.name;
@@ -132,35 +135,36 @@ fn claim_payload(search: &mut Search<'_>) -> Option<Guess> {
     Some(Guess::column(column, evidence))
 }
 
-/// Returns a column that is named like a payload, and that holds structured data or may do so.
-fn find_named_payload<'t>(search: &Search<'t>) -> Option<(&'t Column, Evidence)> {
-    let column = search.find_column_where(PAYLOAD_NAMES, |column| {
-        // Without rows, nothing shows what a text column holds.
-        let is_untested_text = column.is_text() && !column.has_any_value();
-        (holds_structured_data(column) || is_untested_text) && !is_false_payload_match(column)
-    })?;
-    Some((column, Evidence::strong("by name and type")))
-}
+/// Chooses the payload's column. `structured` are the columns that hold structured data.
+fn find_payload<'t>(search: &Search<'t>, structured: &[&'t Column]) -> Option<(&'t Column, Evidence)> {
+    // The best choice has both the name and the contents of a payload.
+    if let Some(column) = find_payload_by_name(search, may_hold_structured_data) {
+        return Some((column, Evidence::strong("by name and type")));
+    }
 
-/// Chooses the payload's column if no column has both the name and the contents of one. The contents then count first:
-/// `structured` are the columns that hold structured data.
-fn find_other_payload<'t>(search: &Search<'t>, structured: &[&'t Column]) -> Option<(&'t Column, Evidence)> {
     match structured {
+        // The next best has only the contents.
         [only] => Some((*only, Evidence::strong("the only column with JSON or binary data"))),
-        [] => {
-            let plain_text = search
-                .find_column_where(PAYLOAD_NAMES, |column| column.is_text() && !is_false_payload_match(column))?;
-            Some((plain_text, Evidence::strong("by name")))
-        }
+        // The last resort is plain text that has only the name.
+        [] => Some((find_payload_by_name(search, Column::is_text)?, Evidence::strong("by name"))),
         // The user has to choose among several.
         _ => None,
     }
 }
 
-/// Whether the column matches a wildcard in [`PAYLOAD_NAMES`] only by accident. `*message` matches `error_message`, and
-/// `*event` matches a column called just `event`, which may hold the event type.
-fn is_false_payload_match(column: &Column) -> bool {
-    is_metadata(column) || column.is_named(&["event"])
+/// Returns the column with the best of the [`PAYLOAD_NAMES`], among those that `is_suitable` accepts.
+fn find_payload_by_name<'t>(search: &Search<'t>, is_suitable: fn(&Column) -> bool) -> Option<&'t Column> {
+    search.find_column_where(PAYLOAD_NAMES, |column| {
+        // The wildcards also match metadata such as `error_message`, and a plain `event`, which may be the event type.
+        let matches_by_accident = is_metadata(column) || column.is_named(&["event"]);
+        is_suitable(column) && !matches_by_accident
+    })
+}
+
+fn may_hold_structured_data(column: &Column) -> bool {
+    // Without rows, nothing shows what a text column holds.
+    let is_untested_text = column.is_text() && !column.has_any_value();
+    holds_structured_data(column) || is_untested_text
 }
 
 /// Whether the column's name says that it describes the event or its delivery.
@@ -176,7 +180,7 @@ fn holds_structured_data(column: &Column) -> bool {
 
 fn claim_headers(search: &mut Search<'_>) -> Option<Guess> {
     if let Some(column) = search.claim_column_where(HEADERS_NAMES, holds_objects) {
-        search.offer_members_to_later_rules(column);
+        search.offer_json_keys_to_later_rules(column);
         return Some(Guess::column(column, Evidence::strong("by name and type")));
     }
 

@@ -21,7 +21,7 @@ const SAMPLED_TRUE: &str = "t";
 /// What may follow a word such as `sent` in a name that has no separators, as in `sentat`.
 const SENT_WORD_SUFFIXES: &[&str] = &["", "at", "on", "date", "time", "atutc", "onutc"];
 
-/// The names of flags that have no separator before such a word.
+/// Names that consist of `is` and a word such as `sent`, without a separator.
 const SENT_FLAG_NAMES: &[&str] = &["isprocessed", "ispublished", "issent"];
 
 /// Returns how the old relay works, if the table leaves no doubt about it.
@@ -38,7 +38,8 @@ pub(super) fn infer(table: &Table) -> Option<OldRelay> {
 pub(super) fn certain_marker(table: &Table) -> Option<Marker<'_>> {
     match clues(table).as_slice() {
         [Clue::FrameworkMarker { marker, .. }] => Some(*marker),
-        // A framework may mean something else by such a name. MassTransit's `SentTime` is the creation time.
+        // Some known frameworks have no marker, and may mean something else by such a name. MassTransit's `SentTime` is
+        // the creation time.
         [Clue::SentTime(_)] if known_framework(table).is_some() => None,
         [Clue::SentTime(column)] => Some(Marker::sent_time(column)),
         _ => None,
@@ -123,32 +124,32 @@ fn clue_from_framework(table: &Table) -> Option<Clue<'_>> {
 /// Returns a clue if the column's name and type suggest a marker.
 fn clue_from_name(column: &Column) -> Option<Clue<'_>> {
     if column.is_timestamp() {
-        let is_sent_time = name_means_published(column) && is_nullable_without_default(column);
+        let is_sent_time = name_means_sent(column) && is_nullable_without_default(column);
         is_sent_time.then_some(Clue::SentTime(column))
     } else {
-        looks_like_status(column).then_some(Clue::Status(column))
+        looks_like_status_or_flag(column).then_some(Clue::Status(column))
     }
 }
 
 /// Whether the column's name and type suggest a status or a flag.
-fn looks_like_status(column: &Column) -> bool {
+fn looks_like_status_or_flag(column: &Column) -> bool {
     // `tracestate` matches `*state`, but is a header of W3C Trace Context.
     let has_status_name = column.is_named(&["*status*", "*state"]) && !column.is_named(&["tracestate"]);
     let is_status = has_status_name && !column.is_json();
 
     let is_flag = column.is_boolean() && column.is_named(&["*pending", "*publish*", "*process*"]);
-    is_status || is_flag || name_means_published(column)
+    is_status || is_flag || name_means_sent(column)
 }
 
 /// Whether the column's name contains a word such as `sent`, even without a separator, as in `sentat` or `issent`.
-fn name_means_published(column: &Column) -> bool {
-    let has_sent_word = names::words(&column.name).iter().any(|word| is_sent_word_with_suffix(word));
+fn name_means_sent(column: &Column) -> bool {
+    let has_sent_word = names::words(&column.name).iter().any(|part| name_part_means_sent(part));
     has_sent_word || column.is_named(SENT_FLAG_NAMES)
 }
 
-/// Whether `word` is one of the `SENT_WORDS`, followed by one of the [`SENT_WORD_SUFFIXES`].
-fn is_sent_word_with_suffix(word: &str) -> bool {
-    SENT_WORDS.iter().filter_map(|&sent| word.strip_prefix(sent)).any(|suffix| SENT_WORD_SUFFIXES.contains(&suffix))
+/// Whether this part of a name is one of the `SENT_WORDS`, followed by one of the [`SENT_WORD_SUFFIXES`].
+fn name_part_means_sent(part: &str) -> bool {
+    SENT_WORDS.iter().filter_map(|&sent| part.strip_prefix(sent)).any(|suffix| SENT_WORD_SUFFIXES.contains(&suffix))
 }
 
 /// Returns the columns that seem to record when a row was sent, although their names could also mean when it is due, as
@@ -167,46 +168,42 @@ fn is_ambiguous_sent_time(table: &Table, column: &Column) -> bool {
     // ISO text, so they can be compared as text.
     let now = table.sampled_at.as_str();
     let has_past_times_only = column.has_any_value() && column.values().all(|time| time <= now);
-
-    has_past_times_only && fits_possible_markers(table, column)
-}
-
-/// Whether `time_column` agrees with at least one column that looks like a marker, or the table has none.
-fn fits_possible_markers(table: &Table, time_column: &Column) -> bool {
-    let candidates: Vec<&Column> = table.columns.iter().filter(|column| clue_from_name(column).is_some()).collect();
-    if candidates.is_empty() {
-        return true;
+    if !has_past_times_only {
+        return false;
     }
 
-    candidates.iter().any(|candidate| is_set_exactly_when_published(time_column, candidate))
+    // If other columns look like markers, at least one of them must confirm that the time is set when a row is sent.
+    let markers: Vec<&Column> = table.columns.iter().filter(|other| clue_from_name(other).is_some()).collect();
+    markers.is_empty() || markers.iter().any(|marker| confirms_sent_time(marker, column))
 }
 
-fn is_nullable_without_default(column: &Column) -> bool {
-    !column.not_null && column.default.is_none()
-}
-
-/// Whether `time_column` is set in exactly those sampled rows that `marker_column` shows as published.
-fn is_set_exactly_when_published(time_column: &Column, marker_column: &Column) -> bool {
-    // A sample in which every row has the time set is no evidence.
-    if !time_column.sample.contains(&None) {
+/// Whether `time_column` is set in exactly those sampled rows that `marker_column` shows as sent. A sample in which
+/// every row has the time set confirms nothing.
+fn confirms_sent_time(marker_column: &Column, time_column: &Column) -> bool {
+    let is_set_in_every_row = time_column.sample.iter().all(Option::is_some);
+    if is_set_in_every_row {
         return false;
     }
 
     time_column.sample.iter().zip(&marker_column.sample).all(|(time, marker_value)| {
         let is_set = time.is_some();
-        let is_published = value_means_published(marker_column, marker_value.as_deref());
-        is_set == is_published
+        let is_sent = value_means_sent(marker_column, marker_value.as_deref());
+        is_set == is_sent
     })
 }
 
-/// Whether this value of `marker_column` means published: any time, the boolean true, or a word such as `sent`.
-fn value_means_published(marker_column: &Column, value: Option<&str>) -> bool {
+/// Whether this value of `marker_column` shows a row as sent: any time, the boolean true, or a word such as `sent`.
+fn value_means_sent(marker_column: &Column, value: Option<&str>) -> bool {
     let Some(value) = value else { return false };
-    marker_column.is_timestamp() || value == SAMPLED_TRUE || is_sent_word(value)
+    marker_column.is_timestamp() || value == SAMPLED_TRUE || value_is_sent_word(value)
 }
 
-fn is_sent_word(value: &str) -> bool {
+fn value_is_sent_word(value: &str) -> bool {
     SENT_WORDS.iter().any(|word| value.eq_ignore_ascii_case(word))
+}
+
+fn is_nullable_without_default(column: &Column) -> bool {
+    !column.not_null && column.default.is_none()
 }
 
 fn sent_time_evidence(column: &Column) -> String {
@@ -242,9 +239,9 @@ fn known_values(column: &Column) -> Vec<&str> {
 }
 
 fn likely_published_value<'v>(column: &Column, values: &[&'v str]) -> Option<&'v str> {
-    match values.iter().find(|value| is_sent_word(value)) {
+    match values.iter().find(|value| value_is_sent_word(value)) {
         Some(&value) => Some(value),
-        None if column.is_boolean() && name_means_published(column) => Some("true"),
+        None if column.is_boolean() && name_means_sent(column) => Some("true"),
         None => None,
     }
 }

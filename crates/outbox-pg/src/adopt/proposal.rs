@@ -1,10 +1,12 @@
 //! Proposes a mapping for an existing outbox table, and reviews a mapping against the table's definition.
 //!
-//! [`Proposal::infer`] builds a mapping in three steps:
+//! [`Proposal::infer`] builds a mapping in four steps:
 //! 1. It finds a source for each field of an event. If the table has the *shape* (the columns) of a known framework,
 //!    the shape supplies them. Otherwise `infer::fields` guesses them from names, types and sampled rows.
-//! 2. It sets the options that follow from those sources, such as additional headers and the time zone.
-//! 3. It reviews the result like a mapping that the user wrote, which adds the caveats.
+//! 2. If the framework stores each event several times, such as once for each listener, it adds a filter that selects
+//!    one of the duplicates. The *discriminator* is the column that tells them apart.
+//! 3. It sets the options that follow from the sources, such as additional headers and the time zone.
+//! 4. It reviews the result like a mapping that the user wrote, which adds the caveats.
 //!
 //! Each inferred key comes with *evidence*, a short reason for the user. A required key without a guess is
 //! *unresolved*.
@@ -12,7 +14,7 @@
 //! The *old relay* is the program that has published the table so far. It may have a *marker*: a column in which it
 //! marks the rows that it has sent.
 
-use super::guess::{Evidence, Guess};
+use super::guess::Evidence;
 use super::infer::Inferred;
 use super::shapes::Shape;
 use super::table::{Column, Table};
@@ -41,8 +43,8 @@ pub struct Proposal {
     ///
     /// [`SourceTable::old_relay`]: super::SourceTable::old_relay
     pub unused: Vec<String>,
-    /// The ways in which the old relay may find its rows. Each is a text with the command-line options of
-    /// `outbox-relay adopt` that select it, followed by the evidence.
+    /// Clues to how the old relay finds its rows. Each has the options to pass to `outbox-relay adopt` if the clue is
+    /// right, and then the evidence: `--published sent_at=now (by name, and set in 9 of 10 sampled rows)`.
     pub old_relays: Vec<String>,
 }
 
@@ -53,14 +55,16 @@ impl Proposal {
         render::entry(&self.mapping, &self.unresolved)
     }
 
-    /// Infers a mapping. If the table's framework stores each event several times, such as once for each listener,
-    /// `copy_labels` are the values seen in the column that tells the copies apart.
-    pub(super) fn infer(table: &Table, copy_labels: &[String]) -> Self {
+    /// Infers a mapping. `discriminator_values` are those seen in a sample of the rows, if there is a discriminator.
+    pub(super) fn infer(table: &Table, discriminator_values: &[String]) -> Self {
         let shape = Shape::of(table);
         let Inferred { guesses, mut notes } = match shape.and_then(|shape| shape.known_guesses(table)) {
             Some(guesses) => Inferred { guesses, notes: Vec::new() },
-            // A column that may be the old relay's marker must not be taken for a field.
-            None => infer::fields(table, &marker::ambiguous_sent_times(table)),
+            None => {
+                // A time such as `send_at` may be the old relay's marker, and then must not be taken for a field.
+                let excluded_columns = marker::ambiguous_sent_times(table);
+                infer::fields(table, &excluded_columns)
+            }
         };
 
         let mut unresolved: Vec<_> = Field::ALL
@@ -73,32 +77,31 @@ impl Proposal {
         }
 
         let mut mapping = TableMapping::new(format!("{}.{}", table.schema, table.name));
-        let mut evidence = Vec::new();
-        for (field, Guess { source, evidence: reason }) in guesses {
-            mapping = mapping.with_source(field, source);
-            evidence.push((field.name(), reason));
+        let mut reasons = Vec::new();
+        for (field, guess) in guesses {
+            mapping = mapping.with_source(field, guess.source);
+            reasons.push((field.name(), guess.evidence));
         }
 
-        // A table that stores each event several times needs a filter that selects one copy. If there is a choice, the
-        // user has to make it.
-        if let Some(column) = shape.and_then(|shape| shape.copy_column(table)) {
-            let seen = if copy_labels.is_empty() { "none".to_owned() } else { format!("{copy_labels:?}") };
-            notes.push(format!("Values of {column} seen in a sample of the rows: {seen}."));
-            match copy_labels {
-                [only] => mapping = mapping.with_filter(RowFilter::new(column, [only.as_str()])),
+        if let Some(discriminator) = shape.and_then(|shape| shape.discriminator(table)) {
+            notes.push(discriminator_note(discriminator, discriminator_values));
+            match discriminator_values {
+                [only] => mapping = mapping.with_filter(RowFilter::new(discriminator, [only.as_str()])),
+                // The user has to choose which of the duplicates to keep.
                 _ => unresolved.push(FILTER),
             }
         }
 
-        evidence.extend(set_inferred_options(table, &mut mapping));
-        let evidence = evidence.into_iter().map(|(key, evidence)| (key, evidence.to_string())).collect();
+        reasons.extend(set_inferred_options(table, &mut mapping));
+        let evidence = reasons.into_iter().map(|(key, reason)| (key, reason.to_string())).collect();
 
-        let reviewed = Self::review(table, mapping);
-        notes.extend(reviewed.notes);
-        Self { unresolved, notes, evidence, ..reviewed }
+        let Self { shape, mapping, notes: review_notes, unused, old_relays, .. } = Self::review(table, mapping);
+        notes.extend(review_notes);
+        Self { shape, mapping, unresolved, notes, evidence, unused, old_relays }
     }
 
-    /// Describes an existing mapping, with the caveats that apply to it.
+    /// Describes an existing mapping, with the caveats that apply to it. It infers nothing, so `unresolved` and
+    /// `evidence` are empty.
     pub(super) fn review(table: &Table, mapping: TableMapping) -> Self {
         // If the marker is certain, its column has a known purpose, and is not listed as unused.
         let marker_column = marker::certain_marker(table).map(|marker| marker.column.name.as_str());
@@ -167,6 +170,11 @@ fn sources_by_key(mapping: &TableMapping) -> Vec<(&'static str, FieldSource)> {
 fn unresolved_note(table: &Table, unresolved: &[&str]) -> String {
     let columns: Vec<_> = table.columns.iter().map(|column| format!("{} {}", column.name, column.base_type)).collect();
     format!("Could not infer {}. The columns are: {}.", unresolved.join(", "), columns.join(", "))
+}
+
+fn discriminator_note(column: &str, values: &[String]) -> String {
+    let seen = if values.is_empty() { "none".to_owned() } else { format!("{values:?}") };
+    format!("Values of {column} seen in a sample of the rows: {seen}.")
 }
 
 /// Sets the options of `mapping` that follow from the columns of its fields, and returns the evidence for each.

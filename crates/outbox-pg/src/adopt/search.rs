@@ -67,7 +67,7 @@ impl<'t> Search<'t> {
     }
 
     /// Offers the members of the JSON in `column` to the fields that are guessed later.
-    pub(super) fn offer_members_to_later_rules(&mut self, column: &'t Column) {
+    pub(super) fn offer_json_keys_to_later_rules(&mut self, column: &'t Column) {
         self.members.extend(members::of(column));
     }
 

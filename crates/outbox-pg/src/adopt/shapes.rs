@@ -22,7 +22,7 @@ pub(super) struct Shape {
     sources: Sources,
     /// Set if the framework stores each event once for every value of this column, such as once for each listener. A
     /// mapping must then filter by that column, or it would publish every copy.
-    copy_column: Option<&'static str>,
+    discriminator: Option<&'static str>,
     pub(super) marker: Option<Marker>,
     /// Warnings for the user that apply whatever the mapping is.
     pub(super) caveats: &'static [&'static str],
@@ -66,7 +66,7 @@ enum Place {
 
 /// What an entry of [`SHAPES`] has unless it says otherwise: inferred sources, and nothing special.
 const DEFAULTS: Shape =
-    Shape { name: "", columns: &[], sources: Sources::Inferred, copy_column: None, marker: None, caveats: &[] };
+    Shape { name: "", columns: &[], sources: Sources::Inferred, discriminator: None, marker: None, caveats: &[] };
 
 const DEBEZIUM_CAVEAT: &str = "If Debezium reads this table, pass its slot to the cut-over with --old-slot SLOT.";
 
@@ -172,7 +172,7 @@ static SHAPES: [Shape; 12] = [
             (Payload, &[Column("serialized_event")]),
             (CreatedAt, &[Column("publication_date")]),
         ]),
-        copy_column: Some("listener_id"),
+        discriminator: Some("listener_id"),
         caveats: &[IN_PROCESS_CAVEAT],
         ..DEFAULTS
     },
@@ -249,8 +249,8 @@ impl Shape {
     }
 
     /// Returns the table's own name for the column that tells the copies of an event apart, if it has one.
-    pub(super) fn copy_column<'t>(&self, table: &'t Table) -> Option<&'t str> {
-        column_name(table, self.copy_column?)
+    pub(super) fn discriminator<'t>(&self, table: &'t Table) -> Option<&'t str> {
+        column_name(table, self.discriminator?)
     }
 
     /// Returns the source of each field that the framework stores in the table, with the evidence to show to the user.

@@ -54,12 +54,12 @@ impl SourceTable {
     pub async fn propose(&self, conn: &mut PgConnection) -> Result<Proposal, AdoptError> {
         // Some frameworks store each event several times, such as once for each listener. The mapping must then select
         // one copy, so read the values of the column that tells the copies apart.
-        let copy_labels = match Shape::of(&self.table).and_then(|shape| shape.copy_column(&self.table)) {
+        let discriminator_values = match Shape::of(&self.table).and_then(|shape| shape.discriminator(&self.table)) {
             Some(column) => catalog::read_distinct(conn, &self.table, column).await?.rows_or_empty(),
             None => Vec::new(),
         };
 
-        Ok(Proposal::infer(&self.table, &copy_labels))
+        Ok(Proposal::infer(&self.table, &discriminator_values))
     }
 
     /// Checks an existing mapping against the table, and adds the caveats that apply to it.
