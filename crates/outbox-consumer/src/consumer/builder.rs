@@ -2,6 +2,10 @@
 //!
 //! A consumer stores the events that it receives in its *local queue*, a table in its database. An embedded relay reads
 //! that queue and calls the handlers, through one *route* that holds the limits and the retry settings.
+//!
+//! - A *batch handler* takes a slice of events in one call.
+//! - A *group* is several handler calls that share a transaction.
+//! - A *wrapper* is a function that runs around the handlers of every event, like middleware.
 
 use std::fmt;
 use std::hash::Hash;
@@ -137,9 +141,9 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// Registers a *batch handler*, which receives the waiting events of `E` together, as a slice. No other handler may
     /// be registered for the same event types.
     ///
-    /// - **Size.** A slice has up to 250 events, or the [group size](Self::with_group_size), and about 1 MiB. It is
-    ///   never empty, and never waits for more events. With [`wrap`](Self::wrap), every slice has one event, so use
-    ///   [`wrap_by_key`](Self::wrap_by_key).
+    /// - **Size.** A slice has up to 250 events and about 1 MiB. A [group size](Self::with_group_size), if set,
+    ///   replaces the 250. A slice is never empty, and never waits for more events. With [`wrap`](Self::wrap), every
+    ///   slice has one event, so use [`wrap_by_key`](Self::wrap_by_key).
     /// - **Order.** An aggregate's events are in order, also among those of other handlers.
     /// - **Transaction.** Each call has its own, unless [groups](Self::with_group_size) are on. The timeout applies to
     ///   the whole call.
@@ -189,9 +193,9 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Lets the calls for up to this many waiting events share a transaction, from 1 to 1,000. By default each call has
-    /// its own. A *group* never waits for more events, and ends at about 1 MiB or 100 ms. It needs a
-    /// [key](Self::wrap_by_key) for every wrapper.
+    /// Handles up to `events` events in one transaction, from 1 to 1,000. By default each call has its own. Such a
+    /// *group* never waits for more events, and ends at about 1 MiB or 100 ms. Events cannot be grouped if
+    /// [`wrap`](Self::wrap) is used, so use [`wrap_by_key`](Self::wrap_by_key) instead.
     ///
     /// The handlers in a group share their locks, `now()` and `SET LOCAL` settings, and cannot choose an isolation
     /// level. [`HandlerOptions::with_grouping`] keeps a handler out of groups. If one call fails, the group's other
@@ -277,9 +281,9 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
 
     /// Declares that an earlier version's handler is gone for good.
     ///
-    /// Events of that type are dead-lettered at first, and skipped once the handler has not run anywhere for the
-    /// [handler wait](Self::with_handler_wait). With the default wait, skipping begins 5 minutes after the last replica
-    /// with the handler has stopped.
+    /// After the last replica with the handler has stopped:
+    /// 1. For 5 minutes, or the [handler wait](Self::with_handler_wait), events of that type are dead-lettered.
+    /// 2. From then on, they are skipped.
     #[must_use]
     pub fn retire(mut self, aggregate_type: &'static str, event_type: &'static str) -> Self {
         self.handlers.retired.push((aggregate_type, event_type));
@@ -289,10 +293,11 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// Sets how long events wait after the last replica with their handler has stopped, before they are dead-lettered.
     /// An event with an unknown enum value waits as long for a version that can read it.
     ///
-    /// From 1 s to 30 days; default 5 minutes. Below 2 minutes, give every version the same value.
+    /// From 1 s to 30 days; default 5 minutes.
     ///
-    /// The reason is that a replica reports that it is running every 30 s, or every quarter of its wait if that is
-    /// shorter. One with a wait of 60 s reports every 15 s, so a version with a wait of 10 s would take it for stopped.
+    /// Below 2 minutes, give every version the same value, because the wait then sets how often a replica reports that
+    /// it is running: four times per wait, instead of every 30 s. A replica with a wait of 60 s reports every 15 s, so
+    /// a version with a wait of 10 s would take it for stopped.
     #[must_use]
     pub const fn with_handler_wait(mut self, wait: Duration) -> Self {
         self.handlers.wait = wait;
@@ -418,7 +423,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let mut problems = self.source.problems();
 
         if handled.is_empty() {
-            // The method `on` stands for all those that register a handler.
+            // An error names the builder method that fixes it. `Self::on` is one of those that register a handler.
             problems.push(ConfigError::new("on", "register at least one handler"));
         }
         if self.handlers.concurrency.is_some_and(|total| !CONCURRENCY_RANGE.contains(&total)) {
@@ -435,7 +440,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             problems.push(ConfigError::new("handler_wait", "must be 1s to 30 days"));
         }
 
-        // The default concurrency grows with the handlers' own, so without a setting they may have any valid one.
+        // A handler's limit must not exceed the total. With no total set, it may be any value in the range.
         let max_handler_concurrency = self.handlers.concurrency.unwrap_or(*CONCURRENCY_RANGE.end());
         problems.extend(self.handlers.registry.problems(max_handler_concurrency));
         problems
