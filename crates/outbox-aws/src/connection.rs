@@ -1,15 +1,10 @@
 //! Validates the connection settings and builds a client's parts: credentials, and plain HTTP or rustls with `ring`.
 //!
-//! The SQS and SNS crates each copy their connection keys into [`Settings`], and then take these steps:
-//! 1. [`Settings::credentials`] takes the credentials from the configured access key, or [`Settings::provider`] takes
-//!    them from the application.
-//! 2. [`Settings::destination`] chooses the region and endpoint.
-//! 3. [`Settings::parts`] combines those with an HTTP client. The crate builds its SDK's client from the [`Parts`].
-//! 4. The crate applies the [`Overrides`] to each request, in place of that client's retry and timeout settings.
+//! The SQS and SNS crates each copy their connection keys into [`Settings`]. From those, they choose the credentials
+//! and the [`Destination`], and combine the two into the [`Parts`] of their SDK's client.
 //!
-//! The user should see as many configuration errors at once as possible. Steps 2 and 3 therefore run even if the caller
-//! has already found errors. They take that list and append their own errors. Step 2 also fails without a region, even
-//! if it has no error to report.
+//! The user should see all configuration errors at once. A method that takes the errors found so far therefore
+//! validates even if there are some, and appends its own.
 
 use std::fmt;
 use std::path::Path;
@@ -54,7 +49,7 @@ impl Settings<'_> {
         Some(SharedCredentialsProvider::new(key))
     }
 
-    /// Accepts the application's own credentials provider, which takes the place of an access key.
+    /// Checks that the application's own credentials provider can take the place of an access key, and returns it.
     ///
     /// # Errors
     /// Fails if the configuration also contains an access key.
@@ -73,8 +68,8 @@ impl Settings<'_> {
     /// # Errors
     /// Returns `region_errors`, followed by the errors in these settings. They never include credentials.
     ///
-    /// Also fails if `region` is `None`, possibly with an empty list. That happens for an invalid queue URL or topic
-    /// ARN, which the caller reports when it validates its other settings.
+    /// A `region` of `None` fails too, but adds no error: it means an invalid queue URL or topic ARN, which is reported
+    /// under its own key.
     pub fn destination(
         &self,
         region: Option<String>,
@@ -85,18 +80,13 @@ impl Settings<'_> {
 
         let endpoint = self.choose_endpoint(default_endpoint, &mut errors);
         let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
-        if plain && self.ca_file.is_some() {
-            errors.push(ConfigError::new("ca_file", "must not be set for an http:// endpoint"));
-        }
+        self.check_ca_file(plain, &mut errors);
         self.check_access_key(&mut errors);
 
-        if !errors.is_empty() {
-            return Err(errors);
+        match region {
+            Some(region) if errors.is_empty() => Ok(Destination { region, endpoint, plain }),
+            _ => Err(errors),
         }
-
-        // The caller reports why there is no region, so an error here would repeat that.
-        let Some(region) = region else { return Err(Vec::new()) };
-        Ok(Destination { region, endpoint, plain })
     }
 
     /// Returns `endpoint_url` if it is set, and otherwise `default`. An invalid URL adds an error and gives `None`.
@@ -109,6 +99,12 @@ impl Settings<'_> {
             return None;
         }
         Some(url.to_owned())
+    }
+
+    fn check_ca_file(&self, plain: bool, errors: &mut Vec<ConfigError>) {
+        if plain && self.ca_file.is_some() {
+            errors.push(ConfigError::new("ca_file", "must not be set for an http:// endpoint"));
+        }
     }
 
     fn check_access_key(&self, errors: &mut Vec<ConfigError>) {
@@ -124,11 +120,8 @@ impl Settings<'_> {
     /// I/O is reading `ca_file`.
     ///
     /// # Errors
-    /// Returns `other_errors`, which concern the caller's other settings, followed by the first of these that applies:
-    /// 1. The errors in `destination`. They already report an incomplete access key.
-    /// 2. An error for missing credentials.
-    ///
-    /// Reads `ca_file` only if there is no error so far. Fails if it is unreadable or contains no valid certificates.
+    /// Returns `other_errors`, which concern the caller's other settings, followed by the errors of `destination` or
+    /// else one for missing credentials. If there are none, fails if `ca_file` is unreadable or invalid.
     pub fn parts(
         &self,
         destination: Result<Destination, Vec<ConfigError>>,
@@ -137,20 +130,13 @@ impl Settings<'_> {
     ) -> Result<Parts, Vec<ConfigError>> {
         let mut errors = other_errors;
 
-        let destination = match destination {
-            Ok(destination) => destination,
-            Err(destination_errors) => {
-                errors.extend(destination_errors);
+        let (destination, credentials) = match require_both(destination, credentials) {
+            Ok(both) => both,
+            Err(new_errors) => {
+                errors.extend(new_errors);
                 return Err(errors);
             }
         };
-
-        let Some(credentials) = credentials else {
-            let problem = "must be set together with secret_access_key, unless a credentials provider is used";
-            errors.push(ConfigError::new("access_key_id", problem));
-            return Err(errors);
-        };
-
         if !errors.is_empty() {
             return Err(errors);
         }
@@ -211,6 +197,21 @@ impl Overrides {
         let timeouts = TimeoutConfig::builder().connect_timeout(connect_timeout).build();
         Self { retries: RetryConfig::disabled(), timeouts }
     }
+}
+
+/// Fails with the errors of `destination`, or else if there are no credentials.
+fn require_both(
+    destination: Result<Destination, Vec<ConfigError>>,
+    credentials: Option<SharedCredentialsProvider>,
+) -> Result<(Destination, SharedCredentialsProvider), Vec<ConfigError>> {
+    // These errors come first, because they already report an incomplete access key.
+    let destination = destination?;
+
+    let Some(credentials) = credentials else {
+        let problem = "must be set together with secret_access_key, unless a credentials provider is used";
+        return Err(vec![ConfigError::new("access_key_id", problem)]);
+    };
+    Ok((destination, credentials))
 }
 
 /// Builds the HTTP client. It has TLS unless `plain` is set.

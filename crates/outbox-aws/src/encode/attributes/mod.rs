@@ -12,7 +12,7 @@
 //!   these, including those that have an attribute.
 //! - *Event* headers are added by the producer.
 //!
-//! Route and event headers together are the *custom* headers.
+//! Route and event headers together are the *custom* headers, which are in the field `Message::own`.
 //!
 //! The emulators do not enforce the rules of AWS, so the unit tests of this module cover them.
 
@@ -38,10 +38,9 @@ const CONTENT_TYPE: &str = "content-type";
 /// The attribute that marks a body as encoded in [`BASE64`].
 pub(crate) const CONTENT_ENCODING: &str = "content-encoding";
 pub(crate) const BASE64: &str = "base64";
-/// Tracing tools expect these headers as attributes. On SQS, they are therefore the only event headers that stay out of
-/// [`PACKED_ATTRIBUTE`] if there is room. On SNS, they come last, after the headers that a filter policy may read.
+/// The headers that tracing tools expect as attributes.
 const TRACE_CONTEXT: [&str; 2] = ["traceparent", "tracestate"];
-/// This system header has the same value as `ce-subject`, so filter policies do not need it.
+/// A system header with the same value as `ce-subject`.
 const PARTITION_KEY: &str = "ce-partitionkey";
 /// The system headers that identify an event, which consumers and filter policies depend on.
 const IDENTIFYING: [&str; 12] = [
@@ -79,7 +78,6 @@ pub(crate) fn attributes(
 ) -> Result<Vec<Attribute>, PublishError> {
     let system = system_headers(message);
     let content = content_headers(message, rules);
-    // `own` holds both the route headers and the event headers.
     let custom = message.own.clone();
 
     let all_can_be_attributes = custom.iter().all(|header| rules.can_be_attribute(*header));
@@ -138,12 +136,19 @@ impl<'a> Layout<'a> {
     /// 2. Route headers follow. They displace system headers that do not identify the event, such as `created-at`.
     /// 3. Event headers get what is left.
     fn new(
-        system: Vec<Header<'a>>,
-        route_headers: Vec<Header<'a>>,
-        event_headers: Vec<Header<'a>>,
+        mut system: Vec<Header<'a>>,
+        mut route_headers: Vec<Header<'a>>,
+        mut event_headers: Vec<Header<'a>>,
         room: usize,
         rules: Rules,
     ) -> Self {
+        // The last headers are the first to be packed, so put those last that a filter policy does not need.
+        if rules.must_be_filterable {
+            move_to_end(&mut system, |name| name == PARTITION_KEY);
+            move_to_end(&mut route_headers, is_trace_context);
+            move_to_end(&mut event_headers, is_trace_context);
+        }
+
         let mut layout = Self { rules, room, system: Vec::new(), custom: Vec::new(), packed: BTreeMap::new() };
         layout.add_system_headers(system);
         layout.add_route_headers(route_headers);
@@ -153,10 +158,6 @@ impl<'a> Layout<'a> {
 
     /// Makes attributes of the first system headers. Packs those beyond `room`, even if they identify the event.
     fn add_system_headers(&mut self, mut headers: Vec<Header<'a>>) {
-        if self.rules.must_be_filterable {
-            move_to_end(&mut headers, |name| name == PARTITION_KEY);
-        }
-
         let excess = headers.split_off(self.room.min(headers.len()));
         self.packed.extend(excess);
         self.system = headers;
@@ -165,32 +166,30 @@ impl<'a> Layout<'a> {
     /// Makes attributes of as many route headers as possible, because a route sets them for consumers that do not read
     /// [`PACKED_ATTRIBUTE`]. Also packs all of them, so a consumer that does read it finds them there either way.
     fn add_route_headers(&mut self, mut headers: Vec<Header<'a>>) {
-        if self.rules.must_be_filterable {
-            move_to_end(&mut headers, is_trace_context);
-        }
-
         self.packed.extend(headers.iter().copied());
         headers.retain(|header| self.rules.can_be_attribute(*header));
 
-        // Make room by packing the system headers that do not identify the event, from the last.
-        while self.system.len() + headers.len() > self.room {
-            let Some(last) = self.system.iter().rposition(|(name, _)| !IDENTIFYING.contains(name)) else { break };
-            let (name, value) = self.system.remove(last);
-            self.packed.insert(name, value);
-        }
-
+        self.make_room_for(headers.len());
         headers.truncate(self.room - self.system.len());
         self.custom = headers;
+    }
+
+    /// Packs the system headers that do not identify the event, from the last, until `count` more attributes fit.
+    fn make_room_for(&mut self, count: usize) {
+        for index in (0..self.system.len()).rev() {
+            let (name, value) = self.system[index];
+            let lacks_room = self.system.len() + count > self.room;
+            if lacks_room && !IDENTIFYING.contains(&name) {
+                self.system.remove(index);
+                self.packed.insert(name, value);
+            }
+        }
     }
 
     /// Gives the remaining room to the event headers that need an attribute, and packs the others. If the message must
     /// be filterable, all of them need one, because a filter policy may read any. Otherwise only the trace context
     /// does.
-    fn add_event_headers(&mut self, mut headers: Vec<Header<'a>>) {
-        if self.rules.must_be_filterable {
-            move_to_end(&mut headers, is_trace_context);
-        }
-
+    fn add_event_headers(&mut self, headers: Vec<Header<'a>>) {
         for (name, value) in headers {
             let has_room = self.system.len() + self.custom.len() < self.room;
             let needs_attribute = self.rules.must_be_filterable || is_trace_context(name);
