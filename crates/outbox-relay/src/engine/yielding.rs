@@ -12,9 +12,10 @@
 //! | `Yielded` | A refusal may be over, which only sending an event can show | `OnTrial` |
 //! | `OnTrial` | The relay delivers an event | `Serving` |
 //! | `OnTrial` | The relay has a fault and a substitute again | `Yielded` |
+//! | Any | The fault is a paused topic, which a peer has paused too | `Serving` |
 //!
-//! [`Role::next`] has the delays and exceptions. Most concern a fault that all relays have. A relay that sends nothing
-//! seems to be healthy, so the buckets would then move back and forth.
+//! [`Role::next`] has the delays and exceptions. Most concern a fault that all relays have. The buckets could then move
+//! back and forth for ever, because whichever relay sends nothing seems to be healthy.
 //!
 //! The order of events does not depend on these decisions, because yielding ends the pipeline as an expired lease does.
 
@@ -56,11 +57,12 @@ pub(super) struct Yielding {
     /// The value of `Health::deliveries`.
     deliveries: u64,
 
-    // The faults that may not be this relay's alone.
+    // The faults that may not be this relay's alone. Each field is set and cleared by one method.
+    /// See [`FailedHandler::next`].
     failed_handler: Option<FailedHandler>,
-    /// The description of a paused topic that a peer has paused too, although that peer can deliver.
+    /// A paused topic that a peer has paused too. See [`Yielding::update_shared_topic_pause`].
     shared_topic_pause: Option<String>,
-    /// Set when this relay takes its buckets back because its peers are refused too, until any relay delivers.
+    /// Whether the peers are known to be refused too. See [`Yielding::choose_role`].
     refusal_is_shared: bool,
 }
 
@@ -92,27 +94,13 @@ impl Yielding {
 
     /// Chooses the role after a lease renewal.
     pub(super) fn update(&mut self, own: &Health, peers: &Peers, owns_buckets: bool, now: Instant) {
-        let has_delivered = self.has_delivered_since_last_renewal(own);
-        self.record_renewal(own, peers, has_delivered, now);
+        // This compares with the previous renewal, so it must come before `record_renewal`.
+        let has_made_progress = self.has_made_progress(own);
+        self.record_renewal(own, peers, now);
 
-        // The topic is at fault, and not this relay. So it serves again at once, without a backoff or a trial.
-        if let Some(description) = self.topic_pause_shared_with_peer(own, peers) {
-            self.shared_topic_pause = Some(description);
-            self.role = SERVING;
-        }
-
-        let situation = Situation {
-            fault: self.current_fault(own),
-            has_delivered,
-            owns_buckets,
-            has_substitute: self.substitute.is_some(),
-            any_peer_takes_buckets: peers.any_serves,
-            any_peer_is_refused: peers.any_is_refused,
-            refusal_is_shared: self.refusal_is_shared,
-            now,
-        };
-        let next = self.role.next(situation, &self.backoff);
-        self.change_role(next, situation);
+        // This comes before the choice of the role, because a pause that a peer shares does not count as a fault.
+        self.update_shared_topic_pause(own, peers, has_made_progress);
+        self.choose_role(own, peers, owns_buckets, has_made_progress, now);
     }
 
     /// Updates the role of a relay that gets no buckets, because the active relays have different routes.
@@ -122,59 +110,71 @@ impl Yielding {
             *until = now + TRIAL_LENGTH;
         }
 
-        // The active relays keep the buckets in any case, so they count as a peer that can deliver.
-        let mut peers = Peers::default();
-        peers.any_works = true;
-
         let owns_buckets = false;
-        self.update(own, &peers, owns_buckets, now);
+        self.update(own, &peers_of_standby(), owns_buckets, now);
     }
 
-    fn has_delivered_since_last_renewal(&self, own: &Health) -> bool {
+    /// Whether this relay has made *progress* since the previous renewal. Normally any delivery is progress. While a
+    /// handler is down, only its recovery is, so that the deliveries of other handlers do not hide its outage.
+    fn has_made_progress(&self, own: &Health) -> bool {
         match &self.failed_handler {
-            // Only the handler that has failed counts, so that the successes of others do not hide its outage.
             Some(failed) => failed.has_recovered(own),
             None => own.deliveries != self.deliveries,
         }
     }
 
-    /// Remembers what a renewal has shown, and forgets the faults that it has ended.
-    fn record_renewal(&mut self, own: &Health, peers: &Peers, has_delivered: bool, now: Instant) {
+    fn record_renewal(&mut self, own: &Health, peers: &Peers, now: Instant) {
         self.substitute = find_substitute(own, peers);
         self.has_failing_peer = peers.any_fails;
         self.deliveries = own.deliveries;
 
-        let is_any_relay_failing = self.has_failing_peer || self.reported_fault(own).is_some();
+        let is_any_relay_failing = peers.any_fails || self.reported_fault(own).is_some();
         self.failed_handler = FailedHandler::next(self.failed_handler.take(), own, is_any_relay_failing, now);
+    }
 
-        let has_peer_delivered = peers.any_publishes;
-        if has_delivered || has_peer_delivered {
-            self.refusal_is_shared = false;
-        }
-        if has_delivered {
+    /// Notices if this relay's fault is a paused topic that an otherwise healthy peer has paused too, and remembers
+    /// that until this relay makes progress. The topic is then to blame, so the relay serves without backoff or trial.
+    fn update_shared_topic_pause(&mut self, own: &Health, peers: &Peers, has_made_progress: bool) {
+        if has_made_progress {
             self.shared_topic_pause = None;
         }
+
+        // Every relay describes a paused topic with the same text, both in `cause` and in `paused_topics`.
+        let Some(fault) = self.reported_fault(own) else { return };
+        if peers.paused_topics.contains(&fault.cause) {
+            self.shared_topic_pause = Some(fault.cause.clone());
+            self.role = SERVING;
+        }
     }
 
-    /// If this relay's fault is a paused topic that a peer has paused for the same reason, returns its description.
-    fn topic_pause_shared_with_peer(&self, own: &Health, peers: &Peers) -> Option<String> {
-        // `paused_topics` has the descriptions from the peers that can deliver. Such a fault's cause is the same text.
-        let cause = &self.reported_fault(own)?.cause;
-        peers.paused_topics.contains(cause).then(|| cause.clone())
-    }
+    /// Takes the next role. A relay that takes its buckets back because its peers are refused too remembers that
+    /// reason, until it makes progress or a peer publishes an event.
+    fn choose_role(&mut self, own: &Health, peers: &Peers, owns_buckets: bool, has_made_progress: bool, now: Instant) {
+        if has_made_progress || peers.any_publishes {
+            self.refusal_is_shared = false;
+        }
 
-    /// Takes the next role, and remembers if the relay thereby yields its buckets or takes them back.
-    fn change_role(&mut self, next: Role, situation: Situation<'_>) {
+        let situation = Situation {
+            fault: self.current_fault(own),
+            has_made_progress,
+            owns_buckets,
+            has_substitute: self.substitute.is_some(),
+            any_peer_takes_buckets: peers.any_serves,
+            any_peer_is_refused: peers.any_is_refused,
+            refusal_is_shared: self.refusal_is_shared,
+            now,
+        };
+        let next = self.role.next(situation, &self.backoff);
+
         match (&self.role, &next) {
             (Role::Yielded { .. }, Role::Yielded { .. }) => {}
-            (_, Role::Yielded { .. }) => self.backoff.record_yield(situation.owns_buckets, situation.now),
+            (_, Role::Yielded { .. }) => self.backoff.record_yield(owns_buckets, now),
             (Role::Yielded { fault, .. }, _) => {
-                self.backoff.record_return(situation.now);
+                self.backoff.record_return(now);
                 self.refusal_is_shared = situation.are_all_relays_refused(fault);
             }
             _ => {}
         }
-
         self.role = next;
     }
 
@@ -190,7 +190,8 @@ impl Yielding {
             report.can_deliver = Some(false);
             report.is_refused = true;
         } else {
-            // Until a health check or a publish has completed, the relay does not know whether it can deliver.
+            // Until a health check or a publish has completed, the relay does not claim that it can deliver. It must
+            // not report `None`, which peers take for the report of an older release.
             report.can_deliver = Some(own.is_known);
             report.is_refused = false;
         }
@@ -270,8 +271,8 @@ impl FailedHandler {
 struct Situation<'a> {
     /// The fault that this relay has now.
     fault: Option<&'a Fault>,
-    /// Whether this relay has delivered an event since the previous renewal.
-    has_delivered: bool,
+    /// See [`Yielding::has_made_progress`].
+    has_made_progress: bool,
     owns_buckets: bool,
     has_substitute: bool,
     any_peer_takes_buckets: bool,
@@ -284,7 +285,16 @@ struct Situation<'a> {
 impl Situation<'_> {
     fn would_yielding_help(self, current: &Fault) -> bool {
         let would_substitute_be_refused = self.refusal_is_shared && current.is_refusal();
-        self.has_substitute && !self.has_delivered && !would_substitute_be_refused
+        self.has_substitute && !self.has_made_progress && !would_substitute_be_refused
+    }
+
+    fn can_others_take_buckets(self) -> bool {
+        self.any_peer_takes_buckets || self.has_substitute
+    }
+
+    /// Whether nothing is lost if this relay returns later: another relay delivers, or all would be refused anyway.
+    fn can_delay_return(self, yielded_for: &Fault) -> bool {
+        self.has_substitute || self.are_all_relays_refused(yielded_for)
     }
 
     /// Whether this relay yielded for a refusal, a peer is now refused too, and no relay does better.
@@ -334,22 +344,18 @@ impl Role {
         situation: Situation<'_>,
         backoff: &ReturnBackoff,
     ) -> Self {
-        let can_others_take_buckets = situation.any_peer_takes_buckets || situation.has_substitute;
-        if can_others_take_buckets && let Some(current) = situation.fault {
-            // `following` keeps the fault's kind as unreachable if the earlier one was, so that it gets no trial.
-            let fault = current.clone().following(yielded_for);
-            return Self::Yielded { fault, backoff_since: None };
-        }
-
-        // Either the fault has gone, or this relay must take the buckets back even with it. It first waits out its
-        // backoff if another relay delivers meanwhile, or if it would only be refused like the others.
-        let can_wait = situation.has_substitute || situation.are_all_relays_refused(yielded_for);
         let since = backoff_since.unwrap_or(situation.now);
-        if can_wait && backoff.is_running(since, situation.now) {
-            return Self::Yielded { fault: yielded_for.clone(), backoff_since: Some(since) };
-        }
+        let must_back_off = situation.can_delay_return(yielded_for) && backoff.is_running(since, situation.now);
 
-        Self::on_return(yielded_for, situation)
+        match situation.fault {
+            Some(current) if situation.can_others_take_buckets() => {
+                // Remember the current fault, but as an unreachable destination if the earlier fault was one.
+                let fault = current.clone().following(yielded_for);
+                Self::Yielded { fault, backoff_since: None }
+            }
+            _ if must_back_off => Self::Yielded { fault: yielded_for.clone(), backoff_since: Some(since) },
+            _ => Self::on_return(yielded_for, situation),
+        }
     }
 
     /// Decides in which role a relay takes its buckets back.
@@ -359,8 +365,8 @@ impl Role {
             return SERVING;
         }
 
-        // A relay on trial fails its readiness check as soon as it has a substitute. If a handler is down on all relays
-        // and then recovers, the first relay to succeed would thus make all others unready. So that case gets no trial.
+        // A handler that is down on all relays gets no trial. Otherwise the first relay on which it recovers would
+        // become the substitute of all others, which `Yielding::update_status` would then report as not ready.
         let is_handler_outage = yielded_for.handler.is_some();
         if is_handler_outage && situation.are_all_relays_refused(yielded_for) {
             return SERVING;
@@ -377,17 +383,20 @@ impl Role {
             return SERVING;
         }
 
-        if situation.has_delivered {
+        if situation.has_made_progress {
             return SERVING;
         }
 
-        // No event has tested the relay. Once `Serving`, it would report that it can deliver, and without another
-        // substitute, failing peers would yield to it. So its trial goes on. That is needless after a handler's outage,
-        // because `FailedHandler` then keeps it from making that report.
+        // A `Serving` relay reports that it can deliver, which makes failing peers yield to it. No event has tested
+        // this relay, so its trial ends only if that is harmless: the peers have another substitute, or `FailedHandler`
+        // withholds the report.
         let is_handler_outage = yielded_for.handler.is_some();
-        let must_extend = !situation.has_substitute && !is_handler_outage;
+        let may_end_untested = situation.has_substitute || is_handler_outage;
+        if may_end_untested && situation.now >= until {
+            return SERVING;
+        }
 
-        if situation.now < until || must_extend { Self::OnTrial { fault: yielded_for.clone(), until } } else { SERVING }
+        Self::OnTrial { fault: yielded_for.clone(), until }
     }
 }
 
@@ -431,12 +440,20 @@ enum Substitute {
     OtherRoutes,
 }
 
+/// The peers as a standby relay sees them. The active relays keep the buckets in any case, so they count as a peer that
+/// can deliver. That gives the relay a substitute, with which `any_serves` makes no difference. No peer counts as
+/// failing, publishing or having a paused topic.
+fn peers_of_standby() -> Peers {
+    let mut peers = Peers::default();
+    peers.any_works = true;
+    peers
+}
+
 fn find_substitute(own: &Health, peers: &Peers) -> Option<Substitute> {
     // A peer that is on trial still reports its earlier refusal, so it does not claim that it can deliver. It
     // nevertheless has a better chance than this relay, if this relay cannot even reach the destination.
     let is_unreachable = own.fault.as_ref().is_some_and(|fault| fault.kind == FaultKind::Unreachable);
-    let can_peer_deliver = peers.any_works;
-    if can_peer_deliver || (is_unreachable && peers.any_is_refused) {
+    if peers.any_works || (is_unreachable && peers.any_is_refused) {
         return Some(Substitute::Peer);
     }
 
