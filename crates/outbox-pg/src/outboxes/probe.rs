@@ -10,7 +10,6 @@
 //! Each step is one query for all its outboxes. If that query fails in step 2 or 3, it is repeated for each outbox.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::StoreError;
@@ -21,7 +20,7 @@ use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection, Row as _};
 use super::channel::Channel;
 use crate::SchemaName;
 use crate::db::error::{replica, store_error};
-use crate::db::schema::filled;
+use crate::db::schema::{filled, without_header};
 use crate::db::{session, sqlstate, statement};
 
 /// A longer time until an event is due is reported as this one. A later probe then reports what remains of it.
@@ -30,17 +29,17 @@ const MAX_DUE_IN: Duration = Duration::from_secs(3_600);
 /// Probes the outboxes, and returns their results in the order of `targets`. Fails only if the connection has failed.
 pub(super) async fn probe(connection: &mut PgConnection, targets: &[Target]) -> Result<Vec<ProbeResult>, StoreError> {
     let catalog = read_catalog(connection, targets).await?;
-    let mut results_by_index = BTreeMap::new();
+    let mut results_by_place = BTreeMap::new();
 
     let mut for_quick_probe = Vec::new();
     let mut for_full_probe = Vec::new();
-    for (index, (target, row)) in targets.iter().zip(catalog).enumerate() {
+    for (place, (target, row)) in targets.iter().zip(catalog).enumerate() {
         if let Err(problem) = row.check_readable(&target.schema) {
-            results_by_index.insert(index, Err(problem));
+            results_by_place.insert(place, Err(problem));
             continue;
         }
 
-        let outbox = Readable { index, schema: &target.schema, channel: row.channel() };
+        let outbox = Readable { place, schema: &target.schema, channel: row.channel() };
         match target.kind {
             ProbeKind::Quick => for_quick_probe.push(outbox),
             ProbeKind::Full => for_full_probe.push(outbox),
@@ -50,7 +49,7 @@ pub(super) async fn probe(connection: &mut PgConnection, targets: &[Target]) -> 
     let quick_rows = query_each(connection, include_str!("sql/probe_empty.sql"), &for_quick_probe).await?;
     for (outbox, row) in for_quick_probe.into_iter().zip(quick_rows) {
         if is_confirmed_empty(row) {
-            results_by_index.insert(outbox.index, Ok(Probe::of_empty_outbox(outbox.channel)));
+            results_by_place.insert(outbox.place, Ok(Probe::of_empty_outbox(outbox.channel)));
         } else {
             for_full_probe.push(outbox);
         }
@@ -58,10 +57,10 @@ pub(super) async fn probe(connection: &mut PgConnection, targets: &[Target]) -> 
 
     let full_rows = query_each(connection, include_str!("sql/probe.sql"), &for_full_probe).await?;
     for (outbox, row) in for_full_probe.into_iter().zip(full_rows) {
-        results_by_index.insert(outbox.index, interpret_full_probe(row, outbox.channel));
+        results_by_place.insert(outbox.place, interpret_full_probe(row, outbox.channel));
     }
 
-    Ok(results_by_index.into_values().collect())
+    Ok(results_by_place.into_values().collect())
 }
 
 /// An outbox to probe.
@@ -90,7 +89,7 @@ pub(super) struct Probe {
     pub(super) backlog: Backlog,
     /// A live relay owns at least part of the outbox.
     pub(super) has_owner: bool,
-    /// A live relay reports that it cannot deliver, and has not stepped back in favour of other relays.
+    /// An owner reports that it cannot deliver, and has not stepped back in favour of other relays.
     pub(super) has_failing_owner: bool,
     /// The time until the next retry or scheduled event that is not due yet.
     pub(super) due_in: Option<Duration>,
@@ -113,11 +112,12 @@ impl Probe {
 
     /// Decodes the row of `probe.sql`.
     fn decode(row: &PgRow, channel: Option<Channel>) -> sqlx::Result<Self> {
-        let relays: Vec<String> = row.try_get("states")?;
-        let relays: Vec<LeaseState> = relays.iter().map(|json| LeaseState::from_json(json)).collect();
-        let has_failing_owner = relays
+        // Each owner stores its state with its lease, as JSON.
+        let owners_json: Vec<String> = row.try_get("states")?;
+        let owners: Vec<LeaseState> = owners_json.iter().map(|json| LeaseState::from_json(json)).collect();
+        let has_failing_owner = owners
             .iter()
-            .filter_map(|relay| relay.report.as_ref())
+            .filter_map(|owner| owner.report.as_ref())
             .any(|report| report.fault.is_some() && !report.has_yielded);
 
         let backlog = Backlog {
@@ -127,7 +127,7 @@ impl Probe {
             retrying: count(row, "retrying")?,
             blocked: count(row, "blocked")?,
             dead_letters: count(row, "dead_letters")?,
-            rank: relays.iter().filter_map(|relay| relay.rank).min(),
+            rank: owners.iter().filter_map(|owner| owner.rank).min(),
         };
 
         Ok(Self {
@@ -187,10 +187,10 @@ pub struct Backlog {
     pub blocked: u64,
     /// Dead letters.
     pub dead_letters: u64,
-    /// The load of the process that serves this outbox, for moving outboxes to less loaded processes.
+    /// How many other busy outboxes share this outbox's process. *Busy* means having published repeatedly of late.
     ///
-    /// An outbox is *busy* if it has published repeatedly of late. The load is the number of other busy outboxes in
-    /// that process, or in the least loaded one if there are several. `None` unless this outbox is busy.
+    /// It is used to move outboxes to processes with fewer. If several processes serve this outbox, it is the lowest of
+    /// their numbers. `None` unless this outbox is busy itself.
     #[doc(hidden)]
     pub rank: Option<u32>,
 }
@@ -204,8 +204,8 @@ impl Backlog {
 
 /// An outbox that exists, and that this role can read.
 struct Readable<'a> {
-    /// Its place among the targets.
-    index: usize,
+    /// Its index among the targets.
+    place: usize,
     schema: &'a SchemaName,
     channel: Option<Channel>,
 }
@@ -214,7 +214,7 @@ struct Readable<'a> {
 async fn read_catalog(connection: &mut PgConnection, targets: &[Target]) -> Result<Vec<CatalogRow>, StoreError> {
     let names: Vec<&str> = targets.iter().map(|target| target.schema.as_str()).collect();
     let lookup = statement::query(include_str!("sql/probe_catalog.sql")).bind(names);
-    let rows: Vec<CatalogRow> = session::fetch_all(connection, lookup).await.map_err(failed)?;
+    let rows: Vec<CatalogRow> = session::fetch_all(connection, lookup).await.map_err(to_store_error)?;
 
     if rows.iter().any(|row| row.is_replica) {
         return Err(replica());
@@ -290,7 +290,7 @@ fn interpret_full_probe(result: sqlx::Result<PgRow>, channel: Option<Channel>) -
         Err(error) if sqlstate::LOCK_TIMEOUT.matches(&error) => {
             Err("another session holds an exclusive lock on one of the outbox's tables".to_owned())
         }
-        Err(error) => Err(failed(error).to_string()),
+        Err(error) => Err(to_store_error(error).to_string()),
     }
 }
 
@@ -303,14 +303,13 @@ async fn query_each(
     template: &str,
     outboxes: &[Readable<'_>],
 ) -> Result<Vec<sqlx::Result<PgRow>>, StoreError> {
-    let statements: Vec<String> = outboxes.iter().map(|outbox| statement_with_index(template, outbox)).collect();
+    let statements: Vec<String> = outboxes.iter().map(|outbox| statement_with_place(template, outbox)).collect();
 
-    if statements.len() > 1
-        && let QueryOutcome::Rows(rows) = send(connection, &statements.join(" UNION ALL ")).await?
-    {
-        let mut rows: BTreeMap<usize, PgRow> =
-            rows.into_iter().filter_map(|row| Some((index_of(&row)?, row))).collect();
-        return Ok(outboxes.iter().map(|outbox| rows.remove(&outbox.index).ok_or(sqlx::Error::RowNotFound)).collect());
+    if statements.len() > 1 {
+        match send(connection, &statements.join(" UNION ALL ")).await? {
+            QueryOutcome::Rows(rows) => return Ok(in_order_of(outboxes, rows)),
+            QueryOutcome::Failed(_) => {} // the queries below show which outbox has caused it
+        }
     }
 
     let mut results = Vec::new();
@@ -323,24 +322,26 @@ async fn query_each(
     Ok(results)
 }
 
-/// Returns the statement for one outbox, with an additional column `place` that holds the outbox's index.
-fn statement_with_index(template: &str, outbox: &Readable<'_>) -> String {
+/// Returns each outbox's row of a combined query.
+fn in_order_of(outboxes: &[Readable<'_>], rows: Vec<PgRow>) -> Vec<sqlx::Result<PgRow>> {
+    let mut rows_by_place: BTreeMap<usize, PgRow> =
+        rows.into_iter().filter_map(|row| place_of(&row).map(|place| (place, row))).collect();
+    outboxes.iter().map(|outbox| rows_by_place.remove(&outbox.place).ok_or(sqlx::Error::RowNotFound)).collect()
+}
+
+/// Returns the statement for one outbox, with an additional column `place` that identifies the outbox.
+fn statement_with_place(template: &str, outbox: &Readable<'_>) -> String {
     let inner = outbox.schema.sql(template);
     let outer = without_header(include_str!("sql/probe_each.sql"));
-    let index = outbox.index.to_string();
+    let place = outbox.place.to_string();
 
-    filled(&outer, &[("{place}", index.as_str()), ("{statement}", inner.as_ref())])
+    filled(outer, &[("{place}", place.as_str()), ("{statement}", inner.as_ref())])
 }
 
-/// Reads the column that [`statement_with_index`] adds. Every row of such a statement has a valid one.
-fn index_of(row: &PgRow) -> Option<usize> {
-    let index: i32 = row.try_get("place").ok()?;
-    usize::try_from(index).ok()
-}
-
-/// Removes the header comment from an SQL file that names no schema. `SchemaName::sql` does that for any file.
-fn without_header(file: &str) -> Arc<str> {
-    SchemaName::default().sql(file)
+/// Reads the column that [`statement_with_place`] adds. Every row of such a statement has a valid one.
+fn place_of(row: &PgRow) -> Option<usize> {
+    let place: i32 = row.try_get("place").ok()?;
+    usize::try_from(place).ok()
 }
 
 /// Runs a query in a transaction of its own. Fails only if the connection has failed.
@@ -355,7 +356,7 @@ async fn send(connection: &mut PgConnection, query: &str) -> Result<QueryOutcome
     // If the rollback works, only the query has failed.
     match connection.execute(sqlx::raw_sql("ROLLBACK")).await {
         Ok(_) => Ok(QueryOutcome::Failed(error)),
-        Err(_) => Err(failed(error)),
+        Err(_) => Err(to_store_error(error)),
     }
 }
 
@@ -376,6 +377,6 @@ fn duration(row: &PgRow, column: &str) -> sqlx::Result<Option<Duration>> {
     Ok(millis.map(|millis| Duration::from_millis(millis.max(0).unsigned_abs())))
 }
 
-fn failed(error: sqlx::Error) -> StoreError {
+fn to_store_error(error: sqlx::Error) -> StoreError {
     store_error("reading the outbox", error)
 }

@@ -60,9 +60,14 @@ impl Bell {
         Box::new(DueWakeup(Arc::clone(&self.due)))
     }
 
-    /// Makes every route read. `notifies` is whether further commits will notify, so that the routes need not poll.
-    pub(super) fn request_read(&self, notifies: bool) {
-        self.notifies.send_replace(notifies);
+    /// Makes every route read, and then wait for the next request. Use it while commits notify.
+    pub(super) fn read_then_wait(&self) {
+        self.notifies.send_replace(true);
+    }
+
+    /// Makes every route read, and poll from then on.
+    pub(super) fn read_then_poll(&self) {
+        self.notifies.send_replace(false);
     }
 
     /// Makes the relay look for scheduled events that are due.

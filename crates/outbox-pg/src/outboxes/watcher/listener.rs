@@ -193,7 +193,7 @@ impl Listener {
             let Some(channel) = Channel::parse(notification.channel()) else { continue };
 
             if notification.payload() == RELEASE_PAYLOAD {
-                return Ok((channel, Notification::Release));
+                return Ok((channel, Notification::Handoff));
             }
 
             // A notification that does not name its transaction never counts as a repeat.

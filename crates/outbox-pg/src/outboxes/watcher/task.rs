@@ -146,7 +146,7 @@ impl Task {
 
         match notification {
             Notification::Commit => self.limit_notification_rate(channel, now).await,
-            Notification::Release => Ok(()),
+            Notification::Handoff => Ok(()),
         }
     }
 

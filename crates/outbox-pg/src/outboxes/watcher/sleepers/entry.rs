@@ -1,7 +1,10 @@
 //! What `Scheduler` knows about one watched outbox. No I/O.
 //!
-//! A process finds an outbox's work with a *probe*, a periodic query. While any process that runs relays holds the
-//! outbox's *doorbell lock*, each commit sends a notification too.
+//! While any process that runs relays holds the outbox's *doorbell lock*, each commit sends a notification. A process
+//! also looks for work with a *probe*, a periodic query, whose next run can be marked in two ways:
+//!
+//! - A *full* probe counts the events and looks for a running relay. Any other only confirms that the outbox is empty.
+//! - A *catch-up* probe looks for a commit for which no further notification will come, so it is urgent.
 //!
 //! The outbox is *awake* if its relay runs in this process, *elsewhere* if it runs in another, and otherwise *asleep*.
 
@@ -23,8 +26,8 @@ pub(super) const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10),
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) state: State,
-    /// Makes the outbox's relay read. It is set while that relay runs in this process.
-    relay_bell: Option<Bell>,
+    /// The handle through which to make the outbox's relay read, while that runs in this process.
+    relay: Option<Bell>,
     /// The channel that its commits notify, once a probe has found it.
     pub(super) channel: Option<Channel>,
     pub(super) lock: Lock,
@@ -37,7 +40,7 @@ impl Entry {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             state: State::new(),
-            relay_bell: None,
+            relay: None,
             channel: None,
             lock: Lock { holder: Holder::None, not_before: now, blocked_attempts: 0 },
             next_probe: NextProbe::first(now),
@@ -61,6 +64,10 @@ impl Entry {
     /// Whether no process is known to hold its lock.
     pub(super) fn is_lock_free(&self) -> bool {
         self.lock.holder == Holder::None
+    }
+
+    pub(super) fn is_lock_suspended(&self, now: Instant) -> bool {
+        now < self.lock.not_before
     }
 
     /// Whether its commits send notifications. They reach all listening processes, whichever of them holds the lock.
@@ -87,52 +94,59 @@ impl Entry {
         Priority::High
     }
 
-    pub(super) fn record_relay_started(&mut self, relay_bell: Bell) {
+    pub(super) fn record_relay_started(&mut self, relay: Bell) {
         self.state.mark_awake();
-        self.relay_bell = Some(relay_bell);
+        self.relay = Some(relay);
         self.request_read();
     }
 
     pub(super) fn record_relay_stopped(&mut self, end: RelayEnd, probe_at: Instant) {
         self.state.record_relay_stopped(end, probe_at);
-        self.relay_bell = None;
-        self.next_probe.reschedule_as_full(probe_at);
+        self.relay = None;
+        self.next_probe.set_time(probe_at);
+        self.next_probe.mark_full();
     }
 
-    /// Makes the outbox's relay read, if it has one here, and tells it whether commits notify.
+    /// Makes the outbox's relay read, if it has one here.
     fn request_read(&self) {
-        if let Some(bell) = &self.relay_bell {
-            bell.request_read(self.commits_notify());
+        match &self.relay {
+            Some(relay) if self.commits_notify() => relay.read_then_wait(),
+            Some(relay) => relay.read_then_poll(),
+            None => {}
         }
     }
 
     /// Passes on work that a probe has found, if the outbox has a relay here. The probe does not say whether that is a
     /// scheduled event or a commit that did not notify, so the relay must look for both.
     pub(super) fn tell_relay_of_work(&self) {
-        if let Some(bell) = &self.relay_bell {
-            bell.request_scheduled_check();
-            self.request_read();
+        if let Some(relay) = &self.relay {
+            relay.request_scheduled_check();
         }
+        self.request_read();
     }
 
-    /// Records who holds the lock after this process has tried to take it.
-    pub(super) fn record_lock_attempt(&mut self, holder: Holder, now: Instant) {
-        if holder == Holder::None {
-            // The attempt has failed because a producer's open transaction has the lock in shared mode.
-            self.lock.blocked_attempts = self.lock.blocked_attempts.saturating_add(1);
-            self.next_probe.bring_forward(now + BUSY_BACKOFF.delay(self.lock.blocked_attempts));
-        } else {
-            self.lock.blocked_attempts = 0;
-            // A commit before the lock was taken did not notify, so one more probe must follow.
-            if holder != self.lock.holder {
-                self.next_probe.reschedule_as_catch_up(now);
-            }
+    /// Records a lock attempt that a producer's open transaction has blocked. The next one follows the next probe.
+    pub(super) fn record_lock_blocked(&mut self, now: Instant) {
+        self.lock.blocked_attempts = self.lock.blocked_attempts.saturating_add(1);
+        self.next_probe.no_later_than(now + BUSY_BACKOFF.delay(self.lock.blocked_attempts));
+        self.record_holder_and_tell_relay(Holder::None);
+    }
+
+    /// Records a lock attempt after which this process or another holds the lock.
+    pub(super) fn record_lock_held(&mut self, holder: Holder, now: Instant) {
+        self.lock.blocked_attempts = 0;
+
+        // A commit before the lock was taken did not notify, so one more probe must follow.
+        if holder != self.lock.holder {
+            self.next_probe.set_time(now);
+            self.next_probe.mark_catch_up();
         }
         self.record_holder_and_tell_relay(holder);
     }
 
-    /// Handles a commit notification. If it is left to another process to wake the outbox, a probe follows by
-    /// `probe_at`.
+    /// Handles a commit notification. If this returns `Woken`, the caller must have a relay started.
+    ///
+    /// Only the lock's holder does that at once. Any other process probes by `probe_at`, in case the holder has not.
     pub(super) fn record_commit(&mut self, probe_at: Instant) -> Effect {
         match self.state {
             State::Awake { .. } => {
@@ -143,66 +157,76 @@ impl Entry {
             State::Elsewhere { .. } => Effect::NotWoken,
             State::Asleep { .. } if self.is_locked_here() => {
                 self.state.mark_awake();
-                self.next_probe.require_full();
+                self.next_probe.mark_full(); // the outbox can no longer be assumed to be empty
                 Effect::Woken
             }
-            // The process that holds the lock should wake the outbox, and the probe shows whether it has.
             State::Asleep { .. } => {
-                // A probe ignores *stuck* work, which an earlier relay could not publish. The commit has added to it.
+                // Probes ignore a backlog that an earlier relay was stuck on. The new event may be publishable, so the
+                // next one must not.
                 self.state.forget_stuck_work();
-                self.next_probe.require_full_catch_up(probe_at);
+                self.require_full_catch_up_by(probe_at);
                 Effect::NotWoken
             }
         }
     }
 
-    /// Handles a notification that a process has released the lock, or is shutting down.
-    pub(super) fn record_release(&mut self, probe_at: Instant) {
+    /// Handles another process's notification that it has let go of the lock, or is shutting down.
+    pub(super) fn record_handoff(&mut self, probe_at: Instant) {
         if self.lock.holder == Holder::OtherProcess {
             // The holder has let go of the lock, so commits no longer notify.
             self.record_holder_and_tell_relay(Holder::None);
-            self.next_probe.require_full_catch_up(probe_at);
+            self.require_full_catch_up_by(probe_at);
         } else if self.state.is_elsewhere() {
             // A process that shuts down notifies all its channels, even without their locks. The outbox's relay may
             // have run in that process.
-            self.next_probe.require_full_catch_up(probe_at);
+            self.require_full_catch_up_by(probe_at);
         }
     }
 
-    /// Schedules the probe that follows a failed one. It is a *full* probe: it does not assume that the outbox is still
-    /// empty.
+    fn require_full_catch_up_by(&mut self, at: Instant) {
+        self.next_probe.no_later_than(at);
+        self.next_probe.mark_full();
+        self.next_probe.mark_catch_up();
+    }
+
+    /// Schedules the probe that follows a failed one, after which the outbox cannot be assumed to be empty.
     pub(super) fn retry_probe_at(&mut self, at: Instant) {
-        self.next_probe.reschedule_as_full(at);
+        self.next_probe.set_time(at);
+        self.next_probe.mark_full();
     }
 
     /// Stops assuming that any process holds the lock. Commits may then not notify, so a probe is due at once.
-    pub(super) fn forget_lock_and_probe(&mut self, now: Instant) {
+    pub(super) fn forget_lock_then_probe_now(&mut self, now: Instant) {
         self.record_holder_and_tell_relay(Holder::None);
-        self.next_probe.reschedule(now);
+        self.next_probe.set_time(now);
     }
 
     /// Makes this process neither hold nor try the lock before `until`.
+    ///
+    /// Here and below, `releases` collects the locks and channels that the database session must then let go of.
     pub(super) fn suspend_lock(&mut self, until: Instant, releases: &mut Releases) {
         self.lock.not_before = until;
 
         if self.is_locked_here() {
             self.give_up_lock(releases);
             // A lock is tried only after a probe, so one must run when the suspension ends.
-            self.next_probe.bring_forward(until);
+            self.next_probe.no_later_than(until);
         }
     }
 
-    /// Stores the channel that a probe has found, and gives up the previous one if that was another.
+    /// Records a successful probe, which has found this `channel`. Gives up the previous channel if that was another.
     ///
     /// The channel is unknown at first. It changes if the table is replaced, or its trigger is added or removed.
-    pub(super) fn replace_channel(&mut self, channel: Option<Channel>, releases: &mut Releases) {
+    pub(super) fn record_probe_success(&mut self, channel: Option<Channel>, releases: &mut Releases) {
+        self.probe_failures = 0;
+
         if self.channel != channel {
             self.give_up_channel(releases);
             self.channel = channel;
         }
     }
 
-    /// Gives up the lock, and forgets the channel. Adds to `releases` what the database session must let go of.
+    /// Gives up the lock, and forgets the channel.
     pub(super) fn give_up_channel(&mut self, releases: &mut Releases) {
         self.give_up_lock(releases);
         if let Some(channel) = self.channel.take() {

@@ -1,7 +1,7 @@
 //! Decides when to look for work in each outbox of a database, and when to start a relay for it. No I/O.
 //!
-//! One process serves many outboxes, and runs a relay only for those that have work. To *wake* an outbox is to report
-//! it as [`Notice::Ready`], after which the process starts a relay for it.
+//! One process serves many outboxes, and runs a relay only for those that have work. The others are the *sleepers*. To
+//! *wake* one is to report it as [`Notice::Ready`], after which the process starts a relay for it.
 //!
 //! There are two ways to find work:
 //!
@@ -10,8 +10,8 @@
 //! - While some process holds an outbox's *doorbell lock*, each commit notifies the outbox's channel. A process holds
 //!   its locks, and receives the notifications, on one *listening session*.
 //!
-//! This file passes each input to the outbox's `Entry`, and collects the outputs. `schedule` decides when each outbox
-//! is probed next, and `batch` which of them are probed together.
+//! The [`Scheduler`] passes each input to the outbox's `Entry`, and collects the outputs. The module `schedule` decides
+//! when each outbox is probed next, and `batch` which of them are probed together.
 
 mod batch;
 mod entry;
@@ -58,7 +58,9 @@ pub(super) struct Scheduler {
     is_takeover_allowed: bool,
     session: Session,
 
+    /// Output: what to report to the process.
     notices: Vec<(SchemaName, Notice)>,
+    /// Output: the locks and channels that the listening session must release.
     releases: Releases,
 }
 
@@ -90,25 +92,27 @@ impl Scheduler {
         }
     }
 
-    /// Returns what to report to the process.
     pub(super) fn take_notices(&mut self) -> impl Iterator<Item = (SchemaName, Notice)> {
         self.notices.drain(..)
     }
 
-    /// Returns the locks and channels that the listening session must release.
     pub(super) fn take_releases(&mut self) -> Releases {
         let mut releases = std::mem::take(&mut self.releases);
 
-        // After a schema has been renamed, its channel may already belong to the outbox with the new name.
-        releases.to_unlisten.retain(|&channel| !self.entries.values().any(|entry| entry.has_channel(channel)));
+        // Keep listening to a channel that another outbox has taken over, as happens when a schema is renamed.
+        releases.to_unlisten.retain(|&channel| !self.is_channel_in_use(channel));
         releases
     }
 
+    fn is_channel_in_use(&self, channel: Channel) -> bool {
+        self.entries.values().any(|entry| entry.has_channel(channel))
+    }
+
     /// Records that the process has started a relay for an outbox, which it can also do without being asked.
-    /// `relay_bell` is the handle that makes that relay read.
-    pub(super) fn on_relay_started(&mut self, schema: &SchemaName, relay_bell: Bell) {
+    /// `relay` is the handle that makes that relay read.
+    pub(super) fn on_relay_started(&mut self, schema: &SchemaName, relay: Bell) {
         if let Some(entry) = self.entries.get_mut(schema) {
-            entry.record_relay_started(relay_bell);
+            entry.record_relay_started(relay);
         }
     }
 
@@ -119,39 +123,42 @@ impl Scheduler {
         }
     }
 
-    /// Records that a new listening session may hold `max_locks`.
+    /// Records a new listening session, which may hold up to `max_locks` locks. It has none yet, and has missed any
+    /// earlier notifications.
     pub(super) fn on_session_opened(&mut self, max_locks: usize, now: Instant) {
         self.session = Session::Open { max_locks };
-        self.forget_locks_and_probe_all(now);
+        self.forget_locks_then_probe_all(now);
     }
 
     /// Records that the listening session has closed, which has released its locks.
     pub(super) fn on_session_closed(&mut self, now: Instant) {
         self.session = Session::Closed;
-        self.forget_locks_and_probe_all(now);
+        self.forget_locks_then_probe_all(now);
     }
 
-    /// With no lock known to be held, no commit can be assumed to notify, so only probes find work.
-    fn forget_locks_and_probe_all(&mut self, now: Instant) {
+    /// Starts over after a change of session. No commit can be assumed to notify, so only probes find work.
+    fn forget_locks_then_probe_all(&mut self, now: Instant) {
+        // The old session's locks have ended with it. `to_unlisten` can stay: a needless `UNLISTEN` is harmless.
         self.releases.to_unlock.clear();
 
         for entry in self.entries.values_mut() {
-            entry.forget_lock_and_probe(now);
+            entry.forget_lock_then_probe_now(now);
         }
     }
 
     pub(super) fn on_notification(&mut self, channel: Channel, notification: Notification, now: Instant) {
         let found = self.entries.iter_mut().find(|(_, entry)| entry.has_channel(channel));
         let Some((schema, entry)) = found else { return };
-        let after_head_start = now + HEAD_START;
+        let probe_at = now + HEAD_START;
 
         match notification {
             Notification::Commit => {
-                if entry.record_commit(after_head_start) == Effect::Woken {
+                let effect = entry.record_commit(probe_at);
+                if effect == Effect::Woken {
                     self.notices.push((schema.clone(), Notice::Ready));
                 }
             }
-            Notification::Release => entry.record_release(after_head_start),
+            Notification::Handoff => entry.record_handoff(probe_at),
         }
     }
 
@@ -199,7 +206,7 @@ impl Scheduler {
     /// it, because that process may have died.
     fn lock_to_try(&self, schema: &SchemaName, now: Instant) -> Option<Channel> {
         let entry = self.entries.get(schema)?;
-        let is_worth_trying = self.mode == Mode::Wake && entry.lock.not_before <= now && !entry.is_locked_here();
+        let is_worth_trying = self.mode == Mode::Wake && !entry.is_lock_suspended(now) && !entry.is_locked_here();
         if is_worth_trying { entry.channel } else { None }
     }
 
@@ -209,17 +216,19 @@ impl Scheduler {
         let outbox_count = self.entries.len();
         let Some(entry) = self.entries.get_mut(schema) else { return };
 
-        entry.probe_failures = 0;
-        entry.replace_channel(probe.channel, &mut self.releases);
+        entry.record_probe_success(probe.channel, &mut self.releases);
         if let Some(seen) = Notice::seen(probe) {
             self.notices.push((schema.clone(), seen));
         }
 
-        if entry.state.apply_probe(&probe.work, duty, now) == Effect::Woken {
+        // If the outbox has new work and no relay, have one started.
+        let effect = entry.state.apply_probe(&probe.work, duty, now);
+        if effect == Effect::Woken {
             self.notices.push((schema.clone(), Notice::Ready));
         }
 
-        // This also applies to an outbox that is left to its owner, because that may be the relay in this process.
+        // If a relay already runs here, make it read. `duty` cannot decide that: it is `LeaveToOwner` even if the owner
+        // is that very relay.
         if self.mode == Mode::Wake && probe.work.needs_relay() {
             entry.tell_relay_of_work();
         }
@@ -235,7 +244,7 @@ impl Scheduler {
         }
 
         match self.mode {
-            Mode::Wake => Duty::Serve,
+            Mode::Wake => Duty::Wake,
             Mode::Observe => Duty::Observe,
         }
     }
@@ -244,7 +253,7 @@ impl Scheduler {
         let outbox_count = self.entries.len();
         let Some(entry) = self.entries.get_mut(&schema) else { return };
 
-        // If the schema has been renamed, its channel now belongs to the outbox with the new name.
+        // Any failure may mean that the schema has been renamed. Its channel then belongs to the new name's outbox.
         entry.give_up_channel(&mut self.releases);
 
         entry.probe_failures = entry.probe_failures.saturating_add(1);
@@ -257,20 +266,25 @@ impl Scheduler {
         }
     }
 
-    /// Handles the results of lock attempts: each channel, and which process holds its lock now.
+    /// Handles the results of lock attempts: each channel, and which process holds its lock now. If none does, a
+    /// producer has blocked the attempt.
     pub(super) fn on_lock_attempts(&mut self, results: &[(Channel, Holder)], now: Instant) {
         for entry in self.entries.values_mut() {
             let Some(&(_, holder)) = results.iter().find(|(channel, _)| entry.has_channel(*channel)) else {
                 continue;
             };
-            entry.record_lock_attempt(holder, now);
+
+            match holder {
+                Holder::None => entry.record_lock_blocked(now),
+                Holder::ThisProcess | Holder::OtherProcess => entry.record_lock_held(holder, now),
+            }
         }
     }
 
     /// Reports every outbox as failed, because the database cannot be reached, and postpones their probes.
     pub(super) fn on_database_unreachable(&mut self, problem: &str, retry_at: Instant) {
         for (schema, entry) in &mut self.entries {
-            entry.next_probe.reschedule(retry_at);
+            entry.next_probe.set_time(retry_at);
             self.notices.push((schema.clone(), Notice::Failed(problem.to_owned())));
         }
     }
@@ -279,6 +293,7 @@ impl Scheduler {
 /// What the scheduler does about the outboxes that have work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Mode {
+    /// It wakes them.
     Wake,
     /// It only reports their counts, and takes no locks.
     Observe,
@@ -300,13 +315,13 @@ impl Session {
     }
 }
 
-/// Why an outbox's channel was notified.
+/// An input from the database: why an outbox's channel was notified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Notification {
     /// A producer has committed events.
     Commit,
-    /// A process has released the doorbell lock, or is shutting down.
-    Release,
+    /// Another process has let go of the doorbell lock, or is shutting down.
+    Handoff,
 }
 
 /// What a [`Watcher`](super::Watcher) has learned about an outbox.

@@ -40,33 +40,20 @@ impl NextProbe {
     }
 
     /// Moves the probe to `at`, whether that is earlier or later.
-    pub(super) const fn reschedule(&mut self, at: Instant) {
+    pub(super) const fn set_time(&mut self, at: Instant) {
         self.at = at;
-    }
-
-    pub(super) const fn reschedule_as_full(&mut self, at: Instant) {
-        self.at = at;
-        self.kind = ProbeKind::Full;
-    }
-
-    pub(super) const fn reschedule_as_catch_up(&mut self, at: Instant) {
-        self.at = at;
-        self.is_catch_up = true;
     }
 
     /// Moves the probe to `at`, unless it is due even earlier.
-    pub(super) fn bring_forward(&mut self, at: Instant) {
+    pub(super) fn no_later_than(&mut self, at: Instant) {
         self.at = self.at.min(at);
     }
 
-    pub(super) const fn require_full(&mut self) {
+    pub(super) const fn mark_full(&mut self) {
         self.kind = ProbeKind::Full;
     }
 
-    /// Makes it a full probe and a catch-up, at `at` or earlier.
-    pub(super) fn require_full_catch_up(&mut self, at: Instant) {
-        self.kind = ProbeKind::Full;
+    pub(super) const fn mark_catch_up(&mut self) {
         self.is_catch_up = true;
-        self.bring_forward(at);
     }
 }

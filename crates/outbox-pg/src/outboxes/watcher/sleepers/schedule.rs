@@ -60,12 +60,12 @@ impl Schedule {
 
         // The outbox has a retry or a scheduled event that is not due yet.
         if let Some(due_in) = probe.due_in {
-            next.bring_forward(now + due_in);
+            next.no_later_than(now + due_in);
         }
 
         // A lock is tried only after a probe. If it may not be tried yet, a probe must run as soon as it may.
-        if entry.lock.not_before > now {
-            next.bring_forward(entry.lock.not_before);
+        if entry.is_lock_suspended(now) {
+            next.no_later_than(entry.lock.not_before);
         }
         next
     }

@@ -54,8 +54,8 @@ impl State {
 
         *self = match duty {
             Duty::LeaveToOwner => Self::Elsewhere { stuck },
-            Duty::Serve if has_new_work => Self::Awake { woken_for: work.fingerprint().cloned() },
-            Duty::Serve | Duty::Observe => Self::Asleep { stuck },
+            Duty::Wake if has_new_work => Self::Awake { woken_for: work.fingerprint().cloned() },
+            Duty::Wake | Duty::Observe => Self::Asleep { stuck },
         };
         if self.is_awake() { Effect::Woken } else { Effect::NotWoken }
     }
@@ -103,7 +103,7 @@ pub(super) enum Effect {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Duty {
     /// Wake it if it has new work.
-    Serve,
+    Wake,
     /// Nothing, because it has an owner.
     LeaveToOwner,
     /// Nothing, because this process runs no relays.

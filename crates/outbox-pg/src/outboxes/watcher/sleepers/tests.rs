@@ -85,7 +85,7 @@ fn other_process_wakes_an_outbox_only_if_the_lock_holder_has_not_or_hands_it_ove
     assert_eq!(case.probe(Some("a"), true), (HEAD_START, vec![CHANNEL], false));
     case.scheduler.on_notification(CHANNEL, Notification::Commit, case.now);
     assert!(case.probe(Some("a"), true).0 > INTERVAL, "the owner's commits cause no probes");
-    case.scheduler.on_notification(CHANNEL, Notification::Release, case.now);
+    case.scheduler.on_notification(CHANNEL, Notification::Handoff, case.now);
     assert_eq!(case.probe(Some("a"), false), (HEAD_START, vec![CHANNEL], true));
 }
 
