@@ -40,11 +40,10 @@ pub(super) struct HostSelector {
     source: PoolSource,
     /// The host for new transactions. It stays locked while one is selected, so that the handlers share the result.
     current: Mutex<Option<Arc<HandlerHost>>>,
-    /// Paces the address checks.
+    /// Says when an address check is due, and makes it.
     address_check: Arc<CheckTimer>,
-    created: Instant,
-    /// When the host's pool last had no idle connection, in seconds since `created`.
-    last_busy: AtomicU64,
+    /// When the host's pool last had no idle connection.
+    last_busy: AtomicInstant,
 }
 
 impl HostSelector {
@@ -53,8 +52,7 @@ impl HostSelector {
             source,
             current: Mutex::default(),
             address_check: Arc::new(CheckTimer::new()),
-            created: Instant::now(),
-            last_busy: AtomicU64::new(0),
+            last_busy: AtomicInstant::now(),
         }
     }
 
@@ -64,7 +62,7 @@ impl HostSelector {
         connector: &Arc<Connector>,
         statement_timeout: Duration,
     ) -> Result<Begun, StoreError> {
-        // A timeout drops the attempts without a result, so they note here which host to mark as failed.
+        // `begin_with_retry` records its current host here, so that it can be marked as failed even after a timeout.
         let mut last_tried = None;
 
         // The futures that connect are large, so this file boxes them.
@@ -91,15 +89,18 @@ impl HostSelector {
     ) -> Result<Begun, StoreError> {
         let first = self.get_or_open_host(connector).await?;
         *last_tried = Some(Arc::clone(&first));
-        if let Ok(Ok(tx)) = first.unless_replaced(first.begin(statement_timeout)).await {
-            self.close_surplus(&first.pool);
-            return Ok((tx, first));
+        match first.unless_replaced(first.begin(statement_timeout)).await {
+            Ok(Ok(tx)) => {
+                self.close_surplus(&first.pool);
+                return Ok((tx, first));
+            }
+            // `BEGIN` has failed (the inner error), or another server has become the primary (the outer one). Only the
+            // second attempt's error is returned.
+            Ok(Err(_)) | Err(_) => first.report_outage(),
         }
 
-        first.report_outage();
-
-        // This host has only just been selected, so it has no surplus connections. This last attempt does not watch
-        // for another failover, and only the caller's timeout ends it.
+        // Unlike the first attempt, the second does not watch for a failover, and only the caller's timeout ends it. A
+        // newly selected host also has no surplus connections to close.
         let second = self.get_or_open_host(connector).await?;
         *last_tried = Some(Arc::clone(&second));
         let tx = second.begin(statement_timeout).await.map_err(begin_failed)?;
@@ -115,13 +116,12 @@ impl HostSelector {
             return;
         }
 
-        let now = self.created.elapsed().as_secs();
         if pool.num_idle() == 0 {
-            self.last_busy.store(now, Relaxed);
+            self.last_busy.set_to_now();
             return;
         }
 
-        let has_surplus = now >= self.last_busy.load(Relaxed) + IDLE_TIMEOUT.as_secs();
+        let has_surplus = self.last_busy.elapsed() >= IDLE_TIMEOUT;
         if has_surplus && let Some(mut spare) = pool.try_acquire() {
             spare.close_on_drop();
         }
@@ -162,9 +162,10 @@ impl HostSelector {
 
         let connector = Arc::clone(connector);
         let host = Arc::clone(host);
-        let check = Arc::clone(&self.address_check);
+        let address_check = Arc::clone(&self.address_check);
         tokio::spawn(async move {
-            let new_server = check.successor(&connector, host.server).await;
+            // This may open a connection. It returns the server that has replaced `host.server`, if any.
+            let new_server = address_check.successor(&connector, host.server).await;
             if new_server.is_some() {
                 host.report_outage();
             }
@@ -191,6 +192,27 @@ impl HostSelector {
 
         let host = HandlerHost::open(pool).await?;
         Ok(host.with_failover_watch(connector))
+    }
+}
+
+/// A point in time that tasks can update without a lock. It is precise to a second.
+#[derive(Debug)]
+struct AtomicInstant {
+    origin: Instant,
+    seconds_since_origin: AtomicU64,
+}
+
+impl AtomicInstant {
+    fn now() -> Self {
+        Self { origin: Instant::now(), seconds_since_origin: AtomicU64::new(0) }
+    }
+
+    fn set_to_now(&self) {
+        self.seconds_since_origin.store(self.origin.elapsed().as_secs(), Relaxed);
+    }
+
+    fn elapsed(&self) -> Duration {
+        self.origin.elapsed().saturating_sub(Duration::from_secs(self.seconds_since_origin.load(Relaxed)))
     }
 }
 

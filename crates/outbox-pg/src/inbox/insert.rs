@@ -5,20 +5,16 @@
 //! rejected row is replaced by a placeholder, which becomes a dead letter instead of reaching a handler.
 //!
 //! The statement can also advance the consumer's *positions*, which say how far it has stored each partition at the
-//! broker. A batch has one *span* per partition: the range that it covers.
+//! broker. A batch has one *span* per partition: the range that it covers. The batch's [`Intent`] carries them.
 //!
 //! Suppose that a position is 100. The span 100..120 *continues* it, and so does the redelivered span 90..120. The span
 //! 110..120 does not, because ten messages would be missing, and neither does one from a recreated stream or topic. If
 //! any span does not continue its position, the statement stores nothing.
 //!
-//! # Locking
+//! # Timeouts
 //!
-//! The statement takes the queue's lock itself, and sets `lock_timeout` for that. By then it has already waited for its
-//! tables, with no timeout. It is therefore run in one of two ways:
-//!
-//! - Normally it is unnamed and follows `begin_locked`, which takes the lock and sets the timeout beforehand.
-//! - On a *direct* connection, one without a pooler, it can be a named prepared statement. It then runs without
-//!   `begin_locked`, to save round trips.
+//! The statement sets `lock_timeout` before it waits for the queue's lock. But the server locks a statement's tables
+//! before running any of it, so that wait has no timeout. A [`Mode`] says whether to prevent this or to accept it.
 
 use std::slice;
 use std::sync::Arc;
@@ -26,20 +22,14 @@ use std::sync::Arc;
 use outbox_core::{Delivery, Span};
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
-use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, Postgres, Row as _};
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction, Postgres, Row as _};
 
 use super::access::begin_locked;
 use super::advance::Advance;
-use super::row::{Row, bind_columns};
+use super::row::{COLUMN_PARAMETERS, Row, bind_columns};
 use crate::SchemaName;
 use crate::db::schema::filled;
 use crate::db::{session, sqlstate, statement};
-
-/// The number of parameters that identify the queue's lock. Every form of the statement starts with them.
-const LOCK_PARAMETERS: usize = 1;
-
-/// The number of parameters that `bind_rows` adds: nine arrays of columns, the redrive flag and the consumer.
-const ROW_PARAMETERS: usize = 11;
 
 /// Inserts rows into one local queue.
 pub(super) struct Inserter<'q> {
@@ -47,8 +37,7 @@ pub(super) struct Inserter<'q> {
     pub(super) schema: &'q SchemaName,
     /// The name under which the inbox records the event IDs.
     pub(super) consumer: &'q str,
-    /// Whether connections bypass any transaction pooler, so that named prepared statements are safe.
-    pub(super) is_direct: bool,
+    pub(super) mode: Mode,
     pub(super) sql: &'q InsertSql,
 }
 
@@ -82,12 +71,12 @@ impl Inserter<'_> {
         // The other rows get empty spans with the same starts, which are checked in the same way but advance nothing.
         let empty_spans: Vec<Span> =
             intent.spans().iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect();
-        let intent_before_last = intent.with_spans(&empty_spans);
+        let without_advancing = intent.with_spans(&empty_spans);
 
         let mut total = 0;
         for (index, row) in rows.iter().enumerate() {
             let is_last = index + 1 == rows.len();
-            let row_intent = if is_last { intent } else { intent_before_last };
+            let row_intent = if is_last { intent } else { without_advancing };
 
             match self.insert_or_substitute(conn, row, row_intent).await? {
                 Outcome::Queued(count) => total += count,
@@ -112,19 +101,21 @@ impl Inserter<'_> {
         }
     }
 
-    /// Runs the statement once. On a direct connection outside a transaction, it commits implicitly, in one round trip.
+    /// Runs the statement once. If the table rejects a row, a transaction of the caller stays usable.
     pub(super) async fn insert_in_one_statement(
         &self,
         conn: &mut PgConnection,
         rows: &[Row<'_>],
         intent: Intent<'_>,
     ) -> sqlx::Result<Outcome> {
-        if self.is_direct && !conn.is_in_transaction() {
-            return execute(conn, self.query(rows, intent).persistent(true)).await;
+        // Without a transaction, the statement commits implicitly, in one round trip.
+        if self.mode == Mode::Direct && !conn.is_in_transaction() {
+            return execute(conn, self.query(rows, intent), Mode::Direct).await;
         }
 
-        let mut tx = begin_locked(conn, self.schema).await?;
-        let outcome = execute(&mut tx, self.query(rows, intent)).await?;
+        // Inside the caller's transaction, this begins a savepoint.
+        let mut tx = self.begin(conn, Mode::LockFirst).await?;
+        let outcome = execute(&mut tx, self.query(rows, intent), Mode::LockFirst).await?;
         tx.commit().await?;
         Ok(outcome)
     }
@@ -137,12 +128,10 @@ impl Inserter<'_> {
         rows: &[Row<'_>],
         intent: Intent<'_>,
     ) -> sqlx::Result<bool> {
-        // To be able to roll back, this needs an explicit transaction even on a direct connection.
-        let mut tx =
-            if self.is_direct { session::begin_query(conn).await? } else { begin_locked(conn, self.schema).await? };
+        // To be able to roll back, this needs an explicit transaction in either mode.
+        let mut tx = self.begin(conn, self.mode).await?;
 
-        let query = self.query(rows, intent).persistent(self.is_direct);
-        let are_all_queued = match execute(&mut tx, query).await {
+        let are_all_queued = match execute(&mut tx, self.query(rows, intent), self.mode).await {
             Ok(outcome) => outcome == Outcome::Queued(rows.len() as u64),
             Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => false,
             Err(error) => return Err(error),
@@ -154,6 +143,13 @@ impl Inserter<'_> {
             tx.rollback().await?;
         }
         Ok(are_all_queued)
+    }
+
+    async fn begin<'c>(&self, conn: &'c mut PgConnection, mode: Mode) -> sqlx::Result<PgTransaction<'c>> {
+        match mode {
+            Mode::LockFirst => begin_locked(conn, self.schema).await,
+            Mode::Direct => session::begin_query(conn).await,
+        }
     }
 
     /// Chooses the form of the statement, and binds its parameters.
@@ -173,15 +169,32 @@ impl Inserter<'_> {
         advance.bind(with_rows)
     }
 
+    /// The number of parameters that `start_query` binds.
+    const LOCK_PARAMETERS: usize = 1;
+
     /// Binds the first parameter of every form, which identifies the queue's lock.
     fn start_query(&self, sql: &Arc<str>) -> InsertQuery {
         statement::query(AssertSqlSafe(Arc::clone(sql))).bind(self.schema.as_str())
     }
 
+    /// The number of parameters that `bind_rows` binds.
+    const ROW_PARAMETERS: usize = COLUMN_PARAMETERS + 2;
+
     fn bind_rows(&self, query: InsertQuery, rows: &[Row<'_>], intent: Intent<'_>) -> InsertQuery {
         let is_redriven = matches!(intent, Intent::Redriven);
         bind_columns(query, rows).bind(is_redriven).bind(self.consumer)
     }
+}
+
+/// How the statement is run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Mode {
+    /// An earlier statement, that of `begin_locked`, takes the queue's lock and sets the timeout, which then covers the
+    /// wait for the tables too. Taking the lock again is harmless. The statement is unnamed, as a pooler requires.
+    LockFirst,
+    /// Saves round trips on a connection without a pooler: the statement is prepared once under a name, and takes the
+    /// queue's lock by itself. The price is that the wait for the tables has no timeout.
+    Direct,
 }
 
 type InsertQuery = Query<'static, Postgres, PgArguments>;
@@ -197,20 +210,27 @@ pub(super) struct InsertSql {
 
 impl InsertSql {
     pub(super) fn new(queue: &SchemaName, inbox: &SchemaName) -> Self {
-        let with_rows = include_str!("sql/queue_store.sql");
-        let without_rows = include_str!("sql/positions_pass.sql");
-
-        // Each of these is a subquery, which takes the place of `{advance}`. Its parameters follow all others.
-        let no_advance = queue.sql(include_str!("sql/positions_unused.sql"));
-        let advance_with_rows = Advance::sql(queue, LOCK_PARAMETERS + ROW_PARAMETERS + 1);
-        let advance_without_rows = Advance::sql(queue, LOCK_PARAMETERS + 1);
-
         Self {
-            store: render(with_rows, queue, inbox, &no_advance),
-            store_and_advance: render(with_rows, queue, inbox, &advance_with_rows),
-            advance_only: render(without_rows, queue, inbox, &advance_without_rows),
+            store: store_sql(queue, inbox),
+            store_and_advance: store_and_advance_sql(queue, inbox),
+            advance_only: advance_only_sql(queue, inbox),
         }
     }
+}
+
+fn store_sql(queue: &SchemaName, inbox: &SchemaName) -> Arc<str> {
+    let advance_nothing = queue.sql(include_str!("sql/positions_unused.sql"));
+    render(include_str!("sql/queue_store.sql"), queue, inbox, &advance_nothing)
+}
+
+fn store_and_advance_sql(queue: &SchemaName, inbox: &SchemaName) -> Arc<str> {
+    let first_advance_parameter = Inserter::LOCK_PARAMETERS + Inserter::ROW_PARAMETERS + 1;
+    render(include_str!("sql/queue_store.sql"), queue, inbox, &Advance::sql(queue, first_advance_parameter))
+}
+
+fn advance_only_sql(queue: &SchemaName, inbox: &SchemaName) -> Arc<str> {
+    let first_advance_parameter = Inserter::LOCK_PARAMETERS + 1;
+    render(include_str!("sql/positions_pass.sql"), queue, inbox, &Advance::sql(queue, first_advance_parameter))
 }
 
 /// Fills in the two schemas, and the subqueries that take the queue's lock and advance the positions.
@@ -220,7 +240,7 @@ fn render(template: &str, queue: &SchemaName, inbox: &SchemaName, advance: &str)
     filled(&queue.sql(template), &parts).into()
 }
 
-/// Why a batch of messages is inserted.
+/// Where a batch of messages comes from, and so which positions it advances.
 #[derive(Clone, Copy)]
 pub(super) enum Intent<'a> {
     /// The broker has delivered them. `advance` has their spans, if the consumer tracks its positions.
@@ -272,7 +292,10 @@ impl Outcome {
 }
 
 /// Runs a statement from [`Inserter::query`].
-async fn execute(conn: &mut PgConnection, query: InsertQuery) -> sqlx::Result<Outcome> {
+async fn execute(conn: &mut PgConnection, query: InsertQuery, mode: Mode) -> sqlx::Result<Outcome> {
+    let is_named = mode == Mode::Direct;
+    let query = query.persistent(is_named);
+
     // Read to the end of the response, because an implicit transaction can fail to commit after the row has arrived.
     let row = conn.fetch_all(query).await?.pop().ok_or(sqlx::Error::RowNotFound)?;
 

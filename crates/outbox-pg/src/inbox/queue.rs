@@ -17,7 +17,7 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgTransaction, Row as _};
 use super::access::begin_locked;
 use super::completion::Completer;
 use super::inbox_queries::{AggregateIdAndEventType, InboxQueries};
-use super::insert::{InsertSql, Inserter, Intent, Outcome};
+use super::insert::{InsertSql, Inserter, Intent, Mode, Outcome};
 use super::key_ordering::{KeyKind, KeyOrdering};
 use super::row::{PLACEHOLDER_TYPE, Row};
 use super::{Advance, GroupTransaction, Inbox, Positions, redriven};
@@ -33,8 +33,8 @@ pub struct LocalQueue {
     consumer: Arc<str>,
     schema: SchemaName,
 
-    /// Whether the insert that stores a batch bypasses any pooler. See [`set_direct`](Self::set_direct).
-    is_insert_direct: bool,
+    /// See [`set_direct`](Self::set_direct).
+    insert_mode: Mode,
     /// Whether the statements in a handler's transaction are named prepared statements.
     are_handler_statements_named: bool,
 
@@ -52,7 +52,7 @@ impl LocalQueue {
         let consumer: Arc<str> = consumer.into();
 
         Self {
-            is_insert_direct: false,
+            insert_mode: Mode::LockFirst,
             are_handler_statements_named: true,
             completer: Completer::new(&schema),
             key_ordering: KeyOrdering::new(&schema, &inbox.schema),
@@ -94,17 +94,24 @@ impl LocalQueue {
 
     /// Sets whether connections go directly to the server, and not through a transaction pooler.
     ///
-    /// [`Self::store`] then takes one round trip, with a named statement and no explicit transaction. In return, no
-    /// timeout applies if it must wait for a lock on a whole table.
+    /// If `true`, [`Self::store`] takes one round trip, with a named statement and no explicit transaction. In return,
+    /// no timeout applies if it must wait for a lock on a whole table.
     pub const fn set_direct(&mut self, is_direct: bool) {
-        self.is_insert_direct = is_direct;
+        self.insert_mode = if is_direct { Mode::Direct } else { Mode::LockFirst };
     }
 }
 
 /// Storing received messages.
 ///
 /// With each batch, the consumer can store its *positions*: how far it has read each partition at the broker. An
-/// `Advance` says which range the batch covers. If that would leave a gap after a position, the batch is *refused*.
+/// `Advance` says which range the batch covers. The batch is *discontinuous* if that would leave a gap after a
+/// position, and then nothing is stored.
+///
+/// | Method | Advances the positions | Given a duplicate |
+/// |---|---|---|
+/// | `store` | No | Stores the other messages |
+/// | `store_at` | Yes | Stores the other messages |
+/// | `store_if_new` | Yes | Stores nothing |
 impl LocalQueue {
     /// Stores the messages that have not been received before, and returns their number. A message that is undecodable,
     /// or that the table rejects, is stored so that the relay dead-letters it.
@@ -117,8 +124,8 @@ impl LocalQueue {
         Ok(outcome.queued_count())
     }
 
-    /// Like [`store`](Self::store), but the same statement also advances the positions, if there is an `advance`.
-    /// Returns `None` if it refuses the batch.
+    /// Like [`store`](Self::store), for messages that were read at the positions in `advance`. The same statement
+    /// advances those. Returns the number of new messages, or `None` if the batch is discontinuous.
     ///
     /// # Errors
     /// As for [`store`](Self::store).
@@ -136,10 +143,9 @@ impl LocalQueue {
         }
     }
 
-    /// Stores either all messages or none, and returns whether it has stored them. Like [`store_at`](Self::store_at),
-    /// it also advances the positions.
+    /// Like [`store_at`](Self::store_at), but stores either all messages or none, and returns whether it has.
     ///
-    /// It stores none if any message is a duplicate, if the table rejects one, or if the batch is refused.
+    /// It stores none if one is a duplicate, if the table rejects one, or if the batch is discontinuous.
     ///
     /// # Errors
     /// Returns the database error.
@@ -177,7 +183,7 @@ impl LocalQueue {
         Positions::new(self.schema.clone())
     }
 
-    /// Begins a transaction that holds the queue's lock.
+    /// Begins a transaction, and takes the queue's lock until it ends.
     ///
     /// # Errors
     /// Returns the database error.
@@ -187,26 +193,24 @@ impl LocalQueue {
     }
 
     fn inserter(&self) -> Inserter<'_> {
-        Inserter {
-            schema: &self.schema,
-            consumer: &self.consumer,
-            is_direct: self.is_insert_direct,
-            sql: &self.insert_sql,
-        }
+        Inserter { schema: &self.schema, consumer: &self.consumer, mode: self.insert_mode, sql: &self.insert_sql }
     }
 }
 
-/// Switching to ordering CloudEvents by their message keys.
+/// The one-time *switch* of how a consumer orders CloudEvents, which follows an upgrade.
 ///
-/// Events are handled in order per aggregate ID. Old releases take that ID from a CloudEvent's subject, and newer ones
-/// from its message key. An aggregate that was queued under both IDs would lose its order. A consumer therefore
-/// *switches* to keys, permanently, only once its queue is empty and none of its processes runs an old release.
+/// Events are handled in order per aggregate ID. Before the switch, that ID is a CloudEvent's `subject` attribute.
+/// Afterwards, it is the key of the broker's message. The switch is permanent.
 ///
-/// Support for text keys came one release before that for binary keys, so each kind has its own switch.
+/// An aggregate that was queued under both IDs would lose its order. A consumer therefore switches only once its queue
+/// is empty, and none of its processes runs a release that ignores keys.
+///
+/// A key is either text or arbitrary bytes (*binary*). Support for the two came in different releases, so each has its
+/// own switch. To try both, call `lock` and then pass its transaction to `orders_by_binary_key`.
 impl LocalQueue {
-    /// Does what [`begin`](Self::begin) does, and then tries to switch to text keys.
+    /// Takes the queue's lock in a new transaction, and makes the switch for text keys if that is safe.
     ///
-    /// Returns the transaction, and whether the consumer has switched, now or earlier.
+    /// Returns `(transaction, has_switched)`. `has_switched` is also `true` if the switch was made earlier.
     ///
     /// # Errors
     /// Returns the database error.
@@ -217,8 +221,8 @@ impl LocalQueue {
         Ok((tx, has_switched))
     }
 
-    /// Tries to switch to binary keys. Returns whether the consumer has switched, now or earlier. `tx` must hold the
-    /// queue's lock.
+    /// Makes the switch for binary keys if that is safe. Returns whether it has been made, now or earlier. `tx` must
+    /// hold the queue's lock.
     ///
     /// # Errors
     /// Returns the database error.
@@ -230,9 +234,10 @@ impl LocalQueue {
 
 /// Reading and writing the inbox.
 impl LocalQueue {
-    /// Looks up which of the `ids` have been received before, and returns an entry for each of those.
+    /// Looks up the `ids` in the inbox. The result has a key for each one that has been received before.
     ///
-    /// An entry's value is `None`, unless `also_search_queue` is set and the event is still in the queue.
+    /// With `also_search_queue`, the value for an event that is still queued is its aggregate ID and event type. They
+    /// show whether a new message with that ID is a duplicate or a different event. Every other value is `None`.
     ///
     /// # Errors
     /// Returns the database error.
@@ -280,8 +285,11 @@ impl LocalQueue {
 
 /// Decoding messages again.
 ///
-/// An undecodable message is stored as a placeholder event, which the relay dead-letters. When an operator *redrives*
-/// (requeues) it, the consumer takes it out of the queue and decodes it again.
+/// A message that cannot be decoded goes through these stages:
+/// 1. It is queued inside a *placeholder* event, which the relay dead-letters.
+/// 2. An operator *redrives* (requeues) the placeholder, and the relay tries to deliver it.
+/// 3. The consumer takes the message (an `Undecodable`) out of the queue, decodes it, and stores the resulting
+///    `Delivery`.
 impl LocalQueue {
     /// Whether an event that the relay delivers is the placeholder of an undecodable message. The relay dead-letters a
     /// new placeholder without delivering it, so this one has been redriven.
@@ -295,20 +303,20 @@ impl LocalQueue {
     ///
     /// `decode` is not told why a message failed before, so `Undecodable::reason` is empty.
     ///
-    /// `event` is the placeholder that the relay is trying to deliver. Returns whether any messages were taken. Call
-    /// this until it returns `false`, which means that `event` is no longer queued.
+    /// `placeholder` is the event that the relay is trying to deliver, and says when to stop: once it has left the
+    /// queue, this takes nothing more and returns `false`. Call this until it does.
     ///
     /// # Errors
     /// Returns the database error, and changes nothing.
     pub async fn decode_redriven(
         &self,
         conn: &mut PgConnection,
-        event: &Envelope,
+        placeholder: &Envelope,
         decode: impl Fn(Undecodable) -> Option<Delivery>,
     ) -> Result<bool, StoreError> {
         let mut tx = self.begin(conn).await?;
 
-        let messages = self.take_redriven(&mut tx, event).await?;
+        let messages = self.take_redriven(&mut tx, placeholder).await?;
         let has_taken_any = !messages.is_empty();
         let deliveries: Vec<Delivery> = messages.into_iter().filter_map(decode).collect();
         self.store_redriven(&mut tx, &deliveries).await?;
@@ -320,19 +328,23 @@ impl LocalQueue {
     /// Removes the oldest redriven messages from the queue, and returns them: at most 500, or about
     /// `MAX_RECEIVE_BYTES`. `tx` must hold the queue's lock.
     ///
-    /// `event` is the placeholder that the relay is trying to deliver. Once that is gone, nothing more is removed.
+    /// Removes nothing once `placeholder`, the event that the relay is trying to deliver, has left the queue.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
-    pub async fn take_redriven(&self, tx: &mut PgConnection, event: &Envelope) -> Result<Vec<Undecodable>, StoreError> {
-        redriven::take_oldest(tx, &self.schema, event)
+    pub async fn take_redriven(
+        &self,
+        tx: &mut PgConnection,
+        placeholder: &Envelope,
+    ) -> Result<Vec<Undecodable>, StoreError> {
+        redriven::take_oldest(tx, &self.schema, placeholder)
             .await
             .map_err(|error| store_error("reading redriven messages", error))
     }
 
-    /// Like [`store`](Self::store), for messages that have been decoded again. One that is still undecodable is queued
-    /// again, although the inbox has had its ID since it was first received.
+    /// Like [`store`](Self::store), for messages that have been decoded again. It skips the duplicate check for a
+    /// message that is still undecodable, because the inbox already has its ID.
     ///
     /// # Errors
     /// Returns the database error.
@@ -376,11 +388,11 @@ impl LocalQueue {
         self.completer.complete_many(tx, events).await
     }
 
-    /// Starts a *group* in `tx`: several handler calls that share one transaction. Returns the transaction's identity,
-    /// with which another connection can watch it for lock waits.
+    /// Registers the open transaction `tx` as a *group*: several handler calls that share one transaction. Returns the
+    /// transaction's identity, with which another connection can watch it for lock waits.
     ///
-    /// Only one `exclusive` group of a consumer runs at a time, so for a second one this returns `None`. Any other
-    /// group always starts.
+    /// Groups that contend for locks can take turns by setting `exclusive`. The result is `None` only in that case, if
+    /// another exclusive group of this consumer is running.
     ///
     /// # Errors
     /// Returns the database error.

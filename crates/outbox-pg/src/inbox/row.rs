@@ -119,6 +119,9 @@ impl<'a> Row<'a> {
     }
 }
 
+/// The number of parameters that [`bind_columns`] adds.
+pub(super) const COLUMN_PARAMETERS: usize = 9;
+
 /// Binds one array for each column, as `queue_store.sql` expects.
 pub(super) fn bind_columns<'q>(
     query: Query<'q, Postgres, PgArguments>,
