@@ -9,7 +9,7 @@ use outbox_core::{Pattern, RouteReport};
 use outbox_pg::routes::Routing;
 
 use super::filter::Filter;
-use super::local::{LocalConfig, LocalDestination, reports};
+use super::local::{LocalConfig, LocalDestination, reports_of_live_relays};
 use crate::publishers::fan_out::DESCRIPTION_PREFIX;
 
 /// The recipients of the events that an operator is about to send again.
@@ -113,7 +113,7 @@ fn describe(routing: &Routing, local: &LocalConfig, route: &str) -> String {
     // If a route has several destinations, its report describes a queued one only by its queue. The configuration says
     // more, so such a report is ignored if the configuration has all of its destinations.
     let mut reported = BTreeSet::new();
-    for report in reports(routing, route) {
+    for report in reports_of_live_relays(routing, route) {
         if !is_configured_fan_out(report, configured) {
             reported.insert(report.destination.strip_prefix(DESCRIPTION_PREFIX).unwrap_or(&report.destination));
         }

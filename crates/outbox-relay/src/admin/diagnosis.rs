@@ -44,12 +44,15 @@ impl OutboxFacts<'_> {
             State::Dead => Diagnosis::new(Cause::DeadLetter, last_error),
             State::Blocked => Diagnosis::new(Cause::Blocked, last_error),
             State::Scheduled => Diagnosis::new(self.cause_of_scheduled(event), last_error),
+            // The event is pending or retrying.
             _ => self.diagnose_pending_or_retrying(event),
         };
 
+        // So far the advice is general. Word it for this outbox, and then add the commands for this event.
         let mut diagnosis = diagnosis.with_specific_advice(Some(self.local.subject.as_ref()), self.route(event));
         if let Some(hint) = diagnosis.command_hint(event.event_id) {
-            diagnosis.remedy = format!("{} {}", diagnosis.remedy, self.local.add_command_flags(&hint));
+            let hint = command_line::complete(&hint, self.local.subject.outbox.as_deref());
+            diagnosis.remedy = format!("{} {hint}", diagnosis.remedy);
         }
         Some(diagnosis)
     }
@@ -99,8 +102,8 @@ impl OutboxFacts<'_> {
             return behind;
         }
 
-        // A paused topic or a row lock delays only some events, so blame one only for an event that is late.
-        if self.is_late(event)
+        // A paused topic or a row lock delays only some events, so blame one only for an event that is overdue.
+        if self.is_overdue(event)
             && let Some(delay) = diagnose_first_problem(&problems, &[Code::TopicPaused, Code::RowsLocked])
         {
             return delay;
@@ -153,19 +156,20 @@ impl OutboxFacts<'_> {
     }
 
     /// Whether the event has been due for longer than a delivery normally takes.
-    fn is_late(&self, event: &Record) -> bool {
+    fn is_overdue(&self, event: &Record) -> bool {
         let due_at = if event.state == State::Retrying { event.due_at } else { Some(event.created_at) };
         due_at.is_some_and(|due_at| due_at + NORMAL_DELAY < self.now)
     }
 }
 
+// Why an event has not been delivered, with advice. Doc comments on serialized items become part of the API's schema.
 #[derive(Debug, Clone, Serialize, ToSchema)]
 pub(crate) struct Diagnosis {
     pub(crate) cause: Cause,
-    // The cause in a few words, such as "Destination unavailable". It is for JSON, and the same for every outbox.
+    // The cause in a few words for JSON, such as "Destination unavailable". It is the same for every outbox.
     pub(crate) summary: &'static str,
-    /// What the console and the command line show in place of `summary`. The two differ only if the outbox belongs to a
-    /// consumer, which passes events to a handler: the example above then becomes "Handler is down".
+    /// The cause in a few words for the console and the command line. It equals `summary`, except that a consumer's
+    /// says "Handler is down" for "Destination unavailable", and the like.
     #[serde(skip)]
     pub(crate) title: &'static str,
     /// The underlying error, or the operator's reason for a pause.
@@ -190,22 +194,25 @@ impl Diagnosis {
     pub(super) fn from_problem(problem: &Problem) -> Option<Self> {
         let cause = Cause::from_code(problem.code)?;
 
-        // `detail` is for an underlying error, but the text of a problem may be only an observation.
-        let problem_text = &problem.cause;
-        let is_observation = matches!(cause, Cause::NoRelay | Cause::Rebalancing);
-        let detail = if is_observation { None } else { Some(problem_text) };
+        // A problem's `cause` is text. It describes an underlying error, except for these causes, which have none.
+        let detail = match cause {
+            Cause::NoRelay | Cause::Rebalancing => None,
+            _ => Some(&problem.cause),
+        };
 
         Some(Self::new(cause, detail).with_specific_advice(problem.subject.as_deref(), problem.scope.route.as_deref()))
     }
 
-    /// Rewords the title and the remedy for one outbox and route, if the cause shares its wording with a problem code.
-    /// `subject` names the outbox, and its consumer if it has one.
+    /// Replaces the title and the remedy with those for one outbox and route, if the cause shares its wording with a
+    /// problem code. `subject` names the outbox, and its consumer if it has one.
     fn with_specific_advice(self, subject: Option<&Subject>, route: Option<&str>) -> Self {
         let Wording::SameAs(code) = self.cause.wording() else { return self };
 
         let advice = Advice::new(code, subject, route);
         let outbox = subject.and_then(|subject| subject.outbox.as_deref());
-        Self { title: advice.title(), remedy: command_line::complete(&advice.remedy(), outbox), ..self }
+        // This adds flags such as `--outbox` to the commands in the text.
+        let remedy = command_line::complete(&advice.remedy(), outbox);
+        Self { title: advice.title(), remedy, ..self }
     }
 
     /// Returns the sentences that follow the remedy, and name the commands that act on the event `id`.

@@ -38,7 +38,7 @@ impl LocalConfig {
     /// Whether any relay keeps the route's events in order. A route that is not configured here counts as ordered.
     pub(super) fn is_ordered(&self, routing: &Routing, route: &str) -> bool {
         // For `bool`, `max` is "any", and it is `None` without reports.
-        match reports(routing, route).map(|report| report.is_ordered).max() {
+        match reports_of_live_relays(routing, route).map(|report| report.is_ordered).max() {
             Some(reported) => reported,
             None => !self.routes.iter().any(|(name, is_ordered)| name == route && !is_ordered),
         }
@@ -62,6 +62,6 @@ pub(crate) struct LocalDestination {
 }
 
 /// The reports of a route's live relays.
-pub(super) fn reports<'a>(routing: &'a Routing, route: &str) -> impl Iterator<Item = &'a RouteReport> {
+pub(super) fn reports_of_live_relays<'a>(routing: &'a Routing, route: &str) -> impl Iterator<Item = &'a RouteReport> {
     routing.members.iter().filter(move |member| member.route == route).filter_map(|member| member.report.as_ref())
 }

@@ -4,12 +4,8 @@
 //! The input is a `Routing`: the active routes, their pauses and their *members*, which are the live relays. Each
 //! member stores a *report* with every lease renewal, and a route's figures combine the reports of its members.
 //!
-//! In a report and in a [`Route`], there are two kinds of destination:
-//!
-//! | Meaning | In a report | In a `Route` |
-//! |---|---|---|
-//! | The *address* that a relay publishes to, as text | `destination` | `destinations` |
-//! | The named [`Destination`]s of a route that fans out | `destinations` | `fan_out` |
+//! Each relay publishes a route's events to one *address*, which is text for operators. A route may also *fan out* to
+//! several named [`Destination`]s. Such a destination can have a *queue*, a separate outbox from which it is delivered.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Add as _;
@@ -21,7 +17,7 @@ use utoipa::ToSchema;
 
 use super::cause::Cause;
 use super::diagnosis::Diagnosis;
-use super::local;
+use super::local::reports_of_live_relays;
 use super::response::Count;
 use crate::problems::{Code, Problem, relays};
 
@@ -48,9 +44,10 @@ pub(crate) struct Route {
     /// The rate of all relays together, as of their last lease renewals; null until one has reported.
     pub(crate) events_per_second: Option<f64>,
     /// Where the relays publish to. More than one means that their configurations differ.
+    // These are addresses. The field has the name that it has in the JSON.
     pub(crate) destinations: Vec<String>,
-    // The outboxes of one process share its publishers, so a destination's figures cannot be told apart by outbox.
     /// Each destination of a route that fans out. With many outboxes, its state and rate cover all of them.
+    // That is because all outboxes of one process share its publishers.
     pub(crate) fan_out: Vec<Destination>,
     /// Whether the events of an aggregate wait for each other; null until a relay has reported.
     pub(crate) ordered: Option<bool>,
@@ -73,6 +70,7 @@ pub(crate) struct Destination {
     /// The acknowledgements of all relays together, as of their last lease renewals.
     pub(crate) events_per_second: f64,
     /// The events that wait in its queue. Absent if it has none.
+    // `None` if the destination has no queue, or if its queue could not be read.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) queued: Option<Count>,
     /// The most urgent problem of its queue.
@@ -145,8 +143,8 @@ impl RouteList {
         Self::new(routing, &backlog, exact)
     }
 
-    /// Replaces the figures of the queued destination `name` with those of its *queue*, the separate outbox from which
-    /// it is delivered. The route's own reports cover only the copying of events into that queue.
+    /// Replaces the figures of the destination `name` with those of its queue. The route's own reports cover only the
+    /// copying of events into that queue.
     pub(crate) fn set_queue_figures(&mut self, name: &str, queue: &QueueFigures) {
         let mut destinations = self.items.iter_mut().flat_map(|route| &mut route.fan_out);
         let Some(destination) = destinations.find(|destination| destination.name == name) else { return };
@@ -181,8 +179,9 @@ impl RouteList {
         }
     }
 
-    /// For an outbox that has a relay only while it has work, explains the backlog of each route that has neither a
-    /// relay nor a problem.
+    /// Explains the backlog of each route that has neither a relay nor a problem: the outbox is asleep.
+    ///
+    /// Call this only for an outbox that has a relay only while it has work.
     pub(super) fn mark_sleeping_routes(&mut self) {
         for route in &mut self.items {
             if route.problem.is_none() && route.relays == 0 && route.pending.rows > 0 {
@@ -195,7 +194,7 @@ impl RouteList {
 
 /// What the queue of a destination shows about the delivery to it.
 pub(crate) struct QueueFigures {
-    /// `None` if the queue could not be read.
+    /// `None` if the queue could not be read. The destination is then shown like one without a queue.
     pub(crate) pending: Option<Count>,
     pub(crate) events_per_second: f64,
     /// The most urgent first.
@@ -208,8 +207,9 @@ impl Route {
         &self.destinations
     }
 
-    /// Whether a relay is too old to obey the route's pause. A route has no warnings about anything else.
+    /// Whether a relay is too old to obey the route's pause.
     pub(crate) const fn has_relay_ignoring_pause(&self) -> bool {
+        // Such a relay is the only thing that a route warns of.
         !self.warnings.is_empty()
     }
 
@@ -225,15 +225,16 @@ impl Route {
         });
         let warnings = if pause.is_some() { outdated_relay_warnings(routing, name) } else { Vec::new() };
 
+        let reports: Vec<&RouteReport> = reports_of_live_relays(routing, name).collect();
+        let has_reports = !reports.is_empty();
+
         // The relays may disagree. Events can wait for each other if any relay keeps them in order, but the history is
         // complete only if all relays write it. Without a report, neither is known.
-        let reports: Vec<&RouteReport> = local::reports(routing, name).collect();
-        let ordered = reports.iter().map(|report| report.is_ordered).reduce(|one, other| one || other);
-        let keeps_history = reports.iter().map(|report| report.keeps_history).reduce(|one, other| one && other);
+        let ordered = has_reports.then(|| reports.iter().any(|report| report.is_ordered));
+        let keeps_history = has_reports.then(|| reports.iter().all(|report| report.keeps_history));
 
-        // A relay that cannot deliver yields its events to the others. Its destinations are then left out.
+        // A relay that cannot deliver yields its events to the others. Where it would publish to is then left out.
         let publishing: Vec<&RouteReport> = reports.iter().copied().filter(|report| !report.has_yielded).collect();
-        let addresses = sorted_distinct(publishing.iter().map(|report| &report.destination));
 
         Self {
             name: name.to_owned(),
@@ -241,8 +242,8 @@ impl Route {
             pending,
             relays: routing.members.iter().filter(|member| member.route == name && !member.is_standby).count(),
             events_per_second: reports.iter().map(|report| per_second(report.published_per_minute)).reduce(f64::add),
-            destinations: addresses,
-            fan_out: Destination::combine(&publishing),
+            destinations: addresses_in(&publishing),
+            fan_out: Destination::of_fan_out(&publishing),
             ordered,
             keeps_history,
             paused_topics: sorted_distinct(reports.iter().flat_map(|report| &report.paused_topics)),
@@ -254,6 +255,7 @@ impl Route {
 }
 
 impl Destination {
+    /// Whether it has a queue that could be read.
     pub(crate) const fn has_queue(&self) -> bool {
         self.queued.is_some()
     }
@@ -263,8 +265,8 @@ impl Destination {
         self.up == Some(false)
     }
 
-    /// Returns one entry per destination that the relays report, in order of first appearance.
-    fn combine(reports: &[&RouteReport]) -> Vec<Self> {
+    /// Returns each destination that the relays fan out to, in order of first appearance.
+    fn of_fan_out(reports: &[&RouteReport]) -> Vec<Self> {
         let mut all: Vec<Self> = Vec::new();
         for reported in reports.iter().flat_map(|report| &report.destinations) {
             let destination = Self {
@@ -302,6 +304,11 @@ impl UnroutedType {
             events: group.events,
         }
     }
+}
+
+/// Returns the addresses that the relays publish to. A report has its one address in the field `destination`.
+fn addresses_in(reports: &[&RouteReport]) -> Vec<String> {
+    sorted_distinct(reports.iter().map(|report| &report.destination))
 }
 
 /// Returns the name and filter of each active route. There are none until a relay has run.

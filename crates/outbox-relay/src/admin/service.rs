@@ -18,7 +18,6 @@ use outbox_core::{EventId, NewEvent, Routes};
 use outbox_pg::events::{Copies, Receipt, Search};
 use outbox_pg::operator::Selector;
 use outbox_pg::routes::Routing;
-use outbox_pg::status::{Status as Counts, status as query_counts};
 use outbox_pg::{PgConfig, SchemaName, audit, blocked, dead_letters, retries, scheduled};
 use sqlx::PgConnection;
 
@@ -50,9 +49,10 @@ const MAX_REASONS: u32 = 100;
 #[derive(Debug)]
 pub(crate) struct AdminService {
     database: Database,
-    /// The caller's configuration of the outbox. It supplies the facts that no running relay has reported.
+    /// The caller's configuration of the outbox, such as which routes are ordered. It is used if no running relay has
+    /// reported its own.
     local: Arc<LocalConfig>,
-    /// What the relay in this process, if there is one, knows about the outbox.
+    /// The status of the routes that run in this process, if any, which is newer than what the database has.
     process: ProcessState,
 }
 
@@ -78,6 +78,7 @@ impl AdminService {
         self.database.reuse_connection(other.database);
     }
 
+    /// Returns the connection, and opens it first if necessary.
     pub(crate) async fn connect(&mut self) -> Result<&mut PgConnection> {
         let (connection, _) = self.database.ensure_open().await?;
         Ok(connection)
@@ -89,7 +90,7 @@ impl AdminService {
         run_query(schema, outbox_pg::operator::now(connection)).await
     }
 
-    /// The operations on the outbox's tables and triggers, such as migrations.
+    /// Gives access to the operations on the outbox's tables and triggers, such as migrations.
     pub(crate) const fn setup(&mut self) -> SetupAdmin<'_> {
         SetupAdmin { database: &mut self.database }
     }
@@ -121,8 +122,8 @@ impl AdminService {
     }
 
     /// Returns only the number of events in each state, and the leases, without looking for problems.
-    pub(crate) async fn read_counts(&mut self) -> Result<Counts> {
-        read!(self.database, query_counts).await
+    pub(crate) async fn read_counts(&mut self) -> Result<outbox_pg::status::Status> {
+        read!(self.database, outbox_pg::status::status).await
     }
 
     /// Whether a scheduled event has been due for longer than `age`.
@@ -298,7 +299,7 @@ impl AdminService {
 
 // Changes to events.
 impl AdminService {
-    /// Counts the events that an action would change.
+    /// Counts the events that an action would change. It does so with a job, which takes over the connection.
     pub(crate) async fn preview(self, action: Action, filter: Filter) -> Result<Preview> {
         // Counting is harmless, so the operator need not confirm a filter that selects all events.
         let dry_run = Change { filter: filter.confirmed(), dry_run: true, ..Change::default() };
@@ -312,7 +313,8 @@ impl AdminService {
         Ok(Audience::new(&routing, &self.local, filter))
     }
 
-    /// Validates a change, and starts a job at its first row. The caller advances the job with [`Job::step`].
+    /// Validates a change, and starts a job at its first row. The job takes over the connection, and the caller
+    /// advances it with [`Job::step`].
     pub(crate) async fn start_job(mut self, action: Action, change: Change) -> Result<Job> {
         change.validate(action)?;
         let now = self.now().await?;
@@ -339,6 +341,7 @@ impl AdminService {
         actor: Option<String>,
         erased: &mut Copies,
     ) -> Result<()> {
+        // The rules for a filter, a reason and an actor are those of a `Change`.
         let change = Change { filter, reason, actor, ..Change::default() };
         change.validate_erasure()?;
 
@@ -357,7 +360,7 @@ impl AdminService {
 }
 
 fn unreadable_inbox(inbox: &SchemaName) -> AdminError {
-    // tidy: this text is printed, not executed
+    // tidy: the check for SQL outside the database crate mistakes this message for a query
     let privileges = format!("USAGE on schema {inbox} and SELECT on {inbox}.processed_events");
     AdminError::new(ErrorCode::Denied, format!("to search the inbox, this database login needs {privileges}"))
 }

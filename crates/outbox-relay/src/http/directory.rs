@@ -1,12 +1,15 @@
 //! The list of outboxes that an admin router serves. The probes, the API and the console use it to find an outbox by
 //! name, and to reach its database and its relay.
 //!
-//! The [`Deployment`] says whether there is a single outbox, a fixed list of them (a *service*), or many that are
-//! discovered at run time (*tenants*).
+//! A router serves a single outbox, a fixed list of them (a *service*), or many that are discovered at run time
+//! (*tenants*); see [`Deployment`]. The outboxes of a service form a tree:
 //!
-//! In a service, a *top-level* outbox is one that the application writes to, or a consumer's outbox of received events.
-//! Each can have *queues*: outboxes into which its relay copies the events for one destination, so that this
-//! destination delays no other.
+//! ```text
+//! Main         top-level: the application writes to it
+//! └─ Queue     copies of its events for one destination, which then delays no other
+//! Consumer     top-level: holds received events
+//! └─ Queue
+//! ```
 //!
 //! A *configured* outbox is one that the router was given. A request can also come across queues that are not
 //! configured, because relays with another configuration have recorded them in the database.
@@ -32,10 +35,10 @@ pub(crate) struct Directory {
     pub(super) deployment: Deployment,
     /// `None` if the API connects with the relay's settings.
     pub(super) rewrite_login: Option<RewriteLogin>,
-    /// What this process's configuration says about its outboxes, such as their routes. Running relays store the same
-    /// facts in the database, so this is only the fallback for when none has.
+    /// This process's settings for its outboxes, such as their routes. They are used only if no running relay has
+    /// reported its own. Every field is shared but `subject`, which `local_config` replaces for each outbox.
     pub(super) shared_config: Arc<LocalConfig>,
-    /// Replaces `shared_config` for the outboxes with these names. Tenants all use `shared_config`.
+    /// The complete settings of the configured outboxes that do not use `shared_config`.
     pub(super) config_by_name: HashMap<String, Arc<LocalConfig>>,
 }
 
@@ -76,18 +79,19 @@ impl Directory {
 
     /// Returns the routes of the configured outboxes, if their relays run in this process.
     pub(super) fn routes(&self) -> impl Iterator<Item = &RouteHealth> {
-        self.members_in_process().iter().flat_map(|member| member.health.relay.routes())
+        self.relays_in_process().iter().flat_map(|Member { health, .. }| health.relay.routes())
     }
 
-    /// Returns the member of the service that relays a configured outbox, if it runs in this process.
+    /// Returns the relay of a configured outbox, if it runs in this process. A `Member` describes one such relay.
     pub(super) fn relay_of(&self, outbox: &Outbox) -> Option<&Member> {
         if !self.is_configured(outbox) {
             return None;
         }
-        self.members_in_process().iter().find(|member| member.name == outbox.name)
+        self.relays_in_process().iter().find(|relay| relay.name == outbox.name)
     }
 
-    fn members_in_process(&self) -> &[Member] {
+    /// Returns the relays of the configured outboxes, or none if they run in other processes.
+    fn relays_in_process(&self) -> &[Member] {
         if let RelayLocation::InProcess(health) = self.relay_location() { health.members() } else { &[] }
     }
 
@@ -125,10 +129,9 @@ impl Directory {
             return Vec::new();
         }
 
-        // The queues directly follow their outbox in the list.
-        let all = self.configured_outboxes();
-        let Some(position) = all.iter().position(|configured| configured.is_same_as(outbox)) else { return Vec::new() };
-        all[position + 1..].iter().take_while(|next| next.is_queue()).cloned().collect()
+        // The list is the tree in depth-first order, so an outbox's queues directly follow it.
+        let from_outbox = self.configured_outboxes().iter().skip_while(|other| !other.is_same_as(outbox));
+        from_outbox.skip(1).take_while(|other| other.is_queue()).cloned().collect()
     }
 
     /// Returns the outbox on which a request acts if it names none. That is the only top-level outbox, or else the only
@@ -163,7 +166,7 @@ impl Directory {
         // The facts about the outbox's relay that only this process knows.
         let process_state = match self.tenants() {
             Some(tenants) => tenants.process_state(&outbox.name),
-            None => self.relay_of(outbox).map(|member| member.health.process_state()).unwrap_or_default(),
+            None => self.relay_of(outbox).map(|relay| relay.health.process_state()).unwrap_or_default(),
         };
 
         AdminService::new(Some(database), Limits::HTTP, self.local_config(outbox)).with_process_state(process_state)
@@ -171,34 +174,34 @@ impl Directory {
 
     /// Returns what this process's configuration says about an outbox.
     pub(super) fn local_config(&self, outbox: &Outbox) -> Arc<LocalConfig> {
-        // An entry of `config_by_name` is complete, with its `subject`. It is not for a tenant of the same name.
-        if !self.has_tenants()
-            && let Some(own) = self.config_by_name.get(&outbox.name)
-        {
-            return Arc::clone(own);
-        }
+        // A tenant is not a configured outbox, even if it has the name of one.
+        let own_config = if self.has_tenants() { None } else { self.config_by_name.get(&outbox.name) };
 
-        // The routes and history in `shared_config` are those of a top-level outbox, so they do not apply to a queue.
-        let config = if outbox.is_queue() { LocalConfig::default() } else { LocalConfig::clone(&self.shared_config) };
-        Arc::new(LocalConfig { subject: Arc::new(self.subject(outbox)), ..config })
+        let base = match own_config {
+            Some(complete) => return Arc::clone(complete),
+            // The shared routes and history are those of a top-level outbox.
+            None if outbox.is_queue() => LocalConfig::default(),
+            None => LocalConfig::clone(&self.shared_config),
+        };
+        Arc::new(LocalConfig { subject: Arc::new(self.subject(outbox)), ..base })
     }
 
     /// Returns how messages refer to an outbox, and whether the commands that they suggest need `--outbox NAME`.
     fn subject(&self, outbox: &Outbox) -> Subject {
         if self.has_tenants() || outbox.is_queue() {
-            return Subject { outbox: Some(outbox.name.clone()), consumer: None };
+            return outbox.subject_with_flag();
         }
 
-        // `outbox.kind` is not enough here, because a router for a single outbox is not told whether that outbox is a
-        // consumer's. So a consumer is recognized by the name of its schema, `consumer_NAME`.
-        if let Some(subject) = Subject::of_consumer_schema(outbox.database.schema.as_str()) {
-            return subject;
+        // A consumer is recognized by its schema, `consumer_NAME`, because `Deployment::Single` does not know the kind.
+        if let Some(consumer) = Subject::of_consumer_schema(outbox.database.schema.as_str()) {
+            return consumer;
         }
 
-        // What remains is an outbox that the application writes to. Commands need to name it only if there are several
-        // of those, in which case none is the default.
-        let needs_flag = self.default_outbox().is_none();
-        Subject { outbox: if needs_flag { Some(outbox.name.clone()) } else { None }, consumer: None }
+        // What remains is a main outbox. It is the default, and so needs no flag, unless there are several.
+        match self.default_outbox() {
+            Some(_) => Subject::default(),
+            None => outbox.subject_with_flag(),
+        }
     }
 }
 
@@ -228,13 +231,18 @@ pub(crate) struct Outbox {
 
 impl Outbox {
     /// Returns the outbox that one of a service's relays delivers.
-    pub(super) fn of_relay(member: &Member) -> Self {
-        let kind = match &member.queue {
+    pub(super) fn of_relay(relay: &Member) -> Self {
+        let kind = match &relay.queue {
             Some(queue) => OutboxKind::Queue(queue.clone()),
-            None if member.is_consumer() => OutboxKind::Consumer,
+            None if relay.is_consumer() => OutboxKind::Consumer,
             None => OutboxKind::Main,
         };
-        Self { name: member.name.clone(), kind, database: member.database.clone() }
+        Self { name: relay.name.clone(), kind, database: relay.database.clone() }
+    }
+
+    /// Returns a subject that makes suggested commands select this outbox with `--outbox NAME`.
+    fn subject_with_flag(&self) -> Subject {
+        Subject { outbox: Some(self.name.clone()), consumer: None }
     }
 
     pub(super) const fn is_queue(&self) -> bool {

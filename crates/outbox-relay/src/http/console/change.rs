@@ -5,8 +5,14 @@
 //!    page whose form `console.js` submits again.
 //! 3. After the last batch, `apply` shows the result.
 //!
-//! The server keeps no state between these requests. The form's URL carries the filter, the ID of the last row that was
-//! handled (`after`), and the [`Progress`] so far.
+//! The server keeps no state between these requests. The form's URL carries the filter, and these parameters:
+//!
+//! | Parameter | Meaning | Set by |
+//! |---|---|---|
+//! | `since`, `before` | The previewed time range | [`confirmed_params`] |
+//! | `total` | The preview's count | [`confirmed_params`] |
+//! | `after` | The ID of the last row that was handled | [`apply`] |
+//! | `done`, `skipped`, `rejection` | The totals so far | [`Progress::write_to`] |
 //!
 //! The preview adds an upper time bound (`before`) to the filter. Events that fail later are therefore not affected,
 //! and resubmitting a form is harmless. One action gets that bound later: see [`is_bounded_at_first_batch`].
@@ -24,7 +30,7 @@ use super::session::User;
 use super::widgets::{Icon, ReasonPolicy, Tone, empty_page, notice, reason_field, text, text_with_code};
 use crate::admin::response::{Count, Preview};
 use crate::admin::{Action, Audience, Change};
-use crate::http::api::{ApiError, BatchResult, OutboxCall};
+use crate::http::api::{BatchResult, OutboxCall};
 
 /// Counts the events that a change would affect, and asks for a confirmation.
 pub(super) async fn confirm(call: OutboxCall, Extension(user): Extension<User>, params: Params) -> Reply {
@@ -54,8 +60,7 @@ pub(super) async fn confirm(call: OutboxCall, Extension(user): Extension<User>, 
 pub(super) async fn apply(call: OutboxCall, Extension(user): Extension<User>, mut params: Params) -> Reply {
     let operation = Operation::requested(&params)?;
     let mut progress = Progress::read_from(&params)?;
-    // Only the form on a progress page has `done`.
-    let is_first_batch = params.get("done").is_none();
+    let is_first_batch = !Progress::is_in(&params);
 
     if is_first_batch && is_bounded_at_first_batch(operation) {
         params = bound_to_now(&call, operation, &params).await?;
@@ -68,8 +73,9 @@ pub(super) async fn apply(call: OutboxCall, Extension(user): Extension<User>, mu
         Ok(batch) => batch,
         Err(error) if is_first_batch => return Err(error.into()),
         // Earlier batches have been applied, so show the progress and let the user continue.
-        Err(ApiError { status, error: message, .. }) => {
-            return Err(progress_page(operation, &params, &progress, Some(&message)).with_status(status));
+        Err(failure) => {
+            let interrupted_page = progress_page(operation, &params, &progress, Some(&failure.error));
+            return Err(interrupted_page.with_status(failure.status));
         }
     };
     progress.add(&batch);
@@ -113,6 +119,11 @@ struct Progress {
 }
 
 impl Progress {
+    /// Whether an earlier batch has written its progress to `params`.
+    fn is_in(params: &Params) -> bool {
+        params.get("done").is_some()
+    }
+
     fn read_from(params: &Params) -> Result<Self, Page> {
         Ok(Self {
             total: params.parse("total")?,
@@ -125,11 +136,11 @@ impl Progress {
     /// Returns a copy of `params` with what has changed. `total` stays as the confirmation form has set it.
     fn write_to(&self, params: &Params) -> Params {
         let params = params.with("done", self.done);
-        let Some(rejection) = &self.rejection else {
-            // No event has been skipped, which is what `read_from` assumes if these parameters are missing.
-            return params;
-        };
-        params.with("skipped", self.skipped).with("rejection", rejection)
+        match &self.rejection {
+            Some(rejection) => params.with("skipped", self.skipped).with("rejection", rejection),
+            // No event has been skipped.
+            None => params,
+        }
     }
 
     fn add(&mut self, batch: &BatchResult) {
@@ -145,16 +156,16 @@ fn requested_change(params: &Params, user: &User) -> Result<Change, Page> {
     let new_id = params.parse("new_id")?.unwrap_or(false);
     let filter = params.to_filter()?;
 
-    // A change that continues an earlier one must give the last row that was handled, and the time at which the first
-    // batch began, so that all batches leave out the same new events. The filter's upper bound serves as that time.
-    let last_row_id = params.parse("after")?.unwrap_or(0);
-    let began_at = params.require("before")?;
+    let after_row_id = params.parse("after")?.unwrap_or(0);
+
+    // All batches must have the same time bound, so that they leave out the same new events.
+    let before = params.require("before")?;
 
     Ok(Change {
         new_id,
         filter,
-        after: last_row_id,
-        until: Some(began_at),
+        after: after_row_id,
+        until: Some(before),
         reason: Some(params.require("reason")?),
         actor: Some(user.actor()),
         ..Change::default()
