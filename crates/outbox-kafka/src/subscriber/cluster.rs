@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::config::KafkaSubscriberConfig;
 use super::offsets::{self, Offsets, Topic, Topics};
-use super::positions;
+use super::positions::{self, NewGroupStart};
 use crate::connection::connect_client;
 
 /// The bits of the ACL operations `Read` and `Describe` in a topic's authorized operations.
@@ -48,13 +48,15 @@ pub(super) async fn progress(
     let topics = fetch_topics(&admin, config).await?;
     let offsets = read_offsets(&admin, config, &topics, config.connection.connect_timeout).await?;
 
-    Ok(positions::group_progress(&topics, &offsets, config.start_from_now))
+    let new_group_start = if config.start_from_now { NewGroupStart::End } else { NewGroupStart::Beginning };
+    Ok(positions::group_progress(&topics, &offsets, new_group_start, &[]))
 }
 
 /// Implements `start_from_now`: commits the end of each partition for a group that has no offsets yet.
 ///
 /// A group can also have lost its offsets, because Kafka expires those of an empty group. The consumer then passes the
-/// positions that it has stored in `start`, and the group resumes there, so that it skips no unread record.
+/// positions that it has stored in `start`, and the group resumes there, so that it skips no unread record. If
+/// `start` is `Deferred`, this fails, because the consumer must first check its stored positions.
 pub(super) async fn start_new_group(
     admin: &AdminClient,
     config: &KafkaSubscriberConfig,

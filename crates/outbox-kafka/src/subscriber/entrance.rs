@@ -46,7 +46,7 @@ impl JoinDelay {
 
     /// Sleeps for [`CHECK_INTERVAL`] and checks the group once. Advises joining once no partition is stuck, or once any
     /// dead member must be gone: the members have changed, or `session_timeout` has passed.
-    pub(super) async fn check_group(
+    pub(super) async fn pause_and_check(
         &mut self,
         admin: &AdminClient,
         group: &str,

@@ -6,6 +6,9 @@
 //! The caller also stores which offsets a batch *covers*, so that it can detect lost records. That range includes
 //! offsets that hold no record, such as transaction markers. `Positions` tracks it for each partition.
 //!
+//! Subscribing starts a rebalance, which stops the whole group until the session of any dead member expires. While
+//! another member may be dead, a new one therefore waits before it subscribes. That is its *join delay*.
+//!
 //! After any error, the subscriber must leave the group and start a new member. The client may have read past records
 //! that were never committed, and only a new member starts again at the committed offsets.
 //!
@@ -63,8 +66,7 @@ pub(super) struct Member {
     /// The client's rebalance listener, which collects the partitions that are assigned during a poll.
     assignments: Arc<Assignments>,
     positions: Positions,
-    /// Set while this member waits to subscribe, because another member may be dead. Subscribing starts a rebalance,
-    /// which would stop the whole group until the dead member's session expires.
+    /// `None` once this member has subscribed.
     join_delay: Option<JoinDelay>,
 }
 
@@ -72,10 +74,7 @@ impl Member {
     /// Connects and subscribes to the topics. If another member may be dead, subscribing is left to a later
     /// [`next_batch`](Self::next_batch).
     ///
-    /// If `start_from_now` is set and the group has no offsets, `start` decides where the group begins:
-    /// - `Configured`: at the end of each partition.
-    /// - `At`: at the positions that the caller has stored.
-    /// - `Deferred`: nowhere yet. Joining fails, because the caller must first check its stored positions.
+    /// `start` matters only with `config.start_from_now`, where it decides where a group without offsets begins.
     pub(super) async fn join(
         config: &KafkaSubscriberConfig,
         msk_iam: Option<&AuthConfig>,
@@ -141,13 +140,9 @@ impl Member {
     ) -> Result<Vec<ConsumerRecord>, SubscribeError> {
         self.positions.discard_batch();
 
-        if self.join_delay.is_some() {
-            if self.check_join_delay(config).await == JoinAdvice::Wait {
-                return Ok(Vec::new());
-            }
-
-            self.join_delay = None;
-            self.subscribe(config).await?;
+        let is_subscribed = self.subscribe_unless_delayed(config).await?;
+        if !is_subscribed {
+            return Ok(Vec::new());
         }
 
         if self.buffered.is_empty() {
@@ -157,23 +152,29 @@ impl Member {
         Ok(self.take_batch(max))
     }
 
-    /// Checks the group once, to find out whether this member must still wait before it subscribes.
-    async fn check_join_delay(&mut self, config: &KafkaSubscriberConfig) -> JoinAdvice {
-        let Some(join_delay) = &mut self.join_delay else { return JoinAdvice::Join };
+    /// During a join delay, checks the group once, and subscribes if the delay is over. Returns whether this member is
+    /// subscribed afterwards.
+    async fn subscribe_unless_delayed(&mut self, config: &KafkaSubscriberConfig) -> Result<bool, SubscribeError> {
+        let Some(join_delay) = &mut self.join_delay else { return Ok(true) };
 
         let partitions = offsets::partitions(&self.topics);
-        let check = Box::pin(join_delay.check_group(&self.admin, &config.group, &partitions, config.session_timeout));
-        match timeout(JOIN_CHECK_TIMEOUT, check).await {
-            Ok(Ok(advice)) => advice,
-            // As in `join`, do not wait for a group that cannot be inspected.
-            _ => JoinAdvice::Join,
+        let check = join_delay.pause_and_check(&self.admin, &config.group, &partitions, config.session_timeout);
+        // As in `join`, do not wait for a group that cannot be inspected.
+        let must_wait = matches!(timeout(JOIN_CHECK_TIMEOUT, Box::pin(check)).await, Ok(Ok(JoinAdvice::Wait)));
+        if must_wait {
+            return Ok(false);
         }
+
+        self.join_delay = None;
+        self.subscribe(config).await?;
+        Ok(true)
     }
 
-    /// Fills the empty buffer. Whenever a topic check is due, also updates the positions of idle partitions.
+    /// Fills the empty buffer. Whenever a topic check is due, also records the offsets of idle partitions.
     async fn refill_buffer(&mut self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
         let context = format!("cannot receive in consumer group `{}`", config.group);
         let limit = POLL_TIMEOUT + config.connection.confirm_timeout;
+        // This also makes the topic check due if it has to restart a partition.
         let records = with_timeout(Box::pin(self.poll_client(&config.group)), limit, &context).await?;
         self.buffered = records.into();
 
@@ -185,8 +186,8 @@ impl Member {
         }
         self.check_topics_unchanged(config).await?;
 
-        // The check has just shown that the client's positions do not belong to a recreated topic.
-        self.record_idle_positions().await;
+        // The check has just shown that the client's offsets do not belong to a recreated topic.
+        self.record_idle_offsets().await;
         Ok(())
     }
 
@@ -200,11 +201,6 @@ impl Member {
 
         self.next_topic_check = Instant::now() + TOPIC_CHECK_INTERVAL;
         Ok(())
-    }
-
-    /// Makes the topic check due, so that it runs after the current poll.
-    fn request_topic_check(&mut self) {
-        self.next_topic_check = Instant::now();
     }
 
     /// Takes up to `max` buffered records, stopping once they reach [`MAX_RECEIVE_BYTES`].
@@ -246,8 +242,9 @@ impl Member {
                 Err(error) => return Err(error),
             };
 
-            // The offsets may be invalid because the topic was recreated.
-            self.request_topic_check();
+            // The offsets may be invalid because the topic was recreated, so make the topic check due. Keeping that in
+            // the field preserves it if this call is cancelled.
+            self.next_topic_check = Instant::now();
             self.restart_at_earliest(&without_offset).await?;
         }
     }
@@ -255,7 +252,7 @@ impl Member {
     /// Moves each of the partitions to its earliest offset, and records any unread offsets that this skips.
     async fn restart_at_earliest(&mut self, partitions: &[TopicPartition]) -> krafka::Result<()> {
         let earliest_offsets = offsets::list(&self.admin, partitions, OffsetSpec::Earliest).await?;
-        let before_seek = self.client_positions().await;
+        let before_seek = self.client_offsets().await;
         self.consumer.seek_many(&earliest_offsets).await?;
 
         for (partition, earliest) in earliest_offsets {
@@ -265,16 +262,16 @@ impl Member {
         Ok(())
     }
 
-    /// Records the client's position in each *idle* partition, which is one without buffered records. The client may
+    /// Records the client's next offset in each *idle* partition, which is one without buffered records. The client may
     /// have passed offsets there that hold no record, and the batch should cover those too.
-    async fn record_idle_positions(&mut self) {
-        let mut client_positions = self.client_positions().await;
+    async fn record_idle_offsets(&mut self) {
+        let mut client_offsets = self.client_offsets().await;
         for record in &self.buffered {
-            client_positions.remove(&partition_of(record));
+            client_offsets.remove(&partition_of(record));
         }
 
-        for (idle_partition, position) in client_positions {
-            self.positions.on_idle(idle_partition, position);
+        for (idle_partition, offset) in client_offsets {
+            self.positions.on_idle(idle_partition, offset);
         }
     }
 
@@ -295,7 +292,7 @@ impl Member {
     pub(super) async fn rewind(&mut self, resume_at: &[(String, Position)]) -> Result<(), SubscribeError> {
         let mut offsets = self.discard_uncommitted();
 
-        for (partition, offset) in offsets_by_name(resume_at, self.assigned_partitions().await) {
+        for (partition, offset) in resume_offsets_of_assigned(resume_at, self.assigned_partitions().await) {
             self.positions.set_resume_offset(partition.clone(), offset);
             offsets.insert(partition, offset);
         }
@@ -335,14 +332,14 @@ impl Member {
 
     /// Returns the offset that the client reads next in each assigned partition, where it has one. Its lag report
     /// includes these.
-    async fn client_positions(&self) -> HashMap<TopicPartition, i64> {
-        let mut positions = HashMap::new();
+    async fn client_offsets(&self) -> HashMap<TopicPartition, i64> {
+        let mut offsets = HashMap::new();
         for (partition, lag) in self.consumer.lag().await {
-            if let Some(position) = lag.position {
-                positions.insert(partition, position);
+            if let Some(offset) = lag.position {
+                offsets.insert(partition, offset);
             }
         }
-        positions
+        offsets
     }
 
     /// Leaves the group without committing. If that fails, the session expires instead.
@@ -365,12 +362,16 @@ fn partition_of(record: &ConsumerRecord) -> TopicPartition {
     TopicPartition::new(&*record.topic, record.partition)
 }
 
-/// Returns an offset for each of `partitions` whose name has a position in `named`.
-fn offsets_by_name(named: &[(String, Position)], partitions: Vec<TopicPartition>) -> Vec<(TopicPartition, i64)> {
-    let by_name: HashMap<&str, Position> = named.iter().map(|(name, position)| (name.as_str(), *position)).collect();
+/// Returns an offset for each `assigned` partition whose name has a position in `resume_at`.
+fn resume_offsets_of_assigned(
+    resume_at: &[(String, Position)],
+    assigned: Vec<TopicPartition>,
+) -> Vec<(TopicPartition, i64)> {
+    let by_name: HashMap<&str, Position> =
+        resume_at.iter().map(|(name, position)| (name.as_str(), *position)).collect();
 
     let mut offsets = Vec::new();
-    for partition in partitions {
+    for partition in assigned {
         if let Some(position) = by_name.get(positions::partition_name(&partition).as_str()) {
             offsets.push((partition, positions::to_offset(*position)));
         }
@@ -404,7 +405,7 @@ fn consumer_builder(client: &Kafka, config: &KafkaSubscriberConfig, assignments:
         .rebalance_listener(assignments)
         .isolation_level(IsolationLevel::ReadCommitted)
         // `Range` is an eager strategy: every member gives up all its partitions in a rebalance. Each rebalance then
-        // discards the client's positions and prefetched records, and the member never rejoins in the background while
+        // discards the client's offsets and prefetched records, and the member never rejoins in the background while
         // a batch is unacknowledged.
         .partition_assignment_strategy(PartitionAssignmentStrategy::Range)
         .session_timeout(config.session_timeout)

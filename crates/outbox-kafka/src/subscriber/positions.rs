@@ -65,16 +65,15 @@ impl Positions {
     /// Records that a partition restarts at its `earliest` offset. `invalid_offset` is the out-of-range offset that the
     /// client tried to read, or `None` if the group had no offset.
     pub(super) fn on_restart(&mut self, partition: TopicPartition, invalid_offset: Option<i64>, earliest: i64) {
-        if let Some(deletion) = unread_deletion(&partition, invalid_offset, earliest) {
-            self.deletions.push(deletion);
-        }
-
-        let resume_offset = match invalid_offset {
-            // Unread offsets were deleted. Resume before them, so that the next range covers them and leaves no gap.
-            Some(deleted) if deleted < earliest => deleted,
+        let deletion = unread_deletion(&partition, invalid_offset, earliest);
+        let resume_offset = match (&deletion, invalid_offset) {
+            // Resume before the deleted offsets, so that the next range covers them and leaves no gap.
+            (Some(_), Some(first_unread)) => first_unread,
             // The offset was beyond the partition's end, or the group had none.
-            Some(_) | None => earliest,
+            _ => earliest,
         };
+
+        self.deletions.extend(deletion);
         self.set_resume_offset(partition, resume_offset);
     }
 
@@ -157,10 +156,8 @@ impl Positions {
         reported: &HashMap<TopicPartition, Offsets>,
         assigned: &[TopicPartition],
     ) -> Progress {
-        // `start_from_now` no longer applies, because joining has given the group its starting offsets.
-        let starts_from_now = false;
-        let mut progress = group_progress(topics, reported, starts_from_now);
-        progress.is_standby = assigned.is_empty();
+        // Joining has already committed the offsets of a group that starts at the end.
+        let mut progress = group_progress(topics, reported, NewGroupStart::Beginning, assigned);
 
         for partition in assigned {
             let Some(&next) = self.resume_offsets.get(partition) else { continue };
@@ -204,18 +201,26 @@ impl ConsumerRebalanceListener for Assignments {
     async fn on_partitions_revoked(&self, _: &[TopicPartition]) {}
 }
 
-/// Describes the whole group as a subscriber without partitions sees it: the lag, each partition's bounds, and any
-/// unread records that were deleted. `starts_from_now` is as for [`to_logs`].
+/// Where a group that has no offsets at all starts to read its partitions.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum NewGroupStart {
+    Beginning,
+    End,
+}
+
+/// Describes the whole group: the lag, each partition's bounds, and any unread records that were deleted. A subscriber
+/// without `assigned` partitions is a standby.
 pub(super) fn group_progress(
     topics: &Topics,
     reported: &HashMap<TopicPartition, Offsets>,
-    starts_from_now: bool,
+    new_group_start: NewGroupStart,
+    assigned: &[TopicPartition],
 ) -> Progress {
     let mut progress = Progress::default();
     progress.can_rewind = true;
-    progress.is_standby = true;
+    progress.is_standby = assigned.is_empty();
     progress.lag = Some(reported.values().map(|offsets| offsets.lag()).sum());
-    progress.logs = to_logs(topics, reported, starts_from_now);
+    progress.logs = to_logs(topics, reported, new_group_start);
 
     for (partition, offsets) in reported {
         if let Some(deletion) = unread_deletion(partition, offsets.committed, offsets.start) {
@@ -227,14 +232,14 @@ pub(super) fn group_progress(
 
 /// Returns a `Log` for each partition, with its bounds and where the group stands in it.
 ///
-/// A partition without a committed offset is read from its start. There is one exception: if `starts_from_now` is set
-/// and the group has no offsets at all, its starting offsets have yet to be committed. It is then reported as missing,
-/// with the position at which it would start.
-fn to_logs(topics: &Topics, offsets: &HashMap<TopicPartition, Offsets>, starts_from_now: bool) -> Vec<Log> {
-    let starts_at_end = starts_from_now && offsets.values().all(|offsets| offsets.committed.is_none());
+/// A partition without a committed offset is read from its start. The exception is a new group that starts at the end,
+/// whose offsets have yet to be committed. It is reported as missing, with the position at which it would start.
+fn to_logs(topics: &Topics, reported: &HashMap<TopicPartition, Offsets>, new_group_start: NewGroupStart) -> Vec<Log> {
+    let is_new_group = reported.values().all(|offsets| offsets.committed.is_none());
+    let starts_at_end = is_new_group && new_group_start == NewGroupStart::End;
 
-    let mut logs = Vec::with_capacity(offsets.len());
-    for (partition, &Offsets { start, end, committed }) in offsets {
+    let mut logs = Vec::with_capacity(reported.len());
+    for (partition, &Offsets { start, end, committed }) in reported {
         let cursor = match committed {
             Some(offset) => Cursor::At(to_position(offset)),
             None if starts_at_end => Cursor::Missing(to_position(end)),
@@ -264,7 +269,12 @@ pub(super) fn topic_id(topics: &Topics, partition: &TopicPartition) -> Option<St
 /// certain that records were deleted. If `next` is unknown, the deletion has no start, and the application sees a loss
 /// only if it has stored an earlier position.
 fn unread_deletion(partition: &TopicPartition, next: Option<i64>, start: i64) -> Option<Deletion> {
-    if next.unwrap_or_default() >= start {
+    let has_deleted_unread = match next {
+        Some(next) => next < start,
+        // Any deleted record may have been unread.
+        None => start > 0,
+    };
+    if !has_deleted_unread {
         return None;
     }
 

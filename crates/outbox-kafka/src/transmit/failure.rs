@@ -3,7 +3,7 @@
 use std::error::Error as _;
 
 use krafka::{KrafkaError, Record};
-use outbox_core::{ErrorKind, Outcome, PublishError};
+use outbox_core::{ErrorKind, PublishError};
 
 use crate::connection::{QUOTA_EXCEEDED, Session};
 use crate::encode::batch_bytes;
@@ -58,8 +58,7 @@ pub(super) fn not_sent(session: &Session) -> PublishError {
 
 /// Whether the client's delivery timeout expired, because its retries got no acknowledgement or the partition had no
 /// leader.
-pub(super) fn is_delivery_timeout(outcome: &Outcome) -> bool {
-    let Err(error) = outcome else { return false };
+pub(super) fn is_delivery_timeout(error: &PublishError) -> bool {
     if !matches!(error.kind(), ErrorKind::Unconfirmed | ErrorKind::Unavailable) {
         return false;
     }

@@ -1,20 +1,19 @@
 //! Sends the records of one publish call and waits for their acknowledgements.
 //!
-//! Terms:
-//! - An *item* is a record, with a link to the previous item of its aggregate if the call must keep their order.
-//! - An aggregate's *head* is its first item that has not been acknowledged. In an unordered call, every item is a
-//!   head.
-//! - An *ordered batch* is a Kafka record batch that holds a head and the items that follow it. Kafka stores a batch
-//!   entirely or not at all, so that is the only safe way to send an item before its predecessor is acknowledged.
-//! - The *pacer* limits the unacknowledged bytes. Its limit follows the recent throughput.
-//! - A *wave* is a run of consecutive items that fit into the pacer's limit.
+//! Each record is an *item* of the call. An aggregate's *head* is its first item that has not been acknowledged. In an
+//! unordered call, every item is a head.
 //!
-//! A call sends one wave at a time. It hands the ordered batches and then the remaining heads to the Kafka client's
-//! queue, and waits for the outcomes. All other items are deferred: the relay sends them again, without counting a
-//! failure.
+//! The session's *pacer* limits the unacknowledged bytes, so a call sends its items in *waves* that fit into that
+//! limit. A wave has these steps:
 //!
-//! If the broker rejects a batch, it does not say which record is at fault. Each head in that batch is therefore resent
-//! in a batch of its own.
+//! 1. Queue the *ordered batches*: Kafka record batches that hold a head and the items that follow it. Kafka stores a
+//!    batch entirely or not at all, so only this way can an item be sent before its predecessor is acknowledged.
+//! 2. Queue the remaining heads. Any other item is deferred: the relay sends it again, without counting a failure.
+//! 3. Wait for the outcomes.
+//! 4. Resend each head of a rejected batch alone, because the broker does not say which record is at fault.
+//!
+//! Steps 1 and 2 use the `Batched` producer, which puts many records into a batch. Step 4 uses the `Single` producer,
+//! which gives each record its own. A record that is too large for a normal request has a third producer.
 
 mod batching;
 mod failure;
@@ -43,7 +42,7 @@ use crate::probe::probe_cluster;
 /// Sends the records and returns their outcomes in the same order. Records that are unfinished at `deadline` fail.
 pub(crate) async fn transmit(
     session: &Session,
-    limits: &Limits,
+    topic_size_limits: &Limits,
     items: &[Item],
     deadline: Instant,
     config: &KafkaConfig,
@@ -57,11 +56,10 @@ pub(crate) async fn transmit(
         return vec![Err(error); items.len()];
     }
 
-    let call = Call { session, limits, items, deadline, config };
+    let call = Call { session, topic_size_limits, items, deadline, config };
     let mut outcomes = call.send_in_waves().await;
 
-    // Tell the pacer for how long brokers have delayed this client. It measures that delay from one report to the next,
-    // so with rare reports, short delays would add up until it took them for throttling.
+    // Record the brokers' quota delays after every call, so that small ones do not add up to apparent throttling.
     session.record_throttle_delay();
 
     call.scope_timeouts_to_topics(&mut outcomes).await;
@@ -74,7 +72,8 @@ type UnusableTopics = HashMap<String, PublishError>;
 /// One call of [`transmit`].
 struct Call<'a> {
     session: &'a Session,
-    limits: &'a Limits,
+    /// A cache of the largest batch that each topic accepts.
+    topic_size_limits: &'a Limits,
     items: &'a [Item],
     deadline: Instant,
     config: &'a KafkaConfig,
@@ -88,8 +87,8 @@ impl Call<'_> {
 
         let mut outcomes = Vec::with_capacity(items.len());
         let mut unusable = UnusableTopics::default();
-        while outcomes.len() < items.len() {
-            let first_item = outcomes.len();
+        let mut first_item = 0;
+        while first_item < items.len() {
             let Some(reservation) = self.reserve_wave(&sizes, first_item).await else {
                 // Time has run out, so all remaining items fail without being sent.
                 outcomes.resize(items.len(), Err(not_sent(session)));
@@ -98,7 +97,10 @@ impl Call<'_> {
 
             // The reservation holds the space until the wave has its outcomes.
             let range = first_item..first_item + reservation.record_count;
-            let wave = Wave { items: &items[range.clone()], sizes: &sizes[range], earlier: &outcomes };
+            first_item = range.end;
+
+            // The earlier outcomes decide which of the wave's items are heads.
+            let wave = Wave { items: &items[range.clone()], sizes: &sizes[range], earlier_outcomes: &outcomes };
             let wave_outcomes = self.send_wave(&wave, &mut unusable).await;
 
             session.pacer.record_acknowledged(wave.acknowledged_bytes(&wave_outcomes));
@@ -142,19 +144,20 @@ impl Call<'_> {
         outcomes
     }
 
-    /// Queues one ordered batch per partition, with as many items of each aggregate as fit.
+    /// Queues and flushes one ordered batch per partition, with as many items of each aggregate as fit.
     async fn queue_ordered_batches(&self, wave: &Wave<'_>, states: &mut [ItemState], unusable: &UnusableTopics) {
         // A topic needs ordered batches only if it has an item that is not a head.
         let topics = usable_topics(wave.items.iter().filter(|item| !wave.is_head(item)), unusable);
-        let topic_limits = self.limits.get_or_fetch(&self.session.admin, topics, self.config).await;
+        let topic_limits = self.topic_size_limits.get_or_fetch(&self.session.admin, topics, self.config).await;
 
-        // Without the producer, nothing is batched. Queueing the heads then meets the same error, and reports it.
+        // Without the producer, the items stay `NotQueued`. `queue_remaining_heads` then asks for the same producer
+        // for every head of normal size, and reports the error.
         if let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await {
             queue_batches(&producer, wave, topic_limits, states, self.config);
         }
     }
 
-    /// Queues each aggregate's head, unless it is already in an ordered batch.
+    /// Queues and flushes each aggregate's head, unless it is already in an ordered batch.
     async fn queue_remaining_heads(&self, wave: &Wave<'_>, states: &mut [ItemState], unusable: &mut UnusableTopics) {
         let mut heads = Vec::new();
         for (index, item) in wave.items.iter().enumerate() {
@@ -174,11 +177,9 @@ impl Call<'_> {
         }
     }
 
-    /// Waits for the outcomes of a wave. An item that was not queued is deferred. If a batch is rejected, this also
-    /// forgets its topic's cached size limit, which may have been lowered.
+    /// Waits for the outcomes of a wave. An item that was not queued is deferred.
     async fn await_wave(&self, wave: &Wave<'_>, states: Vec<ItemState>) -> WaveResult {
-        let mut outcomes = Vec::with_capacity(wave.items.len());
-        let mut rejected_heads = Vec::new();
+        let mut result = WaveResult { outcomes: Vec::with_capacity(wave.items.len()), rejected_heads: Vec::new() };
 
         for (index, state) in states.into_iter().enumerate() {
             let item = &wave.items[index];
@@ -189,35 +190,42 @@ impl Call<'_> {
             };
 
             match verdict {
-                Verdict::Final(outcome) => outcomes.push(outcome),
-                Verdict::BatchRejected(error) => {
-                    self.limits.invalidate(&item.record.topic);
-
-                    // A head will be resent. The items that follow it must wait for it, so they are deferred.
-                    if wave.is_head(item) {
-                        rejected_heads.push(index);
-                        outcomes.push(Err(error));
-                    } else {
-                        outcomes.push(Err(PublishError::deferred()));
-                    }
-                }
+                Verdict::Final(outcome) => result.outcomes.push(outcome),
+                Verdict::BatchRejected(error) => self.on_batch_rejected(wave, index, error, &mut result),
             }
         }
 
-        WaveResult { outcomes, rejected_heads }
+        result
+    }
+
+    /// Adds the outcome of the item at `index`, whose batch the broker has rejected, to `result`.
+    fn on_batch_rejected(&self, wave: &Wave<'_>, index: usize, error: PublishError, result: &mut WaveResult) {
+        let item = &wave.items[index];
+        // The topic's size limit may have been lowered.
+        self.topic_size_limits.invalidate(&item.record.topic);
+
+        if wave.is_head(item) {
+            // The batch's error stands until `resend_alone` has the head's own outcome.
+            result.rejected_heads.push(index);
+            result.outcomes.push(Err(error));
+        } else {
+            // The item must wait for its head.
+            result.outcomes.push(Err(PublishError::deferred()));
+        }
     }
 
     /// Resends each head of a rejected batch in a batch of its own, to identify the record at fault. The new outcome
     /// replaces the batch's error in `outcomes`.
-    ///
-    /// Errors in queueing are discarded, because they would claim that the record was never sent. The batch's error
-    /// then stays, and no topic becomes unusable for later waves.
     async fn resend_alone(&self, items: &[Item], heads: Vec<usize>, outcomes: &mut [Outcome]) {
         let records = heads.iter().map(|&index| (&items[index].record, ProducerKind::Single));
-        let results = self.queue_and_flush(records, &mut UnusableTopics::default()).await;
+        // A topic that fails here stays usable for later waves.
+        let mut unusable_for_resend = UnusableTopics::default();
+        let results = self.queue_and_flush(records, &mut unusable_for_resend).await;
 
         for (index, result) in heads.into_iter().zip(results) {
+            // An error in queueing would claim that the record was never sent, so keep the batch's error instead.
             let Ok(handle) = result else { continue };
+
             outcomes[index] = match self.await_record(handle, &items[index].record, Stage::InOwnBatch).await {
                 Verdict::Final(outcome) => outcome,
                 Verdict::BatchRejected(error) => Err(error),
@@ -259,11 +267,16 @@ impl Call<'_> {
             queued.push(result);
         }
 
-        // Only the batching producer waits for more records. If it cannot be created, it holds none.
+        self.flush().await;
+        queued
+    }
+
+    /// Has the `Batched` producer send its records without waiting for more. The other producers never wait.
+    async fn flush(&self) {
+        // An error means that the producer does not exist, so there is nothing to flush.
         if let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await {
             flush_open_batches(&producer);
         }
-        queued
     }
 
     async fn queue_record(&self, record: &Record, kind: ProducerKind) -> QueueResult {
@@ -308,12 +321,13 @@ impl Call<'_> {
         }
     }
 
-    /// Limits each delivery timeout to its record's topic, if the cluster still responds.
+    /// If the cluster still responds, turns each delivery timeout into an `Unconfirmed` error for its record's topic.
     ///
     /// A timeout that names no topic counts against the whole cluster. If the cluster responds, the cause is instead
     /// one unreachable or unresponsive partition leader, which is no event's fault and must not pause other topics.
     async fn scope_timeouts_to_topics(&self, outcomes: &mut [Outcome]) {
-        if !outcomes.iter().any(is_delivery_timeout) {
+        let has_timeouts = outcomes.iter().any(|outcome| outcome.as_ref().is_err_and(is_delivery_timeout));
+        if !has_timeouts {
             return;
         }
         if !self.cluster_responds().await {
@@ -321,8 +335,8 @@ impl Call<'_> {
         }
 
         for (outcome, item) in outcomes.iter_mut().zip(self.items) {
-            if is_delivery_timeout(outcome)
-                && let Err(error) = outcome
+            if let Err(error) = outcome
+                && is_delivery_timeout(error)
             {
                 *error = PublishError::new(ErrorKind::Unconfirmed, error.report()).with_topic(&*item.record.topic);
             }

@@ -16,7 +16,7 @@ pub(super) struct Wave<'a> {
     /// The size of each item, in bytes.
     pub(super) sizes: &'a [usize],
     /// The outcomes of all items of the call that precede this wave.
-    pub(super) earlier: &'a [Outcome],
+    pub(super) earlier_outcomes: &'a [Outcome],
 }
 
 impl Wave<'_> {
@@ -24,14 +24,14 @@ impl Wave<'_> {
     /// earlier wave. Any other item may be sent only in the same batch as its predecessor.
     pub(super) fn is_head(&self, item: &Item) -> bool {
         match item.previous {
-            Some(previous) => self.earlier.get(previous).is_some_and(Result::is_ok),
+            Some(previous) => self.earlier_outcomes.get(previous).is_some_and(Result::is_ok),
             None => true,
         }
     }
 
     /// Returns the index of the item's predecessor in `items`, if it is part of this wave.
     pub(super) fn predecessor(&self, item: &Item) -> Option<usize> {
-        item.previous?.checked_sub(self.earlier.len())
+        item.previous?.checked_sub(self.earlier_outcomes.len())
     }
 
     /// Returns the producer for the item with index `at`.
