@@ -66,8 +66,8 @@ impl Closer<'_> {
     /// destinations then get their events directly.
     pub(super) async fn close_empty(&self) -> Result<(), StoreError> {
         // A queue must not count as empty only because a failover has lost this relay's copies.
-        for former in self.tracker.former_queues() {
-            former.copier.restore_lost_copies().await?;
+        for handle in self.tracker.leftover_handles() {
+            handle.copier.restore_lost_copies().await?;
         }
 
         self.sessions.within("closing an unused queue", TIMEOUT, self.run_closing_transaction()).await
@@ -91,7 +91,7 @@ impl Closer<'_> {
             tracker: self.tracker,
             occasion: Occasion::Closing,
         };
-        let Updated { leftovers, .. } = update.run(session.connection(), &fingerprint).await?;
+        let Updated { leftovers, .. } = update.reconcile_queues(session.connection(), &fingerprint).await?;
         session.commit().await?;
 
         // The relay may stop copying into the closed queues only now that the closing has committed.

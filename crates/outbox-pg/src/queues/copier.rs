@@ -56,6 +56,7 @@ pub(super) struct Copier {
 impl Copier {
     pub(super) fn new(queue: Queue, pool: &Arc<Pool>) -> Self {
         Self {
+            // A copier may use as many connections at once as one of the relay's routes.
             sessions: Sessions::of_route(pool),
             lock_statement: Prepared::new(queue.sql(include_str!("sql/copy_lock.sql"))),
             copy_statement: Prepared::new(queue.sql(include_str!("sql/copy.sql"))),
@@ -70,7 +71,7 @@ impl Copier {
     ///
     /// If a failover loses this relay's copies, another relay can find that queue empty and deactivate it. The copies
     /// must be restored all the same.
-    pub(super) fn for_former_queue(queue: Queue, pool: &Arc<Pool>) -> Self {
+    pub(super) fn for_leftover(queue: Queue, pool: &Arc<Pool>) -> Self {
         Self { restore_policy: IfInactive::CopyAnyway, ..Self::new(queue, pool) }
     }
 
@@ -119,31 +120,35 @@ impl Copier {
         let mut session = self.sessions.open().await?;
 
         let outcome = loop {
-            let expected_server = self.recent().server();
-            let response = self.execute(&mut session, keys, expected_server, IfInactive::Skip).await?;
-
-            // On an unexpected server, the statement has copied nothing, because the recent copies must come first
-            // there. A new copier expects no server, so its first attempt only learns which one it has reached.
-            if expected_server != Some(response.server) {
-                self.restore_on(&mut session, response.server).await?;
-                continue;
+            match self.attempt_copy(&mut session, keys).await? {
+                Attempt::Finished(outcome) => break outcome,
+                Attempt::UnexpectedServer(server) => self.restore_on(&mut session, server).await?,
+                Attempt::ServerReplaced => {}
             }
-            if !response.is_active {
-                break CopyOutcome::QueueInactive;
-            }
-
-            // If a concurrent call has found a new server meanwhile, these copies went to the old one. Try again.
-            let mut recent = self.recent();
-            if !recent.are_on(response.server) {
-                continue;
-            }
-
-            recent.add(keys);
-            break CopyOutcome::Copied;
         };
 
         session.keep();
         Ok(outcome)
+    }
+
+    async fn attempt_copy(&self, session: &mut Session<'_>, keys: &[EventKey]) -> Result<Attempt, CallError> {
+        let expected_server = self.recent().server();
+        let response = self.run_copy_statement(session, keys, expected_server, IfInactive::Skip).await?;
+
+        if expected_server != Some(response.server) {
+            return Ok(Attempt::UnexpectedServer(response.server));
+        }
+        if !response.is_active {
+            return Ok(Attempt::Finished(CopyOutcome::QueueInactive));
+        }
+
+        let mut recent = self.recent();
+        if recent.server() != expected_server {
+            return Ok(Attempt::ServerReplaced);
+        }
+
+        recent.add(keys);
+        Ok(Attempt::Finished(CopyOutcome::Copied))
     }
 
     /// Makes the recent copies again on `server`, unless it already has them. A copy whose original has left the outbox
@@ -159,17 +164,17 @@ impl Copier {
         let keys = self.recent().begin_restoring();
 
         // The statement itself applies the policy, so `response.is_active` needs no check.
-        let response = self.execute(session, &keys, Some(server), self.restore_policy).await?;
+        let response = self.run_copy_statement(session, &keys, Some(server), self.restore_policy).await?;
         if response.server != server {
             return Err(StoreError::new(StoreErrorKind::Unavailable, "the database has restarted again").into());
         }
 
-        self.recent().location = Location::On(server);
+        self.recent().finish_restoring(server);
         Ok(())
     }
 
     /// Runs the copy in a transaction. It copies nothing unless the session is on `expected_server`.
-    async fn execute(
+    async fn run_copy_statement(
         &self,
         session: &mut Session<'_>,
         keys: &[EventKey],
@@ -202,8 +207,8 @@ impl fmt::Debug for Copier {
 #[async_trait]
 impl Publisher for Copier {
     fn capabilities(&self) -> Capabilities {
-        // A route with several destinations uses only the capabilities that they all have. A queue declares these two,
-        // so that it does not slow the others down.
+        // A batch stays in order, because one statement copies all of it. Pipelining affects only speed. A route uses
+        // only the capabilities that all its destinations have, so a queue without it would slow the others down.
         Capabilities::CAUTIOUS.keeping_order_in_batch().pipelining_batches()
     }
 
@@ -243,11 +248,22 @@ pub(super) enum CopyOutcome {
     QueueInactive,
 }
 
+/// How one attempt to copy has ended.
+enum Attempt {
+    Finished(CopyOutcome),
+    /// Nothing was copied, because the recent copies must first be restored on this server. A new copier expects no
+    /// server, so this is also how it learns its first one.
+    UnexpectedServer(StartTime),
+    /// A concurrent call has found a new server meanwhile, so these copies went to the old one.
+    ServerReplaced,
+}
+
 /// Turns the result of a copy into the outcomes of its events.
 pub(super) fn report(copied: Result<CopyOutcome, PublishError>, events: usize) -> PublishReport {
     let outcome = match copied {
         Ok(CopyOutcome::Copied) => Ok(Receipt::confirmed()),
-        // Only a relay whose configuration lacks this queue deactivates it.
+        // A queue is deactivated only by a relay whose configuration lacks it. Relays with different configurations
+        // never run side by side, so that relay has replaced this one.
         Ok(CopyOutcome::QueueInactive) => {
             Err(PublishError::new(ErrorKind::Unavailable, "relays with other queued destinations have taken over"))
         }
@@ -286,10 +302,14 @@ impl RecentCopies {
         self.keys.extend(batch);
     }
 
-    /// Returns the copies to restore on a new server. Until the caller sets `location` again, no other copy succeeds.
+    /// Returns the copies to restore on a new server. Until `finish_restoring`, no other copy succeeds.
     fn begin_restoring(&mut self) -> Vec<EventKey> {
         self.location = Location::Restoring;
         self.keys.iter().copied().collect()
+    }
+
+    const fn finish_restoring(&mut self, server: StartTime) {
+        self.location = Location::On(server);
     }
 }
 

@@ -1,29 +1,20 @@
 //! Keeps a destination's events in order when its queue is turned on or off.
 //!
 //! A queued destination gets its events through a second outbox, its *queue*, into which the relay copies them. An
-//! event that is sent directly must never overtake one that is still in the queue. What matters is therefore each
-//! *leftover*: a queue that still exists, but is no longer configured.
+//! event that is sent directly must never overtake one that is still in the queue.
 //!
-//! | The leftover's destination | While the leftover has events | Once it is empty |
-//! |---|---|---|
-//! | Is configured without a queue | It still receives copies | A relay *closes* it to copies, then sends directly |
-//! | Has been renamed | The routes to that destination are *held*, as if paused | The routes resume |
-//! | Is gone | No route sends there, so none has to wait | Nothing changes |
+//! Suppose that a destination's queue is turned off while it still has events:
 //!
-//! At startup, the relay does not know which leftovers exist. It therefore registers a *former queue* for each
-//! destination without a queue: a handle to the leftover that this destination may turn out to have.
+//! 1. The queue becomes a *leftover*: it exists, but is no longer configured.
+//! 2. The relay goes on copying the destination's events into it, behind the older ones.
+//! 3. Once it is empty, the relay *closes* it to copies, and sends directly from then on.
 //!
-//! # Which relays decide
+//! If the destination has been renamed too, the relay cannot copy into the leftover. It then *holds* (pauses) the
+//! routes to that destination until the leftover is empty. If the destination is gone, no route has to wait.
 //!
-//! A *fingerprint* is a hash of a relay's routes and queues. Relays with different fingerprints never run side by
-//! side: one configuration is *in force*, and relays with another are on standby.
-//!
-//! A relay learns which applies to it in each *acquisition*, the transaction in which it takes its share of the outbox.
-//! If its configuration is in force, that transaction also applies the table above. A relay therefore never overtakes
-//! what its predecessor has queued.
-//!
-//! `RecordUpdate` makes the decisions and writes them to the database's `Record` of the queues. `Tracker` remembers
-//! them in this process, and `Closer` closes the empty leftovers.
+//! Relays with different routes or queues never run side by side: one configuration is *in force*, and relays with
+//! another are on standby. A relay learns which applies to it in each *acquisition*, the transaction in which it takes
+//! its share of the outbox. It finds the leftovers in that same transaction, and so before it sends anything.
 
 use std::collections::BTreeSet;
 use std::panic::RefUnwindSafe;
@@ -34,7 +25,7 @@ use sqlx::PgConnection;
 
 use super::closer::Closer;
 use super::copier::Copier;
-use super::leftover::{FormerQueue, Leftover};
+use super::leftover::{Leftover, LeftoverHandle};
 use super::queue::Queue;
 use super::record::{Configured, Record};
 use super::record_update::{Occasion, RecordUpdate, Updated};
@@ -54,6 +45,7 @@ pub struct Queues {
     queued: Vec<QueuedDestination>,
     pool: Arc<Pool>,
     sessions: Arc<Sessions>,
+    /// Remembers the leftovers that were last found.
     tracker: Tracker,
 }
 
@@ -100,7 +92,8 @@ impl Queues {
         self.tracker.leftovers()
     }
 
-    /// On standby only: returns the names of the queues whose destinations this relay's configuration renames.
+    /// Returns the names of the running relays' queues whose destinations have another name in this relay. The list is
+    /// empty unless this relay is on standby.
     ///
     /// Once this relay takes over, its routes to those destinations are held until the queues are empty. The names let
     /// an operator halt the rollout before that, while the old relays still run.
@@ -109,7 +102,7 @@ impl Queues {
         self.tracker.renamed_queues()
     }
 
-    /// Waits until the leftovers may have changed, which is at the first acquisition after this call.
+    /// Resolves at the next acquisition, which may change the leftovers.
     pub fn changed(&self) -> impl Future<Output = ()> + use<> {
         self.tracker.next_acquisition()
     }
@@ -119,18 +112,18 @@ impl Queues {
         self.tracker.is_route_held(route)
     }
 
-    /// Registers and returns the former queue of the destination `name`, which is configured without a queue. It starts
-    /// to receive copies only if an acquisition finds a leftover of that name with events.
+    /// Registers and returns a handle for the destination `name`, which has no queue but may have a leftover. That is
+    /// not yet known at startup, so the handle receives copies only once an acquisition finds a leftover with events.
     ///
     /// Returns `None` if the name is not valid for a queue, or several destinations have it.
-    pub(super) fn register_former_queue(&self, name: &str) -> Option<Arc<FormerQueue>> {
+    pub(super) fn register_leftover_handle(&self, name: &str) -> Option<Arc<LeftoverHandle>> {
         let destination = self.only_destination_named(name)?;
         let queue = Queue::new(&self.outbox, name).ok()?;
 
-        let copier = Copier::for_former_queue(queue, &self.pool);
-        let former = Arc::new(FormerQueue::new(destination.route.clone(), copier));
-        self.tracker.add_former_queue(name, Arc::clone(&former));
-        Some(former)
+        let copier = Copier::for_leftover(queue, &self.pool);
+        let handle = Arc::new(LeftoverHandle::new(destination.route.clone(), copier));
+        self.tracker.add_leftover_handle(name, Arc::clone(&handle));
+        Some(handle)
     }
 
     /// Returns `None` unless exactly one destination has this name.
@@ -142,8 +135,8 @@ impl Queues {
         }
     }
 
-    /// Returns what the queues contribute to the text that is hashed into the fingerprint. Relays that queue therefore
-    /// never have the same fingerprint as relays that send directly.
+    /// Returns the queues' part of the *fingerprint*, the hash by which relays compare their configurations. A relay
+    /// that queues therefore never runs beside one that sends directly.
     pub(crate) fn fingerprint_input(&self) -> String {
         let sorted: BTreeSet<String> =
             self.queued.iter().map(|queued| format!("\n{} {}", queued.name, queued.route)).collect();
@@ -159,13 +152,14 @@ impl Queues {
     /// Returns the text to store in that row. It is `fingerprint`, with a suffix while a leftover receives copies or
     /// holds routes. The suffix keeps out relays of releases that know nothing of queues.
     pub(crate) async fn activate(&self, tx: &mut PgConnection, fingerprint: &str) -> Result<String, CallError> {
+        // The database's `Record` lists all queues, and says which of them accept copies.
         let update = RecordUpdate {
             outbox: &self.outbox,
             destinations: &self.destinations,
             tracker: &self.tracker,
             occasion: Occasion::Acquisition,
         };
-        let Updated { fingerprint_to_store, leftovers } = update.run(tx, fingerprint).await?;
+        let Updated { fingerprint_to_store, leftovers } = update.reconcile_queues(tx, fingerprint).await?;
 
         self.tracker.on_acquisition(Standing::InForce { fingerprint: fingerprint.to_owned(), leftovers });
         Ok(fingerprint_to_store)
@@ -181,36 +175,40 @@ impl Queues {
         Ok(())
     }
 
-    /// Whether the queue `name` accepts copies, and this relay has its destination only under another name.
-    fn is_renamed(&self, record: &Record, name: &str) -> bool {
-        if self.has_queue_or_former_queue(name) {
+    /// Whether the queue accepts copies, and this relay has its destination only under another name.
+    fn is_renamed(&self, record: &Record, queue_name: &str) -> bool {
+        // A queue has the name of its destination.
+        if self.is_still_configured(queue_name) {
             return false;
         }
 
-        // The record recognizes a destination by its description, such as its address, whatever its name is now.
-        record.is_active(name) && record.has_destination_among(name, &self.destinations)
+        let accepts_copies = record.is_active(queue_name);
+        accepts_copies && record.has_same_name_or_address_as_any(queue_name, &self.destinations)
     }
 
-    /// Whether this relay still has a destination `name`: with a queue, or without one and so with a former queue.
-    fn has_queue_or_former_queue(&self, name: &str) -> bool {
-        self.queued.iter().any(|queued| queued.name == name) || self.tracker.former_queue(name).is_some()
+    /// Whether this relay has a destination of this name, with either a queue or a handle for its leftover.
+    fn is_still_configured(&self, destination_name: &str) -> bool {
+        let has_queue = self.queued.iter().any(|queued| queued.name == destination_name);
+        has_queue || self.tracker.leftover_handle(destination_name).is_some()
     }
 
-    /// Copies the route's events again if a failover may have lost their copies. The store calls this before it deletes
-    /// the originals from the outbox.
+    /// Copies the route's events into their queues again if the database has failed over.
+    ///
+    /// A copy commits later than its original, so a lagging replica can have the original alone. The store therefore
+    /// calls this before it deletes originals from the outbox.
     pub(crate) async fn restore_lost_copies(&self, route: &str) -> Result<(), StoreError> {
         for queued in self.queued.iter().filter(|queued| queued.route == route) {
             queued.copier.restore_lost_copies().await?;
         }
 
-        for former in self.tracker.former_queues_receiving_from(route) {
-            former.copier.restore_lost_copies().await?;
+        for handle in self.tracker.handles_receiving_from(route) {
+            handle.copier.restore_lost_copies().await?;
         }
         Ok(())
     }
 
-    /// Counts the leftovers again. Resumes the routes that an empty one has held, and tries to close those that still
-    /// receive copies but are nearly empty.
+    /// Counts the leftovers again without blocking copies, and resumes the routes that an empty one has held. If one
+    /// that still receives copies is nearly empty, this goes on to close it.
     ///
     /// # Errors
     /// Returns the database error.
@@ -218,8 +216,8 @@ impl Queues {
         self.closer().recount_and_close().await
     }
 
-    /// Closes the leftovers that still receive copies, if they are empty or become so within moments. Their
-    /// destinations then get their events directly.
+    /// Does only the closing step of [`recount`](Self::recount): blocks new copies, waits briefly for the leftovers to
+    /// empty, and closes those that have.
     pub(super) async fn close_empty(&self) -> Result<(), StoreError> {
         self.closer().close_empty().await
     }

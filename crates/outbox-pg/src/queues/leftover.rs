@@ -61,9 +61,9 @@ pub(super) enum LeftoverState {
     Holding(BTreeSet<String>),
 }
 
-/// The queue that a destination may have had before it was configured without one.
+/// A handle to the leftover that a destination without a queue may turn out to have.
 #[derive(Debug)]
-pub(super) struct FormerQueue {
+pub(super) struct LeftoverHandle {
     /// The destination's route.
     pub(super) route: String,
     pub(super) copier: Copier,
@@ -73,7 +73,7 @@ pub(super) struct FormerQueue {
     receives_copies: AtomicBool,
 }
 
-impl FormerQueue {
+impl LeftoverHandle {
     pub(super) fn new(route: String, copier: Copier) -> Self {
         Self { route, copier, receives_copies: AtomicBool::new(false) }
     }

@@ -122,7 +122,7 @@ impl Record {
     }
 
     /// Whether one of the `destinations` is that of the queue `name`, under that name or another.
-    pub(super) fn has_destination_among(&self, name: &str, destinations: &[Configured]) -> bool {
+    pub(super) fn has_same_name_or_address_as_any(&self, name: &str, destinations: &[Configured]) -> bool {
         !self.routes_to(name, destinations).is_empty()
     }
 

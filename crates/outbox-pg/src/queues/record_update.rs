@@ -12,7 +12,7 @@ use std::time::Duration;
 use sqlx::PgConnection;
 use tokio::time::sleep;
 
-use super::leftover::{FormerQueue, Leftover, LeftoverState};
+use super::leftover::{Leftover, LeftoverHandle, LeftoverState};
 use super::queue::{Contents, Lag, Queue};
 use super::record::{Configured, Record};
 use super::tracker::Tracker;
@@ -39,7 +39,11 @@ pub(super) struct RecordUpdate<'a> {
 
 impl RecordUpdate<'_> {
     /// Updates the record, which `tx` must have locked. `fingerprint` identifies the relay's configuration.
-    pub(super) async fn run(&self, tx: &mut PgConnection, fingerprint: &str) -> Result<Updated, CallError> {
+    pub(super) async fn reconcile_queues(
+        &self,
+        tx: &mut PgConnection,
+        fingerprint: &str,
+    ) -> Result<Updated, CallError> {
         let Some(current) = Record::read_for(tx, self.outbox, self.destinations).await? else {
             // No queue has ever been set up.
             return Ok(Updated { fingerprint_to_store: fingerprint.to_owned(), leftovers: Vec::new() });
@@ -92,9 +96,9 @@ impl RecordUpdate<'_> {
         let contents = self.lock_and_count(tx, &queue).await?;
         let has_events = contents.events > 0;
 
-        let state = match self.tracker.former_queue(queue.name()) {
+        let state = match self.tracker.leftover_handle(queue.name()) {
             Some(_) if has_events => LeftoverState::ReceivesCopies,
-            Some(former) => self.state_when_empty(tx, &former).await?,
+            Some(handle) => self.state_when_empty(tx, &handle).await?,
             // The relay cannot deliver this queue, usually because its destination has been renamed.
             None if has_events => LeftoverState::Holding(routes),
             None => LeftoverState::Unused,
@@ -112,13 +116,13 @@ impl RecordUpdate<'_> {
         }
     }
 
-    /// Decides whether a destination's former queue goes on receiving copies, although it is empty.
-    async fn state_when_empty(&self, tx: &mut PgConnection, former: &FormerQueue) -> sqlx::Result<LeftoverState> {
+    /// Decides whether a destination's leftover goes on receiving copies, although it is empty.
+    async fn state_when_empty(&self, tx: &mut PgConnection, handle: &LeftoverHandle) -> sqlx::Result<LeftoverState> {
         let receives_copies = match self.occasion {
             // Only a closing stops the copies.
-            Occasion::Acquisition => former.receives_copies(),
+            Occasion::Acquisition => handle.receives_copies(),
             // A queue also looks empty if a failover has lost this relay's copies.
-            Occasion::Closing => former.copier.may_have_lost_copies(tx).await?,
+            Occasion::Closing => handle.copier.may_have_lost_copies(tx).await?,
         };
         Ok(if receives_copies { LeftoverState::ReceivesCopies } else { LeftoverState::Unused })
     }
@@ -154,7 +158,7 @@ pub(super) enum Occasion {
     Closing,
 }
 
-/// The result of [`RecordUpdate::run`].
+/// The result of [`RecordUpdate::reconcile_queues`].
 pub(super) struct Updated {
     pub(super) fingerprint_to_store: String,
     pub(super) leftovers: Vec<Leftover>,

@@ -1,7 +1,7 @@
 //! The publisher of a destination that is configured without a queue, but may have had one.
 //!
-//! An event that is published directly could overtake those in the *former queue*. While that queue has events, the
-//! relay therefore copies new events into it too. `Queues` *closes* the queue once it is empty.
+//! An event that is published directly could overtake those in that queue, the *leftover*. While it has events, the
+//! relay therefore copies new events into it too. `Queues` *closes* it once it is empty.
 
 use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
@@ -14,16 +14,16 @@ use outbox_core::{
 
 use super::copier::{CopyOutcome, report};
 use super::handover::Queues;
-use super::leftover::FormerQueue;
+use super::leftover::LeftoverHandle;
 
-/// Copies events into the destination's former queue until that is empty, and then publishes directly. It must be one
+/// Copies events into the destination's leftover until that is empty, and then publishes directly. It must be one
 /// of the destinations of a fan-out.
 #[derive(Debug)]
 pub struct Switch {
     name: String,
     direct: Arc<dyn Publisher>,
     /// Set by [`attach`](Self::attach).
-    attached: OnceLock<(Arc<Queues>, Arc<FormerQueue>)>,
+    attached: OnceLock<(Arc<Queues>, Arc<LeftoverHandle>)>,
 }
 
 impl Switch {
@@ -33,21 +33,21 @@ impl Switch {
         Self { name: name.to_owned(), direct, attached: OnceLock::new() }
     }
 
-    /// Registers the destination's former queue with `queues`. The caller must arrange for that queue to be delivered.
+    /// Registers with `queues` for the destination's leftover. The caller must arrange for that to be delivered.
     pub fn attach(&self, queues: &Arc<Queues>) {
-        if let Some(former) = queues.register_former_queue(&self.name) {
-            self.attached.get_or_init(|| (Arc::clone(queues), former));
+        if let Some(handle) = queues.register_leftover_handle(&self.name) {
+            self.attached.get_or_init(|| (Arc::clone(queues), handle));
         }
     }
 
-    /// Copies the events into the former queue, if that still receives copies.
+    /// Copies the events into the leftover, if that still receives copies.
     async fn try_enqueue(&self, events: &[Envelope]) -> Routing {
-        let Some((queues, former)) = self.attached.get() else { return Routing::Direct };
-        if !former.receives_copies() {
+        let Some((queues, handle)) = self.attached.get() else { return Routing::Direct };
+        if !handle.receives_copies() {
             return Routing::Direct;
         }
 
-        let copied = Box::pin(former.copier.copy(events)).await;
+        let copied = Box::pin(handle.copier.copy(events)).await;
         if !matches!(copied, Ok(CopyOutcome::QueueInactive)) {
             return Routing::Queue(report(copied, events.len()));
         }
@@ -55,7 +55,7 @@ impl Switch {
         // Another relay has probably found the queue empty and closed it. If `close_empty` confirms that, it stops
         // the copies here too. Otherwise the events fail, and are retried.
         match Box::pin(queues.close_empty()).await {
-            Ok(()) if !former.receives_copies() => Routing::Direct,
+            Ok(()) if !handle.receives_copies() => Routing::Direct,
             Ok(()) => Routing::Queue(report(copied, events.len())),
             Err(error) => {
                 let error = PublishError::new(ErrorKind::Unavailable, error.to_string());
@@ -69,7 +69,7 @@ impl Switch {
 enum Routing {
     /// To the destination itself. The caller has yet to publish it.
     Direct,
-    /// To the former queue, with this result.
+    /// To the leftover, with this result.
     Queue(PublishReport),
 }
 
@@ -116,7 +116,7 @@ impl Publisher for Switch {
 
     async fn check(&self) -> Result<(), PublishError> {
         match self.attached.get() {
-            Some((_, former)) if former.receives_copies() => former.copier.check().await,
+            Some((_, handle)) if handle.receives_copies() => handle.copier.check().await,
             _ => self.direct.check().await,
         }
     }

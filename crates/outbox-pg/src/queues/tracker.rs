@@ -14,35 +14,35 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use tokio::sync::watch;
 
-use super::leftover::{FormerQueue, Leftover};
+use super::leftover::{Leftover, LeftoverHandle};
 use super::queue::{Contents, Queue};
 
 /// One relay's knowledge of the leftovers.
 #[derive(Debug, Default)]
 pub(super) struct Tracker {
     /// For each destination that has no queue now, the one that it may have had, by the destination's name.
-    former_queues: Mutex<BTreeMap<String, Arc<FormerQueue>>>,
+    leftover_handles: Mutex<BTreeMap<String, Arc<LeftoverHandle>>>,
     latest: watch::Sender<Decision>,
 }
 
 impl Tracker {
-    pub(super) fn add_former_queue(&self, name: &str, former: Arc<FormerQueue>) {
-        self.lock_former_queues().insert(name.to_owned(), former);
+    pub(super) fn add_leftover_handle(&self, name: &str, handle: Arc<LeftoverHandle>) {
+        self.lock_leftover_handles().insert(name.to_owned(), handle);
     }
 
-    pub(super) fn former_queue(&self, name: &str) -> Option<Arc<FormerQueue>> {
-        self.lock_former_queues().get(name).cloned()
+    pub(super) fn leftover_handle(&self, name: &str) -> Option<Arc<LeftoverHandle>> {
+        self.lock_leftover_handles().get(name).cloned()
     }
 
-    pub(super) fn former_queues(&self) -> Vec<Arc<FormerQueue>> {
-        self.lock_former_queues().values().cloned().collect()
+    pub(super) fn leftover_handles(&self) -> Vec<Arc<LeftoverHandle>> {
+        self.lock_leftover_handles().values().cloned().collect()
     }
 
-    /// Returns the former queues into which `route` still copies its events.
-    pub(super) fn former_queues_receiving_from(&self, route: &str) -> Vec<Arc<FormerQueue>> {
-        self.lock_former_queues()
+    /// Returns the handles of the leftovers into which `route` still copies its events.
+    pub(super) fn handles_receiving_from(&self, route: &str) -> Vec<Arc<LeftoverHandle>> {
+        self.lock_leftover_handles()
             .values()
-            .filter(|former| former.route == route && former.receives_copies())
+            .filter(|handle| handle.route == route && handle.receives_copies())
             .cloned()
             .collect()
     }
@@ -130,21 +130,21 @@ impl Tracker {
         });
     }
 
-    /// Makes `standing` the next version, and starts or stops the copying into each former queue as it says.
+    /// Makes `standing` the next version, and starts or stops the copying into each leftover as it says.
     fn replace_decision(&self, latest: &mut Decision, standing: Standing) {
         let next = Decision { version: Version(latest.version.0 + 1), standing };
 
         for leftover in next.leftovers() {
-            if let Some(former) = self.lock_former_queues().get(leftover.queue.name()) {
-                former.set_receives_copies(leftover.receives_copies());
+            if let Some(handle) = self.lock_leftover_handles().get(leftover.queue.name()) {
+                handle.set_receives_copies(leftover.receives_copies());
             }
         }
 
         *latest = next;
     }
 
-    fn lock_former_queues(&self) -> MutexGuard<'_, BTreeMap<String, Arc<FormerQueue>>> {
-        self.former_queues.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_leftover_handles(&self) -> MutexGuard<'_, BTreeMap<String, Arc<LeftoverHandle>>> {
+        self.leftover_handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
