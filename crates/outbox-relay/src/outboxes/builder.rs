@@ -176,7 +176,7 @@ impl PgOutboxesBuilder {
         let route_names = self.relay_factory.routes().map(|(config, _)| config.name.as_str());
         let board = Board::new(&self.relay_factory.name, route_names, &sources, self.poll_interval);
         for (index, (_, publisher)) in self.relay_factory.routes().enumerate() {
-            board.watch_destinations(index, publisher.as_ref());
+            board.register_destination_stats(index, publisher.as_ref());
         }
         let health = PgOutboxesHealth::new(budget, board);
 

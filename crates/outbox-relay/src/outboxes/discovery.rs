@@ -36,8 +36,8 @@ pub(super) type SettingsResult = Result<PgConfig, String>;
 /// The outboxes that one source has listed, or the reason why it failed.
 pub(super) type ListResult = Result<Vec<ListedOutbox>, String>;
 
-/// The result of `Database::key`, which is equal for two configurations that connect to a database in the same way. It
-/// contains their connection strings, so it must not be logged.
+/// The result of `Database::key`: the URL, the URL for `LISTEN` and the database name. It is equal for configurations
+/// that connect to a database in the same way. It contains their connection strings, so it must not be logged.
 pub(super) type DatabaseKey = [Option<String>; 3];
 
 type Callback = Arc<dyn Fn() -> BoxFuture<'static, ListResult> + Send + Sync>;
@@ -86,12 +86,12 @@ impl Discovery {
     }
 
     /// Lists the outboxes of each source once, for example to migrate every outbox.
-    pub async fn list(sources: &[Self]) -> Listing {
+    pub async fn list(discoveries: &[Self]) -> Listing {
         let mut listed = Vec::new();
         let mut errors = Vec::new();
         let mut warnings = Vec::new();
 
-        for discovery in sources {
+        for discovery in discoveries {
             match discovery.list_once().await {
                 Ok(outboxes) if outboxes.is_empty() => warnings.push(discovery.0.empty_reason()),
                 Ok(outboxes) => listed.extend(outboxes),
@@ -116,8 +116,8 @@ impl Discovery {
     /// Prepares the source for use. Its connections count against `budget`.
     pub(super) fn to_source(&self, budget: &Budget) -> Result<Source, ConfigError> {
         let kind = match &self.0 {
-            Kind::Schemas(config, patterns) => Kind::Schemas(SourceDatabase::new(config, budget)?, patterns.clone()),
-            Kind::Query(config, sql) => Kind::Query(SourceDatabase::new(config, budget)?, sql.clone()),
+            Kind::Schemas(config, patterns) => Kind::Schemas(Catalog::new(config, budget)?, patterns.clone()),
+            Kind::Query(config, sql) => Kind::Query(Catalog::new(config, budget)?, sql.clone()),
             Kind::Callback(callback) => Kind::Callback(Arc::clone(callback)),
         };
 
@@ -151,7 +151,7 @@ impl ListedOutbox {
 }
 
 /// How a source lists outboxes. `D` is the database that it queries: a `PgConfig` in a [`Discovery`], and a
-/// [`SourceDatabase`] in a [`Source`].
+/// [`Catalog`] in a [`Source`].
 #[derive(Clone)]
 enum Kind<D> {
     Schemas(D, Vec<Pattern>),
@@ -182,7 +182,7 @@ impl<D> fmt::Debug for Kind<D> {
 
 /// A source of outboxes that is ready for use.
 #[derive(Debug)]
-pub(super) struct Source(Kind<SourceDatabase>);
+pub(super) struct Source(Kind<Catalog>);
 
 impl Source {
     /// Explains why the source may have listed no outbox.
@@ -212,17 +212,15 @@ impl Source {
     }
 
     async fn list(&self, connect_timeout: ConnectTimeout) -> ListResult {
-        let waits_longer = connect_timeout == ConnectTimeout::Long;
-
         // `Row`'s constructors run the queries. Their futures are large, so they are boxed.
         match &self.0 {
-            Kind::Schemas(source, patterns) => {
-                let rows = Box::pin(Row::schemas(&source.database, patterns, waits_longer)).await;
-                Ok(source.outboxes_of(rows.map_err(|error| error.to_string())?))
+            Kind::Schemas(catalog, patterns) => {
+                let rows = Box::pin(Row::schemas(&catalog.database, patterns, connect_timeout.is_long())).await;
+                Ok(catalog.outboxes_of(rows.map_err(|error| error.to_string())?))
             }
-            Kind::Query(source, sql) => {
-                let rows = Box::pin(Row::query(&source.database, sql, waits_longer)).await;
-                Ok(source.outboxes_of(rows.map_err(|error| error.to_string())?))
+            Kind::Query(catalog, sql) => {
+                let rows = Box::pin(Row::query(&catalog.database, sql, connect_timeout.is_long())).await;
+                Ok(catalog.outboxes_of(rows.map_err(|error| error.to_string())?))
             }
             Kind::Callback(callback) => list_by_callback(callback).await,
         }
@@ -232,9 +230,16 @@ impl Source {
 /// How long a source may take to connect to its database.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum ConnectTimeout {
-    /// For a first attempt, so that a database that is down does not delay the others.
+    /// The usual one, so that a database that is down does not delay the others.
     Short,
+    /// For the attempt after a failure, and for a source that shares its connection budget with no other.
     Long,
+}
+
+impl ConnectTimeout {
+    fn is_long(self) -> bool {
+        self == Self::Long
+    }
 }
 
 /// Calls the user's callback, which may hang, panic or return too many outboxes.
@@ -255,12 +260,12 @@ async fn list_by_callback(callback: &Callback) -> ListResult {
 }
 
 /// A database that lists outboxes. They inherit its settings.
-struct SourceDatabase {
+struct Catalog {
     database: Database,
     schema: SchemaName,
 }
 
-impl SourceDatabase {
+impl Catalog {
     fn new(config: &PgConfig, budget: &Budget) -> Result<Self, ConfigError> {
         Ok(Self { database: Database::new(config, budget)?, schema: config.schema.clone() })
     }
@@ -304,9 +309,8 @@ pub(super) fn merge<'a>(
 
     for ListedOutbox { name, settings } in listed {
         if !is_valid_name(name) {
-            let printable_name = format!("{:?}", &name[..name.floor_char_boundary(MAX_NAME_BYTES)]);
             let problem = format!("a name needs 1 to {MAX_NAME_BYTES} bytes, no control characters and more than dots");
-            merged.insert(printable_name, Err(problem));
+            merged.insert(printable_name(name), Err(problem));
             continue;
         }
 
@@ -315,15 +319,28 @@ pub(super) fn merge<'a>(
             continue;
         };
 
-        // Two sources may list the same outbox under the same name. Only different outboxes are a conflict. Invalid
-        // settings count as the same outbox only if their errors are equal.
-        if earlier.as_ref().map(location) != settings.as_ref().map(location) {
+        // Two sources may list the same outbox under the same name. Only different outboxes are a conflict.
+        if !is_same_outbox(earlier, settings) {
             *earlier = Err("different outboxes have this name".to_owned());
         }
     }
 
     reject_second_names(&mut merged, is_served);
     merged
+}
+
+/// Shortens an invalid name, and quotes it with its control characters escaped.
+fn printable_name(name: &str) -> String {
+    let shortened = &name[..name.floor_char_boundary(MAX_NAME_BYTES)];
+    format!("{shortened:?}")
+}
+
+fn is_same_outbox(one: &SettingsResult, other: &SettingsResult) -> bool {
+    match (one, other) {
+        (Ok(one), Ok(other)) => location(one) == location(other),
+        (Err(one), Err(other)) => one == other,
+        _ => false,
+    }
 }
 
 /// A name is sent in a message header and is a segment of the console's URLs, so it must be valid in both.

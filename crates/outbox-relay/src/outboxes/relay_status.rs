@@ -73,7 +73,7 @@ fn problem_of_route(route: &RouteHealth) -> Option<String> {
     }
 
     let problem = status.first_error()?;
-    if !problem.is_error() || problem.is_start_up || status.ended {
+    if !problem.is_error() || problem.is_placeholder || status.ended {
         return None;
     }
 

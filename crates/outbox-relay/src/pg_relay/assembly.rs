@@ -12,9 +12,9 @@
 //!
 //! A database failover can undo what a consumer's handler has committed, and so bring its event back. A consumer's
 //! routes have two safeguards against that:
-//! 1. A *fence* remembers which server a route has last read from. The route deletes events only on that server, and
-//!    Rust handlers commit only there.
-//! 2. After a failure, a route reads the outbox again, so that no later event overtakes one that has come back.
+//! - A *fence* remembers which server a route has last read from. The route deletes events only on that server, and
+//!   Rust handlers commit only there.
+//! - After a failure, a route reads the outbox again, so that no later event overtakes one that has come back.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use outbox_pg::{Doorbell, Partition, PgConfig, PgStore, Retention, Sampler, Serv
 use tokio_util::sync::CancellationToken;
 
 use super::health::PgRelayHealth;
-use super::leftovers::{BuildDrain, Leftovers};
+use super::leftovers::{DrainFactory, Leftovers};
 use super::role::Role;
 use super::spans::with_spans;
 use super::target::Target;
@@ -43,7 +43,10 @@ use crate::{Relay, RouteConfig, RouteError};
 pub(super) struct Settings {
     pub(super) database: PgConfig,
     pub(super) inherited: Inherited,
+    /// Where the events come from. A consumer's own relay has a `source()`. Both that relay and the relays of its
+    /// queues `belongs_to_consumer()`, and get the safeguards against failovers.
     pub(super) role: Role,
+    /// Where the events go. A consumer can have either kind of recipient.
     pub(super) recipient: Recipient,
     /// Route names, each with the user's description of where the route publishes to.
     pub(super) route_descriptions: Vec<(String, String)>,
@@ -52,6 +55,7 @@ pub(super) struct Settings {
     pub(super) shared_connections: Option<SharedConnections>,
     /// How problems and printed commands name the outbox.
     pub(super) subject: Option<Subject>,
+    /// Set if the relay also copies events from the write-ahead log.
     #[cfg(feature = "wal")]
     pub(super) capture: Option<CaptureConfig>,
 }
@@ -72,14 +76,14 @@ impl Settings {
         }
     }
 
-    /// Builds the relay. `drain_builders` has an entry for each destination that may have a leftover.
+    /// Builds the relay. `drain_factories` has an entry for each destination that may have a leftover.
     pub(super) fn assemble(
         self,
         routes: Vec<(RouteConfig, Target)>,
         user_components: Components,
-        drain_builders: HashMap<String, BuildDrain>,
+        drain_factories: HashMap<String, DrainFactory>,
     ) -> Result<PgRelay, Vec<ConfigError>> {
-        let parts = self.build_parts(&routes, drain_builders).map_err(|error| vec![error])?;
+        let parts = self.build_parts(&routes, drain_factories).map_err(|error| vec![error])?;
         let routes = self.build_routes(routes, &parts.queues).map_err(|error| vec![error])?;
 
         // This component warns when a publisher reports that its destination is nearly full.
@@ -116,20 +120,20 @@ impl Settings {
     fn build_parts(
         &self,
         routes: &[(RouteConfig, Target)],
-        drain_builders: HashMap<String, BuildDrain>,
+        drain_factories: HashMap<String, DrainFactory>,
     ) -> Result<Parts, ConfigError> {
         let mut store = self.build_store(routes)?;
         let queues = register_destinations(&mut store, routes)?;
 
         #[cfg(feature = "source")]
         if let Some(source) = self.role.source() {
-            // The source borrows the store's idle connections for its periodic checks.
-            source.borrow_from(&store);
+            // The source uses the store's idle connections for its periodic checks.
+            source.share_connections_of(&store);
         }
 
         Ok(Parts {
             store: Arc::new(store),
-            leftovers: Arc::new(Leftovers::new(Arc::clone(&queues), drain_builders)),
+            leftovers: Arc::new(Leftovers::new(Arc::clone(&queues), drain_factories)),
             queues,
             retention: self.build_retention()?,
             sampler: self.build_sampler()?,
@@ -154,6 +158,7 @@ impl Settings {
 
             #[cfg(feature = "source")]
             if let Some(source) = self.role.source() {
+                // An undecodable message that an operator has put back into the outbox is decoded again, not published.
                 publisher = source.with_redecoding(publisher);
             }
 
@@ -162,7 +167,7 @@ impl Settings {
                 publisher = with_spans(publisher, &config.name);
             }
 
-            // This is the second safeguard against failovers.
+            // A failover can bring an event back, which later events must not overtake.
             config.reads_after_failure = self.role.belongs_to_consumer();
             built.push(EngineRoute { config, publisher });
         }
@@ -237,7 +242,7 @@ impl Settings {
             store = store.with_destination(route, description);
         }
 
-        // This is the first safeguard against failovers.
+        // Fence the routes, so that after a failover they delete no event that has come back.
         if self.role.belongs_to_consumer() {
             for (route, _) in routes {
                 store = store.with_server_fence(&route.name, self.recipient.fence_for_route());

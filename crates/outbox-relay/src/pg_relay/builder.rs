@@ -4,7 +4,8 @@
 //! - A *queued* destination has a *queue*: a second outbox, into which its route copies the events. A separate relay
 //!   delivers that queue. Any other destination is *direct*.
 //! - A *drain* is a temporary relay that empties the former queue of a destination that has become direct.
-//! - A *consumer* is a relay with a *source*, which receives messages from a broker into the relay's outbox.
+//! - A *consumer* is a relay with a *source*, which receives messages from a broker into the relay's outbox. Before
+//!   anything is delivered, it must *claim* its schema: verify that no other consumer uses it.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::PgRelay;
 use super::assembly::{Inherited, Recipient, Settings, WakeupMode};
 use super::destination::{Destination, queue_route, validated_queue};
-use super::leftovers::{BuildDrain, BuiltDrain};
+use super::leftovers::{BuiltDrain, DrainFactory};
 use super::role::Role;
 use super::schema_claim::SchemaClaim;
 use super::target::Target;
@@ -48,6 +49,7 @@ pub struct PgRelayBuilder {
 
 impl PgRelayBuilder {
     pub(super) fn new(database: PgConfig) -> Self {
+        // The relays that deliver this relay's queues inherit these settings. All others are this relay's own.
         let defaults = Inherited {
             name: "outbox-relay".to_owned(),
             wakeup: WakeupMode::Doorbell { fallback: DOORBELL_FALLBACK },
@@ -110,7 +112,7 @@ impl PgRelayBuilder {
         self
     }
 
-    /// Describes a route's destination, without credentials. See
+    /// Sets the text that tells operators where a route publishes to. It must contain no credentials. See
     /// [`PgStore::with_destination`](outbox_pg::PgStore::with_destination).
     #[must_use]
     pub fn with_destination(mut self, route: impl Into<String>, description: impl Into<String>) -> Self {
@@ -181,8 +183,8 @@ impl PgRelayBuilder {
         self
     }
 
-    /// Declares that the relay calls the handlers of a Rust consumer. The route sets `fence` to the database server
-    /// that it reads from, and the handlers commit only on that server.
+    /// Declares that the routes call Rust handlers in this process, in addition to `with_source`. The route sets
+    /// `fence` to the database server that it reads from, and the handlers commit only on that server.
     #[doc(hidden)]
     #[must_use]
     pub fn for_consumer(mut self, fence: ServerFence) -> Self {
@@ -203,7 +205,7 @@ impl PgRelayBuilder {
         self
     }
 
-    /// Returns each route's name and publisher.
+    /// Returns every publisher with the name of its route. A route that fans out has several.
     pub(crate) fn publishers(&self) -> impl Iterator<Item = (String, Arc<dyn Publisher>)> {
         self.routes.iter().flat_map(|(route, target)| {
             target.publishers().into_iter().map(|publisher| (route.name.clone(), publisher))
@@ -212,9 +214,10 @@ impl PgRelayBuilder {
 
     /// Returns the queue of each queued destination, with the builder of the relay that delivers it.
     pub(crate) fn queue_relays(&self) -> Result<Vec<(Queue, Self)>, ConfigError> {
+        // A queue's name must be unique: it may occur only once among these.
         let route_names = self.routes.iter().map(|(route, _)| route.name.as_str());
         let destination_names = self.named_destinations().map(|(_, destination)| destination.name.as_str());
-        let all_names: Vec<&str> = route_names.chain(destination_names).collect();
+        let names_in_use: Vec<&str> = route_names.chain(destination_names).collect();
 
         let mut relays = Vec::new();
         for (route, destination) in self.named_destinations() {
@@ -222,8 +225,9 @@ impl PgRelayBuilder {
                 continue;
             }
 
-            let queue = validated_queue(&self.settings.database.schema, &destination.name, all_names.iter().copied())
-                .map_err(|error| ConfigError::new("destination.name", error.problem))?;
+            let queue =
+                validated_queue(&self.settings.database.schema, &destination.name, names_in_use.iter().copied())
+                    .map_err(|error| ConfigError::new("destination.name", error.problem))?;
             let relay = self.settings_for_queue(&queue, route, destination).builder();
             relays.push((queue, relay));
         }
@@ -231,24 +235,24 @@ impl PgRelayBuilder {
         Ok(relays)
     }
 
-    /// Returns a function for each direct destination, by its name, that builds a drain. The function is called only if
-    /// the destination turns out to have a former queue to empty.
-    fn drain_builders(&self) -> HashMap<String, BuildDrain> {
-        let mut builders: HashMap<String, BuildDrain> = HashMap::new();
+    /// Returns a drain factory for each direct destination, by its name. A factory is called only if the destination
+    /// turns out to have a former queue to empty.
+    fn drain_factories(&self) -> HashMap<String, DrainFactory> {
+        let mut factories: HashMap<String, DrainFactory> = HashMap::new();
 
         for (route, destination) in self.named_destinations() {
             // Several routes may have a direct destination of one name. The drain uses the first.
-            if destination.is_queued || builders.contains_key(&destination.name) {
+            if destination.is_queued || factories.contains_key(&destination.name) {
                 continue;
             }
             // If the name is not valid for a queue, the destination cannot have had one.
             let Ok(queue) = Queue::new(&self.settings.database.schema, &destination.name) else { continue };
 
             let settings = self.settings_for_queue(&queue, route, destination);
-            builders.insert(destination.name.clone(), Box::new(move |stop| settings.build_drain(stop)));
+            factories.insert(destination.name.clone(), Box::new(move |stop| settings.new_drain(stop)));
         }
 
-        builders
+        factories
     }
 
     /// Derives the settings of the relay that delivers a destination's queue from this relay's settings.
@@ -296,8 +300,8 @@ impl PgRelayBuilder {
     /// Builds the relay even if it has queued destinations. The caller must also run the
     /// [`queue_relays`](Self::queue_relays), or nothing delivers their queues.
     pub(crate) fn build_main_relay(self) -> Result<PgRelay, Errors<ConfigError>> {
-        let drain_builders = self.drain_builders();
-        Ok(self.settings.assemble(self.routes, self.components, drain_builders)?)
+        let drain_factories = self.drain_factories();
+        Ok(self.settings.assemble(self.routes, self.components, drain_factories)?)
     }
 }
 
@@ -306,7 +310,7 @@ impl PgRelayBuilder {
 struct QueueRelaySettings {
     database: PgConfig,
     inherited: Inherited,
-    /// Set if the queue is a consumer's.
+    /// Set if the queue is a consumer's. The relay then delivers nothing until that consumer has claimed its schema.
     consumer_claim: Option<SchemaClaim>,
     route: RouteConfig,
     publisher: Arc<dyn Publisher>,
@@ -319,8 +323,8 @@ impl QueueRelaySettings {
             .publish(self.route.clone(), Arc::clone(&self.publisher))
     }
 
-    /// Builds a drain that runs until `stop` is cancelled.
-    fn build_drain(&self, stop: CancellationToken) -> Option<BuiltDrain> {
+    /// Creates a drain that runs until `stop` is cancelled.
+    fn new_drain(&self, stop: CancellationToken) -> Option<BuiltDrain> {
         // The main relay was built from the same settings, so this is not expected to fail.
         let mut drain = self.builder().build().ok()?;
 

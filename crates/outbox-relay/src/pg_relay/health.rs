@@ -85,7 +85,7 @@ impl PgRelayHealth {
 
         if let Some(event) = self.relay.unrouted() {
             let problem = Problem::new(Code::NoRoute, format!("no route matches `{}`", event.event_type));
-            process.problems.push(problem.starting(Some(event.created_at)));
+            process.problems.push(problem.with_since(Some(event.created_at)));
         }
 
         rules::derive(&stored_state(figures), &process, SystemTime::now())

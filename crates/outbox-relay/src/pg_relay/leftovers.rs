@@ -1,11 +1,11 @@
 //! Empties the queues that an earlier configuration has left behind, and reports them as problems meanwhile.
 //!
 //! A queued destination has a *queue*: a second outbox, into which its route copies the events. A *leftover* is a queue
-//! that the current configuration no longer has. Newer events must not overtake the events in it, and its [`State`]
-//! says how that is prevented.
+//! that the current configuration no longer has, because its destination was switched to direct publishing, renamed or
+//! removed. Newer events must not overtake the events in it, and its [`State`] says how that is prevented.
 //!
-//! This module runs a *drain*, a temporary relay that delivers the queue, for each leftover that has a destination of
-//! the same name.
+//! If the destination is still there under the same name, this module runs a *drain*, a temporary relay that delivers
+//! the queue to it. An equal address is not enough, because that does not prove that it is the same destination.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -32,25 +32,24 @@ const LONG_RECOUNT_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Builds a drain that runs until the token is cancelled. Returns `None` if its settings are invalid, which is not
 /// expected, because they come from a relay that was built.
-pub(super) type BuildDrain = Box<dyn Fn(CancellationToken) -> Option<BuiltDrain> + Send + Sync>;
+pub(super) type DrainFactory = Box<dyn Fn(CancellationToken) -> Option<BuiltDrain> + Send + Sync>;
 
 /// Runs the drains, and reports the leftovers as problems.
 pub(super) struct Leftovers {
     queues: Arc<Queues>,
-    /// Builds the drain for each destination that has no queue now, by the destination's name. A queue's events go only
-    /// to a destination with the queue's name, because an equal address does not prove that it is the same destination.
-    drain_builders: HashMap<String, BuildDrain>,
+    /// One for each destination that has no queue now, by the destination's name.
+    drain_factories: HashMap<String, DrainFactory>,
     /// The running drains, by the name of their queue.
     drains: Mutex<HashMap<String, Drain>>,
 }
 
-// `Component` requires this trait, and the boxed builders lack it. They are only called, and a panic in one leaves no
+// `Component` requires this trait, and the boxed factories lack it. They are only called, and a panic in one leaves no
 // field inconsistent.
 impl RefUnwindSafe for Leftovers {}
 
 impl Leftovers {
-    pub(super) fn new(queues: Arc<Queues>, drain_builders: HashMap<String, BuildDrain>) -> Self {
-        Self { queues, drain_builders, drains: Mutex::default() }
+    pub(super) fn new(queues: Arc<Queues>, drain_factories: HashMap<String, DrainFactory>) -> Self {
+        Self { queues, drain_factories, drains: Mutex::default() }
     }
 
     /// Runs until `stop` is cancelled, and then waits for the drains to stop.
@@ -102,7 +101,7 @@ impl Leftovers {
                 continue;
             }
 
-            let Some(build) = self.drain_builders.get(name) else { continue };
+            let Some(build) = self.drain_factories.get(name) else { continue };
             let stop = stop.child_token();
             let Some(BuiltDrain { health, run }) = build(stop.clone()) else { continue };
 
@@ -117,37 +116,31 @@ impl Leftovers {
     /// The active relays may have a queued destination to which this configuration gives another name. If this relay
     /// took over, that queue would become a leftover in the state [`State::HoldingRoute`]. The problem makes this relay
     /// unready, so a rolling deploy halts before it stops the relays that can still deliver the queue.
-    fn rename_problems(&self) -> Vec<Problem> {
+    fn problems_of_renamed_destinations(&self) -> Vec<Problem> {
         self.queues.renamed().iter().map(|name| renamed_problem(name)).collect()
     }
 
     /// Says whether a leftover is stranded, cannot be delivered, or is being drained.
     fn problem_of(&self, leftover: &Leftover) -> Option<Problem> {
         let name = leftover.queue.name();
-        let event_count = rules::events(leftover.contents.events); // such as "3 events"
-
-        // A cause has up to three parts: the situation, what keeps the queue from draining, and a hint.
-        let situation = match State::of(leftover) {
-            State::StillReceiving => {
-                format!("`{name}` stays queued until its queue is empty, and it has {event_count}")
-            }
-            State::HoldingRoute(route) => format!("route `{route}` waits for {event_count} in the queue of `{name}`"),
-            State::Stranded => return stranded_problem(leftover),
-        };
+        let Some(situation) = describe_wait(leftover) else { return stranded_problem(leftover) };
         let hint = list_hint(name);
 
-        if !self.drain_builders.contains_key(name) {
+        if !self.drain_factories.contains_key(name) {
             let cause = format!("{situation}, and has no destination of that name to send them to; {hint}");
             return Some(Problem::new(Code::QueueStuck, cause));
         }
 
-        let drain_problems = self.lock_drains().get(name).map(|drain| drain.health.problems()).unwrap_or_default();
-        let obstacle = drain_problems.iter().find(|problem| problem.is_error() || problem.code == Code::RoutePaused);
-
-        Some(match obstacle {
+        Some(match self.obstacle_to_drain(name) {
             Some(obstacle) => Problem::new(Code::QueueStuck, format!("{situation} ({hint}): {obstacle}")),
             None => Problem::new(Code::QueueDraining, format!("{situation}; {hint}")),
         })
+    }
+
+    /// Returns the error or pause that keeps a queue's drain from delivering.
+    fn obstacle_to_drain(&self, name: &str) -> Option<Problem> {
+        let problems = self.lock_drains().get(name)?.health.problems();
+        problems.into_iter().find(|problem| problem.is_error() || problem.code == Code::RoutePaused)
     }
 
     fn lock_drains(&self) -> MutexGuard<'_, HashMap<String, Drain>> {
@@ -158,12 +151,12 @@ impl Leftovers {
 impl Component for Leftovers {
     /// Problems with the same code are joined into one.
     fn problems(&self) -> Vec<Problem> {
-        let rename_problems = self.rename_problems();
+        let of_renamed = self.problems_of_renamed_destinations();
         let leftovers = self.queues.leftovers();
         let leftover_problems = leftovers.iter().filter_map(|leftover| self.problem_of(leftover));
 
         let mut problems: Vec<Problem> = Vec::new();
-        for problem in leftover_problems.chain(rename_problems) {
+        for problem in leftover_problems.chain(of_renamed) {
             match problems.iter_mut().find(|earlier| earlier.code == problem.code) {
                 Some(earlier) => earlier.cause = format!("{}; {}", earlier.cause, problem.cause),
                 None => problems.push(problem),
@@ -175,14 +168,14 @@ impl Component for Leftovers {
     /// Returns the problem that makes the relay unready. A queue that still receives events holds up no route, so an
     /// outage of its destination does not count, just as with a configured queue.
     fn not_ready(&self) -> Option<Problem> {
-        let rename_problems = self.rename_problems();
+        let of_renamed = self.problems_of_renamed_destinations();
         let leftovers = self.queues.leftovers();
 
         leftovers
             .iter()
             .filter(|leftover| State::of(leftover) != State::StillReceiving)
             .filter_map(|leftover| self.problem_of(leftover))
-            .chain(rename_problems)
+            .chain(of_renamed)
             .find(Problem::is_error)
     }
 }
@@ -199,8 +192,8 @@ enum State<'a> {
     /// Its destination is still configured, without a queue. The route goes on copying events into the queue until the
     /// queue is empty, and publishes directly from then on.
     StillReceiving,
-    /// Its destination now has another name. The routes to that destination wait until the queue is empty. This names
-    /// the first such route.
+    /// A route could overtake its events, for example because its destination now has another name. Such routes wait
+    /// until the queue is empty, and this names the first. A drain runs only if a destination has the queue's name.
     HoldingRoute(&'a str),
     /// Nothing waits for it, but it may still have events or dead letters.
     Stranded,
@@ -235,6 +228,18 @@ struct Drain {
 fn recount_interval(leftovers: &[Leftover]) -> Duration {
     let is_awaited = leftovers.iter().any(|leftover| State::of(leftover) != State::Stranded);
     if is_awaited { SHORT_RECOUNT_INTERVAL } else { LONG_RECOUNT_INTERVAL }
+}
+
+/// Says what waits for a leftover to become empty. Returns `None` if nothing does, because it is stranded.
+fn describe_wait(leftover: &Leftover) -> Option<String> {
+    let name = leftover.queue.name();
+    let n_events = rules::events(leftover.contents.events);
+
+    match State::of(leftover) {
+        State::StillReceiving => Some(format!("`{name}` stays queued until its queue is empty, and it has {n_events}")),
+        State::HoldingRoute(route) => Some(format!("route `{route}` waits for {n_events} in the queue of `{name}`")),
+        State::Stranded => None,
+    }
 }
 
 /// Reports a stranded queue, unless it is empty.

@@ -29,14 +29,14 @@ pub(crate) fn problems_of_member(routing: &Routing, member: &Member) -> Vec<Prob
 
     for problem in delivery_problems(routing, member, &report) {
         let since = start_of(problem.code, member, &report);
-        problems.push(problem.on_route(route).on_relay(name).starting(since));
+        problems.push(problem.on_route(route).on_relay(name).with_since(since));
     }
 
     if member.is_standby {
         problems.push(standby(name, condition.difference.as_deref().unwrap_or_default()));
     } else if member.is_late {
         let late = Problem::new(Code::RelayLate, format!("{} has missed a lease renewal", describe_relay(name)));
-        problems.push(late.on_route(route).on_relay(name).starting(Some(member.renewed)));
+        problems.push(late.on_route(route).on_relay(name).with_since(Some(member.renewed)));
     }
 
     // These are the problems of the relay's other tasks, such as capture, so they belong to no route.
@@ -44,14 +44,14 @@ pub(crate) fn problems_of_member(routing: &Routing, member: &Member) -> Vec<Prob
         // A newer relay may have codes that this version lacks.
         let code = Code::ALL.iter().copied().find(|code| code.as_str() == reported.code).unwrap_or(Code::Stale);
         let since = before_renewal(member, reported.seconds);
-        problems.push(Problem::new(code, reported.cause).on_relay(name).starting(since));
+        problems.push(Problem::new(code, reported.cause).on_relay(name).with_since(since));
     }
     problems
 }
 
 /// Returns the problems of a route in this process. A database or destination that has yet to be checked is not listed.
 pub(super) fn problems_in_status(relay: &str, route: &str, status: &RouteStatus) -> Vec<Problem> {
-    let mut delivery: Vec<Problem> = status.problems().filter(|problem| !problem.is_start_up).collect();
+    let mut delivery: Vec<Problem> = status.problems().filter(|problem| !problem.is_placeholder).collect();
     if status.locked > 0 {
         delivery.push(rows_locked(relay, status.locked as u64));
     }

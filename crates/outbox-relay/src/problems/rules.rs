@@ -144,7 +144,7 @@ mod tests {
     use outbox_pg::routes::Backlog;
 
     use super::*;
-    use crate::telemetry::problem::UNREACHED;
+    use crate::telemetry::problem::NOT_CONNECTED_YET;
     use crate::{DestinationState, RouteStatus};
 
     fn group(aggregate_type: &str, seconds: u64) -> Backlog {
@@ -189,7 +189,7 @@ mod tests {
         let overdue = || StoredState { overdue: Duration::from_secs(80), ..waiting(0) };
         let down = |status: &mut RouteStatus| status.destination = DestinationState::Paused("refused".to_owned());
         let connecting = |status: &mut RouteStatus| {
-            status.store_error = Some(UNREACHED.to_owned());
+            status.store_error = Some(NOT_CONNECTED_YET.to_owned());
             status.is_connecting = true;
         };
         let cases: [(StoredState, ProcessState, &[Code]); 20] = [

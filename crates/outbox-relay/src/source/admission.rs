@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::wire::Received;
-use outbox_core::{Delivery, StoreError, TypeNames};
+use outbox_core::{Delivery, StoreError, TypeNames, Undecodable};
 use outbox_pg::inbox::HandledType;
 use sqlx::PgConnection;
 
@@ -106,6 +106,11 @@ impl Gate {
             return None;
         }
         Some(decoded)
+    }
+
+    /// Like [`Self::decode_or_skip`], for a message that is still in its raw form.
+    pub(super) fn decode_raw_or_skip(&self, message: Undecodable, recorded: &[HandledType]) -> Option<Decoded> {
+        self.decode_or_skip(Delivery::Undecodable(message), recorded)
     }
 
     /// Passes the counts of a stored batch on to the admission.

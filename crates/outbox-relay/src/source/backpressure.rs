@@ -24,12 +24,16 @@ pub(super) struct RoomWait {
 }
 
 impl RoomWait {
-    pub(super) fn start() -> Self {
+    pub(super) fn start_deadline() -> Self {
         Self { started: Instant::now() }
     }
 
     /// Updates `room`, which is used up. Fails if there still is none, and this wait has lasted too long.
-    pub(super) async fn look_for_room(&self, room: &mut Room, endpoints: &mut Endpoints) -> Result<(), IntakeError> {
+    pub(super) async fn recount_and_sleep_or_time_out(
+        &self,
+        room: &mut Room,
+        endpoints: &mut Endpoints,
+    ) -> Result<(), IntakeError> {
         recount_and_pause(room, endpoints).await?;
 
         if room.is_used_up() && self.started.elapsed() > FULL_TOO_LONG {
@@ -41,7 +45,7 @@ impl RoomWait {
     }
 
     /// Ends the wait, because there is room.
-    pub(super) fn finish(self, endpoints: &Endpoints) {
+    pub(super) fn report_not_full(self, endpoints: &Endpoints) {
         endpoints.health.is_full.store(false, Relaxed);
     }
 }

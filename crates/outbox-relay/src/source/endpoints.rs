@@ -42,7 +42,7 @@ impl Endpoints {
     }
 
     /// Ends a withdrawal, so that the caller may receive again. Fails if this replica still cannot store.
-    pub(super) async fn end_withdrawal(&mut self) -> Result<(), DatabaseError> {
+    pub(super) async fn probe_database_to_rejoin(&mut self) -> Result<(), DatabaseError> {
         self.database.probe().await?;
         self.has_withdrawn = false;
         Ok(())

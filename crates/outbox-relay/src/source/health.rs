@@ -66,7 +66,7 @@ impl IntakeHealth {
     fn gap(&self) -> Option<Problem> {
         // Each subscription lists the gaps of the whole consumer, but reads them at its own times. Use the longest
         // list, so that a new gap is reported as soon as any subscription has seen it.
-        let lists = self.subscriptions.iter().map(|subscription| subscription.check_results().gaps);
+        let lists = self.subscriptions.iter().map(|subscription| subscription.tracking_state().gaps);
         let longest = lists.max_by_key(Vec::len)?;
         gap_problem(&longest)
     }
@@ -74,7 +74,7 @@ impl IntakeHealth {
     /// Returns a problem if a subscription cannot track its position at the broker, so that a gap could go unnoticed.
     fn untracked(&self) -> Option<Problem> {
         self.subscriptions.iter().find_map(|subscription| {
-            let cause = subscription.check_results().tracking_problem()?;
+            let cause = subscription.tracking_state().tracking_problem()?;
             Some(Problem::new(Code::PositionsUntracked, self.with_name(subscription, cause)))
         })
     }
@@ -85,7 +85,7 @@ impl IntakeHealth {
             format!("{}, from {}", self.name, subscription.name.as_deref().unwrap_or("its subscriber"));
         report.problem = subscription.problem();
 
-        let results = subscription.check_results();
+        let results = subscription.tracking_state();
         report.lag = results.lag;
         report.is_standby = results.is_standby;
         report
@@ -144,7 +144,7 @@ impl Component for IntakeHealth {
     }
 
     fn metrics(&self) -> String {
-        let lags = self.subscriptions.iter().filter_map(|subscription| subscription.check_results().lag);
+        let lags = self.subscriptions.iter().filter_map(|subscription| subscription.tracking_state().lag);
         let samples = [
             (RECEIVED, Some(self.received())),
             (DUPLICATES, Some(self.total(|subscription| &subscription.duplicates))),
@@ -171,5 +171,5 @@ pub(crate) fn gap_problem(gaps: &[Gap]) -> Option<Problem> {
 
     let code = if first.is_certain { Code::MessagesLost } else { Code::PossibleGap };
     let more = if gaps.len() == 1 { String::new() } else { format!(", and {} more gaps", gaps.len() - 1) };
-    Some(Problem::new(code, format!("{first}{more}")).starting(Some(first.found_at)))
+    Some(Problem::new(code, format!("{first}{more}")).with_since(Some(first.found_at)))
 }

@@ -14,13 +14,13 @@ use super::clash;
 use super::database::{Batch, Insertion};
 use super::decoder::Decoded;
 use super::misfits::MappingProblems;
-use super::order::{SwitchedKeys, begin_locked_and_switch_keys};
+use super::order::{KeyOrdering, lock_queue_and_upgrade_ordering};
 
 /// Inserts the batches of one subscription, and remembers what they have shown about the queue.
 #[derive(Debug, Default)]
 pub(super) struct Inserter {
     /// The kinds of key to which the queue had switched when that was last read.
-    switched_keys: SwitchedKeys,
+    switched_keys: KeyOrdering,
     /// Whether the last batch that needed the lock had duplicates or shared IDs. The next one probably has too, so it
     /// skips the optimistic insert, which would only be rolled back.
     expects_known_ids: bool,
@@ -71,7 +71,7 @@ impl Inserter {
         mapping_problems: &MappingProblems,
     ) -> Result<Insertion, StoreError> {
         let (mut tx, switched_keys) = if self.may_use_former_aggregates(&messages) {
-            begin_locked_and_switch_keys(queue, connection).await?
+            lock_queue_and_upgrade_ordering(queue, connection).await?
         } else {
             // `begin` takes the queue's lock too.
             (queue.begin(connection).await?, self.switched_keys)

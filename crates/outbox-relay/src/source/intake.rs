@@ -2,15 +2,15 @@
 //!
 //! Each *round* waits for room in the queue, receives a batch, stores it and only then acknowledges it.
 //!
-//! Between rounds, a *survey* reads the subscription's state from the broker, and a *checkpoint* compares that with the
-//! positions up to which the database has stored each partition. If a batch cannot be stored, the subscriber *rewinds*:
-//! it receives again from an earlier position.
+//! Between rounds, a *survey* reads the subscription's state from the broker, which is then checked against how far the
+//! database has stored each partition. If a batch cannot be stored, the subscriber *rewinds*: it receives again from an
+//! earlier position.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Coverage, Delivery, Subscriber};
-use tokio::time::{Instant, sleep, timeout};
+use outbox_core::{Coverage, Delivery, Position, Subscriber};
+use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::admission::{Counts, Gate};
@@ -27,8 +27,8 @@ use super::subscription::SubscriptionHealth;
 use super::surveyor::{Surveyor, rewind_to_lost_messages};
 use super::tracker::SubscriptionNames;
 
-/// How long shutdown waits for a receive call, which takes a second if there is no message. The broker would otherwise
-/// give messages to the abandoned request, and withhold them from the other replicas until a timeout.
+/// How long shutdown waits for a receive call, which takes a second if there is no message. If the call were abandoned,
+/// the broker would still give it messages, and withhold them from the other replicas until a timeout.
 const RECEIVE_GRACE: Duration = Duration::from_secs(2);
 
 /// How long shutdown waits for the current batch to be stored and acknowledged.
@@ -46,7 +46,7 @@ pub(super) struct Intake {
     gate: Arc<Gate>,
     /// Estimates how many more events fit into the local queue.
     room: Room,
-    /// Runs the surveys and checkpoints.
+    /// Runs the surveys, and notices if the subscription makes no progress.
     surveyor: Surveyor,
 }
 
@@ -116,14 +116,14 @@ impl Intake {
 
     /// Waits until this replica may receive, and returns the size of the next batch.
     async fn wait_until_ready(&mut self) -> Result<usize, IntakeError> {
+        // Do not receive while another consumer has claimed the subscription or the schema.
         if let Some(conflict) = self.endpoints.health.conflict() {
             return Err(IntakeError::Conflict(conflict));
         }
 
-        // A replica withdraws from the subscription during a long database outage. Receiving would rejoin it, so the
-        // replica must first prove that it can store.
+        // A replica withdraws from the subscription during a long database outage. Receiving would rejoin it.
         if self.endpoints.has_withdrawn() {
-            self.endpoints.end_withdrawal().await?;
+            self.endpoints.probe_database_to_rejoin().await?;
         }
 
         self.survey_and_wait_for_room().await?;
@@ -136,35 +136,28 @@ impl Intake {
 
     /// Runs the surveys that fall due, until the local queue has room for an event. Fails if that takes too long.
     async fn survey_and_wait_for_room(&mut self) -> Result<(), IntakeError> {
-        let wait = RoomWait::start();
+        // The time that the surveys take counts towards the deadline.
+        let wait = RoomWait::start_deadline();
         self.surveyor.survey_if_due(&mut self.endpoints).await?;
 
         while self.room.is_used_up() {
-            wait.look_for_room(&mut self.room, &mut self.endpoints).await?;
+            wait.recount_and_sleep_or_time_out(&mut self.room, &mut self.endpoints).await?;
             self.surveyor.survey_if_due(&mut self.endpoints).await?;
         }
 
-        wait.finish(&self.endpoints);
+        wait.report_not_full(&self.endpoints);
         Ok(())
     }
 
-    /// Receives a batch. If the broker lacks the subscription, the subscriber creates it where the last checkpoint
-    /// says.
+    /// Receives a batch. If the broker lacks the subscription, the subscriber may create it first.
     async fn receive(&mut self, batch_size: usize) -> Result<Vec<Delivery>, IntakeError> {
-        let Surveyor { tracker, schedule } = &mut self.surveyor;
-
-        // Creating the subscription makes the last survey, which has found none, out of date.
-        if tracker.is_about_to_create_subscription() {
-            schedule.request_survey_and_checkpoint();
-        }
-
-        // The start positions are valid for this one call only.
-        self.endpoints.subscriber.set_start(tracker.take_start());
+        let start_if_missing = self.surveyor.take_creation_policy();
+        self.endpoints.subscriber.set_start(start_if_missing);
 
         let received = self.endpoints.subscriber.receive(batch_size).await;
         if received.is_err() {
             // The subscription, or its stream or topic, may be gone.
-            schedule.request_survey_and_checkpoint();
+            self.surveyor.request_survey();
             self.endpoints.health.forget_lag();
         }
         received.map_err(IntakeError::Broker)
@@ -173,7 +166,7 @@ impl Intake {
     /// Stores a batch and then acknowledges it, unless the subscriber must rewind instead.
     async fn store_and_acknowledge(&mut self, deliveries: Vec<Delivery>) -> Result<(), IntakeError> {
         let received = deliveries.len() as u64;
-        self.surveyor.schedule.record_batch(received);
+        self.surveyor.record_received(received);
 
         // The *coverage* is the range of positions that the batch accounts for, in each partition.
         let coverage = self.endpoints.subscriber.coverage();
@@ -182,43 +175,47 @@ impl Intake {
         let mut writer = BatchWriter { endpoints: &mut self.endpoints, surveyor: &mut self.surveyor };
         match writer.store(&batch, &coverage).await? {
             BatchOutcome::Stored { new_events } => {
-                let counts = Counts { received, duplicates: batch.len() - new_events, skipped: received - batch.len() };
-                self.record_stored_batch(counts, &coverage);
+                // The batch has only the messages that a handler wants. Those that are not new are duplicates.
+                let wanted = batch.len();
+                let counts = Counts { received, duplicates: wanted - new_events, skipped: received - wanted };
+                self.room.reduce_by(wanted);
+                self.report_stored_batch(counts, &coverage);
 
                 self.endpoints.subscriber.acknowledge().await.map_err(IntakeError::Broker)
             }
             BatchOutcome::EarlierMessagesLost(positions) => {
                 rewind_to_lost_messages(&mut self.endpoints, &positions).await
             }
-            BatchOutcome::StreamMayHaveChanged { batch_start } => {
-                self.surveyor.schedule.request_survey_and_checkpoint();
-                self.endpoints.subscriber.rewind(&batch_start).await.map_err(IntakeError::Broker)?;
-
-                // Fail the round, so that the doubt shows as a problem and the survey follows after a backoff.
-                Err(IntakeError::StreamChanged)
-            }
+            BatchOutcome::StreamMayHaveChanged { batch_start } => self.rewind_to_survey_again(&batch_start).await,
         }
     }
 
-    /// Updates the stall detection, the room and the counters after a batch has been stored.
-    fn record_stored_batch(&mut self, counts: Counts, coverage: &Coverage) {
+    /// Gives up a batch whose stream may have been recreated. This always fails the round, so that operators see a
+    /// problem and the next survey follows after a backoff.
+    async fn rewind_to_survey_again(&mut self, batch_start: &[(String, Position)]) -> Result<(), IntakeError> {
+        self.surveyor.request_survey();
+        self.endpoints.subscriber.rewind(batch_start).await.map_err(IntakeError::Broker)?;
+        Err(IntakeError::StreamChanged)
+    }
+
+    /// Updates the stall detection, the counters and the health after a batch has been stored.
+    fn report_stored_batch(&mut self, counts: Counts, coverage: &Coverage) {
         // An empty batch is no sign that the subscription is making progress.
         if counts.received > 0 {
-            self.surveyor.schedule.stalls.record_stored(&coverage.spans, Instant::now());
+            self.surveyor.record_progress(&coverage.spans);
         }
-        self.room.record_stored(counts.received - counts.skipped);
 
         self.gate.report_stored(counts);
-        self.endpoints.health.on_stored(counts);
-        if self.surveyor.schedule.is_drained_after(counts.received) {
+        self.endpoints.health.add_to_counters(counts);
+
+        if self.surveyor.is_drained_after(counts.received) {
             self.endpoints.health.on_drained();
         }
     }
 
     /// Clears the subscription's problem, unless it has *stalled*: messages have waited at the broker for too long.
     async fn update_health_after_success(&mut self, stop: &CancellationToken) {
-        let stalls = &mut self.surveyor.schedule.stalls;
-        let check = check_for_stall(stalls, &mut *self.endpoints.database, self.room.limit());
+        let check = check_for_stall(self.surveyor.stall_detector(), &mut *self.endpoints.database, self.room.limit());
 
         match stop.run_until_cancelled(check).await {
             // A stall is reported, but causes no backoff: one stalled partition must not slow the others down.

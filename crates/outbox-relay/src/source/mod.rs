@@ -1,8 +1,12 @@
-//! Receives events from a broker into a relay's outbox, which is then a *local queue*.
+//! The receiving side of a consumer.
 //!
-//! This is the receiving side of both the binary's `[source]` and `outbox-consumer`, which is the way to use it from
-//! Rust. It is not a stable interface. The relay first calls `claim_schema` on a [`Source`], and then `run`.
+//! A *consumer* is a [`Source`] and a relay. The source stores the events from a broker in an outbox, the *local
+//! queue*, and the relay delivers them from there. The relay first calls `claim_schema` on the source, and then `run`.
 //!
+//! The binary's `[source]` and the crate `outbox-consumer` build on this module. It is not a stable interface, so Rust
+//! applications should use that crate.
+//!
+//! - The *inbox* is a table of the event IDs that have been received, for deduplication.
 //! - An *intake* receives, stores and acknowledges the messages of one subscription.
 //! - The *upkeep* does the remaining database work. It creates the tables, purges old event IDs, and *claims* the
 //!   schema and the subscriptions, so that no other consumer uses them.
@@ -79,8 +83,8 @@ const UNDECODABLE: TypeNames = ("undecodable", "undecodable");
 /// The receiving side of a consumer, ready to run beside a relay.
 #[derive(Debug)]
 pub struct Source {
-    /// The name under which events are deduplicated. Sources with the same one belong to the same consumer.
-    deduplication_name: String,
+    /// The consumer's name in the inbox. Sources with the same one belong to the same consumer.
+    inbox_name: String,
     /// The tables to create. `None` if the user creates them.
     tables: Option<Tables>,
     /// Whether the consumer has a handler for undecodable messages.
@@ -114,8 +118,7 @@ impl Source {
         let health = Arc::new(IntakeHealth::new(&config.name, &intakes.subscription_healths, &upkeep));
 
         let handles_undecodable = has_handler_for(UNDECODABLE, &config);
-        let deduplication_name = config.inbox_name;
-        Ok(Self { deduplication_name, tables, handles_undecodable, intakes, upkeep, queue, health, pool })
+        Ok(Self { inbox_name: config.inbox_name, tables, handles_undecodable, intakes, upkeep, queue, health, pool })
     }
 
     #[must_use]
@@ -125,7 +128,7 @@ impl Source {
 
     /// Lets this source use the idle database connections of the relay's `store`, to renew the claims and to check the
     /// stored positions. An idle consumer then needs no connection of its own.
-    pub(crate) fn borrow_from(&self, store: &PgStore) {
+    pub(crate) fn share_connections_of(&self, store: &PgStore) {
         self.intakes.share_connections_of(store);
         self.pool.borrow_from(store);
     }
@@ -138,9 +141,10 @@ impl Source {
     /// Creates what the subscriptions need at the broker. `route_objects` is what the service's routes have created.
     pub(crate) async fn provision(&mut self, route_objects: &[BrokerObject]) -> Result<(), ProvisionError> {
         for intake in self.intakes.as_mut_slice() {
-            // A subscriber decides what to create from what is already in use. The query runs only if it is awaited.
-            let has_received = Box::pin(has_received_or_unknown(&self.pool, &self.queue));
-            let known_use = KnownUse { of_routes: route_objects, has_received };
+            // A subscriber decides what to create from what the routes have created, and from whether the consumer has
+            // ever received a message. That query runs only if the subscriber awaits it.
+            let has_received_query = Box::pin(has_received_or_unknown(&self.pool, &self.queue));
+            let known_use = KnownUse { of_routes: route_objects, has_received: has_received_query };
 
             intake.subscriber_mut().provision_with(Provision::Create, known_use).await?;
         }
@@ -156,34 +160,32 @@ impl Source {
     /// Returns why the two sources must not both run: they share a subscription but belong to different consumers, so
     /// each would get only some of its events.
     pub(crate) fn conflict_with(&self, other: &Self) -> Option<String> {
-        if other.deduplication_name == self.deduplication_name {
+        if other.inbox_name == self.inbox_name {
             return None;
         }
 
         let other_subscriptions = &other.intakes.subscription_names;
         let shared = self.intakes.subscription_names.iter().find(|name| other_subscriptions.contains(name))?;
-        Some(subscription_conflict(&other.deduplication_name, shared))
+        Some(subscription_conflict(&other.inbox_name, shared))
     }
 
-    /// Wraps a route's publisher, so that it is never given a message that could not be decoded.
+    /// Returns `inner` as it is if the consumer has a handler for undecodable messages. Otherwise, wraps it so that it
+    /// is never given such a message.
     ///
     /// An undecodable message becomes a dead letter, which an operator can put back into the local queue (*redrive*).
-    /// The returned publisher decodes such a message again instead of publishing it. A consumer with a handler for
-    /// undecodable messages receives them as they are.
+    /// The wrapper decodes the message again instead of publishing it.
     pub(crate) fn with_redecoding(&self, inner: Arc<dyn Publisher>) -> Arc<dyn Publisher> {
         if self.handles_undecodable {
             return inner;
         }
 
-        Arc::new(Redecoder {
+        Arc::new(Redecoder::new(
             inner,
-            gates: self.intakes.gates.clone(),
-            health: Arc::clone(&self.health),
-            pool: Arc::clone(&self.pool),
-            // The connection may lead through a transaction pooler, which rules out named prepared statements.
-            queue: self.queue.clone().without_named_statements(),
-            connection_lock: tokio::sync::Mutex::default(),
-        })
+            self.intakes.gates.clone(),
+            Arc::clone(&self.health),
+            Arc::clone(&self.pool),
+            self.queue.clone(),
+        ))
     }
 
     /// Returns whether this source would get its schema if it started now. Fails if the database cannot be asked.
@@ -231,8 +233,9 @@ fn tables_to_create(database: &PgConfig, config: &SourceConfig) -> Option<Tables
 }
 
 fn has_handler_for(types: TypeNames, config: &SourceConfig) -> bool {
-    // The admission lists the types for which the consumer has handlers. A relay without handlers has none.
-    config.admission.as_ref().is_some_and(|admission| admission.handled().contains(&types))
+    // Only a consumer with Rust handlers has an admission, which is the filter for the event types that they handle.
+    let Some(admission) = &config.admission else { return false };
+    admission.handled().contains(&types)
 }
 
 /// Whether the consumer has ever received a message, or the database cannot be asked.

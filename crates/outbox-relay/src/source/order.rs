@@ -10,20 +10,20 @@ use sqlx::{PgConnection, PgTransaction};
 
 /// The kinds of key to which a queue has switched. A switch is permanent.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct SwitchedKeys {
+pub(super) struct KeyOrdering {
     pub(super) text: bool,
     pub(super) binary: bool,
 }
 
 /// Begins a transaction that holds the queue's lock, and switches the queue to each kind of key for which that is safe.
 /// Also returns the kinds to which it has switched, now or earlier.
-pub(super) async fn begin_locked_and_switch_keys<'a>(
+pub(super) async fn lock_queue_and_upgrade_ordering<'a>(
     queue: &LocalQueue,
     connection: &'a mut PgConnection,
-) -> Result<(PgTransaction<'a>, SwitchedKeys), StoreError> {
+) -> Result<(PgTransaction<'a>, KeyOrdering), StoreError> {
     let (mut tx, text) = queue.lock(connection).await?;
     let binary = queue.orders_by_binary_key(&mut tx).await?;
-    Ok((tx, SwitchedKeys { text, binary }))
+    Ok((tx, KeyOrdering { text, binary }))
 }
 
 /// The aggregate ID that earlier releases gave a CloudEvent instead of its key.
@@ -37,7 +37,7 @@ pub(super) enum FormerAggregate {
 
 impl FormerAggregate {
     /// Returns the ID, unless the queue has switched to this kind of key.
-    pub(super) fn id_unless_switched(&self, switched: SwitchedKeys) -> Option<&str> {
+    pub(super) fn id_unless_switched(&self, switched: KeyOrdering) -> Option<&str> {
         match self {
             Self::ReplacedByTextKey { former_id } if !switched.text => Some(former_id),
             Self::ReplacedByBinaryKey { former_id } if !switched.binary => Some(former_id),

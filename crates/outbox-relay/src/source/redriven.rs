@@ -1,9 +1,10 @@
-//! Decodes redriven undecodable messages again, so that no destination receives them raw.
+//! Gives a consumer's undecodable messages a second try, after an operator has fixed the cause.
 //!
-//! A message that a consumer cannot decode becomes a dead letter. An operator fixes the mapping and *redrives* it,
-//! which puts the raw message back into the local queue, inside a *placeholder* event. The relay offers that to its
-//! route's publisher like any event. [`Redecoder`] wraps the publisher, and replaces the placeholder in the queue with
-//! the decoded event.
+//! 1. A message that the consumer cannot decode becomes a dead letter.
+//! 2. An operator fixes the mapping and *redrives* the dead letter. That puts the raw message back into the local
+//!    queue, inside a *placeholder* event.
+//! 3. The relay offers the placeholder to its route's publisher, like any event.
+//! 4. [`Redecoder`] intercepts it, and replaces it in the queue with the decoded event.
 //!
 //! A consumer can have several *sources*, each a subscription with its own format and mapping. A source's *gate*
 //! decodes its messages, and skips the event types that no deployed version of the consumer handles.
@@ -26,7 +27,7 @@ use super::decoder::Decoded;
 use super::gate_choice::{AmbiguousSource, choose_gate};
 use super::health::IntakeHealth;
 use super::inserter::commit;
-use super::order::{SwitchedKeys, begin_locked_and_switch_keys};
+use super::order::{KeyOrdering, lock_queue_and_upgrade_ordering};
 use super::pool::Pool;
 use crate::publishers::method::Method;
 
@@ -34,21 +35,33 @@ use crate::publishers::method::Method;
 const AMBIGUOUS: &str = "the message's source is unknown, and several sources read it differently; redrive it while \
                          the consumer has only its source";
 
-/// A route's publisher, except for placeholders. It replaces those in the queue with their decoded events.
+/// Wraps a route's publisher and intercepts placeholders.
 #[derive(Debug)]
 pub(super) struct Redecoder {
-    pub(super) inner: Arc<dyn Publisher>,
-    /// One for each source, and at least one. All of them accept the same event types.
-    pub(super) gates: Vec<Arc<Gate>>,
-    pub(super) health: Arc<IntakeHealth>,
-    pub(super) pool: Arc<Pool>,
-    pub(super) queue: LocalQueue,
+    inner: Arc<dyn Publisher>,
+    /// One for each source, and at least one.
+    gates: Vec<Arc<Gate>>,
+    health: Arc<IntakeHealth>,
+    pool: Arc<Pool>,
+    queue: LocalQueue,
     /// The pool has one connection, and a long wait for it would count as an outage. Concurrent calls therefore wait
     /// for this lock instead.
-    pub(super) connection_lock: Mutex<()>,
+    connection_lock: Mutex<()>,
 }
 
 impl Redecoder {
+    pub(super) fn new(
+        inner: Arc<dyn Publisher>,
+        gates: Vec<Arc<Gate>>,
+        health: Arc<IntakeHealth>,
+        pool: Arc<Pool>,
+        queue: LocalQueue,
+    ) -> Self {
+        // The connection may lead through a transaction pooler, which rules out named prepared statements.
+        let queue = queue.without_named_statements();
+        Self { inner, gates, health, pool, queue, connection_lock: Mutex::default() }
+    }
+
     /// Replaces the queue's placeholders with their events, oldest first, until `placeholder` is gone.
     ///
     /// A placeholder's true aggregate is unknown until it is decoded, so any earlier one could be its predecessor.
@@ -65,23 +78,32 @@ impl Redecoder {
     /// Replaces the oldest placeholders with their events in one transaction, unless `placeholder` is already gone.
     async fn replace_oldest(&self, placeholder: &Envelope) -> Result<Step, StoreError> {
         let mut conn = self.pool.acquire().await?;
+        let handled_types = self.read_handled_types(&mut conn).await?;
 
-        // These are the event types that any deployed version handles. They are the same for all gates.
-        let handled_types = self.gates[0].types_of_all_versions(&mut conn).await?;
+        // Earlier releases gave CloudEvents other aggregates. `key_ordering` says which ones this queue now uses.
+        let (mut tx, key_ordering) = lock_queue_and_upgrade_ordering(&self.queue, &mut conn).await?;
 
-        // After an upgrade, a queue switches to ordering CloudEvents by their keys as soon as that is safe.
-        // `key_ordering` says whether it has, which decides the aggregate of such an event.
-        let (mut tx, key_ordering) = begin_locked_and_switch_keys(&self.queue, &mut conn).await?;
-
-        // This deletes the oldest placeholders and returns their messages. It takes none once `placeholder` is gone.
-        let messages = self.queue.take_redriven(&mut tx, placeholder).await?;
-        let is_placeholder_gone = messages.is_empty();
-
-        // Commit even if there are no messages, because the transaction may have made the switch.
+        let messages = self.take_oldest_while_present(&mut tx, placeholder).await?;
+        let step = if messages.is_empty() { Step::PlaceholderGone } else { Step::ReplacedSome };
         self.decode_and_store(&mut tx, messages, &handled_types, key_ordering).await?;
-        commit(tx).await?;
 
-        Ok(if is_placeholder_gone { Step::PlaceholderGone } else { Step::ReplacedSome })
+        // Commit even if there were no messages, because the ordering may have been upgraded.
+        commit(tx).await?;
+        Ok(step)
+    }
+
+    /// Reads the event types that any deployed version of the consumer handles. Every gate gives the same answer.
+    async fn read_handled_types(&self, conn: &mut PgConnection) -> Result<Vec<HandledType>, StoreError> {
+        self.gates[0].types_of_all_versions(conn).await
+    }
+
+    /// Deletes the oldest placeholders and returns their messages. Takes none if `placeholder` has left the queue.
+    async fn take_oldest_while_present(
+        &self,
+        tx: &mut PgConnection,
+        placeholder: &Envelope,
+    ) -> Result<Vec<Undecodable>, StoreError> {
+        self.queue.take_redriven(tx, placeholder).await
     }
 
     /// Decodes the messages of deleted placeholders, and stores the results in the queue.
@@ -90,13 +112,14 @@ impl Redecoder {
         tx: &mut PgConnection,
         messages: Vec<Undecodable>,
         handled_types: &[HandledType],
-        key_ordering: SwitchedKeys,
+        key_ordering: KeyOrdering,
     ) -> Result<(), StoreError> {
         let mut decoded: Vec<Decoded> =
             messages.into_iter().filter_map(|message| decode_or_skip(&self.gates, message, handled_types)).collect();
 
-        // As on receipt, different events that have the same ID get distinct ones, and operators are told.
-        if let Some(clash) = clash::replace_shared_ids(&self.queue, tx, &mut decoded).await? {
+        // As on receipt, different events that have the same ID get distinct ones. Operators hear of the first case.
+        let first_clash = clash::replace_shared_ids(&self.queue, tx, &mut decoded).await?;
+        if let Some(clash) = first_clash {
             self.health.report_clash_in_redrive(clash);
         }
 
@@ -109,7 +132,7 @@ impl Redecoder {
     /// Replaces the placeholders of a batch, and publishes its other events.
     ///
     /// Each placeholder is an aggregate of its own, so taking them out of a batch reorders nothing.
-    async fn decode_and_publish(&self, events: &[Envelope], method: Method) -> PublishReport {
+    async fn replace_placeholders_and_publish_rest(&self, events: &[Envelope], method: Method) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
         let mut others = Vec::new();
         let mut other_indexes = Vec::new();
@@ -146,11 +169,10 @@ enum Step {
 /// if the source skips it.
 fn decode_or_skip(gates: &[Arc<Gate>], mut message: Undecodable, handled_types: &[HandledType]) -> Option<Decoded> {
     match choose_gate(gates, &message) {
-        // A gate takes a raw message in the form in which a subscriber delivers one that it could not decode.
-        Ok(gate) => gate.decode_or_skip(Delivery::Undecodable(message), handled_types),
+        Ok(gate) => gate.decode_raw_or_skip(message, handled_types),
         Err(AmbiguousSource) => {
             message.reason = AMBIGUOUS.to_owned();
-            Some(Delivery::Undecodable(message).into())
+            Some(Decoded::from(Delivery::Undecodable(message)))
         }
     }
 }
@@ -188,7 +210,7 @@ impl Publisher for Redecoder {
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         if events.iter().any(is_placeholder) {
-            return Box::pin(self.decode_and_publish(events, Method::Publish)).await;
+            return Box::pin(self.replace_placeholders_and_publish_rest(events, Method::Publish)).await;
         }
         self.inner.publish(events).await
     }
@@ -199,7 +221,7 @@ impl Publisher for Redecoder {
 
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
         if events.iter().any(is_placeholder) {
-            return Box::pin(self.decode_and_publish(events, Method::PublishInOrder)).await;
+            return Box::pin(self.replace_placeholders_and_publish_rest(events, Method::PublishInOrder)).await;
         }
         self.inner.publish_in_order(events).await
     }

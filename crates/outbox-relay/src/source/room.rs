@@ -39,7 +39,7 @@ impl Room {
         self.free = self.limit - queued;
     }
 
-    pub(super) const fn record_stored(&mut self, events: u64) {
+    pub(super) const fn reduce_by(&mut self, events: u64) {
         self.free = self.free.saturating_sub(events);
     }
 

@@ -4,6 +4,7 @@
 //!
 //! - A *survey* reads the subscription's state, such as its lag, from the broker.
 //! - A *checkpoint* compares a survey or batch with the table `positions`, which says how far each partition is stored.
+//!   A `Proposal` is what it writes, including a `Jump` for each new gap.
 //! - A *gap* is a range of messages that were, or may have been, lost. It is listed until an operator acknowledges it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -44,7 +45,7 @@ pub(super) struct SubscriptionHealth {
     /// How many receive calls have found the subscription drained, with no message left at the broker.
     times_drained: watch::Sender<u64>,
     state: Mutex<State>,
-    check_results: Mutex<CheckResults>,
+    tracking_state: Mutex<TrackingState>,
     /// Why this replica must not receive, while another consumer has claimed the subscription or the schema.
     conflict: Mutex<Option<String>>,
 }
@@ -61,7 +62,7 @@ impl SubscriptionHealth {
             is_full: AtomicBool::new(false),
             times_drained: watch::Sender::default(),
             state: Mutex::new(State::Starting),
-            check_results: Mutex::default(),
+            tracking_state: Mutex::default(),
             conflict: Mutex::default(),
         }
     }
@@ -113,47 +114,47 @@ impl SubscriptionHealth {
         );
     }
 
-    pub(super) fn check_results(&self) -> CheckResults {
-        lock(&self.check_results).clone()
+    pub(super) fn tracking_state(&self) -> TrackingState {
+        lock(&self.tracking_state).clone()
     }
 
     /// Whether any survey has succeeded.
     pub(super) fn has_surveyed(&self) -> bool {
-        lock(&self.check_results).has_surveyed
+        lock(&self.tracking_state).has_surveyed
     }
 
     /// Records a survey. Warns if the subscriber cannot report positions, unless the last survey said so too.
     pub(super) fn on_survey(&self, survey: Progress) {
-        let mut results = lock(&self.check_results);
+        let mut tracking = lock(&self.tracking_state);
 
-        if results.subscriber_problem.is_none()
-            && let Some(problem) = &survey.limitation
+        if tracking.limitation.is_none()
+            && let Some(limitation) = &survey.limitation
         {
-            self.warn_of_tracking_problem(problem);
+            self.warn_of_tracking_problem(limitation);
         }
 
-        results.has_surveyed = true;
-        results.has_last_survey_failed = false;
-        results.lag = survey.lag;
-        results.is_standby = survey.is_standby;
-        results.subscriber_problem = survey.limitation;
+        tracking.has_surveyed = true;
+        tracking.has_last_survey_failed = false;
+        tracking.lag = survey.lag;
+        tracking.is_standby = survey.is_standby;
+        tracking.limitation = survey.limitation;
     }
 
     pub(super) fn on_failed_survey(&self, error: &SubscribeError) {
-        let mut results = lock(&self.check_results);
+        let mut tracking = lock(&self.tracking_state);
 
         // Log only the first failure in a row, and none during an outage, when receiving reports the same error.
-        if !results.has_last_survey_failed && self.problem().is_none() {
+        if !tracking.has_last_survey_failed && self.problem().is_none() {
             tracing::info!(consumer = self.consumer, source = self.name, %error, "the lag at the broker is unknown");
         }
 
-        results.has_last_survey_failed = true;
-        results.lag = None;
+        tracking.has_last_survey_failed = true;
+        tracking.lag = None;
     }
 
     /// Reports the lag as unknown until the next survey.
     pub(super) fn forget_lag(&self) {
-        lock(&self.check_results).lag = None;
+        lock(&self.tracking_state).lag = None;
     }
 
     /// Records that this replica has left the subscription because it cannot reach its database.
@@ -171,15 +172,15 @@ impl SubscriptionHealth {
         tracing::warn!(consumer = self.consumer, source = self.name, "{FAILOVER_CAN_LOSE}");
     }
 
-    /// Records a checkpoint, which has written `committed`, and logs its new gaps. `open_gaps` are all those that no
+    /// Records a checkpoint that has committed its `proposal`, and logs its new gaps. `open_gaps` are all those that no
     /// operator has acknowledged yet.
-    pub(super) fn on_checkpoint(&self, committed: &Proposal, open_gaps: Vec<Gap>) {
-        for new_gap in committed.jumps() {
+    pub(super) fn on_checkpoint(&self, proposal: &Proposal, open_gaps: Vec<Gap>) {
+        for new_gap in proposal.jumps() {
             self.log_gap(new_gap);
         }
 
         // Without the column for the identity of a stream or topic, a recreated one looks like the original.
-        let problem = if committed.stores_log_identities() { None } else { Some(POSITIONS_OUTDATED) };
+        let problem = if proposal.stores_stream_identities() { None } else { Some(POSITIONS_OUTDATED) };
         self.set_table_state(problem, open_gaps);
     }
 
@@ -210,10 +211,8 @@ impl SubscriptionHealth {
     /// Records that the table `positions` is missing or not writable. The ranges that the broker has deleted cannot be
     /// stored as gaps then, so they are only logged.
     pub(super) fn on_table_unusable(&self, deletions: &[Deletion]) {
-        // Without a stored position, a loss shows only if the subscriber knows that it had not read the whole range.
-        let stored_position = None;
         for deletion in deletions {
-            if let Some(from) = deletion.first_lost(stored_position) {
+            if let Some(from) = first_known_unread(deletion) {
                 tracing::error!(
                     source = self.name,
                     partition = deletion.partition,
@@ -229,15 +228,15 @@ impl SubscriptionHealth {
 
     /// Records the state of the table `positions`, and logs its problem if that is new.
     fn set_table_state(&self, table_problem: Option<&'static str>, gaps: Vec<Gap>) {
-        let mut results = lock(&self.check_results);
+        let mut tracking = lock(&self.tracking_state);
 
-        let has_changed = table_problem != results.table_problem;
+        let has_changed = table_problem != tracking.table_problem;
         if has_changed && let Some(problem) = table_problem {
             self.warn_of_tracking_problem(problem);
         }
 
-        results.table_problem = table_problem;
-        results.gaps = gaps;
+        tracking.table_problem = table_problem;
+        tracking.gaps = gaps;
     }
 
     fn warn_of_tracking_problem(&self, problem: &str) {
@@ -263,7 +262,7 @@ impl SubscriptionHealth {
     }
 
     /// Counts a stored batch.
-    pub(super) fn on_stored(&self, counts: Counts) {
+    pub(super) fn add_to_counters(&self, counts: Counts) {
         self.duplicates.fetch_add(counts.duplicates, Relaxed);
         self.skipped.fetch_add(counts.skipped, Relaxed);
         self.received.fetch_add(counts.received, Relaxed);
@@ -303,12 +302,12 @@ enum State {
 
 /// What the last survey and checkpoint have shown.
 #[derive(Debug, Clone, Default)]
-pub(super) struct CheckResults {
+pub(super) struct TrackingState {
     pub(super) lag: Option<u64>,
     /// Whether this replica's subscriber leaves all messages to another replica for now.
     pub(super) is_standby: bool,
     /// What keeps the subscriber from reporting positions.
-    subscriber_problem: Option<String>,
+    limitation: Option<String>,
     /// What keeps the database from storing positions in full.
     table_problem: Option<&'static str>,
     /// The gaps of all the consumer's subscriptions, including former ones.
@@ -318,14 +317,20 @@ pub(super) struct CheckResults {
     has_last_survey_failed: bool,
 }
 
-impl CheckResults {
+impl TrackingState {
     /// Returns what keeps positions from being tracked, so that a failover or a gap could go unnoticed.
     pub(super) fn tracking_problem(&self) -> Option<String> {
-        self.subscriber_problem.as_deref().or(self.table_problem).map(str::to_owned)
+        self.limitation.as_deref().or(self.table_problem).map(str::to_owned)
     }
 }
 
-/// Returns the end of a gap. It is unknown if the partition was recreated or truncated, and the range is then empty.
+/// Returns the first deleted position that the subscriber itself knows to be unread, without a stored position.
+fn first_known_unread(deletion: &Deletion) -> Option<Position> {
+    deletion.first_lost(None)
+}
+
+/// Returns the end of a gap. An empty range means that the end is unknown, as after a partition was recreated or
+/// truncated.
 fn known_end(gap: &Jump) -> Option<Position> {
     if gap.from < gap.until { Some(gap.until) } else { None }
 }

@@ -7,13 +7,13 @@
 //! earlier position. It may also find that the survey is *stale*: the stream, the topic or the database server may have
 //! changed since, so nothing can be decided without a new one.
 
-use outbox_core::{Position, Progress};
+use outbox_core::{Position, Progress, Span, Start};
 use tokio::time::Instant;
 
 use super::database::{Checkpoint, DatabaseError};
 use super::endpoints::Endpoints;
 use super::error::IntakeError;
-use super::tracker::{AfterCheckpoint, AfterSurvey, Schedule, SubscriptionNames, Tracker};
+use super::tracker::{AfterCheckpoint, AfterSurvey, Schedule, StallDetector, SubscriptionNames, Tracker};
 
 /// Surveys are part of the intake, and log under its name.
 const LOG_TARGET: &str = "outbox_relay::source::intake";
@@ -30,6 +30,39 @@ pub(super) struct Surveyor {
 impl Surveyor {
     pub(super) fn new(names: SubscriptionNames) -> Self {
         Self { tracker: Tracker::new(names), schedule: Schedule::default() }
+    }
+
+    /// Makes a survey and its checkpoint due now.
+    pub(super) fn request_survey(&mut self) {
+        self.schedule.request_survey_and_checkpoint();
+    }
+
+    /// Returns whether and where one receive call may create the subscription, if it is missing at the broker.
+    pub(super) fn take_creation_policy(&mut self) -> Start {
+        // The last survey has found no subscription, so it will be out of date once that is created.
+        if self.tracker.is_about_to_create_subscription() {
+            self.request_survey();
+        }
+        self.tracker.take_creation_policy()
+    }
+
+    /// Records the size of a received batch, on which the time of the next survey depends.
+    pub(super) fn record_received(&mut self, messages: u64) {
+        self.schedule.record_batch(messages);
+    }
+
+    /// Records that the partitions of these stored spans have not stalled.
+    pub(super) fn record_progress(&mut self, spans: &[Span]) {
+        self.schedule.stalls.record_stored(spans, Instant::now());
+    }
+
+    /// Whether a batch of this size shows that no message is left at the broker.
+    pub(super) fn is_drained_after(&self, messages: u64) -> bool {
+        self.schedule.is_drained_after(messages)
+    }
+
+    pub(super) const fn stall_detector(&mut self) -> &mut StallDetector {
+        &mut self.schedule.stalls
     }
 
     /// Runs a survey and its checkpoint if they are due, and rewinds if necessary. This finds lost and deleted messages

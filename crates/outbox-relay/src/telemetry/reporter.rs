@@ -18,7 +18,7 @@ use super::log_limit::{LogLimit, MESSAGES_PER_PERIOD};
 use super::outage_log::OutageLog;
 use super::status::{DestinationState, RouteStatus};
 use crate::observer::Observers;
-use crate::telemetry::problem::UNREACHED;
+use crate::telemetry::problem::NOT_CONNECTED_YET;
 
 /// The relay that owns this bucket runs the tasks that must run on only one relay.
 const LEADER_BUCKET: u16 = 0;
@@ -57,10 +57,11 @@ pub(crate) struct Reporter {
 
 impl Reporter {
     pub(crate) fn new(route: &str) -> Self {
-        // Start with an error, so that the route is not ready until the database has responded once.
-        let unreached = UNREACHED.to_owned();
+        // Start with an error, so that the route is not ready until the database has responded once. It is filed under
+        // `AcquireLease`, the route's first call, whose outcome then replaces or clears it.
+        let not_connected = NOT_CONNECTED_YET.to_owned();
         let connecting =
-            RouteStatus { store_error: Some(unreached.clone()), is_connecting: true, ..RouteStatus::default() };
+            RouteStatus { store_error: Some(not_connected.clone()), is_connecting: true, ..RouteStatus::default() };
 
         Self {
             route: route.to_owned(),
@@ -71,7 +72,7 @@ impl Reporter {
             observers: Observers::new(route),
             is_one_of_many_outboxes: false,
             store_log: OutageLog::new("the database", route),
-            store_problems: BTreeMap::from([(StoreProblem::Failed(StoreCall::AcquireLease), unreached)]),
+            store_problems: BTreeMap::from([(StoreProblem::Failed(StoreCall::AcquireLease), not_connected)]),
             log_limits: std::array::from_fn(|_| LogLimit::new(MESSAGES_PER_PERIOD)),
             locked_log: None,
             out_of_order_log: LogLimit::once_per(OUT_OF_ORDER_LOG_INTERVAL),
@@ -135,7 +136,7 @@ impl Reporter {
         });
     }
 
-    /// Records that this relay stands by, because its routes differ from the active ones in this way.
+    /// Records that this relay stands by. `difference` says how its routes differ from the active ones.
     pub(crate) fn set_standby(&self, difference: String) {
         self.update(|status| status.standby = Some(difference));
     }
@@ -202,8 +203,8 @@ impl Reporter {
     }
 
     /// Records whether the route publishes one event at a time, to find the one that has crashed earlier relays.
-    pub(crate) fn set_isolates_crash(&self, is_isolating: bool) {
-        self.update(|status| status.isolates_crash = is_isolating);
+    pub(crate) fn set_isolates_crash(&self, isolates_crash: bool) {
+        self.update(|status| status.isolates_crash = isolates_crash);
     }
 
     /// Records the state of the destination. `awaits_handler` means that its paused topics are not failing, but only
@@ -235,7 +236,8 @@ impl Reporter {
     }
 }
 
-// The *store*, which is the database.
+// The *store*, which is the database. It can have several *problems* at once, such as a failed call and an overdue
+// read. The text of the first is the route's store *error*.
 impl Reporter {
     /// Records a failed call. The route is unready until a call of the same kind succeeds.
     pub(crate) fn report_store_error(&mut self, call: StoreCall, error: &StoreError) {
@@ -311,7 +313,7 @@ impl Reporter {
 
         self.update(|status| {
             // The route is connecting until its initial error has been replaced by a real one, or cleared.
-            let has_initial_error = error.as_deref() == Some(UNREACHED);
+            let has_initial_error = error.as_deref() == Some(NOT_CONNECTED_YET);
             status.is_connecting = status.is_connecting && has_initial_error;
             status.store_error = error;
         });
@@ -331,15 +333,15 @@ impl Reporter {
 impl Reporter {
     /// Records and logs the number of locked events.
     ///
-    /// The *window* limits the events that are published but not yet deleted. If the locked events `fill_window`, the
-    /// route can publish nothing more, so that counts as a database error.
-    pub(crate) fn report_locked_events(&mut self, events: usize, fill_window: bool, now: Instant) {
-        self.update(|status| status.locked = events);
-        self.log_locked(events, now);
+    /// The *window* limits the events that are published but not yet deleted. If locked events fill it, the route can
+    /// publish nothing more, so that counts as a database error.
+    pub(crate) fn report_locked_events(&mut self, count: usize, is_window_full: bool, now: Instant) {
+        self.update(|status| status.locked = count);
+        self.log_locked(count, now);
 
-        if events > 0 && fill_window {
+        if count > 0 && is_window_full {
             let text = format!(
-                "{events} sent events can't be deleted and fill the in-flight window: another session has locked them, \
+                "{count} sent events can't be deleted and fill the in-flight window: another session has locked them, \
                  or the database rejects the deletion"
             );
             self.set_store_problem(StoreProblem::LockedEventsFillWindow, text);
@@ -485,10 +487,10 @@ mod tests {
     fn only_the_initial_error_counts_as_starting() {
         let mut reporter = Reporter::new("orders");
         let health = reporter.health();
-        assert!(health.status().problems().all(|problem| problem.is_start_up));
-        for text in ["connection refused", UNREACHED] {
+        assert!(health.status().problems().all(|problem| problem.is_placeholder));
+        for text in ["connection refused", NOT_CONNECTED_YET] {
             reporter.report_store_error(StoreCall::AcquireLease, &StoreError::new(StoreErrorKind::Unavailable, text));
-            assert!(!health.status().first_error().unwrap().is_start_up, "{text}");
+            assert!(!health.status().first_error().unwrap().is_placeholder, "{text}");
         }
     }
 

@@ -66,7 +66,7 @@ impl RouteStatus {
 
     fn database_problem(&self) -> Option<Problem> {
         let error = self.store_error.as_ref()?;
-        Some(Problem { is_start_up: self.is_connecting, ..Problem::new(Code::DatabaseError, error) })
+        Some(Problem { is_placeholder: self.is_connecting, ..Problem::new(Code::DatabaseError, error) })
     }
 
     fn destination_problem(&self) -> Option<Problem> {

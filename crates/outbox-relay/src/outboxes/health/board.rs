@@ -9,6 +9,8 @@
 //! - An *inspection* is a deeper read of an outbox whose events are late, to find out why.
 //! - An *invalid* outbox has a name or settings that are rejected, so it is never served. A *failing* one is served,
 //!   but its probe or its relay has an error.
+//! - An outbox's relay runs only while there is work, and needs *leases* to deliver. The outbox is `Waiting` until it
+//!   has them, and `Elsewhere` if a probe finds that another process has them.
 //!
 //! The relays of all outboxes have the same routes, in the same order, so a route is identified by its index.
 
@@ -50,6 +52,15 @@ const MAX_POLL_INTERVALS_PER_PROBE: u32 = 2;
 
 /// With many outboxes, each is probed less often: the interval is at least this much times their number.
 const PROBE_PACE: Duration = Duration::from_millis(10);
+
+/// Returns the age at which an outbox's event counts are too old to trust, in a process with this many outboxes.
+fn stale_after(poll_interval: Duration, outboxes: usize) -> Duration {
+    let outboxes = u32::try_from(outboxes).unwrap_or(u32::MAX);
+    let interval_with_few = MAX_POLL_INTERVALS_PER_PROBE * poll_interval;
+    let interval_with_many = PROBE_PACE * outboxes;
+
+    STALE_AFTER_PROBES * interval_with_few.max(interval_with_many) + STALE_MARGIN
+}
 
 /// What the process knows about its outboxes, sources and destinations.
 #[derive(Debug)]
@@ -111,8 +122,8 @@ impl Board {
     }
 
     /// Includes the statistics of a publisher's destinations in the metrics of the route at `index`.
-    pub(in crate::outboxes) fn watch_destinations(&self, index: usize, publisher: &dyn Publisher) {
-        self.routes[index].watch_destinations(publisher);
+    pub(in crate::outboxes) fn register_destination_stats(&self, index: usize, publisher: &dyn Publisher) {
+        self.routes[index].register_destination_stats(publisher);
     }
 }
 
@@ -216,8 +227,9 @@ impl Board {
     /// Records that an outbox's relay has stopped. `failure` is set if it has failed, or could not start.
     pub(in crate::outboxes) fn record_relay_stopped(&mut self, id: OutboxId, failure: Option<String>) {
         if let Some(relay) = self.running.remove(&id) {
+            // Keep the relay's counts, so that the routes' totals never decrease.
             for (route, stopped) in self.routes.iter().zip(relay.routes()) {
-                route.keep_counts_of(stopped);
+                route.add_final_counts(stopped);
             }
         }
 
@@ -311,29 +323,24 @@ impl Board {
             return self.invalid.values().next().cloned();
         }
 
-        let mut example = None;
-        for (id, entry) in &self.entries {
-            let failure = self.failure_of(*id, entry);
-            let works = failure.is_none();
-            if works {
-                return None;
-            }
-            example = example.or(failure);
-        }
-        example
+        // This stops at the first outbox that works.
+        let failures: Option<Vec<String>> =
+            self.entries.iter().map(|(id, entry)| self.failure_of(*id, entry)).collect();
+        failures?.into_iter().next()
     }
 
-    /// Returns why an outbox is failing. Readiness depends only on this, and not on the outbox's other problems, such
-    /// as dead letters.
+    /// Returns why an outbox is failing: the error on its entry, or else that of its running relay. Readiness depends
+    /// only on this, and not on the outbox's other problems, such as dead letters.
     fn failure_of(&self, id: OutboxId, entry: &Entry) -> Option<String> {
-        if let Some(problem) = self.recorded_failure(id, entry) {
+        if let Some(problem) = self.probe_or_exit_error(id, entry) {
             return Some(problem.cause);
         }
         self.running.get(&id).and_then(relay_status::problem)
     }
 
-    /// Returns the error of the outbox's last probe, or else that of its last relay, unless a new one is running.
-    fn recorded_failure(&self, id: OutboxId, entry: &Entry) -> Option<Problem> {
+    /// Returns the error of the outbox's last probe. Failing that, and while the outbox has no running relay, returns
+    /// the error with which its last relay has stopped.
+    fn probe_or_exit_error(&self, id: OutboxId, entry: &Entry) -> Option<Problem> {
         if let Some(cause) = &entry.probe_error {
             return Some(Problem::new(Code::DatabaseError, cause));
         }
@@ -388,12 +395,14 @@ impl Board {
 
     /// Returns the status of every outbox, including the invalid ones.
     pub(super) fn statuses(&self) -> Vec<OutboxStatus> {
-        let stale_after = self.stale_after();
+        let stale_after = stale_after(self.poll_interval, self.entries.len());
         let mut statuses = Vec::new();
 
         for (id, entry) in &self.entries {
             let awaits_leases = self.running.get(id).is_some_and(|relay| !is_owner(relay));
             let state = if awaits_leases { OutboxState::Waiting } else { entry.state };
+
+            // The status lists all problems, and also gives the failure that readiness depends on.
             let problems = entry.problems(self.process_state(*id, entry), stale_after);
             statuses.push(OutboxStatus::new(&entry.name, state, entry.backlog, self.failure_of(*id, entry), problems));
         }
@@ -406,13 +415,6 @@ impl Board {
         }
 
         statuses
-    }
-
-    /// Returns the age at which an outbox's event counts are too old to trust.
-    fn stale_after(&self) -> Duration {
-        let outboxes = u32::try_from(self.entries.len()).unwrap_or(u32::MAX);
-        let probe_interval = (MAX_POLL_INTERVALS_PER_PROBE * self.poll_interval).max(PROBE_PACE * outboxes);
-        STALE_AFTER_PROBES * probe_interval + STALE_MARGIN
     }
 
     #[cfg(feature = "admin")]
@@ -429,16 +431,16 @@ impl Board {
             Some(relay) => ProcessState::of(&self.relay_name, relay),
             None => ProcessState::default(),
         };
-        state.problems.extend(self.recorded_failure(id, entry));
+        state.problems.extend(self.probe_or_exit_error(id, entry));
         state
     }
 }
 
-/// A source or destination that has yet to be checked has a placeholder problem (`is_start_up`). It is not known to
-/// fail, so this gives it the code for "health is unknown", which is `Stale`.
+/// A source or destination that has yet to be checked has a placeholder problem, whose code makes the process unready.
+/// It is not known to fail, so a list of problems shows it with `Stale`, the code for "health is unknown".
 fn mark_unchecked_as_unknown(problems: &mut [Problem]) {
     for problem in problems {
-        if problem.is_start_up {
+        if problem.is_placeholder {
             problem.code = Code::Stale;
         }
     }

@@ -1,8 +1,8 @@
 //! The latest results of the periodic checks that concern all outboxes: of each source that lists outboxes, and of each
 //! route's destination.
 //!
-//! Before its first check, each has a placeholder problem (`is_start_up`). That keeps the process unready, but does not
-//! count as a failure.
+//! Before its first check, each has a placeholder problem (`is_placeholder`). That keeps the process unready, but does
+//! not count as a failure.
 
 use outbox_core::Publisher;
 
@@ -74,12 +74,12 @@ impl RouteState {
     }
 
     /// Includes the statistics of the publisher's destinations, if it has several, in the route's metrics from now on.
-    pub(super) fn watch_destinations(&self, publisher: &dyn Publisher) {
+    pub(super) fn register_destination_stats(&self, publisher: &dyn Publisher) {
         self.base_metrics.counters().recorded.watch_destinations(&publisher.destination_stats());
     }
 
     /// Keeps the counts of a relay that has stopped, so that the totals never decrease.
-    pub(super) fn keep_counts_of(&self, stopped: &RouteHealth) {
+    pub(super) fn add_final_counts(&self, stopped: &RouteHealth) {
         self.base_metrics.counters().absorb(stopped.counters());
     }
 
@@ -95,7 +95,7 @@ impl RouteState {
 
     /// Whether the destination has been checked since the process started.
     pub(super) fn is_checked(&self) -> bool {
-        self.problem.as_ref().is_none_or(|problem| !problem.is_start_up)
+        self.problem.as_ref().is_none_or(|problem| !problem.is_placeholder)
     }
 
     pub(super) fn is_failing(&self) -> bool {
@@ -120,7 +120,7 @@ pub(super) enum Transition {
 
 /// Replaces `current` with the result of a check.
 fn update_problem(current: &mut Option<Problem>, code: Code, error: Option<String>) -> Transition {
-    let was_failing = current.as_ref().is_some_and(|problem| !problem.is_start_up);
+    let was_failing = current.as_ref().is_some_and(|problem| !problem.is_placeholder);
     *current = error.as_ref().map(|cause| Problem::new(code, cause));
 
     match error {

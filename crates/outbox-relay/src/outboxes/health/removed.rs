@@ -122,7 +122,7 @@ impl Former {
         problem.scope.outbox = Some(outbox.to_owned());
 
         let removed_at = SystemTime::now().checked_sub(now - self.removed);
-        problem.starting(removed_at)
+        problem.with_since(removed_at)
     }
 }
 

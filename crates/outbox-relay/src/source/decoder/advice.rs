@@ -18,7 +18,7 @@ pub(super) fn with_advice(reason: Reason, format: &Format, message: &RawMessage)
 
 /// Returns the name of the format that the message appears to have.
 fn likely_format(message: &RawMessage) -> Option<&'static str> {
-    let from_dapr = cloudevent::from_data_field(message);
+    let from_dapr = cloudevent::with_data_header_as_body(message);
 
     if CloudEvent::detect(from_dapr.as_ref().unwrap_or(message)).is_some() {
         Some("cloudevents")

@@ -10,7 +10,7 @@ use std::time::SystemTime;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
-use outbox_core::wire::{Format, Received, Unreadable};
+use outbox_core::wire::{Format, Unreadable};
 use outbox_core::{Delivery, EventId, Headers, parse_rfc3339};
 use serde_json::value::RawValue;
 
@@ -91,6 +91,9 @@ impl<'a> CloudEvent<'a> {
     }
 
     /// Decodes the event. Its headers then include every attribute, with the prefix `ce-`.
+    ///
+    /// The format reads a copy of the attributes that is changed to suit it, and removes those that it knows. The
+    /// producer's own values are then added to the result.
     pub(super) fn read(&self, format: &Format, aggregate_type: &str, parsing: Parsing) -> Result<Decoded, Unreadable> {
         let source = self.required("source")?;
         let event_id = self.event_id(source)?;
@@ -108,17 +111,21 @@ impl<'a> CloudEvent<'a> {
         headers.insert(header_name("aggregatetype"), aggregate_type.to_owned());
 
         let mut event = format.read(headers, self.data()?, DEFAULT_PREFIX)?;
-        self.add_original_attributes(&mut event);
+        event.headers.extend(self.prefixed_attributes());
+        event.created_at = self.attribute("time").and_then(parse_time);
 
         Ok(Decoded {
+            // Earlier releases chose the aggregate by other rules, which the local queue may still follow.
             former_aggregate: candidates.former_aggregate(&event.aggregate_id),
             delivery: Delivery::Event(event),
+            // Nothing outside the event's own fields tells it apart from others with the same ID.
             variant: None,
             // The producer may have given one ID to different events, so a duplicate must match in these fields too.
             compared_fields: &[EventField::AggregateId, EventField::EventType],
         })
     }
 
+    /// Returns the values that can serve as the aggregate ID, in order of preference.
     fn aggregate_candidates<'s>(&'s self, source: &'s str) -> AggregateCandidates<'s> {
         AggregateCandidates {
             partition_key: self.attribute("partitionkey"),
@@ -141,13 +148,6 @@ impl<'a> CloudEvent<'a> {
         headers
     }
 
-    /// Adds the attributes to `event`, as the producer sent them. The format has removed the headers that it knows, and
-    /// has not seen the time if parsing is lenient.
-    fn add_original_attributes(&self, event: &mut Received) {
-        event.headers.extend(self.prefixed_attributes());
-        event.created_at = self.attribute("time").and_then(parse_time);
-    }
-
     fn required(&self, name: &str) -> Result<&str, Unreadable> {
         self.attribute(name).ok_or_else(|| Unreadable::new(format!("the attribute `{name}`"), "is missing"))
     }
@@ -156,8 +156,8 @@ impl<'a> CloudEvent<'a> {
     fn event_id(&self, source: &str) -> Result<EventId, Unreadable> {
         let id = self.required("id")?;
 
-        // Debezium builds an ID such as `name:shop;lsn:26406072;txId:732` from a position in the database's log. That
-        // is the same for every row of a snapshot (operation `r`), so those use their position in the broker instead.
+        // Debezium gives all rows of a snapshot (operation `r`) the same ID, such as `name:shop;lsn:26406072;txId:732`.
+        // Such a row is therefore identified by its message's position in the broker.
         let is_debezium_id = id.starts_with("name:");
         let is_snapshot_row = is_debezium_id && self.attribute("iodebeziumop") == Some("r");
         if is_snapshot_row { Ok(derived_from_position(self.message)) } else { Ok(derived_id(source, id)) }
@@ -202,8 +202,10 @@ pub(super) fn binary_mode_prefix(message: &RawMessage) -> Option<&'static str> {
     PREFIXES.into_iter().find(|prefix| header(message, &format!("{prefix}specversion")).is_some())
 }
 
-/// Returns the message with its field `data` as the body, which is where Dapr puts a CloudEvent in a Redis stream.
-pub(super) fn from_data_field(message: &RawMessage) -> Option<RawMessage> {
+/// Moves the header `data` into the empty body of a message.
+///
+/// Dapr puts a CloudEvent in the field `data` of a Redis stream entry, and those fields arrive as headers.
+pub(super) fn with_data_header_as_body(message: &RawMessage) -> Option<RawMessage> {
     if !message.body.is_empty() || binary_mode_prefix(message).is_some() {
         return None;
     }

@@ -2,7 +2,7 @@
 
 use outbox_core::Delivery;
 
-use crate::source::order::{FormerAggregate, SwitchedKeys};
+use crate::source::order::{FormerAggregate, KeyOrdering};
 
 /// A message that is ready to be stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -23,12 +23,12 @@ impl Decoded {
     }
 
     /// Whether a queue that has switched to these kinds of key still gives this event its former aggregate.
-    pub(in crate::source) fn has_former_aggregate_in_use(&self, switched: SwitchedKeys) -> bool {
+    pub(in crate::source) fn has_former_aggregate_in_use(&self, switched: KeyOrdering) -> bool {
         self.former_aggregate.as_ref().is_some_and(|former| former.id_unless_switched(switched).is_some())
     }
 
     /// Returns what to store. An event gets its former aggregate if the queue still uses that.
-    pub(in crate::source) fn into_delivery(mut self, switched: SwitchedKeys) -> Delivery {
+    pub(in crate::source) fn into_delivery(mut self, switched: KeyOrdering) -> Delivery {
         if let Delivery::Event(event) = &mut self.delivery
             && let Some(former) = &self.former_aggregate
             && let Some(former_id) = former.id_unless_switched(switched)

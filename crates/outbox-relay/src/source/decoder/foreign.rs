@@ -34,7 +34,7 @@ impl ForeignReader<'_, '_> {
         if self.expects_cloudevents() {
             // In a Redis stream, Dapr puts the CloudEvent in the field `data` instead of the body.
             let from_dapr = match self.cloudevent_parsing {
-                Parsing::Lenient => cloudevent::from_data_field(message),
+                Parsing::Lenient => cloudevent::with_data_header_as_body(message),
                 Parsing::Strict => None,
             };
             if let Some(cloudevent) = CloudEvent::detect(from_dapr.as_ref().unwrap_or(message)) {

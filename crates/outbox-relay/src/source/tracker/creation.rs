@@ -26,10 +26,10 @@ impl Creation {
         self.0 = if reported_logs.is_empty() { Start::Configured } else { Start::Deferred };
     }
 
-    /// `create_at` is empty if the subscription exists.
-    pub(super) fn on_checkpoint(&mut self, create_at: Vec<(Log, Position)>) {
-        if !create_at.is_empty() {
-            self.0 = Start::At(create_at);
+    /// `creation_positions` is empty if the subscription exists.
+    pub(super) fn on_checkpoint(&mut self, creation_positions: Vec<(Log, Position)>) {
+        if !creation_positions.is_empty() {
+            self.0 = Start::At(creation_positions);
         }
     }
 

@@ -95,7 +95,7 @@ impl<'a> UnmarkedPartition<'a, '_> {
 
     fn mark_at(&self, stored_until: Position) -> MarkDraft<'a> {
         let identity =
-            if self.conditions.stores_log_identities { lineage::identity(self.logs, self.partition) } else { None };
+            if self.conditions.stores_stream_identities { lineage::identity(self.logs, self.partition) } else { None };
 
         let mark = Mark {
             subscription: self.subscription.to_owned(),

@@ -2,7 +2,8 @@
 //!
 //! - A *log* is the sequence of messages that the broker holds for one partition.
 //! - A *mark* is the position in a log up to which the database has stored the messages, or recorded them as lost.
-//! - A *survey* asks the broker for each log's bounds, and for the subscription's place in it.
+//! - A *survey* asks the broker for each log's bounds, and for the subscription's place in it. It yields a `Progress`.
+//! - A batch's *coverage* has its *spans*, the ranges that it was read from, and the ranges that the broker deleted.
 //! - A *checkpoint* is a transaction that compares the last survey or batch with the marks, and corrects them.
 //!
 //! Usually, a batch starts at its marks, and the statement that stores it also advances them. A checkpoint is needed
@@ -44,14 +45,17 @@ pub(super) use self::stall::{STALL_TIMEOUT, Stall, StallDetector};
 /// What one process of a consumer knows of a subscription's logs and marks.
 #[derive(Debug)]
 pub(super) struct Tracker {
+    /// The subscription's name, and its former ones. A renamed subscription has marks under several names.
     names: SubscriptionNames,
     /// As of the last survey that succeeded.
     broker: BrokerState,
+    /// Whether a survey or a batch was noted last. The next checkpoint compares the marks with that one.
+    last_report: Report,
     /// What the next checkpoint must account for: deleted messages, and where the subscriber continues.
     pending: PendingRanges,
     /// The marks as of the last checkpoint, advanced by the batches that this process has stored since.
     cached_marks: Marks,
-    /// Whether the subscriber has ever shown that its broker has positions. Without them, no checkpoint is needed.
+    /// Whether the broker is known to have positions, such as Kafka's offsets. Without them, no checkpoint is needed.
     has_positions: bool,
     /// Whether and where the subscription may be created, if it does not exist at the broker.
     creation: Creation,
@@ -62,6 +66,7 @@ impl Tracker {
         Self {
             names,
             broker: BrokerState::default(),
+            last_report: Report::Batch,
             pending: PendingRanges::default(),
             cached_marks: Marks::default(),
             has_positions: false,
@@ -71,6 +76,7 @@ impl Tracker {
 
     /// Takes note of what a survey has found, for the next checkpoint.
     pub(super) fn on_survey(&mut self, survey: &Progress) {
+        self.last_report = Report::Survey;
         self.creation.on_survey(&survey.logs);
         self.has_positions |= shows_positions(survey);
 
@@ -79,56 +85,60 @@ impl Tracker {
         self.pending.record_survey(&survey.coverage);
     }
 
-    /// Takes note of a batch that is about to be stored, in case it needs a checkpoint. Its `coverage` has the ranges
-    /// that it was read from (its *spans*), and any that the broker has deleted.
+    /// Takes note of a batch that is about to be stored, in case it needs a checkpoint.
     pub(super) fn on_batch(&mut self, coverage: &Coverage) {
+        self.last_report = Report::Batch;
         self.has_positions |= !coverage.spans.is_empty();
         self.pending.record_batch(coverage);
     }
 
-    /// Decides how the marks that a checkpoint has just read must change. It compares them with the survey or the
-    /// batch, whichever was noted last.
+    /// Decides how the marks that a checkpoint has just read must change.
     ///
     /// `is_upgrading` is whether an earlier release, which moves no marks, has recently received from this
     /// subscription.
-    pub(super) fn propose(&self, marks_as_read: Marks, is_upgrading: bool) -> Proposal {
+    pub(super) fn propose(&self, all_marks: Marks, is_upgrading: bool) -> Proposal {
         let input = Input {
-            all_marks: &marks_as_read,
+            all_marks: &all_marks,
             names: &self.names,
             broker: &self.broker,
             pending: &self.pending,
             is_upgrading,
         };
 
-        let decision = match self.pending.reported_by {
-            // A mark may disagree with the survey just because another process has moved it since. The log has changed
-            // only if the cached mark, which is older than the survey, disagrees too.
+        let decision = match self.last_report {
+            // This also detects a recreated or truncated log, whose mark no longer fits the survey. But a mark that
+            // another process has moved since the survey may not fit either. The cached marks are older than the
+            // survey, so they tell the two cases apart.
             Report::Survey => rule::decide_after_survey(&input, &self.cached_marks),
             Report::Batch => rule::decide_before_batch(&input),
         };
-        Proposal { marks_as_read, decision }
+        Proposal { marks_as_read: all_marks, decision }
     }
 
-    /// Adopts a proposal that has committed.
+    /// Applies a proposal whose transaction has committed.
+    ///
+    /// A proposal has no decision if the last survey has proved to be out of date. The checkpoint has then written
+    /// nothing, and the caller must survey again.
     pub(super) fn adopt(&mut self, proposal: Proposal) -> AfterCheckpoint {
-        // Do this even if the survey was out of date, so that the next one is compared with marks from just before it.
+        // Do this even without a decision, so that the next survey is compared with marks from just before it.
         self.cached_marks = proposal.marks_as_read;
 
-        let Decision { revision, rewind_to, create_at } = match proposal.decision {
-            Ok(decision) => decision,
-            Err(StaleSurvey) => return AfterCheckpoint::StaleSurvey,
+        let Ok(Decision { revision, rewind_positions, creation_positions }) = proposal.decision else {
+            return AfterCheckpoint::StaleSurvey;
         };
 
-        // Repeat the checkpoint's writes on the cached marks.
+        // The revision is what the checkpoint has written to the database. Repeat that on the cached marks.
         for changed_mark in revision.marks {
             upsert(&mut self.cached_marks, changed_mark);
         }
 
-        // Deletions accumulate until they are recorded. The rest of `pending` is replaced by every survey and batch.
+        // The checkpoint has recorded these. The rest of `pending` is replaced by the next survey or batch.
         self.pending.deletions.clear();
-        self.creation.on_checkpoint(create_at);
 
-        if rewind_to.is_empty() { AfterCheckpoint::Continue } else { AfterCheckpoint::Rewind(rewind_to) }
+        // If the subscription is missing at the broker, the next receive call creates it at these positions.
+        self.creation.on_checkpoint(creation_positions);
+
+        if rewind_positions.is_empty() { AfterCheckpoint::Continue } else { AfterCheckpoint::Rewind(rewind_positions) }
     }
 
     /// Goes on without marks, because a checkpoint has found their table missing or not writable.
@@ -137,7 +147,8 @@ impl Tracker {
         self.cached_marks = Marks::default();
     }
 
-    /// Returns the coverage to store with a batch, given the one that the subscriber has `reported`.
+    /// Returns the coverage to store with a batch. Unlike the `reported` one, its spans leave out deleted messages, and
+    /// it says which of the surveyed logs they belong to.
     ///
     /// Fails if the batch is from another log than the last survey saw, as after a topic was recreated. The caller must
     /// then discard the batch, and survey again.
@@ -170,8 +181,11 @@ impl Tracker {
         self.creation.has_chosen_positions()
     }
 
-    /// Returns what one receive call does if the subscription does not exist. Take a new value for each call.
-    pub(super) fn take_start(&mut self) -> Start {
+    /// Tells the next receive call whether and where to create the subscription, if it is missing at the broker.
+    ///
+    /// Positions that a checkpoint has chosen go out of date, so they are returned only once. The next call then
+    /// returns `Start::Deferred`, which creates nothing.
+    pub(super) fn take_creation_policy(&mut self) -> Start {
         self.creation.take_start()
     }
 
@@ -186,13 +200,13 @@ impl Tracker {
 
     /// Returns the stored position of each partition. What other processes have stored shows only after a checkpoint.
     pub(super) fn positions(&self) -> BTreeMap<String, Position> {
-        // A renamed subscription has marks under several names. The furthest one counts.
+        // Of a partition's marks under the subscription's several names, the furthest one counts.
         let marks = lineage::furthest_marks(&self.names, &self.cached_marks, self.logs());
         marks.values().map(|mark| (mark.partition.clone(), mark.stored_until)).collect()
     }
 }
 
-/// Whether a survey shows that the broker has positions. Logs and spans consist of them, and rewinding goes to one.
+/// Any log, span or ability to rewind implies that the broker has positions.
 fn shows_positions(survey: &Progress) -> bool {
     !survey.logs.is_empty() || !survey.coverage.spans.is_empty() || survey.can_rewind
 }

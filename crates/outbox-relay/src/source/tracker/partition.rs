@@ -76,7 +76,7 @@ impl<'a> MarkDraft<'a> {
     }
 
     fn set_log_identity(&mut self, identity: &str) {
-        if self.conditions.stores_log_identities {
+        if self.conditions.stores_stream_identities {
             self.mark.log = Some(identity.to_owned());
         }
     }
@@ -163,7 +163,7 @@ pub(super) struct Conditions<'a> {
     /// Identifies the database server. It changes with every restart, failover and restore, and is never empty.
     pub(super) current_server: &'a str,
     /// Whether the table of marks has been migrated to hold each log's identity.
-    pub(super) stores_log_identities: bool,
+    pub(super) stores_stream_identities: bool,
     /// Whether it is normal for the subscription to be ahead of the mark. There are two such cases:
     ///
     /// - The broker drops acknowledged messages. Such a broker also moves the subscription by itself.

@@ -32,7 +32,7 @@ impl Proposal {
     }
 
     /// Whether the table of marks has been migrated to say which stream or topic each mark is a position in.
-    pub(in crate::source) const fn stores_log_identities(&self) -> bool {
+    pub(in crate::source) const fn stores_stream_identities(&self) -> bool {
         self.marks_as_read.stores_logs
     }
 }

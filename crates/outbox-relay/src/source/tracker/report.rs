@@ -52,8 +52,6 @@ fn infer_log(span: &Span) -> Option<Log> {
 /// The ranges that the next checkpoint must account for. At first there are none, as after an empty batch.
 #[derive(Debug, Default)]
 pub(super) struct PendingRanges {
-    /// Where `resume_spans` come from.
-    pub(super) reported_by: Report,
     /// Where the subscriber continues in each partition. These spans hold no message to store, so a stored position may
     /// move over them.
     resume_spans: Vec<Span>,
@@ -64,7 +62,6 @@ pub(super) struct PendingRanges {
 impl PendingRanges {
     /// Records the ranges of a survey, which receives no messages.
     pub(super) fn record_survey(&mut self, coverage: &Coverage) {
-        self.reported_by = Report::Survey;
         self.resume_spans.clone_from(&coverage.spans);
         self.add_deletions(&coverage.deletions);
     }
@@ -72,7 +69,6 @@ impl PendingRanges {
     /// Records the ranges of a batch that is not stored yet. A checkpoint may move the stored positions only to where
     /// the batch starts, so each span is reduced to its first position.
     pub(super) fn record_batch(&mut self, coverage: &Coverage) {
-        self.reported_by = Report::Batch;
         self.resume_spans =
             coverage.spans.iter().map(|span| Span::new(&span.partition, span.from, span.from)).collect();
         self.add_deletions(&coverage.deletions);
@@ -116,10 +112,9 @@ impl PendingRanges {
 }
 
 /// The two ways in which a subscriber reports positions.
-#[derive(Debug, Clone, Copy, Default)]
+#[derive(Debug, Clone, Copy)]
 pub(super) enum Report {
     Survey,
-    #[default]
     Batch,
 }
 

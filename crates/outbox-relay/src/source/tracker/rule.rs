@@ -72,9 +72,9 @@ pub(super) struct Decision {
     /// The changed marks and their jumps, to write to the database.
     pub(super) revision: Revision,
     /// The partitions that the subscriber must receive again, each with the position to go back to.
-    pub(super) rewind_to: Vec<(String, Position)>,
+    pub(super) rewind_positions: Vec<(String, Position)>,
     /// If a survey has found that the subscription does not exist, each log with the position at which to create it.
-    pub(super) create_at: Vec<(Log, Position)>,
+    pub(super) creation_positions: Vec<(Log, Position)>,
 }
 
 /// Builds a [`Decision`], one partition at a time.
@@ -94,7 +94,7 @@ impl<'a> Comparison<'a> {
         if self.is_new_with_backlog(log) {
             // Store no mark yet. If the oldest messages expired before the first batch, a mark at the log's start would
             // report them as a gap. The first batch creates the mark instead.
-            self.decision.create_at.push((log.clone(), log.start));
+            self.decision.creation_positions.push((log.clone(), log.start));
             return Ok(());
         }
 
@@ -103,7 +103,7 @@ impl<'a> Comparison<'a> {
         let stored_until = self.catch_up_with_subscriber(&log.partition, draft);
 
         if is_subscription_missing(log) {
-            self.decision.create_at.push((log.clone(), stored_until));
+            self.decision.creation_positions.push((log.clone(), stored_until));
         }
         Ok(())
     }
@@ -119,7 +119,7 @@ impl<'a> Comparison<'a> {
 
         if let Some(resume_span) = self.input.pending.resume_span_in(partition) {
             if draft.must_rewind(resume_span) {
-                self.decision.rewind_to.push((partition.to_owned(), draft.mark.stored_until));
+                self.decision.rewind_positions.push((partition.to_owned(), draft.mark.stored_until));
             } else {
                 draft.resume_after(resume_span);
             }

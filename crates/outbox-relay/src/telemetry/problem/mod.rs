@@ -7,8 +7,8 @@
 //! └──── code ──────┘  └─────── place ───────┘   └─ description ──┘
 //! ```
 //!
-//! The place comes from the field `scope`, and the description from the field `cause`. The field `subject` only adjusts
-//! the wording, for example to speak of a consumer's handler instead of a broker.
+//! The place comes from the field `scope`, and the description from the field `cause`. The field `subject` adjusts the
+//! wording, for example to speak of a consumer's handler instead of a broker, and the flags of suggested commands.
 
 mod advice;
 mod code;
@@ -33,7 +33,7 @@ const DEFAULT_ROUTE: &str = "default";
 const DEFAULT_RELAY: &str = STOCK_NAME;
 
 /// The text that a route shows as its database error until the database first responds.
-pub(crate) const UNREACHED: &str = "not connected yet";
+pub(crate) const NOT_CONNECTED_YET: &str = "not connected yet";
 
 /// The reason with which a consumer pauses an event type whose handler only another version of that consumer has.
 /// Releases before 0.1.5 store and recognize only this text, so it must not change.
@@ -54,7 +54,7 @@ pub struct Problem {
     pub cause: String,
     /// Whether the problem only stands for a check that has not run yet, because the process has just started. It makes
     /// the process unready, but is not listed as a failure.
-    pub(crate) is_start_up: bool,
+    pub(crate) is_placeholder: bool,
     /// How to name the outbox and its consumer. `None` if nothing is known about the outbox beyond `scope`.
     pub(crate) subject: Option<Arc<Subject>>,
 }
@@ -63,12 +63,12 @@ pub struct Problem {
 impl Problem {
     /// Creates a problem of the whole outbox. The cause is stored and shown to operators, so it must contain no secret.
     pub fn new(code: Code, cause: impl Into<String>) -> Self {
-        Self { code, scope: Scope::default(), since: None, cause: cause.into(), is_start_up: false, subject: None }
+        Self { code, scope: Scope::default(), since: None, cause: cause.into(), is_placeholder: false, subject: None }
     }
 
     /// Creates the placeholder that a destination, or a source of outboxes, has until its first check.
     pub(crate) fn not_checked(code: Code) -> Self {
-        Self { is_start_up: true, ..Self::new(code, "not checked yet") }
+        Self { is_placeholder: true, ..Self::new(code, "not checked yet") }
     }
 
     /// Creates the problem of `count` paused topics. `example` is the text of [`describe_pause`] for one of them.
@@ -90,8 +90,7 @@ impl Problem {
         self
     }
 
-    /// Sets `since`, the time at which the problem began.
-    pub(crate) fn starting(self, since: Option<SystemTime>) -> Self {
+    pub(crate) fn with_since(self, since: Option<SystemTime>) -> Self {
         Self { since, ..self }
     }
 }
@@ -122,12 +121,16 @@ impl Problem {
     /// Adds `--outbox` to the commands that a cause or a remedy quotes. `command_line::complete` also adds the flags
     /// that this process was started with, such as `--config`.
     fn add_flags_to_commands(&self, text: &str) -> String {
-        // A subject without an outbox means that commands act on this outbox by default, so they need no flag.
-        let outbox = match &self.subject {
+        command_line::complete(text, self.outbox_flag())
+    }
+
+    /// Returns the value that commands need for `--outbox`, or `None` if they act on this outbox by default.
+    fn outbox_flag(&self) -> Option<&str> {
+        match &self.subject {
+            // Only a subject knows whether its outbox is the default. It then has no value for the flag.
             Some(subject) => subject.outbox.as_deref(),
             None => self.scope.outbox.as_deref(),
-        };
-        command_line::complete(text, outbox)
+        }
     }
 
     /// Returns the summary of the problem's code, or one that says "handler" if a consumer's handler has failed.
@@ -136,11 +139,13 @@ impl Problem {
         self.advice().title()
     }
 
-    /// Returns the consumer that has the problem, if the outbox is a consumer's local queue.
+    /// Returns the consumer that has the problem, if the outbox is a consumer's local queue. For some codes, that is
+    /// not the subject's consumer, which only reports the problem.
     pub(crate) fn consumer(&self) -> Option<&ConsumerSubject> {
         self.advice().consumer()
     }
 
+    /// Returns the rules that word this kind of problem for its outbox and route.
     fn advice(&self) -> Advice<'_> {
         Advice::new(self.code, self.subject.as_deref(), self.scope.route.as_deref())
     }
@@ -174,7 +179,8 @@ impl Problem {
         parts.join(", ")
     }
 
-    /// Names the consumer, or else the outbox, for [`place`](Self::place).
+    /// Names the consumer, or else the outbox, for [`place`](Self::place). Returns `None` if a handler has failed,
+    /// because the description then names the consumer.
     fn consumer_or_outbox(&self) -> Option<String> {
         let Some(consumer) = self.consumer() else {
             return self.scope.outbox.as_ref().map(|outbox| format!("outbox {outbox}"));
@@ -252,6 +258,7 @@ pub(crate) struct ProblemJson {
 
 impl Serialize for Problem {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        // JSON has the summary and the cause as they are, where text has `title` and `description`.
         let json = ProblemJson {
             code: self.code.as_str(),
             severity: self.code.severity().as_str(),

@@ -3,7 +3,7 @@ use outbox_core::{Decoding, Delivery, Envelope, NewEvent, Origin, Payload, Undec
 
 use super::super::{Decoder, json};
 use super::{START, decode, decoder, raw};
-use crate::source::order::SwitchedKeys;
+use crate::source::order::KeyOrdering;
 
 fn mapped(format: &str, mapping: &str) -> Decoder {
     let mut decoding = Decoding::new(format.parse().unwrap());
@@ -174,7 +174,7 @@ fn binary_key_is_ignored_until_the_queue_has_switched() {
     ] {
         let message = keyed(&[0, 7], &[], format!(r#"{{{START},"type":"paid"{rest}}}"#));
         let decoded = decoder("cloudevents", None).decode(Delivery::Undecodable(message), &|_| Vec::new()).unwrap();
-        let delivery = decoded.into_delivery(SwitchedKeys { text: true, binary });
+        let delivery = decoded.into_delivery(KeyOrdering { text: true, binary });
         assert!(matches!(delivery, Delivery::Event(event) if event.aggregate_id == expected), "{expected}");
     }
 }
