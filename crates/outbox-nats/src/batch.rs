@@ -5,7 +5,7 @@
 //! therefore always stores a prefix of the batch.
 //!
 //! The server replies with an error to each message that it rejects, and ends the batch with one acknowledgement that
-//! counts the messages it has accepted. [`Progress`] turns these replies into a [`BatchResult`].
+//! counts the messages it has accepted. [`Progress`] turns these replies into a [`BatchSummary`].
 //!
 //! The protocol is specified in ADR-50 of the NATS architecture repository, and needs nats-server 2.14.
 
@@ -43,7 +43,7 @@ impl Progress {
 
     /// Handles a reply to the message at `position`. Returns the result if the batch has ended, and `None` if the
     /// caller must wait for further replies.
-    pub(crate) fn on_reply(&mut self, position: usize, status: Option<u16>, payload: &[u8]) -> Option<BatchResult> {
+    pub(crate) fn on_reply(&mut self, position: usize, status: Option<u16>, payload: &[u8]) -> Option<BatchSummary> {
         if status == Some(NO_RESPONDERS) {
             return self.record_error(position, BatchSupport::Unknown);
         }
@@ -64,7 +64,7 @@ impl Progress {
     }
 
     /// Returns the result that an acknowledgement proves, or `None` if the response is not an acknowledgement.
-    fn result_of_acknowledgement(&self, position: usize, response: BatchResponse) -> Option<BatchResult> {
+    fn result_of_acknowledgement(&self, position: usize, response: BatchResponse) -> Option<BatchSummary> {
         let BatchResponse { stream, seq, count, duplicate, .. } = response;
         if stream.is_empty() {
             return None;
@@ -74,10 +74,10 @@ impl Progress {
             // The batch wrote no message itself, for example because it skipped all of them as duplicates. The stream
             // skips a duplicate even if its original is not replicated yet and may still be lost, so report none as
             // stored. Only a message that the batch did write proves that everything before it is committed.
-            Some(_) if seq == 0 => Some(BatchResult::unacknowledged(BatchSupport::SupportedBy(stream))),
+            Some(_) if seq == 0 => Some(BatchSummary::unacknowledged(BatchSupport::SupportedBy(stream))),
             Some(count) => {
                 let stored = count.min(self.before_first_error);
-                Some(BatchResult { stored, duplicate, support: BatchSupport::SupportedBy(stream) })
+                Some(BatchSummary { stored, duplicate, support: BatchSupport::SupportedBy(stream) })
             }
             // Without a count or a sequence number, the response acknowledges nothing.
             None if seq == 0 => None,
@@ -85,7 +85,7 @@ impl Progress {
             // message's acknowledgement proves a stored prefix.
             None => {
                 let stored = if position == 1 { 1 } else { 0 };
-                Some(BatchResult { stored, duplicate, support: BatchSupport::Unsupported })
+                Some(BatchSummary { stored, duplicate, support: BatchSupport::Unsupported })
             }
         }
     }
@@ -93,15 +93,15 @@ impl Progress {
     /// Records that the message at `position` was rejected, and ends the batch if it was the last message. Otherwise a
     /// later reply ends the batch: the server acknowledges the stored prefix when the next message arrives, unless it
     /// rejects that one too.
-    fn record_error(&mut self, position: usize, support: BatchSupport) -> Option<BatchResult> {
+    fn record_error(&mut self, position: usize, support: BatchSupport) -> Option<BatchSummary> {
         self.before_first_error = self.before_first_error.min(position.saturating_sub(1));
-        if position == self.length { Some(BatchResult::unacknowledged(support)) } else { None }
+        if position == self.length { Some(BatchSummary::unacknowledged(support)) } else { None }
     }
 }
 
-/// The result of a batch.
+/// What the replies to a batch show.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct BatchResult {
+pub(crate) struct BatchSummary {
     /// The length of the prefix that is known to be stored.
     pub(crate) stored: usize,
     /// Whether the stream reported a duplicate, which it does only for a batch of one message.
@@ -109,8 +109,8 @@ pub(crate) struct BatchResult {
     pub(crate) support: BatchSupport,
 }
 
-impl BatchResult {
-    /// Returns the result of a batch of which no message is known to be stored.
+impl BatchSummary {
+    /// Returns the summary of a batch of which no message is known to be stored.
     pub(crate) const fn unacknowledged(support: BatchSupport) -> Self {
         Self { stored: 0, duplicate: false, support }
     }

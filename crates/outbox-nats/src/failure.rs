@@ -6,7 +6,7 @@ use crate::config::NatsConfig;
 use crate::connection::Session;
 use crate::encode::Message;
 use crate::error::{Fault, classify};
-use crate::probe::Diagnosis;
+use crate::probe::TimeoutDiagnosis;
 use crate::response::ApiError;
 
 /// The JetStream error code for a message above the stream's `max_msg_size`.
@@ -42,22 +42,22 @@ impl FailedMessage<'_> {
     }
 
     /// Returns the error for a missing acknowledgement. `diagnosis` is `None` if nothing is known about the subject.
-    pub(crate) fn timed_out(&self, diagnosis: Option<&Diagnosis>) -> PublishError {
+    pub(crate) fn timed_out(&self, diagnosis: Option<&TimeoutDiagnosis>) -> PublishError {
         let timeout = self.describe(Fault::TimedOut);
 
         match diagnosis {
-            Some(Diagnosis::Misconfigured(problem)) => {
+            Some(TimeoutDiagnosis::Misconfigured(problem)) => {
                 self.error_with_text(Fault::NoStream, format!("{timeout}: {problem}"))
             }
             // The event is not at fault, and other streams are unaffected, so restrict the error to this subject.
-            Some(Diagnosis::StreamUnresponsive { hint }) => {
+            Some(TimeoutDiagnosis::StreamUnresponsive { hint }) => {
                 let text = match hint {
                     Some(hint) => format!("{timeout}; {hint}"),
                     None => timeout,
                 };
                 self.error_with_text(Fault::TimedOut, text).with_topic(self.message.subject.as_str())
             }
-            Some(Diagnosis::Inconclusive) | None => self.error_with_text(Fault::TimedOut, timeout),
+            Some(TimeoutDiagnosis::Inconclusive) | None => self.error_with_text(Fault::TimedOut, timeout),
         }
     }
 

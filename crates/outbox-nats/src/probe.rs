@@ -35,40 +35,6 @@ const ACCOUNT_INFO_TIMEOUT: Duration = Duration::from_millis(250);
 /// The JetStream error code for an API without a leader.
 const TEMPORARILY_UNAVAILABLE: u64 = 10008;
 
-/// What a stream lookup shows about a subject. The health check and the warnings about the setup act on it.
-pub(crate) enum LookupVerdict {
-    /// A stream captures the subject. If `expected_stream` is set, that stream does.
-    Confirmed,
-    /// The lookup was denied, failed or timed out.
-    Unknown,
-    /// No stream captures the subject, `expected_stream` does not, or the user may not receive replies.
-    Misconfigured(PublishError),
-}
-
-/// The likely reason that a message was not acknowledged although the connection is up. It decides the message's error.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum Diagnosis {
-    /// The lookup found a [misconfiguration](LookupVerdict::Misconfigured). Typically no stream captures the subject,
-    /// and a plain subscriber, which sends no acknowledgement, received the message. Holds the error text.
-    Misconfigured(String),
-    /// The server responds but the stream does not, for example because it has no leader or has acknowledgements
-    /// disabled. There may be a `hint` for the operator.
-    StreamUnresponsive { hint: Option<&'static str> },
-    /// The stream lookup also failed or timed out.
-    Inconclusive,
-}
-
-/// The streams that the user's own account has for a subject. Ordered batches are sent only to such streams.
-#[derive(Debug)]
-pub(crate) enum Listing {
-    /// The names of the streams, possibly none.
-    Streams(Vec<String>),
-    /// The user may not send the request.
-    Denied,
-    /// The request failed or timed out, or the API has no leader.
-    Unanswered,
-}
-
 /// Checks that the server responds and, if every event has the same `fixed_subject`, that a stream captures it.
 /// Abandons the session if the server does not respond, so that the next publish reconnects.
 ///
@@ -82,32 +48,44 @@ pub(crate) async fn check_health(
     fixed_subject: Option<&str>,
     config: &NatsConfig,
 ) -> Result<(), PublishError> {
-    let deadline = Instant::now() + config.connect_timeout;
-
-    // The API gets at most half of the time, which leaves the rest for `check_connection`.
-    let api_timeout = config.connect_timeout / 2;
-    let outcome = match fixed_subject {
-        Some(subject) => request_stream_names(session, subject, Instant::now() + api_timeout).await?,
-        None => {
-            let api_deadline = Instant::now() + api_timeout.min(ACCOUNT_INFO_TIMEOUT);
-            request(session, ACCOUNT_INFO, Bytes::new(), api_deadline).await?
-        }
-    };
-
-    let reply = match outcome {
-        RequestOutcome::Replied(reply) => reply,
-        // The API also times out while it elects a leader, when streams may be healthy.
-        RequestOutcome::TimedOut => return check_connection(session, deadline, config).await,
-    };
-
-    let Some(subject) = fixed_subject else { return check_replies_allowed(&reply, session) };
-    match judge_stream_names(reply, subject, session, config) {
-        LookupVerdict::Confirmed | LookupVerdict::Unknown => Ok(()),
-        LookupVerdict::Misconfigured(error) => Err(error),
+    match fixed_subject {
+        Some(subject) => check_stream(session, subject, config).await,
+        None => check_server(session, config).await,
     }
 }
 
-/// Checks the connection without JetStream, by sending a message to the session's own inbox.
+/// The health check without a fixed subject, for which any reply will do.
+async fn check_server(session: &Session, config: &NatsConfig) -> Result<(), PublishError> {
+    let deadline = Instant::now() + config.connect_timeout;
+    let api_deadline = Instant::now() + api_timeout(config).min(ACCOUNT_INFO_TIMEOUT);
+
+    let RequestOutcome::Replied(reply) = request(session, ACCOUNT_INFO, Bytes::new(), api_deadline).await? else {
+        return check_connection(session, deadline, config).await;
+    };
+    check_replies_allowed(&reply, session)
+}
+
+/// The health check for a fixed subject.
+async fn check_stream(session: &Session, subject: &str, config: &NatsConfig) -> Result<(), PublishError> {
+    let deadline = Instant::now() + config.connect_timeout;
+    let api_deadline = Instant::now() + api_timeout(config);
+
+    let RequestOutcome::Replied(reply) = request_stream_names(session, subject, api_deadline).await? else {
+        return check_connection(session, deadline, config).await;
+    };
+    match judge_stream_names(reply, subject, session, config) {
+        SubjectCapture::Confirmed | SubjectCapture::Unknown => Ok(()),
+        SubjectCapture::Misconfigured(error) => Err(error),
+    }
+}
+
+/// The API gets half of a health check's time, which leaves the rest for [`check_connection`].
+fn api_timeout(config: &NatsConfig) -> Duration {
+    config.connect_timeout / 2
+}
+
+/// Checks the connection without JetStream, by sending a message to the session's own inbox. This follows a timeout of
+/// the API, which also occurs while the API elects a leader and the streams are healthy.
 async fn check_connection(session: &Session, deadline: Instant, config: &NatsConfig) -> Result<(), PublishError> {
     match echo(session, deadline).await? {
         EchoOutcome::Replied(reply) => check_replies_allowed(&reply, session),
@@ -126,54 +104,89 @@ fn check_replies_allowed(reply: &Reply, session: &Session) -> Result<(), Publish
     }
 }
 
+/// The likely reason that a message was not acknowledged although the connection is up. It decides the message's error.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum TimeoutDiagnosis {
+    /// The lookup found a [misconfiguration](SubjectCapture::Misconfigured). Typically no stream captures the subject,
+    /// and a plain subscriber, which sends no acknowledgement, received the message. Holds the error text.
+    Misconfigured(String),
+    /// The server responds but the stream does not, for example because it has no leader or has acknowledgements
+    /// disabled. There may be a `hint` for the operator.
+    StreamUnresponsive { hint: Option<&'static str> },
+    /// The lookup got no reply either, so the server itself may be down.
+    Inconclusive,
+}
+
 /// Looks up the subject's stream to find out why an acknowledgement timed out.
 pub(crate) async fn diagnose_timeout(
     session: &Session,
     subject: &str,
     deadline: Instant,
     config: &NatsConfig,
-) -> Diagnosis {
+) -> TimeoutDiagnosis {
     let Ok(RequestOutcome::Replied(reply)) = request_stream_names(session, subject, deadline).await else {
-        return Diagnosis::Inconclusive;
+        return TimeoutDiagnosis::Inconclusive;
     };
 
+    // Any reply, even a denial or an error, proves that the server is up.
     if matches!(reply, Reply::PublishDenied(_)) {
         let hint =
             "cannot check that a stream captures the subject: allow this user to publish on `$JS.API.STREAM.NAMES`";
-        return Diagnosis::StreamUnresponsive { hint: Some(hint) };
+        return TimeoutDiagnosis::StreamUnresponsive { hint: Some(hint) };
     }
 
     match judge_stream_names(reply, subject, session, config) {
-        LookupVerdict::Misconfigured(error) => Diagnosis::Misconfigured(error.report()),
-        LookupVerdict::Confirmed | LookupVerdict::Unknown => Diagnosis::StreamUnresponsive { hint: None },
+        SubjectCapture::Misconfigured(error) => TimeoutDiagnosis::Misconfigured(error.report()),
+        SubjectCapture::Confirmed | SubjectCapture::Unknown => TimeoutDiagnosis::StreamUnresponsive { hint: None },
     }
+}
+
+/// The streams that the user's own account has for a subject. Ordered batches are sent only to such streams.
+#[derive(Debug)]
+pub(crate) enum OwnStreams {
+    /// The names of the streams, possibly none.
+    Streams(Vec<String>),
+    /// The user may not send the request.
+    Denied,
+    /// The request failed or timed out, or the API has no leader.
+    Unanswered,
 }
 
 /// Lists the streams of the user's own account that capture `subject`.
-pub(crate) async fn list_stream_names(session: &Session, subject: &str, deadline: Instant) -> Listing {
+pub(crate) async fn list_stream_names(session: &Session, subject: &str, deadline: Instant) -> OwnStreams {
     let names = match request_stream_names(session, subject, deadline).await {
         Ok(RequestOutcome::Replied(Reply::Raw { payload, .. })) => StreamNames::parse(&payload),
-        Ok(RequestOutcome::Replied(Reply::PublishDenied(_))) => return Listing::Denied,
-        _ => return Listing::Unanswered,
+        Ok(RequestOutcome::Replied(Reply::PublishDenied(_))) => return OwnStreams::Denied,
+        _ => return OwnStreams::Unanswered,
     };
 
     if names.error.is_some_and(|error| error.err_code == TEMPORARILY_UNAVAILABLE) {
-        return Listing::Unanswered;
+        return OwnStreams::Unanswered;
     }
 
-    // The response lacks the list if no stream matches, and also if the account has no JetStream. In that case it is
-    // another error, or the empty reply with which the server says that nobody serves the API.
-    Listing::Streams(names.streams.unwrap_or_default())
+    // The list is missing if no stream matches, or if the account has no JetStream, which shows as an API error or an
+    // empty reply. Either way, this account has no such stream, although another account may.
+    OwnStreams::Streams(names.streams.unwrap_or_default())
+}
+
+/// Whether a stream captures a subject. The health check and the warnings about the setup act on it.
+pub(crate) enum SubjectCapture {
+    /// A stream captures the subject. If `expected_stream` is set, that stream does.
+    Confirmed,
+    /// The lookup was denied, failed or timed out.
+    Unknown,
+    /// No stream captures the subject, `expected_stream` does not, or the user may not receive replies.
+    Misconfigured(PublishError),
 }
 
 /// Finds out whether a stream captures at least one of the subjects that the topic template can render.
-pub(crate) async fn look_up_topic(session: &Session, config: &NatsConfig) -> Result<LookupVerdict, PublishError> {
+pub(crate) async fn look_up_topic(session: &Session, config: &NatsConfig) -> Result<SubjectCapture, PublishError> {
     let filter = subject_filter(&config.topic);
     let deadline = Instant::now() + config.connect_timeout;
 
     match request_stream_names(session, &filter, deadline).await? {
         RequestOutcome::Replied(reply) => Ok(judge_stream_names(reply, &filter, session, config)),
-        RequestOutcome::TimedOut => Ok(LookupVerdict::Unknown),
+        RequestOutcome::TimedOut => Ok(SubjectCapture::Unknown),
     }
 }
 
@@ -181,15 +194,15 @@ pub(crate) async fn look_up_topic(session: &Session, config: &NatsConfig) -> Res
 ///
 /// An API error proves nothing. An account without JetStream may still publish to another account's stream, and a
 /// temporary API failure does not imply that publishing fails.
-fn judge_stream_names(reply: Reply, subject: &str, session: &Session, config: &NatsConfig) -> LookupVerdict {
+fn judge_stream_names(reply: Reply, subject: &str, session: &Session, config: &NatsConfig) -> SubjectCapture {
     if let Err(error) = check_replies_allowed(&reply, session) {
-        return LookupVerdict::Misconfigured(error);
+        return SubjectCapture::Misconfigured(error);
     }
-    let Reply::Raw { payload, .. } = reply else { return LookupVerdict::Unknown };
+    let Reply::Raw { payload, .. } = reply else { return SubjectCapture::Unknown };
 
     let names = StreamNames::parse(&payload);
     if !names.is_success() {
-        return LookupVerdict::Unknown;
+        return SubjectCapture::Unknown;
     }
 
     let streams = names.streams.unwrap_or_default();
@@ -206,11 +219,11 @@ fn judge_stream_names(reply: Reply, subject: &str, session: &Session, config: &N
             "the subject `{subject}` is captured by stream `{found}`, not by `{expected}` (expected_stream)"
         ));
     }
-    LookupVerdict::Confirmed
+    SubjectCapture::Confirmed
 }
 
-fn misconfigured(problem: String) -> LookupVerdict {
-    LookupVerdict::Misconfigured(PublishError::new(ErrorKind::Misconfigured, problem))
+fn misconfigured(problem: String) -> SubjectCapture {
+    SubjectCapture::Misconfigured(PublishError::new(ErrorKind::Misconfigured, problem))
 }
 
 /// Lists the streams that capture any of the template's subjects, but would acknowledge events without storing them.

@@ -22,7 +22,7 @@ use crate::connection::{ConnectionManager, Session};
 use crate::encode::Encoder;
 use crate::error::closed_error;
 use crate::ordered::{BatchState, OrderedCall, safety};
-use crate::probe::{self, LookupVerdict};
+use crate::probe::{self, SubjectCapture};
 use crate::publisher_streams::PublisherStreams;
 use crate::transmit::Transmitter;
 
@@ -52,9 +52,9 @@ impl NatsPublisher {
             (Ok(topic), Ok(params)) => {
                 Ok(Self::new(Encoder::new(topic, &config), config, ConnectionManager::new(params)))
             }
-            (publishing, connecting) => {
-                let mut errors = publishing.err().unwrap_or_default();
-                errors.extend(connecting.err().unwrap_or_default());
+            (Err(errors), Ok(_)) | (Ok(_), Err(errors)) => Err(errors.into()),
+            (Err(mut errors), Err(connection_errors)) => {
+                errors.extend(connection_errors);
                 Err(errors.into())
             }
         }
@@ -129,8 +129,8 @@ impl NatsPublisher {
     pub async fn missing_stream(&self) -> Result<Option<String>, PublishError> {
         let session = self.session().await?;
         match probe::look_up_topic(&session, &self.config).await? {
-            LookupVerdict::Misconfigured(error) => Ok(Some(error.report())),
-            LookupVerdict::Confirmed | LookupVerdict::Unknown => Ok(None),
+            SubjectCapture::Misconfigured(error) => Ok(Some(error.report())),
+            SubjectCapture::Confirmed | SubjectCapture::Unknown => Ok(None),
         }
     }
 
@@ -146,8 +146,8 @@ impl NatsPublisher {
         PublisherStreams::new(session, &self.config, mode)
     }
 
-    /// Reports events of which none can be encoded, each with its own error.
-    fn reject_all(&self, events: &[Envelope]) -> PublishReport {
+    /// Returns a report that rejects each event that cannot be encoded. The slots of the other events are unfilled.
+    fn reject_invalid(&self, events: &[Envelope]) -> PublishReport {
         let mut report = PublishReport::unfilled(events.len());
         for (index, event) in events.iter().enumerate() {
             if let Err(rejection) = self.encoder.encode(event) {
@@ -159,12 +159,10 @@ impl NatsPublisher {
 
     /// Reports events that were not sent. Those that cannot be encoded are rejected, and the others fail with `error`.
     fn report_unsent(&self, events: &[Envelope], error: &PublishError) -> PublishReport {
-        let mut report = PublishReport::unfilled(events.len());
-        for (index, event) in events.iter().enumerate() {
-            match self.encoder.encode(event) {
-                Ok(_) => report.set(index, Err(error.clone())),
-                Err(rejection) => report.set(index, Err(rejection)),
-            }
+        let mut report = self.reject_invalid(events);
+        // `set` leaves a filled slot as it is.
+        for index in 0..events.len() {
+            report.set(index, Err(error.clone()));
         }
         report
     }
@@ -195,9 +193,9 @@ impl Publisher for NatsPublisher {
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         // An event that cannot be encoded is rejected with or without a connection, so connect only for a valid one.
-        let is_any_valid = events.iter().any(|event| self.encoder.encode(event).is_ok());
-        if !is_any_valid {
-            return self.reject_all(events);
+        let are_all_invalid = events.iter().all(|event| self.encoder.encode(event).is_err());
+        if are_all_invalid {
+            return self.reject_invalid(events);
         }
         let session = match self.session().await {
             Ok(session) => session,
@@ -206,10 +204,11 @@ impl Publisher for NatsPublisher {
 
         let started = Instant::now();
         let send_by = started + self.config.confirm_timeout;
+        // Sending consumes a message, so the transmitter encodes an event each time that it sends it.
         let encode = |index: usize| self.encoder.encode(&events[index]);
 
-        // An aggregate's next events may be batched only once these are known to be stored. `record_results` lifts the
-        // suspension, which is pointless if batches are off.
+        // An aggregate's next events may be batched only once `record_results` has seen that these are stored. Without
+        // `ordered_batches`, nothing is batched anyway, so the aggregates can stay suspended.
         self.batch_state.suspend_batching(events);
         let results = self.transmitter.publish_each(&session, 0..events.len(), &encode, send_by).await;
         if self.config.ordered_batches {
@@ -228,7 +227,7 @@ impl Publisher for NatsPublisher {
     async fn publish_in_order(&self, events: &[Envelope]) -> PublishReport {
         let session = match self.session().await {
             Ok(session) => session,
-            // Invalid events are not singled out here. The planner rejects them once there is a session.
+            // Invalid events are not singled out here. `OrderedCall` rejects them once there is a session.
             Err(error) => return PublishReport::all_failed(events.len(), &error),
         };
 

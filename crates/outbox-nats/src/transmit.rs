@@ -25,12 +25,12 @@ use crate::connection::{Expected, Reply, Session};
 use crate::encode::Message;
 use crate::error::{Fault, closed_error};
 use crate::failure::FailedMessage;
-use crate::probe::{self, Diagnosis};
+use crate::probe::{self, TimeoutDiagnosis};
 use crate::response::Response;
 
-/// How long a publish waits after it has asked the server which stream captures a subject. It asks this question to
-/// diagnose missing acknowledgements, so the wait adds to the duration of a publish with unacknowledged events. A
-/// healthy server responds within milliseconds.
+/// The timeout of a stream lookup, which asks the server which stream captures a subject. A publish makes lookups to
+/// diagnose missing acknowledgements, so this adds to its duration if events are unacknowledged. A healthy server
+/// responds within milliseconds.
 #[doc(alias = "stream_lookup_timeout")]
 pub const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of subjects whose streams one publish call looks up after acknowledgement timeouts. Events on
@@ -77,13 +77,23 @@ impl Transmitter {
         length: usize,
         send_by: Instant,
     ) -> Result<SemaphorePermit<'_>, Fault<'static>> {
-        let permits = self.window.acquire_many(u32::try_from(length).unwrap_or(u32::MAX));
-        match timeout_at(send_by, permits).await {
-            Ok(Ok(permits)) if !self.is_closed() => Ok(permits),
-            // The publisher was closed before or during the wait. To the relay, that is an unreachable server.
-            Ok(_) => Err(Fault::Unreachable),
-            Err(_elapsed) => Err(Fault::WindowFull),
-        }
+        let count = u32::try_from(length).unwrap_or(u32::MAX);
+        self.reserve(count, send_by).await.map_err(|no_room| match no_room {
+            // To the relay, a closed publisher is an unreachable server.
+            NoRoom::Closed => Fault::Unreachable,
+            NoRoom::TimedOut => Fault::WindowFull,
+        })
+    }
+
+    /// Waits until `send_by` for the window to have room for `count` messages.
+    async fn reserve(&self, count: u32, send_by: Instant) -> Result<SemaphorePermit<'_>, NoRoom> {
+        let Ok(acquired) = timeout_at(send_by, self.window.acquire_many(count)).await else {
+            return Err(NoRoom::TimedOut);
+        };
+        let Ok(permits) = acquired else { return Err(NoRoom::Closed) };
+
+        // `close` sets the flag well before it closes the window.
+        if self.is_closed() { Err(NoRoom::Closed) } else { Ok(permits) }
     }
 
     pub(crate) fn is_closed(&self) -> bool {
@@ -100,7 +110,7 @@ impl Transmitter {
     /// `indexes` are the positions of events in the publish call, and each result is returned with its index.
     ///
     /// `encode` creates the message for an index. It runs just before the message is sent, so that the message is still
-    /// in the CPU cache. Sending consumes a message, so `encode` runs again for a resend after a leader change.
+    /// in the CPU cache. Sending takes its headers, so `encode` runs again for a resend after a leader change.
     pub(crate) async fn publish_each(
         &self,
         session: &Session,
@@ -161,14 +171,13 @@ impl Transmitter {
     async fn send_once(&self, session: &Session, mut message: Message, send_by: Instant) -> SendResult {
         let max_payload = session.max_payload();
         if message.encoded_len() > max_payload {
-            return SendResult::Completed(Err(self.failed(&message, session).too_large(max_payload)));
+            return SendResult::Completed(Err(self.error_context(&message, session).too_large(max_payload)));
         }
 
-        let _permit = match timeout_at(send_by, self.window.acquire()).await {
-            Ok(Ok(permit)) if !self.is_closed() => permit,
-            // The publisher was closed before or during the wait.
-            Ok(_) => return SendResult::Completed(Err(closed_error())),
-            Err(_elapsed) => return self.fail(Fault::WindowFull, &message, session),
+        let _permit = match self.reserve(1, send_by).await {
+            Ok(permit) => permit,
+            Err(NoRoom::Closed) => return SendResult::Completed(Err(closed_error())),
+            Err(NoRoom::TimedOut) => return self.fail(Fault::WindowFull, &message, session),
         };
 
         let ack_by = Instant::now() + self.config.confirm_timeout;
@@ -190,18 +199,18 @@ impl Transmitter {
 
     /// Converts the reply to a message that is not part of a batch into its result.
     fn interpret_reply(&self, reply: Reply, message: Message, session: &Session) -> SendResult {
-        let failed = self.failed(&message, session);
+        let context = self.error_context(&message, session);
         let outcome = match reply {
             Reply::Ack(Response::Stored { duplicate: true, .. }) => Ok(Receipt::duplicate()),
             Reply::Ack(Response::Stored { duplicate: false, .. }) => Ok(Receipt::confirmed()),
-            Reply::Ack(Response::NoStream) => Err(failed.error(Fault::NoStream)),
-            Reply::Ack(Response::Error(api_error)) => Err(failed.error(Fault::JetStream(&api_error))),
-            Reply::PublishDenied(server_error) => Err(failed.publish_denied(&server_error)),
-            Reply::RepliesDenied(_) => Err(failed.error(Fault::RepliesDenied)),
+            Reply::Ack(Response::NoStream) => Err(context.error(Fault::NoStream)),
+            Reply::Ack(Response::Error(api_error)) => Err(context.error(Fault::JetStream(&api_error))),
+            Reply::PublishDenied(server_error) => Err(context.publish_denied(&server_error)),
+            Reply::RepliesDenied(_) => Err(context.error(Fault::RepliesDenied)),
             Reply::LeaderChanged => return SendResult::Interrupted(message),
             // Raw and batch replies are never delivered to the sender of a single event. If one were, it would not be
             // an acknowledgement, so report a timeout.
-            Reply::Raw { .. } | Reply::Batch(_) => Err(failed.error(Fault::TimedOut)),
+            Reply::Raw { .. } | Reply::Batch(_) => Err(context.error(Fault::TimedOut)),
         };
         SendResult::Completed(outcome)
     }
@@ -216,16 +225,21 @@ impl Transmitter {
 
         // Subjects beyond `MAX_STREAM_LOOKUPS` were not looked up. If a lookup found an unresponsive stream on a
         // responsive server, assume that their streams are unresponsive too.
-        let fallback = diagnoses.values().find(|diagnosis| matches!(diagnosis, Diagnosis::StreamUnresponsive { .. }));
+        let fallback =
+            diagnoses.values().find(|diagnosis| matches!(diagnosis, TimeoutDiagnosis::StreamUnresponsive { .. }));
 
         for (index, message) in timed_out {
             let diagnosis = diagnoses.get(&message.subject).or(fallback);
-            report.set(index, Err(self.failed(&message, session).timed_out(diagnosis)));
+            report.set(index, Err(self.error_context(&message, session).timed_out(diagnosis)));
         }
     }
 
     /// Looks up the streams of up to [`MAX_STREAM_LOOKUPS`] distinct subjects concurrently.
-    async fn diagnose_subjects(&self, session: &Session, mut subjects: Vec<String>) -> HashMap<String, Diagnosis> {
+    async fn diagnose_subjects(
+        &self,
+        session: &Session,
+        mut subjects: Vec<String>,
+    ) -> HashMap<String, TimeoutDiagnosis> {
         let deadline = Instant::now() + QUESTION_TIMEOUT;
         subjects.sort_unstable();
         subjects.dedup();
@@ -243,15 +257,22 @@ impl Transmitter {
 
     /// Returns the final result of a message that has failed because of `fault`.
     pub(crate) fn fail(&self, fault: Fault<'_>, message: &Message, session: &Session) -> SendResult {
-        SendResult::Completed(Err(self.failed(message, session).error(fault)))
+        SendResult::Completed(Err(self.error_context(message, session).error(fault)))
     }
 
-    fn failed<'a>(&'a self, message: &'a Message, session: &'a Session) -> FailedMessage<'a> {
+    fn error_context<'a>(&'a self, message: &'a Message, session: &'a Session) -> FailedMessage<'a> {
         FailedMessage { message, session, config: &self.config }
     }
 }
 
-/// The result of sending one message.
+/// Why the window gave no permit.
+enum NoRoom {
+    /// The publisher was closed before or during the wait.
+    Closed,
+    TimedOut,
+}
+
+/// The result of sending one message. A `Message` in it has lost its headers, and serves only to build an error.
 pub(crate) enum SendResult {
     /// The outcome is final: an acknowledgement, or an error that needs no diagnosis.
     Completed(Outcome),

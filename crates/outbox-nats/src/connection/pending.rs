@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bytes::Bytes;
 use tokio::sync::{Notify, oneshot};
 
-use crate::batch::{BatchResult, BatchSupport, Progress};
+use crate::batch::{BatchSummary, BatchSupport, Progress};
 use crate::response::{self, Response};
 
 /// The set of known streams is cleared at this size. Acknowledgements refill it.
@@ -135,7 +135,7 @@ impl PendingReplies {
     pub(crate) fn on_batch_replies_denied(&self) {
         let mut state = self.lock();
         for (_, entry) in state.entries.extract_if(|_, entry| matches!(entry.expects, Expected::Batch(_))) {
-            entry.resolve(Reply::Batch(BatchResult::unacknowledged(BatchSupport::Unsupported)));
+            entry.resolve(Reply::Batch(BatchSummary::unacknowledged(BatchSupport::Unsupported)));
         }
     }
 
@@ -174,7 +174,7 @@ impl PendingReplies {
 pub(crate) enum Reply {
     /// JetStream's response to a single event.
     Ack(Response),
-    Batch(BatchResult),
+    Batch(BatchSummary),
     /// The unparsed reply to an API request or an echo message.
     Raw {
         status: Option<u16>,

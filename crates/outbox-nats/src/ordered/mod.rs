@@ -10,9 +10,11 @@
 //! 3. If a batch has not stored an aggregate's first event, that event is resent standalone to obtain its exact error.
 //!    The other events that a batch has not stored are deferred.
 //!
-//! A batch has one danger: it skips a message whose ID the stream's leader has seen before, and counts it as stored. A
-//! newly elected leader can remember the ID of a message that was never stored, and that event would be lost. A
-//! batch's result therefore counts only if the leader has not changed, and a resent event is never batched.
+//! A batch has one danger. It skips a message whose ID the stream's leader has seen before, and counts it as stored.
+//! A newly elected leader can remember the ID of a message that was never stored, so a batch could lose that event.
+//! Two rules prevent this:
+//! - If a leader changes during a call, its batches count as having stored nothing.
+//! - An event that has been sent without an acknowledgement is not batched when a later call retries it.
 
 mod aggregates;
 mod plan;
@@ -27,7 +29,7 @@ use tokio::time::{Instant, timeout_at};
 
 use self::plan::{Item, Plan, Planner};
 pub(crate) use self::state::BatchState;
-use crate::batch::{BatchResult, BatchSupport, Progress};
+use crate::batch::{BatchSummary, BatchSupport, Progress};
 use crate::config::NatsConfig;
 use crate::connection::{Expected, Reply, Session, Waiter};
 use crate::encode::Encoder;
@@ -45,7 +47,7 @@ pub(crate) struct OrderedCall<'a> {
     pub(crate) events: &'a [Envelope],
     /// The deadline for starting to send a message.
     pub(crate) send_by: Instant,
-    /// When the call began. A batch's result counts only if no stream has changed its leader since then.
+    /// When the call began. A batch's summary counts only if no stream has changed its leader since then.
     pub(crate) started: Instant,
 }
 
@@ -57,7 +59,7 @@ impl OrderedCall<'_> {
         let plan = Planner::new(config, encoder, state, session).plan(events, &mut report);
 
         // Do this before sending, because the call may be cancelled before it has any result.
-        self.keep_retries_out_of_batches(&plan);
+        self.restrict_later_calls(&plan);
         let results = self.send_all(plan).await;
 
         state.record_results(session, events, &results, started);
@@ -65,17 +67,14 @@ impl OrderedCall<'_> {
         report
     }
 
-    /// Keeps *later* calls from batching an event that this call sends without getting an acknowledgement. The plan of
-    /// this call is not affected.
-    ///
-    /// There are two restrictions, and `record_results` lifts both for what has been stored:
-    /// 1. No aggregate of this call may start a batch.
-    /// 2. No event in a batch of this call may join another batch. The first restriction is not enough for these: it
-    ///    ends once the aggregate's first event is stored, but the batch may have sent the later events too.
-    fn keep_retries_out_of_batches(self, plan: &Plan) {
+    /// Keeps later calls from batching the events that this call is about to send. Once the results are known,
+    /// `record_results` lifts the restrictions for what has been stored.
+    fn restrict_later_calls(self, plan: &Plan) {
+        // In later calls, the aggregates of these events are not batched.
         self.state.suspend_batching(self.events);
 
-        // Trials need no exclusion, because a trial sends only the first event of an aggregate.
+        // That suspension ends once a later call stores an aggregate's first event, but a batch also sends the events
+        // after it. So exclude each of them individually. A trial sends only a first event, and needs no exclusion.
         let batched_events = plan.batches.values().flatten().map(|item| &self.events[item.index]);
         self.state.exclude_from_later_batches(batched_events);
     }
@@ -96,63 +95,61 @@ impl OrderedCall<'_> {
         self.transmitter.publish_each(self.session, indexes, &encode, self.send_by).await
     }
 
-    /// Publishes one batch, and returns the result for the index of each event.
+    /// Publishes one batch, which must not be empty, and returns the result for the index of each event.
     async fn publish_batch(self, mut items: Vec<Item>) -> Vec<(usize, SendResult)> {
-        let reported = match self.send_and_await_result(&mut items).await {
-            Ok(reported) => reported,
+        let summary = match self.send_batch(&mut items).await {
+            Ok(summary) => summary,
             Err(fault) => return self.fail_events(items, fault),
         };
-        let result = self.trusted_result(reported, &items[0].message.subject).await;
+        let summary = self.allow_for_leader_changes(summary, first_subject(&items)).await;
 
-        self.update_support_cache(&items, &result);
-        self.confirm_resend_or_defer(items, &result).await
+        self.update_batch_streams(&items, &summary);
+        self.confirm_resend_or_defer(items, &summary).await
     }
 
-    /// Returns as much of the server's result for a batch on `subject` as can be relied on, given leader changes.
-    async fn trusted_result(self, reported: BatchResult, subject: &str) -> BatchResult {
+    /// Corrects the summary of a batch if a stream's leader has changed, or if that of the batch's stream, which
+    /// captures `subject`, could change unnoticed.
+    async fn allow_for_leader_changes(self, summary: BatchSummary, subject: &str) -> BatchSummary {
         // A new leader may have skipped IDs that it remembers without having stored them, so count none as stored.
         if !self.session.has_same_leaders_since(self.started.into_std()) {
-            return BatchResult::unacknowledged(BatchSupport::Unknown);
+            return BatchSummary::unacknowledged(BatchSupport::Unknown);
+        }
+        let BatchSupport::SupportedBy(stream) = &summary.support else { return summary };
+
+        // The session hears only of the elections in the user's own NATS account.
+        let is_in_own_account = self.state.safety.confirm_own_account(self.session, subject, stream).await;
+        if is_in_own_account {
+            return summary;
         }
 
-        // A stream in another account could change its leader unnoticed, so it must get no further batches.
-        if self.may_be_in_other_account(&reported.support, subject).await {
-            return BatchResult { support: BatchSupport::Unsupported, ..reported };
-        }
-        reported
+        // Mark the stream as unsupported, so that it gets no further batches. What this batch has stored still counts.
+        // It is normally just a trial, because a subject gets longer batches only after it has passed this check.
+        BatchSummary { support: BatchSupport::Unsupported, ..summary }
     }
 
-    /// Whether a stream has accepted a batch on `subject`, but is not known to be in the user's own NATS account. The
-    /// session hears only of the elections in that account.
-    async fn may_be_in_other_account(self, support: &BatchSupport, subject: &str) -> bool {
-        let BatchSupport::SupportedBy(stream) = support else { return false };
-        !self.state.safety.confirm_own_account(self.session, subject, stream).await
-    }
-
-    /// Sends a batch once the publisher's limit on unacknowledged messages allows it, and waits for its result.
-    ///
-    /// If the server refuses or interrupts the batch, the result has no stored messages. That is not an error, because
-    /// the events may still succeed as standalone messages.
+    /// Sends a batch once the publisher's limit on unacknowledged messages allows it, and waits for the server to end
+    /// it. A batch that the server refuses or interrupts has a summary too, with no stored messages, because its events
+    /// may still succeed as standalone messages.
     ///
     /// Sending moves the headers out of `items`. They are not needed afterwards, because a resend encodes its event
     /// again.
     ///
     /// # Errors
     /// Fails if the batch cannot be sent or gets no reply.
-    async fn send_and_await_result(self, items: &mut [Item]) -> Result<BatchResult, Fault<'static>> {
+    async fn send_batch(self, items: &mut [Item]) -> Result<BatchSummary, Fault<'static>> {
         let Self { config, transmitter, session, send_by, .. } = self;
         let _permits = transmitter.reserve_batch(items.len(), send_by).await?;
-        let mut waiter = session.register(&items[0].message.subject, Expected::Batch(Progress::new(items.len())));
+        let mut waiter = session.register(first_subject(items), Expected::Batch(Progress::new(items.len())));
 
-        // If the server denies the subscription to batch replies, the session ends the batches that are registered at
-        // that moment. Check after registering, because the denial may have arrived since this batch was planned.
+        // Replies to batches arrive on a subscription of their own, which the server may deny at any time. The session
+        // then ends only the batches that are already registered, so this check must follow the registration.
         if !session.receives_batch_replies() {
-            return Ok(BatchResult::unacknowledged(BatchSupport::Unsupported));
+            return Ok(BatchSummary::unacknowledged(BatchSupport::Unsupported));
         }
 
         let exchange = async {
             self.send_messages(items, &waiter).await?;
-            await_result(&mut waiter).await
+            await_summary(&mut waiter).await
         };
         timeout_at(Instant::now() + config.confirm_timeout, exchange).await.unwrap_or(Err(Fault::TimedOut))
     }
@@ -172,37 +169,40 @@ impl OrderedCall<'_> {
         Ok(())
     }
 
-    /// Updates the cache that says, for each subject, which stream captures it and whether that stream accepts batches.
-    fn update_support_cache(self, items: &[Item], result: &BatchResult) {
-        let cache = &self.state.batch_streams;
+    /// Updates `batch_streams`, which remembers for each subject whether its stream accepts batches.
+    fn update_batch_streams(self, items: &[Item], summary: &BatchSummary) {
+        let batch_streams = &self.state.batch_streams;
         let subjects = items.iter().map(|item| &item.message.subject);
-        let has_stopped_midway = 0 < result.stored && result.stored < items.len();
 
-        match result.support {
+        match summary.support {
             // The batch has shown nothing reliable about its stream, so each of its subjects needs a new trial.
-            BatchSupport::Unknown => subjects.for_each(|subject| cache.forget(subject)),
-            BatchSupport::Unsupported => subjects.for_each(|subject| cache.record(subject, &result.support)),
-            // A batch of one message, such as a trial, shows which stream captures its subject.
-            BatchSupport::SupportedBy(_) if items.len() == 1 => {
-                cache.record(&items[0].message.subject, &result.support);
+            BatchSupport::Unknown => subjects.for_each(|subject| batch_streams.forget(subject)),
+            BatchSupport::Unsupported => subjects.for_each(|subject| batch_streams.record(subject, &summary.support)),
+            BatchSupport::SupportedBy(_) => {
+                // A batch of one message, such as a trial, shows which stream captures its subject. The subjects of a
+                // longer batch are known already.
+                if let [only] = items {
+                    batch_streams.record(&only.message.subject, &summary.support);
+                }
+
+                // If the batch stopped midway, the subject at which it stopped may have moved to another stream. A
+                // batch that stored nothing does not show which subject was at fault.
+                if 0 < summary.stored && summary.stored < items.len() {
+                    batch_streams.forget(&items[summary.stored].message.subject);
+                }
             }
-            // The subject of the first message that was not stored may have moved to another stream.
-            BatchSupport::SupportedBy(_) if has_stopped_midway => cache.forget(&items[result.stored].message.subject),
-            // A longer batch is planned only for subjects that are cached already, so its success adds nothing. If it
-            // has stored no message, the result does not show which subject was at fault.
-            BatchSupport::SupportedBy(_) => {}
         }
     }
 
     /// Confirms the events that the batch has stored. Any other event is resent as a standalone message if it is the
     /// first of its aggregate in this call, and is otherwise deferred.
-    async fn confirm_resend_or_defer(self, items: Vec<Item>, result: &BatchResult) -> Vec<(usize, SendResult)> {
-        let receipt = if result.duplicate { Receipt::duplicate() } else { Receipt::confirmed() };
+    async fn confirm_resend_or_defer(self, items: Vec<Item>, summary: &BatchSummary) -> Vec<(usize, SendResult)> {
+        let receipt = if summary.duplicate { Receipt::duplicate() } else { Receipt::confirmed() };
         let mut results = Vec::with_capacity(items.len());
         let mut resend = Vec::new();
 
         for (offset, Item { index, message, is_first_of_aggregate }) in items.into_iter().enumerate() {
-            if offset < result.stored {
+            if offset < summary.stored {
                 results.push((index, SendResult::Completed(Ok(receipt.clone()))));
             } else if !is_first_of_aggregate {
                 results.push((index, SendResult::Completed(Err(PublishError::deferred()))));
@@ -218,7 +218,7 @@ impl OrderedCall<'_> {
         results
     }
 
-    /// Fails every event of a batch that got no result, and forgets whether their subjects accept batches.
+    /// Fails every event of a batch that got no reply, and forgets whether their subjects accept batches.
     fn fail_events(self, items: Vec<Item>, fault: Fault<'_>) -> Vec<(usize, SendResult)> {
         for item in &items {
             self.state.batch_streams.forget(&item.message.subject);
@@ -227,6 +227,7 @@ impl OrderedCall<'_> {
         let mut results = Vec::with_capacity(items.len());
         for Item { index, message, .. } in items {
             let result = match fault {
+                // Not final yet: `diagnose_and_report` looks up the stream, to give a more exact error.
                 Fault::TimedOut => SendResult::TimedOut(message),
                 _ => self.transmitter.fail(fault, &message, self.session),
             };
@@ -236,12 +237,17 @@ impl OrderedCall<'_> {
     }
 }
 
+/// Returns the subject of a batch's first message. The others may differ, but are planned for the same stream.
+fn first_subject(items: &[Item]) -> &str {
+    &items[0].message.subject
+}
+
 /// Waits for the reply that ends a batch.
-async fn await_result(waiter: &mut Waiter) -> Result<BatchResult, Fault<'static>> {
+async fn await_summary(waiter: &mut Waiter) -> Result<BatchSummary, Fault<'static>> {
     match waiter.reply().await {
-        Some(Reply::Batch(result)) => Ok(result),
+        Some(Reply::Batch(summary)) => Ok(summary),
         // A leader change or a permission error has ended the batch.
-        Some(_) => Ok(BatchResult::unacknowledged(BatchSupport::Unknown)),
+        Some(_) => Ok(BatchSummary::unacknowledged(BatchSupport::Unknown)),
         None => Err(Fault::Lost),
     }
 }

@@ -12,7 +12,7 @@ use tokio::time::Instant;
 
 use crate::config::NatsConfig;
 use crate::connection::Session;
-use crate::probe::{self, Listing, STREAM_NAMES};
+use crate::probe::{self, OwnStreams, STREAM_NAMES};
 use crate::topic::subject_filter;
 use crate::transmit::QUESTION_TIMEOUT;
 
@@ -46,14 +46,14 @@ impl Safety {
         }
 
         match probe::list_stream_names(session, subject, Instant::now() + QUESTION_TIMEOUT).await {
-            Listing::Streams(streams) if streams.iter().any(|own| own == stream) => {
+            OwnStreams::Streams(streams) if streams.iter().any(|own| own == stream) => {
                 lock_bounded(&self.own_streams).insert(stream.to_owned());
                 return true;
             }
-            Listing::Streams(_) => self.log_once(format!("stream `{stream}` belongs to another account")),
-            Listing::Denied => self.log_once(lookup_denied()),
+            OwnStreams::Streams(_) => self.log_once(format!("stream `{stream}` belongs to another account")),
+            OwnStreams::Denied => self.log_once(lookup_denied()),
             // The API does not respond while it elects its own leader. A later batch asks again.
-            Listing::Unanswered => {}
+            OwnStreams::Unanswered => {}
         }
         false
     }
@@ -79,9 +79,9 @@ pub(crate) async fn obstacle(session: &Session, config: &NatsConfig) -> Option<S
     let listing = probe::list_stream_names(session, &filter, Instant::now() + config.connect_timeout).await;
 
     let cause = match listing {
-        Listing::Denied => lookup_denied(),
-        Listing::Streams(streams) if streams.is_empty() => "this account has no stream for the topic".to_owned(),
-        Listing::Streams(_) | Listing::Unanswered => session.why_elections_are_missed()?,
+        OwnStreams::Denied => lookup_denied(),
+        OwnStreams::Streams(streams) if streams.is_empty() => "this account has no stream for the topic".to_owned(),
+        OwnStreams::Streams(_) | OwnStreams::Unanswered => session.why_elections_are_missed()?,
     };
     Some(format!("{SLOW_PATH}: {cause}; fix that, or set ordered_batches = false"))
 }

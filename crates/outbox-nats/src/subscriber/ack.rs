@@ -41,7 +41,7 @@ impl AckTarget {
         self,
         api: &Api<'_>,
         confirmation: Confirmation,
-        consumer_created: String,
+        consumer_created_at: String,
     ) -> Result<Option<LastAck>, SubscribeError> {
         let Self { subject, stream_seq, first_delivery_seq } = self;
         let unconfirmed_subject = match confirmation {
@@ -56,7 +56,7 @@ impl AckTarget {
         };
 
         let Some(consumer_seq) = first_delivery_seq else { return Ok(None) };
-        let message = Acknowledged { stream_seq, consumer_seq, consumer_created };
+        let message = Acknowledged { stream_seq, consumer_seq, consumer_created_at };
         Ok(Some(LastAck { message, unconfirmed_subject }))
     }
 
@@ -106,11 +106,11 @@ impl LastAck {
 pub(super) struct Acknowledged {
     pub(super) stream_seq: u64,
     pub(super) consumer_seq: u64,
-    pub(super) consumer_created: String,
+    pub(super) consumer_created_at: String,
 }
 
 impl Acknowledged {
     pub(super) fn is_same_delivery(&self, other: &Self) -> bool {
-        self.consumer_seq == other.consumer_seq && self.consumer_created == other.consumer_created
+        self.consumer_seq == other.consumer_seq && self.consumer_created_at == other.consumer_created_at
     }
 }

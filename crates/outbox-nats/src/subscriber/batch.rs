@@ -12,7 +12,7 @@ pub(super) struct Batch {
     /// reader made no progress.
     pub(super) range: Option<SeqRange>,
     /// The creation time of the consumer to which the range applies.
-    pub(super) consumer_created: String,
+    pub(super) consumer_created_at: String,
     /// Another subscriber is pulling too, so this one should stand by.
     pub(super) has_rival: bool,
 }
@@ -20,17 +20,22 @@ pub(super) struct Batch {
 impl Batch {
     /// Returns a batch that has no messages and covers no sequences.
     pub(super) const fn empty(source: Source) -> Self {
-        Self { source, messages: Vec::new(), range: None, consumer_created: String::new(), has_rival: false }
+        Self { source, messages: Vec::new(), range: None, consumer_created_at: String::new(), has_rival: false }
     }
 
     /// Makes a batch from a pull that asked for `requested` messages, and that covers `range` without a gap.
-    pub(super) fn pulled(messages: Vec<Pulled>, requested: usize, range: SeqRange, consumer_created: String) -> Self {
+    pub(super) fn pulled(
+        messages: Vec<Pulled>,
+        requested: usize,
+        range: SeqRange,
+        consumer_created_at: String,
+    ) -> Self {
         // The consumer counts as drained only if both signs agree: it has sent fewer messages than requested, and it
         // reports that none remain.
         let drains_consumer = messages.len() < requested && messages.last().is_some_and(|last| last.remaining == 0);
 
         let source = Source::Pull { drains_consumer };
-        Self { source, messages, range: Some(range), consumer_created, has_rival: false }
+        Self { source, messages, range: Some(range), consumer_created_at, has_rival: false }
     }
 
     /// Makes a batch from messages that were read from the stream, at the start of the range `requested`.
@@ -38,7 +43,7 @@ impl Batch {
         let Reread { messages, through } = read;
         let after = requested.after;
         let range = if through > after { Some(SeqRange { after, through }) } else { None };
-        Self { source, messages, range, consumer_created: info.created.clone(), has_rival: false }
+        Self { source, messages, range, consumer_created_at: info.created.clone(), has_rival: false }
     }
 
     /// Whether the consumer is known to have had no further message.

@@ -22,7 +22,7 @@ pub(super) struct CatchUp {
 
 impl CatchUp {
     /// Decides whether the next batch is a catch-up: the `unfinished` one, or a new one if `mode` asks for that.
-    pub(super) async fn find(
+    pub(super) async fn resume_or_start(
         api: &Api<'_>,
         unfinished: Option<PendingRange>,
         mode: Mode,
@@ -43,7 +43,7 @@ impl CatchUp {
         };
         let Some(pending) = pending else { return Ok(None) };
 
-        let is_acknowledged = pending.last.stream_seq <= info.ack_floor.stream_seq;
+        let is_acknowledged = pending.ack_target.stream_seq <= info.ack_floor.stream_seq;
         if is_acknowledged {
             return Ok(None);
         }
@@ -60,7 +60,7 @@ impl CatchUp {
 }
 
 fn can_resume(unfinished: &PendingRange, info: &ConsumerInfo, mode: Mode) -> bool {
-    let is_same_consumer = unfinished.consumer_created == info.created;
+    let is_same_consumer = unfinished.consumer_created_at == info.created;
     // Recovery must read one message at a time, while the unfinished catch-up may be reading in bulk.
     is_same_consumer && mode != Mode::Recover
 }

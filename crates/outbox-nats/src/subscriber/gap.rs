@@ -28,7 +28,7 @@ pub(super) async fn check_pull(
     match preceding_ack {
         Some(LastAck { message, .. }) if mode != Mode::CheckConsumer => Ok(PullCheck {
             verdict: Verdict::NoGap { after: message.stream_seq, confirmation: Confirmation::FireAndForget },
-            consumer_created: message.consumer_created,
+            consumer_created_at: message.consumer_created_at,
             has_rival: false,
         }),
         _ => check_with_consumer(api, messages, preceding_ack).await,
@@ -39,7 +39,7 @@ pub(super) async fn check_pull(
 pub(super) struct PullCheck {
     pub(super) verdict: Verdict,
     /// The consumer's creation time.
-    pub(super) consumer_created: String,
+    pub(super) consumer_created_at: String,
     /// Another subscriber was seen to be pulling too.
     pub(super) has_rival: bool,
 }
@@ -61,7 +61,7 @@ async fn check_with_consumer(
     // Read the consumer's state after the pull; otherwise a delivery to another subscriber in between is missed.
     let info = durable::ensure(api).await?;
     let has_rival = is_another_subscriber_pulling(&info, messages);
-    let consumer_created = info.created.clone();
+    let consumer_created_at = info.created.clone();
 
     let confirmation = Confirmation::WaitForReply;
     let verdict = if let Some(preceding_ack) = preceding_ack {
@@ -71,7 +71,7 @@ async fn check_with_consumer(
     } else {
         Verdict::PossibleGap(Box::new(info))
     };
-    Ok(PullCheck { verdict, consumer_created, has_rival })
+    Ok(PullCheck { verdict, consumer_created_at, has_rival })
 }
 
 /// Whether another subscriber is waiting in a pull, or has been given messages after these.

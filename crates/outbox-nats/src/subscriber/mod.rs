@@ -153,6 +153,7 @@ impl NatsSubscriber {
         durable::warn_if_filtered_by_operator(&api, &info);
 
         self.max_batch = info.max_batch();
+        // What was last acknowledged and read may belong to a consumer or stream that has since been recreated.
         self.reader.forget_last_ack();
         self.positions.start_over(&info);
 
@@ -162,7 +163,8 @@ impl NatsSubscriber {
         Ok(())
     }
 
-    /// Returns the next messages, or none while another subscriber is active.
+    /// Returns the next messages. A standby first finishes the reader's work, and then returns none while the rival is
+    /// active.
     async fn next_batch(&mut self, session: &Session, max: usize) -> Result<Vec<Pulled>, SubscribeError> {
         let api = self.subscription.api(session);
 
@@ -196,6 +198,7 @@ impl NatsSubscriber {
 #[async_trait]
 impl Subscriber for NatsSubscriber {
     async fn receive(&mut self, max: usize) -> Result<Vec<Delivery>, SubscribeError> {
+        // `coverage` must not describe the previous batch, even if this call returns early.
         self.positions.forget_batch();
         if max == 0 {
             return Ok(Vec::new());
@@ -237,11 +240,12 @@ impl Subscriber for NatsSubscriber {
         self.positions.batch_coverage().clone()
     }
 
-    async fn rewind(&mut self, positions: &[(String, Position)]) -> Result<(), SubscribeError> {
+    async fn rewind(&mut self, targets: &[(String, Position)]) -> Result<(), SubscribeError> {
         // A stream has only one partition. Its position is the first message that the application wants again.
-        if let Some((_partition, first_wanted)) = positions.first() {
+        if let Some((_partition, first_wanted)) = targets.first() {
             let last_kept = first_wanted.number().saturating_sub(1);
             self.reader.start_rewind(last_kept);
+            // How far the subscriber had read no longer applies.
             self.positions.forget_history();
         }
         Ok(())
@@ -251,8 +255,8 @@ impl Subscriber for NatsSubscriber {
         let session = self.session().await?;
         let api = self.subscription.api(&session);
 
-        // While one pull continues another, the reader never asks for the consumer's state, and so would miss a changed
-        // setting or a waiting rival. This method runs every few seconds, which is a good pace for that check.
+        // While pulls follow each other without a gap, the reader never asks for the consumer's state, and so would
+        // miss a changed setting or a waiting rival. This method runs every few seconds, a good pace for that check.
         self.reader.request_consumer_check();
 
         let activity = match self.role {
@@ -281,11 +285,11 @@ impl Subscriber for NatsSubscriber {
     }
 
     async fn provision(&mut self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        let NatsSubscriberConfig { connection: config, stream, .. } = &self.subscription.config;
-        let session = Box::pin(self.connection.session(config)).await?;
+        let NatsSubscriberConfig { connection: nats_config, stream, .. } = &self.subscription.config;
+        let session = Box::pin(self.connection.session(nats_config)).await?;
 
-        let provisioner = Provisioner { session: &session, config, mode, side: Side::Subscriber };
-        let subjects = StreamSelection::of(config).subjects;
+        let provisioner = Provisioner { session: &session, config: nats_config, mode, side: Side::Subscriber };
+        let subjects = StreamSelection::of(nats_config).subjects;
         Ok(vec![provisioner.provision_stream(stream, subjects).await?])
     }
 
@@ -312,7 +316,7 @@ fn last_server(urls: &str) -> &str {
     }
 }
 
-/// Decodes a message. The delivery also holds the original if decoding fails, or if `keeps_original` is set.
+/// Decodes a message.
 fn to_delivery(format: &Format, pulled: &Pulled, keeps_original: bool) -> Delivery {
     let message = &pulled.message;
     let decoded = if pulled.has_valid_headers {
@@ -321,6 +325,7 @@ fn to_delivery(format: &Format, pulled: &Pulled, keeps_original: bool) -> Delive
         Err(Unreadable::new("a header", "is not valid in NATS; it is kept percent-encoded"))
     };
 
+    // The delivery keeps a copy of the original if decoding has failed, or if `keeps_original` is set.
     let copy_original = || (original_headers(message), message.payload.clone());
     Delivery::keeping(keeps_original, decoded, copy_original)
         .with_origin(|| Origin::new(message.subject.as_str(), pulled.stream_seq.to_string()))

@@ -28,7 +28,7 @@ impl Mode {
     ///
     /// A requested catch-up is not carried over, even if the read has served a rewind instead. No message is skipped
     /// because of that: every pull is checked for gaps.
-    pub(super) fn after(self, result: &Result<Batch, SubscribeError>) -> Self {
+    pub(super) fn for_next_batch(self, result: &Result<Batch, SubscribeError>) -> Self {
         match result {
             // Recovery can keep failing, for example for lack of permission, so do not try it twice in a row.
             Err(_) if self == Self::Recover => Self::Normal,

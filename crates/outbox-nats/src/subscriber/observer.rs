@@ -78,7 +78,7 @@ fn choose_last_acknowledged(
     let floor = Acknowledged {
         stream_seq: consumer.ack_floor.stream_seq,
         consumer_seq: consumer.ack_floor.consumer_seq,
-        consumer_created: consumer.created.clone(),
+        consumer_created_at: consumer.created.clone(),
     };
 
     match (previous, own) {

@@ -69,7 +69,7 @@ impl Positions {
         // Without a range, the reader made no progress and the batch covers nothing.
         let Some(range) = batch.range else { return Ok(()) };
 
-        self.lookup.refresh_identity(api, &batch.consumer_created).await?;
+        self.lookup.refresh_identity(api, &batch.consumer_created_at).await?;
         if let Some(identity) = self.lookup.identity() {
             self.batch_coverage.identities.insert(PARTITION.to_owned(), identity);
         }

@@ -11,6 +11,8 @@
 //! 2. A *catch-up* reads skipped messages from the stream. If the floor is 10 and a pull returns 14 and 15, the reader
 //!    discards the pull, returns 11 to 15 from the stream in one or more batches, and then acknowledges 15.
 //! 3. A *pull* takes new messages from the consumer. If it may have skipped some, it starts a catch-up instead.
+//!
+//! The messages that the next acknowledgement will cover are the *pending range*. In the example, that is 11 to 15.
 
 use std::mem;
 
@@ -34,7 +36,7 @@ pub(super) struct Reader {
     rewind: Option<Rewind>,
     /// The last acknowledgement sent. It can show that the next pull has skipped nothing, which saves a round trip.
     last_ack: Option<LastAck>,
-    /// How the next batch is read.
+    /// A request for the next read only: to check the consumer, to start a catch-up, or to recover from an error.
     next_mode: Mode,
 }
 
@@ -52,9 +54,13 @@ enum State {
     /// No acknowledgement is due.
     #[default]
     Idle,
-    /// The application has a batch from this range, and has not reported it as stored yet.
-    AwaitingStore(PendingRange, Confirmation),
-    /// The application needs more batches from this range before the reader may acknowledge it.
+    /// The application has a batch from the pending range, and has not reported it as stored yet.
+    AwaitingStore {
+        pending: PendingRange,
+        /// Whether the range's acknowledgement will wait for the server's reply.
+        confirmation: Confirmation,
+    },
+    /// A catch-up is between two batches. The application needs more of the range before it may be acknowledged.
     CatchingUp(PendingRange),
 }
 
@@ -62,7 +68,7 @@ impl State {
     fn into_pending_range(self) -> Option<PendingRange> {
         match self {
             Self::Idle => None,
-            Self::AwaitingStore(pending, _) | Self::CatchingUp(pending) => Some(pending),
+            Self::AwaitingStore { pending, .. } | Self::CatchingUp(pending) => Some(pending),
         }
     }
 }
@@ -77,6 +83,7 @@ impl Reader {
         !matches!(self.state, State::Idle) || self.is_rewinding()
     }
 
+    /// Returns the message that `last_ack` has acknowledged.
     pub(super) fn last_acknowledged(&self) -> Option<Acknowledged> {
         self.last_ack.as_ref().map(|last_ack| last_ack.message.clone())
     }
@@ -112,24 +119,21 @@ impl Reader {
 
     /// Returns the next batch of at most `max` messages, which may be empty.
     pub(super) async fn next_batch(&mut self, api: &Api<'_>, max: usize) -> Result<Batch, SubscribeError> {
+        // Take the request out, so that it is used up even if this call is cancelled.
         let mode = mem::replace(&mut self.next_mode, Mode::Normal);
         // The future is large, so box it.
-        let result = Box::pin(self.rewind_catch_up_or_pull(api, max, mode)).await;
+        let result = Box::pin(self.read_from_first_source(api, max, mode)).await;
 
-        self.next_mode = mode.after(&result);
+        self.next_mode = mode.for_next_batch(&result);
         result
     }
 
-    async fn rewind_catch_up_or_pull(
-        &mut self,
-        api: &Api<'_>,
-        max: usize,
-        mode: Mode,
-    ) -> Result<Batch, SubscribeError> {
+    /// Reads from the first source that applies: a rewind, a catch-up or a pull.
+    async fn read_from_first_source(&mut self, api: &Api<'_>, max: usize, mode: Mode) -> Result<Batch, SubscribeError> {
         if let Some(rewind) = &mut self.rewind {
-            let info = durable::ensure(api).await?;
-            if !rewind.has_reached_floor(&info) {
-                return rewind.next_batch(api, &info, max, mode.reread_method()).await;
+            let consumer_info = durable::ensure(api).await?;
+            if !rewind.has_reached_floor(&consumer_info) {
+                return rewind.next_batch(api, &consumer_info, max, mode.reread_method()).await;
             }
             self.rewind = None;
         }
@@ -139,11 +143,12 @@ impl Reader {
         let unfinished = match mem::replace(&mut self.state, State::Idle) {
             State::CatchingUp(pending) => Some(pending),
             // The application did not store the last batch, so its range must not be acknowledged.
-            State::AwaitingStore(..) => None,
+            State::AwaitingStore { .. } => None,
             State::Idle => None,
         };
 
-        match CatchUp::find(api, unfinished, mode).await? {
+        // A catch-up is due if one is unfinished, or if `mode` requests one.
+        match CatchUp::resume_or_start(api, unfinished, mode).await? {
             Some(catch_up) => self.catch_up(api, catch_up, max).await,
             None => self.pull(api, max, mode).await,
         }
@@ -156,18 +161,19 @@ impl Reader {
         messages.sort_by_key(|pulled| pulled.stream_seq);
         messages.dedup_by_key(|pulled| pulled.stream_seq);
 
-        // Every pulled message can be acknowledged, so only an empty pull has no last message to acknowledge.
-        let Some(last) = messages.last().and_then(AckTarget::of) else { return Ok(Batch::empty(Source::EmptyPull)) };
+        let Some(last) = messages.last() else { return Ok(Batch::empty(Source::EmptyPull)) };
+        // This needs only the reply subject, which every pulled message has.
+        let Some(ack_target) = AckTarget::of(last) else { return Ok(Batch::empty(Source::EmptyPull)) };
 
         // An acknowledgement is evidence only for the pull that directly follows it.
         let last_ack = self.last_ack.take();
-        let PullCheck { verdict, consumer_created, has_rival } = check_pull(api, &messages, last_ack, mode).await?;
-        let pending = PendingRange::ending_at(last, consumer_created);
+        let PullCheck { verdict, consumer_created_at, has_rival } = check_pull(api, &messages, last_ack, mode).await?;
+        let pending = PendingRange::ending_at(ack_target, consumer_created_at);
 
         let batch = match verdict {
             Verdict::NoGap { after, confirmation } => {
-                let range = SeqRange { after, through: pending.last.stream_seq };
-                let batch = Batch::pulled(messages, max, range, pending.consumer_created.clone());
+                let range = SeqRange { after, through: pending.ack_target.stream_seq };
+                let batch = Batch::pulled(messages, max, range, pending.consumer_created_at.clone());
                 self.await_store(pending, range, confirmation);
                 batch
             }
@@ -177,17 +183,19 @@ impl Reader {
                 self.catch_up(api, CatchUp { info: *info, pending }, max).await?
             }
         };
+
+        // Tell the caller whether the check has seen a rival: another subscriber that pulls from this consumer.
         Ok(Batch { has_rival, ..batch })
     }
 
-    /// Reads the next batch of a catch-up.
-    ///
-    /// A catch-up that makes no progress is abandoned. The server redelivers its last message if that still exists,
-    /// which starts another catch-up.
+    /// Reads the next batch of a catch-up. The state must be `Idle`.
     async fn catch_up(&mut self, api: &Api<'_>, catch_up: CatchUp, max: usize) -> Result<Batch, SubscribeError> {
         self.forget_last_ack();
 
         let batch = catch_up.next_batch(api, max).await?;
+
+        // A batch without a range has made no progress. The state then stays `Idle`, which abandons the catch-up. The
+        // server redelivers its last message if that still exists, which starts another catch-up.
         if let Some(range) = batch.range {
             self.await_store(catch_up.pending, range, Confirmation::WaitForReply);
         }
@@ -197,7 +205,7 @@ impl Reader {
     /// Records that the application gets a batch that covers the part `returned` of `pending`.
     fn await_store(&mut self, mut pending: PendingRange, returned: SeqRange, confirmation: Confirmation) {
         pending.mark_returned_through(returned.through);
-        self.state = State::AwaitingStore(pending, confirmation);
+        self.state = State::AwaitingStore { pending, confirmation };
     }
 
     /// Records that the application has stored the last batch. Tells the server, unless more batches must come first.
@@ -209,11 +217,14 @@ impl Reader {
         }
 
         match mem::replace(&mut self.state, State::Idle) {
-            State::AwaitingStore(pending, confirmation) if pending.is_fully_returned() => {
-                self.last_ack = pending.last.acknowledge(api, confirmation, pending.consumer_created).await?;
+            State::AwaitingStore { pending, confirmation } if pending.is_fully_returned() => {
+                // This is `None` for a redelivered message, which shows nothing about the next pull.
+                self.last_ack = pending.ack_target.acknowledge(api, confirmation, pending.consumer_created_at).await?;
             }
             // An acknowledgement would also cover the messages that have not been returned yet.
-            State::AwaitingStore(pending, _) | State::CatchingUp(pending) => self.state = State::CatchingUp(pending),
+            State::AwaitingStore { pending, .. } | State::CatchingUp(pending) => {
+                self.state = State::CatchingUp(pending)
+            }
             State::Idle => {}
         }
         Ok(())
@@ -229,7 +240,7 @@ impl Reader {
 
         // The subscriber that gets the redelivered message catches up on the earlier ones.
         if let Some(pending) = self.state.into_pending_range() {
-            let _ = pending.last.request_redelivery(api).await;
+            let _ = pending.ack_target.request_redelivery(api).await;
         }
     }
 }
