@@ -4,7 +4,8 @@
 //! `Cursor` decides which IDs a read must cover.
 //!
 //! - Reads rescan the IDs above the *watermark*, where events may still commit. That part is their *look-back*.
-//! - A *sampled read* first takes a sample of the server's locks. That is slow, but only it can advance the watermark.
+//! - A *sampled read* first looks at the server's locks, which show the transactions that may still commit events.
+//!   Taking that *sample* is slow, but without it the watermark cannot advance.
 //! - A *quick read* takes one round trip and returns few events. It is used while the event rate is low.
 //! - *Unwanted* events belong to aggregates for which the relay has no room in memory. A sampled read may skip them,
 //!   and the relay loads them later.
@@ -30,9 +31,11 @@ const QUICK_BYTES: usize = 4 * 1024 * 1024;
 /// While the watermark is behind the newest ID, a read is sampled at least this often.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(60);
 
-/// Replaces [`SAMPLE_INTERVAL`] while the watermark is at least [`LARGE_LAG`] IDs behind. If it always applied, every
-/// event of a quiet outbox would pay for a sample.
+/// Replaces [`SAMPLE_INTERVAL`] while the watermark is far behind.
 const SHORT_SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The number of IDs that counts as far behind. Without this threshold, an outbox whose events are more than
+/// [`SHORT_SAMPLE_INTERVAL`] apart would pay for a sample with each of them.
 const LARGE_LAG: i64 = 32;
 
 /// Plans the reads of one reader, from the outcomes of its earlier ones.
@@ -45,15 +48,15 @@ pub(super) struct Planner {
     /// When the last sample was taken.
     sampled_at: Instant,
     normal_range: ScanRange,
-    /// A narrower range, for reads that skip unwanted events. The reads that load those events wait for such a read, so
-    /// it must end soon.
+    /// A narrower range, which keeps a read that skips unwanted events brief. The relay cannot load the skipped events
+    /// while that read runs.
     short_range: ScanRange,
 }
 
 impl Planner {
     pub(super) fn new(now: Instant) -> Self {
         Self {
-            last_read: LastRead::Other,
+            last_read: LastRead::Inconclusive,
             is_recovering: false,
             sampled_at: now,
             normal_range: ScanRange::default(),
@@ -111,10 +114,10 @@ impl Planner {
 
     fn choose_rows(&self, inputs: ReadInputs<'_>) -> RowSelection {
         let has_unwanted = !inputs.unwanted.keys.is_empty();
-        // At a low event rate, reading the unwanted events costs less than adding a filter only for them.
-        let is_worth_skipping = inputs.is_filtered || self.last_read != LastRead::LowRate;
+        // Skipping needs a filter. If the read has none yet and events are few, adding one costs more than it saves.
+        let is_cheaper_to_read = !inputs.is_filtered && self.last_read == LastRead::LowRate;
 
-        if has_unwanted && is_worth_skipping {
+        if has_unwanted && !is_cheaper_to_read {
             RowSelection::OwnExceptUnwanted
         } else if inputs.is_filtered {
             RowSelection::Own
@@ -133,17 +136,16 @@ impl Planner {
                 }
             }
             RowSelection::Own => RangeKind::Normal,
-            RowSelection::OwnExceptUnwanted => {
-                // The short range grows only after very fast reads, which a slow link never has. It could then take
-                // very many reads to cross a large gap in the IDs, so the normal range is used for that.
-                if self.last_read == LastRead::PossibleGap { RangeKind::Normal } else { RangeKind::Short }
-            }
+            // Cross a gap in the IDs with the normal range. On a slow link the short one never grows, so it would take
+            // very many reads.
+            RowSelection::OwnExceptUnwanted if self.last_read == LastRead::PossibleGap => RangeKind::Normal,
+            RowSelection::OwnExceptUnwanted => RangeKind::Short,
         }
     }
 
     /// A quick read can be cancelled without a further call here, so it counts as failed until it has succeeded.
     pub(super) fn record_quick_start(&mut self) {
-        self.last_read = LastRead::Other;
+        self.last_read = LastRead::Inconclusive;
     }
 
     pub(super) fn record_quick_success(&mut self, events: usize) {
@@ -156,10 +158,13 @@ impl Planner {
 
     pub(super) fn record_sampled_success(&mut self, plan: SampledPlan<'_>, outcome: SampledOutcome) {
         match outcome.end {
-            ReadEnd::PageLimit => self.last_read = LastRead::Other,
+            ReadEnd::PageLimit => self.last_read = LastRead::Inconclusive,
             ReadEnd::RangeLimit(_) => {
                 self.adapt_range(plan.range, outcome.elapsed);
-                self.last_read = if outcome.has_skipped_unwanted { LastRead::Other } else { LastRead::PossibleGap };
+
+                // Skipped events show that the range has rows, and so is no gap.
+                self.last_read =
+                    if outcome.has_skipped_unwanted { LastRead::Inconclusive } else { LastRead::PossibleGap };
             }
             // The read has caught up as far as the cursor allows, which is sometimes only the look-back.
             ReadEnd::EndOfLookBack | ReadEnd::EndOfTable => {
@@ -173,7 +178,7 @@ impl Planner {
     pub(super) fn record_sampled_failure(&mut self) {
         self.reset_ranges();
         self.is_recovering = true;
-        self.last_read = LastRead::Other;
+        self.last_read = LastRead::Inconclusive;
     }
 
     /// Adapts the width of a range to the time that it took to scan all of it.
@@ -198,13 +203,13 @@ enum LastRead {
     LowRate,
     /// It scanned its whole range without skipping an unwanted event, so it may be crossing a large gap in the IDs.
     PossibleGap,
-    /// It found many events or has not succeeded, or there has been no read yet.
-    Other,
+    /// It allows no shortcut: it found many events, skipped unwanted ones or has not succeeded. Also the initial value.
+    Inconclusive,
 }
 
 impl LastRead {
     const fn caught_up_with(events: usize) -> Self {
-        if events < LOW_RATE_EVENTS { Self::LowRate } else { Self::Other }
+        if events < LOW_RATE_EVENTS { Self::LowRate } else { Self::Inconclusive }
     }
 }
 

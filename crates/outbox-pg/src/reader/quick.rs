@@ -78,7 +78,7 @@ async fn fetch(
 
     // A long-running transaction that has just committed may have events below the start of this read. The statement
     // returns its snapshot only while there are such transactions.
-    if snapshot.is_some_and(|snapshot| state.cursor.missed_long_writer(&snapshot)) {
+    if snapshot.is_some_and(|snapshot| state.cursor.must_discard_quick_read(&snapshot)) {
         return Ok(Quick::Discarded);
     }
 

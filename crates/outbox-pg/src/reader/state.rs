@@ -43,7 +43,7 @@ impl ReadState {
 
     /// Returns how far the watermark is behind the newest ID, counting long-running transactions too.
     pub(super) fn watermark_lag(&self) -> i64 {
-        self.epoch.sequence().saturating_sub(self.cursor.watermark().including_long_writers())
+        self.epoch.sequence().saturating_sub(self.cursor.watermark().below_long_writers())
     }
 
     /// Records the last ID of a page of events, to detect an ID sequence that is behind the table.

@@ -9,11 +9,14 @@
 //! With the watermark at 7 and the position at 9, a read scans 8 and 9 again. No event is skipped, because every event
 //! at or below both IDs has been returned, and the position moves only to an ID that a read has scanned up to.
 //!
+//! A *sampled read* first takes a *sample* of the ID sequence and of the transactions that are inserting events. That
+//! shows which IDs can still commit, so the watermark can advance. A *quick read* takes no sample.
+//!
 //! The watermark does not wait for a *long writer*, a transaction that has been open for seconds. When one ends, the
 //! next read starts below its events instead.
 //!
 //! A returned event is *in memory* until the relay has deleted it or, for lack of room, has *spilled* it: dropped it
-//! from memory. Reads of new events exclude both kinds. Only a *refill* returns a spilled event again.
+//! from memory. Sampled and quick reads exclude it in either case. Only a *refill* returns a spilled event again.
 
 mod bounds;
 mod returned;
@@ -31,15 +34,14 @@ const MAX_UNSAMPLED_IDS: i64 = 1_000;
 /// The maximum number of IDs that a quick read excludes. They are sent as text.
 const MAX_QUICK_EXCLUDED: usize = 1_000;
 
-/// How far one route's reader has got. It allows two kinds of reads of new events:
+/// How far one route's reader has got.
 ///
-/// - A *sampled read* first takes a sample of the ID sequence and of the transactions that are inserting events, which
-///   lets the watermark advance. It calls `add_sample`, `sampled_bounds` and `advance_after_sampled_read`.
-/// - A *quick read* takes no sample. It calls `quick_bounds` and `advance_after_quick_read`.
+/// - A sampled read calls `add_sample`, `sampled_bounds` and `advance_after_sampled_read`.
+/// - A quick read calls `quick_bounds` and `advance_after_quick_read`.
 #[derive(Debug, Default)]
 #[cfg_attr(test, derive(Clone, PartialEq, Eq, Hash))]
 pub(crate) struct Cursor {
-    /// It normally grows, but can move back: see `advance_after_sampled_read`.
+    /// The ID up to which the table has been scanned. It can move back: see `advance_after_sampled_read`.
     position: i64,
     watermark: Watermark,
     returned: ReturnedIds,
@@ -72,8 +74,11 @@ impl Cursor {
             // The position can move back here. Suppose that it is 90, and a read from 10 stops at 50. The watermark may
             // have advanced to 80, so only a position of 50 makes the next read scan 51 to 80.
             ReadEnd::PageLimit => last,
+
+            // The read was allowed to scan only up to `through`. The position can move back for the same reason.
             ReadEnd::RangeLimit(through) => through,
 
+            // The read only looked for late commits, and scanned all the way up to the position. Nothing is left below.
             ReadEnd::EndOfLookBack => self.position.max(last),
 
             // The last returned ID can be far behind, if the later rows belong to other routes or were deleted. They
@@ -108,9 +113,9 @@ impl Cursor {
         })
     }
 
-    /// Whether the snapshot of a quick read shows that a long writer has ended. Its events may be below the start of
-    /// the read, so the read must be discarded.
-    pub(crate) fn missed_long_writer(&self, snapshot: &Snapshot) -> bool {
+    /// A quick read is invalid if its snapshot shows that a long writer has ended, because that writer's events may be
+    /// below the start of the read.
+    pub(crate) fn must_discard_quick_read(&self, snapshot: &Snapshot) -> bool {
         self.watermark.has_ended_long_writer(snapshot)
     }
 
@@ -167,7 +172,7 @@ impl Cursor {
     /// Returns the highest ID that the *sweep*, a periodic scan for missed events, may check. Every event up to that ID
     /// has been returned, and no new one can appear there, not even from a long writer.
     pub(crate) fn sweep_limit(&self) -> i64 {
-        self.watermark.including_long_writers().min(self.position)
+        self.watermark.below_long_writers().min(self.position)
     }
 
     /// Whether this ID is not recorded as returned. If a sweep finds such an event, either the reads have missed it, or

@@ -88,7 +88,7 @@ impl Watermark {
     }
 
     /// Returns what the watermark would be if it also waited for long writers. No event can appear up to this ID.
-    pub(crate) fn including_long_writers(&self) -> i64 {
+    pub(crate) fn below_long_writers(&self) -> i64 {
         self.writers.floors().fold(self.value, i64::min)
     }
 

@@ -83,12 +83,12 @@ fn long_running_writer_stops_holding_back_the_watermark_once_its_transaction_id_
     assert_eq!(read(&mut watermark, 9, writer(None), long, &open), (7, 7), "the writer has no transaction ID yet");
     assert_eq!(read(&mut watermark, 10, writer(Some(50)), long, &open), (7, 10));
     assert_eq!(read(&mut watermark, 20, writer(Some(50)), long, &open), (10, 20));
-    assert_eq!(watermark.including_long_writers(), 7, "the long writer can still commit IDs above its floor");
+    assert_eq!(watermark.below_long_writers(), 7, "the long writer can still commit IDs above its floor");
     let ended = Snapshot::parse("60:60:").unwrap();
     assert_eq!(read(&mut watermark, 21, writer(Some(50)), long, &ended).0, 7, "committed after the sample");
     let low = watermark.get();
     assert_eq!(read(&mut watermark, 22, vec![], long, &ended), (low, 22), "the look-back runs only once");
-    assert_eq!(watermark.including_long_writers(), watermark.get());
+    assert_eq!(watermark.below_long_writers(), watermark.get());
 }
 
 #[test]

@@ -116,7 +116,7 @@ impl State {
         let rows = table.range(bounds.after + 1..).filter(|(id, _)| !bounds.excluded.contains(id));
         let rows: Vec<(i64, u64)> = rows.map(|(id, aggregate)| (*id, *aggregate)).collect();
         let checks_writers = bounds.needs_snapshot && variant != Variant::QuickReadIgnoresLongWriters;
-        if rows.len() > limit || checks_writers && self.cursor.missed_long_writer(&snapshot) {
+        if rows.len() > limit || checks_writers && self.cursor.must_discard_quick_read(&snapshot) {
             return;
         }
         let ids: Vec<i64> = rows.iter().map(|(id, _)| *id).collect();

@@ -315,7 +315,7 @@ impl Schedule {
         let bounds = Bounds { after, excluded, through: i64::MAX, look_back_only: false };
         let (ids, end) = self.page(&table, &bounds, |_, aggregate| lane_buckets.contains(&aggregate));
         let checks_writers = needs_snapshot && self.variant != Variant::QuickReadIgnoresLongWriters;
-        if end == PageEnd::Full || checks_writers && self.cursor.missed_long_writer(&snapshot) {
+        if end == PageEnd::Full || checks_writers && self.cursor.must_discard_quick_read(&snapshot) {
             return Phase::SequenceRead(self.server.sequence);
         }
         self.cursor.advance_after_quick_read(&ids);
