@@ -169,7 +169,7 @@ where
     F: Future<Output = Published>,
 {
     let still_pending = record_finished(pending, responses);
-    responses.begin_final_poll();
+    responses.snapshot_before_final_poll();
     drop(record_finished(still_pending, responses));
 }
 

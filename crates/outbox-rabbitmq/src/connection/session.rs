@@ -5,11 +5,11 @@
 //!
 //! Besides publishes, a session makes two requests: it opens channels, and it checks that the exchange exists. If one
 //! of them times out, the connection may be dead, or the request may only be waiting behind published messages. The
-//! counters in `Traffic` tell the two apart, leaving out the [`CallerUnsentMessages`].
+//! counters in `Traffic` tell the two apart.
 //!
-//! A session is marked for replacement in one of two ways:
-//! - A dead connection is *abandoned*: its socket is shut down at once.
-//! - A connection that could not open a channel is *retired*: its socket stays open, so requests in flight may finish.
+//! There are two ways to give up a connection, and both set `needs_replacement`:
+//! - One that could not open a channel is *retired*. Its socket stays open, so requests in flight may finish.
+//! - A dead one is *abandoned*. Its socket is also shut down at once, which `Ownership::Abandoned` records.
 //!
 //! Neither happens to a connection that the application supplied, which the publisher cannot reopen.
 
@@ -30,8 +30,6 @@ use super::socket::SocketGuard;
 use super::traffic::{Traffic, TrafficSnapshot};
 use crate::config::RabbitMqConfig;
 use crate::error::{ACCESS_REFUSED, Fault, REPLY_SUCCESS, Stage, classify_request};
-
-const NO_CHANNEL: &str = "a channel could not be opened";
 
 const TOO_FEW_CHANNELS: &str =
     "`channels` exceeds the connection's channel limit: lower it, or raise the broker's channel_max";
@@ -114,7 +112,7 @@ impl Session {
             Ok(channel)
         };
 
-        self.await_request(open, timing, Stage::Opening, NO_CHANNEL).await
+        self.await_request(open, timing, Request::OpenChannel).await
     }
 
     /// Retires the connection after a channel could not be opened, because further attempts could fail too. Reaching
@@ -148,9 +146,8 @@ impl Session {
             return Ok(());
         }
 
-        // Do not pool this channel, because that could make the next publish time out on a slow link. That publish
-        // would send on it at once, and the requests that open its other channels would wait behind those messages.
-        // Dropping the channel closes it.
+        // A first publish should open all its channels before it sends. Otherwise, on a slow link, opening them can
+        // time out behind its messages. So drop this channel, which closes it, instead of putting it into the pool.
         let channel = self.open_channel(timing).await?;
         self.look_up_exchange(&channel, config, timing).await
     }
@@ -181,8 +178,7 @@ impl Session {
             }
         };
 
-        let failure_text = format!("the exchange `{exchange}` can't be used");
-        self.await_request(declare, timing, Stage::Checking, &failure_text).await
+        self.await_request(declare, timing, Request::CheckExchange(exchange)).await
     }
 
     fn start_timing(&self, config: &RabbitMqConfig, caller_unsent: CallerUnsentMessages) -> RequestTiming {
@@ -194,24 +190,21 @@ impl Session {
     }
 
     /// Awaits a request until its deadline.
-    ///
-    /// `failure_text` is a clause that says what has failed, such as [`NO_CHANNEL`]. An error's text starts with it.
     async fn await_request<T>(
         &self,
-        request: impl Future<Output = lapin::Result<T>>,
+        response: impl Future<Output = lapin::Result<T>>,
         timing: RequestTiming,
-        stage: Stage,
-        failure_text: &str,
+        request: Request<'_>,
     ) -> Result<T, PublishError> {
-        match timeout_at(timing.deadline, request).await {
+        match timeout_at(timing.deadline, response).await {
             Ok(Ok(value)) => Ok(value),
-            Ok(Err(error)) => Err(self.on_request_error(error, stage, failure_text)),
-            Err(_) => Err(self.on_request_timeout(timing, stage, failure_text)),
+            Ok(Err(error)) => Err(self.on_request_error(error, request)),
+            Err(_) => Err(self.on_request_timeout(timing, request)),
         }
     }
 
     /// Classifies a failed request. An I/O error abandons the connection.
-    fn on_request_error(&self, error: lapin::Error, stage: Stage, failure_text: &str) -> PublishError {
+    fn on_request_error(&self, error: lapin::Error, request: Request<'_>) -> PublishError {
         // The channels that are open keep working, so report `Throttled`, on which the relay only slows down.
         if is_channel_limit(&error) {
             return PublishError::new(ErrorKind::Throttled, TOO_FEW_CHANNELS);
@@ -222,17 +215,18 @@ impl Session {
             self.abandon();
         }
 
-        let kind = classify_request(Fault::of(&error), stage);
-        PublishError::new(kind, failure_text).with_source(error)
+        let kind = classify_request(Fault::of(&error), request.stage());
+        PublishError::new(kind, request.failure_text()).with_source(error)
     }
 
     /// Classifies a timeout. It abandons the connection, unless the broker has blocked it or it is busy with earlier
     /// messages.
-    fn on_request_timeout(&self, timing: RequestTiming, stage: Stage, failure_text: &str) -> PublishError {
+    fn on_request_timeout(&self, timing: RequestTiming, request: Request<'_>) -> PublishError {
         if self.is_blocked() {
             return blocked();
         }
 
+        let failure_text = request.failure_text();
         if self.traffic.was_busy_since(timing.traffic_at_start) {
             let detail = format!("{failure_text}: the connection is still busy with earlier messages");
             return PublishError::new(ErrorKind::Throttled, detail);
@@ -240,7 +234,7 @@ impl Session {
 
         self.abandon();
 
-        let kind = classify_request(Fault::TimedOut, stage);
+        let kind = classify_request(Fault::TimedOut, request.stage());
         PublishError::new(kind, format!("{failure_text} within connect_timeout ({:?})", timing.connect_timeout))
     }
 
@@ -284,7 +278,7 @@ pub(super) enum Ownership {
     Supplied,
 }
 
-/// How many of its own messages the caller of a request has published that are not yet written to the socket.
+/// The number of the caller's messages that are not yet written to the socket when it makes a request.
 ///
 /// If the request times out, other callers' unsent messages show that the connection is busy rather than dead. The
 /// caller's own do not, because it has already waited for them in vain.
@@ -295,6 +289,30 @@ pub(crate) struct CallerUnsentMessages {
 
 impl CallerUnsentMessages {
     pub(crate) const NONE: Self = Self { count: 0 };
+}
+
+/// A request other than a publish.
+#[derive(Clone, Copy)]
+enum Request<'a> {
+    OpenChannel,
+    CheckExchange(&'a str),
+}
+
+impl Request<'_> {
+    const fn stage(self) -> Stage {
+        match self {
+            Self::OpenChannel => Stage::Opening,
+            Self::CheckExchange(_) => Stage::Checking,
+        }
+    }
+
+    /// Says what has failed. An error's text starts with this.
+    fn failure_text(self) -> String {
+        match self {
+            Self::OpenChannel => "a channel could not be opened".to_owned(),
+            Self::CheckExchange(exchange) => format!("the exchange `{exchange}` can't be used"),
+        }
+    }
 }
 
 /// The time by which a request must finish, and the facts that explain a timeout.

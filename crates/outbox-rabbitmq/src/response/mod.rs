@@ -4,10 +4,11 @@
 //! each message with a *confirm*, which is an ack or a nack. If a message matches no queue, the broker first sends it
 //! back as a *return*, and then acks it anyway. An ack therefore means success only if the message was not returned.
 //!
-//! lapin, the AMQP client, queues the returns and attaches the oldest to the next confirm, whichever message that
-//! confirms. If A and B are in flight and B is returned, A's ack may carry B's return, and B's own ack then looks like
-//! a success. With lapin 4.12, 200 messages in flight and one in 20 unroutable, this affected 6% (classic queue) and
-//! 15% (quorum queue) of the unroutable messages. A return is therefore matched by its message ID and routing key.
+//! lapin, the AMQP client, keeps a list of *pending returns*, and attaches the oldest to the next confirm, whichever
+//! message that confirms. If A and B are in flight and B is returned, A's ack may carry B's return, and B's own ack
+//! then looks like a success. With lapin 4.12, 200 messages in flight and one in 20 unroutable, this affected 6%
+//! (classic queue) and 15% (quorum queue) of the unroutable messages. A return is therefore matched by its message ID
+//! and routing key.
 
 use std::collections::HashSet;
 
@@ -45,11 +46,11 @@ impl Responses {
         self.slots[index].response = response;
     }
 
-    /// Notes which responses have been recorded so far.
+    /// Notes which responses have been recorded so far, which `GroupContext::ack_proves_routing` needs to know.
     ///
     /// `transmit` always calls this once its wait has ended. It then makes a *final poll* of each pending confirm,
     /// because one may carry the return of a message that is already acked.
-    pub(crate) fn begin_final_poll(&mut self) {
+    pub(crate) fn snapshot_before_final_poll(&mut self) {
         for slot in &mut self.slots {
             slot.recorded_before_final_poll = !matches!(slot.response, Response::Missing);
         }
@@ -106,7 +107,7 @@ impl Responses {
 struct Slot {
     /// Whether the message was passed to the channel.
     sent: bool,
-    /// Whether the response was recorded before [`Responses::begin_final_poll`].
+    /// Whether the response was recorded before [`Responses::snapshot_before_final_poll`].
     recorded_before_final_poll: bool,
     response: Response,
 }
@@ -218,8 +219,7 @@ impl GroupContext<'_> {
     fn outcome_of_unreturned(&self, slot: &Slot, message: &Message) -> Outcome {
         match &slot.response {
             Response::Ack(_) if self.ack_proves_routing(slot) => Ok(Receipt::confirmed()),
-            // The message was acked, but a return cannot be ruled out. The text names the usual cause. The other cause
-            // is a return that matches no message.
+            // A return cannot be ruled out: usually a confirm is missing, or else a return matches no message.
             Response::Ack(_) => {
                 let detail = "confirmed, but other confirms are missing, so the event may have been returned";
                 Err(PublishError::new(ErrorKind::Unconfirmed, detail))
@@ -238,13 +238,13 @@ impl GroupContext<'_> {
             return true;
         }
 
-        // A confirm carries only the oldest queued return. If this ack carries another message's, this message's return
-        // may be next in the queue, for a later confirm that has not arrived.
+        // A confirm carries only the oldest pending return. If this ack carries another message's, this message's
+        // return may still be pending, for a later confirm that has not arrived.
         if slot.response.returned().is_some() {
             return false;
         }
 
-        // The broker sends a return before its ack, and the queue was empty at this ack. A return of this message could
+        // The broker sends a return before its ack, and none was pending at this ack. A return of this message could
         // therefore only be on an earlier confirm. Confirms are read in any order, but the final poll reads all that
         // have arrived. If this ack was recorded before that poll, every earlier confirm has been read.
         slot.recorded_before_final_poll
@@ -274,7 +274,7 @@ impl GroupContext<'_> {
                 );
                 error_for_fault(message, Fault::TimedOut, stage, &detail).with_topic(topic)
             }
-            // After a complete wait, a confirm is missing only if lapin claims that none was requested.
+            // After a complete wait, a confirm is missing only if lapin gave `Confirmation::NotRequested`.
             WaitEnd::TimedOut | WaitEnd::Complete => error_for_fault(message, Fault::TimedOut, stage, &timed_out),
         }
     }
@@ -299,9 +299,10 @@ impl GroupContext<'_> {
     }
 }
 
+/// Builds the error of a message whose whole group has failed with its channel.
 fn error_for_failed_channel(message: &Message, fault: Fault<'_>, stage: Stage) -> PublishError {
     let classification = match fault {
-        // The whole group fails with the channel, so find out from the broker's text whether this message is the cause.
+        // Find out from the broker's text whether this message is the cause.
         Fault::Closed(code, text) => classify_group_close(code, text, event_info(message)),
         _ => classify(fault, stage, Some(event_info(message))),
     };
@@ -312,15 +313,16 @@ fn error_for_failed_channel(message: &Message, fault: Fault<'_>, stage: Stage) -
     } else {
         "the channel failed before the confirm arrived"
     };
-    error_for_classification(message, classification, detail)
+    build_error(message, classification, detail)
 }
 
+/// Classifies `fault` for one message, and builds its error.
 fn error_for_fault(message: &Message, fault: Fault<'_>, stage: Stage, detail: &str) -> PublishError {
-    error_for_classification(message, classify(fault, stage, Some(event_info(message))), detail)
+    build_error(message, classify(fault, stage, Some(event_info(message))), detail)
 }
 
 /// Builds an error, and limits it to the message's routing key if the classification says so.
-fn error_for_classification(message: &Message, classification: Classification, detail: &str) -> PublishError {
+fn build_error(message: &Message, classification: Classification, detail: &str) -> PublishError {
     let error = PublishError::new(classification.kind, detail);
     if classification.only_topic { error.with_topic(message.routing_key.as_str()) } else { error }
 }

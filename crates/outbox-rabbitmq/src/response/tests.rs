@@ -38,7 +38,7 @@ fn with_responses(list: Vec<Response>) -> Responses {
         responses.mark_sent(index);
         responses.record(index, response);
     }
-    responses.begin_final_poll();
+    responses.snapshot_before_final_poll();
     responses
 }
 
@@ -86,7 +86,7 @@ fn interrupted_wait_for_confirms_reports_sent_messages_as_unconfirmed_and_unsent
     responses.mark_sent(0);
     responses.mark_sent(1);
     responses.record(0, Response::Ack(None));
-    responses.begin_final_poll();
+    responses.snapshot_before_final_poll();
     let unsent = Err(ErrorKind::Unavailable);
     assert_eq!(kinds(&responses, WaitEnd::Blocked), [Ok(()), UNKNOWN, unsent]);
     assert_eq!(kinds(&responses, WaitEnd::TimedOut), [Ok(()), UNKNOWN, unsent]);
