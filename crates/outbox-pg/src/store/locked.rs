@@ -9,7 +9,7 @@ use crate::db::statement;
 use crate::store::id_arrays::IdArrays;
 
 /// Sets a short `lock_timeout`, so that a settle or write-back soon fails on a locked row and can retry without it.
-pub(crate) const SET_LOCK_TIMEOUT: &str = include_str!("sql/lock_timeout.sql");
+pub(crate) const SET_SHORT_LOCK_TIMEOUT: &str = include_str!("sql/lock_timeout.sql");
 
 /// The rows that a transaction is going to change, by table.
 pub(super) struct RowsToLock {

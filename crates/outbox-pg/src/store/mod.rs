@@ -82,8 +82,8 @@ pub struct PgStore {
     route_sessions: RouteSessions,
 
     // Handling of events
-    /// A destination can have a *queue*: a second outbox, into which its route copies events. While this is `None`, the
-    /// relay knows nothing of queues, and so cannot take over from one that has some.
+    /// The destinations' *queues*: second outboxes, into which their routes copy events. `None` until
+    /// `set_destinations`. Such a relay cannot take the routes over from one that uses queues.
     queues: Option<Arc<Queues>>,
     /// The routes that may delete an event only on the database server from which they have read it.
     server_fences: HashMap<String, ServerFence>,
@@ -97,7 +97,7 @@ pub struct PgStore {
     sql: Statements,
 
     // Coordination with other relays
-    /// By route, for comparison with those of other relays.
+    /// A hash of each route's destination, by route name. Relays compare them, and warn if they differ.
     destination_hashes: HashMap<String, DestinationHash>,
     /// The routes that an operator has paused.
     pauses: Pauses,
@@ -195,7 +195,8 @@ impl PgStore {
 
     /// Enables load balancing, so that the outbox can move to a process that has fewer busy outboxes.
     ///
-    /// `candidate` has the current load of this process. The relay reports it to the others when it renews its leases.
+    /// `candidate` describes this process as a candidate for serving the outbox: it has the current load. The relay
+    /// reports that to the others when it renews its leases.
     #[doc(hidden)]
     #[must_use]
     pub fn with_candidate(mut self, candidate: Arc<Candidate>) -> Self {
@@ -228,6 +229,8 @@ impl PgStore {
         self.route_sessions.get_or_create(route).sessions
     }
 
+    /// `standby_id` identifies the relay on one route while it has no lease there, because it waits for relays with
+    /// different routes to stop.
     fn this_relay(&self, standby_id: Uuid) -> ThisRelay<'_> {
         ThisRelay {
             name: &self.relay_name,
@@ -276,13 +279,16 @@ impl PgStore {
 #[async_trait]
 impl Store for PgStore {
     /// Joins the route: creates a lease, and takes buckets.
-    async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
-        self.check_max_connections(route.routes())?;
-        self.route_sessions.add_shared_connections_once(&self.config, route.routes());
+    async fn acquire(&self, selection: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
+        let all_routes = selection.routes();
+        self.check_max_connections(all_routes)?;
 
-        let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(route.name());
+        // All routes share the connections that none of them reserves.
+        self.route_sessions.share_spare_connections_once(&self.config, all_routes);
+
+        let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(selection.name());
         let relay = self.this_relay(standby_id);
-        acquisition::join(&sessions, &self.sql.ownership, self.queues.as_deref(), relay, route, lease).await
+        acquisition::join(&sessions, &self.sql.ownership, self.queues.as_deref(), relay, selection, lease).await
     }
 
     async fn take_more(&self, owned: &Ownership) -> Result<Acquisition, StoreError> {
@@ -307,7 +313,7 @@ impl Store for PgStore {
     }
 
     fn is_paused(&self, route: &str) -> bool {
-        // To keep its events in order, a route also waits while they could overtake older ones in a leftover queue.
+        // A route also waits while its events could overtake older ones in a queue that is no longer configured.
         self.pauses.contains(route) || self.queues.as_ref().is_some_and(|queues| queues.is_route_held(route))
     }
 

@@ -49,7 +49,7 @@ impl RouteSessions {
 
     /// Lets all routes share the connections that none of them reserves. The constructor cannot do this, because it
     /// does not know the routes.
-    pub(super) fn add_shared_connections_once(&self, config: &PgConfig, routes: &Routes) {
+    pub(super) fn share_spare_connections_once(&self, config: &PgConfig, routes: &Routes) {
         let was_done = self.has_added_shared_connections.swap(true, Ordering::Relaxed);
         if was_done {
             return;

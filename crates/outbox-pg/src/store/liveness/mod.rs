@@ -41,10 +41,12 @@ const STARTUP_WAIT: Duration = Duration::from_millis(500);
 /// 800 ms, the shortest interval between one route's renewals.
 const CHECK_INTERVAL: Duration = Duration::from_millis(750);
 
-/// Holds this relay's liveness lock and checks those of the others. Shared by all routes.
+/// Holds this relay's liveness lock and checks those of the others. All routes of a relay share one detector.
+///
+/// A process with several relays has a detector for each, and those can share one lock.
 #[derive(Debug)]
 pub(super) struct CrashDetector {
-    /// It is taken lazily, so each use begins with `ensure_started`.
+    /// A handle to the background task that holds the lock. The first use starts that task.
     own_lock: OwnLock,
     /// The relays whose locks are missing, and since when.
     suspects: Mutex<Suspects>,
@@ -55,6 +57,7 @@ pub(super) struct CrashDetector {
 }
 
 impl CrashDetector {
+    /// `liveness` identifies the lock. Detectors with the same one share it.
     pub(super) fn new(config: &PgConfig, liveness: Arc<Liveness>) -> Self {
         Self {
             own_lock: OwnLock::new(liveness),
@@ -75,8 +78,7 @@ impl CrashDetector {
 
     /// Returns the marker to store with this relay's lease, if the lock is held and a check has confirmed that.
     pub(super) fn marker(&self) -> Option<String> {
-        let state = *self.own_lock.ensure_started().borrow();
-        match state {
+        match self.own_lock.start_and_get_state() {
             State::Held { .. } => self.own_lock_seen().as_ref().map(|seen| seen.marker.clone()),
             State::Starting | State::Unavailable => None,
         }
@@ -93,16 +95,17 @@ impl CrashDetector {
         Ok(())
     }
 
-    /// Like [`check`](Self::check), but *piggybacks* the caller's calls on the check, to save a round trip. They must
-    /// be safe to repeat. The result says what became of them.
+    /// Like [`check`](Self::check), but *piggybacks* the calls of a lease renewal on the check, to save a round trip.
+    /// They must be safe to repeat. The result says what became of them.
     pub(super) async fn check_with(
         &self,
         session: &mut Session<'_>,
         settings: Settings<'_>,
         piggybacked: &[Call<'_>],
     ) -> sqlx::Result<Piggybacked> {
-        let state = *self.own_lock.ensure_started().borrow();
-        let State::Held { reconnected_at } = state else { return Ok(Piggybacked::NotSent) };
+        let State::Held { reconnected_at } = self.own_lock.start_and_get_state() else {
+            return Ok(Piggybacked::NotSent);
+        };
 
         let sent_at = Instant::now();
         if !self.is_check_due(sent_at) {
@@ -112,23 +115,29 @@ impl CrashDetector {
         let previous_marker = self.marker();
         let (census, piggybacked_rows) = self.send_check(session, settings, piggybacked).await?;
 
-        let marker = census.marker(self.own_lock.key());
-        self.record_own_lock(marker.clone(), sent_at);
+        let confirmed_marker = census.marker(self.own_lock.key());
+        self.record_own_lock(confirmed_marker.clone(), sent_at);
+        let has_marker_changed = confirmed_marker != previous_marker;
 
-        let crashed_leases = if marker.is_some() {
-            let times = CheckTimes { sent: sent_at, received: Instant::now(), reconnected_at };
-            self.suspects().observe(census.missing(), times)
-        } else {
-            // This relay's own lock is missing. An outage may have hit the others too, so none counts as crashed.
-            Vec::new()
-        };
+        // If this relay's own lock is missing, an outage may have hit the others too, so none counts as crashed.
+        let crashed_leases =
+            if confirmed_marker.is_some() { self.find_crashed(&census, sent_at, reconnected_at) } else { Vec::new() };
         if !crashed_leases.is_empty() {
             self.evict(session, settings, &crashed_leases).await?;
         }
 
-        // The piggybacked calls ran before the eviction, and their arguments may have had the previous marker.
-        let is_outdated = !crashed_leases.is_empty() || marker != previous_marker;
+        // The renewal has stored the previous marker, and has listed the other relays before any eviction.
+        let is_outdated = has_marker_changed || !crashed_leases.is_empty();
         Ok(if is_outdated { Piggybacked::Outdated } else { Piggybacked::Rows(piggybacked_rows) })
+    }
+
+    /// Records whose locks the `census` lacks, and returns the leases of those that have been missing for too long.
+    ///
+    /// `reconnected_at` is when this relay last retook its own lock after a failure. Shortly after that, the others may
+    /// not have retaken theirs yet, so none is suspected.
+    fn find_crashed(&self, census: &Census, sent_at: Instant, reconnected_at: Option<Instant>) -> Vec<LeaseVersion> {
+        let times = CheckTimes { sent: sent_at, received: Instant::now(), reconnected_at };
+        self.suspects().observe(census.missing(), times)
     }
 
     /// Records the `marker` from a check, which is `None` if that has not found this relay's own lock.

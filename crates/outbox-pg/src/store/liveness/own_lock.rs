@@ -29,6 +29,11 @@ impl OwnLock {
         self.task().get_or_insert_with(|| self.liveness.get_or_spawn_task()).state()
     }
 
+    /// Starts the task, unless it is running. Returns the current state of the liveness lock.
+    pub(super) fn start_and_get_state(&self) -> State {
+        *self.ensure_started().borrow()
+    }
+
     /// Lets go of the task, which releases the liveness lock unless another detector shares it.
     pub(super) fn stop(&self) {
         *self.task() = None;

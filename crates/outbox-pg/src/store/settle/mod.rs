@@ -8,9 +8,8 @@
 //! 2. If that expires, `delete_skipping_locked` locks the rows with `SKIP LOCKED`, and deletes only those.
 //!
 //! A broken or locked `history` must not stop delivery either. If the statement that copies fails, the error is
-//! `HistoryRefused`, and the caller can settle again without the copy. A lock on `history` can also make a call time
-//! out without showing why. If events are copied, the call after a failure therefore uses the second way at once, and
-//! limits its wait for `history`.
+//! `HistoryRefused`, and the caller can settle again without the copy. To tell whether a timeout was caused
+//! by `history`, the next call uses [`Strategy::SkipLockedAndTestHistory`].
 //!
 //! A *fence* identifies the database server from which the events were read. With one, settling fails if that server
 //! has since restarted or failed over.
@@ -34,7 +33,7 @@ use crate::db::prepared::{self, Call, Settings};
 use crate::db::schema::SchemaName;
 use crate::db::session::{Begin, CallError, Sessions};
 use crate::db::sqlstate;
-use crate::store::locked::{LockAttempt, RowsToLock, SET_LOCK_TIMEOUT, try_lock_rows};
+use crate::store::locked::{LockAttempt, RowsToLock, SET_SHORT_LOCK_TIMEOUT, try_lock_rows};
 
 /// The timeout for a call that changes a few thousand rows, including lock waits.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
@@ -188,11 +187,12 @@ impl SettleCall<'_> {
     /// Begins a transaction with the time that is left until the call's deadline, and checks the fence.
     async fn begin(&self, connection: &mut PgConnection) -> sqlx::Result<()> {
         let time_left = self.settler.deadline.saturating_sub(self.started.elapsed());
-        let begin = self.settler.begin_sql.sql(time_left);
+        let begin_sql = self.settler.begin_sql.sql(time_left);
 
-        // One statement does both. It sets the same timeouts as `begin`, so they do not change.
-        let check_fence_and_set_timeouts = self.settings(time_left, self.settler.lock_wait).unprepared_sql();
-        execute_together(connection, &[&begin, &check_fence_and_set_timeouts]).await
+        // The statement that applies `Settings` is also the one that checks their fence. It sets the timeouts again
+        // only as a side effect, to the same values.
+        let fence_check_sql = self.settings(time_left, self.settler.lock_wait).unprepared_sql();
+        execute_together(connection, &[&begin_sql, &fence_check_sql]).await
     }
 
     async fn delete_and_commit(&self, connection: &mut PgConnection, events: &[Confirmed]) -> sqlx::Result<()> {
@@ -201,13 +201,16 @@ impl SettleCall<'_> {
 
         if self.strategy == Strategy::SkipLockedAndTestHistory {
             // The events' rows are already locked, so if this timeout expires, the wait was for `history`.
-            execute_together(connection, &[SET_LOCK_TIMEOUT, &delete_sql, "COMMIT"]).await
+            execute_together(connection, &[SET_SHORT_LOCK_TIMEOUT, &delete_sql, "COMMIT"]).await
         } else {
             execute_together(connection, &[&delete_sql, "COMMIT"]).await
         }
     }
 
     /// Reports a failed fence check as `Restarted`, and an error of the copy to `history` as `HistoryRefused`.
+    ///
+    /// `step` is where `run` has failed. A lock timeout in `delete_all` never gets here, because `run` then goes on to
+    /// skip the locked rows. An outage or a failed login does, and `is_caused_by_statement` rules it out.
     fn classify(&self, error: StoreError) -> StoreError {
         let error = ServerFence::failed_check_as_restarted(error);
 

@@ -27,7 +27,7 @@ use crate::db::schema::SchemaName;
 use crate::db::session::{Begin, CallError, Sessions};
 use crate::db::{row, sqlstate, statement};
 use crate::store::id_arrays::IdArrays;
-use crate::store::locked::{RowsToLock, SET_LOCK_TIMEOUT, try_lock_rows};
+use crate::store::locked::{RowsToLock, SET_SHORT_LOCK_TIMEOUT, try_lock_rows};
 use crate::store::settle::DEADLINE;
 
 /// The limit that CHECK constraints put on the `last_error` and `reason` columns.
@@ -162,7 +162,7 @@ async fn write_and_commit(
     let work = async {
         let mut session = sessions.open().await?;
         let connection = session.connection();
-        let begin = format!("{};\n{SET_LOCK_TIMEOUT}", sql.begin.sql(sql.deadline));
+        let begin = format!("{};\n{SET_SHORT_LOCK_TIMEOUT}", sql.begin.sql(sql.deadline));
         connection.execute(sqlx::raw_sql(AssertSqlSafe(begin))).await?;
 
         let written = match apply_writes(connection, sql, ownership, writes, OnLock::Wait).await {
