@@ -45,8 +45,8 @@ pub(crate) async fn append(
 ) -> Appended {
     let mut appended = Appended::default();
 
-    // A chain normally stores all its entries. If it has only missed a token, the next one takes the remaining entries.
-    // The first call of a chain needs no token, so every chain makes progress.
+    // A chain can stop short without an error, if a call does not find its token. Another chain is then started for the
+    // remaining entries. The first call of a chain needs no token, so every chain makes progress.
     while appended.stored < entries.len() {
         let result = run_chain(connection, config, stream, &entries[appended.stored..]).await;
         let has_failed = result.error.is_some();
@@ -60,8 +60,8 @@ pub(crate) async fn append(
 
 /// Sends `entries` as one chain, which ends at the first call that does not store all its entries.
 ///
-/// That call has either failed, and the result has its error, or it has only missed its token. The token may have
-/// expired, or the previous call may have been overtaken because it had to be sent again with the script's text.
+/// That call has either failed, and the result has its error, or it has not found its token. The token may have
+/// expired, or the call may have overtaken the previous one, which got `NOSCRIPT` and had to be sent again.
 async fn run_chain(connection: &Connection, config: &RedisConfig, stream: &str, entries: &[Entry<'_>]) -> Appended {
     let calls = chain(config, stream, entries);
     let replies = send_pipelined(connection, &calls).await;
@@ -84,7 +84,7 @@ pub(crate) struct Appended {
     pub(crate) stored: usize,
     /// The positions of the stored entries that were already there, in ascending order.
     pub(crate) duplicates: Vec<usize>,
-    /// The error for all other entries.
+    /// Why the entries after `stored` were not stored. `None` if there are none, or if a token was not found.
     pub(crate) error: Option<PublishError>,
 }
 
@@ -144,6 +144,13 @@ struct Call<'a> {
     token: Option<Uuid>,
 }
 
+/// How a command names the script.
+#[derive(Clone, Copy)]
+enum Invocation {
+    ByHash,
+    ByText,
+}
+
 /// What [`APPEND`] returns: the number of stored entries, the positions of the duplicates among them, and the error
 /// that stopped it, which is empty if there was none.
 type ScriptReply = (usize, Vec<usize>, String);
@@ -151,9 +158,9 @@ type ScriptReply = (usize, Vec<usize>, String);
 impl Call<'_> {
     /// Runs the script by its hash, or sends its text if the server has not cached it.
     async fn send(&self, connection: &Connection) -> Appended {
-        let mut reply: RedisResult<ScriptReply> = connection.query(&self.command("EVALSHA", &APPEND_SHA)).await;
+        let mut reply: RedisResult<ScriptReply> = connection.query(&self.command(Invocation::ByHash)).await;
         if reply.as_ref().is_err_and(|error| error.code() == Some("NOSCRIPT")) {
-            reply = connection.query(&self.command("EVAL", APPEND)).await;
+            reply = connection.query(&self.command(Invocation::ByText)).await;
         }
 
         let stream = Some(self.stream);
@@ -168,11 +175,14 @@ impl Call<'_> {
         }
     }
 
-    /// Builds the command `name`, with the arguments that the header of `append.lua` lists. `script` is the script's
-    /// hash for `EVALSHA`, and its text for `EVAL`.
-    fn command(&self, name: &str, script: &str) -> Cmd {
+    /// Builds the command, with the arguments that the header of `append.lua` lists.
+    fn command(&self, invocation: Invocation) -> Cmd {
         let Self { config, stream, entries, previous_token, token } = self;
-        let mut command = self.empty_command(script);
+        let (name, script) = match invocation {
+            Invocation::ByHash => ("EVALSHA", APPEND_SHA.as_str()),
+            Invocation::ByText => ("EVAL", APPEND),
+        };
+        let mut command = self.with_estimated_capacity(script.len());
 
         let keys = script_keys(config, stream);
         command.arg(name).arg(script).arg(keys.len()).arg(keys);
@@ -193,8 +203,8 @@ impl Call<'_> {
         command
     }
 
-    /// Returns a command with about enough capacity for this call, which spares its buffers from growing.
-    fn empty_command(&self, script: &str) -> Cmd {
+    /// Returns an empty command with about enough capacity for this call, which spares its buffers from growing.
+    fn with_estimated_capacity(&self, script_bytes: usize) -> Cmd {
         // These are all estimates.
         const ARGS_PER_CALL: usize = 32;
         const ARGS_PER_ENTRY: usize = 8;
@@ -204,7 +214,7 @@ impl Call<'_> {
         let args = ARGS_PER_CALL + ARGS_PER_ENTRY * self.entries.len();
         let entry_bytes: usize = self.entries.iter().map(|entry| size_of_val(&entry.event_id) + entry.bytes()).sum();
         let key_bytes = KEYS_PER_CALL * self.stream.len();
-        Cmd::with_capacity(args, entry_bytes + script.len() + key_bytes + OTHER_BYTES_PER_CALL)
+        Cmd::with_capacity(args, entry_bytes + script_bytes + key_bytes + OTHER_BYTES_PER_CALL)
     }
 }
 
@@ -236,10 +246,12 @@ pub(crate) async fn check(
     let stream = template.is_static().then_some(template.as_str());
     let keys = stream.map(|stream| script_keys(config, stream)).unwrap_or_default();
 
-    // A permission check needs a key. If the stream's name depends on the event, the script uses the template's own
-    // text as that key.
+    // The script checks the permissions for this name: the stream's, or else the text of its template.
+    let name_to_check = template.as_str();
+
     let mut command = redis::cmd("EVAL");
-    command.arg(CHECK).arg(keys.len()).arg(keys).arg(template.as_str()).arg(config.deduplicates());
+    command.arg(CHECK).arg(keys.len()).arg(keys);
+    command.arg(name_to_check).arg(config.deduplicates());
     connection.query::<()>(&command).await.map_err(|error| command_error(&error, stream, ErrorKind::Unavailable))?;
 
     wait_until_durable(connection, config, ErrorKind::Unavailable).await

@@ -45,8 +45,8 @@ impl<'a> Group<'a> {
     pub(super) async fn ensure_exists_and_read_state(&self) -> Result<GroupState, SubscribeError> {
         let (pending, mut info) = try_join!(self.ensure_exists_and_find_pending(), self.inspector.group_info())?;
 
-        // Creating a missing group takes further round trips, after `XPENDING` has failed with `NOGROUP`. The request
-        // for its info has found nothing by then, so ask again.
+        // The two requests race. If the group had to be created, `group_info` has come too early and found nothing, so
+        // ask again. It also returns `None` if the server refuses `XINFO`, which asking again would not change.
         let was_missing = info.is_none() && !self.inspector.was_refused();
         if was_missing {
             info = self.inspector.group_info().await?;
@@ -85,11 +85,13 @@ impl<'a> Group<'a> {
     pub(super) async fn check(&self) -> Result<(), SubscribeError> {
         self.check_stream_name().await?;
 
-        // Make the request with which every batch begins, which reports a missing permission or another consumer's
-        // pending entries. Leave it out for a missing group, which it would create.
-        if !self.is_known_to_be_missing().await? {
-            self.ensure_exists_and_find_pending().await?;
+        // A check must not create the group.
+        if self.is_known_to_be_missing().await? {
+            return Ok(());
         }
+
+        // Every batch begins with this request. It reports a missing permission or another consumer's pending entries.
+        self.ensure_exists_and_find_pending().await?;
         Ok(())
     }
 
@@ -189,8 +191,10 @@ impl<'a> Group<'a> {
     /// is reported.
     async fn create(&self) -> Result<(), SubscribeError> {
         let first_unread = self.stored_position()?;
-        let stream = self.inspector.stream_info().await?;
-        let command = self.create_command(self.start_after(first_unread, stream), stream);
+        // `None` if the stream is missing, or if the server refuses `XINFO`.
+        let stream_info = self.inspector.stream_info().await?;
+        let group_start = self.choose_start(first_unread, stream_info);
+        let command = self.create_command(group_start, stream_info);
 
         match self.client.send::<()>(&command).await {
             Ok(()) => Ok(()),
@@ -206,37 +210,39 @@ impl<'a> Group<'a> {
 
     /// Returns the position that the application has stored, if it has one. That is the first ID that it has not read.
     ///
-    /// Fails if the application has not checked its position yet, because the group must not be created until then.
+    /// Fails while `start` is `Start::Deferred`, because the group must not be created until the application has
+    /// checked what it has stored.
     fn stored_position(&self) -> Result<Option<EntryId>, SubscribeError> {
-        // The application stores a position for each partition of a broker, and a Redis stream counts as one. Redis
-        // records nothing that would tell a stream from a recreated one with the same key.
+        // Redis records nothing that would tell a stream from a recreated one with the same key.
         let stream_identity = None;
+        // Positions are stored by partition, and a Redis stream has just the one.
         let stored = self.start.position(PARTITION, stream_identity).map_err(|problem| self.client.error(problem))?;
         Ok(stored.map(EntryId::from))
     }
 
-    /// Returns the ID after which a new group starts, or `None` if it starts at the stream's end and that is unknown.
-    fn start_after(&self, first_unread: Option<EntryId>, stream: Option<StreamInfo>) -> Option<EntryId> {
+    /// Decides where a new group starts.
+    fn choose_start(&self, first_unread: Option<EntryId>, stream_info: Option<StreamInfo>) -> GroupStart {
         if !self.config.start_from_now {
-            return Some(EntryId::ZERO);
+            return GroupStart::After(EntryId::ZERO);
         }
 
-        match first_unread {
+        match (first_unread, stream_info) {
             // The application has read the stream before, through a group that has since been deleted. Starting at the
             // end would skip the entries that it has not read.
-            Some(first_unread) => Some(first_unread.previous()),
-            None => stream.map(|stream| stream.last_generated),
+            (Some(first_unread), _) => GroupStart::After(first_unread.previous()),
+            (None, Some(stream_info)) => GroupStart::After(stream_info.last_generated),
+            (None, None) => GroupStart::UnknownEnd,
         }
     }
 
     /// Builds `XGROUP CREATE`.
-    fn create_command(&self, start_after: Option<EntryId>, stream: Option<StreamInfo>) -> Cmd {
+    fn create_command(&self, group_start: GroupStart, stream_info: Option<StreamInfo>) -> Cmd {
         let mut command = redis::cmd("XGROUP");
         command.arg("CREATE").arg(&self.config.stream).arg(&self.config.group);
-        match start_after {
-            Some(id) => command.arg(id.to_string()),
+        match group_start {
+            GroupStart::After(id) => command.arg(id.to_string()),
             // The server replaces `$` with the stream's last ID.
-            None => command.arg("$"),
+            GroupStart::UnknownEnd => command.arg("$"),
         };
 
         if self.config.start_from_now {
@@ -247,9 +253,9 @@ impl<'a> Group<'a> {
 
         // Count the entries before the group's start as read. The subscriber later compares that counter with the
         // number of trimmed entries, to find out whether any were trimmed unread.
-        if let Some(stream) = stream
-            && let Some(start_after) = start_after
-            && let Some(count) = stream.added_through(start_after)
+        if let Some(stream_info) = stream_info
+            && let GroupStart::After(id) = group_start
+            && let Some(count) = stream_info.added_through(id)
         {
             command.arg("ENTRIESREAD").arg(count);
         }
@@ -270,6 +276,14 @@ pub(super) struct GroupState {
 pub(super) struct Pending {
     pub(super) oldest: EntryId,
     pub(super) count: usize,
+}
+
+/// Where a new group starts.
+#[derive(Clone, Copy)]
+enum GroupStart {
+    After(EntryId),
+    /// At the stream's end, whose ID could not be read.
+    UnknownEnd,
 }
 
 /// The entries that `XREADGROUP` reads.
