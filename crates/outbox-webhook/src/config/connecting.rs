@@ -29,16 +29,17 @@ pub(super) fn parse(config: &WebhookConfig) -> Result<ConnectionSettings, Vec<Co
     let proxy = parse_proxy(config, &mut problems);
     let token_request = parse_oauth(config, &mut problems);
 
-    let policy = match Endpoint::parse(&config.url) {
-        Ok(endpoint) => {
-            if has_unused_tls_files(config, &endpoint, token_request.as_ref(), proxy.as_ref()) {
-                problems.add("url", "must be https:// when ca_file, cert_file or key_file is set");
-            }
-            parse_address_policy(config, "url", &endpoint, &mut problems)
-        }
-        // `WebhookConfig::request_settings` reports an invalid URL. A publisher needs those settings too, so none is
-        // built with this policy.
-        Err(_) => AddressPolicy::Anywhere,
+    // `WebhookConfig::request_settings` reports an invalid URL, so here it only skips the checks that need the URL.
+    let endpoint = Endpoint::parse(&config.url).ok();
+    if let Some(endpoint) = &endpoint {
+        check_tls_files_are_used(config, endpoint, token_request.as_ref(), proxy.as_ref(), &mut problems);
+        check_address(config, "url", endpoint, &mut problems);
+    }
+
+    let policy = match &endpoint {
+        Some(endpoint) => choose_address_policy(config, endpoint),
+        // A placeholder that is never used, because no publisher is built with an invalid URL.
+        None => AddressPolicy::Anywhere,
     };
 
     let files = parse_tls_files(config, &mut problems);
@@ -46,7 +47,9 @@ pub(super) fn parse(config: &WebhookConfig) -> Result<ConnectionSettings, Vec<Co
 
     let mut tokens = None;
     if let Some(token_request) = token_request {
-        let token_policy = parse_address_policy(config, "oauth_token_url", &token_request.endpoint, &mut problems);
+        check_address(config, "oauth_token_url", &token_request.endpoint, &mut problems);
+
+        let token_policy = choose_address_policy(config, &token_request.endpoint);
         let connector = Connector::new(&token_request.endpoint, token_policy, &network);
         tokens = Some(TokenSource::new(token_request, connector, config.request_timeout));
     }
@@ -126,25 +129,25 @@ fn reject_options_without_token_url(config: &WebhookConfig, problems: &mut Probl
     }
 }
 
-/// Whether TLS files are configured although no connection would use them.
-fn has_unused_tls_files(
+/// Rejects TLS files that no connection would use.
+fn check_tls_files_are_used(
     config: &WebhookConfig,
     endpoint: &Endpoint,
     token_request: Option<&TokenRequest>,
     proxy: Option<&Proxy>,
-) -> bool {
-    let has_files = config.ca_file.is_some() || config.cert_file.is_some() || config.key_file.is_some();
-    if !has_files {
-        return false;
-    }
-
+    problems: &mut Problems,
+) {
     // A TLS connection to the endpoint or to the token endpoint uses all of the files.
-    if endpoint.is_https() || token_request.is_some_and(|token_request| token_request.endpoint.is_https()) {
-        return false;
-    }
+    let used_by_endpoint = endpoint.is_https();
+    let used_by_oauth = token_request.is_some_and(|token_request| token_request.endpoint.is_https());
+    // A TLS connection to a proxy uses `ca_file`, but never presents a client certificate.
+    let used_by_proxy = proxy.is_some_and(|proxy| proxy.endpoint.is_https()) && config.cert_file.is_none();
+    let are_used = used_by_endpoint || used_by_oauth || used_by_proxy;
 
-    // A TLS connection to a proxy uses `ca_file`, but never presents the client certificate.
-    if proxy.is_some_and(|proxy| proxy.endpoint.is_https()) { config.cert_file.is_some() } else { true }
+    let has_files = config.ca_file.is_some() || config.cert_file.is_some() || config.key_file.is_some();
+    if has_files && !are_used {
+        problems.add("url", "must be https:// when ca_file, cert_file or key_file is set");
+    }
 }
 
 fn parse_tls_files(config: &WebhookConfig, problems: &mut Problems) -> Files {
@@ -160,26 +163,31 @@ fn parse_tls_files(config: &WebhookConfig, problems: &mut Problems) -> Files {
     Files { ca: config.ca_file.clone(), identity }
 }
 
-/// Applies `private_addresses` and `plain_http` to the URL in `field`, and returns the addresses it may resolve to.
-fn parse_address_policy(
-    config: &WebhookConfig,
-    field: &'static str,
-    endpoint: &Endpoint,
-    problems: &mut Problems,
-) -> AddressPolicy {
-    let needs_loopback = !endpoint.is_https() && config.plain_http == PlainHttp::Loopback;
-    if needs_loopback {
+/// Returns the addresses that the endpoint's host may resolve to. `private_addresses` prevails over `plain_http`.
+fn choose_address_policy(config: &WebhookConfig, endpoint: &Endpoint) -> AddressPolicy {
+    match config.private_addresses {
+        PrivateAddresses::Refuse => AddressPolicy::Public,
+        PrivateAddresses::Allow if needs_loopback(config, endpoint) => AddressPolicy::Loopback,
+        PrivateAddresses::Allow => AddressPolicy::Anywhere,
+    }
+}
+
+/// Checks the URL in `field` against `plain_http` and against `private_addresses`.
+///
+/// If both checks apply, no address can satisfy them. The URL is then rejected here or, for `localhost`, at each
+/// connection.
+fn check_address(config: &WebhookConfig, field: &'static str, endpoint: &Endpoint, problems: &mut Problems) {
+    if needs_loopback(config, endpoint) {
         check_loopback(config, field, endpoint, problems);
     }
-
-    match config.private_addresses {
-        PrivateAddresses::Allow if needs_loopback => AddressPolicy::Loopback,
-        PrivateAddresses::Allow => AddressPolicy::Anywhere,
-        PrivateAddresses::Refuse => {
-            check_public(field, endpoint, problems);
-            AddressPolicy::Public
-        }
+    if config.private_addresses == PrivateAddresses::Refuse {
+        check_public(field, endpoint, problems);
     }
+}
+
+/// Whether the endpoint is unencrypted, and `plain_http` allows that only within this machine.
+fn needs_loopback(config: &WebhookConfig, endpoint: &Endpoint) -> bool {
+    !endpoint.is_https() && config.plain_http == PlainHttp::Loopback
 }
 
 /// Rejects an `http://` URL whose requests could leave this machine.
