@@ -60,7 +60,7 @@ impl PubSubPublisher {
     fn new(config: PubSubConfig, authentication: Authentication) -> Result<Self, Errors<ConfigError>> {
         let topics = config.validate()?;
 
-        // A token must not travel unencrypted.
+        // The emulator uses plain HTTP, and a token must not travel unencrypted.
         let authentication = if config.is_emulator() { Authentication::Anonymous } else { authentication };
         let client = Client::new(&config, authentication).map_err(|error| vec![error])?;
 
@@ -114,23 +114,31 @@ impl PubSubPublisher {
             Err(error) => return vec![Err(error); count],
         };
 
-        // Pub/Sub refuses a whole request for one invalid message, stores nothing, and does not say which it is. The
-        // first half is then sent again, until it is stored or only one message is left to blame.
-        let mut sent = count;
-        let mut outcome = self.send_request(api, &batch.topic, &batch.messages).await;
-        while sent > 1 && is_invalid(&outcome) {
-            sent /= 2;
-            outcome = if Instant::now() < start_by {
-                self.send_request(api, &batch.topic, &batch.messages[..sent]).await
-            } else {
-                Err(self.too_late_error())
-            };
-        }
+        let (prefix_len, outcome) = self.send_valid_prefix(api, batch, start_by).await;
 
-        // The messages that were left out of the last request are deferred.
-        let mut outcomes = vec![outcome; sent];
+        let mut outcomes = vec![outcome; prefix_len];
         outcomes.resize(count, Err(PublishError::deferred()));
         outcomes
+    }
+
+    /// Sends the batch, or a prefix of it that has no invalid message. Returns the prefix's length and its outcome.
+    ///
+    /// Pub/Sub refuses a whole request for one invalid message, stores nothing, and does not say which it is. The
+    /// request is then halved repeatedly, until it has another outcome or only one message is left to blame.
+    async fn send_valid_prefix(&self, api: &Api<'_>, batch: &Batch, start_by: Instant) -> (usize, Outcome) {
+        let mut prefix_len = batch.messages.len();
+        loop {
+            let outcome = self.send_request(api, &batch.topic, &batch.messages[..prefix_len]).await;
+            let should_halve = prefix_len > 1 && has_invalid_message(&outcome);
+            if !should_halve {
+                return (prefix_len, outcome);
+            }
+
+            prefix_len /= 2;
+            if Instant::now() >= start_by {
+                return (prefix_len, Err(self.too_late_error()));
+            }
+        }
     }
 
     async fn acquire_slot(&self, start_by: Instant) -> Result<SemaphorePermit<'_>, PublishError> {
@@ -143,7 +151,7 @@ impl PubSubPublisher {
     async fn send_request(&self, api: &Api<'_>, topic: &str, messages: &[Message]) -> Outcome {
         match api.publish(topic, messages).await {
             Ok(()) => Ok(Receipt::confirmed()),
-            Err(failure) => Err(self.scope_error(failure, topic)),
+            Err(failure) => Err(self.to_publish_error(failure, topic)),
         }
     }
 
@@ -154,10 +162,12 @@ impl PubSubPublisher {
 
     /// Converts a failure. If it may concern only one of a template's topics, the error names that topic, so that the
     /// relay pauses only that one. A quota applies to the whole project, so its error names none and slows the route.
-    fn scope_error(&self, failure: Failure, topic: &str) -> PublishError {
+    fn to_publish_error(&self, failure: Failure, topic: &str) -> PublishError {
         let is_from_api = failure.status().is_some();
         let error = failure.into_publish_error();
 
+        // `Misconfigured` covers a missing topic or permission, and `Unconfirmed` a server error or timeout. Either may
+        // affect just this topic.
         let is_about_topic = is_from_api && matches!(error.kind(), ErrorKind::Misconfigured | ErrorKind::Unconfirmed);
         if is_about_topic && !self.topics.is_static() { error.with_topic(topic) } else { error }
     }
@@ -229,8 +239,11 @@ impl Publisher for PubSubPublisher {
         let topic = if self.topics.is_static() { &self.config.topic } else { PROBE_TOPIC };
         let Err(failure) = api.get::<IgnoredAny>(&self.client.topic_path(topic)).await else { return Ok(()) };
 
+        if failure.denies_every_request() {
+            return Err(failure.into_check_error());
+        }
+
         match failure.status() {
-            _ if failure.denies_every_request() => Err(failure.into_check_error()),
             // Reading a topic has its own permission and its own quota, so publishing may still work.
             Some("PERMISSION_DENIED" | "RESOURCE_EXHAUSTED") => Ok(()),
             Some("NOT_FOUND") if !self.topics.is_static() => Ok(()),
@@ -259,7 +272,8 @@ impl Publisher for PubSubPublisher {
     }
 }
 
-fn is_invalid(outcome: &Outcome) -> bool {
+/// Whether Pub/Sub refused a request as invalid or too large. Only those responses have the kind `Failed`.
+fn has_invalid_message(outcome: &Outcome) -> bool {
     outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Failed)
 }
 
