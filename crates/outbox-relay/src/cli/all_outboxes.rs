@@ -100,7 +100,7 @@ async fn change_route(selection: &Selection<'_>, change: RouteChange, output: Ou
 
     let discovered = discover_unless_only_main(selection).await?;
     let mut results = run_on_each(&discovered, async |outbox| {
-        let stored = for_admin::service_as_operator(outbox).store_route_change(change.clone()).await?;
+        let stored = for_admin::admin_for_operator(outbox).store_route_change(change.clone()).await?;
         Ok(Reply { text: routes::summary(&change, &stored).to_owned(), data: stored })
     })
     .await;
@@ -123,7 +123,7 @@ async fn await_pauses(
     // This lists the tenants anew. One that has appeared meanwhile has no stored pause, and is skipped below.
     let discovered = discover_unless_only_main(selection).await?;
     let waits =
-        run_on_each(&discovered, async |outbox| Ok(for_admin::service_as_operator(outbox).await_pause(route).await?))
+        run_on_each(&discovered, async |outbox| Ok(for_admin::admin_for_operator(outbox).await_pause(route).await?))
             .await;
 
     for wait in waits.items {
@@ -170,7 +170,7 @@ async fn change_outbox(
     bulk: &BulkChange,
     output: Output,
 ) -> Result<Reply, CommandError> {
-    let mut admin = for_admin::service_as_operator(outbox);
+    let mut admin = for_admin::admin_for_operator(outbox);
     // Say who will get the events, but only for an outbox that has any to send.
     if action == Action::Redrive && admin.read_counts().await?.dead_letters.rows > 0 {
         announce_recipients(&mut admin, action, &bulk.change, Some(&outbox.name), output).await?;
@@ -188,7 +188,7 @@ async fn list_events(selection: &Selection<'_>, query: EventQuery, output: Outpu
 
     let discovered = discover_unless_only_main(selection).await?;
     let results = run_on_each(&discovered, async |outbox| {
-        let found = for_admin::service_as_operator(outbox).search_events(query.clone()).await?;
+        let found = for_admin::admin_for_operator(outbox).search_events(query.clone()).await?;
         Ok(Reply { text: events::page(&found).plain(), data: json!(found) })
     })
     .await;
@@ -211,7 +211,7 @@ async fn list_first_pages<F: Args + Into<Filter>, T: Serialize>(
 
     let discovered = discover_unless_only_main(selection).await?;
     let results = run_on_each(&discovered, async |outbox| {
-        let found = read(&mut for_admin::service_as_operator(outbox), filter.clone(), page).await?;
+        let found = read(&mut for_admin::admin_for_operator(outbox), filter.clone(), page).await?;
         Ok(Reply { text: columns(page, &found, describe).plain(), data: json!(found) })
     })
     .await;

@@ -59,7 +59,7 @@ pub(super) async fn recorded_consumers(settings: &Settings) -> Result<Vec<Outbox
     }
 
     // The query covers the whole database, so the admin service of any outbox can run it.
-    let mut admin = for_admin::service_as_relay(settings.default_outbox());
+    let mut admin = for_admin::admin_with_relay_login(settings.default_outbox());
     let mut schemas = Box::pin(admin.queues().list_consumer_schemas()).await?;
 
     schemas.retain(|schema| !settings.has_outbox_in(schema));
@@ -93,7 +93,7 @@ async fn configured_and_recorded_queues(settings: &Settings) -> Discovered {
 /// Returns the queues that relays have used for `outbox`, and that the configuration lacks.
 async fn recorded_queues(outbox: &Outbox) -> Result<Vec<Outbox>, AdminError> {
     let configured = &outbox.queues;
-    let in_database = for_admin::service_as_relay(outbox).queues().list_recorded().await?;
+    let in_database = for_admin::admin_with_relay_login(outbox).queues().list_recorded().await?;
 
     let mut unconfigured = Vec::new();
     for RecordedQueue { queue, is_active, .. } in in_database {

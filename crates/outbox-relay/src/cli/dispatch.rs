@@ -3,6 +3,9 @@
 //! [`dispatch`] loads the settings, starts logging and the Tokio runtime, and selects the outboxes on which the command
 //! acts. A configuration can have several: the service's own, one for each consumer and queued destination, or the
 //! tenants of `[outboxes]`. [`run`] then calls the command's module.
+//!
+//! Unless a single outbox is selected, the selection is *unrestricted*. Some commands then cover every outbox, while
+//! most act only on the *default* one, which is the first. `--all-outboxes` instead repeats a command on each.
 
 use std::num::NonZeroUsize;
 
@@ -25,7 +28,6 @@ use crate::admin::failure::CommandError;
 use crate::cli::brokers::Transforms;
 use crate::cli::settings::table::Broker;
 use crate::cli::settings::{self, Inputs, Needs, Settings, for_admin};
-use crate::command_line;
 
 /// Runs the command in `args`. Completions and man pages are generated from `definition`. `transforms` are the changes
 /// that a custom binary makes to the events of its routes.
@@ -36,9 +38,8 @@ pub(super) fn dispatch(
     transforms: Transforms,
 ) -> Result<(), CommandError> {
     let inputs = Inputs { file: args.config, env: std::env::vars_os().collect(), overrides: args.set };
-    // Messages suggest further commands, which must repeat these flags to reach the same database. They are stored
-    // once for the whole process, as the selected outbox is below.
-    command_line::set_config_flags(inputs.config_flags());
+    // Messages suggest further commands, which must repeat these flags to reach the same database.
+    program::set_config_flags(inputs.config_flags());
 
     let command = match args.invocation {
         Invocation::Command(command) => *command,
@@ -59,20 +60,11 @@ pub(super) fn dispatch(
 
     let runtime = start_runtime()?;
     // In this file, `Box::pin` keeps the largest futures off the stack.
-    let result = runtime.block_on(async {
-        // `--all-outboxes` repeats the command on each outbox. Without it, most commands act only on the first outbox
-        // of their selection.
-        if args.all_outboxes {
-            return Box::pin(all_outboxes::run(&Selection::all(&settings), command, args.output)).await;
-        }
-
-        let selection = select(&settings, args.outbox.as_deref(), &command).await?;
-        if selection.is_single() {
-            // Suggested commands then include `--outbox`.
-            program::set_outbox(&selection.require_one()?.name);
-        }
-        Box::pin(run(&selection, command, &transforms, args.output)).await
-    });
+    let result = if args.all_outboxes {
+        runtime.block_on(Box::pin(all_outboxes::run(&Selection::unrestricted(&settings), command, args.output)))
+    } else {
+        runtime.block_on(select_and_run(&settings, args.outbox.as_deref(), command, &transforms, args.output))
+    };
 
     // A write to stdout blocks forever if that is a pipe that nothing reads. It cannot be cancelled, so do not wait for
     // blocking tasks.
@@ -142,13 +134,28 @@ fn worker_threads() -> usize {
     cpus.div_ceil(2)
 }
 
-/// Selects the outbox that `--outbox` names, or else the one with the command's route or dead letter, or else all.
+async fn select_and_run(
+    settings: &Settings,
+    outbox_flag: Option<&str>,
+    command: Command,
+    transforms: &Transforms,
+    output: Output,
+) -> Result<(), CommandError> {
+    let selection = select(settings, outbox_flag, &command).await?;
+    if let Some(outbox) = selection.single_outbox() {
+        // Suggested commands then include `--outbox`.
+        program::set_outbox(&outbox.name);
+    }
+    Box::pin(run(&selection, command, transforms, output)).await
+}
+
+/// Selects the outbox that `--outbox` names, or else the one with the command's route or dead letter, if there is one.
 async fn select<'a>(
     settings: &'a Settings,
-    outbox: Option<&str>,
+    outbox_flag: Option<&str>,
     command: &Command,
 ) -> Result<Selection<'a>, CommandError> {
-    if let Some(name) = outbox {
+    if let Some(name) = outbox_flag {
         if refuses_outbox_flag(command, settings) {
             return Err(CommandError::Usage("--outbox: `run` and `console` always serve all outboxes".to_owned()));
         }
@@ -166,11 +173,12 @@ async fn select<'a>(
 
     match found {
         Some(outbox) => Ok(Selection::single(settings, outbox)),
-        None => Ok(Selection::all(settings)),
+        None => Ok(Selection::unrestricted(settings)),
     }
 }
 
-/// Whether the command cannot be limited to one outbox. `console` can be, unless the outboxes are tenants.
+/// Whether the command cannot be limited to one outbox. For `console`, that is so only with tenants, although the error
+/// message leaves this condition out.
 const fn refuses_outbox_flag(command: &Command, settings: &Settings) -> bool {
     match command {
         Command::Run { .. } => true,
@@ -206,23 +214,30 @@ async fn run(
         Command::Status { exit_code } => status::run(selection, exit_code, output).await,
         Command::Inbox(command) => inbox::run(selection, command, output).await,
         Command::Events(command) => events::run(selection, command, output).await,
-        Command::Handlers(command) => handlers::run(selection.require_one()?, command, output).await,
+        Command::Handlers(command) => handlers::run(selection.require_default()?, command, output).await,
         Command::Gaps(command) => gaps::run(selection, command, output).await,
 
-        Command::Routes(command) => routes::run(selection.admin()?, selection, command, output).await,
-        Command::Audit(command) => audit::run(selection.admin()?, selection, command, output).await,
-        Command::DeadLetters(command) => dead_letters::run(selection.admin()?, selection, command, output).await,
-        Command::Blocked(command) => blocked::run(selection.admin()?, selection, command, output).await,
-        Command::Retries(command) => retries::run(selection.admin()?, selection, command, output).await,
-        Command::Scheduled(command) => scheduled::run(selection.admin()?, selection, command, output).await,
-        Command::Replay(args) => replay::run(selection.admin()?, selection.require_one()?, args, output).await,
-        Command::Purge(args) => purge::run(selection.admin()?, selection.require_one()?, args, output).await,
-        Command::Enqueue(args) => enqueue::run(selection.admin()?, &args, output).await,
+        // `default_admin` and `require_default` fail if the default outbox would be an arbitrary choice.
+        Command::Routes(command) => routes::run(selection.default_admin()?, selection, command, output).await,
+        Command::Audit(command) => audit::run(selection.default_admin()?, selection, command, output).await,
+        Command::DeadLetters(command) => {
+            dead_letters::run(selection.default_admin()?, selection, command, output).await
+        }
+        Command::Blocked(command) => blocked::run(selection.default_admin()?, selection, command, output).await,
+        Command::Retries(command) => retries::run(selection.default_admin()?, selection, command, output).await,
+        Command::Scheduled(command) => scheduled::run(selection.default_admin()?, selection, command, output).await,
+        Command::Replay(args) => {
+            replay::run(selection.default_admin()?, selection.require_default()?, args, output).await
+        }
+        Command::Purge(args) => {
+            purge::run(selection.default_admin()?, selection.require_default()?, args, output).await
+        }
+        Command::Enqueue(args) => enqueue::run(selection.default_admin()?, &args, output).await,
 
         Command::Wal(command) => {
-            let service = for_admin::capture_service(settings, selection.require_one()?)?;
+            let service = for_admin::capture_service(settings, selection.require_default()?)?;
             Box::pin(wal::run(service, command, output)).await
         }
-        Command::Adopt(args) => Box::pin(adopt::run(settings, selection.require_one()?, &args, output)).await,
+        Command::Adopt(args) => Box::pin(adopt::run(settings, selection.require_default()?, &args, output)).await,
     }
 }

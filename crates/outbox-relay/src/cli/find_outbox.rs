@@ -31,7 +31,7 @@ pub(super) async fn by_name(settings: &Settings, name: &str) -> Result<Outbox, C
         return Ok(outbox.clone());
     }
 
-    let all = Selection::all(settings);
+    let all = Selection::unrestricted(settings);
     let discovered = all.discover().await;
     if let Some(outbox) = find_discovered(&discovered, name)? {
         return Ok(outbox.clone());
@@ -143,7 +143,7 @@ pub(super) async fn by_route_to_resume(settings: &Settings, route: &str) -> Resu
     }
 
     // After any error the list may lack the queue.
-    let Discovered { outboxes, errors, .. } = Selection::all(settings).discover().await;
+    let Discovered { outboxes, errors, .. } = Selection::unrestricted(settings).discover().await;
     if let Some(error) = errors.last() {
         return Err(CommandError::Failed(error.clone()));
     }
@@ -162,7 +162,7 @@ fn may_be_former_queue(settings: &Settings, name: &str) -> bool {
 /// Finds the first outbox that has this dead letter. Tenants are not searched, and an outbox that cannot be read counts
 /// as not having it.
 pub(super) async fn by_dead_letter(settings: &Settings, id: EventId) -> Option<Outbox> {
-    let all = Selection::all(settings);
+    let all = Selection::unrestricted(settings);
     if all.is_all_tenants() {
         return None;
     }
@@ -171,7 +171,7 @@ pub(super) async fn by_dead_letter(settings: &Settings, id: EventId) -> Option<O
     outboxes.extend(discover::recorded_consumers(settings).await.unwrap_or_default());
 
     for outbox in outboxes {
-        let mut admin = for_admin::service_as_operator(&outbox);
+        let mut admin = for_admin::admin_for_operator(&outbox);
         // `Box::pin` keeps the large future off the stack.
         if Box::pin(admin.read_whole_dead_letter(id)).await.is_ok() {
             return Some(outbox);

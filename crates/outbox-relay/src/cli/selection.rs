@@ -32,12 +32,19 @@ enum Extent {
 }
 
 impl<'a> Selection<'a> {
-    pub(super) const fn all(settings: &'a Settings) -> Self {
+    pub(super) const fn unrestricted(settings: &'a Settings) -> Self {
         Self { settings, extent: Extent::All }
     }
 
     pub(super) fn single(settings: &'a Settings, outbox: Outbox) -> Self {
         Self { settings, extent: Extent::Single(Box::new(outbox)) }
+    }
+
+    pub(super) fn single_outbox(&self) -> Option<&Outbox> {
+        match &self.extent {
+            Extent::Single(outbox) => Some(outbox),
+            Extent::All => None,
+        }
     }
 
     /// Whether a single outbox was selected, instead of all.
@@ -91,7 +98,7 @@ impl<'a> Selection<'a> {
 
     /// Returns the default outbox, for a command that acts on only one. Fails if the choice would be arbitrary: among
     /// tenants, or among several consumers.
-    pub(super) fn require_one(&self) -> Result<&Outbox, CommandError> {
+    pub(super) fn require_default(&self) -> Result<&Outbox, CommandError> {
         if self.is_all_tenants() {
             return Err(outbox_required("`[outboxes]`"));
         }
@@ -103,9 +110,9 @@ impl<'a> Selection<'a> {
         Ok(self.default_outbox())
     }
 
-    /// Returns an operator's admin service for the outbox of [`require_one`](Self::require_one).
-    pub(super) fn admin(&self) -> Result<AdminService, CommandError> {
-        self.require_one().map(for_admin::service_as_operator)
+    /// Returns an operator's admin service for the outbox of [`require_default`](Self::require_default).
+    pub(super) fn default_admin(&self) -> Result<AdminService, CommandError> {
+        self.require_default().map(for_admin::admin_for_operator)
     }
 }
 

@@ -35,8 +35,9 @@ pub(crate) async fn run(
     allows_late: bool,
     output: Output,
 ) -> Result<(), CommandError> {
-    let queue = outbox.queues.iter().find(|queue| queue.name() == name).ok_or_else(|| not_queued(name))?;
-    let route = &outbox.destination(name).ok_or_else(|| not_queued(name))?.route;
+    let Some(queue) = outbox.queues.iter().find(|queue| queue.name() == name) else { return Err(not_queued(name)) };
+    let Some(destination) = outbox.destination(name) else { return Err(not_queued(name)) };
+    let route = &destination.route;
     if outbox.history.is_none() {
         return Err(CommandError::Usage("--into: history.keep is off, so there are no past events".to_owned()));
     }
@@ -44,6 +45,7 @@ pub(crate) async fn run(
     direct_into_queue(&mut bulk.change, &route.name, queue);
     bulk.change.validate(Action::Replay)?;
 
+    // The destination gets even the events that it has already received.
     if output == Output::Text {
         eprintln!("note: only `{name}` gets these events; it repeats the effects of any that it has had");
     }
@@ -52,7 +54,7 @@ pub(crate) async fn run(
         return report(output, &format!("{affected} would be sent to {name}"), affected);
     }
 
-    let queue_admin = for_admin::service_as_operator(&outbox.outbox_of_queue(queue));
+    let queue_admin = for_admin::admin_for_operator(&outbox.outbox_of_queue(queue));
     let mut backfill = Backfill { queue_admin, queue, allows_late };
     Box::pin(backfill.run(outbox_admin, bulk, route.lease, output)).await
 }
@@ -65,11 +67,12 @@ fn direct_into_queue(change: &mut Change, route: &str, queue: &Queue) {
     change.into = Some(queue.schema().clone());
 }
 
-/// Who has paused the queue, and therefore decides when it resumes.
-enum PausedBy {
-    /// This command, or an earlier run of it that did not finish.
-    Backfill,
-    Operator,
+/// Whether this command resumes the queue when it has copied the events.
+enum ResumeAfterwards {
+    /// The pause is that of this command, or of an earlier run of it that did not finish.
+    Yes,
+    /// An operator has paused or resumed the queue, and so decides about it.
+    No,
 }
 
 /// The steps of a backfill into one queue.
@@ -93,17 +96,17 @@ impl Backfill<'_> {
         self.check_set_up().await?;
         self.check_not_late().await?;
 
-        let paused_by = self.pause().await?;
+        let resume_afterwards = self.pause().await?;
         let affected = Box::pin(self.copy_when_ready(outbox_admin, bulk, lease)).await.map_err(|error| {
             error.context(&format!("`{name}` stays paused until you repeat this command or resume it"))
         })?;
 
-        let text = match paused_by {
-            PausedBy::Backfill => {
+        let text = match resume_afterwards {
+            ResumeAfterwards::Yes => {
                 self.resume().await?;
                 format!("{affected} will be sent to {name}")
             }
-            PausedBy::Operator => format!("{affected} will be sent to {name} after {}", resume_command(self.queue)),
+            ResumeAfterwards::No => format!("{affected} will be sent to {name} after {}", resume_command(self.queue)),
         };
         report(output, &text, affected)
     }
@@ -130,19 +133,18 @@ impl Backfill<'_> {
     }
 
     /// Pauses the queue, unless it is paused already.
-    async fn pause(&mut self) -> Result<PausedBy, CommandError> {
+    async fn pause(&mut self) -> Result<ResumeAfterwards, CommandError> {
         let reason = Some(BACKFILL_REASON.to_owned());
-        let change = RouteChange { route: self.route_name().to_owned(), paused: true, reason, actor: os_user() };
+        let change = RouteChange { route: route_name(self.queue).to_owned(), paused: true, reason, actor: os_user() };
         self.queue_admin.store_route_change(change).await?;
 
         // An existing pause keeps its reason, so the stored reason shows whose pause is in effect.
         let routes = self.queue_admin.list_routes().await?.items;
-        let pause = routes.iter().find(|route| route.name == self.route_name()).and_then(|route| route.pause.as_ref());
+        let pause =
+            routes.iter().find(|route| route.name == route_name(self.queue)).and_then(|route| route.pause.as_ref());
         match pause {
-            Some(pause) if pause.reason == BACKFILL_REASON => Ok(PausedBy::Backfill),
-            Some(_) => Ok(PausedBy::Operator),
-            // The pause that was just stored is gone, so it is not this command's to end.
-            None => Ok(PausedBy::Operator),
+            Some(pause) if pause.reason == BACKFILL_REASON => Ok(ResumeAfterwards::Yes),
+            Some(_) | None => Ok(ResumeAfterwards::No),
         }
     }
 
@@ -159,13 +161,13 @@ impl Backfill<'_> {
         // Check again, because a relay may have delivered live events before it noticed the pause.
         self.check_not_late().await?;
 
-        // Normally, copy only the events that the queue can lack. Relays without the destination may have published
-        // those until one lease after the queue became active.
-        //
-        // With `--late`, the destination may have received the later events already. Copy those too, so that it ends on
-        // each aggregate's latest event.
+        // Every event that was published after the cutoff is in the queue already. A late backfill copies those too:
+        // the destination may have received them, and must still end on each aggregate's latest event.
         if !self.allows_late {
-            bulk.change.until = Some(rfc3339_micros(outbox_admin.queues().read_backfill_end(lease).await?));
+            // The cutoff is one lease after the queue became active, or now if that is earlier. For that long, a relay
+            // that lacks this destination may have gone on publishing without filling the queue.
+            let cutoff = outbox_admin.queues().read_backfill_end(lease).await?;
+            bulk.change.until = Some(rfc3339_micros(cutoff));
         }
 
         let outcome = run_to_end(outbox_admin, Action::Replay, bulk, ResumeHint::Omit).await?;
@@ -179,7 +181,7 @@ impl Backfill<'_> {
     async fn await_all_relays_paused(&mut self) -> Result<(), CommandError> {
         loop {
             // This waits only for a limited time, and then returns warnings if the pause has not taken effect.
-            let warnings = self.queue_admin.await_pause(self.queue.name()).await?;
+            let warnings = self.queue_admin.await_pause(route_name(self.queue)).await?;
             let Some(warning) = warnings.first() else { return Ok(()) };
 
             eprintln!("waiting for the pause to take effect: {}", one_line(warning));
@@ -188,20 +190,14 @@ impl Backfill<'_> {
     }
 
     async fn resume(&mut self) -> Result<(), CommandError> {
-        let route = self.route_name().to_owned();
+        let route = route_name(self.queue).to_owned();
         let reason = Some("backfill complete".to_owned());
         self.queue_admin.store_route_change(RouteChange { route, paused: false, reason, actor: os_user() }).await?;
         Ok(())
     }
-
-    /// A queue has one route, which has the queue's name.
-    fn route_name(&self) -> &str {
-        self.queue.name()
-    }
 }
 
-/// Waits until the queue is active, which means that relays copy live events into it. The relays that lack this
-/// destination have then stopped, so the history has every event that the queue lacks.
+/// Waits until the queue is active, which means that relays copy live events into it.
 async fn await_activation(outbox_admin: &mut AdminService, queue: &Queue) -> Result<(), CommandError> {
     let mut has_announced = false;
 
@@ -219,9 +215,13 @@ async fn await_activation(outbox_admin: &mut AdminService, queue: &Queue) -> Res
     }
 }
 
-/// The command that resumes the queue. Both its route and its outbox have the queue's name.
+/// A queue has one route, which has the queue's name.
+fn route_name(queue: &Queue) -> &str {
+    queue.name()
+}
+
 fn resume_command(queue: &Queue) -> String {
-    let route = queue.name();
+    let route = route_name(queue);
     program::add_flags_for_outbox(&format!("`outbox-relay routes resume {route}`"), queue.name())
 }
 

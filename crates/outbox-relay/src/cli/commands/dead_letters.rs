@@ -132,7 +132,7 @@ async fn show(
 ) -> Result<(), CommandError> {
     let found = admin.read_whole_dead_letter(id).await?;
 
-    let outbox = &selection.require_one()?.name;
+    let outbox = &selection.require_default()?.name;
     let is_default_outbox = *outbox == selection.settings.default_outbox().name;
     if output == Output::Text && !is_default_outbox {
         eprintln!("note: to change this dead letter, add --outbox {}", one_line(&quoted(outbox)));

@@ -131,7 +131,7 @@ impl Totals {
     async fn erase_once_more(&mut self, outboxes: &Discovered, change: &Change) -> Results<Copies> {
         let results = run_on_each(outboxes, async |outbox| {
             let Change { filter, dry_run, reason, actor, .. } = change.clone();
-            let mut admin = for_admin::service_as_operator(outbox);
+            let mut admin = for_admin::admin_for_operator(outbox);
             if dry_run {
                 return Ok(admin.count_copies(filter).await?);
             }

@@ -91,7 +91,7 @@ pub(crate) async fn run(selection: &Selection<'_>, command: EventsCommand, outpu
         EventsCommand::Show { event_id } => show(selection, EventId::from_uuid(event_id), output).await,
         EventsCommand::Discard(args) => {
             // Here and below, `Box::pin` keeps a large future off the stack.
-            Box::pin(run_and_print(selection.admin()?, Action::DiscardEvents, (*args).into(), output)).await?;
+            Box::pin(run_and_print(selection.default_admin()?, Action::DiscardEvents, (*args).into(), output)).await?;
             note_copies_after_deletion(selection, output).await;
             Ok(())
         }
@@ -105,7 +105,7 @@ pub(crate) async fn run(selection: &Selection<'_>, command: EventsCommand, outpu
 }
 
 async fn list(selection: &Selection<'_>, query: EventQuery, output: Output) -> Result<(), CommandError> {
-    let found = selection.admin()?.search_events(query).await?;
+    let found = selection.default_admin()?.search_events(query).await?;
     if !found.has_history {
         eprintln!("history is off (history.keep), so an event that is not listed may have been delivered");
     }
@@ -116,7 +116,7 @@ async fn list(selection: &Selection<'_>, query: EventQuery, output: Output) -> R
 }
 
 async fn show(selection: &Selection<'_>, id: EventId, output: Output) -> Result<(), CommandError> {
-    let mut admin = selection.admin()?;
+    let mut admin = selection.default_admin()?;
     // This note comes first, so that it is printed even if the selected outbox does not have the event.
     note_event_in_other_outboxes(selection, id, output).await;
 

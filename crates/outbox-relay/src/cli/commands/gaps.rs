@@ -39,7 +39,7 @@ pub(crate) async fn run(selection: &Selection<'_>, command: GapsCommand, output:
     let mut consumers: Vec<&Outbox> = selection.known().iter().filter(|outbox| outbox.consumer().is_some()).collect();
     if consumers.is_empty() {
         // No consumer is configured, but the selected schema may be that of a consumer that a Rust program runs.
-        consumers.push(selection.require_one()?);
+        consumers.push(selection.require_default()?);
     }
 
     match command {

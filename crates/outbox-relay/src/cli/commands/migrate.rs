@@ -2,7 +2,7 @@
 //!
 //! Both act on every selected outbox, in one of two modes:
 //!
-//! - Usually they go through the configured outboxes in order: the service's own, each consumer's, and the *queue* of
+//! - Usually they go through the outboxes in order: the service's own, each consumer's, and the *queue* of
 //!   each destination with `queue = true`. They stop at the first failure.
 //! - With `[outboxes]`, they work on its many outboxes, the *tenants*, concurrently, and print a line for each.
 //!
@@ -106,18 +106,18 @@ pub(crate) async fn up(selection: &Selection<'_>, args: &UpArgs, output: Output)
         return for_each_tenant(selection, async |outbox| migrate_outbox(outbox, args).await, output).await;
     }
 
-    // The JSON output lists only the migrations of the first outbox, so its result is kept. Here and below, `Box::pin`
-    // keeps a large future off the stack.
-    let first = Box::pin(migrate_outbox(selection.default_outbox(), args)).await?;
-    let mut lines = vec![first.describe_with_schema(selection.default_outbox().schema())];
-
     // Migrate one at a time and in order, because a queue can be set up only after the outbox that fills it.
-    for outbox in selection.known_others() {
-        let done_so_far = lines.join("; ");
-        let migrated = Box::pin(migrate_outbox(outbox, args)).await.map_err(|error| error.context(&done_so_far))?;
+    let outboxes = selection.known();
+    let first = Box::pin(migrate_outbox(&outboxes[0], args)).await?;
+    let mut lines = vec![first.describe_with_schema(outboxes[0].schema())];
+
+    for outbox in &outboxes[1..] {
+        let result = Box::pin(migrate_outbox(outbox, args)).await;
+        let migrated = result.map_err(|error| after_partial_success(&lines.join("; "), error))?;
         lines.push(migrated.describe_with_schema(outbox.schema()));
     }
 
+    // The JSON output lists only the migrations of the first outbox.
     let items = first.applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
     print_report(output, &lines.join("\n"), &Items { items })
 }
@@ -128,15 +128,21 @@ pub(crate) async fn status(selection: &Selection<'_>, output: Output) -> Result<
         return for_each_tenant(selection, check_tenant, output).await;
     }
 
-    let status = for_admin::service_as_relay(selection.default_outbox()).setup().read_migrations().await?;
+    let outboxes = selection.known();
+    let status = for_admin::admin_with_relay_login(&outboxes[0]).setup().read_migrations().await?;
     let items = list_migrations(&status);
     let text: String = items.iter().map(|item| format!("{} {}\n", item.version, item.state)).collect();
     print_report(output, &text, &Items { items })?;
 
-    for outbox in selection.known() {
+    for outbox in outboxes {
         Box::pin(ensure_up_to_date(outbox)).await?;
     }
     Ok(())
+}
+
+/// Puts what has been done in front of the error, which would otherwise suggest that nothing has changed.
+fn after_partial_success(done_so_far: &str, error: CommandError) -> CommandError {
+    error.context(done_so_far)
 }
 
 /// Fails unless the tenant is up to date. The output has the same form as that of `migrate up` with nothing to apply.
@@ -190,7 +196,7 @@ impl Migrated {
 /// Migrates one outbox, switches its triggers, sets up what its kind needs, and checks that its database is safe.
 async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, CommandError> {
     let schema = outbox.schema();
-    let mut admin = for_admin::service_as_relay(outbox);
+    let mut admin = for_admin::admin_with_relay_login(outbox);
 
     let applied = admin.setup().migrate().await?;
     let remarks = switch_triggers(&mut admin, outbox, args).await?;
@@ -201,10 +207,13 @@ async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, Comm
         // A recorded consumer is one that only the database knows of, and that `--outbox` has selected.
         OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
             let done_so_far = migrated.describe_with_schema(schema);
-            source::migrate_consumer_tables(outbox.pg()?).await.map_err(|error| error.context(&done_so_far))?;
+            source::migrate_consumer_tables(outbox.pg()?)
+                .await
+                .map_err(|error| after_partial_success(&done_so_far, error))?;
             migrated.remarks.push(describe_consumer_tables(outbox).await?);
         }
-        OutboxKind::Main | OutboxKind::Tenant | OutboxKind::RecordedQueue { .. } => {}
+        // Setting up a queue takes its definition, which this configuration does not have for a recorded one.
+        OutboxKind::RecordedQueue { .. } | OutboxKind::Main | OutboxKind::Tenant => {}
     }
 
     check_distributed_database(&mut admin, &migrated.describe_with_schema(schema)).await?;
@@ -214,14 +223,15 @@ async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, Comm
 /// Fails if the outbox is in a Citus cluster that does not commit in two phases, because a crash could then lose
 /// events. Logs any other problem with how the tables are distributed.
 async fn check_distributed_database(admin: &mut AdminService, done_so_far: &str) -> Result<(), CommandError> {
-    let distribution = admin.setup().read_layout().await?;
+    let layout = admin.setup().read_layout().await?;
 
-    let commits_in_one_phase = distribution.one_phase_commit().is_some();
+    // The description that this returns advises `migrate up`, which has just run, so the error has its own text.
+    let commits_in_one_phase = layout.one_phase_commit().is_some();
     if commits_in_one_phase {
         return Err(CommandError::Failed(format!("{done_so_far}, but {NO_TWO_PHASE_COMMIT}")));
     }
 
-    if let Some(problem) = distribution.problem() {
+    if let Some(problem) = layout.problem() {
         tracing::warn!(target: LOG_TARGET, "{problem}");
     }
     Ok(())
@@ -304,7 +314,7 @@ fn print_tenant(item: &OutboxResult<Migrated>, output: Output) -> Result<(), Com
 
 async fn ensure_up_to_date(outbox: &Outbox) -> Result<(), CommandError> {
     let schema = outbox.schema();
-    let mut admin = for_admin::service_as_relay(outbox);
+    let mut admin = for_admin::admin_with_relay_login(outbox);
     let status = admin.setup().read_migrations().await?;
 
     // The schema's table of applied migrations is foreign if it belongs to another application.
@@ -321,7 +331,8 @@ async fn ensure_up_to_date(outbox: &Outbox) -> Result<(), CommandError> {
         return Err(out_of_date(&format!("schema {schema} lacks {} migrations", status.pending.len())));
     }
 
-    if outbox.consumer().is_some()
+    // This covers only a configured consumer, not a recorded one.
+    if matches!(outbox.kind, OutboxKind::Consumer(_))
         && let Some(pending) = source::describe_pending_migrations(outbox.pg()?).await?
     {
         return Err(out_of_date(&pending));

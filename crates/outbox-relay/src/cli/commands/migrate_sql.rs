@@ -80,9 +80,9 @@ pub(crate) fn roles_sql(outbox: &Outbox) -> String {
 
 /// Returns the outboxes that one script can cover.
 fn outboxes_of_one_database<'a>(selection: &'a Selection<'_>) -> Result<&'a [Outbox], CommandError> {
-    // For tenants, `require_one` always fails, with the error that asks for `--outbox`.
+    // For tenants, `require_default` always fails, with the error that asks for `--outbox`.
     if selection.is_all_tenants() {
-        selection.require_one()?;
+        selection.require_default()?;
     }
     Ok(selection.known())
 }

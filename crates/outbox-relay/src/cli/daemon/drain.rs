@@ -1,6 +1,7 @@
 //! Runs one relay of `run --until-idle`, and decides whether it has left due events.
 //!
-//! 1. The relay waits until events are no longer being copied into its outbox.
+//! 1. The relay waits until events are no longer being copied into its outbox. Change data *capture* copies events
+//!    into the main outbox, and the relay of that outbox copies them into the queues of its destinations.
 //! 2. It publishes until it is *idle*, or until a signal or the timeout interrupts it. A relay is idle once it has
 //!    published every event from before the run, except those that wait for a due time or for an operator.
 //! 3. The database is asked whether due events are left. If so, [`drain`] fails with `NotIdle` and the reasons.
@@ -17,7 +18,7 @@ use crate::admin::response::Status;
 use crate::admin::routes::RouteList;
 use crate::admin::{AdminError, AdminService};
 use crate::problems::{Code, Problem};
-use crate::{PgRelay, PgRelayHealth, Rest};
+use crate::{PgRelay, PgRelayHealth, Rest as RunEnd};
 
 /// The target of this module's logs. Users can filter by it, so it does not follow the module's path.
 const LOG_TARGET: &str = "outbox_relay::cli::daemon::until_idle";
@@ -37,7 +38,8 @@ enum StopCause {
     Idle,
     /// It became idle, but other relays lease some of the buckets into which a route's events are divided.
     IdleInOwnBuckets,
-    /// A signal or the timeout came first.
+    /// A signal or the timeout came first. The value says which (`trigger`), what kept the relay from publishing, if
+    /// anything (`obstacles`), and what it was doing (`activity`).
     Interrupted(Interruption),
 }
 
@@ -108,17 +110,18 @@ async fn publish_until_idle(
 
     let cause = match (end, interruption) {
         // The relay became idle, so a signal or timeout during its shutdown interrupted nothing.
-        (Rest::Idle, _) => StopCause::Idle,
+        (RunEnd::Idle, _) => StopCause::Idle,
         // The same, but it shared the routes with other relays.
-        (Rest::Shared, _) => StopCause::IdleInOwnBuckets,
-        (Rest::Stopped, Some(interruption)) => StopCause::Interrupted(interruption),
+        (RunEnd::Shared, _) => StopCause::IdleInOwnBuckets,
+        (RunEnd::Stopped, Some(interruption)) => StopCause::Interrupted(interruption),
         // The relay ended without an error and without being asked to, which counts as idle.
-        (Rest::Stopped, None) => StopCause::Idle,
+        (RunEnd::Stopped, None) => StopCause::Idle,
     };
     let copying = copying.unwrap_or_else(|| Copying::Incomplete(STOPPED_WHILE_COPYING.to_owned()));
     Ok(StoppedRelay { cause, copying })
 }
 
+/// Decides whether the stopped relay has left due events.
 async fn judge(
     stopped: &StoppedRelay,
     admin: &mut AdminService,
@@ -137,14 +140,11 @@ async fn judge(
         return Ok(Verdict::NotIdle(obstacles.clone()));
     }
 
-    // An event was written before the run if it is older than `elapsed`. Measure that before the query: if it were
-    // measured afterwards, an event from just before the run could seem to be from after its start.
-    let elapsed = started.elapsed();
-
     // In all other cases the database decides. Even a relay that was interrupted, or that shared its routes, may have
     // left nothing.
-    let backlog = match Backlog::read(admin, elapsed).await {
+    let backlog = match Backlog::read(admin, started).await {
         Ok(backlog) => backlog,
+        // The interruption remains the failure to report, and the error says why the run cannot count as idle.
         Err(error) if interruption.is_some() => return Ok(Verdict::NotIdle(vec![error.message])),
         Err(error) => return Err(error),
     };
@@ -161,7 +161,7 @@ fn reasons_not_idle(stopped: &StoppedRelay, backlog: &Backlog, health: &PgRelayH
 
     // The stop cause gives only a general explanation, so it serves as the fallback.
     if reasons.is_empty() {
-        reasons.extend(explain_earlier_events(&stopped.cause, backlog));
+        reasons.extend(explain_events_from_before_run(&stopped.cause, backlog));
     }
 
     // Events that have not been copied are not in the backlog, so none of the above covers them.
@@ -180,8 +180,8 @@ fn events_in_former_queue(health: &PgRelayHealth) -> Option<String> {
     Some(format!("{waiting_events}; a run with `queue = true` delivers them"))
 }
 
-/// If events from before the run are left, says what the stop cause shows about them.
-fn explain_earlier_events(cause: &StopCause, backlog: &Backlog) -> Option<String> {
+/// If events from before the run are left, says why the relay did not publish them.
+fn explain_events_from_before_run(cause: &StopCause, backlog: &Backlog) -> Option<String> {
     if !backlog.has_overdue && !backlog.has_pending_from_before_run {
         return None;
     }
@@ -191,6 +191,7 @@ fn explain_earlier_events(cause: &StopCause, backlog: &Backlog) -> Option<String
             Some(format!("earlier events are still pending; {activity}"))
         }
         StopCause::IdleInOwnBuckets => Some(format!("earlier events are still pending; {BUCKETS_OWNED_ELSEWHERE}")),
+        // A relay must move scheduled events to the pending ones once they are due.
         StopCause::Idle if backlog.has_overdue => {
             Some("due scheduled events could not be moved; see the log".to_owned())
         }
@@ -220,15 +221,18 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// `elapsed` is the time since the run started.
-    async fn read(admin: &mut AdminService, elapsed: Duration) -> Result<Self, AdminError> {
+    async fn read(admin: &mut AdminService, run_started: Instant) -> Result<Self, AdminError> {
+        let run_age = run_started.elapsed();
+
         // Another relay may be moving due scheduled events to the pending ones. Read the scheduled events first;
         // otherwise an event that moves between the two queries is missed by both.
-        let has_overdue = admin.has_overdue(elapsed).await?;
+        let has_overdue = admin.has_overdue(run_age).await?;
         let (status, routes) = admin.read_overview().await?;
 
+        // An event is from before the run if it is older than the run. The run's age was measured first, so the time
+        // that the queries took can only make an event seem older, and none from before the run is missed.
         let has_pending_from_before_run =
-            status.oldest_pending_age_seconds.is_some_and(|age| age > elapsed.as_secs_f64());
+            status.oldest_pending_age_seconds.is_some_and(|age| age > run_age.as_secs_f64());
         Ok(Self { status, routes, has_overdue, has_pending_from_before_run })
     }
 

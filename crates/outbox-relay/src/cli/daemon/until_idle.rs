@@ -105,13 +105,13 @@ impl Run<'_> {
     async fn drain_main(&self, relay: PgRelay) -> Result<(), CommandError> {
         let _done_on_drop = self.main_relay_done.drop_guard_ref();
 
-        let admin = for_admin::service_as_relay(self.settings.default_outbox());
+        let admin = for_admin::admin_with_relay_login(self.settings.default_outbox());
         Box::pin(drain(relay, admin, await_capture(self.settings), &self.signal, self.timeout)).await
     }
 
     async fn drain_queue(&self, queue_relay: QueueRelay) -> Result<(), CommandError> {
         let QueueRelay { queue, relay } = queue_relay;
-        let admin = for_admin::service_as_relay(&self.settings.default_outbox().outbox_of_queue(&queue));
+        let admin = for_admin::admin_with_relay_login(&self.settings.default_outbox().outbox_of_queue(&queue));
 
         let drained = Box::pin(drain(relay, admin, self.await_main_relay(), &self.signal, self.timeout)).await;
         drained.map_err(|error| error.context(&format!("queue `{}`", queue.name())))

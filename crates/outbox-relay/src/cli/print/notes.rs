@@ -72,7 +72,7 @@ pub(crate) async fn note_event_in_other_outboxes(selection: &Selection<'_>, id: 
     let discovered = selection.discover().await;
     for outbox in discovered.others() {
         let known_position = None;
-        let Ok(found) = Box::pin(for_admin::service_as_operator(outbox).read_event_detail(id, known_position)).await
+        let Ok(found) = Box::pin(for_admin::admin_for_operator(outbox).read_event_detail(id, known_position)).await
         else {
             continue;
         };
@@ -89,7 +89,7 @@ pub(crate) async fn note_other_route_problems(selection: &Selection<'_>, output:
     }
 
     for outbox in selection.known_others() {
-        let Ok(routes) = Box::pin(for_admin::service_as_operator(outbox).list_routes()).await else { continue };
+        let Ok(routes) = Box::pin(for_admin::admin_for_operator(outbox).list_routes()).await else { continue };
         for route in routes.items {
             let Some(problem) = route.problem else { continue };
             let detail = one_line(problem.detail.as_deref().unwrap_or(&problem.remedy));

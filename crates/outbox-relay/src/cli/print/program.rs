@@ -4,6 +4,7 @@ use std::sync::OnceLock;
 
 use clap::builder::StyledStr;
 
+pub(crate) use crate::command_line::set_config_flags;
 use crate::command_line::{self, STOCK_NAME, quoted};
 
 /// The flags that a repeated command leaves out. Their values belong to one outbox or may hold a secret, or else

@@ -70,7 +70,7 @@ async fn recorded_consumers(selection: &Selection<'_>) -> Vec<Outbox> {
 }
 
 async fn count_events(outbox: &Outbox, state: EventState) -> Result<Count, AdminError> {
-    let counts = Box::pin(for_admin::service_as_operator(outbox).read_counts()).await?;
+    let counts = Box::pin(for_admin::admin_for_operator(outbox).read_counts()).await?;
     Ok(state.count(&counts))
 }
 

@@ -136,9 +136,9 @@ fn table_of(outbox: &Outbox) -> KeyPath {
 fn check_subscriptions(lookup: &Lookup<'_>, outboxes: &[Outbox], problems: &mut Vec<InvalidInput>) {
     let mut subscriptions = HashMap::new();
     for source in outboxes.iter().filter_map(Outbox::consumer).flat_map(|consumer| &consumer.sources) {
-        if let Some(earlier) = subscriptions.insert(&source.subscription, &source.path) {
+        if let Some(earlier) = subscriptions.insert(&source.description, &source.path) {
             let problem =
-                format!("{earlier} receives from the same {}, so each would get only some events", source.subscription);
+                format!("{earlier} receives from the same {}, so each would get only some events", source.description);
             problems.push(lookup.problem(&source.path.child("url"), problem).remedy("give each its own subscription"));
         }
     }

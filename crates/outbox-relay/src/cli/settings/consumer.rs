@@ -12,7 +12,7 @@
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::DEFAULT_RETENTION;
 
-use super::consumer_settings::{Consumer, SCHEMA_PREFIX, SourceSettings};
+use super::consumer_settings::{Consumer, SCHEMA_PREFIX, SubscriptionSettings};
 use super::keys::Value;
 use super::lookup::Lookup;
 use super::mapping::parse_mapping;
@@ -125,7 +125,7 @@ fn read_sources(
     lookup: &Lookup<'_>,
     paths: &[KeyPath],
     problems: &mut Vec<InvalidInput>,
-) -> Option<Vec<SourceSettings>> {
+) -> Option<Vec<SubscriptionSettings>> {
     let mut valid = Vec::new();
     for path in paths {
         valid.extend(read_source(lookup, path, problems));
@@ -136,7 +136,7 @@ fn read_sources(
 
 /// Reads one source. Returns `None` if its address is invalid. An invalid mapping is reported and left out, so that the
 /// rest can still be validated.
-fn read_source(lookup: &Lookup<'_>, path: &KeyPath, problems: &mut Vec<InvalidInput>) -> Option<SourceSettings> {
+fn read_source(lookup: &Lookup<'_>, path: &KeyPath, problems: &mut Vec<InvalidInput>) -> Option<SubscriptionSettings> {
     let section = Section::at(lookup, path.clone());
     let mapping = match section.text("mapping") {
         Some(json) => section.ok_or_report("mapping", parse_mapping(&json), problems),
@@ -148,8 +148,13 @@ fn read_source(lookup: &Lookup<'_>, path: &KeyPath, problems: &mut Vec<InvalidIn
     // Building the subscriber validates its options without connecting.
     match address.read_options().and_then(url::subscriber::from_options) {
         Ok(subscriber) => {
-            let subscription = subscriber.subscription().unwrap_or_default();
-            Some(SourceSettings { path: path.clone(), subscription, address, mapping: mapping.map(Box::new) })
+            let description = subscriber.subscription().unwrap_or_default();
+            Some(SubscriptionSettings {
+                path: path.clone(),
+                description,
+                broker: address,
+                mapping: mapping.map(Box::new),
+            })
         }
         Err(errors) => {
             // The subscriber's errors name only an option. Add the key that set it, and that key's line or variable.

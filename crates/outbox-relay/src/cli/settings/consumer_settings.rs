@@ -22,23 +22,23 @@ pub(crate) struct Consumer {
     pub(super) path: KeyPath,
     pub(crate) name: String,
     /// At least one.
-    pub(crate) sources: Vec<SourceSettings>,
+    pub(crate) sources: Vec<SubscriptionSettings>,
     pub(crate) max_backlog: u64,
     /// How long the IDs of received events are kept. `None` keeps them all.
     pub(crate) inbox_retention: Option<Duration>,
 }
 
 #[derive(Debug, Clone)]
-pub(crate) struct SourceSettings {
+pub(crate) struct SubscriptionSettings {
     /// The path of its `[[consumer.source]]`, or of `[source]`.
     pub(super) path: KeyPath,
     /// Describes the subscription, without credentials.
-    pub(crate) subscription: String,
-    pub(crate) address: SourceAddress,
+    pub(crate) description: String,
+    pub(crate) broker: SourceAddress,
     pub(crate) mapping: Option<Box<MessageMapping>>,
 }
 
-impl SourceSettings {
+impl SubscriptionSettings {
     /// Names the source of `consumer` in a report.
     pub(crate) fn label(&self, consumer: &Consumer) -> String {
         let source_index = self.path.source;

@@ -58,8 +58,7 @@ pub(crate) fn subject(outbox: &Outbox) -> Subject {
         None => None,
     };
 
-    let is_default = matches!(outbox.kind, OutboxKind::Main);
-    Subject { outbox: if is_default { None } else { Some(outbox.name.clone()) }, consumer }
+    Subject { outbox: outbox.flag_value().map(str::to_owned), consumer }
 }
 
 /// Whether a consumer's route publishes to another broker, instead of calling a handler or discarding the events.
@@ -71,14 +70,14 @@ fn is_bridge(route: &RouteSettings) -> bool {
 }
 
 /// Returns the outbox's admin service, which logs in as the relay does.
-pub(crate) fn service_as_relay(outbox: &Outbox) -> AdminService {
+pub(crate) fn admin_with_relay_login(outbox: &Outbox) -> AdminService {
     AdminService::new(outbox.database.pg.clone(), Limits::CLI, Arc::new(local_config(outbox)))
 }
 
-/// Like [`service_as_relay`], for the commands of an operator. It uses `admin.database_url` if only that login has the
-/// operator role.
-pub(crate) fn service_as_operator(outbox: &Outbox) -> AdminService {
-    service_as_relay(outbox).with_operator_login(outbox.database.operator_login.clone())
+/// Like [`admin_with_relay_login`], for the commands of an operator. It uses `admin.database_url` if only that login
+/// has the operator role.
+pub(crate) fn admin_for_operator(outbox: &Outbox) -> AdminService {
+    admin_with_relay_login(outbox).with_operator_login(outbox.database.operator_login.clone())
 }
 
 /// Returns what `check --connect` must verify for the relay to work with these settings.

@@ -44,8 +44,8 @@ pub(crate) const fn field_key(place: Place, name: &'static str, kind: Kind, fiel
 }
 
 impl Key {
-    /// The path by which messages name the key.
-    pub(crate) fn canonical_path(&self) -> String {
+    /// The name with its section, such as `relay.window`, by which messages refer to the key.
+    pub(crate) fn full_name(&self) -> String {
         match self.place {
             Place::Section(section) => format!("{section}.{}", self.name),
             Place::RelayOrRoute => format!("relay.{}", self.name),
@@ -55,8 +55,8 @@ impl Key {
     /// The key's allowed paths, in increasing precedence.
     pub(crate) fn paths(&self) -> Vec<String> {
         match self.place {
-            Place::Section(_) => vec![self.canonical_path()],
-            Place::RelayOrRoute => vec![self.canonical_path(), format!("route.{}", self.name)],
+            Place::Section(_) => vec![self.full_name()],
+            Place::RelayOrRoute => vec![self.full_name(), format!("route.{}", self.name)],
         }
     }
 

@@ -8,7 +8,7 @@
 //!
 //! One configuration can describe several outboxes, each of which is a PostgreSQL schema:
 //!
-//! - The *main* outbox is the one that the service writes to.
+//! - The *main* outbox is the one in `database.schema`, to which the service writes.
 //! - A *consumer* stores the events that it receives from a broker in an outbox of its own.
 //! - A *queue* is an outbox that buffers the events of one destination with `queue = true`.
 //! - A *tenant* is one of the many outboxes that `[outboxes]` discovers at run time.
@@ -96,7 +96,7 @@ use outbox_core::{MessageTemplate, SecretSource};
 use outbox_pg::wal::CaptureConfig;
 use outbox_pg::{Partition, PgConfig, SchemaName};
 
-pub(crate) use self::consumer_settings::{Consumer, SourceSettings};
+pub(crate) use self::consumer_settings::{Consumer, SubscriptionSettings};
 pub(crate) use self::keys::Value;
 pub(crate) use self::loading::load;
 pub(crate) use self::outbox::{Outbox, OutboxKind};
@@ -121,8 +121,7 @@ pub(crate) const DEFAULT_FILE: &str = "outbox.toml";
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) database: Database,
-    /// Every configured outbox, each followed by its queues. The main outbox is first, unless the configuration has
-    /// only consumers. Never empty.
+    /// Every configured outbox, each followed by its queues. Never empty: see [`default_outbox`](Self::default_outbox).
     pub(crate) outboxes: Vec<Outbox>,
     /// The `[outboxes]` section. If it is present, `outboxes` holds only the template that all tenants share.
     pub(crate) tenant_discovery: Option<TenantDiscovery>,
@@ -138,7 +137,7 @@ pub(crate) struct Settings {
     pub(crate) wal_url: Option<SecretSource>,
     pub(crate) admin: Admin,
     pub(crate) log: Log,
-    /// Span export settings; `None` disables tracing.
+    /// Span export settings; `None` if no spans are exported.
     pub(crate) traces: Option<traces::Config>,
     /// Why `OTEL_*` variables were ignored.
     pub(crate) trace_warnings: Vec<String>,
@@ -157,7 +156,13 @@ impl Settings {
         load(&inputs, Needs { database: true, route: false }, self.brokers)
     }
 
-    /// The main outbox, or the template of the tenants, or the first consumer of a configuration with only consumers.
+    /// The first outbox. What that is depends on the configuration:
+    ///
+    /// | Configuration | Default outbox |
+    /// |---|---|
+    /// | With `[outboxes]` | The template that all tenants share |
+    /// | With only consumers | The first consumer's outbox |
+    /// | Any other | The main outbox |
     pub(crate) fn default_outbox(&self) -> &Outbox {
         &self.outboxes[0]
     }
@@ -166,10 +171,12 @@ impl Settings {
         matches!(self.default_outbox().kind, OutboxKind::Main)
     }
 
-    /// The outbox that the service writes to, or the template of its tenants. `None` if all outboxes are those of
-    /// consumers, which includes a main outbox whose `database.schema` names a consumer's schema.
-    pub(crate) fn own_outbox(&self) -> Option<&Outbox> {
-        Some(self.default_outbox()).filter(|outbox| outbox.has_producers())
+    /// The default outbox, if *producers* write to it: the service's own code, as opposed to a relay.
+    ///
+    /// That is never so for a consumer's outbox, even if `database.schema` names it and thus makes it the main one.
+    pub(crate) fn producers_outbox(&self) -> Option<&Outbox> {
+        let outbox = self.default_outbox();
+        if outbox.has_producers() { Some(outbox) } else { None }
     }
 
     pub(crate) const fn has_tenants(&self) -> bool {
@@ -254,7 +261,7 @@ impl Database {
         Self {
             schema: schema.clone(),
             pg: self.pg.clone().map(|pg| pg.with_schema(schema.clone())),
-            // This only supplies a connection. Queries take their schema from `pg`.
+            // `operator_login` keeps its old schema, because it only supplies a connection. Queries use that of `pg`.
             operator_login: self.operator_login.clone(),
         }
     }
@@ -356,9 +363,9 @@ impl DestinationSettings {
 
 /// Whether `[route.<name>]` would collide with a key of `[[route]]`, which rules the name out for a custom publisher.
 pub(crate) fn is_reserved_publisher_name(name: &str) -> bool {
-    // A publisher with the name of a replaceable key takes that key's place.
-    let is_replaceable = key_groups::REPLACEABLE_KEYS.contains(&name);
-    Registry::without_brokers().is_route_key(name) && !is_replaceable
+    // A few keys give way to a publisher. If one is called `headers`, `route.headers` is its table and not the key.
+    let gives_way = key_groups::REPLACEABLE_KEYS.contains(&name);
+    Registry::without_brokers().is_route_key(name) && !gives_way
 }
 
 #[cfg(test)]

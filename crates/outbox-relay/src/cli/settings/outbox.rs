@@ -96,6 +96,11 @@ impl Outbox {
         !self.is_queue() && !self.is_local_queue()
     }
 
+    /// The value of `--outbox` that selects it, or `None` for the main outbox, which needs no flag.
+    pub(crate) fn flag_value(&self) -> Option<&str> {
+        if matches!(self.kind, OutboxKind::Main) { None } else { Some(&self.name) }
+    }
+
     /// What messages call it.
     pub(crate) const fn noun(&self) -> &'static str {
         match self.kind {

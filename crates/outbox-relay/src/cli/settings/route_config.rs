@@ -50,8 +50,13 @@ pub(super) fn read(lookup: &Lookup<'_>, route: Option<Scope>, problems: &mut Vec
     config
 }
 
+/// The [`defaults`] of a route, with an empty name.
+pub(super) fn defaults_of(merged: &MergedValues, route: Scope) -> RouteConfig {
+    defaults(merged, Some(route), String::new())
+}
+
 /// The settings of a route before any key is applied. They depend on its brokers.
-pub(super) fn defaults(merged: &MergedValues, route: Option<Scope>, name: String) -> RouteConfig {
+fn defaults(merged: &MergedValues, route: Option<Scope>, name: String) -> RouteConfig {
     let mut config = RouteConfig::new(name);
 
     // The relay must wait longer for a publish call than the webhook waits for its request. So if the webhook's
@@ -133,7 +138,7 @@ fn path_of_field(lookup: &Lookup<'_>, route: Option<Scope>, field: &str) -> KeyP
 
     match effective_value(lookup, route, key) {
         Some((path, _)) => path.clone(),
-        None => path_for(route, &key.canonical_path()),
+        None => path_for(route, &key.full_name()),
     }
 }
 

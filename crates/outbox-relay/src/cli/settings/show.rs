@@ -3,8 +3,8 @@
 //! The top-level keys are listed first, then each route, and then each consumer.
 //!
 //! - A `Key` is the definition of a setting, such as `route.window`.
-//! - A `KeyPath` is that key at one position, such as `route[1].window`.
-//! - A `Scope` is the position of a route or of one of its destinations.
+//! - A `KeyPath` is that key at one position, such as `route[1].window`. `child(name)` goes down one level.
+//! - A `Scope` is the position of a route or of one of its destinations. `path(name)` is the path of a key in it.
 //! - An `Origin` is the line of the file, the variable or the flag that set a value.
 
 use std::time::Duration;
@@ -21,7 +21,6 @@ use super::path::{KeyPath, Scope};
 use super::resolve::ParsedValues;
 use super::route_config;
 use super::secret::SecretUrl;
-use crate::RouteConfig;
 use crate::admin::failure::problem::Origin;
 
 const HIDDEN: &str = "***";
@@ -40,10 +39,10 @@ pub(crate) struct Shown {
 pub(crate) fn all(values: &ParsedValues, merged: &MergedValues) -> Vec<Shown> {
     let mut listing = Listing { values, merged, lines: Vec::new() };
 
-    // This includes the keys of a top-level `[source]`. Those of `[[consumer]]` have no value outside a consumer.
     for key in KEYS.iter().filter(|key| !is_only_in_routes(key)) {
         listing.add_top_level(key);
     }
+    // `KEYS` has no broker's keys, so those of a top-level `[source]` are listed separately.
     listing.add_source_brokers(&KeyPath::top_level("source"));
 
     for route in merged.top_level_routes() {
@@ -66,26 +65,30 @@ struct Listing<'a> {
 
 impl Listing<'_> {
     fn add_top_level(&mut self, key: &Key) {
-        let path = KeyPath::top_level(key.canonical_path());
-
-        let is_unset_grace = path.key == "relay.shutdown_grace" && !self.values.contains_key(&path);
-        if is_unset_grace && let Some(longest) = self.longest_default_shutdown_grace() {
-            self.add(&path, format_duration(longest), Origin::Default);
-        } else {
-            self.add_value_or_default(key, &path);
+        let path = KeyPath::top_level(key.full_name());
+        if self.values.contains_key(&path) {
+            self.add_if_set(key, &path);
+        } else if let Some(default) = self.top_level_default(key) {
+            self.add(&path, default, Origin::Default);
         }
     }
 
-    /// A webhook with long timeouts raises the default grace of its own route. At shutdown the process waits for its
-    /// slowest route, so the longest default is the effective one. Returns `None` without routes.
-    fn longest_default_shutdown_grace(&self) -> Option<Duration> {
-        self.merged.scopes().map(|scope| self.defaults_of(scope.whole_route()).shutdown_grace).max()
+    /// The default that is in effect for a top-level key.
+    fn top_level_default(&self, key: &Key) -> Option<String> {
+        // A webhook with long timeouts raises the default grace of its own route. At shutdown the process waits for its
+        // slowest route, so the longest default is the effective one.
+        if key.full_name() == "relay.shutdown_grace"
+            && let Some(longest) = self.longest_default_shutdown_grace()
+        {
+            return Some(format_duration(longest));
+        }
+        key.default_text()
     }
 
-    /// The settings that a route has if no key is set. They depend on its brokers.
-    fn defaults_of(&self, route: Scope) -> RouteConfig {
-        let unused_name = String::new();
-        route_config::defaults(self.merged, Some(route), unused_name)
+    /// Returns `None` without routes.
+    fn longest_default_shutdown_grace(&self) -> Option<Duration> {
+        let routes = self.merged.scopes().map(Scope::whole_route);
+        routes.map(|route| route_config::defaults_of(self.merged, route).shutdown_grace).max()
     }
 
     fn add_consumer(&mut self, index: usize) {
@@ -93,6 +96,7 @@ impl Listing<'_> {
             self.add_value_or_default(key, &KeyPath::of_consumer(index).child(key.name));
         }
 
+        // A source shows no defaults, because its keys include those of a whole consumer, which are listed above.
         for source in self.merged.sources_of(index) {
             for key in keys_of("source") {
                 self.add_if_set(key, &source.child(key.name));
@@ -107,7 +111,7 @@ impl Listing<'_> {
 
     /// Lists the keys that are set in a source's broker table, such as `[source.nats]`.
     fn add_source_brokers(&mut self, source: &KeyPath) {
-        // Each `full_name` is complete, such as `source.nats.stream`, and needs only the source's indexes.
+        // The registry has full names, such as `source.nats.stream`, which need only the source's indexes.
         for (full_name, key) in self.merged.registry.source_paths() {
             self.add_if_set(key, &source.with_full_key(full_name));
         }
@@ -115,16 +119,18 @@ impl Listing<'_> {
 
     fn add_route(&mut self, route: Scope) {
         for key in KEYS {
-            if key.place == Place::RelayOrRoute {
-                self.add_override(key, route);
-            } else if is_only_in_routes(key) {
-                self.add_value_or_default(key, &route.table().with_full_key(key.canonical_path()));
+            match key.place {
+                Place::RelayOrRoute => self.add_override(key, route),
+                Place::Section("route") => self.add_value_or_default(key, &route.path(key.name)),
+                Place::Section("route.match") => self.add_value_or_default(key, &route.path("match").child(key.name)),
+                Place::Section(_) => {}
             }
         }
         self.add_brokers(route);
 
+        // A destination shows no defaults, because it inherits from its route, which is listed above.
         for destination in self.merged.destinations_of(route) {
-            for key in KEYS.iter().filter(|key| is_only_in_routes(key) && DESTINATION_KEYS.contains(&key.name)) {
+            for key in keys_of("route").filter(|key| DESTINATION_KEYS.contains(&key.name)) {
                 self.add_if_set(key, &destination.path(key.name));
             }
             self.add_brokers(destination);
@@ -140,15 +146,15 @@ impl Listing<'_> {
         }
 
         // The route inherits a value that is set in `[relay]`, and that has been listed already.
-        if self.values.contains_key(&KeyPath::top_level(key.canonical_path())) {
+        if self.values.contains_key(&KeyPath::top_level(key.full_name())) {
             return;
         }
 
         // Neither table sets the key, but the route's broker may change its default, as Kafka does for `window`.
-        let global_default = key.default_text();
-        if let Some(route_default) = key.default_text_in(self.defaults_of(route))
-            && global_default.as_ref() != Some(&route_default)
-        {
+        let route_config = route_config::defaults_of(self.merged, route);
+        let Some(route_default) = key.default_text_in(route_config) else { return };
+        let Some(relay_default) = key.default_text() else { return };
+        if route_default != relay_default {
             self.add(&path, route_default, Origin::Default);
         }
     }
@@ -193,7 +199,7 @@ fn keys_of(table: &'static str) -> impl Iterator<Item = &'static Key> {
 
 /// Whether the key belongs to `[[route]]` or `[route.match]`, and cannot be set in `[relay]`.
 fn is_only_in_routes(key: &Key) -> bool {
-    matches!(key.place, Place::Section(table) if table.starts_with("route"))
+    matches!(key.place, Place::Section("route" | "route.match"))
 }
 
 fn redacted_text(key: &Key, value: &Value) -> String {

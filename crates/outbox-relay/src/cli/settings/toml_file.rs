@@ -152,7 +152,7 @@ impl FileReader<'_> {
 
         let problem = InvalidInput::new(name, "is outside any table");
         match registry.keys().find(|key| key.name == name) {
-            Some(key) => problem.remedy(format!("did you mean `{}`?", key.canonical_path())),
+            Some(key) => problem.remedy(format!("did you mean `{}`?", key.full_name())),
             None => problem.nearest(name, registry.keys().map(|key| key.name)),
         }
     }

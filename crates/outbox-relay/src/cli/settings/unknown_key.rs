@@ -124,7 +124,7 @@ impl UnknownKey<'_> {
 
         // A key of another broker is never what the user meant.
         let key = self.registry.keys().find(|key| key.name == self.name && !self.is_of_other_broker(key))?;
-        let intended = self.path.with_full_key(key.canonical_path());
+        let intended = self.path.with_full_key(key.full_name());
 
         if self.table == "route" && key.place == Place::Section("relay") {
             Some(format!("it can't be set per route; set `{intended}`"))

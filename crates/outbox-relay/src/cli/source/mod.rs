@@ -4,8 +4,7 @@
 //! then deliver them, usually to an HTTP *handler*. Its *inbox* is the table of the event IDs that it has received,
 //! which drops duplicates.
 //!
-//! The configuration calls each subscription a source (`SourceSettings`), while the library's `Source` receives from
-//! all subscriptions of one consumer.
+//! In the configuration, a consumer's subscriptions are its `sources`. One `Source` receives from all of them.
 
 mod reloading;
 
@@ -16,10 +15,10 @@ use outbox_pg::{PgConfig, SchemaName};
 use self::reloading::ReloadingSubscriber;
 use crate::admin::check::{Finding, Grade};
 use crate::admin::failure::{CommandError, with_causes};
-use crate::cli::settings::{Consumer, Outbox, RouteSettings, Settings, SourceSettings};
+use crate::cli::settings::{Consumer, Outbox, RouteSettings, Settings, SubscriptionSettings};
 use crate::source::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE, SchemaAccess, Source, SourceConfig, derived_id};
 
-/// Builds the library's `Source`, the component that receives from all of a consumer's subscriptions into `database`.
+/// Builds the `Source` that receives from all of a consumer's subscriptions into `database`.
 pub(super) fn build(
     consumer: &Consumer,
     routes: &[RouteSettings],
@@ -32,8 +31,8 @@ pub(super) fn build(
         config.subscribers.push(mapped_subscriber(subscription)?);
     }
 
-    // The handler may record event IDs in the same inbox table, under the consumer's name. Use a prefixed name, or the
-    // handler would find every event already recorded and drop it as a duplicate.
+    // Entries in the inbox are marked with a name. The handler may add its own under the consumer's name, so these need
+    // another, or it would drop every event as a duplicate. The schema serves, as it belongs to this consumer alone.
     config.inbox_name = format!("source:{}", database.schema.as_str());
 
     config.handler = Some(handler_identity(routes));
@@ -46,7 +45,7 @@ pub(super) fn build(
 }
 
 /// Returns the subscription's subscriber, wrapped in its mapping if it has one.
-fn mapped_subscriber(subscription: &SourceSettings) -> Result<Box<dyn Subscriber>, CommandError> {
+fn mapped_subscriber(subscription: &SubscriptionSettings) -> Result<Box<dyn Subscriber>, CommandError> {
     let subscriber = subscriber(subscription)?;
     let Some(mapping) = subscription.mapping.as_deref() else { return Ok(Box::new(subscriber)) };
 
@@ -55,9 +54,9 @@ fn mapped_subscriber(subscription: &SourceSettings) -> Result<Box<dyn Subscriber
 }
 
 /// Builds a subscriber that picks up rotated credentials. It does not connect, so it fails only for invalid options.
-pub(super) fn subscriber(subscription: &SourceSettings) -> Result<ReloadingSubscriber, CommandError> {
-    ReloadingSubscriber::new(subscription.address.clone()).map_err(|errors| {
-        CommandError::Config(errors.into_iter().map(|error| subscription.address.problem_at_key(error)).collect())
+pub(super) fn subscriber(subscription: &SubscriptionSettings) -> Result<ReloadingSubscriber, CommandError> {
+    ReloadingSubscriber::new(subscription.broker.clone()).map_err(|errors| {
+        CommandError::Config(errors.into_iter().map(|error| subscription.broker.problem_at_key(error)).collect())
     })
 }
 
@@ -102,13 +101,12 @@ pub(super) async fn provision(
     mut subscriber: ReloadingSubscriber,
     mode: Provision,
 ) -> Result<Vec<BrokerObject>, ProvisionError> {
-    // RabbitMQ does not show whether anything publishes to a queue. Tell the subscriber what suggests it: that a route
-    // binds the queue, or that the consumer has received events. The database is asked for the latter only if the
-    // subscriber awaits that future.
-    let bindings = rabbitmq_bindings(settings);
-    let known = KnownUse { of_routes: &bindings, has_received: Box::pin(has_received(outbox)) };
+    // RabbitMQ does not show whether anything publishes to a queue, so pass two signs that it is in use: a route binds
+    // it, or the consumer has received events. The second is a future, which the subscriber awaits only if necessary.
+    let route_bindings = rabbitmq_bindings(settings);
+    let signs_of_use = KnownUse { of_routes: &route_bindings, has_received: Box::pin(has_received(outbox)) };
 
-    let provisioned = subscriber.provision_with(mode, known).await;
+    let provisioned = subscriber.provision_with(mode, signs_of_use).await;
     subscriber.close().await;
     provisioned
 }
@@ -118,17 +116,18 @@ pub(super) async fn provision(
 fn rabbitmq_bindings(settings: &Settings) -> Vec<BrokerObject> {
     let mut objects = Vec::new();
     for table in settings.destinations().map(|destination| &destination.broker) {
-        // Among the built-in brokers, only RabbitMQ has this key.
+        // Skip the other brokers, which have no exchange.
         let Some(exchange) = table.read_text("exchange") else { continue };
-        for binding in table.list("bindings") {
-            // A binding is `QUEUE` or `QUEUE=KEY`.
-            let queue = binding.split('=').next().unwrap_or_default();
-            // The subscriber finds the binding by this name, so it must be written as `outbox_rabbitmq` writes it.
-            let name = format!("{exchange} -> {queue}");
-            objects.push(BrokerObject::new("binding", name, ObjectState::Unknown));
-        }
+        objects.extend(table.list("bindings").iter().map(|binding| rabbitmq_binding(&exchange, binding)));
     }
     objects
+}
+
+/// Converts an item of `bindings`, which is `QUEUE` or `QUEUE=KEY`. The subscriber finds the result by its name, so
+/// that must be written as `outbox_rabbitmq` writes it.
+fn rabbitmq_binding(exchange: &str, binding: &str) -> BrokerObject {
+    let queue = binding.split('=').next().unwrap_or_default();
+    BrokerObject::new("binding", format!("{exchange} -> {queue}"), ObjectState::Unknown)
 }
 
 /// Whether the consumer is known to have received an event. Provisioning must work without a database, so any failure
@@ -157,32 +156,20 @@ pub(super) async fn check_database(
 
 /// Returns an error if the consumer's tables are unusable, or else a warning if they need migrations.
 async fn check_tables(database: &PgConfig) -> Option<Finding> {
-    let inbox_access = check_inbox(database).await;
+    let usable = require_usable_tables(database).await;
     let pending_migrations = describe_pending_migrations(database).await;
 
-    match (inbox_access, pending_migrations) {
-        (Err(problem), _) => Some(Finding::new("database", Grade::Error, problem)),
-        (Ok(()), Ok(Some(pending))) => {
-            Some(Finding::new("database", Grade::Warning, format!("{pending}; run `outbox-relay migrate up`")))
-        }
-        // The tables are usable, and no migration is known to be pending.
-        (Ok(()), Ok(None) | Err(_)) => None,
+    if let Err(problem) = usable {
+        return Some(Finding::new("database", Grade::Error, problem));
     }
+    let Ok(Some(pending)) = pending_migrations else { return None };
+    Some(Finding::new("database", Grade::Warning, format!("{pending}; run `outbox-relay migrate up`")))
 }
 
-/// Returns an error if the schema belongs to another consumer, or if its owner cannot be read.
-async fn check_schema_owner(source: &Source) -> Option<Finding> {
-    match source.check_schema_access().await {
-        Ok(SchemaAccess::Granted) => None,
-        Ok(SchemaAccess::Refused { conflict }) => Some(Finding::new("source", Grade::Error, conflict)),
-        Err(database_error) => Some(Finding::new("database", Grade::Error, database_error)),
-    }
-}
-
-async fn check_inbox(database: &PgConfig) -> Result<(), String> {
+/// Fails unless this role can write to the inbox, and to the tables through which a consumer's replicas coordinate.
+async fn require_usable_tables(database: &PgConfig) -> Result<(), String> {
     let mut connection = database.connect().await.map_err(|error| with_causes(&error))?;
 
-    // This checks the inbox, and the tables beside it through which the replicas of a consumer coordinate.
     let unusable =
         Replicas::new(&Inbox::default()).unusable_tables(&mut connection).await.map_err(|error| with_causes(&error))?;
     if unusable.is_empty() {
@@ -196,12 +183,21 @@ async fn check_inbox(database: &PgConfig) -> Result<(), String> {
     ))
 }
 
+/// Returns an error if the schema belongs to another consumer, or if its owner cannot be read.
+async fn check_schema_owner(source: &Source) -> Option<Finding> {
+    match source.check_schema_access().await {
+        Ok(SchemaAccess::Granted) => None,
+        Ok(SchemaAccess::Refused { conflict }) => Some(Finding::new("source", Grade::Error, conflict)),
+        Err(database_error) => Some(Finding::new("database", Grade::Error, database_error)),
+    }
+}
+
 /// Checks that the subscription is reachable, and warns if messages could be lost without notice.
 pub(super) async fn check_subscription(
-    subscription: &SourceSettings,
+    subscription: &SubscriptionSettings,
     database: &PgConfig,
 ) -> Result<Vec<Finding>, CommandError> {
-    let description = &subscription.subscription;
+    let description = &subscription.description;
     let mut subscriber = subscriber(subscription)?;
 
     if let Err(error) = subscriber.check_subscription().await {
@@ -212,8 +208,7 @@ pub(super) async fn check_subscription(
     subscriber.close().await;
 
     let warnings = match progress {
-        // If the database cannot be read, add no warning. The checks of the database report that.
-        Ok(progress) => risks(&progress, database).await.unwrap_or_default(),
+        Ok(progress) => risks(&progress, database).await,
         Err(error) => vec![format!("the lag is unknown: {error}")],
     };
 
@@ -224,25 +219,30 @@ pub(super) async fn check_subscription(
     Ok(findings)
 }
 
-/// Describes how messages could be lost without notice. Returns `None` if the database cannot be read.
-async fn risks(progress: &Progress, database: &PgConfig) -> Option<Vec<String>> {
-    let mut connection = database.connect().await.ok()?;
+/// Describes how messages could be lost without notice.
+async fn risks(progress: &Progress, database: &PgConfig) -> Vec<String> {
+    // If the database cannot be read, `check_database` reports that, and the subscription gets no warning at all.
+    let Ok(failover_risk) = failover_risk(progress, database).await else { return Vec::new() };
+
     let mut risks = Vec::new();
-
     // A limitation, such as a missing permission, keeps the subscriber from noticing that messages were deleted.
-    if let Some(limitation) = &progress.limitation {
-        risks.push(limitation.clone());
-    }
+    risks.extend(progress.limitation.clone());
+    risks.extend(failover_risk.map(str::to_owned));
+    risks
+}
 
-    // A database failover can lose events that were already acknowledged to the broker. A subscription that can rewind
-    // gets them again, provided that the consumer can store its position. Any other needs synchronous replication.
+/// Returns a warning if a database failover could lose events that were already acknowledged to the broker.
+async fn failover_risk(progress: &Progress, database: &PgConfig) -> Result<Option<&'static str>, CommandError> {
+    let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
+
     if progress.can_rewind {
+        // The subscription gets the lost events again, provided that the consumer can store its position.
         let positions = Positions::new(database.schema.clone());
-        if positions.is_unusable(&mut connection).await.ok()? {
-            risks.push(POSITIONS_UNUSABLE.to_owned());
-        }
-    } else if has_asynchronous_standby(&mut connection).await.ok()? {
-        risks.push(FAILOVER_CAN_LOSE.to_owned());
+        let is_unusable = positions.is_unusable(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
+        Ok(is_unusable.then_some(POSITIONS_UNUSABLE))
+    } else {
+        // Only synchronous replication prevents the loss.
+        let can_lose = has_asynchronous_standby(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
+        Ok(can_lose.then_some(FAILOVER_CAN_LOSE))
     }
-    Some(risks)
 }

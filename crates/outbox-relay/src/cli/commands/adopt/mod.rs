@@ -4,8 +4,8 @@
 //! mapping comes from `--mapping`, or else from the configuration, or else it is inferred from the table.
 //!
 //! With `--sql`, it prints the *cut-over*: a script that installs a trigger, which forwards new rows to the outbox and
-//! hides them from the old relay. How to hide them depends on how the old relay finds its rows. If it polls for unsent
-//! rows, the *marker* is the columns that say that a row has been sent, such as `status=sent`.
+//! hides them from the old relay. How to hide them depends on how the old relay finds its rows. One that polls *marks*
+//! each row as published, such as with `status=sent`. A row without that mark is *pending*.
 //!
 //! The command itself changes nothing.
 
@@ -16,7 +16,7 @@ use std::convert::Infallible;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, ValueEnum};
-use outbox_pg::adopt::{AdoptError, Cutover, ForwardAt, OldRelay, Proposal, SourceTable};
+use outbox_pg::adopt::{AdoptError, Cutover, ForwardAt, OldRelay, Proposal as Analysis, SourceTable};
 use outbox_pg::wal::TableMapping;
 use serde_json::json;
 
@@ -68,11 +68,12 @@ pub(crate) struct AdoptArgs {
     old_slot: Option<String>,
     /// When the trigger forwards a row [default: commit]
     #[arg(long, value_enum, value_name = "WHEN", requires = "sql", conflicts_with = "old_slot")]
-    forward_at: Option<Moment>,
+    forward_at: Option<ForwardAtFlag>,
 }
 
+// `ForwardAt` for clap. The comments are help texts, which say how the trigger then forwards a row.
 #[derive(Debug, Clone, Copy, ValueEnum)]
-enum Moment {
+enum ForwardAtFlag {
     /// With its final values, after the events that its transaction writes directly
     Commit,
     /// In the order written, without later updates
@@ -109,8 +110,8 @@ pub(crate) async fn run(
     let mut connection = outbox.pg()?.connect().await.map_err(|error| CommandError::failed(&error))?;
     let table = SourceTable::inspect(&mut connection, &args.table).await.map_err(failure)?;
 
-    // A `Proposal` is a mapping with notes, whether it was inferred or was given and only reviewed.
-    let (origin, proposal) = if let Some(mappings) = file_mappings {
+    // The analysis holds the mapping, and notes on how it fits the table.
+    let (origin, analysis) = if let Some(mappings) = file_mappings {
         let mapping = mapping_in_file(mappings, &table)?;
         (Origin::File, table.review(mapping).map_err(failure)?)
     } else if let Some(mapping) = mapping_in_configuration(settings, &table) {
@@ -120,13 +121,13 @@ pub(crate) async fn run(
     };
 
     if let Some(part) = args.sql {
-        let sql = prepare_cutover(outbox, args, &table, &proposal, part)?;
+        let sql = prepare_cutover(outbox, args, &table, &analysis, part)?;
         return print(output, &sql, &json!({ "sql": sql }));
     }
 
-    let samples = table.samples(&mut connection, &proposal, args.rows).await.map_err(failure)?;
+    let samples = table.samples(&mut connection, &analysis, args.rows).await.map_err(failure)?;
     let report =
-        Report { origin, proposal: &proposal, samples: &samples, is_old_relay_known: table.old_relay().is_some() };
+        Report { origin, analysis: &analysis, samples: &samples, is_old_relay_known: table.old_relay().is_some() };
     print(output, &report.text(), &report.json())
 }
 
@@ -147,33 +148,33 @@ fn prepare_cutover(
     outbox: &Outbox,
     args: &AdoptArgs,
     table: &SourceTable,
-    proposal: &Proposal,
+    analysis: &Analysis,
     part: Part,
 ) -> Result<String, CommandError> {
-    if !proposal.unresolved.is_empty() {
+    if !analysis.unresolved.is_empty() {
         return Err(CommandError::Usage(format!(
             "--sql: could not infer {}; save the output of `adopt` without --sql, complete it, and pass it as \
              --mapping",
-            proposal.unresolved.join(", ")
+            analysis.unresolved.join(", ")
         )));
     }
 
-    let old_relay = old_relay(args, table, proposal)?;
+    let old_relay = identify_old_relay(args, table, analysis)?;
     let forward_at = match args.forward_at {
-        Some(Moment::Insert) => ForwardAt::Insert,
-        Some(Moment::Commit) | None => ForwardAt::Commit,
+        Some(ForwardAtFlag::Insert) => ForwardAt::Insert,
+        Some(ForwardAtFlag::Commit) | None => ForwardAt::Commit,
     };
-    let cutover = table.cutover_at(outbox.schema(), proposal, &old_relay, forward_at).map_err(failure)?;
+    let cutover = table.cutover_at(outbox.schema(), analysis, &old_relay, forward_at).map_err(failure)?;
 
     if matches!(part, Part::All | Part::Cutover) {
-        warn_of_caveats(proposal, &old_relay, forward_at, &cutover);
+        warn_of_caveats(analysis, &old_relay, forward_at, &cutover);
     }
     sql_of_part(cutover, part)
 }
 
 /// Logs the caveats, which keeps them off stdout: the SQL may be piped straight into psql.
-fn warn_of_caveats(proposal: &Proposal, old_relay: &OldRelay, forward_at: ForwardAt, cutover: &Cutover) {
-    let mut caveats = report::caveats(proposal, old_relay, forward_at);
+fn warn_of_caveats(analysis: &Analysis, old_relay: &OldRelay, forward_at: ForwardAt, cutover: &Cutover) {
+    let mut caveats = report::caveats(analysis, old_relay, forward_at);
     caveats.extend(cutover.rollback_problem.clone());
 
     for caveat in caveats {
@@ -196,7 +197,7 @@ fn sql_of_part(cutover: Cutover, part: Part) -> Result<String, CommandError> {
 }
 
 /// Returns how the old relay finds its rows, according to the flags or else to the table.
-fn old_relay(args: &AdoptArgs, table: &SourceTable, proposal: &Proposal) -> Result<OldRelay, CommandError> {
+fn identify_old_relay(args: &AdoptArgs, table: &SourceTable, analysis: &Analysis) -> Result<OldRelay, CommandError> {
     if let Some(slot) = &args.old_slot {
         return Ok(OldRelay::Slot(slot.clone()));
     }
@@ -208,30 +209,29 @@ fn old_relay(args: &AdoptArgs, table: &SourceTable, proposal: &Proposal) -> Resu
     }
 
     let inferred = table.old_relay();
-    inferred.ok_or_else(|| unknown_old_relay(proposal))
+    inferred.ok_or_else(|| unknown_old_relay(analysis))
 }
 
 /// Returns the column values of a row that the old relay has yet to send.
 fn pending_values(args: &AdoptArgs, table: &SourceTable) -> Result<Vec<(String, Option<String>)>, CommandError> {
-    let markers: Vec<&String> = args.published.iter().map(|(column, _)| column).collect();
+    let published_columns: Vec<&String> = args.published.iter().map(|(column, _)| column).collect();
     let mut pending = args.pending.clone();
 
-    // `--pending` may name only other columns, as in `--pending attempts=0`. The marker then still needs its value for
-    // an unsent row, which is each column's initial value. If `--pending` names even one of the marker's columns, it is
-    // taken as complete, and the others get no value.
-    let has_marker_value = pending.iter().any(|(column, _)| markers.contains(&column));
-    if !has_marker_value {
-        for column in markers {
+    // Unless `--pending` names one of the `--published` columns, each of those defaults to its initial value.
+    let names_published_column = pending.iter().any(|(column, _)| published_columns.contains(&column));
+    if !names_published_column {
+        for column in published_columns {
             pending.push((column.clone(), table.initial_value(column).map_err(failure)?));
         }
     }
     Ok(pending)
 }
 
-fn unknown_old_relay(proposal: &Proposal) -> CommandError {
+fn unknown_old_relay(analysis: &Analysis) -> CommandError {
     let mut text = NEEDS_OLD_RELAY.to_owned();
-    for suggested_option in &proposal.old_relays {
-        text += &format!("; possible: {suggested_option}");
+    // Each entry is the command-line option for one way in which the old relay may work.
+    for option in &analysis.old_relays {
+        text += &format!("; possible: {option}");
     }
     CommandError::Usage(one_line(&text))
 }
@@ -248,6 +248,7 @@ fn parse_published(text: &str) -> Result<(String, String), &'static str> {
     Ok((column.to_owned(), value.to_owned()))
 }
 
+/// Parses `COLUMN=VALUE`, or `COLUMN` alone, which stands for NULL.
 fn parse_pending(text: &str) -> Result<(String, Option<String>), Infallible> {
     match text.split_once('=') {
         Some((column, value)) => Ok((column.to_owned(), Some(value.to_owned()))),

@@ -1,10 +1,11 @@
 //! Formats the output of `adopt`, which helps a service move from its existing outbox table to this relay.
 //!
 //! - A *mapping* is a TOML table that says how the table's columns become an event.
-//! - A *proposal* is a mapping with what `adopt` has found out about the table, wherever the mapping comes from.
+//! - An *analysis* is a mapping together with what `adopt` has found out about the table.
 //! - A *shape* is a well-known table layout that `adopt` has recognized.
 //! - The *evidence* is the reason for each inferred key of the mapping.
-//! - The *old relay* is the program that has read the table so far.
+//! - The *old relay* is the program that has read the table so far. The analysis has a guess for each way in
+//!   which it may find its rows (`old_relays`), written as a command-line option followed by the evidence.
 //! - The *cut-over* is the script that forwards new rows to the outbox and hides them from the old relay.
 //! - The *marker* is the columns by which the old relay recognizes sent rows.
 
@@ -12,7 +13,7 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use outbox_pg::adopt::{ForwardAt, OldRelay, Proposal, Samples};
+use outbox_pg::adopt::{ForwardAt, OldRelay, Proposal as Analysis, Samples};
 use outbox_pg::wal::PreviewEvent;
 use serde_json::{Value, json};
 
@@ -24,8 +25,8 @@ const MAX_VALUE_CHARS: usize = 200;
 /// The length at which a bullet's text is wrapped, not counting the dash or indentation before it.
 const BULLET_WIDTH: usize = 115;
 
-/// The start of evidence that is only a weak guess.
-const WEAK_EVIDENCE: &str = "CHECK";
+/// The word with which evidence starts if it is only a weak guess, to ask the reader to check it.
+const WEAK_GUESS_PREFIX: &str = "CHECK";
 
 const AT_COMMIT_NOTE: &str = "Rows are forwarded at commit, with their final values. If one transaction also writes \
     to the outbox directly, or alters, indexes or truncates the table after an insert, pass --forward-at insert.";
@@ -35,9 +36,10 @@ const AT_INSERT_NOTE: &str = "Rows are forwarded as they are inserted, so a late
 /// The output of `adopt` without `--sql`.
 pub(super) struct Report<'a> {
     pub(super) origin: Origin,
-    pub(super) proposal: &'a Proposal,
+    pub(super) analysis: &'a Analysis,
     pub(super) samples: &'a Samples,
-    /// Whether the table shows how the old relay finds its rows.
+    /// Whether the analysis has exactly one guess at the old relay, and is sure of it. If not, its guesses, of which
+    /// there may be none or several, are only candidates.
     pub(super) is_old_relay_known: bool,
 }
 
@@ -60,25 +62,25 @@ impl Report<'_> {
 
     /// Returns the same content as [`text`](Self::text), with complete values.
     pub(super) fn json(&self) -> Value {
-        let Self { origin, proposal, samples, .. } = self;
+        let Self { origin, analysis, samples, .. } = self;
         json!({
-            "table": proposal.mapping.name,
-            "shape": proposal.shape,
+            "table": analysis.mapping.name,
+            "shape": analysis.shape,
             "origin": origin.as_str(),
-            "mapping": proposal.to_toml(),
-            "unresolved": proposal.unresolved,
-            "notes": proposal.notes,
-            "evidence": proposal.evidence.iter().cloned().collect::<BTreeMap<_, _>>(),
-            "unused": proposal.unused,
-            "old_relays": proposal.old_relays,
+            "mapping": analysis.to_toml(),
+            "unresolved": analysis.unresolved,
+            "notes": analysis.notes,
+            "evidence": analysis.evidence.iter().cloned().collect::<BTreeMap<_, _>>(),
+            "unused": analysis.unused,
+            "old_relays": analysis.old_relays,
             "samples": samples.events.iter().map(sample_json).collect::<Vec<_>>(),
             "samples_unavailable": samples.unavailable,
         })
     }
 
     fn title(&self) -> String {
-        let name = &self.proposal.mapping.name;
-        match (self.origin, self.proposal.shape) {
+        let name = &self.analysis.mapping.name;
+        match (self.origin, self.analysis.shape) {
             (Origin::Inferred, Some(shape)) => format!("Proposed mapping for {name} (recognized: {shape})"),
             (Origin::Inferred, None) => format!("Proposed mapping for {name} (inferred from its columns and rows)"),
             (origin, _) => format!("Mapping for {name}, from the {}", origin.as_str()),
@@ -88,34 +90,37 @@ impl Report<'_> {
     /// Returns the mapping with the evidence for each key as a comment on its line.
     fn annotated_mapping(&self) -> String {
         let mut text = String::new();
-        for line in self.proposal.to_toml().lines() {
-            // A line of the mapping starts with its key.
-            let first_word = line.split(' ').next().unwrap_or_default();
-            let evidence = self.proposal.evidence.iter().find(|(key, _)| *key == first_word);
-
-            match evidence {
-                Some((_, reason)) => text += &format!("{line:<40}  # {}\n", one_line(reason)),
+        for line in self.analysis.to_toml().lines() {
+            match self.evidence_for(line) {
+                Some(reason) => text += &format!("{line:<40}  # {}\n", one_line(reason)),
                 None => text += &format!("{line}\n"),
             }
         }
         text
     }
 
+    /// Returns the evidence for a line of the form `key = value`.
+    fn evidence_for(&self, line: &str) -> Option<&str> {
+        let key = line.split(' ').next()?;
+        let (_, reason) = self.analysis.evidence.iter().find(|(inferred_key, _)| *inferred_key == key)?;
+        Some(reason)
+    }
+
     fn notes_section(&self) -> Option<String> {
         let mut notes = Vec::new();
-        notes.extend(unused_note(&self.proposal.unused));
-        notes.extend_from_slice(&self.proposal.notes);
+        notes.extend(unused_note(&self.analysis.unused));
+        notes.extend_from_slice(&self.analysis.notes);
         bullet_list("Notes:", &notes)
     }
 
     fn old_relay_section(&self) -> Option<String> {
-        let suggested = suggested_options(self.proposal);
+        let guesses = &self.analysis.old_relays;
         if self.is_old_relay_known {
             let title = "Unless you pass another option, the cut-over hides new rows from the old relay with:";
-            return bullet_list(title, suggested);
+            return bullet_list(title, guesses);
         }
 
-        let mut options = suggested.to_vec();
+        let mut options = guesses.clone();
         options.push("--delete-rows (if it sends every row that exists)".to_owned());
         options.push("--old-slot SLOT (if it reads the WAL)".to_owned());
         bullet_list("The cut-over needs the option that says how the old relay finds its rows:", &options)
@@ -131,7 +136,6 @@ pub(super) enum Origin {
 }
 
 impl Origin {
-    /// The name in the output, where only an inferred mapping is called a proposal.
     const fn as_str(self) -> &'static str {
         match self {
             Self::Inferred => "proposal",
@@ -142,20 +146,15 @@ impl Origin {
 }
 
 /// Returns what a person should know before running a cut-over: its marker and timing, the weak guesses and the notes.
-pub(super) fn caveats(proposal: &Proposal, old_relay: &OldRelay, forward_at: ForwardAt) -> Vec<String> {
+pub(super) fn caveats(analysis: &Analysis, old_relay: &OldRelay, forward_at: ForwardAt) -> Vec<String> {
     let mut lines = Vec::new();
-    lines.extend(suggested_options(proposal).iter().map(|option| format!("The table suggests {option}.")));
+    lines.extend(analysis.old_relays.iter().map(|guess| format!("The table suggests {guess}.")));
     lines.extend(marker_note(old_relay));
     lines.extend(timing_note(old_relay, forward_at));
-    lines.extend(weak_guesses(proposal));
-    lines.extend(unused_note(&unused_columns(proposal, old_relay)));
-    lines.extend_from_slice(&proposal.notes);
+    lines.extend(weak_guesses(analysis));
+    lines.extend(unused_note(&unused_columns(analysis, old_relay)));
+    lines.extend_from_slice(&analysis.notes);
     lines
-}
-
-/// The command-line options for the ways in which the old relay may find its rows, each followed by its evidence.
-fn suggested_options(proposal: &Proposal) -> &[String] {
-    &proposal.old_relays
 }
 
 /// If the old relay uses a marker, names its values: the `published` ones that hide a new row from the old relay, and
@@ -179,18 +178,18 @@ fn timing_note(old_relay: &OldRelay, forward_at: ForwardAt) -> Option<String> {
     Some(note.to_owned())
 }
 
-fn weak_guesses(proposal: &Proposal) -> Vec<String> {
-    let guesses = proposal.evidence.iter().filter(|(_, evidence)| evidence.starts_with(WEAK_EVIDENCE));
+fn weak_guesses(analysis: &Analysis) -> Vec<String> {
+    let guesses = analysis.evidence.iter().filter(|(_, evidence)| evidence.starts_with(WEAK_GUESS_PREFIX));
     guesses.map(|(key, evidence)| format!("{key}: {evidence}.")).collect()
 }
 
 /// The columns that neither the mapping nor the marker uses.
-fn unused_columns(proposal: &Proposal, old_relay: &OldRelay) -> Vec<String> {
+fn unused_columns(analysis: &Analysis, old_relay: &OldRelay) -> Vec<String> {
     let marker_columns: Vec<&String> = match old_relay {
         OldRelay::Marks { published, .. } => published.iter().map(|(column, _value)| column).collect(),
         _ => Vec::new(),
     };
-    proposal.unused.iter().filter(|column| !marker_columns.contains(column)).cloned().collect()
+    analysis.unused.iter().filter(|column| !marker_columns.contains(column)).cloned().collect()
 }
 
 fn unused_note(columns: &[String]) -> Option<String> {
@@ -243,9 +242,9 @@ fn sample_lines(number: usize, event: &PreviewEvent) -> Vec<String> {
         Ok(text) => text.to_owned(),
         Err(_) => format!("({} bytes of binary data)", event.payload.len()),
     };
+    let reason_for_misfit = event.defect.clone();
     let fields = [
-        // The defect is the reason why the row does not fit the mapping.
-        ("reason", event.defect.clone()),
+        ("reason", reason_for_misfit),
         ("event_id", Some(event.event_id.to_string())),
         ("aggregate_type", Some(event.aggregate_type.clone())),
         ("aggregate_id", Some(event.aggregate_id.clone())),

@@ -93,7 +93,7 @@ async fn check_outbox(
     outbox: &Outbox,
     connections: Connections,
 ) -> Result<Vec<Finding>, CommandError> {
-    let mut admin = for_admin::service_as_relay(outbox);
+    let mut admin = for_admin::admin_with_relay_login(outbox);
     let requirements = for_admin::requirements(settings, outbox);
     let mut findings = admin.setup().check(&requirements, connections).await;
     if !is_reachable(&findings) {

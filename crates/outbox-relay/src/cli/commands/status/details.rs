@@ -9,11 +9,15 @@ use super::report::Report;
 use crate::admin::response::{Count, Owner, Status};
 use crate::admin::subscription::SubscriptionState;
 use crate::cli::print::fields::Fields;
-use crate::cli::settings::{Outbox, for_admin};
+use crate::cli::settings::Outbox;
 use crate::command_line;
 use crate::problems::Code;
 
 pub(super) const LABEL_WIDTH: usize = 16;
+
+const MINUTE: u64 = 60;
+const HOUR: u64 = 60 * MINUTE;
+const DAY: u64 = 24 * HOUR;
 
 pub(super) fn text(report: &Report, outbox: &Outbox) -> String {
     let status = &report.status;
@@ -37,13 +41,8 @@ pub(super) fn text(report: &Report, outbox: &Outbox) -> String {
     add_routes(&mut fields, status, outbox);
     add_problems(&mut fields, status);
 
-    add_outbox_flag(&fields.into_text(), outbox)
-}
-
-/// Adds `--outbox` to the commands that the text quotes, unless this is the service's own outbox, which needs none.
-fn add_outbox_flag(text: &str, outbox: &Outbox) -> String {
-    let flag_value = for_admin::subject(outbox).outbox;
-    command_line::complete(text, flag_value.as_deref())
+    // The commands that the text suggests need the flags that select this outbox.
+    command_line::complete(&fields.into_text(), outbox.flag_value())
 }
 
 fn add_backlog(fields: &mut Fields, status: &Status) {
@@ -120,9 +119,8 @@ fn add_routes(fields: &mut Fields, status: &Status, outbox: &Outbox) {
 
 /// Adds the details of a route's relay, delivery problems first.
 fn add_relay(fields: &mut Fields, owner: &Owner) {
-    // Only a known relay has these, so buckets without an owner get no details.
-    let Some(version) = &owner.version else { return };
-    let Some(config_hash) = &owner.config else { return };
+    // The version and the configuration's hash come from a relay's record, so buckets without an owner have neither.
+    let (Some(version), Some(config_hash)) = (&owner.version, &owner.config) else { return };
 
     if owner.standby {
         let mut text = "until relays with other routes have stopped".to_owned();
@@ -134,7 +132,8 @@ fn add_relay(fields: &mut Fields, owner: &Owner) {
         add_condition(fields, owner, condition);
     }
 
-    let reported = describe_report_age(owner.told_seconds);
+    let report_age_seconds = owner.told_seconds;
+    let reported = describe_report_age(report_age_seconds);
     fields.add("  relay", format!("version {version}, config {}, {reported}", short_hash(config_hash)));
 }
 
@@ -158,7 +157,8 @@ fn add_condition(fields: &mut Fields, owner: &Owner, condition: &Condition) {
     };
     fields.add("  destination", state);
 
-    if let Condition { paused_topics: paused_count, paused_topic: Some(example), .. } = condition {
+    if let Some(example) = &condition.paused_topic {
+        let paused_count = condition.paused_topics;
         fields.add("  topics", format!("{paused_count} paused, including {example}"));
     }
 
@@ -205,10 +205,10 @@ fn short_hash(hash: &str) -> &str {
 /// Says whether the destination works, and for how long it has been that way. The *breaker* is the circuit breaker,
 /// which is closed while the relay publishes normally.
 fn describe_destination(condition: &Condition) -> String {
-    let duration = format_seconds(condition.destination_seconds);
+    let time_in_state = format_seconds(condition.destination_seconds);
     match (condition.breaker, &condition.destination_error) {
-        (Some(breaker), Some(error)) => format!("failing for {duration}, breaker {}: {error}", breaker.as_str()),
-        (Some(BreakerState::Closed), None) => format!("no error for {duration}"),
+        (Some(breaker), Some(error)) => format!("failing for {time_in_state}, breaker {}: {error}", breaker.as_str()),
+        (Some(BreakerState::Closed), None) => format!("no error for {time_in_state}"),
         (Some(breaker), None) => format!("is being checked, breaker {}", breaker.as_str()),
         (None, _) => "not reported yet".to_owned(),
     }
@@ -216,10 +216,13 @@ fn describe_destination(condition: &Condition) -> String {
 
 /// Formats a duration in the largest unit of which it has at least two.
 fn format_seconds(seconds: u64) -> String {
-    match seconds {
-        0..120 => format!("{seconds} s"),
-        120..7_200 => format!("{} min", seconds / 60),
-        7_200..172_800 => format!("{} h", seconds / 3_600),
-        _ => format!("{} days", seconds / 86_400),
+    if seconds >= 2 * DAY {
+        format!("{} days", seconds / DAY)
+    } else if seconds >= 2 * HOUR {
+        format!("{} h", seconds / HOUR)
+    } else if seconds >= 2 * MINUTE {
+        format!("{} min", seconds / MINUTE)
+    } else {
+        format!("{seconds} s")
     }
 }

@@ -127,7 +127,7 @@ impl Section {
 }
 
 async fn read_report(settings: &Settings, outbox: &Outbox) -> Result<Report, CommandError> {
-    Box::pin(report::read(for_admin::service_as_relay(outbox), settings, outbox)).await
+    Box::pin(report::read(for_admin::admin_with_relay_login(outbox), settings, outbox)).await
 }
 
 const fn is_empty(report: &Report) -> bool {
@@ -155,7 +155,7 @@ async fn check_unconfigured_consumers(selection: &Selection<'_>, known: &[Proble
         return None;
     }
 
-    let mut admin = for_admin::service_as_relay(selection.default_outbox());
+    let mut admin = for_admin::admin_with_relay_login(selection.default_outbox());
     let mut consumer_schemas = admin.queues().list_consumer_schemas().await.ok()?;
     consumer_schemas.retain(|schema| !selection.settings.has_outbox_in(schema));
 

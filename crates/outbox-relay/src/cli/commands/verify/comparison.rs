@@ -3,31 +3,22 @@
 //! `inbox verify` runs one [`Comparison`] for each outbox of the producer. It reads the producer's *history* (its table
 //! of published events) in pages, and looks the IDs up in the consumer's *inbox* (its table of received IDs).
 //!
-//! An event that the inbox lacks is *absent*. That alone does not prove a loss, so a `Tally` counts it as one of these:
-//!
-//! - `routed_to_no_broker`: the producer sends it only to destinations that no consumer can subscribe to.
-//! - `skipped`: the consumer does not want its type.
-//! - `too_old`: the inbox may have purged its ID.
-//! - `never_received`: no event of its type has ever arrived, so the subscription probably leaves the type out.
-//! - `on_their_way`: it is younger than `--grace`. Those that an operator has replayed also count as `replaying`.
-//! - `overdue`: none of the above, so it should have arrived.
-//!
-//! Overdue events are reported as missing, with a command that sends them again. If there is a *doubt*, which is a
-//! reason why they may not be lost (a stopped consumer, for example), they are reported as unknown instead. A report
-//! is *incomplete* if it has a doubt, or any other reason why it does not cover every event.
+//! An event is *overdue* if the inbox lacks it although it should have arrived by now. A `Tally` counts these apart
+//! from the events that the inbox lacks for another reason, such as being too recent.
 
 use std::collections::BTreeSet;
 use std::io::IsTerminal as _;
 use std::ops::Range;
 use std::time::{Duration, Instant, SystemTime};
 
-use outbox_core::{Filter as TypePatterns, rfc3339_micros};
+use outbox_core::rfc3339_micros;
 use outbox_pg::operator::Selector;
 
 use super::consumer::Consumer;
 use super::doubt::find_doubt;
+use super::filters::EventFilter;
 use super::producer::{Producer, is_broker};
-use super::report::{Report, Verdict};
+use super::report::{OverdueVerdict, Report};
 use super::tally::{Bounds, Tally, TypeNames};
 use super::{resend, resend_notes};
 use crate::admin::Filter;
@@ -43,13 +34,11 @@ const NEVER_RECEIVED: &str = "the consumer has never received some types, so its
 
 /// One outbox and one consumer to compare, with the options of the command.
 pub(super) struct Comparison<'a> {
-    pub(super) producer: &'a Outbox,
-    pub(super) consumer: &'a Outbox,
-    /// The conditions that the database applies to the history. It cannot match patterns such as `order.*`.
-    pub(super) sql_filter: &'a Filter,
-    /// All conditions on types, including patterns. They are applied to the rows that `sql_filter` selects.
-    pub(super) type_patterns: &'a TypePatterns,
-    /// Arrivals in this period are counted, so that the caller can tell how many came from other producers.
+    pub(super) producer_config: &'a Outbox,
+    pub(super) consumer_config: &'a Outbox,
+    pub(super) filter: &'a EventFilter,
+    /// The period for which the command has counted all arrivals at the consumer. The report says how many of those
+    /// came from this producer.
     pub(super) receiving_period: &'a Range<SystemTime>,
     /// How long an event may take to arrive.
     pub(super) grace: Duration,
@@ -62,56 +51,56 @@ pub(super) struct Comparison<'a> {
 impl<'a> Comparison<'a> {
     pub(super) async fn run(&self) -> Result<Report, CommandError> {
         let mut session = self.open().await?;
-        let history_problem = session.producer.why_history_is_incomplete(&session.selector).await?;
+        let tally = self.scan_history(&mut session, BTreeSet::new()).await?;
 
-        let first_pass = self.scan_history(&mut session, Tally::default()).await?;
+        // If the overdue events may not be lost, as when the consumer is stopped, do not advise sending them again.
         let doubt =
-            find_doubt(&mut session.producer, &mut session.consumer, &first_pass, session.bounds, self.grace).await?;
-        let tally = if doubt.is_none() && self.may_include_unsubscribed_types(&session.consumer) {
-            self.separate_never_received(&mut session, first_pass).await?
-        } else {
-            first_pass
-        };
-
-        let verdict = if doubt.is_some() { Verdict::Unknown } else { Verdict::Missing };
-        let mut report = Report::new(&tally, verdict, self.limit);
-        report.incomplete.extend(history_problem);
-        report.incomplete.extend(why_incomplete(&session, &tally));
-        report.incomplete.extend(doubt);
-
-        self.add_unpublished(&session, &mut report).await?;
-        if tally.overdue > self.limit as u64 {
-            report.notes.push(format!("only {} are listed; raise --limit for more", self.limit));
+            find_doubt(&mut session.producer, &mut session.consumer, &tally, session.bounds, self.grace).await?;
+        if let Some(doubt) = doubt {
+            let mut report = self.build_report(&session, &tally, OverdueVerdict::Unknown).await?;
+            report.incomplete.push(doubt);
+            return Ok(report);
         }
-        if verdict == Verdict::Missing {
-            self.add_resend_command(&mut session, &tally, &mut report).await?;
-        }
+
+        // Events of a type that the consumer does not subscribe to are not lost either, so count again without them.
+        let unsubscribed = self.guess_unsubscribed_types(&mut session, &tally).await?;
+        let tally = if unsubscribed.is_empty() { tally } else { self.scan_history(&mut session, unsubscribed).await? };
+
+        let mut report = self.build_report(&session, &tally, OverdueVerdict::Missing).await?;
+        self.add_resend_command(&mut session, &tally, &mut report).await?;
         Ok(report)
     }
 
     /// Connects to the producer and the consumer, and fixes the bounds for the tally.
     async fn open(&self) -> Result<Session<'a>, CommandError> {
-        let mut producer = Producer::new(self.producer);
-        let selector = producer.admin.resolve_filter(self.sql_filter.clone()).await?;
+        let mut producer = Producer::new(self.producer_config);
+        let selector = producer.admin.resolve_filter(self.filter.in_database.clone()).await?;
         let now = producer.admin.now().await?;
-        let consumer = Consumer::open(self.consumer).await?;
+        let consumer = Consumer::open(self.consumer_config).await?;
 
         let bounds = Bounds {
             inbox_start: consumer.receipts.complete_from(now),
             overdue_before: now.checked_sub(self.grace).unwrap_or(SystemTime::UNIX_EPOCH),
             // The command that resends events may name more of them than the report lists.
-            max_kept_events: self.limit.max(resend::MAX_IDS),
+            max_overdue_events: self.limit.max(resend::MAX_IDS),
         };
-        Ok(Session { producer, consumer, selector, bounds, now })
+        let history_problem = producer.why_history_is_incomplete(&selector).await?;
+        Ok(Session { producer, consumer, selector, history_problem, bounds, now })
     }
 
-    /// Looks up each selected event of the history in the inbox, and adds it to `tally`.
-    async fn scan_history(&self, session: &mut Session<'_>, mut tally: Tally) -> Result<Tally, CommandError> {
+    /// Looks up each selected event of the history in the inbox, and counts the outcomes. Events of
+    /// `unsubscribed_types` do not count as overdue.
+    async fn scan_history(
+        &self,
+        session: &mut Session<'_>,
+        unsubscribed_types: BTreeSet<TypeNames>,
+    ) -> Result<Tally, CommandError> {
+        let mut tally = Tally::with_never_received(unsubscribed_types);
         let mut history = session.producer.history(&session.selector).await?;
         let mut reported = Instant::now();
 
         while let Some(mut page) = history.next_page().await? {
-            page.retain(|event| self.type_patterns.matches(&event.aggregate_type, &event.event_type));
+            page.retain(|event| self.filter.matches(&event.aggregate_type, &event.event_type));
             let lookup = session.consumer.look_up(&page, self.receiving_period).await?;
             tally.published += page.len() as u64;
             tally.received_in_period += lookup.received_in_period;
@@ -135,7 +124,7 @@ impl<'a> Comparison<'a> {
             }
         }
 
-        tally.listed.sort_by_key(|event| event.published_at);
+        tally.overdue_events.sort_by_key(|event| event.published_at);
         Ok(tally)
     }
 
@@ -149,47 +138,32 @@ impl<'a> Comparison<'a> {
         }
     }
 
-    /// Whether the producer's route for this type may lead to the consumer. That takes a broker, because a consumer
-    /// cannot subscribe to a webhook.
+    /// Whether the producer's route for this type may lead to the consumer. Only a route to a broker does, unless
+    /// the producer has no broker at all: its events must then arrive by webhook, so any route may.
     fn can_reach_consumer(&self, aggregate_type: &str, event_type: &str) -> bool {
-        // If the producer has no broker at all, a webhook must be how its events reach the consumer after all.
-        let has_any_broker = self.producer.destinations().any(is_broker);
+        let has_any_broker = self.producer_config.destinations().any(is_broker);
         if !has_any_broker {
             return true;
         }
 
         // A type that no configured route matches cannot be ruled out.
-        let route = self.producer.routes.iter().find(|route| route.config.filter.matches(aggregate_type, event_type));
+        let route =
+            self.producer_config.routes.iter().find(|route| route.config.filter.matches(aggregate_type, event_type));
         route.is_none_or(|route| route.destinations.iter().any(is_broker))
     }
 
-    /// Whether overdue events may just be of types that the subscription leaves out. That is ruled out if the operator
-    /// has named the events, or if the consumer's handlers show which types it wants.
-    fn may_include_unsubscribed_types(&self, consumer: &Consumer<'_>) -> bool {
-        let are_events_named = !self.type_patterns.event_type.is_empty() || !self.sql_filter.event_ids.is_empty();
-        !are_events_named && !consumer.has_known_handlers()
-    }
-
-    /// The first pass counts events as overdue even if no event of their type has ever arrived. If there are such
-    /// types, this scans the history again and counts their events separately.
-    async fn separate_never_received(
-        &self,
-        session: &mut Session<'_>,
-        first_pass: Tally,
-    ) -> Result<Tally, CommandError> {
-        let never_received = self.find_never_received_types(session, &first_pass).await?;
-        if never_received.is_empty() {
-            return Ok(first_pass);
-        }
-        self.scan_history(session, Tally::with_never_received(never_received)).await
-    }
-
-    /// Returns the types of overdue events of which not one event in the whole history has arrived.
-    async fn find_never_received_types(
+    /// Returns the types of overdue events that the consumer's subscription probably leaves out: those of which not one
+    /// event in the whole history has arrived.
+    async fn guess_unsubscribed_types(
         &self,
         session: &mut Session<'_>,
         tally: &Tally,
     ) -> Result<BTreeSet<TypeNames>, CommandError> {
+        let knows_wanted_types = self.filter.names_events() || session.consumer.has_known_handlers();
+        if knows_wanted_types {
+            return Ok(BTreeSet::new());
+        }
+
         let mut types: BTreeSet<TypeNames> = tally.overdue_types.difference(&tally.arrived_types).cloned().collect();
         if types.is_empty() {
             return Ok(types);
@@ -198,25 +172,42 @@ impl<'a> Comparison<'a> {
         // No event of these types arrived in the selected period. Search the rest of the history for one that did.
         let any_aggregate_type = Vec::new();
         let event_types = types.iter().map(|overdue| overdue.event_type.clone()).collect();
-        let filter = Filter::default().with_types(any_aggregate_type, event_types);
+        let at_any_time = Filter::default().with_types(any_aggregate_type, event_types);
 
-        let selector = session.producer.admin.resolve_filter(filter).await?;
+        let selector = session.producer.admin.resolve_filter(at_any_time).await?;
         let mut history = session.producer.history(&selector).await?;
 
         while !types.is_empty() {
             let Some(page) = history.next_page().await? else { break };
-            let lookup = session.consumer.look_up(&page, self.receiving_period).await?;
-            for arrived in page.iter().filter(|event| !lookup.absent.contains(&event.event_id)) {
+            let absent = session.consumer.look_up(&page, self.receiving_period).await?.absent;
+            for arrived in page.iter().filter(|event| !absent.contains(&event.event_id)) {
                 types.remove(&TypeNames::of(arrived));
             }
         }
         Ok(types)
     }
 
+    /// Reports the tally, with `verdict` as the state of its overdue events, if it has any.
+    async fn build_report(
+        &self,
+        session: &Session<'_>,
+        tally: &Tally,
+        verdict: OverdueVerdict,
+    ) -> Result<Report, CommandError> {
+        let mut report = Report::new(tally, verdict, self.limit);
+        report.incomplete = why_losses_may_be_hidden(session, tally);
+
+        self.add_unpublished(session, &mut report).await?;
+        if tally.overdue > self.limit as u64 {
+            report.notes.push(format!("only {} are listed; raise --limit for more", self.limit));
+        }
+        Ok(report)
+    }
+
     /// Adds a note for the events that are still pending or dead, in the producer's outbox or in the queue of one of
     /// its brokers. They have not reached the broker, and the comparison cannot show that.
     async fn add_unpublished(&self, session: &Session<'_>, report: &mut Report) -> Result<(), CommandError> {
-        let mut outboxes = vec![self.producer.clone()];
+        let mut outboxes = vec![self.producer_config.clone()];
         outboxes.extend(session.producer.queues_to_brokers());
 
         for outbox in &outboxes {
@@ -244,7 +235,7 @@ impl<'a> Comparison<'a> {
 
         let mut unpublished = Unpublished::default();
         for group in groups {
-            let is_selected = self.type_patterns.matches(&group.aggregate_type, &group.event_type);
+            let is_selected = self.filter.matches(&group.aggregate_type, &group.event_type);
             let expectation = self.expectation(&session.consumer, &group.aggregate_type, &group.event_type);
             if !is_selected || expectation != Expectation::ShouldArrive {
                 continue;
@@ -268,21 +259,22 @@ impl<'a> Comparison<'a> {
     ) -> Result<(), CommandError> {
         // Without overdue events, there is no period and nothing to send again.
         let Some(period) = tally.overdue_period else { return Ok(()) };
-        let filter = resend::narrowed(self.sql_filter, tally);
+        let resend_filter = resend::narrowed(&self.filter.in_database, tally);
 
         let first_receipt = session.consumer.receipts.first_at;
-        report.notes.extend(resend_notes::about_timing(self.producer, period, first_receipt, session.now));
-        report.notes.extend(resend_notes::about_selection(self.producer, &filter, tally));
+        report.notes.extend(resend_notes::about_timing(self.producer_config, period, first_receipt, session.now));
+        report.notes.extend(resend_notes::about_selection(self.producer_config, &resend_filter, tally));
 
         // The command reaches every destination of the events' routes, not only this consumer.
-        let audience = session.producer.admin.find_audience(&filter).await?;
+        let audience = session.producer.admin.find_audience(&resend_filter).await?;
         report.notes.push(format!("when they are sent again, {}", audience.recipients()));
-        report.notes.push(audience.effects_with_same_ids().to_owned());
+        let note_on_duplicates = audience.effects_with_same_ids();
+        report.notes.push(note_on_duplicates.to_owned());
         report.notes.push("they arrive after any newer events of their aggregates".to_owned());
-        report.notes.push(resend_notes::about_cause(self.consumer));
+        report.notes.push(resend_notes::about_cause(self.consumer_config));
 
         report.destinations = audience.destinations;
-        report.command = resend::command(&self.producer_flags, &filter, tally, &self.consumer.name);
+        report.command = resend::command(&self.producer_flags, &resend_filter, tally, &self.consumer_config.name);
         Ok(())
     }
 }
@@ -291,8 +283,10 @@ impl<'a> Comparison<'a> {
 struct Session<'a> {
     producer: Producer<'a>,
     consumer: Consumer<'a>,
-    /// The comparison's filter, with ages such as `2h` resolved to times.
+    /// The database's part of the filter, with ages such as `2h` resolved to times.
     selector: Selector,
+    /// Why the history may lack some of the selected events.
+    history_problem: Option<String>,
     bounds: Bounds,
     /// When the comparison began, by the producer's database clock.
     now: SystemTime,
@@ -303,6 +297,7 @@ struct Session<'a> {
 enum Expectation {
     ShouldArrive,
     RoutedToNoBroker,
+    /// The consumer does not want this type.
     Skipped,
 }
 
@@ -313,9 +308,11 @@ struct Unpublished {
     dead: u64,
 }
 
-/// Lists the reasons why an absent event could be lost although it does not count as overdue.
-fn why_incomplete(session: &Session<'_>, tally: &Tally) -> Vec<String> {
+/// Lists the reasons why more events may be lost than the tally counts as overdue.
+fn why_losses_may_be_hidden(session: &Session<'_>, tally: &Tally) -> Vec<String> {
     let mut reasons = Vec::new();
+    reasons.extend(session.history_problem.clone());
+
     if tally.too_old > 0 {
         let start = rfc3339_micros(session.bounds.inbox_start);
         reasons.push(format!("the inbox may have forgotten {} events from before {start}", tally.too_old));
@@ -326,12 +323,14 @@ fn why_incomplete(session: &Session<'_>, tally: &Tally) -> Vec<String> {
         reasons.push(format!("{} replayed events have not arrived yet", tally.replaying));
     }
 
-    // Other events that are on their way are normal, unless the consumer is not receiving at all.
+    // Recent events may normally still be on their way, unless the consumer is not receiving at all.
     let on_their_way_for_first_time = tally.on_their_way - tally.replaying;
     if on_their_way_for_first_time > 0 {
         reasons.extend(session.consumer.subscriptions.why_not_receiving());
     }
 
+    // Events count as skipped by the producer's type names. If the consumer renames types, which the events that did
+    // arrive can reveal, it may want them after all.
     if tally.skipped > 0 && session.consumer.may_change_types(&tally.arrived_types) {
         reasons.push("a mapping may change the types of skipped events; select one with --event-type".to_owned());
     }

@@ -1,13 +1,10 @@
-//! The consumer's side of `inbox verify`: which events it expects, which it has, and whether it has caught up.
+//! The consumer's side of `inbox verify`: which events it expects, and which it has.
 //!
 //! The consumer's *inbox* is the table of the event IDs that it has received. How much else is known about it depends
 //! on its [`Kind`].
 //!
 //! A *mapping* turns a message from another kind of producer into an event. It can change the event's ID and types, and
 //! the event can then not be recognized in the inbox.
-//!
-//! `scan` awaits a query under the long client-side timeout for commands that read a whole table. It takes the schema
-//! only to explain an error.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -22,8 +19,8 @@ use outbox_pg::inbox::{HandledType, HandledTypes};
 use super::subscriptions::Subscriptions;
 use super::tally::TypeNames;
 use crate::admin::failure::CommandError;
-use crate::admin::{AdminService, Limits, scan};
-use crate::cli::settings::{Outbox, SourceSettings, for_admin};
+use crate::admin::{AdminService, Limits, scan as with_scan_timeout};
+use crate::cli::settings::{Outbox, SubscriptionSettings, for_admin};
 
 pub(super) struct Consumer<'a> {
     outbox: &'a Outbox,
@@ -36,7 +33,7 @@ pub(super) struct Consumer<'a> {
 
 enum Kind<'a> {
     /// A `[[consumer]]` or `[source]` of this configuration, which shows its routes and its mappings.
-    Configured { sources: &'a [SourceSettings] },
+    Configured { sources: &'a [SubscriptionSettings] },
     /// A program that uses the library. The database records the types that it has handlers for, but not its mapping.
     Rust { handled: Vec<HandledType> },
     /// Not in this configuration, and without recorded handlers. It is taken for a consumer of another configuration.
@@ -44,9 +41,9 @@ enum Kind<'a> {
 }
 
 impl<'a> Kind<'a> {
-    /// `handled_types` is the result of reading the handlers that the database has recorded for `outbox`.
+    /// `handled_types` is the result of reading the handlers that the database has recorded for `outbox`. A failure
+    /// does not matter for a configured consumer, which has routes instead of handlers.
     fn of(outbox: &'a Outbox, handled_types: Result<Vec<HandledType>, StoreError>) -> Result<Self, CommandError> {
-        // A configured consumer has routes instead of handlers, so it does not matter if those cannot be read.
         if let Some(settings) = outbox.consumer() {
             return Ok(Self::Configured { sources: &settings.sources });
         }
@@ -57,12 +54,14 @@ impl<'a> Kind<'a> {
 
     /// Returns the name that marks the consumer's entries, because consumers can share an inbox.
     ///
-    /// A Rust consumer uses its own name, and its schema is `consumer_<name>`. The binary uses `source:<schema>`.
-    fn inbox_name(&self, schema: &SchemaName) -> String {
-        match (self, schema.as_str().strip_prefix("consumer_")) {
-            (Self::Rust { .. }, Some(name)) => name.to_owned(),
-            _ => format!("source:{}", schema.as_str()),
+    /// A Rust consumer in the schema `consumer_<name>` uses `<name>`. Every other consumer uses `source:<schema>`.
+    fn name_in_inbox(&self, schema: &SchemaName) -> String {
+        if matches!(self, Self::Rust { .. })
+            && let Some(name) = schema.as_str().strip_prefix("consumer_")
+        {
+            return name.to_owned();
         }
+        format!("source:{}", schema.as_str())
     }
 }
 
@@ -70,14 +69,14 @@ impl<'a> Consumer<'a> {
     /// Connects to the consumer's database, and reads what that knows about the consumer.
     pub(super) async fn open(outbox: &'a Outbox) -> Result<Self, CommandError> {
         let schema = outbox.schema();
-        let mut admin = for_admin::service_as_operator(outbox);
+        let mut admin = for_admin::admin_for_operator(outbox);
         let subscriptions = Subscriptions::read(&mut admin).await?;
 
         let conn = admin.connect().await?;
-        let handled_types = handled_types_table(schema).list(conn).await;
-        let kind = Kind::of(outbox, handled_types)?;
+        let handled_types_or_error = handled_types_table(schema).list(conn).await;
+        let kind = Kind::of(outbox, handled_types_or_error)?;
 
-        let receipts = scan(schema, Receipts::find(conn, kind.inbox_name(schema))).await?;
+        let receipts = with_scan_timeout(schema, Receipts::find(conn, kind.name_in_inbox(schema))).await?;
         Ok(Self { outbox, kind, admin, receipts, subscriptions })
     }
 
@@ -103,16 +102,16 @@ impl<'a> Consumer<'a> {
         period: &Range<SystemTime>,
     ) -> Result<Lookup, CommandError> {
         let conn = self.admin.connect().await?;
-        Ok(scan(self.outbox.schema(), self.receipts.look_up(conn, events, period)).await?)
+        Ok(with_scan_timeout(self.outbox.schema(), self.receipts.look_up(conn, events, period)).await?)
     }
 
     /// Counts the events that the consumer received in `period`, from any producer.
     pub(super) async fn count_received(&mut self, period: &Range<SystemTime>) -> Result<u64, CommandError> {
         let conn = self.admin.connect().await?;
 
-        // `scan` only stops waiting. The statement timeout also stops the query on the server.
+        // The scan timeout only stops waiting. The statement timeout also stops the query on the server.
         let statement_timeout = Limits::CLI.scan_timeout;
-        Ok(scan(self.outbox.schema(), self.receipts.count(conn, period, statement_timeout)).await?)
+        Ok(with_scan_timeout(self.outbox.schema(), self.receipts.count(conn, period, statement_timeout)).await?)
     }
 
     /// Finds the schema of a stopped consumer that has received one of these events. It may be this consumer under
@@ -137,7 +136,10 @@ impl<'a> Consumer<'a> {
         events: &[Publication],
     ) -> Result<bool, CommandError> {
         let conn = self.admin.connect().await?;
-        Ok(scan(schema, self.receipts.is_with_stopped(conn, schema, events)).await?)
+
+        // Consumers share the inbox, so `receipts` can also search the entries of another one.
+        let is_stopped_and_has_received = self.receipts.is_with_stopped(conn, schema, events);
+        Ok(with_scan_timeout(schema, is_stopped_and_has_received).await?)
     }
 
     /// Whether a mapping may give events other types than the producer's, so that [`skips`](Self::skips) may be wrong.
@@ -159,15 +161,13 @@ impl<'a> Consumer<'a> {
     /// Whether a mapping may have stored the events under other IDs than the producer's. `has_any_arrived` is whether
     /// the comparison found at least one of the producer's IDs in the inbox.
     pub(super) fn may_change_ids(&self, has_any_arrived: bool) -> bool {
-        // An inbox that has entries, but none of the producer's IDs, suggests such a mapping.
-        let inbox_has_entries = self.receipts.first_at.is_some();
-        let has_only_other_ids = inbox_has_entries && !has_any_arrived;
+        let is_inbox_empty = self.receipts.first_at.is_none();
+        let has_only_other_ids = !is_inbox_empty && !has_any_arrived;
 
         match self.kind {
-            Kind::Configured { sources } => {
-                let has_mapping = mappings(sources).next().is_some();
-                mappings(sources).any(replaces_relay_ids) || (has_mapping && has_only_other_ids)
-            }
+            Kind::Configured { sources } if mappings(sources).any(replaces_relay_ids) => true,
+            // Any other mapping is suspect only if the inbox has entries, but none of the producer's IDs.
+            Kind::Configured { sources } => mappings(sources).next().is_some() && has_only_other_ids,
             // The mapping is not recorded, so the inbox is the only evidence.
             Kind::Rust { .. } | Kind::Unknown => has_only_other_ids,
         }
@@ -176,8 +176,7 @@ impl<'a> Consumer<'a> {
 
 /// The table in which a Rust consumer records the types that it handles.
 fn handled_types_table(schema: &SchemaName) -> HandledTypes {
-    // The table can also tell which handlers have run recently. All types are listed whatever counts as recent, and
-    // this command needs no more than that.
+    // `list`, the only method that this command calls, returns the same types for any value of this argument.
     let recent = Duration::ZERO;
     HandledTypes::new(schema.clone(), recent)
 }
@@ -195,7 +194,7 @@ fn unreadable_types(error: StoreError) -> CommandError {
     CommandError::Failed(format!("cannot read which types the consumer handles; {remedy}"))
 }
 
-fn mappings(sources: &[SourceSettings]) -> impl Iterator<Item = &MessageMapping> {
+fn mappings(sources: &[SubscriptionSettings]) -> impl Iterator<Item = &MessageMapping> {
     sources.iter().filter_map(|source| source.mapping.as_deref())
 }
 

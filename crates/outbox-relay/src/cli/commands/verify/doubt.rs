@@ -24,7 +24,7 @@ pub(super) async fn find_doubt(
         return Ok(Some(format!("{delay}, so these events may still arrive")));
     }
 
-    if let Some(other) = consumer.find_predecessor(&tally.listed).await? {
+    if let Some(other) = consumer.find_predecessor(&tally.overdue_events).await? {
         return Ok(Some(format!(
             "the stopped consumer in schema {other} has received some of these events; if it is this one under \
              another name, sending them again repeats their effects; otherwise start or remove it"
@@ -61,7 +61,7 @@ async fn find_delay(
 
     let mut delay_in_queue = None;
     for queue in producer.queues_to_brokers() {
-        let oldest_age = for_admin::service_as_operator(&queue).read_counts().await?.pending.oldest_age;
+        let oldest_age = for_admin::admin_for_operator(&queue).read_counts().await?.pending.oldest_age;
         if oldest_age.is_some_and(|age| age > grace) {
             delay_in_queue = Some(format!("events wait in the queue of `{}`", queue.name));
         }

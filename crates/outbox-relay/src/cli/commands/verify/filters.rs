@@ -8,8 +8,32 @@ use outbox_core::Filter as TypePatterns;
 use crate::admin::Filter;
 use crate::admin::failure::CommandError;
 
+/// The events that the command compares.
+pub(super) struct EventFilter {
+    /// The conditions that the database applies. It cannot match patterns.
+    pub(super) in_database: Filter,
+    /// All conditions on types, including patterns.
+    type_patterns: TypePatterns,
+}
+
+impl EventFilter {
+    pub(super) fn new(filter: &Filter) -> Result<Self, CommandError> {
+        Ok(Self { type_patterns: parse_type_patterns(filter)?, in_database: without_patterns(filter) })
+    }
+
+    /// Whether a row that the database has selected also matches the patterns.
+    pub(super) fn matches(&self, aggregate_type: &str, event_type: &str) -> bool {
+        self.type_patterns.matches(aggregate_type, event_type)
+    }
+
+    /// Whether the operator has named the events, by event type or by ID.
+    pub(super) fn names_events(&self) -> bool {
+        !self.type_patterns.event_type.is_empty() || !self.in_database.event_ids.is_empty()
+    }
+}
+
 /// Parses `--aggregate-type` and `--event-type` as patterns, with the syntax of a route's `match`.
-pub(super) fn parse_type_patterns(filter: &Filter) -> Result<TypePatterns, CommandError> {
+fn parse_type_patterns(filter: &Filter) -> Result<TypePatterns, CommandError> {
     TypePatterns::default()
         .aggregate_types(filter.aggregate_types())
         .map_err(|error| CommandError::Usage(format!("--aggregate-type: {error}")))?
@@ -18,7 +42,7 @@ pub(super) fn parse_type_patterns(filter: &Filter) -> Result<TypePatterns, Comma
 }
 
 /// Keeps only the conditions that the database can apply.
-pub(super) fn without_patterns(filter: &Filter) -> Filter {
+fn without_patterns(filter: &Filter) -> Filter {
     filter.clone().with_types(exact_names(filter.aggregate_types()), exact_names(filter.event_types()))
 }
 

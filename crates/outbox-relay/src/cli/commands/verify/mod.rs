@@ -26,6 +26,7 @@ use std::time::Duration;
 use clap::Args;
 
 use self::comparison::Comparison;
+use self::filters::EventFilter;
 use self::received::Received;
 use self::verification::Verification;
 use crate::admin::Filter;
@@ -62,10 +63,7 @@ pub(crate) async fn run(selection: &Selection<'_>, args: VerifyArgs, output: Out
         return Err(usage("--since: is missing; give the start of the period, such as 2h"));
     }
 
-    // The database cannot match patterns such as `order.*`, so each comparison applies them to the rows that it reads.
-    let type_patterns = filters::parse_type_patterns(&filter)?;
-    let sql_filter = filters::without_patterns(&filter);
-
+    let filter = EventFilter::new(&filter)?;
     let consumer = selected_consumer(selection)?;
 
     let other_settings = match args.producer {
@@ -77,14 +75,13 @@ pub(crate) async fn run(selection: &Selection<'_>, args: VerifyArgs, output: Out
 
     // Count the events that the consumer has received from any producer. If that fails, it is only logged, and no event
     // is reported as not compared.
-    let received = Received::count_or_warn(consumer, &sql_filter, args.grace).await;
+    let received = Received::count_or_warn(consumer, &filter.in_database, args.grace).await;
 
     let results = run_on_each(&producers, async |producer| {
         let comparison = Comparison {
-            producer,
-            consumer,
-            sql_filter: &sql_filter,
-            type_patterns: &type_patterns,
+            producer_config: producer,
+            consumer_config: consumer,
+            filter: &filter,
             receiving_period: &received.period,
             grace: args.grace,
             limit: args.limit as usize,
@@ -112,7 +109,7 @@ fn selected_consumer<'a>(selection: &'a Selection<'_>) -> Result<&'a Outbox, Com
 
 /// Returns the outboxes whose history is compared: a service's tenants, or its own outbox.
 async fn find_producers(settings: &Settings) -> Result<Discovered, CommandError> {
-    let Some(own_outbox) = settings.own_outbox() else {
+    let Some(own_outbox) = settings.producers_outbox() else {
         return Err(usage("--producer must name the file of the service that publishes; this one only has consumers"));
     };
 

@@ -21,7 +21,7 @@ pub(super) struct Producer<'a> {
 
 impl<'a> Producer<'a> {
     pub(super) fn new(outbox: &'a Outbox) -> Self {
-        Self { outbox, admin: for_admin::service_as_operator(outbox) }
+        Self { outbox, admin: for_admin::admin_for_operator(outbox) }
     }
 
     /// Starts to read the selected events of the history.

@@ -33,12 +33,12 @@ pub(super) struct Report {
 
 impl Report {
     /// Reports the counts, and lists up to `limit` of the overdue events.
-    pub(super) fn new(tally: &Tally, verdict: Verdict, limit: usize) -> Self {
+    pub(super) fn new(tally: &Tally, verdict: OverdueVerdict, limit: usize) -> Self {
         let mut missing = 0;
         let mut unknown = tally.too_old + tally.never_received.values().sum::<u64>();
         match verdict {
-            Verdict::Missing => missing += tally.overdue,
-            Verdict::Unknown => unknown += tally.overdue,
+            OverdueVerdict::Missing => missing += tally.overdue,
+            OverdueVerdict::Unknown => unknown += tally.overdue,
         }
 
         let never_received =
@@ -51,7 +51,7 @@ impl Report {
             skipped: tally.skipped + tally.routed_to_no_broker,
             on_their_way: tally.on_their_way,
             unknown,
-            events: tally.listed.iter().take(limit).map(|event| Event::new(verdict, event.clone())).collect(),
+            events: tally.overdue_events.iter().take(limit).map(|event| Event::new(verdict, event.clone())).collect(),
             never_received: never_received.collect(),
             received_in_period: tally.received_in_period,
             ..Self::default()
@@ -89,13 +89,13 @@ impl Report {
 
 /// What the report says of the overdue events, which should have reached the inbox by now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum OverdueVerdict {
     Missing,
     /// There is a reason why they may not be lost.
     Unknown,
 }
 
-impl Verdict {
+impl OverdueVerdict {
     const fn as_str(self) -> &'static str {
         match self {
             Self::Missing => "missing",
@@ -125,7 +125,7 @@ pub(super) struct Event {
 }
 
 impl Event {
-    fn new(verdict: Verdict, event: Publication) -> Self {
+    fn new(verdict: OverdueVerdict, event: Publication) -> Self {
         let state = verdict.as_str();
         let Publication { event_id, aggregate_type, aggregate_id, event_type, published_at, .. } = event;
         Self { state, event_id, aggregate_type, aggregate_id, event_type, published_at: rfc3339_micros(published_at) }

@@ -29,7 +29,7 @@ pub(super) fn command(flags: &[Flag], filter: &Filter, tally: &Tally, consumer: 
         flags.extend(filter.event_types().into_iter().map(|name| Flag::new("event-type", name)));
         flags.extend(filter.route.iter().map(|route| Flag::new("route", route)));
     } else {
-        flags.extend(tally.listed.iter().map(|event| Flag::new("event-id", event.event_id.to_string())));
+        flags.extend(tally.overdue_events.iter().map(|event| Flag::new("event-id", event.event_id.to_string())));
     }
 
     flags.push(Flag::new("reason", format!("missing in {consumer}")));

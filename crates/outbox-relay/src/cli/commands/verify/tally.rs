@@ -39,8 +39,8 @@ pub(super) struct Tally {
     pub(super) overdue_types: BTreeSet<TypeNames>,
     /// When the overdue events were published.
     pub(super) overdue_period: Option<Period>,
-    /// Overdue events, up to [`Bounds::max_kept_events`].
-    pub(super) listed: Vec<Publication>,
+    /// Overdue events, up to [`Bounds::max_overdue_events`].
+    pub(super) overdue_events: Vec<Publication>,
 }
 
 impl Tally {
@@ -70,11 +70,11 @@ impl Tally {
                 self.replaying += 1;
             }
         } else {
-            self.add_overdue(event, kind, bounds.max_kept_events);
+            self.add_overdue(event, kind, bounds.max_overdue_events);
         }
     }
 
-    fn add_overdue(&mut self, event: Publication, kind: TypeNames, max_kept_events: usize) {
+    fn add_overdue(&mut self, event: Publication, kind: TypeNames, max_overdue_events: usize) {
         self.overdue += 1;
         self.overdue_types.insert(kind);
 
@@ -83,8 +83,8 @@ impl Tally {
         period.first = period.first.min(at);
         period.last = period.last.max(at);
 
-        if self.listed.len() < max_kept_events {
-            self.listed.push(event);
+        if self.overdue_events.len() < max_overdue_events {
+            self.overdue_events.push(event);
         }
     }
 }
@@ -96,8 +96,8 @@ pub(super) struct Bounds {
     pub(super) inbox_start: SystemTime,
     /// Events that were published since this time may still be on their way.
     pub(super) overdue_before: SystemTime,
-    /// How many overdue events are kept for the list.
-    pub(super) max_kept_events: usize,
+    /// The limit on [`Tally::overdue_events`]. Further ones are only counted.
+    pub(super) max_overdue_events: usize,
 }
 
 /// The earliest and the latest time at which some events were published.

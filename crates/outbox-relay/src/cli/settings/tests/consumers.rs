@@ -77,7 +77,7 @@ fn names_of_a_source_file_address_the_only_consumer() {
         let [outbox] = load(&consumer("a", ""), env, flags).unwrap().outboxes.try_into().unwrap();
         outbox
     };
-    let has_source = |outbox: &Outbox| outbox.consumer().unwrap().sources[0].subscription.contains("OTHER");
+    let has_source = |outbox: &Outbox| outbox.consumer().unwrap().sources[0].description.contains("OTHER");
     let has_handler = |outbox: &Outbox| outbox.routes[0].destinations[0].broker.read_text("url").unwrap() == handler.1;
     assert!(has_source(&only(&[source], &[])));
     assert!(has_handler(&only(&[handler], &[])));

@@ -84,8 +84,8 @@ async fn route_and_source_share_a_password_file_as_urls_or_tables() {
         assert!(!format!("{settings:?}").contains("geheim"));
         std::fs::write(&file, "rotated").unwrap();
         let source = &settings.outboxes[1].consumer().unwrap().sources[0];
-        assert_eq!(source.subscription, "Kafka group `g` of topic `a` at localhost:1");
-        assert_eq!(source.address.read_options().unwrap().values["password"], "rotated");
+        assert_eq!(source.description, "Kafka group `g` of topic `a` at localhost:1");
+        assert_eq!(source.broker.read_options().unwrap().values["password"], "rotated");
         assert_eq!(table(&settings).read_text("password").unwrap(), "rotated");
     }
 }
