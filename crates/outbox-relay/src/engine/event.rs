@@ -26,7 +26,7 @@ pub(super) const KIND_CRASH: &str = "crash";
 pub(super) const MAX_CRASHES: u32 = 3;
 
 /// A stored due time that differs from the one in memory by less than this counts as unchanged. Database latency causes
-/// such differences.
+/// such differences, and adopting each would add the event to the queue's list of delays once more.
 const DUE_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// Stands in for the retry row of an event that has none.
@@ -57,7 +57,8 @@ pub(super) struct Event {
     pub(super) has_retry_row: bool,
     /// The number of attempts that have been used.
     pub(super) attempts: u32,
-    /// The stored due time of the next attempt, or `None` for at once.
+    /// When the next attempt is due, or `None` for at once. It is also set, in memory only, if a crash marker could not
+    /// be stored.
     pub(super) not_before: Option<Instant>,
     /// The event has failed permanently and holds back its aggregate until an operator acts.
     pub(super) blocked: bool,
@@ -93,7 +94,7 @@ impl Event {
 
             has_retry_row: claimed.retrying.is_some(),
             attempts: retry_row.attempts,
-            not_before: due_time_of(&retry_row, now),
+            not_before: not_before_of(&retry_row, now),
             blocked: retry_row.blocked,
             crashes: retry_row.crashes,
             has_crash_marker: false,
@@ -112,15 +113,12 @@ impl Event {
     /// Adopts the event's retry row, which an operator may have changed. `None` means that the row was removed.
     pub(super) fn apply_retry_row(&mut self, retry_row: Option<Retrying>, now: Instant) {
         let stored = retry_row.unwrap_or(NEVER_FAILED);
-        let stored_due = due_time_of(&stored, now);
+        let stored_due = not_before_of(&stored, now);
 
-        let has_due_time_changed = match (self.blocked, stored.blocked) {
-            (false, false) => !is_about_equal(self.not_before, stored_due),
-            // The due time of a blocked event is only a placeholder far in the future.
-            (true, true) => false,
-            (false, true) | (true, false) => true,
-        };
-        if has_due_time_changed {
+        // The due time of a blocked event is only a placeholder far in the future.
+        let stays_blocked = self.blocked && stored.blocked;
+        let is_unchanged = self.blocked == stored.blocked && is_about_equal(self.not_before, stored_due);
+        if !stays_blocked && !is_unchanged {
             self.not_before = stored_due;
         }
 
@@ -132,7 +130,7 @@ impl Event {
     /// Holds the event back until an operator acts.
     pub(super) fn block(&mut self, now: Instant) {
         self.blocked = true;
-        self.not_before = Some(never_due(now));
+        self.not_before = Some(far_future(now));
     }
 
     /// Counts a crash in advance, once its marker has been stored.
@@ -148,16 +146,16 @@ impl Event {
         self.has_crash_marker = false;
     }
 
-    /// When both the stored delay and the backoff in memory have ended, or `None` if the event has had neither.
+    /// The later of `not_before` and `backoff_until`, or `None` if neither is set.
     pub(super) fn due(&self) -> Option<Instant> {
         // `None` is less than any instant.
         self.not_before.max(self.backoff_until)
     }
 
-    /// Whether the backoff in memory ends after the stored delay. The store then shows the event as due too early.
+    /// Whether the backoff in memory ends after `not_before`. The store then shows the event as due too early.
     pub(super) fn has_unstored_delay(&self) -> bool {
         match (self.backoff_until, self.not_before) {
-            (Some(in_memory), Some(stored)) => in_memory > stored,
+            (Some(backoff_until), Some(not_before)) => backoff_until > not_before,
             (Some(_), None) => true,
             (None, _) => false,
         }
@@ -168,11 +166,11 @@ impl Event {
         self.backoff_until.is_some()
     }
 
-    /// Whether the event may follow its predecessor in the same batch. A stored delay rules that out. A backoff in
-    /// memory does not: it holds an event back only while that is the first of its key.
+    /// Whether the event may follow its predecessor in the same batch. It must be valid, under no suspicion that rules
+    /// out batching, and without a due time. `backoff_until` is ignored: it delays only the first event of a key.
     pub(super) fn may_follow_in_batch(&self) -> bool {
-        let has_stored_delay = self.not_before.is_some();
-        !has_stored_delay && self.defect.is_none() && self.suspicion.allows_batching() && self.crashes == 0
+        let has_due_time = self.not_before.is_some();
+        !has_due_time && self.defect.is_none() && self.suspicion.allows_batching() && self.crashes == 0
     }
 
     /// Builds a *write-back*, the request to store a change to the event, with its counts and its latest error.
@@ -189,11 +187,10 @@ impl Event {
         }
     }
 
-    /// Builds the write-back that undoes a crash marker, by resetting the stored crash count.
+    /// Builds the write-back that undoes a crash marker. `Change::Acquit` resets the stored crash count.
     pub(super) fn crash_marker_undo(&self) -> WriteBack {
-        let reset_crashes = Change::Acquit;
         // Every write-back has an error text, but this one reports no error.
-        self.to_write_back(KIND_CRASH, String::new(), reset_crashes)
+        self.to_write_back(KIND_CRASH, String::new(), Change::Acquit)
     }
 }
 
@@ -236,7 +233,8 @@ pub(super) struct LatestCall {
     pub(super) number: u64,
     /// Whether an ambiguous failure, such as a timeout, counts as this event's fault and uses one of its attempts.
     pub(super) blame_on_failure: bool,
-    /// Set for the call's first event, if the call holds a *slot*: one of this topic's limited concurrent requests.
+    /// The topic whose *slot*, one of its limited concurrent requests, the call holds. Only the call's first event
+    /// records it, so that the slot is released once.
     pub(super) slot_topic: Option<Arc<str>>,
 }
 
@@ -250,16 +248,15 @@ pub(super) fn due_at(due_in: Duration, now: Instant) -> Instant {
     now + due_in.min(RouteConfig::MAX_DURATION)
 }
 
-/// The due time of a blocked event, which is far in the future.
-fn never_due(now: Instant) -> Instant {
+/// The due time of a blocked event. It is replaced once the relay sees that an operator has unblocked the event.
+fn far_future(now: Instant) -> Instant {
     due_at(Duration::MAX, now)
 }
 
-/// Returns when an event with this retry row is due, or `None` if it is due now. For a blocked event this is far in the
-/// future, and is reset once the relay sees that an operator has unblocked it.
-fn due_time_of(retry_row: &Retrying, now: Instant) -> Option<Instant> {
+/// The value of [`Event::not_before`] for an event with this retry row. `None` means that it is due now.
+fn not_before_of(retry_row: &Retrying, now: Instant) -> Option<Instant> {
     if retry_row.blocked {
-        return Some(never_due(now));
+        return Some(far_future(now));
     }
 
     // An event that has crashed too many relays fails permanently without being sent, so its retry delay is skipped.

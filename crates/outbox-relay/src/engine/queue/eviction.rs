@@ -1,11 +1,16 @@
 //! Keeps the stuck keys within their memory budget.
 //!
-//! A *key* is the queue's unit of order, normally an aggregate. It is *stuck* if its first event, its *head*, may wait
-//! for long: for a retry, for an operator, for its turn to be published alone, or for its topic. That topic is either
-//! paused, or *slow*, which means that all its concurrent requests are in use and take long.
+//! A *key* is the queue's unit of order: an aggregate, or on an unordered route a single event. Each key is listed
+//! under a [`State`], which says what its first event, its *head*, waits for. The key is *stuck* if that may take long:
 //!
-//! While the stuck keys exceed their budget, they are *evicted*: all their events are dropped from memory. An evicted
-//! key is reloaded from the store at a deadline, or as soon as its wait ends.
+//! - `Delayed`: the head waits for a retry, or is *blocked* until an operator acts.
+//! - `TopicPaused`: its topic is failing.
+//! - `TopicSlow`: all of its topic's concurrent requests are in use, and take long.
+//! - `ConnectionSuspect`: it may be breaking the connection, and waits to be published alone.
+//!
+//! While the stuck keys exceed their budget, they are *evicted*. To evict a key is to *spill* all its events, which
+//! drops them from memory and keeps only their IDs. They are reloaded from the store at a deadline, or as soon as the
+//! wait ends. Spilled IDs are kept by aggregate, so a key is reloaded by reloading its aggregate.
 //!
 //! Some keys of each slow topic are not evicted, so that the topic's next requests need not wait for a reload. They are
 //! its *reserve*. As they are used up, evicted keys are reloaded to replace them.
@@ -76,7 +81,7 @@ impl Evictor {
 
         memory.spill_all(keys, key);
         keys.remove_key(key);
-        memory.spill.postpone(aggregate, deadline);
+        memory.spilled.postpone_reload(aggregate, deadline);
     }
 
     fn may_evict(&self, state: &State, keys: &Keys, limits: &Limits) -> bool {
@@ -92,10 +97,9 @@ impl Evictor {
         }
     }
 
-    /// How many keys each slow topic keeps in memory now.
+    /// How many keys each slow topic keeps in memory: a full reserve, or the minimum once the stuck keys take twice
+    /// their budget. The budget itself would be too low a threshold, because a paused topic alone can fill it.
     fn reserve_size(&self, keys: &Keys, limits: &Limits) -> usize {
-        // The keys of a paused topic can take the whole budget, which would leave nothing for a slow topic. So the
-        // reserve shrinks only at twice the budget.
         if limits.reaches_twice_the_budget(keys.stuck()) { self.reserve.minimum() } else { self.reserve.full() }
     }
 
@@ -112,14 +116,14 @@ impl Evictor {
 
 /// Reloading evicted keys before their deadline.
 impl Evictor {
-    /// Refills a slow topic's reserve, of which one key is about to be woken.
-    pub(super) fn reload_before_wake(&mut self, keys: &Keys, memory: &mut Memory, topic: &Arc<str>, now: Instant) {
+    /// Refills a slow topic's reserve. Call this before one of its keys is *woken*, or made ready to be published.
+    pub(super) fn refill_before_wake(&mut self, keys: &Keys, memory: &mut Memory, topic: &Arc<str>, now: Instant) {
         let count = self.reserve.reloads_before_wake(keys_in_reserve(keys, topic));
         self.reload_for_slow_topic(memory, topic, count, now);
     }
 
     /// Refills a slow topic's reserve, after a *group* (one request with several events) has taken `taken_keys` keys.
-    pub(super) fn reload_after_group(
+    pub(super) fn refill_after_group(
         &mut self,
         keys: &Keys,
         memory: &mut Memory,
@@ -138,8 +142,8 @@ impl Evictor {
             let Some(aggregate) = self.waiters.pop_topic_slow(topic) else { return };
 
             // A key stays among the waiters when it is reloaded at its deadline, so it may have nothing left to reload.
-            let has_events_to_reload = memory.spill.reload_early(aggregate, now);
-            if has_events_to_reload {
+            if memory.spilled.has_events_of(aggregate) {
+                memory.spilled.reload_early(aggregate, now);
                 reloads += 1;
             }
         }
@@ -148,14 +152,14 @@ impl Evictor {
     /// Reloads all keys that wait for a topic, now that it is no longer paused.
     pub(super) fn reload_for_resumed_topic(&mut self, memory: &mut Memory, topic: &str, now: Instant) {
         for aggregate in self.waiters.take_topic_paused(topic) {
-            memory.spill.reload_early(aggregate, now);
+            memory.spilled.reload_early(aggregate, now);
         }
     }
 
     /// Reloads the key whose head has this ID, now that an operator has unblocked it.
     pub(super) fn reload_unblocked(&mut self, memory: &mut Memory, id: i64, now: Instant) {
         if let Some(blocked) = self.waiters.remove_blocked(id) {
-            memory.spill.reload_early(blocked.aggregate, now);
+            memory.spilled.reload_early(blocked.aggregate, now);
         }
     }
 }
@@ -176,8 +180,8 @@ impl Evictor {
         self.waiters.blocked().len()
     }
 
-    /// Records that an event is in memory. If it was evicted while it was blocked, that record is now obsolete.
-    pub(super) fn record_in_memory(&mut self, id: i64) {
+    /// Removes the record of a blocked event that was evicted, if there is one, because the event is back in memory.
+    pub(super) fn forget_blocked(&mut self, id: i64) {
         self.waiters.remove_blocked(id);
     }
 

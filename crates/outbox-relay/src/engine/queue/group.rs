@@ -64,7 +64,7 @@ pub(super) fn take(
 
     // If the topic is slow, only some of the keys that wait for it are in memory. Replace those that were taken.
     let taken_keys = batch.key_count();
-    scheduler.evictor.reload_after_group(scheduler.keys, scheduler.memory, group.topic, taken_keys, scheduler.now);
+    scheduler.evictor.refill_after_group(scheduler.keys, scheduler.memory, group.topic, taken_keys, scheduler.now);
 
     batch.finish(scheduler)
 }
@@ -77,6 +77,6 @@ fn events_per_key(keys: &Keys, group: Group<'_>, limits: BatchLimits) -> usize {
         return limits.max_events;
     }
 
-    let available_keys = keys.list_len(&State::Ready) + keys.waiting_for_request(group.topic);
+    let available_keys = keys.list_len(&State::Ready) + keys.count_busy_or_slow(group.topic);
     limits.events_per_key(available_keys)
 }

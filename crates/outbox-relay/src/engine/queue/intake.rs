@@ -46,18 +46,18 @@ impl<'q> Intake<'q> {
         }
 
         for &(aggregate, id) in skipped {
-            self.scheduler.memory.spill.record_skipped(aggregate, id);
+            self.scheduler.memory.spilled.record_skipped(aggregate, id);
         }
     }
 
     fn admits_new_event(&self, key: Key, aggregate: AggregateHash, id: i64) -> bool {
         let Scheduler { keys, memory, .. } = &self.scheduler;
-        if self.is_ordered() && memory.spill.has_spilled_before(aggregate, id) {
+        if self.is_ordered() && memory.spilled.has_spilled_before(aggregate, id) {
             return false;
         }
 
-        let limit = memory.limits.for_new_events(&memory.spill);
-        memory.limits.allows_another(keys, &memory.spill, key, limit)
+        let limit = memory.limits.for_new_events(&memory.spilled);
+        memory.limits.allows_another(keys, &memory.spilled, key, limit)
     }
 
     /// Adds the events that a reload has returned.
@@ -82,21 +82,21 @@ impl<'q> Intake<'q> {
     fn reload_limit(&self, reload: &Reload, aggregate: AggregateHash) -> usize {
         let Scheduler { keys, memory, .. } = &self.scheduler;
         let requested_per_aggregate = reload.max_events / reload.aggregates.len().max(1);
-        Limits::for_reload(keys, &memory.spill, aggregate, requested_per_aggregate)
+        Limits::for_reload(keys, &memory.spilled, aggregate, requested_per_aggregate)
     }
 
     fn admits_reloaded_event(&self, key: Key, aggregate: AggregateHash, limit: usize) -> bool {
         let Scheduler { keys, memory, .. } = &self.scheduler;
         // An event that was spilled while the reload ran is a predecessor, which this one must not overtake.
-        if self.is_ordered() && memory.spill.has_spilled_during_reload(aggregate) {
+        if self.is_ordered() && memory.spilled.has_spilled_during_reload(aggregate) {
             return false;
         }
 
-        memory.limits.allows_another(keys, &memory.spill, key, limit)
+        memory.limits.allows_another(keys, &memory.spilled, key, limit)
     }
 
     fn insert(&mut self, claimed: Claimed, key: Key) {
-        self.scheduler.evictor.record_in_memory(claimed.envelope.id);
+        self.scheduler.evictor.forget_blocked(claimed.envelope.id);
 
         let mut event = Event::new(claimed, key, self.scheduler.now);
         event.timer = self.timer.clone();

@@ -67,8 +67,8 @@ impl Keys {
         self.lists.len(state)
     }
 
-    /// The number of keys that are listed as waiting for one of the topic's requests to end.
-    pub(super) fn waiting_for_request(&self, topic: &Arc<str>) -> usize {
+    /// The number of keys that are listed as waiting because the topic has reached its limit of concurrent requests.
+    pub(super) fn count_busy_or_slow(&self, topic: &Arc<str>) -> usize {
         self.list_len(&State::TopicBusy(Arc::clone(topic))) + self.list_len(&State::TopicSlow(Arc::clone(topic)))
     }
 
@@ -118,7 +118,9 @@ impl Keys {
             batch.extend(entry.drain(0..count));
             entry.set_state(State::InFlight);
             entry.in_flight += count;
-            entry.raise_max_per_batch();
+
+            // A limit that `lower_max_per_batch` has set recovers with each batch.
+            entry.max_per_batch = entry.max_per_batch.saturating_mul(2);
         });
     }
 
@@ -131,7 +133,18 @@ impl Keys {
         batch.pop()
     }
 
-    /// Limits the key's next batch to fewer events than it has in flight now, but to no fewer than one.
+    /// Records that one of the key's taken events has finished or is being put back.
+    pub(super) fn decrement_in_flight(&mut self, key: Key) {
+        self.update(key, |entry| entry.in_flight -= 1);
+    }
+
+    /// Sets [`KeyEntry::awaits_write_back`], until the key leaves `State::InFlight`.
+    pub(super) fn mark_awaiting_write_back(&mut self, key: Key) {
+        self.update(key, |entry| entry.awaits_write_back = true);
+    }
+
+    /// Limits the key's next batch to fewer events than it has in flight now, but to no fewer than one. The key must
+    /// have an event in flight.
     pub(super) fn lower_max_per_batch(&mut self, key: Key) {
         if let Some(entry) = self.entries.get_mut(&key) {
             entry.max_per_batch = entry.max_per_batch.min(entry.in_flight - 1).max(1);
@@ -155,8 +168,8 @@ impl Keys {
     /// Removes a key that has no events.
     pub(super) fn remove_key(&mut self, key: Key) {
         if let Some(entry) = self.entries.remove(&key) {
-            // The length of a topic's list decides how many of its keys stay in memory, so it should not count this
-            // one. A key is usually removed just after it was listed, so there is no need to search the whole list.
+            // Best effort: the key also leaves its list if it is first or last there, as it usually is. That keeps
+            // `list_len` accurate for paused and slow topics, where it decides how many keys stay in memory.
             self.lists.remove_from_ends(key, &entry.state);
         }
     }
@@ -185,12 +198,12 @@ impl Keys {
         }
     }
 
-    /// Adds a key to the list of those whose heads may be crashing the relay. A head with a recorded crash stays behind
-    /// all that are suspected merely because the relays that own their bucket keep crashing.
+    /// Adds a key whose head may be crashing the relay to one of two tiers. The first is for heads that are suspected
+    /// only because the owners of their bucket keep crashing. The second, served after it, is for recorded crashes.
     fn enqueue_crash_suspect(&mut self, key: Key) {
         let has_recorded_crash = self.head(key).is_some_and(|head| head.crashes > 0);
         if has_recorded_crash {
-            self.lists.push_last_crash_suspect(key);
+            self.lists.push_second_tier_suspect(key);
         } else {
             self.lists.push_back(key, &State::CrashSuspect);
         }
@@ -229,7 +242,7 @@ impl Keys {
     }
 }
 
-/// The events and the state of one key.
+/// The events and the state of one key. Other modules read the fields, and leave it to [`Keys`] to keep them in step.
 #[derive(Debug)]
 pub(super) struct KeyEntry {
     /// The key's queued events, in ID order. Most keys have one or two, which need no allocation.
@@ -245,7 +258,7 @@ pub(super) struct KeyEntry {
     /// them back, because it cannot keep so many in order.
     pub(super) max_per_batch: usize,
     pub(super) state: State,
-    /// Set by the queue if the key's event in flight has failed, and the write that stores this failure (its
+    /// Set if the key's event in flight has failed, and the write that stores this failure (its
     /// *write-back*) is held up by a row lock or an error. Meanwhile, the key keeps no other event in memory.
     pub(super) awaits_write_back: bool,
 }
@@ -263,11 +276,6 @@ impl KeyEntry {
             state: State::New,
             awaits_write_back: false,
         }
-    }
-
-    /// Lets a limit that was lowered recover with each batch.
-    fn raise_max_per_batch(&mut self) {
-        self.max_per_batch = self.max_per_batch.saturating_mul(2);
     }
 
     fn set_state(&mut self, state: State) {

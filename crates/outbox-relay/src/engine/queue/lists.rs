@@ -24,7 +24,7 @@ pub(super) struct StateLists {
     connection_suspects: List,
     crash_suspects: List,
     /// The end of the list of crash suspects: keys that get their turn only while `crash_suspects` is empty.
-    last_crash_suspects: List,
+    second_tier_suspects: List,
     /// Delayed keys leave by their due time, the earliest first, so they are in a heap instead of a list.
     delayed: BinaryHeap<Reverse<(Instant, Key)>>,
 }
@@ -45,9 +45,9 @@ impl StateLists {
         }
     }
 
-    /// Adds a crash suspect that stays behind the ordinary ones, even those that are added later.
-    pub(super) fn push_last_crash_suspect(&mut self, key: Key) {
-        self.last_crash_suspects.push_back(key);
+    /// Adds a crash suspect to the second tier, which stays behind the ordinary ones, even those that are added later.
+    pub(super) fn push_second_tier_suspect(&mut self, key: Key) {
+        self.second_tier_suspects.push_back(key);
     }
 
     fn get_or_create(&mut self, state: &State) -> Option<&mut List> {
@@ -70,7 +70,7 @@ impl StateLists {
             State::TopicBusy(topic) => pop_front_of_topic(&mut self.topic_busy, topic),
             State::TopicSlow(topic) => pop_front_of_topic(&mut self.topic_slow, topic),
             State::ConnectionSuspect => self.connection_suspects.pop_front(),
-            State::CrashSuspect => self.crash_suspects.pop_front().or_else(|| self.last_crash_suspects.pop_front()),
+            State::CrashSuspect => self.crash_suspects.pop_front().or_else(|| self.second_tier_suspects.pop_front()),
             State::New | State::InFlight | State::Delayed(_) => None,
         }
     }
@@ -83,7 +83,7 @@ impl StateLists {
             State::TopicBusy(topic) => self.topic_busy.get(topic).map_or(0, List::len),
             State::TopicSlow(topic) => self.topic_slow.get(topic).map_or(0, List::len),
             State::ConnectionSuspect => self.connection_suspects.len(),
-            State::CrashSuspect => self.crash_suspects.len() + self.last_crash_suspects.len(),
+            State::CrashSuspect => self.crash_suspects.len() + self.second_tier_suspects.len(),
             State::New | State::InFlight | State::Delayed(_) => 0,
         }
     }

@@ -21,7 +21,7 @@ pub(super) struct Memory {
     /// Decides whether a key may queue another event, and whether it is running out of them.
     pub(super) limits: Limits,
     /// The IDs of each aggregate's spilled events, and the reloads that are planned for them.
-    pub(super) spill: SpillTracker,
+    pub(super) spilled: SpillTracker,
     /// The IDs that were spilled since the last read. The next read reports them to the store's cursor, which tracks
     /// the events that it has returned.
     newly_spilled: Vec<i64>,
@@ -36,7 +36,7 @@ impl Memory {
 
         Self {
             limits: Limits::new(config),
-            spill: SpillTracker::new(config.ordering, config.batch_size)
+            spilled: SpillTracker::new(config.ordering, config.batch_size)
                 .with_ordered_batch_budget(ordered_batch_budget),
             newly_spilled: Vec::new(),
             is_ordered: config.ordering == Ordering::Aggregate,
@@ -45,7 +45,7 @@ impl Memory {
 
     pub(super) fn spill_event(&mut self, aggregate: AggregateHash, id: i64) {
         self.newly_spilled.push(id);
-        self.spill.add(aggregate, id);
+        self.spilled.add(aggregate, id);
     }
 
     /// Spills all queued events of a key.
@@ -71,21 +71,21 @@ impl Memory {
         let aggregate = entry.aggregate;
 
         self.spill_all_but(keys, key, BASE_EVENT_LIMIT);
-        self.spill.lower_to_base_limit(aggregate);
+        self.spilled.lower_to_base_limit(aggregate);
     }
 
     /// Spills the events that keys have read far ahead. Otherwise a few slow keys could fill the queue, and block all
     /// reads. Each key keeps only as many events as a reload would give it.
     pub(super) fn spill_read_ahead(&mut self, keys: &mut Keys) {
-        self.spill.lower_ordered_batch_limits();
+        self.spilled.forget_ordered_batches();
 
         let over_limit: BTreeMap<Key, AggregateHash> = keys
             .iter()
-            .filter(|(_, entry)| entry.events.len() > self.spill.event_limit(entry.aggregate))
+            .filter(|(_, entry)| entry.events.len() > self.spilled.event_limit(entry.aggregate))
             .map(|(key, entry)| (key, entry.aggregate))
             .collect();
         for (key, aggregate) in over_limit {
-            self.spill_all_but(keys, key, self.spill.event_limit(aggregate));
+            self.spill_all_but(keys, key, self.spilled.event_limit(aggregate));
         }
     }
 
@@ -94,37 +94,37 @@ impl Memory {
     /// number of events that the handler wants per call.
     pub(super) fn record_taken(&mut self, aggregate: AggregateHash, events: usize, handler_batch_size: Option<usize>) {
         if self.is_ordered {
-            self.spill.record_batch(aggregate, events, handler_batch_size);
+            self.spilled.record_batch(aggregate, events, handler_batch_size);
         }
     }
 
     /// Requests a reload if the key has spilled events and is running out of queued ones.
     pub(super) fn reload_if_low(&mut self, keys: &Keys, key: Key) {
         // The fast path: usually no aggregate has spilled events.
-        if self.spill.aggregate_count() == 0 {
+        if self.spilled.aggregate_count() == 0 {
             return;
         }
 
         if let Some(entry) = keys.get(key)
-            && self.limits.is_running_low(entry, &self.spill)
+            && self.limits.is_running_low(entry, &self.spilled)
         {
-            self.spill.request_reload(entry.aggregate);
+            self.spilled.request_reload(entry.aggregate);
         }
     }
 
     /// Requests a reload of an event that reads have missed, and whose ID a periodic sweep of the outbox has found.
     pub(super) fn reload_missed(&mut self, aggregate: AggregateHash, id: i64) {
         // The cursor has never returned this event, so it does not belong in `newly_spilled`.
-        self.spill.add(aggregate, id);
-        self.spill.request_reload(aggregate);
+        self.spilled.add(aggregate, id);
+        self.spilled.request_reload(aggregate);
     }
 
     /// Ends a reload, and requests the next one for the aggregates that need it.
     pub(super) fn end_reload(&mut self, keys: &Keys, reload: &Reload, scanned_through_id: i64) {
-        let still_spilled = self.spill.end_reload(reload, scanned_through_id);
+        let still_spilled = self.spilled.end_reload(reload, scanned_through_id);
         for aggregate in still_spilled {
             if self.needs_another_reload(keys, aggregate) {
-                self.spill.request_reload(aggregate);
+                self.spilled.request_reload(aggregate);
             }
         }
     }
@@ -142,7 +142,7 @@ impl Memory {
         }
 
         match keys.get(Key::of_aggregate(aggregate)) {
-            Some(entry) => self.limits.is_running_low(entry, &self.spill),
+            Some(entry) => self.limits.is_running_low(entry, &self.spilled),
             None => true,
         }
     }

@@ -4,12 +4,27 @@
 //! finishes or is put back. Events are kept by *key*: their aggregate, or on an unordered route the event itself. A key
 //! with events in flight hands out no others, which is what keeps them in order.
 //!
-//! A key's first queued event is its *head*, and the key's [`State`] says what that head waits for. The key is *stuck*
-//! if the wait may be long, as for a retry. An event that does not fit in memory is *spilled*: only its ID is kept,
-//! until a read *reloads* it.
+//! A key's first queued event is its *head*, and the key's [`State`] says what that head waits for. A key is *stuck* if
+//! the wait may be long, and otherwise *active*.
 //!
-//! [`Queue`] owns the data, and is all that the stages see. Its methods are grouped by topic below, and leave the
-//! decisions to the submodules.
+//! | State               | The head waits                                         | Stuck | Ended by                  |
+//! |---------------------|--------------------------------------------------------|-------|---------------------------|
+//! | `Ready`             | for the next batch                                     | no    | `take`, `take_group`      |
+//! | `InFlight`          | for the key's taken events to return                   | no    | `update_states`           |
+//! | `Delayed`           | for a retry or, if it is *blocked*, for an operator    | yes   | `update_states`           |
+//! | `TopicBusy`         | for a topic whose concurrent requests are all in use   | no    | `wake_one`, `wake_busy`   |
+//! | `TopicSlow`         | for a busy topic whose requests also take long         | yes   | `wake_one`                |
+//! | `TopicPaused`       | for a failing topic to recover                         | yes   | `wake_paused`             |
+//! | `ConnectionSuspect` | to be sent alone, as it may be breaking the connection | yes   | `take_connection_suspect` |
+//! | `CrashSuspect`      | to be sent alone, as it may be crashing the relay      | no    | `take_crash_suspect`      |
+//!
+//! To *wake* a key is to end its wait and decide its state afresh. It usually becomes `Ready`.
+//!
+//! An event that does not fit in memory is *spilled*: only its ID is kept, until a read *reloads* it. If too many keys
+//! are stuck, some are *evicted*, which spills all their events.
+//!
+//! [`Queue`] is all that the stages see, and leaves the decisions to the submodules. Start with `keys` for the data,
+//! `scheduler` for changes of state, `batch` for what is taken, and `memory` and `eviction` for what is spilled.
 
 mod batch;
 mod crash_suspects;
@@ -60,10 +75,11 @@ use crate::{Ordering, RouteConfig};
 #[derive(Debug)]
 pub(super) struct Queue {
     ordering: Ordering,
+    /// The queued events and the state of each key.
     keys: Keys,
-    /// Spills a key's later events if it has too many, and has them reloaded.
+    /// The memory limits, and the IDs of the spilled events.
     memory: Memory,
-    /// Spills whole keys if too many are stuck.
+    /// Chooses the stuck keys to evict, and remembers what they wait for.
     evictor: Evictor,
     crash_suspects: CrashSuspects,
     /// The keys that get a new state at the next [`Queue::update_states`].
@@ -116,12 +132,13 @@ impl Queue {
         self.active().events == 0 && self.stuck().events == 0 && self.spilled_aggregates() == 0
     }
 
-    /// Whether the queue has no work. Any remaining events then wait for a stored retry, a paused topic or an operator.
+    /// Whether the queue has no work. Work is any queued event, unless its key is `TopicPaused` or `Delayed`. It also
+    /// includes a requested reload, a head whose delay is known only in memory, and one that awaits a crash test.
     pub(super) fn is_idle(&self) -> bool {
         !work::has_work(&self.keys, &self.memory, &self.evictor)
     }
 
-    /// Whether the key has events to publish that do not wait for a retry delay or an operator.
+    /// Whether the key is in any state but `Delayed` or, if all its events are spilled, their reload is not postponed.
     pub(super) fn is_progressing(&self, key: Key) -> bool {
         work::is_progressing(&self.keys, &self.memory, key, self.ordering)
     }
@@ -134,7 +151,7 @@ impl Queue {
 
     /// When the next retry or reload is due.
     pub(super) fn next_due(&self) -> Option<Instant> {
-        earlier(self.keys.lists().next_due(), self.memory.spill.next_due())
+        earlier(self.keys.lists().next_due(), self.memory.spilled.next_due())
     }
 }
 
@@ -147,7 +164,7 @@ impl Queue {
 
     /// The aggregates that the next read of new events may skip, because their events would only be spilled.
     pub(super) fn unwanted(&self) -> Unwanted {
-        if self.ordering == Ordering::Aggregate { self.memory.spill.unwanted() } else { Unwanted::default() }
+        if self.ordering == Ordering::Aggregate { self.memory.spilled.unwanted() } else { Unwanted::default() }
     }
 
     /// Queues the events of a read of new events, and spills those that do not fit.
@@ -169,7 +186,7 @@ impl Queue {
 /// Spilling and reloading.
 impl Queue {
     pub(super) fn spilled_aggregates(&self) -> usize {
-        self.memory.spill.aggregate_count()
+        self.memory.spilled.aggregate_count()
     }
 
     /// Whether so many aggregates have spilled events that no new events may be read.
@@ -178,7 +195,7 @@ impl Queue {
     }
 
     pub(super) fn is_spilled(&self, aggregate: AggregateHash, id: i64) -> bool {
-        self.memory.spill.covers(aggregate, id)
+        self.memory.spilled.covers(aggregate, id)
     }
 
     /// Changes the memory limits, and spills the stuck keys that no longer fit.
@@ -187,15 +204,17 @@ impl Queue {
         self.evictor.enforce_budget(&mut self.keys, &mut self.memory, now);
     }
 
-    /// Spills the events that keys have read far ahead, so that a few slow keys cannot fill the queue and block reads.
+    /// Spills each key's events beyond the number that a reload would give it, so that a few keys with long backlogs
+    /// cannot fill the queue and block reads.
     pub(super) fn spill_read_ahead(&mut self) {
         self.memory.spill_read_ahead(&mut self.keys);
     }
 
-    /// Spills all queued events of a key, to free memory for other keys. The key cannot advance for a while: its event
-    /// in flight has failed, and the database is holding up the write that stores this failure.
+    /// Spills all queued events of a key that is `InFlight`, and any that arrive for it until it leaves that state.
+    ///
+    /// This frees memory while the database holds up a *write-back*, which stores the failure of the event in flight.
     pub(super) fn spill_until_written_back(&mut self, key: Key) {
-        self.keys.update(key, |entry| entry.awaits_write_back = true);
+        self.keys.mark_awaiting_write_back(key);
         self.memory.spill_all(&mut self.keys, key);
     }
 
@@ -205,7 +224,7 @@ impl Queue {
     }
 
     pub(super) fn wants_reload(&self) -> bool {
-        self.memory.spill.has_requests()
+        self.memory.spilled.has_requests()
     }
 
     pub(super) fn max_reload_bytes(&self) -> usize {
@@ -214,8 +233,8 @@ impl Queue {
 
     /// Plans a read of spilled events. Returns `None` if no aggregate needs its spilled events now.
     pub(super) fn begin_reload(&mut self, now: Instant) -> Option<Reload> {
-        self.memory.spill.request_due(now);
-        self.memory.spill.begin_reload()
+        self.memory.spilled.request_due_reloads(now);
+        self.memory.spilled.begin_reload()
     }
 
     /// Queues the events that a reload returned, and spills those that do not fit.
@@ -239,8 +258,7 @@ impl Queue {
     }
 }
 
-/// Taking events to publish. `wait_reason` says why a head cannot be sent to its topic now. Such a key is passed over,
-/// and waits for that topic.
+/// Taking events to publish.
 impl Queue {
     pub(super) fn ready_keys(&self) -> usize {
         self.keys.list_len(&State::Ready)
@@ -250,8 +268,10 @@ impl Queue {
         self.ready_keys() > 0
     }
 
-    /// Takes a batch from the ready keys, round robin. A key may add several events if `keeps_order` says of its head
-    /// that the publisher can keep them in order.
+    /// Takes a batch from the ready keys, round robin. Both closures are called with a key's head.
+    ///
+    /// - `wait_reason` says why its topic cannot take it now. The key then moves to the state that waits for the topic.
+    /// - `keeps_order` says whether the publisher can keep several events of that key in order. If not, it adds one.
     pub(super) fn take(
         &mut self,
         limits: BatchLimits,
@@ -262,7 +282,8 @@ impl Queue {
         batch::take(&mut self.scheduler(now), limits, wait_reason, keeps_order)
     }
 
-    /// Returns the next event that can be sent, without taking it.
+    /// Moves ready keys with a `wait_reason` to the state that waits for their topic, until it finds one without.
+    /// Returns that key's head, which stays queued.
     pub(super) fn skip_to_sendable(
         &mut self,
         now: Instant,
@@ -272,17 +293,17 @@ impl Queue {
         self.keys.head(key)
     }
 
-    /// Takes the next event that can be sent, and others that `may_join` accepts, for a consumer to handle in one
-    /// transaction.
+    /// Takes a *group*, which a consumer handles in one transaction: the next event without a `wait_reason`, and others
+    /// that `may_join` accepts. `target` names the topic and the kind of handler that the group is for.
     pub(super) fn take_group(
         &mut self,
-        group: Group<'_>,
+        target: Group<'_>,
         limits: BatchLimits,
         now: Instant,
         wait_reason: impl Fn(&Event) -> Option<WaitReason>,
         may_join: impl Fn(&Event) -> bool,
     ) -> Vec<BoxedEvent> {
-        group::take(&mut self.scheduler(now), group, limits, wait_reason, may_join)
+        group::take(&mut self.scheduler(now), target, limits, wait_reason, may_join)
     }
 }
 
@@ -306,7 +327,7 @@ impl Queue {
 
     /// Records that the key has one event fewer in flight.
     fn leave_flight(&mut self, key: Key) {
-        self.keys.update(key, |entry| entry.in_flight -= 1);
+        self.keys.decrement_in_flight(key);
 
         // A key's events usually return one after another, so this avoids most duplicates. The others are harmless.
         if self.needs_update.last() != Some(&key) {
@@ -335,10 +356,9 @@ impl Queue {
     }
 }
 
-/// Keys that wait for their topic. A topic is *busy* if it has reached its limit of concurrent requests, *slow* if
-/// those also take long, and *paused* if it is failing.
+/// Keys that wait for their topic.
 impl Queue {
-    /// The topics that have keys waiting for one of their requests to end.
+    /// The busy or slow topics for which keys wait, including evicted keys.
     pub(super) fn busy_or_slow_topics(&self) -> BTreeSet<Arc<str>> {
         let lists = self.keys.lists();
         let with_keys_in_memory = lists.busy_topics().chain(lists.slow_topics());
@@ -349,14 +369,14 @@ impl Queue {
         self.keys.list_len(&State::TopicBusy(Arc::clone(topic))) > 0
     }
 
-    /// The number of keys in memory that wait for one of the topic's requests to end.
+    /// The number of keys in memory that wait for this topic because it is busy or slow, until a request of it ends.
     pub(super) fn keys_waiting_for_request(&self, topic: &Arc<str>) -> usize {
-        self.keys.waiting_for_request(topic)
+        self.keys.count_busy_or_slow(topic)
     }
 
-    /// Wakes the next key that waits for this topic because it is busy or slow. Returns 1, or 0 if there is none.
+    /// Wakes at most one key that waits for this topic because it is busy or slow. Returns the number of woken keys.
     pub(super) fn wake_one(&mut self, topic: &Arc<str>, now: Instant) -> usize {
-        self.scheduler(now).wake_one_for_request(topic)
+        self.scheduler(now).wake_one_busy_or_slow(topic)
     }
 
     /// Wakes all keys that wait for this topic because it is busy. Returns their number.
@@ -377,13 +397,13 @@ impl Queue {
     }
 }
 
-/// Suspects, which are published alone. A *connection suspect* is an event that may be breaking the connection, and a
-/// *crash suspect* one that may be crashing the relay. `paused_topic` returns an event's topic if that is paused.
+/// Suspects, which are published alone so that a broken connection or a crash can be attributed to them.
 impl Queue {
     pub(super) fn has_connection_suspect(&self) -> bool {
         self.keys.list_len(&State::ConnectionSuspect) > 0
     }
 
+    /// Takes the next connection suspect. If `paused_topic` returns its topic, it normally waits for that instead.
     pub(super) fn take_connection_suspect(
         &mut self,
         now: Instant,
@@ -400,6 +420,7 @@ impl Queue {
         self.crash_suspects.contains(event)
     }
 
+    /// Takes the next crash suspect. If `paused_topic` returns its topic, it waits for that instead.
     pub(super) fn take_crash_suspect(
         &mut self,
         now: Instant,
@@ -408,15 +429,20 @@ impl Queue {
         suspects::take_crash_suspect(&mut self.scheduler(now), paused_topic)
     }
 
-    /// Sets the buckets whose events are all crash suspects. Keys that are no longer suspected become ready.
+    /// Sets the buckets whose owners keep crashing. The cause may be any of their events, so all are crash suspects.
     pub(super) fn set_suspect_buckets(&mut self, buckets: Buckets, now: Instant) {
         self.crash_suspects.set_buckets(buckets);
-        self.scheduler(now).wake_all(&State::CrashSuspect);
+        self.recheck_crash_suspects(now);
     }
 
     /// Stops suspecting events of this type merely for being in a suspect bucket, until another bucket becomes one.
     pub(super) fn exempt_from_suspicion(&mut self, event_type: &str, now: Instant) {
         self.crash_suspects.exempt(event_type);
+        self.recheck_crash_suspects(now);
+    }
+
+    /// Makes the keys ready that are no longer suspected. The others return to `CrashSuspect` when they are woken.
+    fn recheck_crash_suspects(&mut self, now: Instant) {
         self.scheduler(now).wake_all(&State::CrashSuspect);
     }
 }
@@ -441,28 +467,31 @@ impl Queue {
 
     /// Sets the buckets being released. Their queued events are dropped now, and in-flight events when they return.
     pub(super) fn set_buckets_to_release(&mut self, buckets: Buckets) {
-        let added = buckets.difference(self.buckets_to_release);
+        let newly_releasing = buckets.difference(self.buckets_to_release);
         self.buckets_to_release = buckets;
 
-        self.evictor.remove_blocked_in(added);
-        for (key, aggregate) in self.keys.in_buckets(added) {
+        // Evicted events are discarded when they are reloaded, but must stop counting as blocked now.
+        self.evictor.remove_blocked_in(newly_releasing);
+
+        for (key, aggregate) in self.keys.in_buckets(newly_releasing) {
             for event in self.keys.remove_all_events(key) {
                 self.forget(event.id());
             }
-            self.memory.spill.remove(aggregate);
+            self.memory.spilled.remove(aggregate);
             self.needs_update.push(key);
         }
     }
 
-    /// Cancels the reloads of all spilled events. Call this when buckets are gained: the cursor then scans from the
-    /// start, and returns those events as new ones.
+    /// Drops all records of spilled events, so that none is reloaded. Call this when buckets are gained: the cursor
+    /// then scans from the start, and returns those events in order, as new ones.
     ///
-    /// Reloading them as well could break their order. Suppose that a bucket is released and regained while events 1
-    /// and 2 are being reloaded. They are discarded on arrival, but count as reloaded. The next reload would bring
-    /// event 3, which could then be published before the scan has found 1 and 2 again.
+    /// A reload could overtake that scan. If a bucket was released and regained, its earlier events may have been
+    /// discarded, and a reload would continue after them.
     pub(super) fn forget_all_spilled(&mut self) {
-        self.memory.spill.clear();
+        self.memory.spilled.clear();
         self.evictor.clear();
+
+        // The cursor has not been told that these were spilled, so it would not return them again.
         self.forgotten.extend(self.memory.take_newly_spilled());
     }
 }
@@ -474,14 +503,16 @@ impl Queue {
         self.keys.lists().delayed().len() + self.evictor.blocked_count()
     }
 
-    /// Returns a page of the events to refresh. The first page also removes obsolete entries from the list of delayed
-    /// keys.
+    /// Begins to refresh one page of waiting events. The caller reads the stored state of each, and passes it to
+    /// [`Queue::apply_stored_state`].
     pub(super) fn begin_refresh(&mut self, offset: usize, max: usize) -> Vec<Waiting> {
+        // Removing obsolete entries shifts the offsets, so it is done only before the first page.
         if offset == 0 {
             self.keys.prune_delayed();
         }
 
-        refresh::page(&self.keys, self.evictor.waiters(), offset, max)
+        let evicted = self.evictor.waiters();
+        refresh::page(&self.keys, evicted, offset, max)
     }
 
     /// Applies the stored state of an event from [`Queue::begin_refresh`].

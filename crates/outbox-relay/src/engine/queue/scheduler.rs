@@ -40,7 +40,7 @@ impl Scheduler<'_> {
 
         let Some(head) = entry.events.first() else {
             // If the key has spilled events, it needs them now.
-            self.memory.spill.request_reload(entry.aggregate);
+            self.memory.spilled.request_reload(entry.aggregate);
             self.keys.remove_key(key);
             return;
         };
@@ -78,13 +78,13 @@ impl Scheduler<'_> {
             self.update_state(key);
         }
 
-        self.memory.spill.request_due(self.now);
+        self.memory.spilled.request_due_reloads(self.now);
     }
 
     /// Wakes the next key that waits for one of the topic's requests to end. Returns 1, or 0 if there is none.
-    pub(super) fn wake_one_for_request(&mut self, topic: &Arc<str>) -> usize {
+    pub(super) fn wake_one_busy_or_slow(&mut self, topic: &Arc<str>) -> usize {
         // Most keys that wait for a slow topic may have been evicted. Those in memory must not run out.
-        self.evictor.reload_before_wake(self.keys, self.memory, topic, self.now);
+        self.evictor.refill_before_wake(self.keys, self.memory, topic, self.now);
 
         let woken = self.wake(&State::TopicSlow(Arc::clone(topic)), 1);
         if woken > 0 {

@@ -12,7 +12,7 @@ use crate::engine::event::{Event, Key};
 
 /// Whether any event is left, apart from those that wait for a stored retry, a paused topic or an operator.
 pub(super) fn has_work(keys: &Keys, memory: &Memory, evictor: &Evictor) -> bool {
-    if keys.active().events > 0 || memory.spill.has_requests() {
+    if keys.active().events > 0 || memory.spilled.has_requests() {
         return true;
     }
 
@@ -39,5 +39,5 @@ pub(super) fn is_progressing(keys: &Keys, memory: &Memory, key: Key, ordering: O
     }
 
     // The key's events may all be spilled. Those are tracked by aggregate, so only such a key can be looked up.
-    key.aggregate(ordering).is_some_and(|aggregate| memory.spill.will_reload(aggregate))
+    key.aggregate(ordering).is_some_and(|aggregate| memory.spilled.will_reload(aggregate))
 }

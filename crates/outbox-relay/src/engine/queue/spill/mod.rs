@@ -9,8 +9,11 @@
 //! Reloading ── the reload ends, and events are left ──▶ Idle or Postponed
 //! ```
 //!
-//! The reload in flight may miss an event that is spilled meanwhile. The plan therefore *sets that event aside* for a
-//! later reload, together with any postponement. An unordered route also does so between two reloads.
+//! While a plan is `Reloading`, that reload may miss a newly spilled event. The plan therefore *sets the event aside*,
+//! together with any postponement, and both take effect when the reload ends. An unordered route sets new events aside
+//! until it has read the whole range, so that events that keep being spilled cannot starve the later ones.
+//!
+//! An aggregate with many spilled events is *unwanted*: reads of new events skip it, as those would only be spilled.
 
 mod plan;
 mod range;
@@ -44,7 +47,7 @@ pub(super) struct SpillTracker {
     is_ordered: bool,
     sizing: Sizing,
     aggregates: HashMap<AggregateHash, Entry>,
-    /// The aggregates with so many spilled events that reads of new events skip them.
+    /// The aggregates that reads of new events skip.
     unwanted: UnwantedList,
     /// The aggregates whose reload was requested, oldest first. Some may since have been postponed or removed.
     requested: VecDeque<AggregateHash>,
@@ -63,8 +66,8 @@ struct Entry {
 }
 
 impl Entry {
-    fn new(id: i64) -> Self {
-        Self { plan: ReloadPlan::new(id), demand: Demand::default(), spill_count: SpillCount::default() }
+    fn new(plan: ReloadPlan) -> Self {
+        Self { plan, demand: Demand::default(), spill_count: SpillCount::default() }
     }
 }
 
@@ -87,6 +90,10 @@ impl SpillTracker {
 
     pub(super) fn aggregate_count(&self) -> usize {
         self.aggregates.len()
+    }
+
+    pub(super) fn has_events_of(&self, aggregate: AggregateHash) -> bool {
+        self.aggregates.contains_key(&aggregate)
     }
 
     /// Whether the aggregate has a spilled event before `id`. Only for routes that keep each aggregate in order.
@@ -115,8 +122,8 @@ impl SpillTracker {
         let entry = self
             .aggregates
             .entry(aggregate)
-            .and_modify(|entry| entry.plan.add(id, self.is_ordered))
-            .or_insert_with(|| Entry::new(id));
+            .and_modify(|entry| entry.plan.add(id))
+            .or_insert_with(|| Entry::new(ReloadPlan::new(id, self.is_ordered)));
         self.unwanted.record_spill(aggregate, &mut entry.spill_count, threshold);
     }
 
@@ -127,15 +134,14 @@ impl SpillTracker {
         self.unwanted.for_read(|aggregate| self.plan(aggregate).map(|plan| plan.range().first))
     }
 
-    /// Counts the events that a read has skipped as spilled.
+    /// Counts the events of an unwanted aggregate that a read has skipped as spilled.
     ///
-    /// `last_seen_id` must be the last of those events, not the ID at which the read stopped. Suppose that a read skips
-    /// event 10 and stops at ID 40, while the aggregate's events 20 and 30 are not committed yet. If the range ended at
-    /// 40, a reload could reach its row limit at ID 25 without seeing 20. After the commit, the next reload would
-    /// return 30 alone. A range that ends at 10 is safe, because an event never commits before its predecessors.
-    pub(super) fn record_skipped(&mut self, aggregate: AggregateHash, last_seen_id: i64) {
+    /// The range must end at a committed event of the aggregate, so pass the last skipped one, not the ID at which the
+    /// read stopped. Events commit in order, so all those in the range are then visible. In a longer range, an event
+    /// could commit after a reload has passed its ID, and the next reload would return its successor without it.
+    pub(super) fn record_skipped(&mut self, aggregate: AggregateHash, last_skipped_id: i64) {
         if let Some(entry) = self.aggregates.get_mut(&aggregate) {
-            entry.plan.extend_to(last_seen_id);
+            entry.plan.extend_to(last_skipped_id);
         }
     }
 
@@ -169,10 +175,10 @@ impl SpillTracker {
     ///
     /// A reload that was already requested is postponed too. Otherwise it would load that event only to spill it again,
     /// in a loop.
-    pub(super) fn postpone(&mut self, aggregate: AggregateHash, until: Instant) {
+    pub(super) fn postpone_reload(&mut self, aggregate: AggregateHash, until: Instant) {
         let Some(entry) = self.aggregates.get_mut(&aggregate) else { return };
 
-        // The reloads and spills before the wait no longer count after it.
+        // After the wait, the aggregate's event limit grows from the start again, and so does its count of spills.
         entry.demand.restart_reload_count();
         entry.spill_count.restart();
 
@@ -182,19 +188,18 @@ impl SpillTracker {
         }
     }
 
-    /// Undoes [`postpone`](Self::postpone), because the aggregate's wait has ended before its deadline. Returns whether
-    /// the aggregate has any spilled events.
-    pub(super) fn reload_early(&mut self, aggregate: AggregateHash, now: Instant) -> bool {
-        let Some(entry) = self.aggregates.get_mut(&aggregate) else { return false };
+    /// Undoes [`postpone_reload`](Self::postpone_reload), because the aggregate's wait has ended before its deadline.
+    pub(super) fn reload_early(&mut self, aggregate: AggregateHash, now: Instant) {
+        let Some(entry) = self.aggregates.get_mut(&aggregate) else { return };
 
         if entry.plan.postponed_until().is_some() {
             entry.plan.mark_requested();
             self.requested.push_back(aggregate);
         } else {
-            // The plan itself is not postponed, but it may have set the postponement aside with the event.
-            entry.plan.make_set_aside_due(self.is_ordered, now);
+            // The postponement may have been set aside with the event. That event cannot be requested until
+            // `end_reload` has moved it into the plan's range.
+            entry.plan.cancel_set_aside_delay(now);
         }
-        true
     }
 
     /// When the next postponed reload is due.
@@ -203,7 +208,7 @@ impl SpillTracker {
     }
 
     /// Requests the postponed reloads that are due.
-    pub(super) fn request_due(&mut self, now: Instant) {
+    pub(super) fn request_due_reloads(&mut self, now: Instant) {
         while let Some(Reverse((until, aggregate))) = self.postponed.peek().copied() {
             if until > now {
                 break;
@@ -221,7 +226,7 @@ impl SpillTracker {
 
     /// Whether the aggregate has spilled events whose reload is not postponed, so that they return as soon as they fit.
     pub(super) fn will_reload(&self, aggregate: AggregateHash) -> bool {
-        self.plan(aggregate).is_some_and(ReloadPlan::will_reload)
+        self.plan(aggregate).is_some_and(|plan| !plan.is_or_will_be_postponed())
     }
 
     pub(super) fn has_requests(&self) -> bool {
@@ -252,13 +257,14 @@ impl SpillTracker {
 
         for &aggregate in &reload.aggregates {
             let Some(entry) = self.aggregates.get_mut(&aggregate) else { continue };
-            let Some(next_plan) = entry.plan.remaining_after(scanned_through_id, self.is_ordered) else {
+            let Some(next_plan) = entry.plan.remaining_after(scanned_through_id) else {
+                // All of the aggregate's events have been reloaded.
                 self.remove(aggregate);
                 continue;
             };
 
-            // A reload that has stopped before this aggregate's first ID does not count as one of its reloads.
-            if scanned_through_id >= entry.plan.range().first {
+            let has_reached_aggregate = scanned_through_id >= entry.plan.range().first;
+            if has_reached_aggregate {
                 entry.demand.record_reload();
             }
 
@@ -277,8 +283,12 @@ impl SpillTracker {
 
 /// How many events an aggregate may hold in memory, which is what a reload fills it up to.
 ///
-/// That limit starts at [`BASE_EVENT_LIMIT`] and grows with each reload. It grows further for an aggregate with
-/// *ordered batches*, which are batches that carry several of its events.
+/// That limit starts at [`BASE_EVENT_LIMIT`] and doubles with each reload, up to the aggregate's share of one batch.
+/// Two things raise it:
+///
+/// - An aggregate has *ordered batches* if its last batch carried several of its events. Its limit may then grow to a
+///   few such batches, within a budget that all aggregates share.
+/// - If a consumer's handler takes a whole batch in one call, the limit is at least the size that this handler wants.
 impl SpillTracker {
     /// Sets how many events the aggregates with ordered batches may hold in total.
     pub(super) fn with_ordered_batch_budget(mut self, events: usize) -> Self {
@@ -293,7 +303,7 @@ impl SpillTracker {
         }
     }
 
-    /// How many queued events keep the publisher busy while the aggregate's next ones are being reloaded.
+    /// The aggregate needs a reload once it is down to this many queued events, which last for the time of the read.
     pub(super) fn reload_threshold(&self, aggregate: AggregateHash) -> usize {
         match self.aggregates.get(&aggregate) {
             Some(entry) => self.sizing.reload_threshold(entry.demand, self.aggregates.len()),
@@ -314,13 +324,14 @@ impl SpillTracker {
         }
     }
 
-    /// Takes the higher limit away from all aggregates with ordered batches, until their next such batch.
-    pub(super) fn lower_ordered_batch_limits(&mut self) {
+    /// Treats all aggregates as having no ordered batches, which lowers their limits until their next such batch.
+    pub(super) fn forget_ordered_batches(&mut self) {
         for entry in self.aggregates.values_mut() {
             entry.demand.forget_ordered_batch();
         }
     }
 
+    /// Brings one aggregate's limit back to [`BASE_EVENT_LIMIT`], because it may have to wait for long.
     pub(super) fn lower_to_base_limit(&mut self, aggregate: AggregateHash) {
         if let Some(entry) = self.aggregates.get_mut(&aggregate) {
             entry.demand.lower_to_base_limit();

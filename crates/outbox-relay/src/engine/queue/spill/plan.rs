@@ -4,13 +4,15 @@
 //! the next. A newly spilled event normally widens that range, but in two cases it is *set aside*:
 //!
 //! - A reload is in flight, and may miss the event.
-//! - The route is unordered, and its reloads are making a pass over the range. The event then waits for a *second
-//!   pass*, which starts when they have finished. Such a route spills its delayed events again after each reload. If
-//!   those rejoined the range, every reload would start with them, and might never reach the later events that are due.
+//! - The route is unordered. It reads the range to its end, which is one *pass*, and only then starts a *second pass*
+//!   over the events that were spilled in the meantime.
+//!
+//! Suppose that an unordered route has spilled IDs 1 to 200. A reload brings 1 to 64, which still wait for a retry and
+//! are spilled again. If they rejoined the range, every reload would bring them, and none would reach 65.
 
 use tokio::time::Instant;
 
-use super::range::{IdRange, union};
+use super::range::{IdRange, union_of_optional};
 use crate::engine::deadline::earlier;
 
 /// Which of one aggregate's IDs are to be reloaded, and when.
@@ -21,11 +23,14 @@ pub(super) struct ReloadPlan {
     /// The events for the second pass. Ordered routes leave this empty.
     second_pass: SetAside,
     state: State,
+    /// Whether the route keeps each aggregate's events in order.
+    is_ordered: bool,
 }
 
 impl ReloadPlan {
-    pub(super) fn new(id: i64) -> Self {
-        Self { range: IdRange::single(id), second_pass: SetAside::default(), state: State::Idle }
+    /// Creates the plan for an aggregate's first spilled event.
+    pub(super) fn new(id: i64, is_ordered: bool) -> Self {
+        Self { range: IdRange::single(id), second_pass: SetAside::default(), state: State::Idle, is_ordered }
     }
 
     /// The IDs that the next reload reads.
@@ -63,9 +68,9 @@ impl ReloadPlan {
         }
     }
 
-    /// Whether the next reload is not postponed, and will not be once a reload in flight has ended.
-    pub(super) fn will_reload(&self) -> bool {
-        self.postponed_until().is_none() && self.during_reload().postponed_until.is_none()
+    /// Whether the next reload is postponed, or will be once the reload in flight has ended.
+    pub(super) fn is_or_will_be_postponed(&self) -> bool {
+        self.postponed_until().is_some() || self.during_reload().deadline.is_some()
     }
 
     /// What was set aside since the reload in flight began. It is empty if there is no such reload.
@@ -77,60 +82,50 @@ impl ReloadPlan {
     }
 
     /// Adds a spilled event.
-    pub(super) fn add(&mut self, id: i64, is_ordered: bool) {
+    pub(super) fn add(&mut self, id: i64) {
         let event = IdRange::single(id);
 
         match &mut self.state {
             State::Reloading { meanwhile } => meanwhile.add(event),
-            // No pass is under way while the range is postponed, so even an unordered route widens it.
-            State::Postponed(_) => self.range = self.range.union(event),
-            State::Idle | State::Requested => {
-                if is_ordered {
-                    self.range = self.range.union(event);
-                } else {
-                    self.second_pass.add(event);
-                }
-            }
+            State::Idle | State::Requested if !self.is_ordered => self.second_pass.add(event),
+            // No pass is under way while the range is postponed, so then even an unordered route widens it.
+            State::Idle | State::Requested | State::Postponed(_) => self.range = self.range.union(event),
         }
     }
 
-    /// Makes the range reach at least to `id`.
+    /// Makes the range reach at least to `id`. Only for an ordered route with no reload in flight, where nothing has to
+    /// be set aside.
     pub(super) fn extend_to(&mut self, id: i64) {
         self.range.last = self.range.last.max(id);
     }
 
-    /// Postpones the reload of the event that was added last, keeping the earlier of two deadlines. The deadline goes
-    /// where [`add`](Self::add) has put that event.
-    ///
-    /// Returns whether that has changed [`postponed_until`](Self::postponed_until).
+    /// Postpones the events that are set aside or, if there are none, the whole range. The earlier of two deadlines is
+    /// kept. Returns whether that has changed [`postponed_until`](Self::postponed_until).
     pub(super) fn postpone(&mut self, until: Instant) -> bool {
         let old_deadline = self.postponed_until();
+        let has_second_pass = self.second_pass.range.is_some();
 
         match &mut self.state {
             State::Reloading { meanwhile } => meanwhile.postpone(until),
+            State::Idle | State::Requested if has_second_pass => self.second_pass.postpone(until),
+            // This withdraws any request, whose reload would only bring back an event that has to wait.
+            State::Idle | State::Requested => self.state = State::Postponed(until),
             State::Postponed(current) => *current = until.min(*current),
-            State::Idle | State::Requested => {
-                if self.second_pass.range.is_some() {
-                    self.second_pass.postpone(until);
-                } else {
-                    self.state = State::Postponed(until);
-                }
-            }
         }
 
         self.postponed_until() != old_deadline
     }
 
     /// Ends the postponement of the events that are set aside.
-    pub(super) fn make_set_aside_due(&mut self, is_ordered: bool, now: Instant) {
+    pub(super) fn cancel_set_aside_delay(&mut self, now: Instant) {
         if let State::Reloading { meanwhile } = &mut self.state {
-            meanwhile.postponed_until = None;
+            meanwhile.deadline = None;
         }
 
-        // Without any deadline, another event could postpone the second pass again. A deadline of `now` rules that out,
-        // because the earlier of two is kept.
-        if !is_ordered {
-            self.second_pass.postponed_until = Some(now);
+        // The events of an unordered route are independent, so one that is spilled later must not postpone these again.
+        // Unlike `None`, a deadline of `now` ensures that, because the earlier of two is kept.
+        if !self.is_ordered {
+            self.second_pass.deadline = Some(now);
         }
     }
 
@@ -143,22 +138,25 @@ impl ReloadPlan {
     }
 
     /// Returns what is left after a reload that scanned the IDs up to this one, or `None` if nothing is.
-    pub(super) fn remaining_after(self, scanned_through_id: i64, is_ordered: bool) -> Option<Self> {
+    pub(super) fn remaining_after(self, scanned_through_id: i64) -> Option<Self> {
         let unread = self.range.after(scanned_through_id);
-        let set_aside = self.second_pass.union(self.during_reload());
+        let set_aside = self.second_pass.merge(self.during_reload());
 
         // An unordered route finishes its pass before it starts on what was set aside.
-        if !is_ordered && let Some(range) = unread {
-            return Some(Self { range, second_pass: set_aside, state: State::Idle });
+        if !self.is_ordered
+            && let Some(range) = unread
+        {
+            return Some(Self { range, second_pass: set_aside, state: State::Idle, ..self });
         }
 
-        // Otherwise, all that is left becomes one range.
-        let range = union(unread, set_aside.range)?;
-        let state = match set_aside.postponed_until {
+        // Otherwise, all that is left becomes one range, and all of it waits for the deadline of what was set aside. A
+        // deadline that has already passed causes no delay.
+        let range = union_of_optional(unread, set_aside.range)?;
+        let state = match set_aside.deadline {
             Some(until) => State::Postponed(until),
             None => State::Idle,
         };
-        Some(Self { range, second_pass: SetAside::default(), state })
+        Some(Self { range, second_pass: SetAside::default(), state, ..self })
     }
 }
 
@@ -180,7 +178,7 @@ enum State {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 struct SetAside {
     range: Option<IdRange>,
-    postponed_until: Option<Instant>,
+    deadline: Option<Instant>,
 }
 
 impl SetAside {
@@ -189,18 +187,15 @@ impl SetAside {
     }
 
     fn add(&mut self, events: IdRange) {
-        self.range = union(self.range, Some(events));
+        self.range = union_of_optional(self.range, Some(events));
     }
 
     fn postpone(&mut self, until: Instant) {
-        self.postponed_until = earlier(self.postponed_until, Some(until));
+        self.deadline = earlier(self.deadline, Some(until));
     }
 
     /// The events of both, with the earlier of their deadlines.
-    fn union(self, other: Self) -> Self {
-        Self {
-            range: union(self.range, other.range),
-            postponed_until: earlier(self.postponed_until, other.postponed_until),
-        }
+    fn merge(self, other: Self) -> Self {
+        Self { range: union_of_optional(self.range, other.range), deadline: earlier(self.deadline, other.deadline) }
     }
 }

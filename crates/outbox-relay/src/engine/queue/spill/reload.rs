@@ -1,6 +1,6 @@
 //! Plans one *reload*: a read that brings back the events which some aggregates have dropped from memory.
 
-use super::range::{IdRange, union};
+use super::range::{IdRange, union_of_optional};
 use super::sizing::{Demand, Sizing};
 use crate::engine::event::AggregateHash;
 
@@ -47,7 +47,7 @@ impl ReloadBuilder {
 
     pub(super) fn add(&mut self, aggregate: AggregateHash, ids: IdRange, demand: Demand) {
         self.aggregates.push(aggregate);
-        self.range = union(self.range, Some(ids));
+        self.range = union_of_optional(self.range, Some(ids));
         self.capacity = self.capacity.saturating_add(self.sizing.reload_capacity(demand, self.spilled_aggregates));
         self.has_ordered_batches |= demand.has_ordered_batches();
     }

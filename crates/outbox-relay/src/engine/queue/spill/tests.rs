@@ -46,14 +46,14 @@ fn delayed_event_spilled_during_a_refill_stays_spilled_until_it_is_due() {
     spill.request_reload(1);
     let reload = reading(&mut spill);
     spill.add(1, 50);
-    spill.postpone(1, later);
+    spill.postpone_reload(1, later);
     assert!(spill.has_spilled_during_reload(1) && spill.has_spilled_before(1, 51));
     assert_eq!(spill.end_reload(&reload, 100), [1]);
     assert!(spill.covers(1, 50) && !spill.covers(1, 100) && !spill.has_spilled_during_reload(1));
     spill.request_reload(1);
-    spill.request_due(now);
+    spill.request_due_reloads(now);
     assert!(spill.begin_reload().is_none(), "gated");
-    spill.request_due(later);
+    spill.request_due_reloads(later);
     assert_eq!(reading(&mut spill), Reload { aggregates: vec![1], after: 49, through: 50, max_events: 128 });
 }
 
@@ -64,11 +64,11 @@ fn postponed_refill_starts_at_the_earliest_of_its_deadlines_or_sooner_on_request
     let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000);
     for key in [1, 2] {
         spill.add(key, 10);
-        spill.postpone(key, later(2));
+        spill.postpone_reload(key, later(2));
     }
-    spill.postpone(1, later(1));
-    spill.postpone(1, later(3));
-    spill.request_due(later(1));
+    spill.postpone_reload(1, later(1));
+    spill.postpone_reload(1, later(3));
+    spill.request_due_reloads(later(1));
     assert_eq!(reading(&mut spill).aggregates, [1]);
     spill.reload_early(2, now);
     assert_eq!(reading(&mut spill).aggregates, [2]);
@@ -87,9 +87,9 @@ fn spilled_aggregate_is_not_reloaded_while_its_first_event_is_delayed() {
     assert_eq!(spill.end_reload(&reload, 10), [1]);
     spill.request_reload(1);
     spill.add(1, 10);
-    spill.postpone(1, later);
+    spill.postpone_reload(1, later);
     assert!(spill.begin_reload().is_none());
-    spill.request_due(later);
+    spill.request_due_reloads(later);
     assert_eq!(reading(&mut spill), Reload { aggregates: vec![1], after: 9, through: 20, max_events: 64 });
     assert!(spill.begin_reload().is_none(), "the key is refilled only once");
 }
@@ -138,12 +138,12 @@ fn delayed_aggregate_is_not_reloaded_before_its_deadline() {
     let later = now + std::time::Duration::from_secs(1);
     let mut spill = SpillTracker::new(Ordering::Aggregate, 1_000);
     spill.add(1, 10);
-    spill.postpone(1, later);
+    spill.postpone_reload(1, later);
     spill.request_reload(1);
-    spill.request_due(now);
+    spill.request_due_reloads(now);
     assert!(spill.begin_reload().is_none());
     assert_eq!(spill.next_due(), Some(later));
-    spill.request_due(later);
+    spill.request_due_reloads(later);
     assert_eq!(reading(&mut spill).aggregates, [1]);
 }
 
@@ -165,6 +165,6 @@ fn aggregate_published_in_ordered_batches_may_queue_five_batches_up_to_a_limit()
     assert_eq!(reload_after(&mut spill, 1), (1_000, 1_000));
     assert_eq!(reload_after(&mut spill, 500), (2_500, 1_500));
     assert_eq!(reload_after(&mut spill, 1_000), (4_000, 2_000));
-    spill.lower_ordered_batch_limits();
+    spill.forget_ordered_batches();
     assert_eq!((spill.event_limit(1), spill.reload_threshold(1)), (1_000, 0));
 }
