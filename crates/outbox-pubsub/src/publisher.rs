@@ -272,7 +272,7 @@ impl Publisher for PubSubPublisher {
     }
 }
 
-/// Whether Pub/Sub refused a request as invalid or too large. Only those responses have the kind `Failed`.
+/// Whether a request could not be encoded, or Pub/Sub refused it as invalid or too large.
 fn has_invalid_message(outcome: &Outcome) -> bool {
     outcome.as_ref().is_err_and(|error| error.kind() == ErrorKind::Failed)
 }

@@ -18,8 +18,8 @@
 //! |---|---|
 //! | `EventsAtLowRate`, `FallbackPollDue` | `Verifying`, with the lock still held |
 //! | `EventsFound`, `CommitNotified` | `Unlocking` if this relay has the lock, else `Awake` |
-//! | `ReleaseNotified` | `Awake` |
-//! | `HolderUnconfirmed` | `Locking` |
+//! | `ReleaseNotified` | `Awake`, if another relay has the lock |
+//! | `HolderUnconfirmed` | `Locking`, if another relay has the lock |
 
 use std::time::Duration;
 

@@ -170,7 +170,7 @@ impl Entry {
         }
     }
 
-    /// Handles another process's notification that it has let go of the lock, or is shutting down.
+    /// Handles a process's notification that it has let go of the lock, or is shutting down.
     pub(super) fn record_handoff(&mut self, probe_at: Instant) {
         if self.lock.holder == Holder::OtherProcess {
             // The holder has let go of the lock, so commits no longer notify.

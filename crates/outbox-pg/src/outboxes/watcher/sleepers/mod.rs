@@ -320,7 +320,7 @@ impl Session {
 pub(super) enum Notification {
     /// A producer has committed events.
     Commit,
-    /// Another process has let go of the doorbell lock, or is shutting down.
+    /// This or another process has let go of the doorbell lock, or is shutting down.
     Handoff,
 }
 
