@@ -1,4 +1,7 @@
-//! The README's figures are the medians of the published benchmark results.
+//! The published benchmark results have one origin, and the README's figures are their medians.
+
+use std::collections::BTreeSet;
+use std::path::Path;
 
 use serde_json::Value;
 
@@ -13,10 +16,33 @@ fn median(scenario: &str, case: &str, name: &str, measure: &str) -> f64 {
 }
 
 #[test]
+fn published_results_come_from_one_commit_and_one_processor() {
+    let benchmarks = page("performance.md");
+    let links = benchmarks.split("](performance/").skip(1).map(|rest| rest.split(')').next().unwrap());
+
+    let mut origins = BTreeSet::new();
+    for file in links.filter(|file| Path::new(file).extension().is_some_and(|extension| extension == "json")) {
+        let report: Value = serde_json::from_str(&page(&format!("performance/{file}"))).unwrap();
+        origins.insert(["commit", "model"].map(|key| report["machine"][key].as_str().unwrap().to_owned()));
+    }
+
+    assert_eq!(origins.len(), 1, "{origins:?}");
+    let [commit, _] = origins.first().unwrap();
+    assert!(benchmarks.contains(&format!("commit `{commit}`")), "the page does not name {commit}");
+}
+
+#[test]
 fn readme_figures_match_the_published_results() {
     let kafka = |case, name, measure| median("debezium-kafka", case, name, measure);
-    let rate = |case, name| format!("{:.0},000", kafka(case, name, "events_per_second") / 1000.0);
-    let rates = |label, case, name| format!("| {label} | Higher | {} | {} |", rate(case, name), rate(case, "debezium"));
+    let range = |cases: &[&'static str], name| {
+        let mut rates: Vec<f64> = cases.iter().map(|case| kafka(*case, name, "events_per_second") / 1000.0).collect();
+        rates.sort_by(f64::total_cmp);
+        format!("{:.0},000 to {:.0},000", rates[0], rates[rates.len() - 1])
+    };
+    let rates = |label, cases: &[&'static str], name| {
+        format!("| {label} | Higher | {} | {} |", range(cases, name), range(cases, "debezium"))
+    };
+    let backlogs = ["near_10000", "near_50", "near_1", "far_50", "far_1"];
     let memory = |name| {
         let cases = ["near_10000", "near_50", "near_1", "far_50", "far_1", "latency"];
         cases.map(|case| kafka(case, name, "peak_resident_mb")).into_iter().fold(0.0, f64::max)
@@ -24,9 +50,9 @@ fn readme_figures_match_the_published_results() {
     let [latency, their_latency] = ["direct", "debezium"].map(|name| kafka("latency", name, "p50_ms"));
     let readme = page("../README.md");
     for expected in [
-        rates("Backlog of 50 aggregates, events/s", "near_50", "direct"),
-        rates("Backlog of one aggregate", "near_1", "direct"),
-        rates("Backlog of 50 aggregates through CDC", "near_50", "capture"),
+        rates("Backlog, events/s", &backlogs[..3], "direct"),
+        rates("Backlog with 10 ms to the broker", &backlogs[3..], "direct"),
+        rates("Both through CDC", &backlogs, "capture"),
         format!("| Median latency at 500 events/s, ms | Lower | {latency:.1} | {their_latency:.1} |"),
         format!("| Peak memory across these loads, MB | Lower | {:.0} | {:.0} |", memory("direct"), memory("debezium")),
         format!("{:.0}% of Debezium's memory", 100.0 * memory("direct") / memory("debezium")),
