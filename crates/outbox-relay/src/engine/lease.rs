@@ -162,8 +162,8 @@ impl Lease {
         if is_resumed { Break(Stop::ResumedAfterPause) } else { Continue(()) }
     }
 
-    /// Asks for more buckets if this relay owns less than its fair share. If it owns more, this only chooses the excess
-    /// buckets, and [`poll_release`](Self::poll_release) releases them later.
+    /// Asks for free buckets. If this relay owns more than its fair share, this only chooses the excess buckets, and
+    /// [`poll_release`](Self::poll_release) releases them later.
     pub(super) fn poll_rebalance(&mut self, cx: &mut Context<'_>) -> Option<Command> {
         self.rebalance.poll(cx, &self.owned)
     }
@@ -174,20 +174,16 @@ impl Lease {
         cx: &mut Context<'_>,
         result: StoreResult<Acquisition>,
     ) -> ControlFlow<Stop, Buckets> {
-        let acquisition = match result {
-            Ok(acquisition) => acquisition,
+        self.rebalance.end_call();
+
+        let ownership = match result {
+            Ok(Acquisition::Owned(ownership)) => ownership,
+            Ok(Acquisition::Lost) => return Break(Stop::LeaseLost),
+            Ok(Acquisition::OtherRoutes { .. }) => return Break(Stop::OtherRoutesActive),
             Err(error) => {
-                self.rebalance.on_acquisition_failed();
                 cx.report_and_back_off(StoreCall::Rebalance, &error);
                 return Continue(Buckets::NONE);
             }
-        };
-        self.rebalance.on_call_answered();
-
-        let ownership = match acquisition {
-            Acquisition::Owned(ownership) => ownership,
-            Acquisition::Lost => return Break(Stop::LeaseLost),
-            Acquisition::OtherRoutes { .. } => return Break(Stop::OtherRoutesActive),
         };
         cx.reporter.clear_store_error(StoreCall::Rebalance);
 
@@ -211,7 +207,7 @@ impl Lease {
             return;
         }
 
-        self.rebalance.on_call_answered();
+        self.rebalance.end_call();
         cx.reporter.clear_store_error(StoreCall::Rebalance);
 
         // The excess buckets may be released in several calls, and only the final ownership is reported.

@@ -9,7 +9,7 @@
 //!
 //! An acquisition that fails may have committed nevertheless. The store then lists this relay as the owner of *unknown*
 //! buckets, which no other relay can take. It counts them as free for this relay, which learns of them by acquiring
-//! again.
+//! whenever any bucket is free.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -28,8 +28,6 @@ pub(super) struct Rebalance {
     /// Excess buckets, which are released once their in-flight events finish.
     to_release: Buckets,
     call: Call,
-    /// Set from a failed acquisition until a renewal shows that no bucket is free.
-    may_own_unknown_buckets: bool,
 }
 
 impl Rebalance {
@@ -54,7 +52,7 @@ impl Rebalance {
         self.standing = Some(standing);
     }
 
-    /// Acquires free buckets if this relay owns less than its fair share, or chooses some to release if it owns more.
+    /// Chooses buckets to release if this relay owns more than its fair share, and otherwise asks for free ones.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>, owned: &OwnedBuckets) -> Option<Command> {
         if self.is_under_way() {
             return None;
@@ -62,9 +60,6 @@ impl Rebalance {
 
         // Each renewal allows one step of rebalancing, because its numbers are out of date afterwards.
         let Standing { share, free, .. } = self.standing.take()?;
-        if free == 0 {
-            self.may_own_unknown_buckets = false;
-        }
 
         let owned_count = owned.buckets().len();
         if owned_count > share {
@@ -73,8 +68,8 @@ impl Rebalance {
             return None;
         }
 
-        let can_gain = owned_count < share && free > 0;
-        if can_gain || self.may_own_unknown_buckets {
+        // Ask even with a full share, because the free buckets may be unknown ones. The store adds no others then.
+        if free > 0 {
             self.call = Call::Acquiring;
             return Some(Command::AcquireBuckets { ownership: Arc::clone(owned.ownership()) });
         }
@@ -115,14 +110,9 @@ impl Rebalance {
         cx.queue.set_buckets_to_release(buckets);
     }
 
-    /// Ends an acquisition or a release that has returned without an error.
-    pub(super) fn on_call_answered(&mut self) {
+    /// Ends an acquisition, whatever its result, or a release that has succeeded.
+    pub(super) fn end_call(&mut self) {
         self.call = Call::Idle;
-    }
-
-    pub(super) fn on_acquisition_failed(&mut self) {
-        self.call = Call::Idle;
-        self.may_own_unknown_buckets = true;
     }
 
     pub(super) fn on_release_failed(&mut self) {

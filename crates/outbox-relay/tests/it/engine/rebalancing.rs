@@ -1,11 +1,15 @@
 //! Rebalancing a route's buckets as relays join, leave, crash or lose responses.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
 use async_trait::async_trait;
-use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, StoreErrorKind};
+use outbox_core::{
+    Capabilities, Envelope, ErrorKind, Ownership, PublishError, PublishReport, Publisher, Selection, Store,
+    StoreErrorKind,
+};
 use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted, StoreView};
 
@@ -186,6 +190,44 @@ async fn every_bucket_gets_an_owner_even_if_database_responses_are_lost_during_a
         first.stop().await;
         second.stop().await;
     }
+}
+
+/// An acquisition can commit long after its relay has given up on it, and the relay's share can shrink meanwhile.
+#[tokio::test(start_paused = true)]
+async fn relay_with_its_full_share_learns_of_buckets_from_a_late_acquisition() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(Destination(MemoryPublisher::new()));
+    let (a, b, c) = (store.clone(), store.another_relay(), store.another_relay());
+    let first = run(config(), &a, &publisher);
+    first.status(|status| status.buckets == 64).await;
+    let second = run(config(), &b, &publisher);
+    second.status(|status| status.buckets == 32).await;
+
+    // The first relay notices nothing while the second one's buckets are acquired in its name, and a third joins.
+    let renewing = Hold::new();
+    a.script(Call::Renew, Fault::HoldBefore(renewing.clone()));
+    renewing.reached().await;
+    second.stop().await;
+    let known = Ownership {
+        selection: Selection::everything(ROUTE),
+        owner: a.owner_id(),
+        lease: config().lease,
+        tokens: (0..32).map(|bucket| (bucket, 1)).collect(),
+        deaths: BTreeMap::new(),
+    };
+    let _never_received = a.take_more(&known).await.unwrap();
+    let third = run(config(), &c, &publisher);
+    third.status(|status| status.not_ready().is_none()).await;
+    store.age_relays(ROUTE);
+    assert_eq!(store.view(|view| shares(view, &[&a, &c])), Some(vec![64, 0]));
+    renewing.release();
+
+    insert(&store, 0..500);
+    settled(&store).await;
+    store.wait_until(|view| is_fair(view, &[&a, &c])).await;
+    assert_eq!(first.health.counters().lease_losses.load(Relaxed), 0);
+    first.stop().await;
+    third.stop().await;
 }
 
 /// If buckets move to another relay and back during a read, the rows that it returns for them are stale.
