@@ -22,6 +22,9 @@ const OUTAGE_STATES: [&str; 5] = ["0800", "53100", "53300", "57P", "25006"];
 /// A serialization failure and a deadlock.
 const CONFLICT_STATES: [&str; 2] = ["40001", "40P01"];
 
+/// The session was ended, either by a shutdown or by `pg_terminate_backend`.
+const ADMIN_SHUTDOWN: &str = "57P01";
+
 const IN_FAILED_TRANSACTION: &str = "25P02";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
@@ -31,6 +34,7 @@ const DECODE_RETRIES: u32 = 10;
 /// Converts a handler's error.
 ///
 /// - A `PublishError` from the handler keeps its kind, but can pause only the handler's own `topic`.
+/// - A terminated session is ambiguous: the relay blames the event only if that recurs while other events succeed.
 /// - An outage of the database pauses all handlers.
 /// - Any other error uses an attempt.
 pub(crate) fn classify(error: HandlerError, topic: &str) -> PublishError {
@@ -43,6 +47,11 @@ pub(crate) fn classify(error: HandlerError, topic: &str) -> PublishError {
     let detail = with_causes("the handler failed", &error);
     if let Some(classified) = PublishError::find_in(&*error) {
         return limit_to_topic(classified.with_detail(detail), topic);
+    }
+
+    // After a shutdown, the next transaction cannot begin, which pauses all handlers.
+    if causes(&error).any(|cause| has_state(cause, &[ADMIN_SHUTDOWN])) {
+        return PublishError::new(ErrorKind::Failed, detail).ambiguous();
     }
 
     match outage_cause(&error) {

@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use outbox_consumer::{Consumer, Context, EnqueueError, ErrorKind, Next, PublishError};
+use outbox_fixtures::wait::block_until;
 use sqlx::{Executor as _, PgConnection};
 
-use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, placed};
+use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, event_of, placed};
 
 #[derive(Debug, thiserror::Error)]
 enum BillingError {
@@ -92,6 +93,28 @@ async fn outage_and_deadlock_behind_anyhow_use_no_attempt() {
         Replica::start(case.builder().handle(flaky).wrap(async |next: Next, cx: &mut Context| next.run(cx).await));
     case.queue.send(&event("placed", 1));
     case.wait_for(ENTRIES, "billed");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn event_whose_session_is_always_terminated_becomes_a_dead_letter_while_others_succeed() {
+    async fn bill(event: Placed, cx: &mut Context) -> sqlx::Result<()> {
+        if event.0 == 0 {
+            cx.db().execute("SELECT pg_terminate_backend(pg_backend_pid())").await?;
+        }
+        Ok(())
+    }
+    let case = Case::new();
+    let _replica = Replica::start(case.builder().handle(bill));
+
+    case.queue.send(&event("placed", 0));
+    block_until("the event becomes a dead letter", || {
+        case.queue.send(&event_of(1, "placed", 1));
+        case.query(DEAD) != "0"
+    });
+
+    case.wait_until_drained();
+    let reasons = case.query("SELECT reason FROM consumer_test.dead_letters");
+    assert!(reasons.contains("terminating connection") && case.query(DEAD) == "1", "{reasons}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
