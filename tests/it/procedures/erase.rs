@@ -119,3 +119,17 @@ async fn names_a_captured_table() {
 
     expect(erased, 0, &["not reached: the rows of the captured table public.outboxevent"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reports_what_it_erased_before_an_error() {
+    let db = Database::shared("erase_partial");
+    db.psql(
+        "SELECT outbox.enqueue('customer', '17', 'customer.deleted', '1');
+         CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''refused''; END';
+         CREATE TRIGGER refuse BEFORE DELETE ON outbox.history EXECUTE FUNCTION refuse()",
+    );
+
+    let erased = run(&RelayConfig::new(&db.url()), &recipe("## Erasing personal data", "sh"));
+
+    expect(erased, 1, &["refused", "not delivered: 1 customer.deleted"]);
+}

@@ -7,6 +7,7 @@
 //! The report also lists the places that the command cannot reach, such as the broker and backups.
 
 use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 
 use clap::{ArgGroup, Args};
 use outbox_pg::events::{Copies, UnawareRelay};
@@ -79,23 +80,22 @@ pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Outp
     if !dry_run && output == Output::Text {
         eprintln!("erasing; if interrupted, repeat this command, because some copies may remain");
     }
-    let Erasure { affected, results, is_unfinished } = erase_in_passes(&selected, &change).await;
+    let Erasure { totals, results, is_unfinished } = erase_in_passes(&selected, &change).await;
 
     let mut not_reached: Vec<String> = NEVER_REACHED.map(str::to_owned).into();
-    not_reached.extend(unaware_relays(&results.items));
+    not_reached.extend(unaware_relays(&totals));
     not_reached.extend(captured_tables(selection.settings));
     not_reached.extend(copies_with_other_ids(&change.filter));
     not_reached.extend(unselected_outboxes(selection.settings, &recorded_consumers, &selected));
 
-    let report = Report { affected, results, not_reached, is_unfinished };
+    let report = Report { affected: totals.affected(), results, not_reached, totals, is_unfinished };
     print(output, &report.text(dry_run), &report)?;
     report.ensure_success()
 }
 
 /// The result of all passes.
 struct Erasure {
-    /// The copies that were erased, in all outboxes together.
-    affected: u64,
+    totals: Totals,
     /// Each outbox's total over all passes, or its error in the last pass.
     results: Results<Copies>,
     /// Whether even the last pass found events.
@@ -110,12 +110,11 @@ async fn erase_in_passes(outboxes: &Discovered, change: &Change) -> Erasure {
     loop {
         let affected_before = totals.affected();
         let results = totals.erase_once_more(outboxes, change).await;
-        let affected = totals.affected();
         passes += 1;
 
-        let needs_another_pass = affected > affected_before && !change.dry_run;
+        let needs_another_pass = totals.affected() > affected_before && !change.dry_run;
         if !needs_another_pass || passes == MAX_PASSES {
-            return Erasure { affected, results, is_unfinished: needs_another_pass };
+            return Erasure { totals, results, is_unfinished: needs_another_pass };
         }
     }
 }
@@ -127,8 +126,9 @@ struct Totals {
 }
 
 impl Totals {
-    /// Makes one pass, and returns each outbox's new total or its error. An outbox that fails keeps its earlier total.
+    /// Makes one pass, and returns each outbox's new total or its error. What was erased before an error counts too.
     async fn erase_once_more(&mut self, outboxes: &Discovered, change: &Change) -> Results<Copies> {
+        let totals_of_failed = Mutex::new(Vec::new());
         let results = run_on_each(outboxes, async |outbox| {
             let Change { filter, dry_run, reason, actor, .. } = change.clone();
             let mut admin = for_admin::admin_for_operator(outbox);
@@ -138,11 +138,15 @@ impl Totals {
 
             // `erase` adds the copies that it deletes to the total that it is given.
             let mut total = self.by_outbox.get(&outbox.name).cloned().unwrap_or_default();
-            admin.erase(filter, reason, actor, &mut total).await?;
+            if let Err(error) = admin.erase(filter, reason, actor, &mut total).await {
+                totals_of_failed.lock().unwrap_or_else(PoisonError::into_inner).push((outbox.name.clone(), total));
+                return Err(error.into());
+            }
             Ok(total)
         })
         .await;
 
+        self.by_outbox.extend(totals_of_failed.into_inner().unwrap_or_else(PoisonError::into_inner));
         for item in &results.items {
             if let Ok(total) = item.outcome() {
                 self.by_outbox.insert(item.outbox.clone(), total.clone());
@@ -157,18 +161,16 @@ impl Totals {
 }
 
 /// Describes the relays that may still have erased events in memory, and how to make them drop those.
-fn unaware_relays(items: &[OutboxResult<Copies>]) -> Vec<String> {
+fn unaware_relays(totals: &Totals) -> Vec<String> {
     let mut places = Vec::new();
-    for item in items {
-        let Ok(copies) = item.outcome() else { continue };
-
+    for (outbox, copies) in &totals.by_outbox {
         for UnawareRelay { name, route } in &copies.unaware_relays {
             let route = quoted(route);
             let text = format!(
                 "the memory of relay {name}, which can still send erased events; run \
                  `outbox-relay routes pause {route} --reason erasure`, and then `outbox-relay routes resume {route}`"
             );
-            places.push(program::add_flags_for_outbox(&text, &item.outbox));
+            places.push(program::add_flags_for_outbox(&text, outbox));
         }
     }
     places
@@ -215,6 +217,9 @@ struct Report {
     results: Results<Copies>,
     /// The places where copies may remain.
     not_reached: Vec<String>,
+    /// Unlike `results`, this includes what a failing outbox erased before its error.
+    #[serde(skip)]
+    totals: Totals,
     /// The last pass still found events.
     #[serde(skip)]
     is_unfinished: bool,
@@ -238,10 +243,9 @@ impl Report {
     /// Counts by type the erased events that had not been published: the scheduled, undelivered and dead ones.
     fn unpublished_lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for item in &self.results.items {
-            let Ok(copies) = item.outcome() else { continue };
+        for (outbox, copies) in &self.totals.by_outbox {
             for (event_type, events) in &copies.unpublished_types {
-                lines.push(format!("not delivered: {events} {event_type} in {}", item.outbox));
+                lines.push(format!("not delivered: {events} {event_type} in {outbox}"));
             }
         }
         lines
