@@ -24,7 +24,7 @@ use crate::{PgRelay, PgRelayHealth, Rest as RunEnd};
 const LOG_TARGET: &str = "outbox_relay::cli::daemon::until_idle";
 
 /// The reason to report if the relay stopped while it was still waiting for the copying to end.
-const STOPPED_WHILE_COPYING: &str = "capture had not caught up";
+const STOPPED_WHILE_COPYING: &str = "the relay was still waiting for events to be copied to it";
 
 /// Whether all events had been copied into a relay's outbox when it started to publish.
 pub(super) enum Copying {
