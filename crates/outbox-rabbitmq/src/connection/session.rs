@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use lapin::options::{ConfirmSelectOptions, ExchangeDeclareOptions};
+use lapin::options::{BasicQosOptions, ConfirmSelectOptions, ExchangeDeclareOptions};
 use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Connection, ExchangeKind};
 use outbox_core::{ErrorKind, PublishError};
@@ -159,8 +159,10 @@ impl Session {
         timing: RequestTiming,
     ) -> Result<(), PublishError> {
         if config.uses_default_exchange() {
-            // That exchange always exists.
-            return Ok(());
+            // That exchange always exists and cannot be declared, but callers also need to know that the broker
+            // responds. This request needs no permission, and has no effect on a channel that only publishes.
+            let round_trip = channel.basic_qos(0, BasicQosOptions::default());
+            return self.await_request(round_trip, timing, Request::CheckExchange("amq.default")).await;
         }
 
         let exchange = config.exchange.as_str();

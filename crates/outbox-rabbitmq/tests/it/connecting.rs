@@ -72,6 +72,24 @@ async fn url_list_fails_over_to_the_next_node() {
     assert!(second.accepted() > 0);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn health_check_of_the_default_exchange_fails_on_a_silent_connection() {
+    let url = shared_url();
+    let broker = Broker::bare(&url).await;
+    broker.declare_queue(Kind::Classic, &[]).await;
+    let address = url.split('/').nth(2).unwrap().rsplit('@').next().unwrap();
+    let proxy = FaultProxy::start(address).await.unwrap();
+    let config = new_config(proxy.url_for(&url), "").with_topic(&broker.queue);
+    let publisher = RabbitMqPublisher::connect(config.with_connect_timeout(Duration::from_secs(1))).unwrap();
+
+    // This leaves an idle channel in the pool, which the check uses.
+    publish_until_confirmed(&publisher, &events(1)[0]).await;
+    until(|| async { publisher.check().await.is_ok() }).await;
+    proxy.apply(Mode::Blackhole).await;
+
+    assert_eq!(publisher.check().await.unwrap_err().kind(), ErrorKind::Unavailable);
+}
+
 #[test]
 fn malformed_url_list_is_rejected_without_leaking_the_password() {
     for list in
