@@ -7,9 +7,11 @@
 //! 1. `delete_all` takes one round trip, and has a short `lock_timeout`.
 //! 2. If that expires, `delete_skipping_locked` locks the rows with `SKIP LOCKED`, and deletes only those.
 //!
-//! A broken or locked `history` must not stop delivery either. If the statement that copies fails, the error is
-//! `HistoryRefused`, and the caller can settle again without the copy. To tell whether a timeout was caused
-//! by `history`, the next call uses [`Strategy::SkipLockedAndTestHistory`].
+//! A broken or locked `history` must not stop delivery either. If only the copy fails, the error is `HistoryRefused`,
+//! and the caller can settle again without it. One statement deletes and copies, so finding the cause takes a test:
+//!
+//! - After a rejection, the deletion is tried alone and rolled back.
+//! - After a timeout, the next call uses [`Strategy::SkipLockedAndTestHistory`].
 //!
 //! A *fence* identifies the database server from which the events were read. With one, settling fails if that server
 //! has since restarted or failed over.
@@ -37,6 +39,8 @@ use crate::store::locked::{LockAttempt, RowsToLock, SET_SHORT_LOCK_TIMEOUT, try_
 
 /// The timeout for a call that changes a few thousand rows, including lock waits.
 pub(crate) const DEADLINE: Duration = Duration::from_secs(15);
+
+const OPERATION: &str = "settling confirmed events";
 
 /// Settles the events of one schema.
 #[derive(Debug)]
@@ -85,9 +89,13 @@ impl Settler {
             step: Step::NotStarted,
         };
 
-        let result = sessions.within("settling confirmed events", self.deadline, call.run()).await;
+        let result = sessions.within(OPERATION, self.deadline, call.run()).await;
         self.last_failed.store(result.is_err(), Ordering::Relaxed);
-        result.map_err(|error| call.classify(error))
+
+        match result {
+            Ok(skipped) => Ok(skipped),
+            Err(error) => Err(call.classify(error).await),
+        }
     }
 
     fn choose_strategy(&self, events: &[Confirmed], history: History) -> Strategy {
@@ -186,7 +194,7 @@ impl SettleCall<'_> {
 
     /// Begins a transaction with the time that is left until the call's deadline, and checks the fence.
     async fn begin(&self, connection: &mut PgConnection) -> sqlx::Result<()> {
-        let time_left = self.settler.deadline.saturating_sub(self.started.elapsed());
+        let time_left = self.time_left();
         let begin_sql = self.settler.begin_sql.sql(time_left);
 
         // The statement that applies `Settings` is also the one that checks their fence. It sets the timeouts again
@@ -211,15 +219,40 @@ impl SettleCall<'_> {
     ///
     /// `step` is where `run` has failed. A lock timeout in `delete_all` never gets here, because `run` then goes on to
     /// skip the locked rows. An outage or a failed login does, and `is_caused_by_statement` rules it out.
-    fn classify(&self, error: StoreError) -> StoreError {
+    async fn classify(&self, error: StoreError) -> StoreError {
         let error = ServerFence::failed_check_as_restarted(error);
 
         let was_copying = self.history == History::Kept && self.step == Step::Deleting;
-        if was_copying && is_caused_by_statement(&error) {
-            return StoreError::new(StoreErrorKind::HistoryRefused, "copying published events failed")
-                .with_source(error);
+        if !(was_copying && is_caused_by_statement(&error)) {
+            return error;
         }
-        error
+
+        let trial = self.sessions.within(OPERATION, self.time_left(), self.delete_and_roll_back()).await;
+        match trial.map_err(ServerFence::failed_check_as_restarted) {
+            // A locked row or an outage says nothing about the first error.
+            Err(cause) if cause.kind() != StoreErrorKind::Unavailable => cause,
+            _ => StoreError::new(StoreErrorKind::HistoryRefused, "copying published events failed").with_source(error),
+        }
+    }
+
+    /// Tests whether the events can be deleted without a copy.
+    async fn delete_and_roll_back(&self) -> Result<(), CallError> {
+        let mut session = self.sessions.open().await?;
+        self.begin(session.connection()).await?;
+
+        let delete = self.settler.delete_sql.choose(self.events, History::Off);
+        let delete_sql = delete.statement.unprepared_sql(&delete.arguments);
+
+        // A deferred constraint would otherwise be checked only by a commit.
+        let statements = [SET_SHORT_LOCK_TIMEOUT, &delete_sql, "SET CONSTRAINTS ALL IMMEDIATE", "ROLLBACK"];
+        execute_together(session.connection(), &statements).await?;
+
+        session.keep();
+        Ok(())
+    }
+
+    fn time_left(&self) -> Duration {
+        self.settler.deadline.saturating_sub(self.started.elapsed())
     }
 
     fn settings(&self, statement_timeout: Duration, lock_wait: LockWait) -> Settings<'_> {

@@ -184,6 +184,43 @@ async fn lock_on_the_history_table_makes_settling_fail_only_if_history_is_enable
     settler.settle(&sessions, &event, History::Kept, None).await.unwrap();
 }
 
+/// One statement deletes and copies, so its error does not say which of the two was rejected.
+#[tokio::test]
+async fn rejection_is_blamed_on_the_history_only_if_the_deletion_alone_works() {
+    let (database, mut conn) = migrated("blamed_history").await;
+    let grants = "GRANT USAGE ON SCHEMA outbox TO pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA outbox TO pg_monitor";
+    let separator = if database.url.contains('?') { '&' } else { '?' };
+    let config = PgConfig::new(format!("{}{separator}options[role]=pg_monitor", database.url));
+    let sessions = Sessions::of_route(&Pool::new(config.connector(), SchemaName::default()));
+
+    let insert =
+        "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')
+                  RETURNING id, event_id";
+    let (id, event_id): (i64, Uuid) = sqlx::query_as(insert).fetch_one(&mut conn).await.unwrap();
+    let event = [Confirmed { id, event_id: EventId::from_uuid(event_id), retried: false, locked: false }];
+
+    let deferred_trigger =
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''refused''; END';
+                            CREATE CONSTRAINT TRIGGER refuse AFTER DELETE ON outbox.events INITIALLY DEFERRED
+                            FOR EACH ROW EXECUTE FUNCTION refuse()";
+    for (fault, expected) in [
+        ("REVOKE INSERT ON outbox.history FROM pg_monitor", StoreErrorKind::HistoryRefused),
+        ("REVOKE DELETE ON outbox.events FROM pg_monitor", StoreErrorKind::Unprepared),
+        (deferred_trigger, StoreErrorKind::Failed),
+    ] {
+        conn.execute(grants).await.unwrap();
+        conn.execute(fault).await.unwrap();
+
+        // A call after a failure deletes in another way.
+        let settler = Settler { deadline: guard(), ..Settler::new(&SchemaName::default(), LockWait::Unlimited) };
+        for _ in 0..2 {
+            let error = settler.settle(&sessions, &event, History::Kept, None).await.unwrap_err();
+            assert_eq!(error.kind(), expected, "{fault}: {error}");
+        }
+        assert_eq!(count(&mut conn, "SELECT count(*) FROM outbox.events").await, 1, "{fault}");
+    }
+}
+
 /// The range also contains unacknowledged events, and a row ID that another event had before a restore.
 #[tokio::test]
 async fn settling_a_range_of_row_ids_keeps_the_unacknowledged_events_in_that_range() {
