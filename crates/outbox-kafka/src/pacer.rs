@@ -27,8 +27,9 @@ const WINDOW_DIVISOR: usize = 8;
 /// The minimum size of the send window. Sending this much takes 10 s at a quota of 50 KiB/s.
 const MIN_WINDOW_BYTES: usize = 512 * 1024;
 
-/// How long a record waits for space in the send window if the broker is not throttling. It is then sent anyway,
-/// because the space may be held by records for a partition whose leader is down.
+/// How long a call waits for space in the send window if the broker is not throttling. It then gets a window of its
+/// own, because the space may be held by records for a partition whose leader is down. It gets no more than that,
+/// because the client reports a throttle delay only once the delay is over.
 const UNTHROTTLED_WAIT: Duration = Duration::from_secs(1);
 
 /// How long the client is considered throttled after the last observed throttle delay.
@@ -88,8 +89,8 @@ impl Pacer {
     /// `sizes` holds the record sizes.
     ///
     /// Every [`UNTHROTTLED_WAIT`] and at `deadline`, it calls `measure_throttling`, which must take a new reading from
-    /// the client. If the broker is not throttling, it reserves space for all records, even beyond the window. Returns
-    /// `None` if the broker is still throttling at `deadline`.
+    /// the client. If the broker is not throttling, it ignores the other reservations. Returns `None` if the broker is
+    /// still throttling at `deadline`.
     pub(crate) async fn reserve(
         &self,
         sizes: &[usize],
@@ -101,7 +102,7 @@ impl Pacer {
         loop {
             // Register before trying, so that a release in between is not missed.
             let released = self.released.notified();
-            if let Some(reservation) = self.try_reserve(sizes, WindowMode::Enforce) {
+            if let Some(reservation) = self.try_reserve(sizes, WindowMode::Shared) {
                 return Some(reservation);
             }
 
@@ -110,7 +111,7 @@ impl Pacer {
                 next_check = Instant::now() + UNTHROTTLED_WAIT;
                 let is_throttled = measure_throttling();
                 if !is_throttled {
-                    return self.try_reserve(sizes, WindowMode::Bypass);
+                    return self.try_reserve(sizes, WindowMode::Own);
                 }
             }
 
@@ -129,14 +130,18 @@ impl Pacer {
     fn try_reserve(&self, sizes: &[usize], mode: WindowMode) -> Option<Reservation<'_>> {
         let mut state = self.state();
         state.decay(Instant::now());
-        let available = state.available_bytes();
+        let window = state.window_bytes();
+        let occupied = match mode {
+            WindowMode::Shared => state.reserved_bytes,
+            WindowMode::Own => 0,
+        };
 
         let mut bytes = 0;
         let mut record_count = 0;
         for size in sizes {
             // An empty window takes a record of any size, which could otherwise never be sent.
-            let is_window_empty = state.reserved_bytes + bytes == 0;
-            let fits = mode == WindowMode::Bypass || is_window_empty || bytes + size <= available;
+            let is_window_empty = occupied + bytes == 0;
+            let fits = is_window_empty || occupied + bytes + size <= window;
             if !fits {
                 break;
             }
@@ -156,11 +161,11 @@ impl Pacer {
     }
 }
 
-/// Whether a reservation must fit into the send window.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// Whether a reservation must share the send window with the others.
+#[derive(Clone, Copy)]
 enum WindowMode {
-    Enforce,
-    Bypass,
+    Shared,
+    Own,
 }
 
 /// Space in the send window for the first `record_count` of the records passed to [`Pacer::reserve`]. Dropping the
@@ -202,9 +207,8 @@ impl State {
         }
     }
 
-    fn available_bytes(&self) -> usize {
-        let window = (self.recent_bytes / WINDOW_DIVISOR).max(MIN_WINDOW_BYTES);
-        window.saturating_sub(self.reserved_bytes)
+    fn window_bytes(&self) -> usize {
+        (self.recent_bytes / WINDOW_DIVISOR).max(MIN_WINDOW_BYTES)
     }
 
     fn is_throttled(&self, now: Instant) -> bool {
@@ -233,13 +237,13 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn in_flight_limit_adapts_to_recent_throughput() {
         let pacer = Pacer::new();
-        let records = || pacer.try_reserve(&SIZES, WindowMode::Enforce).unwrap().record_count;
+        let records = || pacer.try_reserve(&SIZES, WindowMode::Shared).unwrap().record_count;
         assert_eq!(records(), 8);
         pacer.record_acknowledged(16 * 1024 * 1024);
         assert_eq!(records(), 32);
         tokio::time::advance(3 * QUOTA_PERIOD).await;
         assert_eq!(records(), 8);
-        assert_eq!(pacer.try_reserve(&[2 * MIN_WINDOW_BYTES; 2], WindowMode::Enforce).unwrap().record_count, 1);
+        assert_eq!(pacer.try_reserve(&[2 * MIN_WINDOW_BYTES; 2], WindowMode::Shared).unwrap().record_count, 1);
     }
 
     #[tokio::test(start_paused = true)]
@@ -253,15 +257,15 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn in_flight_limit_blocks_records_only_while_the_broker_throttles() {
+    async fn blocked_call_gets_one_window_of_its_own_unless_the_broker_throttles() {
         let pacer = Pacer::new();
-        let _full = pacer.try_reserve(&SIZES, WindowMode::Enforce).unwrap();
+        let full = pacer.try_reserve(&SIZES, WindowMode::Shared).unwrap();
         let deadline = || Instant::now() + QUOTA_PERIOD;
         assert!(pacer.reserve(&SIZES, deadline(), || is_throttled_after(&pacer, 2_000)).await.is_none());
         tokio::time::advance(THROTTLE_EXPIRY).await;
         assert_eq!(
             pacer.reserve(&SIZES, deadline(), || is_throttled_after(&pacer, 2_000)).await.unwrap().record_count,
-            SIZES.len()
+            full.record_count
         );
     }
 }
