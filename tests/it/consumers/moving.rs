@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering::SeqCst};
 use std::time::Duration;
 
 use outbox_fixtures::subscription::Subscription;
@@ -35,6 +35,8 @@ struct System {
     kafka: Subscription,
     /// The relays reach Kafka through this proxy.
     to_kafka: FaultProxy,
+    /// The producer pauses at this number of events. On a slow machine, the handler would otherwise never catch up.
+    write_limit: AtomicI64,
 }
 
 impl System {
@@ -55,9 +57,16 @@ impl System {
         command.args([&self.sink.url(), broker, url, name, "single"]).kill_on_drop(true).spawn().unwrap()
     }
 
+    /// Returns the number of events that ends a new stage. The producer may write more, so that the next step has load.
+    async fn begin_stage(&self) -> i64 {
+        let target = self.source.number(COMMITTED).await + STAGE;
+        self.write_limit.store(target + 3 * STAGE, SeqCst);
+        target
+    }
+
     /// Waits until new events have been written and published.
     async fn wait_published(&self) {
-        let target = self.source.number(COMMITTED).await + STAGE;
+        let target = self.begin_stage().await;
         until("new events are written", async || self.source.number(COMMITTED).await >= target).await;
         let last = self.source.number("SELECT coalesce(max(id), 0) FROM outbox.events").await;
         let pending = format!("SELECT count(*) FROM outbox.events WHERE id <= {last}");
@@ -66,7 +75,7 @@ impl System {
 
     /// Waits until the handler has caught up and handled new events.
     async fn wait_handled(&self) {
-        let target = self.source.number(COMMITTED).await + STAGE;
+        let target = self.begin_stage().await;
         until("new events are handled", async || self.sink.number(HANDLED).await >= target).await;
     }
 
@@ -122,7 +131,7 @@ async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
     let to_kafka = FaultProxy::start(authority(&kafka.url)).await.unwrap();
     let gateway = Gateway::start(authority(&kafka.url), &to_kafka.addr().to_string()).await.unwrap();
     to_kafka.set_upstream(&gateway.address);
-    let system = System { source, sink, rabbitmq, kafka, to_kafka };
+    let system = System { source, sink, rabbitmq, kafka, to_kafka, write_limit: AtomicI64::new(0) };
     let System { source, sink, rabbitmq, kafka, .. } = &system;
 
     let (page, directory) = (page("brokers/moving.md"), tempfile::tempdir().unwrap());
@@ -137,7 +146,9 @@ async fn ledger_is_exact_after_moving_from_rabbitmq_to_kafka() {
     let produce = async {
         let mut conn = source.connect().await;
         while !is_done.load(SeqCst) {
-            run(&mut conn, CHANGE).await;
+            if source.number(COMMITTED).await < system.write_limit.load(SeqCst) {
+                run(&mut conn, CHANGE).await;
+            }
             pass(Duration::from_millis(30)).await;
         }
     };
