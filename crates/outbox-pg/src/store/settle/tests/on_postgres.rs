@@ -45,6 +45,13 @@ fn sessions(database: &TestDb, shared: u32) -> Arc<Sessions> {
     Sessions::of_route(&pool)
 }
 
+/// Returns a pool whose sessions use `pg_monitor`, a built-in role without privileges on the outbox.
+fn pool_as_monitor(database: &TestDb) -> Arc<Pool> {
+    let separator = if database.url.contains('?') { '&' } else { '?' };
+    let config = PgConfig::new(format!("{}{separator}options[role]=pg_monitor", database.url));
+    Pool::new(config.connector(), SchemaName::default())
+}
+
 fn relay() -> ThisRelay<'static> {
     let pauses: &Pauses = Box::leak(Box::default());
     let reports: &Reports = Box::leak(Box::default());
@@ -189,18 +196,15 @@ async fn lock_on_the_history_table_makes_settling_fail_only_if_history_is_enable
 async fn rejection_is_blamed_on_the_history_only_if_the_deletion_alone_works() {
     let (database, mut conn) = migrated("blamed_history").await;
     let grants = "GRANT USAGE ON SCHEMA outbox TO pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA outbox TO pg_monitor";
-    let separator = if database.url.contains('?') { '&' } else { '?' };
-    let config = PgConfig::new(format!("{}{separator}options[role]=pg_monitor", database.url));
-    let sessions = Sessions::of_route(&Pool::new(config.connector(), SchemaName::default()));
+    let sessions = Sessions::of_route(&pool_as_monitor(&database));
 
-    let insert =
-        "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('a', 'b', 'c', '1')
-                  RETURNING id, event_id";
+    let insert = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+                  VALUES ('a', 'b', 'c', '1') RETURNING id, event_id";
     let (id, event_id): (i64, Uuid) = sqlx::query_as(insert).fetch_one(&mut conn).await.unwrap();
     let event = [Confirmed { id, event_id: EventId::from_uuid(event_id), retried: false, locked: false }];
 
-    let deferred_trigger =
-        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''refused''; END';
+    let deferred_trigger = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql
+                            AS 'BEGIN RAISE ''refused''; END';
                             CREATE CONSTRAINT TRIGGER refuse AFTER DELETE ON outbox.events INITIALLY DEFERRED
                             FOR EACH ROW EXECUTE FUNCTION refuse()";
     for (fault, expected) in [
@@ -257,9 +261,7 @@ async fn fenced_settle_deletes_only_on_the_server_that_was_read() {
     let harden = "REVOKE USAGE ON LANGUAGE plpgsql FROM PUBLIC;
                   GRANT USAGE ON SCHEMA outbox TO pg_monitor; GRANT ALL ON ALL TABLES IN SCHEMA outbox TO pg_monitor";
     conn.execute(harden).await.unwrap();
-    let separator = if database.url.contains('?') { '&' } else { '?' };
-    let config = PgConfig::new(format!("{}{separator}options[role]=pg_monitor", database.url));
-    let pool = Pool::new(config.connector(), SchemaName::default());
+    let pool = pool_as_monitor(&database);
     pool.add_shared_connections(2);
     pool.connections.mode_selector.record_hit();
     let (sessions, settler) = (Sessions::of_route(&pool), Settler::new(&SchemaName::default(), LockWait::Unlimited));
