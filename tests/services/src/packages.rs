@@ -23,8 +23,9 @@ pub(crate) fn conda(packages: &[&str], target: &Path) -> Result<()> {
     // create `target` as a symlink to it.
     let (home, link) = (unique_path(target, "home"), staging_path(target));
     remove(&home)?;
+    // `--quiet` would also hide the reason for a failure.
     run(Command::new(client)
-        .args(["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", "--prefix"])
+        .args(["create", "--yes", "--override-channels", "--channel", "conda-forge", "--prefix"])
         .arg(&home)
         .args(packages))?;
     symlink(&home, &link)

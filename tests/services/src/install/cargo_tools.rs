@@ -42,7 +42,7 @@ pub fn cargo_tool(subcommand: &str, progress: &dyn Fn(&str)) -> Result<PathBuf> 
     }
     progress(&format!("{name} {version}: downloading with micromamba"));
     if let Err(error) = conda(&[&format!("{name}={version}")], &target) {
-        progress(&format!("{name}: {error}; building it from source, which takes a few minutes"));
+        progress(&format!("{name}: {error}\n{name}: building it from source, which takes a few minutes"));
         // Cargo's default is a new temporary directory, so a build that timed out would start from nothing.
         let build_dir = target.with_extension("build");
         let mut build = Command::new("cargo");

@@ -52,7 +52,7 @@ fn find_or_download(progress: &dyn Fn(&str)) -> Result<Binaries> {
     progress(&format!("RabbitMQ {VERSION}: downloading with micromamba"));
     match conda(&[&format!("rabbitmq-server={VERSION}")], &conda_prefix()) {
         Ok(()) => return Binaries::find(),
-        Err(error) => progress(&format!("RabbitMQ: {error}; falling back to the Debian package")),
+        Err(error) => progress(&format!("RabbitMQ: {error}\nRabbitMQ: falling back to the Debian package")),
     }
     if installed.is_ok() {
         return installed;
