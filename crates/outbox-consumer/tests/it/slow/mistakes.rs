@@ -40,7 +40,7 @@ fn library() -> PathBuf {
     for entry in fs::read_dir(binary.parent().unwrap()).unwrap() {
         let entry = entry.unwrap();
         let name = entry.file_name().into_string().unwrap();
-        if name.starts_with("liboutbox_consumer-") && name.ends_with(".rmeta") {
+        if name.starts_with("liboutbox_consumer-") && name.ends_with(".rmeta") && is_from_workspace(&entry.path()) {
             builds.push(entry.path());
         }
     }
@@ -48,6 +48,14 @@ fn library() -> PathBuf {
     builds.sort_by_key(|build| build.metadata().unwrap().modified().unwrap());
     let latest = builds.into_iter().rfind(|build| check(build, "use outbox_consumer;").status.success());
     latest.expect("`rustc` is the compiler that built this test")
+}
+
+/// Rules out the build that `cargo package` leaves. Its source paths are relative to the package, so the compiler
+/// cannot quote them. Cargo lists the sources of `libNAME.rmeta` in `NAME.d`.
+fn is_from_workspace(build: &Path) -> bool {
+    let name = build.file_stem().unwrap().to_str().unwrap().strip_prefix("lib").unwrap();
+    let sources = fs::read_to_string(build.with_file_name(format!("{name}.d")));
+    sources.is_ok_and(|sources| sources.contains("crates/outbox-consumer/src/lib.rs"))
 }
 
 /// Checks the body of a function that has a `ConsumerBuilder` named `consumer`.
