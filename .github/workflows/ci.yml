@@ -54,7 +54,7 @@ jobs:
   full:
     needs: parts
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 45
     strategy:
       fail-fast: false
       matrix:
