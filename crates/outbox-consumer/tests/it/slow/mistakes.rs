@@ -50,9 +50,12 @@ fn library() -> PathBuf {
     latest.expect("`rustc` is the compiler that built this test")
 }
 
-/// Rules out the build that `cargo package` leaves. Its source paths are relative to the package, so the compiler
-/// cannot quote them. Cargo lists the sources of `libNAME.rmeta` in `NAME.d`.
+/// Whether this build was compiled from the workspace's sources.
+///
+/// `cargo package` leaves its own build in the same directory. The compiler cannot find that build's source files, so
+/// its errors would not quote our advice.
 fn is_from_workspace(build: &Path) -> bool {
+    // Cargo lists the sources of `libNAME.rmeta` in `NAME.d`.
     let name = build.file_stem().unwrap().to_str().unwrap().strip_prefix("lib").unwrap();
     let sources = fs::read_to_string(build.with_file_name(format!("{name}.d")));
     sources.is_ok_and(|sources| sources.contains("crates/outbox-consumer/src/lib.rs"))
