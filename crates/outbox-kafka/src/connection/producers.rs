@@ -2,7 +2,16 @@
 //!
 //! The Kafka client fixes the batch size and the request size for each producer. Records that need different sizes
 //! therefore go through different producers, one for each [`ProducerKind`].
+//!
+//! A producer has one batch per partition in flight, so concurrent publish calls would wait for each other's round
+//! trips. There are therefore a few `Batched` producers.
+//!
+//! No choice of producer can reorder first deliveries. A record either follows its predecessor in one batch, which
+//! Kafka stores entirely or not at all, or is sent after that predecessor's acknowledgement. Whenever a batch is
+//! stored, all earlier records of its aggregates are thus already in the log. That also holds for a request that timed
+//! out on one producer and arrives after its retry on another: it adds duplicates, or continues in order.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -29,17 +38,51 @@ const REQUEST_OVERHEAD_BYTES: usize = 16 * 1024;
 /// full, events fail as `Throttled`.
 const MIN_BUFFER_BYTES: usize = 32 * 1024 * 1024;
 
-/// Holds one producer of each [`ProducerKind`], and creates each on first use.
+/// The most `Batched` producers. Brokers keep state for each of them and each partition.
+const MAX_BATCHED: usize = 4;
+const FIRST_BATCHED: usize = ProducerKind::Batched as usize;
+
+/// Holds the producers, and creates each on first use.
 pub(crate) struct Producers {
     kafka: Kafka,
-    /// Indexed by `ProducerKind`. Each cell is filled on first use, and its mutex allows [`renew`](Self::renew) to
-    /// replace the producer.
-    by_kind: [OnceCell<Mutex<Arc<Producer>>>; 3],
+    /// Indexed by `ProducerKind`, and followed by the further `Batched` producers. The mutex allows
+    /// [`renew`](Self::renew) to replace a producer.
+    slots: [OnceCell<Mutex<Arc<Producer>>>; FIRST_BATCHED + MAX_BATCHED],
+    is_adding_batched: AtomicBool,
 }
 
 impl Producers {
     pub(crate) fn new(kafka: Kafka) -> Self {
-        Self { kafka, by_kind: Default::default() }
+        Self { kafka, slots: Default::default(), is_adding_batched: AtomicBool::new(false) }
+    }
+
+    /// Returns the `Batched` producer that the fewest calls hold, and whether any does.
+    pub(crate) fn least_busy_batched(&self) -> Option<(Arc<Producer>, bool)> {
+        let created = self.slots[FIRST_BATCHED..].iter().filter_map(OnceCell::get);
+        let slot = created.min_by_key(|slot| Arc::strong_count(&lock(slot)))?;
+
+        let producer = lock(slot);
+        let is_busy = Arc::strong_count(&producer) > 1;
+        Some((Arc::clone(&producer), is_busy))
+    }
+
+    pub(crate) fn can_add_batched(&self) -> bool {
+        !self.slots.last().is_some_and(OnceCell::initialized) && !self.is_adding_batched.load(Ordering::Relaxed)
+    }
+
+    /// Creates another `Batched` producer, unless all exist or one is being created. After a failure, calls go on
+    /// sharing the others.
+    pub(crate) async fn add_batched(&self, config: &KafkaConfig) {
+        let Some(slot) = self.slots[FIRST_BATCHED..].iter().find(|slot| !slot.initialized()) else { return };
+        if self.is_adding_batched.swap(true, Ordering::Relaxed) {
+            return;
+        }
+
+        let creating = slot.get_or_try_init(|| self.create_slot(ProducerKind::Batched, config));
+        if let Ok(Err(error)) = timeout(config.connect_timeout, creating).await {
+            tracing::debug!(%error, "cannot create another kafka producer");
+        }
+        self.is_adding_batched.store(false, Ordering::Relaxed);
     }
 
     /// Returns the producer of this kind, creating it on first use.
@@ -48,12 +91,12 @@ impl Producers {
         kind: ProducerKind,
         config: &KafkaConfig,
     ) -> krafka::Result<Arc<Producer>> {
-        let slot = self.by_kind[kind as usize].get_or_try_init(|| self.create_slot(kind, config)).await?;
+        let slot = self.slots[kind as usize].get_or_try_init(|| self.create_slot(kind, config)).await?;
         Ok(Arc::clone(&lock(slot)))
     }
 
     pub(crate) fn get(&self, kind: ProducerKind) -> Option<Arc<Producer>> {
-        self.by_kind[kind as usize].get().map(|slot| Arc::clone(&lock(slot)))
+        self.slots[kind as usize].get().map(|slot| Arc::clone(&lock(slot)))
     }
 
     /// Replaces each producer that has retried a batch, to work around a bug in the client. A background task calls
@@ -61,12 +104,10 @@ impl Producers {
     ///
     /// Once a krafka 0.28.1 producer has waited for a partition without a leader, it wakes every millisecond for the
     /// rest of its life, because it never clears `next_refresh_at`. Its retry count is the only visible sign of that.
-    ///
-    /// Replacing a producer cannot reorder events. A record either shares a batch with the previous record of its
-    /// aggregate, or is sent only after that one has been acknowledged.
     pub(crate) async fn renew(&self, config: &KafkaConfig) {
-        for kind in ProducerKind::ALL {
-            let Some(slot) = self.by_kind[kind as usize].get() else { continue };
+        for (index, slot) in self.slots.iter().enumerate() {
+            let kind = ProducerKind::ALL[index.min(FIRST_BATCHED)];
+            let Some(slot) = slot.get() else { continue };
             let retries = lock(slot).metrics().producer.retries;
             if retries == 0 {
                 continue;
@@ -85,8 +126,9 @@ impl Producers {
     }
 
     pub(crate) async fn close(&self, limit: Duration) {
-        let producers = ProducerKind::ALL.map(|kind| self.get(kind));
-        let closing: Vec<_> = producers.iter().flatten().map(|producer| close(producer, limit)).collect();
+        let producers: Vec<_> =
+            self.slots.iter().filter_map(OnceCell::get).map(|slot| Arc::clone(&lock(slot))).collect();
+        let closing: Vec<_> = producers.iter().map(|producer| close(producer, limit)).collect();
         futures_util::future::join_all(closing).await;
     }
 
@@ -127,17 +169,17 @@ impl Producers {
 /// Selects the producer that sends a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ProducerKind {
-    /// Sends many records per batch.
-    Batched,
     /// Sends one record per batch. The records of a batch that the broker rejected are resent through this producer, to
     /// find the invalid one.
     Single,
     /// Sends one record per batch, for records so large that their request may exceed [`MAX_REQUEST_BYTES`].
     Large,
+    /// Sends many records per batch.
+    Batched,
 }
 
 impl ProducerKind {
-    const ALL: [Self; 3] = [Self::Batched, Self::Single, Self::Large];
+    const ALL: [Self; 3] = [Self::Single, Self::Large, Self::Batched];
 
     /// Returns this kind, or `Large` if a record of this size does not fit into a normal request.
     pub(crate) const fn for_size(self, bytes: usize) -> Self {

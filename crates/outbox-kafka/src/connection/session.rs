@@ -76,6 +76,19 @@ impl Session {
             .await
     }
 
+    /// Returns the `Batched` producer for a publish call to hold. If the call has to share it, another is created in
+    /// the background for later calls, so that a slow broker cannot delay this one.
+    pub(crate) fn batched_producer(self: &Arc<Self>, config: &KafkaConfig) -> Arc<Producer> {
+        let (producer, is_busy) = self.producers.least_busy_batched().expect("`open` has created one");
+
+        if is_busy && self.producers.can_add_batched() {
+            let session = Arc::clone(self);
+            let config = config.clone();
+            tokio::spawn(async move { session.producers.add_batched(&config).await });
+        }
+        producer
+    }
+
     /// Passes the client's current throttle delay to the pacer.
     pub(crate) fn record_throttle_delay(&self) {
         self.pacer.record_total_delay(self.kafka.metrics().connections.throttle_delay_ms);

@@ -11,17 +11,19 @@
 //! 3. Wait for the outcomes.
 //! 4. Resend each head of a rejected batch alone, because the broker does not say which record is at fault.
 //!
-//! Steps 1 and 2 use the `Batched` producer, which puts many records into a batch. Step 4 uses the `Single` producer,
+//! Steps 1 and 2 use a `Batched` producer, which puts many records into a batch. Step 4 uses the `Single` producer,
 //! which gives each record its own. A record that is too large for a normal request has a third producer.
 
 mod batching;
 mod failure;
 mod wave;
 
+use std::sync::Arc;
+
 use foldhash::{HashMap, HashSet};
 use futures_util::FutureExt as _;
 use krafka::Record;
-use krafka::producer::DeliveryHandle;
+use krafka::producer::{DeliveryHandle, Producer};
 use outbox_core::{ErrorKind, Outcome, PublishError, Receipt};
 use tokio::task::unconstrained;
 use tokio::time::{Instant, timeout_at};
@@ -40,7 +42,7 @@ use crate::probe::probe_cluster;
 
 /// Sends the records and returns their outcomes in the same order. Records that are unfinished at `deadline` fail.
 pub(crate) async fn transmit(
-    session: &Session,
+    session: &Arc<Session>,
     topic_size_limits: &Limits,
     items: &[Item],
     deadline: Instant,
@@ -55,7 +57,8 @@ pub(crate) async fn transmit(
         return vec![Err(error); items.len()];
     }
 
-    let call = Call { session, topic_size_limits, items, deadline, config };
+    let batched = session.batched_producer(config);
+    let call = Call { session, batched, topic_size_limits, items, deadline, config };
     let mut outcomes = call.send_in_waves().await;
 
     // Record the brokers' quota delays after every call, so that small ones do not add up to apparent throttling.
@@ -71,6 +74,8 @@ type UnusableTopics = HashMap<String, PublishError>;
 /// One call of [`transmit`].
 struct Call<'a> {
     session: &'a Session,
+    /// The call's `Batched` producer. Holding it steers concurrent calls to the others.
+    batched: Arc<Producer>,
     /// A cache of the largest batch that each topic accepts.
     topic_size_limits: &'a Limits,
     items: &'a [Item],
@@ -148,12 +153,7 @@ impl Call<'_> {
         // A topic needs ordered batches only if it has an item that is not a head.
         let topics = usable_topics(wave.items.iter().filter(|item| !wave.is_head(item)), unusable);
         let topic_limits = self.topic_size_limits.get_or_fetch(&self.session.admin, topics, self.config).await;
-
-        // Without the producer, the items stay `NotQueued`. `queue_remaining_heads` then asks for the same producer
-        // for every head of normal size, and reports the error.
-        if let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await {
-            queue_batches(&producer, wave, topic_limits, states, self.config);
-        }
+        queue_batches(&self.batched, wave, topic_limits, states, self.config);
     }
 
     /// Queues and flushes each aggregate's head, unless it is already in an ordered batch.
@@ -266,20 +266,16 @@ impl Call<'_> {
             queued.push(result);
         }
 
-        self.flush().await;
+        // The other producers never wait for more records.
+        flush_open_batches(&self.batched);
         queued
     }
 
-    /// Has the `Batched` producer send its records without waiting for more. The other producers never wait.
-    async fn flush(&self) {
-        // An error means that the producer does not exist, so there is nothing to flush.
-        if let Ok(producer) = self.session.producer(ProducerKind::Batched, self.config).await {
-            flush_open_batches(&producer);
-        }
-    }
-
     async fn queue_record(&self, record: &Record, kind: ProducerKind) -> QueueResult {
-        let producer = self.session.producer(kind, self.config).await?;
+        let producer = match kind {
+            ProducerKind::Batched => Arc::clone(&self.batched),
+            ProducerKind::Single | ProducerKind::Large => self.session.producer(kind, self.config).await?,
+        };
 
         match timeout_at(self.deadline, producer.enqueue(record.clone())).await {
             Ok(Ok(handle)) => Ok(handle),
