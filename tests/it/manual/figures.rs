@@ -62,6 +62,23 @@ fn readme_figures_match_the_published_results() {
 }
 
 #[test]
+fn readme_compares_with_the_textbook_loop_by_the_published_results() {
+    let everyday = |case, measure| ["textbook", "relay"].map(|name| median("everyday", case, name, measure));
+    let [their_cpu, cpu] = everyday("rate_10", "backends_percent_of_a_core");
+    let [their_latency, latency] = everyday("rate_100", "p50_ms");
+    let [their_rate, rate] = ["bare_loop", "relay"].map(|name| median("store", "", name, "events_per_second") / 1000.0);
+
+    let readme = page("../README.md");
+    for expected in [
+        format!("events/s | {their_rate:.0},000 without its locks | {rate:.0},000 |"),
+        format!("% of a core | {their_cpu:.1} | {cpu:.1} |"),
+        format!("| Median latency at 100 events/s, ms | {their_latency:.1} | {latency:.1} |"),
+    ] {
+        assert!(readme.contains(&expected), "the README lacks: {expected}");
+    }
+}
+
+#[test]
 fn sizing_table_multiplies_the_published_cost_per_event() {
     let database = median("producers", "", "doorbell", "postgres_cpu_us_per_event");
     let wal = median("tenants", "", "one", "wal_bytes_per_event");
