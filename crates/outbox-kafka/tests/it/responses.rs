@@ -1,8 +1,10 @@
 //! Responses that a real broker cannot produce on demand: lost acknowledgements, specific error codes and failed
 //! authentication. These tests use the client library's fake broker, which speaks the real protocol.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use krafka::error::ErrorCode;
 use krafka::testing::{ApiKey, Control, FakeBroker};
 use outbox_core::{Envelope, ErrorKind, Headers, Payload, Publisher};
@@ -56,6 +58,37 @@ async fn lost_acknowledgement_is_retried_without_duplicates() {
     let outcomes = publish(&connect(config(&broker)), &events(20)).await;
     assert!(outcomes.iter().all(Result::is_ok), "{outcomes:?}");
     assert_eq!((stored(&broker), broker.request_count(ApiKey::Produce)), (20, 2));
+}
+
+/// Counts the producer IDs in the headers of the stored record batches.
+fn producers(broker: &FakeBroker) -> usize {
+    let log = broker.with_state(|state| state.topics[TOPIC].partitions[0].log.clone());
+    log.iter().map(|batch| &batch[43..51]).collect::<HashSet<_>>().len()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_concurrent_calls_add_producers_up_to_four() {
+    let broker = broker(1).await;
+    broker.on(ApiKey::Produce, |_| Control::Delay(Duration::from_millis(5)));
+    let publisher = connect(config(&broker));
+    let publish_concurrently = async |calls: usize| {
+        let batches = vec![events(1); calls];
+        let outcomes = join_all(batches.iter().map(|batch| publish(&publisher, batch))).await;
+        assert!(outcomes.iter().flatten().all(Result::is_ok), "{outcomes:?}");
+    };
+
+    for _ in 0..3 {
+        publish_concurrently(1).await;
+    }
+    assert_eq!(broker.request_count(ApiKey::InitProducerId), 1);
+
+    until(|| async {
+        publish_concurrently(8).await;
+        producers(&broker) >= 4
+    })
+    .await;
+    publish_concurrently(8).await;
+    assert_eq!((producers(&broker), broker.request_count(ApiKey::InitProducerId)), (4, 4));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
