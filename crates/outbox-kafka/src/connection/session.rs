@@ -79,7 +79,8 @@ impl Session {
     /// Returns the `Batched` producer for a publish call to hold. If the call has to share it, another is created in
     /// the background for later calls, so that a slow broker cannot delay this one.
     pub(crate) fn batched_producer(self: &Arc<Self>, config: &KafkaConfig) -> Arc<Producer> {
-        let (producer, is_busy) = self.producers.least_busy_batched().expect("`open` has created one");
+        // `open` fails unless it has created the first one, and `renew` only replaces it.
+        let (producer, is_busy) = self.producers.least_busy_batched().expect("a session has a batched producer");
 
         if is_busy && self.producers.can_add_batched() {
             let session = Arc::clone(self);
