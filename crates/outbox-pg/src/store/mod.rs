@@ -27,6 +27,7 @@ mod promote;
 mod promote_batch;
 mod promote_rejected;
 mod promote_start;
+mod promote_unseen;
 mod relay_row;
 mod renewal;
 mod reports;

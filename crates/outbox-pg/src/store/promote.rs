@@ -14,23 +14,30 @@ use crate::db::lock_wait::LockWait;
 use crate::db::schema::SchemaName;
 use crate::db::session::{CallError, Sessions};
 use crate::store::promote_batch::{
-    BatchPromoter, CALL_TIMEOUT, Check, Position, TIME_BUDGET, may_be_caused_by_one_event,
+    Batch, BatchPromoter, CALL_TIMEOUT, Check, Position, TIME_BUDGET, may_be_caused_by_one_event,
 };
 use crate::store::promote_rejected::{RejectedBacklog, SkippingCall};
 use crate::store::promote_start::ScanStart;
+use crate::store::promote_unseen::Unseen;
 
 /// Promotes the due events of one schema.
 #[derive(Debug)]
 pub(crate) struct Promoter {
     batches: BatchPromoter,
     start: Mutex<ScanStart>,
+    unseen: Mutex<Unseen>,
     /// Set while there are more rejected events than one call can try.
     backlog: Mutex<Option<RejectedBacklog>>,
 }
 
 impl Promoter {
     pub(crate) fn new(schema: &SchemaName, lock_wait: LockWait) -> Self {
-        Self { batches: BatchPromoter::new(schema, lock_wait), start: Mutex::default(), backlog: Mutex::default() }
+        Self {
+            batches: BatchPromoter::new(schema, lock_wait),
+            start: Mutex::default(),
+            unseen: Mutex::default(),
+            backlog: Mutex::default(),
+        }
     }
 
     /// Promotes due events until none is left or [`TIME_BUDGET`] has passed.
@@ -56,8 +63,7 @@ impl Promoter {
         let mut events = 0;
         let mut position = check.none_before;
         while started.elapsed() < TIME_BUDGET {
-            let batch_size = self.batches.max_size();
-            let batch = self.batches.promote_after(sessions, &position, batch_size).await?;
+            let batch = self.promote_batch(sessions, &position).await?;
             events += batch.events;
 
             let Some(last_due_at) = batch.last_due_at else {
@@ -69,6 +75,18 @@ impl Promoter {
         }
 
         Ok(Promotion { events, more: true, refusal: None })
+    }
+
+    async fn promote_batch(&self, sessions: &Sessions, position: &Position) -> Result<Batch, CallError> {
+        let unseen = self.unseen().clone();
+        let batch = self.batches.promote_after(sessions, position, &unseen, self.batches.max_size()).await?;
+
+        // Late events that are left will count as seen, so the next call must not skip them.
+        if batch.is_any_late {
+            self.start().require_full_scan(Instant::now());
+        }
+        *self.unseen() = unseen.after(&batch.seen);
+        Ok(batch)
     }
 
     async fn check(&self, sessions: &Sessions) -> Result<Check, CallError> {
@@ -101,6 +119,10 @@ impl Promoter {
 
     fn start(&self) -> MutexGuard<'_, ScanStart> {
         self.start.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn unseen(&self) -> MutexGuard<'_, Unseen> {
+        self.unseen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn backlog(&self) -> MutexGuard<'_, Option<RejectedBacklog>> {

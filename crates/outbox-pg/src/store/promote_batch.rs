@@ -20,6 +20,7 @@ use crate::db::prepared::{self, Call, Prepared, Settings};
 use crate::db::schema::{SchemaName, filled};
 use crate::db::session::{CallError, Session, Sessions};
 use crate::db::sqlstate;
+use crate::store::promote_unseen::{Seen, Unseen};
 
 /// The statement timeout of the check for due events.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -96,6 +97,7 @@ impl BatchPromoter {
     }
 
     /// Promotes up to `batch_size` due events after `position`, and adapts [`BatchPromoter::max_size`] to the duration.
+    /// If one of the `unseen` events is late, the batch starts from the beginning instead.
     ///
     /// A timeout can come from one event's slow trigger or from a wait for a lock, and the two look the same. It is
     /// therefore no reason to skip an event. It only makes the next batch smaller.
@@ -103,11 +105,12 @@ impl BatchPromoter {
         &self,
         sessions: &Sessions,
         position: &Position,
+        unseen: &Unseen,
         batch_size: u32,
     ) -> Result<Batch, CallError> {
         let session = sessions.open().await?;
         let started = Instant::now();
-        let result = run_transaction(session, &self.promote_sql(position, batch_size)).await;
+        let result = run_transaction(session, &self.promote_sql(position, unseen, batch_size)).await;
 
         match &result {
             Ok(_) => self.adapt_max_size(batch_size, Timing::Took(started.elapsed())),
@@ -126,9 +129,9 @@ impl BatchPromoter {
     }
 
     /// Renders the transaction that promotes up to `batch_size` due events after `position`.
-    fn promote_sql(&self, position: &Position, batch_size: u32) -> String {
+    fn promote_sql(&self, position: &Position, unseen: &Unseen, batch_size: u32) -> String {
         let batch_size = batch_size.to_string();
-        filled(&position.fill(&self.promote_template), &[("{most}", batch_size.as_str())])
+        filled(&unseen.fill(&position.fill(&self.promote_template)), &[("{most}", batch_size.as_str())])
     }
 
     /// Returns the position of the first due event after `position`, if there is one.
@@ -166,11 +169,19 @@ pub(super) struct Batch {
     pub(super) events: u64,
     /// The due time of the last one, or `None` if the batch had room for more.
     pub(super) last_due_at: Option<String>,
+    /// Whether it has started from the beginning, because an event is or may be late.
+    pub(super) is_any_late: bool,
+    pub(super) seen: Seen,
 }
 
 impl Batch {
     fn decode(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self { events: row.try_get::<i64, _>(0)?.unsigned_abs(), last_due_at: row.try_get(1)? })
+        Ok(Self {
+            events: row.try_get::<i64, _>(0)?.unsigned_abs(),
+            last_due_at: row.try_get(1)?,
+            is_any_late: row.try_get("is_any_late")?,
+            seen: Seen { last_id: row.try_get("last_id")?, running: row.try_get("running")? },
+        })
     }
 }
 

@@ -15,6 +15,7 @@ use tokio::time::Instant;
 
 use crate::db::session::Sessions;
 use crate::store::promote_batch::{BatchPromoter, CALL_TIMEOUT, Position, TIME_BUDGET, may_be_caused_by_one_event};
+use crate::store::promote_unseen::Unseen;
 
 /// A call stops after PostgreSQL has rejected this many batches, because each writes an error to the server log.
 const MAX_REJECTIONS: u32 = 100;
@@ -128,7 +129,9 @@ impl<'a> SkippingCall<'a> {
 
     /// Promotes one batch, and returns the number of its events.
     async fn promote_after(&self, position: &Position, batch_size: u32) -> Result<u64, StoreError> {
-        let call = self.batches.promote_after(self.sessions, position, batch_size);
+        // A rejected event is before `position` too, and must not count as late.
+        let unseen = Unseen::nothing();
+        let call = self.batches.promote_after(self.sessions, position, &unseen, batch_size);
         let batch = self.sessions.within("promoting a scheduled event", CALL_TIMEOUT, call).await?;
         Ok(batch.events)
     }

@@ -3,7 +3,7 @@
 //! While an old snapshot blocks vacuum, every promoted event stays at the beginning of the index. A *full scan*, from
 //! that beginning, is then repeated only as often as its cost allows. The other calls start where the previous one
 //! found nothing due, which is at least a minute back. They therefore miss only an event that was already overdue by
-//! more than a minute when it committed.
+//! more than a minute when it committed. `promote_unseen` keeps other events from overtaking it.
 
 use std::time::Duration;
 
@@ -39,6 +39,12 @@ impl ScanStart {
     pub(super) fn position(&self, now: Instant) -> Option<Position> {
         let known = self.known.as_ref()?;
         (now < known.next_full_scan).then(|| known.none_before.clone())
+    }
+
+    pub(super) fn require_full_scan(&mut self, now: Instant) {
+        if let Some(known) = &mut self.known {
+            known.next_full_scan = now;
+        }
     }
 
     pub(super) fn record_partial_scan(&mut self, none_before: Position) {

@@ -60,6 +60,7 @@ async fn schedule(conn: &mut PgConnection, count: u32, from: &str) {
 fn without_commit(message: &str) -> String {
     let message = message.replace("{schema}", "outbox").replace("{from}", "timestamptz '-infinity'");
     let message = message.replace("{most}", "1000").replace("{after}", "0").replace("{lock_ms}", "0");
+    let message = message.replace("{floor}", "0").replace("{xids}", "").replace("{xid_floors}", "");
     message.trim_end().strip_suffix(";\nCOMMIT").unwrap().to_owned()
 }
 

@@ -2,6 +2,10 @@
 -- from scheduled to events, starting after due time {from} and ID {after}. Returns the count and, if either
 -- limit was reached, the last due time, from which the next batch starts.
 --
+-- It starts from the beginning instead if an unseen event is late, or if over 100,000 row IDs are unseen.
+-- promote_unseen.rs explains that, its placeholders and the other columns. OFFSET 0 and enable_sort keep that search on
+-- scheduled_pkey.
+--
 -- The whole transaction is one simple-query message, so a frozen relay cannot keep it open. Only the holder of the
 -- advisory lock promotes; other relays find no rows. The lock is held until the commit is visible, so the next holder
 -- finds only events that are due later or were committed since, and new IDs follow that order. The lock key is derived
@@ -9,22 +13,37 @@
 -- cancelling transaction has locked are skipped, because waiting for them would delay all other events.
 -- outbox.keep_row_ids exempts the events from order at commit.
 --
--- Index: scheduled_due_at. Rows are deleted by ctid: for IDs, the planner reads all of that index if it knows of no
--- live rows. A row that was updated since the statement began waits for the next call, like a locked one.
+-- Index: scheduled_pkey and scheduled_due_at. Rows are deleted by ctid: for IDs, the planner reads all of the latter if
+-- it knows of no live rows. A row that was updated since the statement began waits for the next call, like a locked
+-- one.
 -- Locks: a transaction-level advisory lock; rows of scheduled, FOR UPDATE SKIP LOCKED; RowExclusiveLock on events.
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;
+SET LOCAL enable_sort = off;
 SET LOCAL jit = off;
 SET LOCAL outbox.keep_row_ids = on;
 SET LOCAL lock_timeout = {lock_ms};
 SET LOCAL statement_timeout = '15s';
-WITH due AS MATERIALIZED (
+WITH unseen AS MATERIALIZED (
+  SELECT floor, (SELECT id FROM {schema}.scheduled WHERE id > floor ORDER BY id DESC LIMIT 1) AS last_id
+    FROM (SELECT least({floor}, min(xid_floor)) AS floor
+            FROM unnest(ARRAY[{xids}]::bigint[], ARRAY[{xid_floors}]::bigint[]) AS running (xid, xid_floor)
+           WHERE pg_visible_in_snapshot(xid::text::xid8, pg_current_snapshot())) AS lowest
+), late AS MATERIALIZED (
+  SELECT CASE WHEN last_id - floor > 100000 THEN true
+              ELSE EXISTS (SELECT FROM (SELECT due_at FROM {schema}.scheduled WHERE id > floor AND id <= last_id
+                                         ORDER BY id OFFSET 0) AS arrived
+                            WHERE due_at < {from})
+         END AS is_any
+    FROM unseen
+), due AS MATERIALIZED (
   SELECT ctid AS place, id, due_at,
          coalesce(pg_column_size(payload), 0)::bigint + coalesce(pg_column_size(payload_bytes), 0)
          + coalesce(pg_column_size(headers), 0) AS bytes
     FROM {schema}.scheduled
-   WHERE (due_at, id) > ({from}, {after}) AND due_at <= now()
+   WHERE (due_at, id) > ((SELECT CASE WHEN is_any THEN '-infinity' ELSE {from} END FROM late), {after})
+     AND due_at <= now()
      AND (SELECT pg_try_advisory_xact_lock(
                    hashtextextended('outbox scheduled', pg_typeof(NULL::{schema}.scheduled)::oid::bigint)))
    ORDER BY due_at, id
@@ -45,6 +64,9 @@ WITH due AS MATERIALIZED (
   RETURNING created_at
 )
 SELECT count(*),
-       CASE WHEN count(*) = {most} OR count(*) < (SELECT count(*) FROM due) THEN max(created_at)::text END
+       CASE WHEN count(*) = {most} OR count(*) < (SELECT count(*) FROM due) THEN max(created_at)::text END,
+       (SELECT is_any FROM late) AS is_any_late,
+       (SELECT last_id FROM unseen) AS last_id,
+       ARRAY(SELECT xid::text::bigint FROM pg_snapshot_xip(pg_current_snapshot()) AS xid) AS running
   FROM promoted;
 COMMIT

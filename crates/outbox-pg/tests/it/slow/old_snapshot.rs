@@ -95,39 +95,64 @@ async fn read_does_not_scan_dead_rows_retained_by_old_snapshot() {
     assert!(during <= before + 6, "{before} before, {during} now");
 }
 
+async fn schedule(conn: &mut PgConnection, count: u32, age: &str) {
+    let sql = format!(
+        "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
+         SELECT 'order', '1', 'due', '1', clock_timestamp() - interval '{age}' FROM generate_series(1, {count})"
+    );
+    run(conn, &sql).await.unwrap();
+}
+
 #[tokio::test]
-async fn promotion_skips_dead_rows_and_still_finds_late_and_old_events() {
-    const SCHEDULE: &str = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)";
+async fn promotion_skips_dead_rows_and_still_releases_late_events_first() {
     // The logged text of a prepared statement includes those that were prepared with it, so this is part of the plan.
     const CHECK: &str = "Index Cond: ((due_at >=";
     let server = explaining_server();
     let mut conn = migrated(&server).await;
     let store = PgStore::new(&PgConfig::new(server.url()), "test").unwrap();
     let promote = async || store.promote(ROUTE).await.unwrap().events;
-    let mut schedule = async |count: u32, age: &str| {
-        let rows =
-            format!("SELECT 'order', '1', 'due', '1', now() - interval '{age}' FROM generate_series(1, {count})");
-        run(&mut conn, &format!("{SCHEDULE} {rows}")).await.unwrap();
-    };
 
     let _old = old_snapshot(&server).await;
-    schedule(30_000, "1 hour").await;
-    run(&mut connect(&server).await, "DELETE FROM outbox.scheduled").await.unwrap();
+    schedule(&mut conn, 30_000, "1 hour").await;
+    run(&mut conn, "DELETE FROM outbox.scheduled").await.unwrap();
     assert_eq!(promote().await, 0);
     let full_scan = pages(&server, CHECK);
     assert!(full_scan > 300, "{full_scan} pages");
 
     // A stall can make the next full scan due, but not every time.
-    until("a call skips the dead rows", async || {
-        schedule(1, "0 s").await;
-        assert_eq!(promote().await, 1);
-        pages(&server, CHECK) < 20
-    })
-    .await;
-    let batch = pages(&server, "AS bytes_before");
-    assert!(batch < full_scan / 2, "a batch has accessed {batch} pages");
+    let skips_dead_rows = async |conn: &mut PgConnection| {
+        until("a call skips the dead rows", async || {
+            schedule(conn, 1, "0 s").await;
+            assert_eq!(promote().await, 1);
+            pages(&server, CHECK) < 20 && pages(&server, "AS bytes_before") < full_scan / 2
+        })
+        .await;
+    };
+    let promotes_both_in_order = async |conn: &mut PgConnection| {
+        assert_eq!(promote().await, 2);
+        let old_one_is_last = "SELECT (created_at < now() - interval '12 hours')::int::bigint
+                                 FROM outbox.events ORDER BY id DESC LIMIT 1";
+        assert_eq!(number(conn, old_one_is_last).await, 0);
+    };
 
-    schedule(1, "1 day").await;
+    skips_dead_rows(&mut conn).await;
+    schedule(&mut conn, 1, "1 day").await;
+    schedule(&mut conn, 1, "0 s").await;
+    promotes_both_in_order(&mut conn).await;
+
+    // An event of a long transaction has a lower row ID than those that were promoted in the meantime.
+    let mut long = connect(&server).await;
+    run(&mut long, "BEGIN").await.unwrap();
+    schedule(&mut long, 1, "1 day").await;
+    for _ in 0..3 {
+        skips_dead_rows(&mut conn).await;
+    }
+    schedule(&mut long, 1, "0 s").await;
+    run(&mut long, "COMMIT").await.unwrap();
+    promotes_both_in_order(&mut conn).await;
+
+    skips_dead_rows(&mut conn).await;
+    schedule(&mut conn, 1, "1 day").await;
     until("a full scan finds the old event", async || promote().await == 1).await;
 }
 
