@@ -2,11 +2,15 @@
 
 use std::path::PathBuf;
 use std::process::Command;
+use std::time::Duration;
 
 use crate::cache::{make_base_dir, remove};
 use crate::packages::conda;
-use crate::process::{on_path, run};
+use crate::process::{on_path, run_within};
 use crate::{Result, ServiceError};
+
+/// The largest tool takes about 20 minutes to build on two cores.
+const BUILD_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
 const VERSIONS: [(&str, &str); 4] = [
     ("deny", "0.19.0"),
@@ -42,13 +46,13 @@ pub fn cargo_tool(subcommand: &str, progress: &dyn Fn(&str)) -> Result<PathBuf> 
     }
     progress(&format!("{name} {version}: downloading with micromamba"));
     if let Err(error) = conda(&[&format!("{name}={version}")], &target) {
-        progress(&format!("{name}: {error}\n{name}: building it from source, which takes a few minutes"));
+        progress(&format!("{name}: {error}\n{name}: building it from source, which can take 20 minutes"));
         // Cargo's default is a new temporary directory, so a build that timed out would start from nothing.
         let build_dir = target.with_extension("build");
         let mut build = Command::new("cargo");
         build.args(["install", &name, "--locked", "--debug", "--version", version, "--root"]).arg(&target);
         build.arg("--target-dir").arg(&build_dir);
-        run(build.env("CARGO_PROFILE_DEV_DEBUG", "false")).map_err(|error| {
+        run_within(BUILD_TIMEOUT, build.env("CARGO_PROFILE_DEV_DEBUG", "false")).map_err(|error| {
             ServiceError::with_context(
                 &format!("cannot install {name} (run again to resume, or put it on the PATH)"),
                 error,

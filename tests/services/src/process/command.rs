@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::{Result, ServiceError};
 
-/// Long enough for a large download on a slow connection, or for building a tool from source.
+/// Long enough for a large download on a slow connection.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 
 /// Runs a command to completion and captures its standard output and standard error.
@@ -23,7 +23,7 @@ pub fn run(command: &mut Command) -> Result<Output> {
 }
 
 /// Like [`run`], but kills the command after `limit`.
-pub(super) fn run_within(limit: Duration, command: &mut Command) -> Result<Output> {
+pub(crate) fn run_within(limit: Duration, command: &mut Command) -> Result<Output> {
     let label = format!("{:?}", command.get_program());
     let child = command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let child = child.map_err(|error| ServiceError::with_context(&format!("can't start {label}"), error))?;

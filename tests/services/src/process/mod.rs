@@ -11,7 +11,7 @@ mod user;
 mod wait;
 
 pub use command::run;
-pub(crate) use command::{log_tail, spawn_server, tail};
+pub(crate) use command::{log_tail, run_within, spawn_server, tail};
 pub use guard::{Guard, private_dir};
 pub use identity::Identity;
 pub(crate) use locate::{children, homebrew, installed, on_path};
