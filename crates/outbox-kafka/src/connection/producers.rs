@@ -79,8 +79,10 @@ impl Producers {
         }
 
         let creating = slot.get_or_try_init(|| self.create_slot(ProducerKind::Batched, config));
-        if let Ok(Err(error)) = timeout(config.connect_timeout, creating).await {
-            tracing::debug!(%error, "cannot create another kafka producer");
+        match timeout(config.connect_timeout, creating).await {
+            Ok(Ok(_)) => {}
+            Ok(Err(error)) => tracing::debug!(%error, "cannot create another kafka producer"),
+            Err(_) => tracing::debug!("timed out while creating another kafka producer"),
         }
         self.is_adding_batched.store(false, Ordering::Relaxed);
     }
@@ -174,7 +176,7 @@ pub(crate) enum ProducerKind {
     Single,
     /// Sends one record per batch, for records so large that their request may exceed [`MAX_REQUEST_BYTES`].
     Large,
-    /// Sends many records per batch.
+    /// Sends many records per batch. It must be the last kind, because its further slots follow its own.
     Batched,
 }
 
