@@ -81,8 +81,8 @@ impl Promoter {
         let unseen = self.unseen().clone();
         let batch = self.batches.promote_after(sessions, position, &unseen, self.batches.max_size()).await?;
 
-        // Late events that are left will count as seen, so the next call must not skip them.
-        if batch.is_any_late {
+        // Such events that are left will count as seen, so the next call must not skip them.
+        if batch.is_long_overdue {
             self.start().require_full_scan(Instant::now());
         }
         *self.unseen() = unseen.after(&batch.seen);

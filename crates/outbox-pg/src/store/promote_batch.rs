@@ -97,7 +97,7 @@ impl BatchPromoter {
     }
 
     /// Promotes up to `batch_size` due events after `position`, and adapts [`BatchPromoter::max_size`] to the duration.
-    /// If one of the `unseen` events is late, the batch starts from the beginning instead.
+    /// If one of the `unseen` events is due before `position`, the batch starts there instead.
     ///
     /// A timeout can come from one event's slow trigger or from a wait for a lock, and the two look the same. It is
     /// therefore no reason to skip an event. It only makes the next batch smaller.
@@ -169,8 +169,8 @@ pub(super) struct Batch {
     pub(super) events: u64,
     /// The due time of the last one, or `None` if the batch had room for more.
     pub(super) last_due_at: Option<String>,
-    /// Whether it has started from the beginning, because an event is or may be late.
-    pub(super) is_any_late: bool,
+    /// Whether an unseen event has moved the start to over a minute ago, where a partial scan may not look.
+    pub(super) is_long_overdue: bool,
     pub(super) seen: Seen,
 }
 
@@ -179,8 +179,12 @@ impl Batch {
         Ok(Self {
             events: row.try_get::<i64, _>(0)?.unsigned_abs(),
             last_due_at: row.try_get(1)?,
-            is_any_late: row.try_get("is_any_late")?,
-            seen: Seen { last_id: row.try_get("last_id")?, running: row.try_get("running")? },
+            is_long_overdue: row.try_get("is_long_overdue")?,
+            seen: Seen {
+                server: row.try_get("server")?,
+                last_id: row.try_get("last_id")?,
+                running: row.try_get("running")?,
+            },
         })
     }
 }

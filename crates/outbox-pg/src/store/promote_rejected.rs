@@ -129,7 +129,7 @@ impl<'a> SkippingCall<'a> {
 
     /// Promotes one batch, and returns the number of its events.
     async fn promote_after(&self, position: &Position, batch_size: u32) -> Result<u64, StoreError> {
-        // A rejected event is before `position` too, and must not count as late.
+        // A rejected event is before `position` too, and must not move the start back.
         let unseen = Unseen::nothing();
         let call = self.batches.promote_after(self.sessions, position, &unseen, batch_size);
         let batch = self.sessions.within("promoting a scheduled event", CALL_TIMEOUT, call).await?;

@@ -1,8 +1,8 @@
 //! Tracks which scheduled events a relay's batches may not have seen yet. No I/O.
 //!
 //! A batch starts at a due time, to skip dead rows. An event that commits afterwards can be due before that time, and
-//! its successors would overtake it. Each batch therefore looks at the unseen events by row ID, and starts from the
-//! beginning if one of them is *late* in this way.
+//! its successors would overtake it. Each batch therefore looks at the unseen events by row ID, and starts no later
+//! than the first of them. It cannot notice an `UPDATE` of a due time.
 
 use std::collections::BTreeMap;
 
@@ -11,6 +11,9 @@ use crate::db::schema::filled;
 /// The row IDs above which unseen events can be. The default covers all events.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Unseen {
+    /// The start time of the server that the other fields apply to. A failover or a restore can bring promoted events
+    /// back and repeat row IDs, so on another server all events are unseen.
+    server: Option<i64>,
     /// The highest row ID that the last batch but one has seen. A snapshot does not list the newest transactions, so it
     /// takes one more batch until a transaction with a lower row ID is in `running`.
     floor: i64,
@@ -24,6 +27,7 @@ pub(super) struct Unseen {
 /// What a batch has seen.
 #[derive(Debug)]
 pub(super) struct Seen {
+    pub(super) server: i64,
     /// The highest row ID above the floor.
     pub(super) last_id: Option<i64>,
     /// The IDs of the transactions in progress.
@@ -33,25 +37,32 @@ pub(super) struct Seen {
 impl Unseen {
     /// Covers no event, so that a batch keeps its start.
     pub(super) fn nothing() -> Self {
-        Self { floor: i64::MAX, next_floor: i64::MAX, running: BTreeMap::new() }
+        Self { floor: i64::MAX, ..Self::default() }
     }
 
     /// Returns what remains unseen after a batch that was filled with `self`.
     pub(super) fn after(&self, seen: &Seen) -> Self {
-        let floor_of = |xid: &i64| self.running.get(xid).copied().unwrap_or(self.floor);
+        let before = if self.server == Some(seen.server) { self } else { &Self::default() };
+
+        let floor_of = |xid: &i64| before.running.get(xid).copied().unwrap_or(before.floor);
         Self {
-            floor: self.next_floor,
-            next_floor: self.next_floor.max(seen.last_id.unwrap_or(0)),
+            server: Some(seen.server),
+            floor: before.next_floor,
+            next_floor: before.next_floor.max(seen.last_id.unwrap_or(0)),
             running: seen.running.iter().map(|xid| (*xid, floor_of(xid))).collect(),
         }
     }
 
-    /// Fills in `{floor}`, and the lists `{xids}` and `{xid_floors}`.
+    /// Fills in `{server}`, `{floor}`, and the lists `{xids}` and `{xid_floors}`.
     pub(super) fn fill(&self, template: &str) -> String {
+        let server = self.server.map_or("NULL".to_owned(), |started| started.to_string());
         let floor = self.floor.to_string();
         let xids = list(self.running.keys());
         let xid_floors = list(self.running.values());
-        filled(template, &[("{floor}", &floor), ("{xids}", &xids), ("{xid_floors}", &xid_floors)])
+        filled(
+            template,
+            &[("{server}", &server), ("{floor}", &floor), ("{xids}", &xids), ("{xid_floors}", &xid_floors)],
+        )
     }
 }
 
@@ -75,8 +86,11 @@ mod tests {
         ];
         let mut unseen = Unseen::default();
         for (last_id, running, expected) in batches {
-            unseen = unseen.after(&Seen { last_id, running });
+            unseen = unseen.after(&Seen { server: 1, last_id, running });
             assert_eq!(unseen.fill("{floor} [{xids}] [{xid_floors}]"), expected);
         }
+
+        let after_failover = unseen.after(&Seen { server: 2, last_id: Some(5), running: vec![8] });
+        assert_eq!(after_failover.fill("{server} {floor} [{xids}] [{xid_floors}]"), "2 0 [8] [0]");
     }
 }

@@ -29,7 +29,7 @@ fn store(database: &Database) -> PgStore {
     PgStore::new(&PgConfig::new(database.url()), "test").unwrap()
 }
 
-async fn promote(store: &PgStore) -> u64 {
+pub(crate) async fn promote(store: &PgStore) -> u64 {
     finish_promotion(store, Instant::now()).await.events
 }
 
@@ -61,6 +61,7 @@ fn without_commit(message: &str) -> String {
     let message = message.replace("{schema}", "outbox").replace("{from}", "timestamptz '-infinity'");
     let message = message.replace("{most}", "1000").replace("{after}", "0").replace("{lock_ms}", "0");
     let message = message.replace("{floor}", "0").replace("{xids}", "").replace("{xid_floors}", "");
+    let message = message.replace("{server}", "NULL");
     message.trim_end().strip_suffix(";\nCOMMIT").unwrap().to_owned()
 }
 

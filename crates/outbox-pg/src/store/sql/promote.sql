@@ -2,9 +2,9 @@
 -- from scheduled to events, starting after due time {from} and ID {after}. Returns the count and, if either
 -- limit was reached, the last due time, from which the next batch starts.
 --
--- It starts from the beginning instead if an unseen event is late, or if over 100,000 row IDs are unseen.
+-- It starts earlier if an unseen event is due earlier, and from the beginning if over 100,000 row IDs are unseen.
 -- promote_unseen.rs explains that, its placeholders and the other columns. OFFSET 0 and enable_sort keep that search on
--- scheduled_pkey.
+-- scheduled_pkey. Even an empty batch takes a transaction ID, so that the next snapshot lists all older transactions.
 --
 -- The whole transaction is one simple-query message, so a frozen relay cannot keep it open. Only the holder of the
 -- advisory lock promotes; other relays find no rows. The lock is held until the commit is visible, so the next holder
@@ -25,25 +25,27 @@ SET LOCAL jit = off;
 SET LOCAL outbox.keep_row_ids = on;
 SET LOCAL lock_timeout = {lock_ms};
 SET LOCAL statement_timeout = '15s';
-WITH unseen AS MATERIALIZED (
+WITH server AS MATERIALIZED (
+  SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1000)::bigint AS started
+), unseen AS MATERIALIZED (
   SELECT floor, (SELECT id FROM {schema}.scheduled WHERE id > floor ORDER BY id DESC LIMIT 1) AS last_id
-    FROM (SELECT least({floor}, min(xid_floor)) AS floor
+    FROM (SELECT CASE WHEN (SELECT started FROM server) <> {server} THEN 0
+                      ELSE least({floor}, min(xid_floor)) END AS floor
             FROM unnest(ARRAY[{xids}]::bigint[], ARRAY[{xid_floors}]::bigint[]) AS running (xid, xid_floor)
            WHERE pg_visible_in_snapshot(xid::text::xid8, pg_current_snapshot())) AS lowest
-), late AS MATERIALIZED (
-  SELECT CASE WHEN last_id - floor > 100000 THEN true
-              ELSE EXISTS (SELECT FROM (SELECT due_at FROM {schema}.scheduled WHERE id > floor AND id <= last_id
-                                         ORDER BY id OFFSET 0) AS arrived
-                            WHERE due_at < {from})
-         END AS is_any
+), start AS MATERIALIZED (
+  SELECT CASE WHEN last_id - floor > 100000 THEN '-infinity'
+              ELSE (SELECT least({from}, min(due_at))
+                      FROM (SELECT due_at FROM {schema}.scheduled WHERE id > floor AND id <= last_id
+                             ORDER BY id OFFSET 0) AS arrived)
+         END AS start_at
     FROM unseen
 ), due AS MATERIALIZED (
   SELECT ctid AS place, id, due_at,
          coalesce(pg_column_size(payload), 0)::bigint + coalesce(pg_column_size(payload_bytes), 0)
          + coalesce(pg_column_size(headers), 0) AS bytes
     FROM {schema}.scheduled
-   WHERE (due_at, id) > ((SELECT CASE WHEN is_any THEN '-infinity' ELSE {from} END FROM late), {after})
-     AND due_at <= now()
+   WHERE (due_at, id) > ((SELECT start_at FROM start), {after}) AND due_at <= now()
      AND (SELECT pg_try_advisory_xact_lock(
                    hashtextextended('outbox scheduled', pg_typeof(NULL::{schema}.scheduled)::oid::bigint)))
    ORDER BY due_at, id
@@ -65,8 +67,10 @@ WITH unseen AS MATERIALIZED (
 )
 SELECT count(*),
        CASE WHEN count(*) = {most} OR count(*) < (SELECT count(*) FROM due) THEN max(created_at)::text END,
-       (SELECT is_any FROM late) AS is_any_late,
+       (SELECT start_at < least({from}, now() - interval '1 minute') FROM start) AS is_long_overdue,
+       (SELECT started FROM server) AS server,
        (SELECT last_id FROM unseen) AS last_id,
-       ARRAY(SELECT xid::text::bigint FROM pg_snapshot_xip(pg_current_snapshot()) AS xid) AS running
+       ARRAY(SELECT xid::text::bigint FROM pg_snapshot_xip(pg_current_snapshot()) AS xid) AS running,
+       pg_current_xact_id()::text
   FROM promoted;
 COMMIT

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use outbox_core::{Position, Span, Store as _};
+use outbox_core::{Position, Span};
 use outbox_fixtures::tier::{is_full, workload};
 use outbox_fixtures::wait::until;
 use outbox_pg::inbox::{Advance, ConsumerMigrations, Inbox, LocalQueue, SubscriptionKey};
@@ -13,7 +13,7 @@ use tokio::time::interval;
 use uuid::Uuid;
 
 use crate::database::{number, run};
-use crate::lane::{ROUTE, Reader, connect, dedicated_server, migrated};
+use crate::lane::{Reader, connect, dedicated_server, migrated};
 
 /// A fragment of SQL that occurs only in the forward read statement.
 const FORWARD: &str = "e.fits::int AS page";
@@ -110,7 +110,7 @@ async fn promotion_skips_dead_rows_and_still_releases_late_events_first() {
     let server = explaining_server();
     let mut conn = migrated(&server).await;
     let store = PgStore::new(&PgConfig::new(server.url()), "test").unwrap();
-    let promote = async || store.promote(ROUTE).await.unwrap().events;
+    let promote = async || crate::scheduled::promote(&store).await;
 
     let _old = old_snapshot(&server).await;
     schedule(&mut conn, 30_000, "1 hour").await;
