@@ -104,9 +104,11 @@ async fn check_fails_if_the_account_may_not_publish() {
     for (topic, code, text) in
         [("allowed", 0, "reachable"), ("missing", 1, "the topic does not exist"), ("denied", 1, "User not authorized")]
     {
-        let url = format!("pubsub://{PROJECT}?topic={topic}&endpoint_url={endpoint}");
+        // After a timeout, the permission would count as unknown.
+        let url = format!("pubsub://{PROJECT}?topic={topic}&endpoint_url={endpoint}&request_timeout=1m");
         let mut command = RelayConfig::new(&db.url())
             .with("route.0.url", &url)
+            .with("relay.publish_timeout", "3m")
             .command(&["check", "--connect"], &std::env::temp_dir());
         let done = block_in_place(|| command.envs([NO_METADATA]).output()).unwrap();
 

@@ -4,7 +4,7 @@ use super::service::{Service, place, recipe, run, until_history};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
-use crate::fixtures::polling::{until_command, until_rows};
+use crate::fixtures::polling::{until_command, until_renewed, until_rows};
 use crate::fixtures::relay::RelayConfig;
 
 const PERSONAL: &str = r#"'customer', '17', 'changed', '"lives in Zug"'"#;
@@ -75,6 +75,7 @@ async fn events_erased_during_an_outage_are_not_delivered_afterwards_on_rabbitmq
     let erased = run(&service.config, &recipe("## Erasing personal data", "sh"));
     assert!(!erased.1.contains("the memory of relay"), "{}", erased.1);
     expect(erased, 0, &["not delivered: 1 customer.deleted in consumer_billing", "2 customer.changed in partner"]);
+    until_renewed(&service.db, "consumer_billing", 1).await;
 
     // The aggregate's next event would follow any erased one that a relay still had.
     service.billing.fail_with(None);
@@ -93,6 +94,7 @@ async fn events_discarded_during_an_outage_are_not_delivered_afterwards_on_rabbi
     hold_three_events(&service).await;
 
     expect(call(&service.config, "events discard --outbox billing --all --reason test"), 0, &["3 deleted"]);
+    until_renewed(&service.db, "consumer_billing", 1).await;
 
     // The aggregate's next event would follow any discarded one that the relay still had.
     service.billing.fail_with(None);

@@ -13,7 +13,7 @@ use tokio::task::block_in_place;
 use super::{Handler, INVOICES, Language, TABLES, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, until};
-use crate::fixtures::polling::until_rows;
+use crate::fixtures::polling::{until_renewed, until_rows};
 use crate::fixtures::relay::RelayConfig;
 
 const BILLED: &str = "SELECT count(*) FROM invoices";
@@ -146,8 +146,13 @@ async fn python_ledger_is_exact_through_kills_lost_responses_and_a_failover_on_r
         replication.cut();
         block_in_place(|| standby.promote()).unwrap();
         drop(db.replace_server(standby));
+
+        // A call from before the failover could commit ahead of its lost predecessors, as the manual warns.
+        process.kill().await.unwrap();
         address.set_upstream(db.authority());
         address.cut();
+        until_renewed(&db, "consumer_billing", 2).await;
+        process = handler.start(&url);
         is_done.store(true, SeqCst);
     };
     let (published, ()) = tokio::join!(produce, faults);
