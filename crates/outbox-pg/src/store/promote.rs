@@ -81,7 +81,7 @@ impl Promoter {
         let unseen = self.unseen().clone();
         let batch = self.batches.promote_after(sessions, position, &unseen, self.batches.max_size()).await?;
 
-        // Such events that are left will count as seen, so the next call must not skip them.
+        // The long-overdue events that this batch has left will count as seen, so the next call must not skip them.
         if batch.is_long_overdue {
             self.start().require_full_scan(Instant::now());
         }

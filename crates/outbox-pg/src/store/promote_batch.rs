@@ -147,7 +147,7 @@ impl BatchPromoter {
         session.keep();
 
         let Some(row) = rows.first() else { return Ok(None) };
-        Ok(Some(Position::new(row.try_get(0)?, Some(row.try_get(1)?))))
+        Ok(Some(Position::new(row.try_get("due_at_text")?, Some(row.try_get("id")?))))
     }
 }
 
@@ -177,8 +177,8 @@ pub(super) struct Batch {
 impl Batch {
     fn decode(row: &PgRow) -> Result<Self, sqlx::Error> {
         Ok(Self {
-            events: row.try_get::<i64, _>(0)?.unsigned_abs(),
-            last_due_at: row.try_get(1)?,
+            events: row.try_get::<i64, _>("events")?.unsigned_abs(),
+            last_due_at: row.try_get("last_due_at")?,
             is_long_overdue: row.try_get("is_long_overdue")?,
             seen: Seen {
                 server: row.try_get("server")?,

@@ -65,8 +65,9 @@ WITH server AS MATERIALIZED (
    ORDER BY due_at, id
   RETURNING created_at
 )
-SELECT count(*),
-       CASE WHEN count(*) = {most} OR count(*) < (SELECT count(*) FROM due) THEN max(created_at)::text END,
+SELECT count(*) AS events,
+       CASE WHEN count(*) = {most} OR count(*) < (SELECT count(*) FROM due)
+            THEN max(created_at)::text END AS last_due_at,
        (SELECT start_at < least({from}, now() - interval '1 minute') FROM start) AS is_long_overdue,
        (SELECT started FROM server) AS server,
        (SELECT last_id FROM unseen) AS last_id,

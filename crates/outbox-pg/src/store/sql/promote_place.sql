@@ -7,7 +7,7 @@ SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;
 SET LOCAL jit = off;
 SET LOCAL statement_timeout = '5s';
-SELECT due_at::text, id
+SELECT due_at::text AS due_at_text, id
   FROM {schema}.scheduled
  WHERE (due_at, id) > ({from}, {after}) AND due_at <= now()
  ORDER BY due_at, id
