@@ -2,7 +2,8 @@
 //!
 //! A batch starts at a due time, to skip dead rows. An event that commits afterwards can be due before that time, and
 //! its successors would overtake it. Each batch therefore looks at the unseen events by row ID, and starts no later
-//! than the first of them. It cannot notice an `UPDATE` of a due time.
+//! than the first of them. It cannot notice an `UPDATE` of a due time, or an insert that stalls for a whole batch
+//! between taking its row ID and its transaction ID.
 
 use std::collections::BTreeMap;
 
@@ -72,7 +73,104 @@ fn list<'a>(numbers: impl Iterator<Item = &'a i64>) -> String {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use super::*;
+
+    /// A model of PostgreSQL's transactions and snapshots, and of the search in `promote.sql`.
+    #[derive(Default)]
+    struct Server {
+        started: i64,
+        last_id: i64,
+        last_xid: i64,
+        /// A snapshot lists only the open transactions below this one.
+        highest_ended_xid: i64,
+        /// The row IDs of each open transaction.
+        open: BTreeMap<i64, Vec<i64>>,
+        /// The committed rows.
+        rows: BTreeSet<i64>,
+    }
+
+    impl Server {
+        fn begin(&mut self) -> i64 {
+            self.last_xid += 1;
+            self.open.insert(self.last_xid, Vec::new());
+            self.last_xid
+        }
+
+        fn insert(&mut self, xid: i64) {
+            self.last_id += 1;
+            self.open.get_mut(&xid).unwrap().push(self.last_id);
+        }
+
+        fn commit(&mut self, xid: i64) -> Vec<i64> {
+            let ids = self.open.remove(&xid).unwrap();
+            self.rows.extend(&ids);
+            self.highest_ended_xid = self.highest_ended_xid.max(xid);
+            ids
+        }
+
+        /// Runs a batch. Returns the row ID above which it has searched, and what it has seen.
+        fn batch(&mut self, unseen: &Unseen) -> (i64, Seen) {
+            let ended = unseen.running.iter().filter(|(xid, _)| !self.open.contains_key(xid));
+            let lowest = ended.map(|(_, floor)| *floor).fold(unseen.floor, i64::min);
+            let floor = if unseen.server.is_some_and(|started| started != self.started) { 0 } else { lowest };
+
+            let seen = Seen {
+                server: self.started,
+                last_id: self.rows.last().copied().filter(|id| *id > floor),
+                running: self.open.range(..self.highest_ended_xid).map(|(xid, _)| *xid).collect(),
+            };
+
+            let own_xid = self.begin();
+            self.commit(own_xid);
+            (floor, seen)
+        }
+    }
+
+    #[test]
+    fn every_batch_searches_all_rows_that_committed_since_the_last_one() {
+        let (mut batches, mut full_searches) = (0, 0);
+        for seed in 0..300 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let mut server = Server::default();
+            let mut unseen = Unseen::default();
+            let mut new_rows = BTreeSet::new();
+
+            for _ in 0..300 {
+                match (random.u8(..100), random.choice(server.open.keys().copied())) {
+                    (0..20, _) => {
+                        let xid = server.begin();
+                        server.insert(xid);
+                    }
+                    (20..30, Some(xid)) => server.insert(xid),
+                    (30..55, Some(xid)) => new_rows.extend(server.commit(xid)),
+                    // Another relay promotes some rows, or a service cancels them.
+                    (55..60, _) => server.rows.retain(|_| random.bool()),
+                    // The response is lost.
+                    (60..65, _) => drop(server.batch(&unseen)),
+                    // A failover to a standby that is behind.
+                    (65, _) => {
+                        let last_id = random.i64(0..=server.last_id);
+                        new_rows = (1..=last_id).collect();
+                        let rows = new_rows.clone();
+                        server = Server { started: server.started + 1, last_id, rows, ..Server::default() };
+                    }
+                    _ => {
+                        let (floor, seen) = server.batch(&unseen);
+                        let missed = new_rows.intersection(&server.rows).find(|id| **id <= floor);
+                        assert_eq!(missed, None, "seed {seed}: {unseen:?}");
+
+                        new_rows.clear();
+                        unseen = unseen.after(&seen);
+                        batches += 1;
+                        full_searches += u32::from(floor == 0);
+                    }
+                }
+            }
+        }
+        assert!(full_searches < batches / 4, "{full_searches} of {batches} batches searched all rows");
+    }
 
     #[test]
     fn floor_lags_by_a_batch_and_running_transactions_keep_their_first_floor() {
