@@ -73,11 +73,6 @@ const SCENARIOS: &[Scenario] = &[
         run: |settings, servers| Box::pin(producers::run(settings, servers)),
     },
     Scenario {
-        name: "held-snapshot",
-        about: "PostgreSQL CPU after an hour of blocked vacuum, against a textbook relay",
-        run: |settings, servers| Box::pin(everyday::held_snapshot::run(settings, servers)),
-    },
-    Scenario {
         name: "everyday",
         about: "PostgreSQL CPU, statements and latency for single events, against a textbook relay",
         run: |settings, _| Box::pin(everyday::run(settings)),
@@ -111,6 +106,11 @@ const SCENARIOS: &[Scenario] = &[
         name: "maintenance-rabbitmq",
         about: "longest wait while a RabbitMQ cluster is disrupted, against lapin",
         run: |settings, servers| Box::pin(maintenance::rabbitmq::run(settings, servers)),
+    },
+    Scenario {
+        name: "held-snapshot",
+        about: "PostgreSQL CPU after an hour of blocked vacuum, against a textbook relay",
+        run: |settings, servers| Box::pin(everyday::held_snapshot::run(settings, servers)),
     },
     Scenario {
         name: "service",

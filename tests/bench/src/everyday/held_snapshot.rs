@@ -64,7 +64,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     let run_one = async |Contestant { name, case, .. }: Contestant| {
         Box::pin(run_case(&server, servers, case.ok_or("no case")?, name != FRESH, events)).await
     };
-    report.run_rounds_by_case(settings, contestants, run_one).await?;
+    report.run_rounds_by_case(&settings.with_default_rounds(1), contestants, run_one).await?;
     Ok(report)
 }
 
