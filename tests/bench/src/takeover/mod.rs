@@ -9,7 +9,10 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::try_join_all;
 use outbox_fixtures::subscription::Subscription;
+use outbox_services::sqs::{self, Emulator};
+use outbox_services::{ServiceError, install, redis};
 use tokio::sync::mpsc;
+use tokio::task::block_in_place;
 use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use self::replica::Replica;
@@ -17,7 +20,7 @@ use crate::Outcome;
 use crate::backlog::Backlog;
 use crate::consumer::publish;
 use crate::report::{Case, Contestant, Measure, Report};
-use crate::servers::{Servers, record_postgres_version};
+use crate::servers::{Servers, nats_binary, progress, record_postgres_version};
 use crate::settings::Settings;
 
 const ABOUT: &str = "\
@@ -66,6 +69,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         if !contestants[0].is_selected(settings) {
             continue;
         }
+        block_in_place(|| install_broker(case.name))?;
+
         let mut runs = [Vec::new(), Vec::new()];
         for _ in 0..rounds {
             // The load is light, so all incidents run at once, each on its own subscription.
@@ -85,6 +90,17 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         report.results.extend(contestants.into_iter().zip(runs));
     }
     Ok(report)
+}
+
+/// Downloads one of [`BROKERS`] unless it is installed. A [`Subscription`] only starts it.
+fn install_broker(name: &str) -> Result<(), ServiceError> {
+    match name {
+        "kafka" => install::kafka(&progress).map(drop),
+        "nats" => nats_binary().map(drop),
+        "rabbitmq-quorum" => install::rabbitmq(&progress).map(drop),
+        "redis" => redis::download(&progress).map(drop),
+        _ => sqs::install(Emulator::Fauxqs, &progress).map(drop),
+    }
 }
 
 /// The events in flight.
