@@ -23,8 +23,8 @@ pub(crate) fn record(scenario: &str, report: &Report, machine: &Machine, setting
     all["version"] = json!(env!("CARGO_PKG_VERSION"));
     all["machine"] = machine.json();
     println!("{}", page::markdown(&all));
-    // `--only` gives partial results, which must not replace a complete report.
-    if settings.only.is_some() {
+    // Neither the partial results of `--only` nor those of a skipped scenario may replace a complete report.
+    if settings.only.is_some() || report.results.is_empty() {
         return Ok(());
     }
     let default_dir = if settings.are_default() && is_published(scenario) { PUBLISHED_DIR } else { SCRATCH_DIR };
