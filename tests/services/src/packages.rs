@@ -60,7 +60,7 @@ pub(crate) fn pip_install(arguments: &[&str], target: &Path) -> Result<()> {
 pub(crate) fn npm_install(packages: &[&str], target: &Path) -> Result<()> {
     populate(target, |work| {
         run(Command::new("npm")
-            .args(["install", "--silent", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix"])
+            .args(["install", "--loglevel=error", "--no-audit", "--no-fund", "--ignore-scripts", "--prefix"])
             .arg(work)
             .args(packages)
             .current_dir(work))
