@@ -65,7 +65,7 @@ fn readme_figures_match_the_published_results() {
 fn readme_compares_with_the_textbook_loop_by_the_published_results() {
     let everyday = |case, measure| ["textbook", "relay"].map(|name| median("everyday", case, name, measure));
     let [their_cpu, cpu] = everyday("rate_10", "backends_percent_of_a_core");
-    let [their_latency, latency] = everyday("rate_100", "p50_ms");
+    let [their_latency, latency] = everyday("rate_10", "p50_ms");
     let [their_rate, rate] = ["bare_loop", "relay"].map(|name| median("store", "", name, "events_per_second") / 1000.0);
     let blocked = |case, name| median("held-snapshot", case, name, "backends_percent_of_a_core");
     let [their_growth, growth] = ["textbook", "relay"].map(|case| blocked(case, "aged") / blocked(case, "fresh"));
@@ -75,7 +75,7 @@ fn readme_compares_with_the_textbook_loop_by_the_published_results() {
         format!("events/s | {their_rate:.0},000 without its locks | {rate:.0},000 |"),
         format!("| {their_growth:.0} times as much | {growth:.1} times as much |"),
         format!("% of a core | {their_cpu:.1} | {cpu:.1} |"),
-        format!("| Median latency at 100 events/s, ms | {their_latency:.1} | {latency:.1} |"),
+        format!("| Median latency at 10 events/s, ms | {their_latency:.1} | {latency:.1} |"),
     ] {
         assert!(readme.contains(&expected), "the README lacks: {expected}");
     }
