@@ -131,11 +131,13 @@ async fn shared_scenario() -> (Database, Arc<Recorder>) {
     (db, Recorder::new())
 }
 
-/// Waits until `relay` is the only live relay and owns every bucket.
+/// Waits until `relay` is the only live relay and owns every bucket. An expired lease may remain, because its row is
+/// deleted only when a relay joins or acquires buckets.
 async fn owns_all(relay: &Running, db: &Database) {
     relay.owns().await;
     let all = "SELECT count(*) FROM (SELECT FROM outbox.buckets AS b JOIN outbox.relays AS r ON r.id = b.owner
-                GROUP BY b.owner HAVING count(*) = 64 AND (SELECT count(*) FROM outbox.relays) = 1) AS owners";
+                WHERE r.lease_end > now() GROUP BY b.owner HAVING count(*) = 64) AS owners
+                WHERE (SELECT count(*) FROM outbox.relays WHERE lease_end > now()) = 1";
     until("one relay owns all buckets", || async { db.number(all).await == 1 }).await;
 }
 
