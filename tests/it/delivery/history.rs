@@ -20,9 +20,12 @@ const EVENTS: &str = "
 
 /// Inserts 3,000 history rows: 1,000 into an expired partition, 1,000 with an expired date into the default partition,
 /// and 1,000 with today's date into the default partition.
+///
+/// Autovacuum is off for both partitions. Dropping the expired one locks both, and does not wait for a vacuum to end.
 const OLD: &str = "
     CREATE TABLE outbox.history_20200101 PARTITION OF outbox.history
-      FOR VALUES FROM ('2020-01-01 00:00+00') TO ('2020-01-02 00:00+00');
+      FOR VALUES FROM ('2020-01-01 00:00+00') TO ('2020-01-02 00:00+00') WITH (autovacuum_enabled = off);
+    ALTER TABLE outbox.history_default SET (autovacuum_enabled = off);
     INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts, published_at)
     SELECT n, gen_random_uuid(), 'old', n, 'changed', '1', now(), 0, published_at
       FROM generate_series(-3000, -1) AS n,
