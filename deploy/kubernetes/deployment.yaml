@@ -46,7 +46,7 @@ spec:
               app.kubernetes.io/component: relay
       containers:
         - name: relay
-          image: "outbox-relay:0.1.8"
+          image: "outbox-relay:0.1.9"
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:

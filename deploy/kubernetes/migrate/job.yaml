@@ -3,7 +3,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # Jobs are immutable, so the name includes the version.
-  name: outbox-relay-migrate-0.1.8
+  name: outbox-relay-migrate-0.1.9
   labels:
     app.kubernetes.io/name: outbox-relay
     app.kubernetes.io/instance: outbox-relay
@@ -32,7 +32,7 @@ spec:
           type: RuntimeDefault
       containers:
         - name: migrate
-          image: "outbox-relay:0.1.8"
+          image: "outbox-relay:0.1.9"
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:

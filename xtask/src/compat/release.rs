@@ -18,7 +18,7 @@ pub(super) struct Release {
     pub(super) runs_end_to_end: bool,
 }
 
-pub(super) const RELEASES: [Release; 8] = [
+pub(super) const RELEASES: [Release; 9] = [
     Release {
         version: "0.1.0",
         commit: "e82dd5c",
@@ -71,6 +71,13 @@ pub(super) const RELEASES: [Release; 8] = [
     Release {
         version: "0.1.7",
         commit: "b61f88f3",
+        tests: "test(/(^|::)released::/)",
+        has_consumer: true,
+        runs_end_to_end: true,
+    },
+    Release {
+        version: "0.1.8",
+        commit: "259e164c",
         tests: "test(/(^|::)released::/)",
         has_consumer: true,
         runs_end_to_end: true,
