@@ -61,6 +61,23 @@ fn write_payload(payload: &Payload, out: &mut Vec<u8>) -> Result<(), PublishErro
     Ok(())
 }
 
+/// Returns the text of a payload that is stored as bytes, if its content type says JSON and it is one valid value.
+#[must_use]
+pub fn json_in_bytes(payload: &Payload) -> Option<&str> {
+    let Payload::Bytes { data, .. } = payload else { return None };
+    if !is_json_type(payload.content_type()) {
+        return None;
+    }
+
+    serde_json::from_slice(data).ok().map(RawValue::get)
+}
+
+pub(crate) fn is_json_type(content_type: &str) -> bool {
+    let without_parameters = content_type.split(';').next().unwrap_or_default();
+    let media_type = without_parameters.trim().to_ascii_lowercase();
+    media_type.ends_with("/json") || media_type.ends_with("+json")
+}
+
 fn rejected(detail: &str) -> PublishError {
     PublishError::new(ErrorKind::Rejected, detail)
 }

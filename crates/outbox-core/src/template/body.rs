@@ -4,6 +4,7 @@ use serde_json::value::RawValue;
 use serde_json::{Map, Value};
 
 use super::text::Text;
+use crate::json_object::is_json_type;
 use crate::{ConfigError, Envelope, ErrorKind, Payload, PublishError};
 
 /// The value that stands for the event's payload.
@@ -137,10 +138,4 @@ fn require_json(key: &str, payload: &Payload) -> Result<(), PublishError> {
         (_, false) => format!("the event's payload of type `{content_type}` is not valid JSON"),
     };
     Err(PublishError::new(ErrorKind::Rejected, format!("`{key}` needs a JSON payload, but {cause}")))
-}
-
-fn is_json_type(content_type: &str) -> bool {
-    let without_parameters = content_type.split(';').next().unwrap_or_default();
-    let media_type = without_parameters.trim().to_ascii_lowercase();
-    media_type.ends_with("/json") || media_type.ends_with("+json")
 }
