@@ -20,7 +20,7 @@ pub fn answer(headers: [&[u8]; 2], secret: &str, event: &[u8], body: &[u8]) {
     }
     let _ = retry_after(&map, SystemTime::UNIX_EPOCH);
 
-    let shown = excerpt(body, event, [&secret.to_owned()]).unwrap_or_default();
+    let shown = excerpt(body, &[event], [&secret.to_owned()]).unwrap_or_default();
     assert!(shown.len() <= MAX_EXCERPT_BYTES + 2, "{} bytes", shown.len());
 
     // Search only inside the quotation marks. Skip secrets that contain `*`, which could match the redaction marker.

@@ -44,7 +44,7 @@ pub(crate) fn excerpt<'a>(body: &[u8], event: &[u8], secrets: impl IntoIterator<
     // Collapse whitespace before searching for secrets and event data. Extra whitespace would hide them from the search
     // but not from a reader.
     let mut line = collapse_whitespace(&text);
-    if contains_event_data(text.as_bytes(), event) || contains_event_data(line.as_bytes(), event) {
+    if contains_event_data(text.as_bytes(), payloads) || contains_event_data(line.as_bytes(), payloads) {
         return Some("response body omitted because it contains event data".to_owned());
     }
 
@@ -79,13 +79,14 @@ pub(crate) fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn contains_event_data(text: &[u8], event: &[u8]) -> bool {
-    if event.len() < ECHO_BYTES {
-        return event.len() >= MIN_ECHOED_PAYLOAD_BYTES && text.windows(event.len()).any(|piece| piece == event);
-    }
-
+fn contains_event_data(text: &[u8], payloads: &[impl AsRef<[u8]>]) -> bool {
     let pieces: HashSet<&[u8]> = text.windows(ECHO_BYTES).collect();
-    !pieces.is_empty() && event.windows(ECHO_BYTES).any(|piece| pieces.contains(piece))
+
+    payloads.iter().map(AsRef::as_ref).any(|payload| match payload.len() {
+        ..MIN_ECHOED_PAYLOAD_BYTES => false,
+        length @ ..ECHO_BYTES => text.windows(length).any(|piece| piece == payload),
+        _ => !pieces.is_empty() && payload.windows(ECHO_BYTES).any(|piece| pieces.contains(piece)),
+    })
 }
 
 #[cfg(test)]
@@ -122,7 +123,7 @@ mod tests {
     fn excerpt_of_a_response_body_omits_secrets_and_event_data() {
         let secrets = ["sk-hunter2hunter2", "v1", "Bearer hunter2"].map(str::to_owned);
         let check = |body: &[u8], event: &[u8], expected: Option<&str>| {
-            assert_eq!(excerpt(body, event, &secrets).as_deref(), expected);
+            assert_eq!(excerpt(body, &[event], &secrets).as_deref(), expected);
         };
         check(b"", b"event", None);
         check(b" \r\n\0 ", b"event", None);
@@ -137,7 +138,7 @@ mod tests {
         check(b"unexpected 4111 1111\r\n1111 1111 here", br#"{"card":"4111 1111 1111 1111"}"#, hidden);
         let cut = format!("bad{}sk-hunter2hunt", " ".repeat(2000));
         check(cut.as_bytes(), b"{}", Some("\"bad ***\""));
-        let long = excerpt("é".repeat(5000).as_bytes(), b"", &[]).unwrap();
+        let long = excerpt("é".repeat(5000).as_bytes(), &[b""], &[]).unwrap();
         assert_eq!(long.len(), MAX_EXCERPT_BYTES + 2);
     }
 }

@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
@@ -18,7 +20,7 @@ use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use hyper_util::client::legacy::connect::{CaptureConnection, Connect, capture_connection};
 use hyper_util::client::legacy::{Client, ResponseFuture};
-use outbox_core::Envelope;
+use outbox_core::{Envelope, Payload};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::Token;
@@ -82,7 +84,7 @@ impl Transmitter {
         Self { client, connect_timeout, request_timeout, secrets: secrets.into() }
     }
 
-    /// Signs and posts one request. The header values of its `events` are redacted from errors.
+    /// Signs and posts one request. The payloads and header values of its `events` are kept out of errors.
     pub(crate) async fn post(
         &self,
         outgoing: Outgoing,
@@ -91,8 +93,6 @@ impl Transmitter {
         events: &[&Envelope],
         on_stale_connection: OnStaleConnection,
     ) -> RequestResult {
-        // Keep the body, to recognize an error response that echoes it. Such a response must not be logged.
-        let event_body = outgoing.body.clone();
         let request = match signed_request(outgoing, keys, token) {
             Ok(request) => request,
             Err(error) => return RequestResult::nothing_sent(error),
@@ -107,7 +107,7 @@ impl Transmitter {
             let was_reused = swap_used_flag(&connection);
 
             let failure = match sent {
-                Ok(response) => return self.handle_response(response, &event_body, events, token).await,
+                Ok(response) => return self.handle_response(response, events, token).await,
                 Err(failure) => failure,
             };
 
@@ -149,7 +149,6 @@ impl Transmitter {
     async fn handle_response(
         &self,
         response: Response<Incoming>,
-        event_body: &[u8],
         events: &[&Envelope],
         token: Option<&Token>,
     ) -> RequestResult {
@@ -175,6 +174,18 @@ impl Transmitter {
 
         RequestResult::responded(status.as_u16(), delay, text, redirect_target)
     }
+}
+
+/// Returns the forms in which a response may echo the events' payloads. A JSON body carries bytes in base64.
+fn payload_forms(events: &[&Envelope]) -> Vec<Bytes> {
+    let mut forms = Vec::new();
+    for event in events {
+        forms.push(event.payload.data().clone());
+        if let Payload::Bytes { data, .. } = &event.payload {
+            forms.push(STANDARD.encode(data).into());
+        }
+    }
+    forms
 }
 
 /// Builds the request, adding the timestamp, the signature and the OAuth token.
