@@ -144,12 +144,8 @@ pub async fn publish_first_of_each_aggregate<P: Publisher + ?Sized>(
         }
     }
 
-    let outcomes = publisher.publish(&first_events).await.into_outcomes(first_events.len());
-
     let mut report = PublishReport::unfilled(events.len());
-    for (index, outcome) in first_indices.into_iter().zip(outcomes) {
-        report.set(index, outcome);
-    }
+    report.merge(&first_indices, publisher.publish(&first_events).await);
     report.defer_unfilled();
     report
 }
@@ -160,19 +156,21 @@ pub async fn publish_first_of_each_aggregate<P: Publisher + ?Sized>(
 #[derive(Debug, Clone)]
 pub struct PublishReport {
     slots: Vec<Option<Outcome>>,
+    /// See [`with_splits`](Self::with_splits).
+    splits: Vec<PublishError>,
 }
 
 impl PublishReport {
     /// Creates a report with one empty slot per event.
     #[must_use]
     pub fn unfilled(event_count: usize) -> Self {
-        Self { slots: vec![None; event_count] }
+        Self { slots: vec![None; event_count], splits: Vec::new() }
     }
 
     /// Creates a report with the same error for every event.
     #[must_use]
     pub fn all_failed(event_count: usize, error: &PublishError) -> Self {
-        Self { slots: vec![Some(Err(error.clone())); event_count] }
+        Self { slots: vec![Some(Err(error.clone())); event_count], splits: Vec::new() }
     }
 
     /// Fills the slot at `index`. The first outcome wins: this does nothing if the slot is already filled, or is out of
@@ -202,6 +200,30 @@ impl PublishReport {
         self.slots.into_iter().map(|slot| slot.unwrap_or_else(missing_outcome)).collect()
     }
 
+    /// Adds the report of a part of the batch. `indexes` has the slot of each of the part's events.
+    #[doc(hidden)]
+    pub fn merge(&mut self, indexes: &[usize], mut part: Self) {
+        self.splits.append(&mut part.splits);
+        for (&index, outcome) in indexes.iter().zip(part.into_outcomes(indexes.len())) {
+            self.set(index, outcome);
+        }
+    }
+
+    /// Adds *splits*: the errors of requests whose events the publisher has sent again in smaller ones. No outcome
+    /// shows such a failure, so the relay counts and logs it from here.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_splits(mut self, splits: impl IntoIterator<Item = PublishError>) -> Self {
+        self.splits.extend(splits);
+        self
+    }
+
+    /// Removes and returns the [splits](Self::with_splits).
+    #[doc(hidden)]
+    pub fn take_splits(&mut self) -> Vec<PublishError> {
+        std::mem::take(&mut self.splits)
+    }
+
     /// Records every event that has no outcome yet as [deferred](PublishError::deferred).
     fn defer_unfilled(&mut self) {
         for slot in &mut self.slots {
@@ -215,7 +237,7 @@ impl PublishReport {
 /// Collects one outcome per event, in batch order.
 impl FromIterator<Outcome> for PublishReport {
     fn from_iter<I: IntoIterator<Item = Outcome>>(outcomes: I) -> Self {
-        Self { slots: outcomes.into_iter().map(Some).collect() }
+        Self { slots: outcomes.into_iter().map(Some).collect(), splits: Vec::new() }
     }
 }
 

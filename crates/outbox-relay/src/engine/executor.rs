@@ -24,7 +24,7 @@ use super::shared::SharedRoute;
 use super::task::panic_text;
 use super::window::InFlight;
 use crate::RouteConfig;
-use crate::telemetry::Counters;
+use crate::telemetry::{Counters, LogLimit};
 
 /// The header that names the outbox of an event, on a relay that serves many.
 #[cfg_attr(not(feature = "postgres"), expect(unreachable_pub, reason = "exported with the PostgreSQL outboxes"))]
@@ -44,6 +44,7 @@ pub(super) struct Executor {
     pub(super) crash_isolation_lock: Arc<Mutex<()>>,
     /// Set if the process serves many outboxes.
     pub(super) tenant: Option<Tenant>,
+    pub(super) split_log: SplitLog,
 }
 
 impl Executor {
@@ -172,12 +173,27 @@ impl Executor {
 
         let limit = self.config.publish_timeout;
         match timeout(limit, AssertUnwindSafe(call).catch_unwind()).await {
-            Ok(Ok(report)) => Published::Outcomes(report.into_outcomes(envelopes.len())),
+            Ok(Ok(mut report)) => {
+                for error in report.take_splits() {
+                    self.report_split(&envelopes[0], &error);
+                }
+                Published::Outcomes(report.into_outcomes(envelopes.len()))
+            }
             Ok(Err(panic)) => Published::Panicked(panic_text(&*panic)),
             Err(_) => {
                 let detail = format!("no acknowledgement within publish_timeout ({limit:?})");
                 Published::Outcomes(vec![Err(PublishError::new(ErrorKind::Unconfirmed, detail)); envelopes.len()])
             }
+        }
+    }
+
+    /// Counts a request that the publisher has split as one failure of the call's `first` event, and warns of it.
+    fn report_split(&self, first: &Envelope, error: &PublishError) {
+        self.counters.recorded.count_failure(&first.event_type, error.kind());
+
+        if self.split_log.permit() {
+            let route = &self.config.name;
+            tracing::warn!(route, error = error.report(), "request failed; sending its events in smaller batches");
         }
     }
 
@@ -223,6 +239,22 @@ fn row_to_delete(acked: &Acked) -> Confirmed {
     Confirmed { locked: acked.stuck_since.is_some(), ..acked.confirmed }
 }
 
+/// Allows one warning per minute about split requests. Concurrent publish calls share it.
+#[derive(Debug)]
+pub(super) struct SplitLog(std::sync::Mutex<LogLimit>);
+
+impl Default for SplitLog {
+    fn default() -> Self {
+        Self(LogLimit::once_per(Duration::from_secs(60)).into())
+    }
+}
+
+impl SplitLog {
+    fn permit(&self) -> bool {
+        self.0.lock().is_ok_and(|mut limit| limit.permit(Instant::now()))
+    }
+}
+
 /// Moves an event's envelope out, and leaves an empty placeholder.
 fn take_envelope(in_flight: &mut InFlight) -> Envelope {
     let envelope = &mut in_flight.event.envelope;
@@ -262,6 +294,7 @@ mod tests {
             counters: Arc::default(),
             crash_isolation_lock: Arc::default(),
             tenant: None,
+            split_log: SplitLog::default(),
         });
         let expires = Instant::now() + Duration::from_secs(5);
         let publish = || {

@@ -20,7 +20,7 @@ use super::command::{Stop, StoreResult};
 use super::context::Context;
 use super::dispatch::{Destination, Dispatch};
 use super::event_loop::EventLoop;
-use super::executor::{Executor, Tenant};
+use super::executor::{Executor, SplitLog, Tenant};
 use super::idle::IdleTracker;
 use super::lease::Lease;
 use super::pipeline::Pipeline;
@@ -111,7 +111,15 @@ impl Route {
         let counters = Arc::clone(&reporter.counters);
         counters.recorded.watch_destinations(&publisher.destination_stats());
 
-        let executor = Executor { config, store, publisher, counters, crash_isolation_lock, tenant };
+        let executor = Executor {
+            config,
+            store,
+            publisher,
+            counters,
+            crash_isolation_lock,
+            tenant,
+            split_log: SplitLog::default(),
+        };
         Self {
             executor: Arc::new(executor),
             selection,

@@ -26,9 +26,12 @@ impl<T: Tracer> Traced<T> {
     async fn traced(&self, events: &[Envelope], publish: impl Future<Output = PublishReport>) -> PublishReport {
         let Some(end) = self.tracer.begin(&*self.inner, events) else { return publish.await };
 
-        let outcomes = publish.await.into_outcomes(events.len());
+        let mut report = publish.await;
+        let splits = report.take_splits();
+        let outcomes = report.into_outcomes(events.len());
+
         end(&outcomes);
-        outcomes.into_iter().collect()
+        PublishReport::from_iter(outcomes).with_splits(splits)
     }
 }
 

@@ -125,10 +125,7 @@ impl Transform {
             }
         }
 
-        let outcomes = method.call(&*self.inner, &changed).await.into_outcomes(changed.len());
-        for (index, outcome) in changed_indexes.into_iter().zip(outcomes) {
-            report.set(index, outcome);
-        }
+        report.merge(&changed_indexes, method.call(&*self.inner, &changed).await);
         report
     }
 }

@@ -146,10 +146,7 @@ impl Redecoder {
             }
         }
 
-        let outcomes = method.call(&*self.inner, &others).await.into_outcomes(others.len());
-        for (index, outcome) in other_indexes.into_iter().zip(outcomes) {
-            report.set(index, outcome);
-        }
+        report.merge(&other_indexes, method.call(&*self.inner, &others).await);
         report
     }
 }

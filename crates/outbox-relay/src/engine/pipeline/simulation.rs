@@ -290,6 +290,7 @@ async fn relay(world: Rc<World>, link: Arc<Link>) {
         publisher: link,
         counters: Arc::clone(&reporter.counters),
         crash_isolation_lock: Arc::default(),
+        split_log: Default::default(),
     });
     loop {
         let mut report = RouteReport::default();

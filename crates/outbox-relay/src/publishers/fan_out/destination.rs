@@ -36,17 +36,23 @@ impl Destination {
         self.publisher.capabilities().keeps_order_in_batch || self.publisher.can_batch_in_order(event)
     }
 
-    /// Returns one outcome per event.
     pub(super) async fn publish(
         &self,
         events: &[Envelope],
         method: Method,
         limit: Duration,
-    ) -> Result<Vec<Outcome>, BatchPanic> {
+    ) -> Result<Answer, BatchPanic> {
         let call = AssertUnwindSafe(self.call(events, method)).catch_unwind();
 
+        let mut splits = Vec::new();
         let outcomes = match timeout(limit, call).await {
-            Ok(Ok(report)) => report.into_outcomes(events.len()),
+            Ok(Ok(mut report)) => {
+                for error in report.take_splits() {
+                    let detail = self.labelled(&error.report());
+                    splits.push(error.with_detail(detail));
+                }
+                report.into_outcomes(events.len())
+            }
             // The only event must have caused the panic. It gets an ordinary failure, so that an outage of another
             // destination can take precedence over it when the errors are combined.
             Ok(Err(panic)) if events.len() == 1 => {
@@ -61,7 +67,7 @@ impl Destination {
         };
 
         self.stats.record_publish(&outcomes);
-        Ok(outcomes)
+        Ok(Answer { outcomes, splits })
     }
 
     async fn call(&self, events: &[Envelope], method: Method) -> PublishReport {
@@ -93,6 +99,14 @@ impl Destination {
     fn labelled(&self, text: &str) -> String {
         format!("destination `{}`: {text}", self.name())
     }
+}
+
+/// What a destination's publisher has reported for one call.
+#[derive(Default)]
+pub(super) struct Answer {
+    /// One for each event.
+    pub(super) outcomes: Vec<Outcome>,
+    pub(super) splits: Vec<PublishError>,
 }
 
 /// A destination's publisher has panicked on several events, so it is unknown which of them was the cause.

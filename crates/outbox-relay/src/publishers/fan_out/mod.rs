@@ -116,7 +116,10 @@ impl FanOut {
 
     /// Sends the events to all destinations, and reports an event as published if all of them have acknowledged it.
     async fn publish_to_all(&self, events: &[Envelope], method: Method) -> PublishReport {
-        let responses = self.collect_responses(events, method).await;
+        let earlier_acks = self.progress.recall(events);
+        let mut sent = self.send_to_all(events, &earlier_acks, method).await;
+        let splits: Vec<_> = sent.iter_mut().flat_map(|sent| sent.answer.splits.drain(..)).collect();
+        let responses = responses::by_event(&self.destinations, sent, earlier_acks);
 
         // For events A and B of one aggregate, an ordered call must not confirm B if A has failed. The destinations
         // cannot ensure that: if `progress` was full and has forgotten only the acknowledgement of A, then A is sent
@@ -140,17 +143,16 @@ impl FanOut {
 
         // The relay does not retry a published event, so its acknowledgements are no longer needed.
         self.progress.forget(acknowledged(events, &outcomes).map(|(event, _)| event));
-        outcomes.into_iter().collect()
+        PublishReport::from_iter(outcomes).with_splits(splits)
     }
 
-    /// Calls all destinations concurrently, and returns their responses, one entry per event.
-    async fn collect_responses(&self, events: &[Envelope], method: Method) -> Vec<Responses<'_>> {
-        let earlier_acks = self.progress.recall(events);
-        let calls = (0..self.destinations.len()).map(|index| self.send(index, events, &earlier_acks, method));
+    /// Calls all destinations concurrently, and returns one entry for each.
+    async fn send_to_all(&self, events: &[Envelope], earlier_acks: &[Acks], method: Method) -> Vec<Sent> {
+        let calls = (0..self.destinations.len()).map(|index| self.send(index, events, earlier_acks, method));
         let results: Result<Vec<Sent>, BatchPanic> = join_all(calls).await.into_iter().collect();
 
         match results {
-            Ok(sent) => responses::by_event(&self.destinations, sent, earlier_acks),
+            Ok(sent) => sent,
             // The panic was caught so that the other destinations could finish. Passing it on now makes the relay
             // resend each event alone, to find the one that causes it.
             Err(BatchPanic { message }) => resume_unwind(Box::new(message)),
@@ -173,11 +175,11 @@ impl FanOut {
 
         let batch = select(events, &event_indexes);
         let limit = just_before(self.timeout);
-        let outcomes = self.destinations[destination_index].publish(&batch, method, limit).await?;
+        let answer = self.destinations[destination_index].publish(&batch, method, limit).await?;
 
         // Remember these at once, because the relay may cancel the call while another destination is still busy.
-        self.progress.remember(destination_index, acknowledged(&batch, &outcomes));
-        Ok(Sent { event_indexes, outcomes })
+        self.progress.remember(destination_index, acknowledged(&batch, &answer.outcomes));
+        Ok(Sent { event_indexes, answer })
     }
 }
 

@@ -1,8 +1,6 @@
 //! Regroups the results of a fan-out's calls, from one entry per destination to one per event.
 
-use outbox_core::Outcome;
-
-use super::destination::Destination;
+use super::destination::{Answer, Destination};
 use super::failure::Failure;
 use super::progress::Acks;
 
@@ -11,8 +9,7 @@ use super::progress::Acks;
 pub(super) struct Sent {
     /// The index of each of these events in the fan-out's own batch.
     pub(super) event_indexes: Vec<usize>,
-    /// One for each of `event_indexes`.
-    pub(super) outcomes: Vec<Outcome>,
+    pub(super) answer: Answer,
 }
 
 /// What the destinations have said about one event.
@@ -34,7 +31,7 @@ pub(super) fn by_event(
     for (destination_index, sent) in by_destination.into_iter().enumerate() {
         let destination = &destinations[destination_index];
 
-        for (event_index, outcome) in sent.event_indexes.into_iter().zip(sent.outcomes) {
+        for (event_index, outcome) in sent.event_indexes.into_iter().zip(sent.answer.outcomes) {
             let responses = &mut by_event[event_index];
             match outcome {
                 Ok(receipt) => responses.acks.insert(destination_index, &receipt),

@@ -25,6 +25,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::admin::failure::CommandError;
 use crate::cli::settings::table::BuildResult;
 use crate::cli::settings::{DestinationSettings, Table, table_secrets};
+use crate::publishers::method::Method;
 
 /// How often the credential files are read, and new credentials that the broker refused are checked again. By default
 /// the relay probes an unavailable broker as often (`probe_max`), so a route whose credentials were revoked recovers as
@@ -83,19 +84,20 @@ impl Reloading {
     }
 
     async fn call(&self, events: &[Envelope], method: Method) -> PublishReport {
+        let mut call = Call { events, method, splits: Vec::new() };
         let outcomes = match self.rotation.ready_candidate() {
-            Some(candidate) => self.try_candidate(&candidate, events, method).await,
-            None => self.send(&self.rotation.current(), events, method).await,
+            Some(candidate) => self.try_candidate(&candidate, &mut call).await,
+            None => self.send(&self.rotation.current(), &mut call).await,
         };
-        outcomes.into_iter().collect()
+        PublishReport::from_iter(outcomes).with_splits(call.splits)
     }
 
     /// Publishes with the client that has the new credentials. Falls back to the current client only if no event of the
     /// batch was delivered, so the fallback can neither duplicate nor reorder events.
-    async fn try_candidate(&self, candidate: &Arc<Client>, events: &[Envelope], method: Method) -> Vec<Outcome> {
+    async fn try_candidate(&self, candidate: &Arc<Client>, call: &mut Call<'_>) -> Vec<Outcome> {
         // Take the fallback first. During the send, another call may promote the candidate to the current client.
         let fallback = self.rotation.current();
-        let from_candidate = self.send(candidate, events, method).await;
+        let from_candidate = self.send(candidate, call).await;
         if from_candidate.iter().any(Result::is_ok) {
             self.rotation.promote(candidate);
             return from_candidate;
@@ -112,7 +114,7 @@ impl Reloading {
 
         // The current credentials may have been revoked. If they cannot reach the broker either, report the candidate's
         // errors and leave it ready.
-        let from_fallback = self.send(&fallback, events, method).await;
+        let from_fallback = self.send(&fallback, call).await;
         if all_failed_with(&from_fallback, CANNOT_CONNECT) {
             return from_candidate;
         }
@@ -122,12 +124,11 @@ impl Reloading {
     }
 
     /// Publishes with one client, and removes its secrets from the errors.
-    async fn send(&self, client: &Client, events: &[Envelope], method: Method) -> Vec<Outcome> {
-        let call = match method {
-            Method::Publish => client.publisher.publish(events),
-            Method::PublishInOrder => client.publisher.publish_in_order(events),
-        };
-        let outcomes = call.await.into_outcomes(events.len());
+    async fn send(&self, client: &Client, call: &mut Call<'_>) -> Vec<Outcome> {
+        let events = call.events;
+        let mut report = call.method.call(&*client.publisher, events).await;
+        call.splits.extend(report.take_splits().iter().map(|error| client.redact(error)));
+        let outcomes = report.into_outcomes(events.len());
 
         events
             .iter()
@@ -210,11 +211,11 @@ impl Publisher for Reloading {
     }
 }
 
-/// The method of [`Publisher`] that was called.
-#[derive(Clone, Copy)]
-enum Method {
-    Publish,
-    PublishInOrder,
+/// A publish call, which may go to both clients.
+struct Call<'a> {
+    events: &'a [Envelope],
+    method: Method,
+    splits: Vec<PublishError>,
 }
 
 fn all_failed_with(outcomes: &[Outcome], kinds: &[ErrorKind]) -> bool {
