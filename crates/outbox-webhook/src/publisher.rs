@@ -203,7 +203,7 @@ impl WebhookPublisher {
         for (index, event) in events.iter().enumerate() {
             let send = async move {
                 self.ensure_open()?;
-                self.send(encode(event, &self.encoding)?, &[event], call).await
+                self.send(encode(event, &self.encoding)?, &[event], call).await?.outcome
             };
             sends.push(async move { (index, send.await) });
         }
@@ -223,8 +223,11 @@ impl WebhookPublisher {
             let Some((outgoing, events)) = batch.next_request(&lock(sizes)) else { break };
 
             let started = Instant::now();
-            let outcome = self.send(outgoing, &events, call).await;
-            let sent = Sent { events: &events, topic: &self.topic(events[0]), took: started.elapsed() };
+            let (end, outcome) = match self.send(outgoing, &events, call).await {
+                Ok(Exchange { end, outcome }) => (end, outcome),
+                Err(error) => (RequestEnd::NotConnected, Err(error)),
+            };
+            let sent = Sent { events: &events, topic: &self.topic(events[0]), end, took: started.elapsed() };
             batch.record(&sent, outcome, &mut lock(sizes));
 
             if Instant::now() >= call.start_by {
@@ -234,8 +237,13 @@ impl WebhookPublisher {
         batch.into_report()
     }
 
-    /// Sends one request, which carries these events of one URL.
-    async fn send(&self, outgoing: Outgoing, events: &[&Envelope], call: &PublishCall) -> Outcome {
+    /// Sends one request, which carries these events of one URL. Fails if the request may not start.
+    async fn send(
+        &self,
+        outgoing: Outgoing,
+        events: &[&Envelope],
+        call: &PublishCall,
+    ) -> Result<Exchange, PublishError> {
         let _slot = self.acquire_slot(call.start_by).await?;
 
         // During the wait for a slot, the publisher may have been closed or a connection may have failed.
@@ -247,7 +255,8 @@ impl WebhookPublisher {
         let topic = self.topic(events[0]);
         self.check_retry_after(&topic)?;
 
-        let size = RequestSize { body: outgoing.body.len(), headers: header_bytes(&outgoing.headers) };
+        let size =
+            RequestSize { events: events.len(), body: outgoing.body.len(), headers: header_bytes(&outgoing.headers) };
         let result = transmitter
             .post(outgoing, self.keys.as_ref(), call.token.as_deref(), events, call.on_stale_connection)
             .await;
@@ -255,12 +264,13 @@ impl WebhookPublisher {
             self.delays().record(&topic, delay, Instant::now());
         }
 
-        let could_not_connect = matches!(result.end, RequestEnd::NotConnected | RequestEnd::AddressRefused);
+        let end = result.end;
+        let could_not_connect = matches!(end, RequestEnd::NotConnected | RequestEnd::AddressRefused);
         let outcome = self.outcome(result, size, &topic);
         if could_not_connect && let Err(error) = &outcome {
             call.record_first_connect_error(error);
         }
-        outcome
+        Ok(Exchange { end, outcome })
     }
 
     /// Waits until fewer than `max_in_flight` requests are in progress, but no longer than until `start_by`.
@@ -299,10 +309,15 @@ impl WebhookPublisher {
             Responses::Handler => classify_handler_failure(result.end, self.is_template()),
         };
 
-        match failure {
-            Some(classification) => Err(self.failure_error(result, classification, size, topic)),
-            None => Ok(Receipt::confirmed()),
+        if let Some(classification) = failure {
+            return Err(self.failure_error(result, classification, size, topic));
         }
+
+        if self.config.confirm_batches == Some(true) && result.events_handled != Some(size.events) {
+            let error = result.into_confirmation_error(size.events, &self.encoding.endpoint.origin());
+            return Err(error.with_topic(topic));
+        }
+        Ok(Receipt::confirmed())
     }
 
     /// Builds the error of a failed request.
@@ -429,9 +444,16 @@ impl fmt::Debug for WebhookPublisher {
     }
 }
 
-/// The bytes of a request, for the error if the endpoint finds it too large.
+/// How a request has ended, and what that means for its events.
+struct Exchange {
+    end: RequestEnd,
+    outcome: Outcome,
+}
+
+/// The number of a request's events, and the bytes of its parts.
 #[derive(Clone, Copy)]
 struct RequestSize {
+    events: usize,
     body: usize,
     headers: usize,
 }

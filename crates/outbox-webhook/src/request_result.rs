@@ -19,6 +19,8 @@ pub(crate) struct RequestResult {
     pub(crate) end: RequestEnd,
     /// The response's `Retry-After` header, whatever its status.
     retry_after: Option<Duration>,
+    /// The response's `events-handled` header, if that is a number.
+    pub(crate) events_handled: Option<usize>,
     detail: Detail,
 }
 
@@ -27,15 +29,16 @@ impl RequestResult {
     pub(crate) fn responded(
         status: u16,
         retry_after: Option<Duration>,
+        events_handled: Option<usize>,
         excerpt: Option<String>,
         redirect_target: Option<String>,
     ) -> Self {
         let end = RequestEnd::Responded { status, has_retry_after: retry_after.is_some() };
-        Self { end, retry_after, detail: Detail::Response { excerpt, redirect_target } }
+        Self { end, retry_after, events_handled, detail: Detail::Response { excerpt, redirect_target } }
     }
 
     pub(crate) const fn timed_out(end: RequestEnd, after: Duration) -> Self {
-        Self { end, retry_after: None, detail: Detail::TimedOut(after) }
+        Self { end, retry_after: None, events_handled: None, detail: Detail::TimedOut(after) }
     }
 
     /// Builds the result for a failed connection attempt.
@@ -65,7 +68,7 @@ impl RequestResult {
     }
 
     fn failed(end: RequestEnd, cause: impl Error + Send + Sync + 'static) -> Self {
-        Self { end, retry_after: None, detail: Detail::Cause(Box::new(cause)) }
+        Self { end, retry_after: None, events_handled: None, detail: Detail::Cause(Box::new(cause)) }
     }
 
     /// Whether the connection closed before a response arrived. A timeout does not count.
@@ -94,6 +97,20 @@ impl RequestResult {
             Detail::Cause(cause) => error.with_source(Cause(cause)),
             _ => error,
         }
+    }
+
+    /// Builds the error for a 2xx response that does not confirm its batch of `events`.
+    pub(crate) fn into_confirmation_error(self, events: usize, origin: &str) -> PublishError {
+        let header = match self.events_handled {
+            Some(handled) => format!("with `events-handled: {handled}`"),
+            None => "without a number in `events-handled`".to_owned(),
+        };
+        let detail = format!(
+            "{} {header}; with confirm_batches, it must send that header with the number of events in the request, \
+             here {events}",
+            self.describe(origin, None)
+        );
+        PublishError::new(ErrorKind::Misconfigured, detail)
     }
 
     fn describe(&self, origin: &str, sizes: Option<&str>) -> String {

@@ -1,4 +1,4 @@
-//! Extracts the `Retry-After` delay and a redacted body excerpt from a response. Performs no I/O.
+//! Extracts the `Retry-After` delay, a batch's confirmation and a redacted body excerpt from a response. No I/O.
 
 use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
@@ -35,10 +35,19 @@ fn response_date(headers: &HeaderMap) -> Option<SystemTime> {
     httpdate::parse_http_date(text).ok()
 }
 
+/// Parses `events-handled`, the number of events that the endpoint has found in a batch.
+pub(crate) fn events_handled(headers: &HeaderMap) -> Option<usize> {
+    headers.get("events-handled")?.to_str().ok()?.parse().ok()
+}
+
 /// Returns an excerpt of the response `body` that is safe to log: one line of at most 1 KiB, with `secrets` redacted.
-/// If the body echoes `event`, the payload that was sent, returns a placeholder instead. Returns `None` for a blank
+/// If the body echoes one of the `payloads` that were sent, returns a placeholder instead. Returns `None` for a blank
 /// body. Callers include event header values in `secrets`.
-pub(crate) fn excerpt<'a>(body: &[u8], event: &[u8], secrets: impl IntoIterator<Item = &'a String>) -> Option<String> {
+pub(crate) fn excerpt<'a>(
+    body: &[u8],
+    payloads: &[impl AsRef<[u8]>],
+    secrets: impl IntoIterator<Item = &'a String>,
+) -> Option<String> {
     let text = String::from_utf8_lossy(body).replace(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER, " ");
 
     // Collapse whitespace before searching for secrets and event data. Extra whitespace would hide them from the search

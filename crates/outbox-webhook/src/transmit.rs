@@ -28,7 +28,7 @@ use crate::connection::Used;
 use crate::encode::{Outgoing, WEBHOOK_SIGNATURE, WEBHOOK_TIMESTAMP};
 use crate::error::RequestEnd;
 use crate::request_result::RequestResult;
-use crate::response::{MAX_EXCERPT_BYTES, excerpt, retry_after};
+use crate::response::{MAX_EXCERPT_BYTES, events_handled, excerpt, retry_after};
 use crate::sign::Keys;
 
 /// The maximum number of response body bytes to read. A connection is reusable only if the body is read to its end, so
@@ -160,6 +160,7 @@ impl Transmitter {
         }
 
         let delay = retry_after(response.headers(), SystemTime::now());
+        let events_handled = events_handled(response.headers());
         let redirect_target = redirect_target(response.headers());
         let body = read_body_prefix(response.into_body()).await;
 
@@ -169,10 +170,10 @@ impl Transmitter {
             let token_secret = token.map(|token| &token.secret);
             let header_values = events.iter().flat_map(|event| event.headers.values());
             let secrets = token_secret.into_iter().chain(self.secrets.iter()).chain(header_values);
-            excerpt(&body, event_body, secrets)
+            excerpt(&body, &payload_forms(events), secrets)
         };
 
-        RequestResult::responded(status.as_u16(), delay, text, redirect_target)
+        RequestResult::responded(status.as_u16(), delay, events_handled, text, redirect_target)
     }
 }
 

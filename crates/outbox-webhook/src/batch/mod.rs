@@ -17,12 +17,15 @@ use outbox_core::{Envelope, ErrorKind, Outcome, PublishError, PublishReport};
 
 pub(crate) use self::sizes::BatchSizes;
 use crate::encode::{Element, EncodeSettings, Outgoing, encode_array, encode_element};
+use crate::error::RequestEnd;
 
 /// The progress of one publish call.
 pub(crate) struct Batch<'a> {
     settings: &'a EncodeSettings,
     pending: VecDeque<Pending<'a>>,
     report: PublishReport,
+    /// The error of each request that was split.
+    splits: Vec<PublishError>,
 }
 
 struct Pending<'a> {
@@ -51,7 +54,7 @@ impl<'a> Batch<'a> {
             }
         }
 
-        Self { settings, pending, report }
+        Self { settings, pending, report, splits: Vec::new() }
     }
 
     /// Returns the next request and its events, or `None` if no event is left to send.
@@ -80,11 +83,16 @@ impl<'a> Batch<'a> {
     /// Records the outcome of the request that [`next_request`](Self::next_request) has returned.
     pub(crate) fn record(&mut self, sent: &Sent<'_>, outcome: Outcome, sizes: &mut BatchSizes) {
         let is_alone = sent.events.len() == 1;
+        let is_unavailable = matches!(sent.end, RequestEnd::Responded { status: 503, .. });
 
         let outcome = match outcome {
             Ok(receipt) => {
                 sizes.record_success(sent.events, sent.took);
                 Ok(receipt)
+            }
+            Err(error) if is_unavailable => {
+                sizes.record_unavailable(sent.events);
+                Err(error)
             }
             Err(error) if error.kind() == ErrorKind::Unconfirmed => {
                 sizes.record_unconfirmed(sent.events);
@@ -94,6 +102,7 @@ impl<'a> Batch<'a> {
                 sizes.record_blame(sent.events);
                 if !is_alone {
                     // The events stay pending, and their next request is smaller.
+                    self.splits.push(describing_split(error, sent));
                     return;
                 }
 
@@ -107,7 +116,10 @@ impl<'a> Batch<'a> {
         for Pending { index, .. } in self.pending.drain(..sent.events.len()) {
             self.report.set(index, outcome.clone());
         }
-        if outcome.is_err() {
+        if is_unavailable {
+            // The relay decides when this endpoint gets another request.
+            self.pending.clear();
+        } else if outcome.is_err() {
             let failed: HashSet<_> = sent.events.iter().map(|event| aggregate(event)).collect();
             self.pending.retain(|pending| !failed.contains(&aggregate(pending.element.event)));
         }
@@ -118,7 +130,7 @@ impl<'a> Batch<'a> {
         for index in 0..self.report.len() {
             self.report.set(index, Err(PublishError::deferred()));
         }
-        self.report
+        self.report.with_splits(self.splits)
     }
 }
 
@@ -126,6 +138,7 @@ impl<'a> Batch<'a> {
 pub(crate) struct Sent<'a> {
     pub(crate) events: &'a [&'a Envelope],
     pub(crate) topic: &'a str,
+    pub(crate) end: RequestEnd,
     pub(crate) took: Duration,
 }
 
@@ -151,4 +164,12 @@ fn blaming_url(error: &PublishError, sent: &Sent<'_>) -> PublishError {
         error.report()
     );
     PublishError::new(ErrorKind::Unconfirmed, detail).with_topic(sent.topic)
+}
+
+fn describing_split(error: PublishError, sent: &Sent<'_>) -> PublishError {
+    let mut detail = format!("a batch of {} events: {}", sent.events.len(), error.report());
+    if matches!(sent.end, RequestEnd::Responded { status: 413, .. }) {
+        detail.push_str("; set max_message_bytes to the endpoint's limit, or raise that limit");
+    }
+    error.with_detail(detail)
 }

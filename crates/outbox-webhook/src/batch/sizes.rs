@@ -2,6 +2,10 @@
 //!
 //! The relay may group the events of a failed request differently when it retries them, so each of them has a limit of
 //! its own. That limit only falls, and so a bad event ends up alone however the other events fare.
+//!
+//! Status 503 can mean an outage, too many requests, or a timeout that a smaller request would avoid. When every request
+//! gets it, the next ones carry a single event. An outage refuses those too, and so lowers no limit. Only events that
+//! keep getting it although the endpoint accepts others have their requests halved.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -11,9 +15,15 @@ use outbox_core::{Envelope, EventId};
 /// A request without a response is cut to this fraction, because each further step would cost another timeout.
 const UNCONFIRMED_DIVISOR: usize = 4;
 
-/// The number of events' own limits at which all are forgotten. An entry stays behind when its event becomes a dead
-/// letter or moves to another relay.
-const MAX_OWN_LIMITS: usize = 100_000;
+/// The number of failed events at which all are forgotten. An entry stays behind when its event becomes a dead letter
+/// or moves to another relay.
+const MAX_FAILED_EVENTS: usize = 100_000;
+
+/// After this many responses with 503 and no success between them, requests carry one event until one succeeds.
+const REFUSALS_BEFORE_PROBING: usize = 2;
+
+/// How often an event's batch may get 503 before it is halved. An outage causes no more, because probing then starts.
+const TOLERATED_REFUSALS: usize = REFUSALS_BEFORE_PROBING;
 
 #[derive(Debug)]
 pub(crate) struct BatchSizes {
@@ -22,29 +32,54 @@ pub(crate) struct BatchSizes {
     target: Duration,
     /// The limit for all events, which an endpoint that is too slow for `max_events` lowers.
     limit: usize,
-    own_limits: HashMap<EventId, usize>,
+    /// How far the limit may grow. The endpoint's own timeout is unknown, so after a 503 each success adds only one.
+    ceiling: usize,
+    /// The responses with 503 since the last success.
+    refusals_in_a_row: usize,
+    failed: HashMap<EventId, FailedEvent>,
+}
+
+/// An event whose request has failed.
+#[derive(Debug)]
+struct FailedEvent {
+    limit: usize,
+    /// How many of its requests with several events have got 503.
+    refusals: usize,
 }
 
 impl BatchSizes {
     pub(crate) fn new(max_events: usize, request_timeout: Duration) -> Self {
-        Self { max_events, target: request_timeout / 2, limit: max_events, own_limits: HashMap::new() }
+        Self {
+            max_events,
+            target: request_timeout / 2,
+            limit: max_events,
+            ceiling: max_events,
+            refusals_in_a_row: 0,
+            failed: HashMap::new(),
+        }
     }
 
     /// The most events in a request that includes this one.
     pub(super) fn limit_for(&self, event: &Envelope) -> usize {
-        self.own_limits.get(&event.event_id).map_or(self.limit, |own| self.limit.min(*own))
+        if self.refusals_in_a_row >= REFUSALS_BEFORE_PROBING {
+            return 1;
+        }
+        self.failed.get(&event.event_id).map_or(self.limit, |failed| self.limit.min(failed.limit))
     }
 
     pub(super) fn record_success(&mut self, events: &[&Envelope], took: Duration) {
+        self.refusals_in_a_row = 0;
+        self.ceiling = self.max_events.min(self.ceiling + 1);
+
         let mut has_retries = false;
         for event in events {
-            has_retries |= self.own_limits.remove(&event.event_id).is_some();
+            has_retries |= self.failed.remove(&event.event_id).is_some();
         }
 
         // Retried events may be duplicates, which say nothing about the endpoint's speed.
         if !has_retries && took < self.target {
             let fitting = (self.target.as_micros() * events.len() as u128).div_ceil(took.as_micros().max(1));
-            self.limit = usize::try_from(fitting).unwrap_or(usize::MAX).clamp(self.limit, self.max_events);
+            self.limit = usize::try_from(fitting).unwrap_or(usize::MAX).clamp(self.limit, self.ceiling);
         }
     }
 
@@ -60,10 +95,38 @@ impl BatchSizes {
         self.limit_each(events, limit);
     }
 
-    fn limit_each(&mut self, events: &[&Envelope], limit: usize) {
-        if self.own_limits.len() >= MAX_OWN_LIMITS {
-            self.own_limits.clear();
+    /// Records a response with status 503.
+    pub(super) fn record_unavailable(&mut self, events: &[&Envelope]) {
+        self.refusals_in_a_row += 1;
+        if events.len() == 1 {
+            return;
         }
-        self.own_limits.extend(events.iter().map(|event| (event.event_id, limit)));
+
+        let mut keeps_failing = false;
+        for event in events {
+            let failed = self.failed_event(event);
+            failed.refusals += 1;
+            keeps_failing |= failed.refusals > TOLERATED_REFUSALS;
+        }
+
+        if keeps_failing {
+            let limit = events.len().div_ceil(2);
+            self.ceiling = self.ceiling.min(limit);
+            self.limit = self.limit.min(limit);
+            self.limit_each(events, limit);
+        }
+    }
+
+    fn limit_each(&mut self, events: &[&Envelope], limit: usize) {
+        for event in events {
+            self.failed_event(event).limit = limit;
+        }
+    }
+
+    fn failed_event(&mut self, event: &Envelope) -> &mut FailedEvent {
+        if self.failed.len() >= MAX_FAILED_EVENTS {
+            self.failed.clear();
+        }
+        self.failed.entry(event.event_id).or_insert(FailedEvent { limit: self.max_events, refusals: 0 })
     }
 }

@@ -83,6 +83,10 @@ pub struct WebhookConfig {
     /// Sends batches: every request's body is a JSON array of up to this many events, 1 to 1000. Order holds if the
     /// endpoint applies a request in order and stops at its first failure. Default none: one event is the body.
     pub max_batch_events: Option<usize>,
+    /// If `true`, a 2xx response acknowledges a batch only if its header `events-handled` is the number of events in
+    /// the request. Otherwise the events wait, so an endpoint that ignores arrays loses none. Needs `max_batch_events`.
+    /// Default none, which confirms nothing.
+    pub confirm_batches: Option<bool>,
     /// Maximum body size; a larger event is rejected before sending. Default [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
@@ -119,6 +123,7 @@ impl Default for WebhookConfig {
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             max_in_flight: DEFAULT_MAX_IN_FLIGHT,
             max_batch_events: None,
+            confirm_batches: None,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
             private_addresses: PrivateAddresses::Allow,
             plain_http: PlainHttp::Loopback,
@@ -147,6 +152,7 @@ impl fmt::Debug for WebhookConfig {
             .field("connect_timeout", &self.connect_timeout)
             .field("max_in_flight", &self.max_in_flight)
             .field("max_batch_events", &self.max_batch_events)
+            .field("confirm_batches", &self.confirm_batches)
             .field("max_message_bytes", &self.max_message_bytes)
             .field("private_addresses", &self.private_addresses)
             .field("plain_http", &self.plain_http)
@@ -242,6 +248,13 @@ impl WebhookConfig {
     #[must_use]
     pub const fn with_max_batch_events(mut self, events: usize) -> Self {
         self.max_batch_events = Some(events);
+        self
+    }
+
+    /// Sets [`confirm_batches`](Self::confirm_batches).
+    #[must_use]
+    pub const fn with_confirm_batches(mut self, confirm: bool) -> Self {
+        self.confirm_batches = Some(confirm);
         self
     }
 
