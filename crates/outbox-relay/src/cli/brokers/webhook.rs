@@ -75,7 +75,7 @@ const KEYS: &[Key] = &[
         WEBHOOK,
         "responses",
         Kind::Choice(&["webhook", "handler"]),
-        KeyDefault::Described("`handler` with `[source]`, otherwise `webhook`"),
+        KeyDefault::Described("`handler` in a `[[consumer]]` or with `[source]`, otherwise `webhook`"),
         "What error statuses mean. `webhook`: they may be an outage, and use attempts only while other events succeed. `handler`: [422 dead-letters the event and 500 uses an attempt](../guides/http-handlers.md#responses).",
     ),
     key(
@@ -154,6 +154,13 @@ const KEYS: &[Key] = &[
         Kind::Number,
         KeyDefault::Described("none"),
         "Sends [batches](../brokers/webhook.md#batches): each request's body is a JSON array of up to this many events, 1 to 1000.",
+    ),
+    key(
+        WEBHOOK,
+        "confirm_batches",
+        Kind::Switch,
+        KeyDefault::Described("off"),
+        "A 2xx response acknowledges a batch only if its header `events-handled` is the number of events in the request. Otherwise they wait. Needs `max_batch_events`.",
     ),
     key(
         WEBHOOK,
