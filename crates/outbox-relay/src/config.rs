@@ -73,7 +73,7 @@ pub struct RouteConfig {
 
     /// The most concurrent requests for each of these topics. It replaces the publisher's `max_requests_per_topic`.
     pub(crate) topic_concurrency: BTreeMap<String, usize>,
-    /// Set if a consumer may handle several events in one transaction.
+    /// Set if several events may share a request.
     pub(crate) grouping: Option<Grouping>,
     /// Whether a failure pauses publishing until the route has read the outbox again, which rules out a failover.
     ///
@@ -289,8 +289,8 @@ pub enum OnDead {
     Block,
 }
 
-/// Tells a route which events may form a group: a request whose events a consumer handles in one transaction. The
-/// methods must be cheap.
+/// Tells a route which events may form a group: one request, such as a consumer's transaction or a webhook's batch.
+/// The methods must be cheap.
 ///
 /// `RefUnwindSafe` is required so that a [`RouteConfig`], which holds the rules, has that auto trait too.
 #[doc(hidden)]

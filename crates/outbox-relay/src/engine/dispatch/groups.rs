@@ -1,4 +1,4 @@
-//! Decides which events share a request, on a route whose publisher handles them in one transaction.
+//! Decides which events share a request, as in a consumer's transaction or a webhook's batch.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;

@@ -1,6 +1,6 @@
 //! Summarizes how a request has ended, for the limits on concurrent requests.
 //!
-//! A request normally has one event. It has several only if a consumer handles them in one transaction.
+//! A request normally has one event. It has several if they form a group.
 
 use outbox_core::ErrorKind;
 
