@@ -1,4 +1,5 @@
 // Bills each order once. The relay's `[[consumer]]` calls it on PORT (8080). DATABASE_URL names the database.
+// On any path, it takes single events, and the batches of a route with max_batch_events and confirm_batches.
 const http = require("node:http");
 const { text } = require("node:stream/consumers");
 const { DatabaseError, Pool } = require("pg");
@@ -16,18 +17,22 @@ const pool = new Pool({ connectionString: process.env.DATABASE_URL, connectionTi
 pool.on("error", console.error); // an idle connection was closed
 pool.on("connect", (db) => db.on("error", () => {})); // a busy one was closed, which also fails its query
 
-/** @type {(headers: http.IncomingHttpHeaders, body: string) => [string, bigint][]} */
-function billedOrders(headers, body) {
-  if (!headers["event-id"]) {
-    // A batch, with max_batch_events.
-    /** @type {{ event_id: string, event_type: string, payload: { order: number } }[]} */
-    const events = JSON.parse(body);
-    const billed = events.filter((event) => BILLED.includes(event.event_type));
-    return billed.map((event) => [event.event_id, BigInt(event.payload.order)]);
-  }
+/** @typedef {{ event_id: string, event_type: string, payload: { order: number | string } }} OrderEvent */
 
-  const isBilled = BILLED.includes(String(headers["event-type"]));
-  return isBilled ? [[String(headers["event-id"]), BigInt(JSON.parse(body).order)]] : [];
+/** @type {(headers: http.IncomingHttpHeaders, body: string) => OrderEvent[]} */
+function readEvents(headers, body) {
+  if (!headers["event-id"]) return JSON.parse(body); // a batch
+
+  const type = String(headers["event-type"]);
+  const payload = BILLED.includes(type) ? JSON.parse(body) : null;
+  return [{ event_id: String(headers["event-id"]), event_type: type, payload }];
+}
+
+/** @type {(event: OrderEvent) => [string, bigint]} */
+function readOrder({ event_id, payload: { order } }) {
+  // JSON.parse rounds numbers from 2^53 on. A producer must send those as strings.
+  if (typeof order === "number" && !Number.isSafeInteger(order)) throw new RangeError("the order is not a safe integer");
+  return [event_id, BigInt(order)];
 }
 
 /** @type {(orders: [string, bigint][]) => Promise<void>} */
@@ -44,18 +49,20 @@ async function bill(orders) {
   }
 }
 
-/** @type {(request: http.IncomingMessage) => Promise<number>} */
-async function handle(request) {
+/** @type {(request: http.IncomingMessage, response: http.ServerResponse) => Promise<number>} */
+async function handle(request, response) {
   const body = await text(request);
-  let orders;
+  let events, orders;
   try {
-    orders = billedOrders(request.headers, body);
+    events = readEvents(request.headers, body);
+    orders = events.filter((event) => BILLED.includes(event.event_type)).map(readOrder);
   } catch {
     return 422; // reject: the event becomes a dead letter
   }
 
   try {
     await bill(orders);
+    response.setHeader("events-handled", events.length); // for confirm_batches, including the ignored types
     return 204;
   } catch (error) {
     console.error(error);
@@ -65,5 +72,5 @@ async function handle(request) {
 }
 
 http
-  .createServer(async (request, response) => response.writeHead(await handle(request).catch(() => 500)).end())
+  .createServer(async (request, response) => response.writeHead(await handle(request, response).catch(() => 500)).end())
   .listen(Number(process.env.PORT ?? 8080), "127.0.0.1");

@@ -1,9 +1,13 @@
-"""Bills each order once. The relay's `[[consumer]]` calls it on PORT (8080). DATABASE_URL names the database."""
+"""Bills each order once. The relay's `[[consumer]]` calls it on PORT (8080). DATABASE_URL names the database.
+
+On any path, it takes single events, and the batches of a route with max_batch_events and confirm_batches.
+"""
 
 import json
 import os
 import traceback
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
 
 import psycopg
 
@@ -22,20 +26,15 @@ class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"  # the relay reuses its connections, and each has its own database connection
     db: psycopg.Connection | None = None
 
-    def billed_orders(self, body: bytes) -> list[tuple[str, int]]:
-        if "event-id" not in self.headers:  # a batch, with max_batch_events
-            events = [event for event in json.loads(body) if event["event_type"] in BILLED]
-            return [(event["event_id"], int(event["payload"]["order"])) for event in events]
+    def read_events(self, body: bytes) -> list[dict[str, Any]]:
+        if "event-id" not in self.headers:  # a batch
+            return list(json.loads(body))
 
-        is_billed = self.headers["event-type"] in BILLED
-        return [(self.headers["event-id"], int(json.loads(body)["order"]))] if is_billed else []
+        event_type = self.headers["event-type"]
+        payload = json.loads(body) if event_type in BILLED else None
+        return [{"event_id": self.headers["event-id"], "event_type": event_type, "payload": payload}]
 
-    def handle_events(self, body: bytes) -> int:
-        try:
-            orders = self.billed_orders(body)
-        except (KeyError, TypeError, ValueError):
-            return 422  # reject: the event becomes a dead letter
-
+    def bill(self, orders: list[tuple[str, int]]) -> int:
         try:
             if self.db is None or self.db.closed:
                 self.db = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
@@ -52,9 +51,20 @@ class Handler(BaseHTTPRequestHandler):
         return 204
 
     def do_POST(self) -> None:
-        status = self.handle_events(self.rfile.read(int(self.headers.get("content-length", 0))))
+        body = self.rfile.read(int(self.headers.get("content-length", 0)))
+        try:
+            events = self.read_events(body)
+            billed = [event for event in events if event["event_type"] in BILLED]
+            orders = [(event["event_id"], int(event["payload"]["order"])) for event in billed]
+        except (KeyError, TypeError, ValueError):
+            return self.respond(422)  # reject: the event becomes a dead letter
 
+        self.respond(self.bill(orders), len(events))
+
+    def respond(self, status: int, events: int = 0) -> None:
         self.send_response_only(status)
+        if status == 204:
+            self.send_header("events-handled", str(events))  # for confirm_batches, including the ignored types
         self.send_header("content-length", "0")
         self.end_headers()
 
