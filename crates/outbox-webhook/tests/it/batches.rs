@@ -1,11 +1,11 @@
 //! Requests with `max_batch_events`.
 
-use outbox_core::{Envelope, ErrorKind};
+use outbox_core::{Envelope, ErrorKind, Payload, Publisher as _};
 use outbox_webhook::WebhookPublisher;
 use serde_json::{Value, json};
 
 use crate::fixture::receiver::{Received, Receiver, Reply, SECRET};
-use crate::fixture::{config, event, events, id, kinds, publish};
+use crate::fixture::{config, event, events, id, kinds, publish, publish_one, publisher};
 
 fn batching(receiver: &Receiver, format: &str) -> WebhookPublisher {
     let config = config(receiver.url("/")).with_max_batch_events(100).with_format(format.parse().unwrap());
@@ -88,6 +88,98 @@ async fn refusal_covers_the_whole_request_without_splitting_it() {
     receiver.respond_to_all(Reply::status(503));
     assert_eq!(kinds(&publish(&batching(&receiver, "plain"), &events(8)).await), [Err(ErrorKind::Throttled); 8]);
     assert_eq!(receiver.received().len(), 1);
+}
+
+#[tokio::test]
+async fn confirmed_batch_needs_the_number_of_its_events_in_the_response() {
+    let receiver = Receiver::start().await;
+    let config = config(receiver.url("/")).with_max_batch_events(100).with_confirm_batches(true);
+    let publisher = WebhookPublisher::connect(config).unwrap();
+    let events = events(3);
+
+    let wrong = ["0", "2", "4", "", "three", "3, 3"].map(|value| Reply::with(200, "events-handled", value));
+    for reply in wrong.into_iter().chain([Reply::status(204)]) {
+        receiver.respond_to_all(reply.clone());
+        for outcome in publish(&publisher, &events).await {
+            let error = outcome.unwrap_err();
+            assert_eq!((error.kind(), error.is_ambiguous()), (ErrorKind::Misconfigured, false), "{reply:?}");
+            assert_eq!(error.topic(), Some(&*publisher.topic(&events[0])));
+            assert!(error.report().contains("events-handled") && error.report().ends_with("here 3"), "{error}");
+        }
+    }
+
+    receiver.respond_to_all(Reply::with(503, "events-handled", "3"));
+    assert_eq!(kinds(&publish(&publisher, &events).await), [Err(ErrorKind::Throttled); 3]);
+    receiver.respond_to_all(Reply::with(202, "Events-Handled", "3"));
+    assert_eq!(kinds(&publish(&publisher, &events).await), [Ok(()); 3]);
+}
+
+#[tokio::test]
+async fn json_that_is_stored_as_bytes_is_also_in_payload_if_it_fits() {
+    let receiver = Receiver::start().await;
+    let config = config(receiver.url("/")).with_max_batch_events(100).with_max_message_bytes(1_000);
+    let publisher = WebhookPublisher::connect(config).unwrap();
+
+    let large = format!("\"{}\"", "x".repeat(500));
+    for (content_type, data, expected) in [
+        ("application/json;charset=utf-8", "{\"order\":\n7}\n", Some(json!({"order": 7}))),
+        ("application/Problem+JSON", "7", Some(json!(7))),
+        ("application/json;charset=utf-8", "1,\"event_id\":2", None),
+        ("application/json;charset=utf-8", &large, None),
+        ("text/plain", "7", None),
+    ] {
+        let mut event = event(1);
+        event.payload = Payload::bytes(data.to_owned(), content_type);
+        publish_one(&publisher, &event).await.unwrap();
+
+        let element = elements(receiver.received().last().unwrap()).remove(0);
+        assert_eq!(element.get("payload"), expected.as_ref(), "{data}");
+        assert!(element["payload_base64"].is_string());
+    }
+}
+
+#[tokio::test]
+async fn response_is_hidden_for_the_same_reasons_with_and_without_batches() {
+    let receiver = Receiver::start().await;
+    let mut event = event(1);
+    event.payload = Payload::bytes("<card>4111 1111 1111 1111</card>", "application/xml");
+    let structured = config(receiver.url("/")).with_format("cloudevents-structured".parse().unwrap());
+    let publishers =
+        [publisher(receiver.url("/")), WebhookPublisher::connect(structured).unwrap(), batching(&receiver, "plain")];
+
+    for (text, is_shown) in [
+        (format!("no depot for {}", id(&event)), true),
+        ("cannot read <card>4111 1111 1111 1111</card>".to_owned(), false),
+        ("cannot read PGNhcmQ+NDExMSAxMTExIDExMTEgMTExMTwvY2FyZD4=".to_owned(), false),
+    ] {
+        receiver.respond_to_all(Reply::text(422, &text));
+        for publisher in &publishers {
+            let report = publish_one(publisher, &event).await.unwrap_err().report();
+            assert_eq!(report.contains(&text), is_shown, "{report}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn response_shows_no_payload_or_header_value_of_any_event_in_the_batch() {
+    let receiver = Receiver::start().await;
+    let events = [event(1), with_header(123_456, "api-key", "planted-value")];
+
+    for (text, expected) in [("bad planted-value", "\"bad ***\""), (r#"bad {"number":123456}"#, "contains event data")]
+    {
+        receiver.respond_to_all(Reply::text(401, text));
+        for outcome in publish(&batching(&receiver, "plain"), &events).await {
+            let report = outcome.unwrap_err().report();
+            assert!(report.ends_with(expected), "{report}");
+        }
+    }
+}
+
+#[test]
+fn confirmation_without_batches_is_refused() {
+    let connect = |confirm| WebhookPublisher::connect(config("https://h/").with_confirm_batches(confirm));
+    assert!(connect(true).unwrap_err().to_string().contains("confirm_batches: needs max_batch_events"));
+    assert!(connect(false).is_ok());
 }
 
 #[test]

@@ -10,7 +10,7 @@ use outbox_testkit::services::postgres::Mode;
 use outbox_testkit::subscriber_suite::Subscription as _;
 use tokio::task::block_in_place;
 
-use super::{Handler, INVOICES, Language, TABLES, placed, publish, source, wait_for};
+use super::{Handler, INVOICES, Language, TABLES, event, placed, publish, source, wait_for};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, until};
 use crate::fixtures::polling::{until_renewed, until_rows};
@@ -24,7 +24,7 @@ const MISPLACED: &str = "SELECT count(*) FROM (
     WHERE previous >= order_id";
 
 fn batching(config: RelayConfig) -> RelayConfig {
-    config.with("route.0.webhook.max_batch_events", "100")
+    config.with("route.0.webhook.max_batch_events", "100").with("route.0.webhook.confirm_batches", "true")
 }
 
 fn order(number: u32) -> outbox_core::Envelope {
@@ -57,6 +57,20 @@ async fn python_poison_event_is_the_only_dead_letter_on_redis() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodejs_poison_event_is_the_only_dead_letter_on_redis() {
     Box::pin(poison_event_is_the_only_dead_letter(Language::Node)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodejs_rejects_an_order_that_its_parser_would_round_on_redis() {
+    let (subscription, db) = (Subscription::provision("redis").await, Database::shared("batch_unsafe"));
+    db.psql(TABLES);
+    let handler = Handler::new(Language::Node);
+    let _process = handler.start(&db.url());
+    let _relay = batching(handler.route(source(&db, &subscription))).start_with(&[]).await;
+
+    let as_string = event(2, "order.placed", r#"{"order": "9123456789654321"}"#);
+    publish(&subscription, &[placed(1, 9_123_456_789_654_321), as_string]).await;
+    wait_for(&db, "SELECT string_agg(aggregate_id, ' ') FROM consumer_billing.dead_letters", "1").await;
+    wait_for(&db, INVOICES, "9123456789654321").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

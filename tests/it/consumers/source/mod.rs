@@ -1,5 +1,6 @@
 //! The binary with `[[consumer]]` or `[source]`, and the example HTTP handlers.
 
+mod batch_rollout;
 mod batches;
 mod chaos;
 mod clashes;
