@@ -68,12 +68,14 @@ fn readme_compares_with_the_textbook_loop_by_the_published_results() {
     let [their_latency, latency] = everyday("rate_10", "p50_ms");
     let [their_rate, rate] = ["bare_loop", "relay"].map(|name| median("store", "", name, "events_per_second") / 1000.0);
     let blocked = |case, name| median("held-snapshot", case, name, "backends_percent_of_a_core");
-    let [their_growth, growth] = ["textbook", "relay"].map(|case| blocked(case, "aged") / blocked(case, "fresh"));
+    let [their_fresh, fresh] = ["textbook", "relay"].map(|case| blocked(case, "fresh"));
+    let [their_aged, aged] = ["textbook", "relay"].map(|case| blocked(case, "aged"));
 
     let readme = page("../README.md");
     for expected in [
-        format!("events/s | {their_rate:.0},000 without its locks | {rate:.0},000 |"),
-        format!("| {their_growth:.0} times as much | {growth:.1} times as much |"),
+        format!("drains {rate:.0},000 events/s. A simpler loop, which takes no locks, drains {their_rate:.0},000."),
+        format!("at 50 events/s | {their_fresh:.1} | {fresh:.1} |"),
+        format!("#vacuum) | {their_aged:.0} | {aged:.1} |"),
         format!("% of a core | {their_cpu:.1} | {cpu:.1} |"),
         format!("| Median latency at 10 events/s, ms | {their_latency:.1} | {latency:.1} |"),
     ] {
