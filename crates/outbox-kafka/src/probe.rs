@@ -54,10 +54,7 @@ async fn describe_cluster(session: &Session, config: &KafkaConfig) -> krafka::Re
         // A denied `DescribeCluster` counts as success: publishing does not need that permission, and the denial proves
         // that the cluster responds.
         Ok(_) | Err(KrafkaError::Broker { code: ErrorCode::ClusterAuthorizationFailed, .. }) => Ok(()),
-        Err(error) => {
-            session.mark_broken_if_fatal(&error);
-            Err(error)
-        }
+        Err(error) => Err(error),
     }
 }
 
@@ -71,7 +68,11 @@ async fn describe_topic(session: &Session, topic: &str, config: &KafkaConfig) ->
 
 fn record_health(session: &Session, result: &Result<(), PublishError>) {
     match result {
-        Err(error) if error.kind() == ErrorKind::Unavailable => session.require_probe(),
+        Err(error) if error.kind() == ErrorKind::Unavailable => {
+            session.require_probe();
+            // The fault may be in this client, such as an expired login or an outdated list of brokers.
+            session.mark_broken();
+        }
         _ => session.clear_probe_requirement(),
     }
 }

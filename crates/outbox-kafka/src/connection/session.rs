@@ -1,16 +1,16 @@
 //! A connected Kafka client with its producers and its health. All publish calls share one session.
 //!
 //! After a request gets no response, the next publish must first run a probe, to check that the cluster responds. After
-//! a fatal error the session is broken, and the connection manager replaces it.
+//! an error that the client itself may have caused, the session is broken, and the connection manager replaces it.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use krafka::Kafka;
 use krafka::admin::AdminClient;
 use krafka::producer::Producer;
-use krafka::{Kafka, KrafkaError};
 use outbox_core::{ErrorKind, PublishError};
 use tokio::time::timeout;
 
@@ -37,7 +37,7 @@ pub(crate) struct Session {
     /// Set after a request got no response. A probe must then run before more records are queued. Otherwise they would
     /// wait in the client for an unavailable broker, and it would be unknown whether they were sent.
     probe_required: AtomicBool,
-    /// Set after a fatal producer or authentication error. The session must then be replaced.
+    /// Set if the session must be replaced.
     broken: AtomicBool,
 }
 
@@ -117,10 +117,12 @@ impl Session {
         self.broken.load(Ordering::Relaxed)
     }
 
-    /// Marks the session as broken after a fatal error, such as a fenced producer or failed authentication. The next
-    /// session gets a new producer ID, and reads the TLS certificate and key files again.
-    pub(crate) fn mark_broken_if_fatal(&self, error: &KrafkaError) {
-        if error.is_fatal() {
+    /// Has the session replaced. The next one gets new connections and producer IDs, and reads the TLS certificate and
+    /// key files again. Like any [change of producer](super::producers), that cannot reorder events.
+    ///
+    /// A quota also causes failures. A new session would not know of it, and send too much, so this one then stays.
+    pub(crate) fn mark_broken(&self) {
+        if !self.measure_throttling() {
             self.broken.store(true, Ordering::Relaxed);
         }
     }

@@ -175,12 +175,14 @@ impl TopicVerifier<'_> {
 
     /// Updates the session's health and its verified topics after a failed lookup, and returns the error to report.
     fn on_topic_error(&self, topic: &str, error: KrafkaError) -> PublishError {
-        self.session.mark_broken_if_fatal(&error);
         self.session.invalidate_topic(topic);
 
         let classification = classify(&error, Stage::Preparing);
         if classification.kind == ErrorKind::Unavailable {
             self.session.require_probe();
+        }
+        if !classification.only_topic {
+            self.session.mark_broken();
         }
 
         let detail = format!("topic `{topic}` can't be used");

@@ -18,7 +18,9 @@ pub(super) fn on_record_error(
 ) -> PublishError {
     let Classification { kind, only_topic, .. } = classification;
 
-    session.mark_broken_if_fatal(&error);
+    if !spares_session(&error, classification) {
+        session.mark_broken();
+    }
     match kind {
         ErrorKind::Unavailable | ErrorKind::Unconfirmed => session.require_probe(),
         ErrorKind::Misconfigured if only_topic => session.invalidate_topic(&record.topic),
@@ -35,6 +37,18 @@ pub(super) fn on_record_error(
         publish_error = publish_error.with_topic(&record.topic);
     }
     publish_error
+}
+
+/// Whether an error is known to concern only a record, a topic or a quota. After any other, the client may have ended
+/// the producer for good, and does not reliably say so.
+fn spares_session(error: &KrafkaError, classification: Classification) -> bool {
+    // The client has retried until the timeout, so `Producers::renew` replaces that producer.
+    let has_timed_out = matches!(error, KrafkaError::DeliveryTimeout { .. });
+
+    has_timed_out
+        || classification.only_topic
+        || classification.is_batch_rejected
+        || matches!(classification.kind, ErrorKind::Rejected | ErrorKind::Throttled)
 }
 
 fn describe(record: &Record, classification: Classification) -> String {

@@ -8,6 +8,7 @@ use futures_util::future::join_all;
 use krafka::error::ErrorCode;
 use krafka::testing::{ApiKey, Control, FakeBroker};
 use outbox_core::{Envelope, ErrorKind, Headers, Payload, Publisher};
+use outbox_fixtures::publishing::{deliver_in_order, events_of_one_aggregate};
 use outbox_fixtures::wait::{guard, guarded};
 use outbox_kafka::{KafkaConfig, KafkaPublisher, SaslMechanism};
 
@@ -154,6 +155,37 @@ async fn broker_errors_are_classified_and_name_their_code() {
     check(ErrorCode::MessageTooLarge, false, Rejected, false).await;
     check(ErrorCode::InvalidRecord, false, Rejected, false).await;
     check(ErrorCode::InvalidRequest, false, Failed, false).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delivery_resumes_in_order_after_any_error_code() {
+    let check = async |code: ErrorCode| {
+        let broker = broker(1).await;
+        let publisher = connect(config(&broker).with_topic_max_bytes(1 << 20));
+        let events = events_of_one_aggregate(6);
+        deliver_in_order(&publisher, &events[..2]).await;
+
+        broker.on_once(ApiKey::Produce, move |_| Control::Error(code));
+        deliver_in_order(&publisher, &events[2..4]).await;
+        deliver_in_order(&publisher, &events[4..]).await;
+
+        let mut stored: Vec<_> = broker.all_records(TOPIC).unwrap().into_iter().map(|record| record.value).collect();
+        stored.dedup();
+        let sent: Vec<_> = events.iter().map(|event| Some(event.payload.data().clone())).collect();
+        assert_eq!(stored, sent, "{code:?}");
+        println!("{code:?} passed");
+    };
+
+    // This code says that the batch is already stored, which would not be true here.
+    let is_error = |code: &ErrorCode| !matches!(code, ErrorCode::None | ErrorCode::DuplicateSequenceNumber);
+    let is_defined = |code: &ErrorCode| !matches!(code, ErrorCode::Unknown(_));
+    let defined = (i16::MIN..=i16::MAX).map(ErrorCode::from_i16).filter(is_defined).filter(is_error);
+    let codes: Vec<_> = defined.chain([ErrorCode::Unknown(9_999)]).collect();
+    assert!(codes.len() > 100);
+
+    for codes in codes.chunks(8) {
+        join_all(codes.iter().copied().map(check)).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
