@@ -1,4 +1,4 @@
-//! Gives the publisher its session, which is opened on first use, and replaced once a fatal error has broken it.
+//! Gives the publisher its session, which is opened on first use, and replaced once an error has broken it.
 
 mod producers;
 mod session;
@@ -107,7 +107,7 @@ impl ConnectionManager {
     async fn client(&self, config: &KafkaConfig) -> krafka::Result<Kafka> {
         match &self.client {
             Some(client) => Ok(client.clone()),
-            None => connect_client(config, self.msk_iam.as_ref()).await,
+            None => connect_client(config, self.msk_iam.as_ref(), None).await,
         }
     }
 
@@ -144,12 +144,22 @@ struct FailedAttempt {
     error: PublishError,
 }
 
-/// Connects a new client to the bootstrap servers. The client never creates topics.
-pub(crate) async fn connect_client(config: &KafkaConfig, msk_iam: Option<&AuthConfig>) -> krafka::Result<Kafka> {
+/// Connects a new client to the bootstrap servers. The client never creates topics. `metadata_max_age` replaces its
+/// default of five minutes.
+pub(crate) async fn connect_client(
+    config: &KafkaConfig,
+    msk_iam: Option<&AuthConfig>,
+    metadata_max_age: Option<Duration>,
+) -> krafka::Result<Kafka> {
     let brokers: Vec<&str> = config.brokers.iter().map(|entry| BootstrapServer::parse(entry).address).collect();
     let security = security(config, msk_iam).map_err(|error| without_secrets(error, config))?;
 
-    Kafka::builder(brokers.join(","))
+    let mut builder = Kafka::builder(brokers.join(","));
+    if let Some(age) = metadata_max_age {
+        builder = builder.metadata_max_age(age);
+    }
+
+    builder
         .client_id(&config.client_id)
         .security(security)
         .connect_timeout(config.connect_timeout)

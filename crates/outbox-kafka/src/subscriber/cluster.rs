@@ -20,12 +20,15 @@ use crate::connection::connect_client;
 const READ: i32 = 1 << 3;
 const DESCRIBE: i32 = 1 << 8;
 
+/// How long a client trusts what it knows about the leaders of partitions, once it is asked to refresh that.
+const METADATA_MAX_AGE: Duration = Duration::from_secs(5);
+
 /// Connects a new client.
 pub(super) async fn connect(
     config: &KafkaSubscriberConfig,
     msk_iam: Option<&AuthConfig>,
 ) -> Result<krafka::Kafka, SubscribeError> {
-    let connect = Box::pin(connect_client(&config.connection, msk_iam));
+    let connect = Box::pin(connect_client(&config.connection, msk_iam, Some(METADATA_MAX_AGE)));
     with_timeout(connect, config.connection.connect_timeout * 2, "no connection to kafka").await
 }
 

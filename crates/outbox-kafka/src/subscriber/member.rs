@@ -184,6 +184,7 @@ impl Member {
             return Ok(());
         }
         self.check_topics_unchanged(config).await?;
+        self.refresh_leaders(config).await?;
 
         // The check has just shown that the client's offsets do not belong to a recreated topic.
         self.record_idle_offsets().await;
@@ -199,6 +200,15 @@ impl Member {
         }
 
         self.next_topic_check = Instant::now() + TOPIC_CHECK_INTERVAL;
+        Ok(())
+    }
+
+    /// Lets the client learn of new leaders. By itself, it would keep fetching from one that has died.
+    async fn refresh_leaders(&self, config: &KafkaSubscriberConfig) -> Result<(), SubscribeError> {
+        for topic in &config.topics {
+            let refresh = Box::pin(self.consumer.fetch_metadata(Some(topic)));
+            with_timeout(refresh, config.connection.confirm_timeout, "cannot look up the partitions' leaders").await?;
+        }
         Ok(())
     }
 
