@@ -6,6 +6,7 @@
 
 pub mod batch;
 pub mod connection;
+pub mod credentials;
 pub mod decode;
 pub mod encode;
 pub mod error;

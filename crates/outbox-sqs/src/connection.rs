@@ -3,6 +3,7 @@
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::{BehaviorVersion, Builder, Config, Region, SharedCredentialsProvider};
 use outbox_aws::connection::Overrides;
+use outbox_aws::credentials::CredentialsCache;
 use outbox_core::ConfigError;
 
 use crate::config::SqsConfig;
@@ -17,10 +18,13 @@ pub(crate) fn checked_client(
 ) -> Result<Client, Vec<ConfigError>> {
     let parts = config.connection_settings().parts(config.resolve_destination(), credentials, other_errors)?;
 
+    let cache = CredentialsCache::default();
     let mut settings = Config::builder()
         .behavior_version(BehaviorVersion::latest())
         .region(Region::new(parts.destination.region))
         .credentials_provider(parts.credentials)
+        .identity_cache(cache.clone())
+        .interceptor(cache)
         .http_client(parts.http_client);
     settings.set_endpoint_url(parts.destination.endpoint);
 

@@ -1,6 +1,7 @@
 //! The AWS default credential chain, for SQS, SNS, Amazon MSK and RDS.
 
 use std::fmt;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use aws_config::Region;
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
@@ -8,22 +9,25 @@ use aws_config::environment::EnvironmentVariableRegionProvider;
 use aws_config::meta::region::RegionProviderChain;
 use aws_config::profile::ProfileFileRegionProvider;
 use aws_config::provider_config::ProviderConfig;
+use aws_credential_types::Credentials;
 use aws_credential_types::provider::error::CredentialsError;
 use aws_credential_types::provider::{ProvideCredentials, future};
 use aws_smithy_http_client::tls::{self, rustls_provider::CryptoMode};
 use outbox_core::unstable::{causes, join_causes};
-use tokio::sync::OnceCell;
 
 /// Tries the environment, profile, web identity, container and instance metadata, in that order. The chain is built
 /// when the first request is signed, so the relay can start without credentials.
+///
+/// A chain reads the profile files only once. It is therefore kept only while it provides credentials that expire,
+/// which it renews by itself.
 pub(crate) struct AwsCredentials {
     region: Option<Region>,
-    chain: OnceCell<DefaultCredentialsChain>,
+    chain: Mutex<Option<DefaultCredentialsChain>>,
 }
 
 impl AwsCredentials {
     pub(crate) fn new() -> Self {
-        Self { region: None, chain: OnceCell::new() }
+        Self { region: None, chain: Mutex::default() }
     }
 
     /// Sets the region for STS requests, unless the environment or the profile has one.
@@ -32,8 +36,22 @@ impl AwsCredentials {
         self
     }
 
-    async fn chain(&self) -> &DefaultCredentialsChain {
-        self.chain.get_or_init(|| self.build_chain()).await
+    async fn load(&self) -> Result<Credentials, CredentialsError> {
+        let kept = self.kept_chain().take();
+        let chain = match kept {
+            Some(chain) => chain,
+            None => self.build_chain().await,
+        };
+
+        let credentials = chain.provide_credentials().await.map_err(without_secrets)?;
+        if credentials.expiry().is_some() {
+            *self.kept_chain() = Some(chain);
+        }
+        Ok(credentials)
+    }
+
+    fn kept_chain(&self) -> MutexGuard<'_, Option<DefaultCredentialsChain>> {
+        self.chain.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn build_chain(&self) -> DefaultCredentialsChain {
@@ -54,9 +72,7 @@ impl ProvideCredentials for AwsCredentials {
     where
         Self: 'a,
     {
-        future::ProvideCredentials::new(async {
-            self.chain().await.provide_credentials().await.map_err(without_secrets)
-        })
+        future::ProvideCredentials::new(self.load())
     }
 }
 
