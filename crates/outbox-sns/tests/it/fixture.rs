@@ -57,7 +57,7 @@ pub(crate) struct Stub {
 
 impl Stub {
     /// Starts a server that calls `script` with the form-encoded body of each request.
-    pub(crate) async fn start(script: fn(&str) -> Reply) -> Self {
+    pub(crate) async fn start(script: impl Fn(&str) -> Reply + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let mut tasks = JoinSet::new();

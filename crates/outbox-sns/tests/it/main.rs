@@ -4,5 +4,6 @@
 
 mod conformance;
 mod fixture;
+mod responses;
 mod subscriptions;
 mod topology;

@@ -1,9 +1,11 @@
 //! Handling of partial failures, error responses and missing responses.
 
 use std::cell::Cell;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Payload, PublishError, Publisher};
+use outbox_fixtures::publishing::{COMMON_AWS_ERRORS, deliver_in_order, events_of_one_aggregate};
 use outbox_sqs::SqsPublisher;
 
 use crate::fixture::stub::{Response, Stub, entry_ids};
@@ -140,4 +142,48 @@ async fn provisioning_names_the_missing_permission_and_reports_a_redrive_policy(
     }
     let attributes = serde_json::json!({ "Attributes": { "FifoQueue": "true", "RedrivePolicy": "{}" } });
     assert!(provision(Response::json(&attributes)).await.unwrap()[0].risks[0].contains("redrive policy"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn delivery_resumes_in_order_after_any_documented_error() {
+    let of_send_message_batch = [
+        "BatchEntryIdsNotDistinct",
+        "BatchRequestTooLong",
+        "EmptyBatchRequest",
+        "InvalidAddress",
+        "InvalidBatchEntryId",
+        "InvalidSecurity",
+        "KmsAccessDenied",
+        "KmsDisabled",
+        "KmsInvalidKeyUsage",
+        "KmsInvalidState",
+        "KmsNotFound",
+        "KmsOptInRequired",
+        "KmsThrottled",
+        "QueueDoesNotExist",
+        "RequestThrottled",
+        "TooManyEntriesInBatchRequest",
+        "UnsupportedOperation",
+    ];
+
+    for (code, status) in of_send_message_batch.map(|code| (code, 400)).into_iter().chain(COMMON_AWS_ERRORS) {
+        let bodies = Arc::new(Mutex::new(Vec::new()));
+        let seen = Arc::clone(&bodies);
+        let stub = Stub::start(move |request| {
+            let Some(body) = request["Entries"][0]["MessageBody"].as_str() else {
+                return Response::json(&serde_json::json!({}));
+            };
+            let mut seen = seen.lock().unwrap();
+            seen.push(body.to_owned());
+            if seen.len() == 2 {
+                Response::error(status, code)
+            } else {
+                Response::json(&Response::success(entry_ids(request)))
+            }
+        })
+        .await;
+
+        deliver_in_order(&SqsPublisher::connect(stub.config()).unwrap(), &events_of_one_aggregate(3)).await;
+        assert_eq!(*bodies.lock().unwrap(), [1, 2, 2, 3].map(|number| format!("{{\"number\":{number}}}")), "{code}");
+    }
 }
