@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
 
 use google_cloud_auth::build_errors::Error as BuildError;
 use google_cloud_auth::credentials::{Builder, CacheableResource, Credentials};
@@ -9,15 +10,21 @@ use google_cloud_auth::errors::CredentialsError;
 use outbox_core::unstable::causes;
 use outbox_core::{ErrorKind, PublishError};
 use reqwest::header::HeaderMap;
+use tokio::time::Instant;
 
 /// Where a publisher's credentials come from.
 pub(crate) enum Authentication {
     /// An emulator needs none.
     Anonymous,
     /// Application Default Credentials, if they have been loaded.
-    Default(Mutex<Option<Credentials>>),
+    Default(Mutex<Option<Loaded>>),
     /// The application's own.
     Given(Credentials),
+}
+
+pub(crate) struct Loaded {
+    credentials: Credentials,
+    at: Instant,
 }
 
 impl Authentication {
@@ -68,15 +75,19 @@ impl Authentication {
 
     /// Makes the next request load the default credentials again, which picks up a replaced file.
     pub(crate) fn forget(&self) {
+        self.forget_if_older_than(Duration::ZERO);
+    }
+
+    pub(crate) fn forget_if_older_than(&self, age: Duration) {
         if let Self::Default(loaded) = self {
-            *lock(loaded) = None;
+            lock(loaded).take_if(|loaded| loaded.at.elapsed() >= age);
         }
     }
 }
 
-fn default_credentials(loaded: &Mutex<Option<Credentials>>) -> Result<Credentials, PublishError> {
+fn default_credentials(loaded: &Mutex<Option<Loaded>>) -> Result<Credentials, PublishError> {
     let mut loaded = lock(loaded);
-    if let Some(credentials) = &*loaded {
+    if let Some(Loaded { credentials, .. }) = &*loaded {
         return Ok(credentials.clone());
     }
 
@@ -85,7 +96,8 @@ fn default_credentials(loaded: &Mutex<Option<Credentials>>) -> Result<Credential
 
     // Ask for no scope, as Google's clients do. A `gcloud` login is refused any scope that it was not granted by name.
     let credentials = Builder::default().build().map_err(|error| unloadable(&error))?;
-    Ok(loaded.insert(credentials).clone())
+    *loaded = Some(Loaded { credentials: credentials.clone(), at: Instant::now() });
+    Ok(credentials)
 }
 
 /// Omits the library's message, which can quote a key: from the file, or from a variable that was set to its content.
@@ -103,6 +115,6 @@ fn unavailable(detail: impl Into<String>) -> PublishError {
 }
 
 /// A panic cannot leave the value half changed.
-fn lock(loaded: &Mutex<Option<Credentials>>) -> MutexGuard<'_, Option<Credentials>> {
+fn lock(loaded: &Mutex<Option<Loaded>>) -> MutexGuard<'_, Option<Loaded>> {
     loaded.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -80,7 +80,18 @@ impl Failure {
 
     /// Whether the project or the token is unusable, rather than one permission missing.
     pub(crate) fn denies_every_request(&self) -> bool {
-        const REASONS: [&str; 3] = ["SERVICE_DISABLED", "CONSUMER_INVALID", "ACCESS_TOKEN_SCOPE_INSUFFICIENT"];
+        // The values of `google.api.ErrorReason` that cannot depend on the method or the topic.
+        const REASONS: [&str; 9] = [
+            "ACCESS_TOKEN_SCOPE_INSUFFICIENT",
+            "ACCOUNT_STATE_INVALID",
+            "BILLING_DISABLED",
+            "CONSUMER_INVALID",
+            "CONSUMER_SUSPENDED",
+            "RESOURCE_PROJECT_INVALID",
+            "RESOURCE_USAGE_RESTRICTION_VIOLATED",
+            "SERVICE_DISABLED",
+            "USER_PROJECT_DENIED",
+        ];
         let Self::Refused(Refusal { error: Some(error), .. }) = self else { return false };
 
         error.details.iter().any(|detail| REASONS.contains(&detail.reason.as_str()))

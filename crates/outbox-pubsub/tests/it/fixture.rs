@@ -40,7 +40,7 @@ pub(crate) struct Stub {
 }
 
 impl Stub {
-    pub(crate) async fn start(script: fn(&Call) -> Reply) -> Self {
+    pub(crate) async fn start(script: impl Fn(&Call) -> Reply + Send + Sync + 'static) -> Self {
         let listener = TcpListener::bind(("127.0.0.1", 0)).await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let calls = Arc::new(Mutex::new(Vec::new()));

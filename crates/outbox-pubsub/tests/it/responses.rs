@@ -1,7 +1,9 @@
 //! The service's rules and responses that the emulator lacks, on a stub server.
 
+use std::sync::atomic::{AtomicBool, Ordering};
+
 use outbox_core::{Envelope, ErrorKind, Outcome, Publisher as _};
-use outbox_fixtures::publishing::{error, events, publish};
+use outbox_fixtures::publishing::{deliver_in_order, error, events, events_of_one_aggregate, publish};
 use outbox_fixtures::webhook::Reply;
 
 use crate::fixture::{Stub, refusal, success};
@@ -120,4 +122,48 @@ async fn health_check_needs_no_permission_beyond_publishing() {
     assert_eq!(check("missing").await, Err(ErrorKind::Misconfigured));
     assert_eq!(check("disabled").await, Err(ErrorKind::Misconfigured));
     assert_eq!(check("behind-a-proxy").await, Err(ErrorKind::Misconfigured));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_check_of_a_template_fails_if_the_whole_project_is_denied() {
+    for (reason, passes) in
+        [("USER_PROJECT_DENIED", false), ("BILLING_DISABLED", false), ("IAM_PERMISSION_DENIED", true)]
+    {
+        let body = format!(r#"{{"error": {{"status": "PERMISSION_DENIED", "details": [{{"reason": "{reason}"}}]}}}}"#);
+        let stub = Stub::start(move |_| Reply::text(403, &body)).await;
+        assert_eq!(stub.publisher("{aggregate_type}").check().await.is_ok(), passes, "{reason}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn delivery_resumes_in_order_after_any_documented_error() {
+    for (code, status) in [
+        (400, "FAILED_PRECONDITION"),
+        (400, "INVALID_ARGUMENT"),
+        (401, "UNAUTHENTICATED"),
+        (403, "PERMISSION_DENIED"),
+        (404, "NOT_FOUND"),
+        (409, "ABORTED"),
+        (409, "ALREADY_EXISTS"),
+        (429, "RESOURCE_EXHAUSTED"),
+        (499, "CANCELLED"),
+        (500, "INTERNAL"),
+        (502, "BAD_GATEWAY"),
+        (503, "UNAVAILABLE"),
+        (504, "DEADLINE_EXCEEDED"),
+    ] {
+        let has_refused = AtomicBool::new(false);
+        let stub = Stub::start(move |call| {
+            let is_first_publish = !call.messages().is_empty() && !has_refused.swap(true, Ordering::Relaxed);
+            if is_first_publish { refusal(code, status) } else { success(call) }
+        })
+        .await;
+        let events = events_of_one_aggregate(3);
+        deliver_in_order(&stub.publisher("orders"), &events).await;
+
+        let calls = stub.calls();
+        let accepted = calls.iter().filter(|call| !call.messages().is_empty()).skip(1).flat_map(|call| call.messages());
+        let ids: Vec<_> = accepted.map(|message| message["attributes"]["event-id"].as_str().unwrap()).collect();
+        assert_eq!(ids, events.iter().map(|event| event.event_id.to_string()).collect::<Vec<_>>(), "{status}");
+    }
 }
