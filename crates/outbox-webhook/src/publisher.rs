@@ -35,7 +35,7 @@ use crate::probe::verify_http;
 use crate::request_result::RequestResult;
 use crate::retry_after::{Delays, MAX_DELAY};
 use crate::sign::Keys;
-use crate::transmit::{OnStaleConnection, Transmitter};
+use crate::transmit::{OnStaleConnection, Transmitter, retire};
 
 /// The maximum time that an event waits its turn for a request slot, while `max_in_flight` requests are in progress.
 ///
@@ -257,7 +257,7 @@ impl WebhookPublisher {
 
         let size =
             RequestSize { events: events.len(), body: outgoing.body.len(), headers: header_bytes(&outgoing.headers) };
-        let result = transmitter
+        let mut result = transmitter
             .post(outgoing, self.keys.as_ref(), call.token.as_deref(), events, call.on_stale_connection)
             .await;
         if let Some(delay) = result.delay() {
@@ -265,10 +265,18 @@ impl WebhookPublisher {
         }
 
         let end = result.end;
+        let connection = result.connection.take();
         let could_not_connect = matches!(end, RequestEnd::NotConnected | RequestEnd::AddressRefused);
         let outcome = self.outcome(result, size, &topic);
         if could_not_connect && let Err(error) = &outcome {
             call.record_first_connect_error(error);
+        }
+
+        // Retries would keep the connection open, although a new one may lead to another server that works.
+        if outcome.is_err()
+            && let Some(connection) = &connection
+        {
+            retire(connection);
         }
         Ok(Exchange { end, outcome })
     }

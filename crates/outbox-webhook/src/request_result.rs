@@ -8,6 +8,7 @@ use std::error::Error;
 use std::time::Duration;
 
 use hyper::StatusCode;
+use hyper_util::client::legacy::connect::CaptureConnection;
 use outbox_core::unstable::causes;
 use outbox_core::{ErrorKind, PublishError};
 
@@ -21,6 +22,8 @@ pub(crate) struct RequestResult {
     retry_after: Option<Duration>,
     /// The response's `events-handled` header, if that is a number.
     pub(crate) events_handled: Option<usize>,
+    /// The connection on which the response arrived.
+    pub(crate) connection: Option<CaptureConnection>,
     detail: Detail,
 }
 
@@ -34,11 +37,17 @@ impl RequestResult {
         redirect_target: Option<String>,
     ) -> Self {
         let end = RequestEnd::Responded { status, has_retry_after: retry_after.is_some() };
-        Self { end, retry_after, events_handled, detail: Detail::Response { excerpt, redirect_target } }
+        Self {
+            end,
+            retry_after,
+            events_handled,
+            connection: None,
+            detail: Detail::Response { excerpt, redirect_target },
+        }
     }
 
     pub(crate) const fn timed_out(end: RequestEnd, after: Duration) -> Self {
-        Self { end, retry_after: None, events_handled: None, detail: Detail::TimedOut(after) }
+        Self { end, retry_after: None, events_handled: None, connection: None, detail: Detail::TimedOut(after) }
     }
 
     /// Builds the result for a failed connection attempt.
@@ -68,7 +77,7 @@ impl RequestResult {
     }
 
     fn failed(end: RequestEnd, cause: impl Error + Send + Sync + 'static) -> Self {
-        Self { end, retry_after: None, events_handled: None, detail: Detail::Cause(Box::new(cause)) }
+        Self { end, retry_after: None, events_handled: None, connection: None, detail: Detail::Cause(Box::new(cause)) }
     }
 
     /// Whether the connection closed before a response arrived. A timeout does not count.

@@ -107,7 +107,11 @@ impl Transmitter {
             let was_reused = swap_used_flag(&connection);
 
             let failure = match sent {
-                Ok(response) => return self.handle_response(response, events, token).await,
+                Ok(response) => {
+                    let mut result = self.handle_response(response, events, token).await;
+                    result.connection = Some(connection);
+                    return result;
+                }
                 Err(failure) => failure,
             };
 
@@ -144,8 +148,8 @@ impl Transmitter {
         }
     }
 
-    /// Reads a response. Its body is kept only as a redacted excerpt, and only for an error status. Status 401 also
-    /// marks the OAuth token as rejected, so that it is replaced.
+    /// Reads a response. Its body is kept only as a redacted excerpt, and only for an error status. Statuses 401 and
+    /// 403 also mark the OAuth token, so that it is replaced.
     async fn handle_response(
         &self,
         response: Response<Incoming>,
@@ -153,10 +157,10 @@ impl Transmitter {
         token: Option<&Token>,
     ) -> RequestResult {
         let status = response.status();
-        if status == StatusCode::UNAUTHORIZED
-            && let Some(token) = token
-        {
-            token.mark_rejected();
+        match (status, token) {
+            (StatusCode::UNAUTHORIZED, Some(token)) => token.mark_rejected(),
+            (StatusCode::FORBIDDEN, Some(token)) => token.mark_denied(),
+            _ => {}
         }
 
         let delay = retry_after(response.headers(), SystemTime::now());
@@ -233,6 +237,13 @@ fn swap_used_flag(connection: &CaptureConnection) -> bool {
     match extras.get::<Used>() {
         Some(Used(was_used)) => was_used.swap(true, Ordering::Relaxed),
         None => false,
+    }
+}
+
+/// Keeps the pool from using a connection again.
+pub(crate) fn retire(connection: &CaptureConnection) {
+    if let Some(connected) = connection.connection_metadata().as_ref() {
+        connected.poison();
     }
 }
 

@@ -29,6 +29,8 @@ const MAX_WAIT: Duration = Duration::from_secs(5);
 /// The minimum delay before the token endpoint is asked again after a failed refresh, while the old token is still
 /// valid. Also the minimum time for which the replacement of a rejected token is used, even if it is rejected too.
 const REFRESH_BACKOFF: Duration = Duration::from_secs(10);
+/// The minimum time for which a token is used although it lacks a permission. A denial may be meant, and last.
+const DENIAL_BACKOFF: Duration = Duration::from_secs(300);
 const MAX_RESPONSE_BYTES: usize = 64 * 1024;
 
 /// Supplies the tokens of one OAuth client.
@@ -95,6 +97,7 @@ pub(crate) struct Token {
     /// The value of the `authorization` header.
     pub(crate) header: HeaderValue,
     rejected: AtomicBool,
+    denied: AtomicBool,
 }
 
 impl Token {
@@ -102,13 +105,18 @@ impl Token {
         let mut header = HeaderValue::from_str(&format!("Bearer {secret}"))
             .map_err(|_| io::Error::other("the `access_token` is not a valid header value"))?;
         header.set_sensitive(true);
-        Ok(Self { secret, header, rejected: AtomicBool::new(false) })
+        Ok(Self { secret, header, rejected: AtomicBool::new(false), denied: AtomicBool::new(false) })
     }
 
     /// Marks this token as rejected with status 401. The mark is per token, so a late 401 for an old token does not
     /// invalidate the current one.
     pub(crate) fn mark_rejected(&self) {
         self.rejected.store(true, Ordering::Relaxed);
+    }
+
+    /// Marks this token as denied with status 403. It stays valid, but a new one may have the missing scope.
+    pub(crate) fn mark_denied(&self) {
+        self.denied.store(true, Ordering::Relaxed);
     }
 
     fn is_rejected(&self) -> bool {
@@ -126,6 +134,8 @@ struct Entry {
     token: Arc<Token>,
     /// Until this time, the token is used even if it has been rejected.
     ignore_rejection_until: Instant,
+    /// The same for a token that has been denied.
+    ignore_denial_until: Instant,
     refresh_at: Instant,
     expires_at: Instant,
 }
@@ -136,7 +146,8 @@ impl Cache {
         let entry = self.entry.as_ref()?;
 
         let must_replace_rejected = entry.token.is_rejected() && now >= entry.ignore_rejection_until;
-        let is_due = now >= entry.refresh_at || must_replace_rejected;
+        let must_replace_denied = entry.token.denied.load(Ordering::Relaxed) && now >= entry.ignore_denial_until;
+        let is_due = now >= entry.refresh_at || must_replace_rejected || must_replace_denied;
         if is_due { None } else { Some(Arc::clone(&entry.token)) }
     }
 
@@ -150,6 +161,7 @@ impl Cache {
         self.entry = Some(Entry {
             token: Arc::clone(&token),
             ignore_rejection_until,
+            ignore_denial_until: requested_at + DENIAL_BACKOFF,
             refresh_at: requested_at + lifetime * 3 / 4,
             expires_at: requested_at + lifetime,
         });
@@ -164,6 +176,7 @@ impl Cache {
             return None;
         }
 
+        entry.ignore_denial_until = now + DENIAL_BACKOFF;
         entry.refresh_at = entry.expires_at.min(now + REFRESH_BACKOFF);
         Some(Arc::clone(&entry.token))
     }
@@ -190,6 +203,19 @@ mod tests {
         assert!(cache.fall_back_to_old_token(at(95)).is_some());
         assert!(cache.token_unless_due(at(100)).is_none());
         assert!(cache.fall_back_to_old_token(at(100)).is_none());
+    }
+
+    #[test]
+    fn denied_token_is_replaced_after_a_while_and_remains_the_fallback() {
+        let (mut cache, start) = (Cache::default(), Instant::now());
+        let token = cache.store(Token::new("token".to_owned()).unwrap(), 10 * DENIAL_BACKOFF, start);
+        assert!(cache.token_unless_due(start + DENIAL_BACKOFF).is_some());
+
+        token.mark_denied();
+        assert!(cache.token_unless_due(start).is_some());
+        assert!(cache.token_unless_due(start + DENIAL_BACKOFF).is_none());
+        assert!(cache.fall_back_to_old_token(start + DENIAL_BACKOFF).is_some());
+        assert!(cache.token_unless_due(start + DENIAL_BACKOFF).is_some());
     }
 
     #[test]

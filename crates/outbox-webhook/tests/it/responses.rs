@@ -225,3 +225,15 @@ async fn malformed_or_truncated_response_is_reported_as_unconfirmed() {
         raw_endpoint(b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 204 No Content\r\n\r\n", LONG_TIMEOUT).await;
     publish_one(&publisher, &event(1)).await.unwrap();
 }
+
+#[tokio::test]
+async fn connection_is_not_used_again_after_an_error_response() {
+    let receiver = Receiver::start().await;
+    let publisher = publisher(receiver.url("/"));
+
+    for (requests, status) in (1..).zip([503, 404, 500]) {
+        receiver.respond_to_all(Reply::status(status));
+        publish_one(&publisher, &event(1)).await.unwrap_err();
+        assert!(receiver.connections() >= requests, "{status}");
+    }
+}
