@@ -56,8 +56,8 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Sends all groups and reports their outcomes. Returns the first error that concerns the whole destination; the
-    /// caller must then pass it to [`Self::fail_remaining`].
+    /// Sends all groups and reports their outcomes. Returns an error if any has failed, preferably one that concerns
+    /// the whole destination. The caller must then pass it to [`Self::fail_remaining`].
     pub(crate) async fn send(
         &self,
         connection: &Connection,
@@ -84,9 +84,9 @@ impl<'a> Batch<'a> {
             group.report_stored(result, report);
         }
 
-        let mut errors = results.into_iter().filter_map(|result| result.error);
-        match errors.find(concerns_destination) {
-            Some(destination_error) => Err(destination_error),
+        let errors = results.into_iter().filter_map(|result| result.error);
+        match errors.max_by_key(concerns_destination) {
+            Some(error) => Err(error),
             None => Ok(()),
         }
     }

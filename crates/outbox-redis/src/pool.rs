@@ -52,15 +52,15 @@ impl Pool {
         self.eviction_warning.get().copied()
     }
 
-    /// Takes back a connection after a call. If the destination failed, closes all idle connections instead: they may
-    /// be broken too, or lead to a former primary.
+    /// Takes back a connection after a successful call. After any error, it may lead to a server that has been replaced.
+    /// If the destination failed, this closes all idle connections too.
     pub(crate) fn release(&self, connection: Connection, result: &Result<(), PublishError>) {
         let has_destination_failed = result.as_ref().is_err_and(concerns_destination);
 
         let mut idle = self.idle();
         if has_destination_failed {
             idle.clear();
-        } else if idle.len() < MAX_IDLE {
+        } else if result.is_ok() && idle.len() < MAX_IDLE {
             idle.push(connection);
         }
     }

@@ -3,6 +3,7 @@
 use outbox_core::{ErrorKind, Publisher};
 use outbox_fixtures::redis::{private_server, private_server_with};
 use outbox_testkit::certificates::{Authority, Validity};
+use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::services::redis::{Options, Tls};
 
 use crate::fixture::{
@@ -113,4 +114,17 @@ async fn single_word_in_the_url_is_a_password_or_a_user_without_one() {
     check("s3cret").await.unwrap();
     check("relay").await.unwrap();
     assert_error(&check("unknown").await.unwrap_err(), ErrorKind::Misconfigured, None, "WRONGPASS");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn publisher_follows_its_address_from_a_server_that_denies_the_stream() {
+    let (old, new) = (private_server_with(&[]), private_server_with(&[]));
+    run(&old.url(), "ACL SETUSER default resetkeys ~other").await;
+    let authority = |url: String| url.trim_start_matches("redis://").to_owned();
+    let address = FaultProxy::start(authority(old.url())).await.unwrap();
+    let publisher = connect(new_config(address.url_for(&old.url()), "orders"));
+    assert_refused(&publisher, ErrorKind::Misconfigured, Some("orders"), "NOPERM").await;
+
+    address.set_upstream(authority(new.url()));
+    assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
 }
