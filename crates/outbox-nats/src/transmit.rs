@@ -204,7 +204,10 @@ impl Transmitter {
             Reply::Ack(Response::Stored { duplicate: false, .. }) => Ok(Receipt::confirmed()),
             Reply::Ack(Response::NoStream) => Err(context.error(Fault::NoStream)),
             Reply::Ack(Response::Error(api_error)) => Err(context.error(Fault::JetStream(&api_error))),
-            Reply::PublishDenied(server_error) => Err(context.publish_denied(&server_error)),
+            Reply::PublishDenied(server_error) => {
+                session.record_denial();
+                Err(context.publish_denied(&server_error))
+            }
             Reply::RepliesDenied(_) => Err(context.error(Fault::RepliesDenied)),
             Reply::LeaderChanged => return SendResult::Interrupted(message),
             // Raw and batch replies are never delivered to the sender of a single event. If one were, it would not be

@@ -84,6 +84,7 @@ impl ConnectionManager {
     async fn reuse_or_open(&self, state: &mut ManagerState, config: &NatsConfig) -> Result<Arc<Session>, PublishError> {
         if let Some(session) = &state.session
             && session.is_alive()
+            && !session.is_outdated()
         {
             if session.wait_until_connected(config.connect_timeout).await {
                 return Ok(Arc::clone(session));

@@ -62,7 +62,13 @@ impl Monitor {
 
     fn on_server_error(&self, server_error: &str) {
         match parse_denial(server_error) {
-            Some(Denial::Publish(subject)) => self.pending.on_publish_denied(subject, server_error),
+            Some(Denial::Publish(subject)) => {
+                // A subscriber's requests go through the client library, where a denial looks like a timeout.
+                let was_awaited = self.pending.on_publish_denied(subject, server_error);
+                if !was_awaited && subject.starts_with("$JS.") {
+                    self.record_error(server_error);
+                }
+            }
             Some(Denial::Subscription(subject)) if subject.ends_with(batch::SUFFIX) => {
                 self.batch_replies_denied.store(true, Ordering::Relaxed);
                 self.pending.on_batch_replies_denied();

@@ -141,11 +141,16 @@ impl PendingReplies {
 
     /// Fails every pending reply for a subject on which the server has denied publishing. The server's error names only
     /// the subject, not a message, and the server cannot have accepted a later message on that subject.
-    pub(crate) fn on_publish_denied(&self, subject: &str, server_error: &str) {
+    ///
+    /// Returns whether there was any.
+    pub(crate) fn on_publish_denied(&self, subject: &str, server_error: &str) -> bool {
         let mut state = self.lock();
+        let mut was_awaited = false;
         for (_, entry) in state.entries.extract_if(|_, entry| entry.subject == subject) {
             entry.resolve(Reply::PublishDenied(server_error.to_owned()));
+            was_awaited = true;
         }
+        was_awaited
     }
 
     /// Fails all pending replies, because the server has denied the subscription to the reply inbox.

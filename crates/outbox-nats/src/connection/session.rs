@@ -9,7 +9,8 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use async_nats::connection::State;
 use async_nats::{Client, PublishErrorKind, Subscriber};
@@ -28,6 +29,10 @@ use crate::error::Fault;
 /// The interval at which the session's state is polled, such as while the client reconnects.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
+/// The age from which a session is replaced if one of its events was denied. With an auth callout, a connection's
+/// permissions never change.
+const MAX_AGE_AFTER_DENIAL: Duration = Duration::from_secs(60);
+
 /// A client and its reply inbox. Dropping the session stops its tasks and fails all pending replies.
 pub(crate) struct Session {
     client: Client,
@@ -35,6 +40,8 @@ pub(crate) struct Session {
     monitor: Arc<Monitor>,
     reply_task: JoinHandle<()>,
     election_task: JoinHandle<()>,
+    opened: Instant,
+    is_outdated: AtomicBool,
 }
 
 impl Session {
@@ -51,12 +58,32 @@ impl Session {
         // This session knows nothing about earlier elections, so assume that there has just been one.
         monitor.on_leader_change();
         let election_task = tokio::spawn(elections::watch(client.clone(), Arc::clone(&monitor)));
-        Ok(Self { client, inbox, monitor, reply_task, election_task })
+        Ok(Self {
+            client,
+            inbox,
+            monitor,
+            reply_task,
+            election_task,
+            opened: Instant::now(),
+            is_outdated: AtomicBool::new(false),
+        })
     }
 
     /// Whether the session is usable, either now or after the client has reconnected.
     pub(crate) fn is_alive(&self) -> bool {
         !self.monitor.has_ended()
+    }
+
+    /// Records that the server has denied an event.
+    pub(crate) fn record_denial(&self) {
+        if self.opened.elapsed() >= MAX_AGE_AFTER_DENIAL {
+            self.is_outdated.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Whether later calls should get a new session. The calls that hold this one can finish on it.
+    pub(super) fn is_outdated(&self) -> bool {
+        self.is_outdated.load(Ordering::Relaxed)
     }
 
     pub(crate) const fn client(&self) -> &Client {
@@ -75,7 +102,7 @@ impl Session {
 
     /// Whether the streams that this session uses are known to have kept their leaders since `moment`. A disconnection
     /// counts as a leader change.
-    pub(crate) fn has_same_leaders_since(&self, moment: std::time::Instant) -> bool {
+    pub(crate) fn has_same_leaders_since(&self, moment: Instant) -> bool {
         if self.monitor.last_leader_change().is_some_and(|changed| changed > moment) {
             return false;
         }

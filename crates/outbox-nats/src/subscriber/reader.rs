@@ -38,6 +38,8 @@ pub(super) struct Reader {
     last_ack: Option<LastAck>,
     /// A request for the next read only: to check the consumer, to start a catch-up, or to recover from an error.
     next_mode: Mode,
+    /// Why the last acknowledgement has failed, if it has.
+    ack_error: Option<SubscribeError>,
 }
 
 /// Where the reader stands on the way to its next acknowledgement.
@@ -218,12 +220,18 @@ impl Reader {
 
         match mem::replace(&mut self.state, State::Idle) {
             State::AwaitingStore { pending, confirmation } if pending.is_fully_returned() => {
+                let acknowledged = pending.ack_target.acknowledge(api, confirmation, pending.consumer_created_at).await;
+                self.ack_error = acknowledged.as_ref().err().cloned();
                 // This is `None` for a redelivered message, which shows nothing about the next pull.
-                self.last_ack = pending.ack_target.acknowledge(api, confirmation, pending.consumer_created_at).await?;
+                self.last_ack = acknowledged?;
             }
             // An acknowledgement would also cover the messages that have not been returned yet.
             State::AwaitingStore { pending, .. } | State::CatchingUp(pending) => {
-                self.state = State::CatchingUp(pending)
+                self.state = State::CatchingUp(pending);
+                // Nothing was sent, so nothing shows that the server accepts acknowledgements again.
+                if let Some(error) = &self.ack_error {
+                    return Err(error.clone());
+                }
             }
             State::Idle => {}
         }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use outbox_core::{ErrorKind, Publisher};
 use outbox_fixtures::nats::{client, context};
 use outbox_nats::{NatsConfig, NatsPublisher};
+use outbox_testkit::proxy::FaultProxy;
 use outbox_testkit::publisher_suite::EVENT_TYPE;
 use outbox_testkit::services::nats::Version;
 
@@ -129,4 +130,26 @@ async fn denied_stream_lookup_pauses_the_topic_and_names_the_permission() {
     assert_eq!(error.kind(), ErrorKind::Unconfirmed, "{}", error.report());
     assert_eq!(error.topic(), Some(&*publisher.topic(&batch[0])));
     assert!(error.report().contains("allow this user to publish on `$JS.API.STREAM.NAMES`"));
+}
+
+/// With an auth callout, only a new connection gets new permissions.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "runs with --full"]
+async fn connection_is_replaced_while_a_subject_stays_denied_and_other_events_do_not_notice() {
+    let server = private_server_with(Version::New, &users("\"orders.>\"", "\"_INBOX.>\""));
+    create_stream(&server.url()).await;
+    let proxy = FaultProxy::start(format!("127.0.0.1:{}", server.port())).await.unwrap();
+    let publisher = NatsPublisher::connect(config(&proxy.url_for(&server.url())).with_confirm_timeout(HOUR)).unwrap();
+
+    crate::fixture::until(|| async {
+        let mut batch = events(2);
+        batch[0].aggregate_type = "billing".into();
+        batch[1].aggregate_type = "orders".into();
+        let outcomes = publish(&publisher, &batch).await;
+
+        assert_eq!(error(&outcomes[0]).kind(), ErrorKind::Misconfigured);
+        assert_all_ok(&outcomes[1..]);
+        proxy.accepted() >= 2
+    })
+    .await;
 }
