@@ -4,12 +4,14 @@
 //!
 //! Between rounds, a survey is checked against the stored positions. If a batch cannot be stored, the subscriber
 //! rewinds.
+//!
+//! An empty round says nothing about storing or acknowledging, so it does not end the problem of a failed batch.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Coverage, Delivery, Position, Subscriber};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::admission::{Counts, Gate};
@@ -24,7 +26,7 @@ use super::room::Room;
 use super::stall_check::check_for_stall;
 use super::subscription::SubscriptionHealth;
 use super::surveyor::{Surveyor, rewind_to_lost_messages};
-use super::tracker::SubscriptionNames;
+use super::tracker::{STALL_TIMEOUT, SubscriptionNames};
 
 /// How long shutdown waits for a receive call, which takes a second if there is no message. If the call were abandoned,
 /// the broker would still give it messages, and withhold them from the other replicas until a timeout.
@@ -47,6 +49,8 @@ pub(super) struct Intake {
     room: Room,
     /// Runs the surveys, and notices if the subscription makes no progress.
     surveyor: Surveyor,
+    /// The last batch with messages, if it was not stored and acknowledged.
+    failed_batch: Option<FailedBatch>,
 }
 
 impl Intake {
@@ -63,6 +67,7 @@ impl Intake {
             gate,
             room: Room::new(max_backlog),
             surveyor: Surveyor::new(names),
+            failed_batch: None,
         }
     }
 
@@ -110,7 +115,15 @@ impl Intake {
         };
 
         let deliveries = with_grace(stop, RECEIVE_GRACE, self.receive(batch_size)).await?;
-        with_grace(stop, STORE_GRACE, self.store_and_acknowledge(deliveries)).await
+        let has_messages = !deliveries.is_empty();
+        let result = with_grace(stop, STORE_GRACE, self.store_and_acknowledge(deliveries)).await;
+
+        if has_messages && let Err(Interruption::Failure(error)) = &result {
+            self.failed_batch = Some(FailedBatch { problem: error.to_string(), at: Instant::now() });
+            // Only a later survey can show that the batch no longer waits.
+            self.endpoints.health.forget_lag();
+        }
+        result
     }
 
     /// Waits until this replica may receive, and returns the size of the next batch.
@@ -179,7 +192,11 @@ impl Intake {
                 self.room.reduce_by(wanted);
                 self.report_stored_batch(counts, &coverage);
 
-                self.endpoints.subscriber.acknowledge().await.map_err(IntakeError::Broker)
+                self.endpoints.subscriber.acknowledge().await.map_err(IntakeError::Broker)?;
+                if received > 0 {
+                    self.failed_batch = None;
+                }
+                Ok(())
             }
             BatchOutcome::EarlierMessagesLost(positions) => {
                 rewind_to_lost_messages(&mut self.endpoints, &positions).await
@@ -211,8 +228,16 @@ impl Intake {
         }
     }
 
-    /// Clears the subscription's problem, unless the subscription has stalled.
+    /// Clears the subscription's problem, unless a batch has failed or the subscription has stalled.
     async fn update_health_after_success(&mut self, stop: &CancellationToken) {
+        if let Some(failed) = &self.failed_batch {
+            if failed.may_be_waiting(self.endpoints.health.tracking_state().lag) {
+                self.endpoints.health.set_problem(failed.problem.clone());
+                return;
+            }
+            self.failed_batch = None;
+        }
+
         let check = check_for_stall(self.surveyor.stall_detector(), &mut *self.endpoints.database, self.room.limit());
 
         match stop.run_until_cancelled(check).await {
@@ -220,6 +245,25 @@ impl Intake {
             Some(Err(problem)) => self.endpoints.health.set_problem(problem.to_string()),
             // If shutdown has interrupted the check, the round has still succeeded.
             Some(Ok(())) | None => self.endpoints.health.clear_problem(),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct FailedBatch {
+    problem: String,
+    at: Instant,
+}
+
+impl FailedBatch {
+    /// Whether its messages may still wait at the broker. If another replica has taken them, this one may get no batch
+    /// with which to prove itself.
+    fn may_be_waiting(&self, lag: Option<u64>) -> bool {
+        match lag {
+            None => true,
+            Some(0) => false,
+            // From then on, the stall check tells a stuck subscription from one that other replicas serve.
+            Some(_) => self.at.elapsed() < STALL_TIMEOUT,
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The binary with `[[consumer]]` or `[source]`, and the example HTTP handlers.
 
+mod acknowledging;
 mod batch_rollout;
 mod batches;
 mod chaos;
