@@ -7,8 +7,9 @@ use outbox_testkit::services::nats::Version;
 
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{pass, until};
-use crate::fixtures::destination::{Destination as _, NatsStream};
+use crate::fixtures::destination::{Destination as _, NatsStream, Restartable as _};
 use crate::fixtures::load;
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::RelayConfig;
 
 const REFUSED: &str = "permissions violation";
@@ -69,4 +70,26 @@ async fn events_for_a_denied_subject_wait_until_publish_permission_is_granted() 
     assert_eq!(relay.stop().await, Some(0));
     let verdict = load::history(&db).await.judge(stream.arrived().await);
     assert!(verdict.holds() && verdict.duplicates == 0, "{verdict}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_lists_a_paused_subject_only_while_the_server_is_up() {
+    let mut stream = NatsStream::own_with(Version::New, &users("\"*.orders.>\"")).await;
+    let db = Database::shared("paused_in_outage");
+    stream.provision().await;
+    load::prepare(&db).await;
+    load::fill_types(&db, 1, &["billing"]).await;
+    let config = stream.configure(RelayConfig::new(&db.url()));
+    let config = config.with("route.0.nats.user", "relay").with("route.0.nats.password", "r");
+    let _relay = config.start().await;
+
+    let lists_only = |wanted: &str, other: &str| {
+        let status = String::from_utf8(config.call(&["status", "--output", "json"]).stdout).unwrap();
+        status.contains(&format!("\"{wanted}\"")) && !status.contains(&format!("\"{other}\""))
+    };
+    until_command("the subject is paused", async || lists_only("topic_paused", "broker_unavailable")).await;
+    stream.kill_server().await;
+    until_command("only the outage is listed", async || lists_only("broker_unavailable", "topic_paused")).await;
+    stream.restart_server().await;
+    until_command("the subject is listed again", async || lists_only("topic_paused", "broker_unavailable")).await;
 }

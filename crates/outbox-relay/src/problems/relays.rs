@@ -7,7 +7,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use outbox_core::RouteReport;
+use outbox_core::{BreakerState, RouteReport};
 use outbox_pg::routes::{Member, Routing};
 
 use crate::RouteStatus;
@@ -112,6 +112,10 @@ fn is_on_trial(routing: &Routing, member: &Member, report: &RouteReport) -> bool
 fn paused_topics_problem(routing: &Routing, member: &Member, report: &RouteReport) -> Option<Problem> {
     // A paused route does not probe its topics, so their errors may be out of date.
     if member.supports_pause && routing.pause_of(&member.route).is_some() {
+        return None;
+    }
+    // Nor does one whose circuit breaker is open. A broker that is stopping may have reported its topics as missing.
+    if member.condition.destination_error.is_some() && member.condition.breaker != Some(BreakerState::Closed) {
         return None;
     }
     let first = member.condition.paused_topic.as_ref()?;
