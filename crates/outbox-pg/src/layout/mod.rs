@@ -37,8 +37,14 @@ pub struct Layout {
     unsupported: Option<&'static Unsupported>,
     /// `None` unless the database belongs to a Citus cluster.
     citus: Option<Citus>,
-    /// Why order at commit cannot work, although it is on.
-    order_fault: Option<String>,
+    order_faults: OrderFaults,
+}
+
+/// Why order at commit cannot work, although it is on.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+struct OrderFaults {
+    damage: Option<String>,
+    is_blocked_by_policies: bool,
 }
 
 impl Layout {
@@ -49,11 +55,18 @@ impl Layout {
             .or_else(|| self.misplaced())
             .or_else(|| self.one_phase_commit())
             .or_else(|| self.damaged_order())
+            .or_else(|| self.blocked_order())
+    }
+
+    fn blocked_order(&self) -> Option<String> {
+        let text = "order at commit can reorder events, because row-level security hides them from its trigger: add a \
+                    policy that lets the owner of events select and update every row, or set NO FORCE ROW LEVEL SECURITY";
+        self.order_faults.is_blocked_by_policies.then(|| text.to_owned())
     }
 
     /// Returns the problem that `migrate up --order-at-commit` fixes.
     pub(crate) fn damaged_order(&self) -> Option<String> {
-        let fault = self.order_fault.as_ref()?;
+        let fault = self.order_faults.damage.as_ref()?;
         Some(format!(
             "order at commit can fail commits or reorder events, because {fault}: run `outbox-relay migrate up \
              --order-at-commit` as a role that has the privileges of both the table's and the function's owner"
@@ -137,9 +150,9 @@ pub(crate) async fn read_all(conn: &mut PgConnection, schemas: &[SchemaName]) ->
 
     if unsupported.is_none() {
         let query = statement::query(include_str!("sql/order_at_commit_faults.sql")).bind(names.clone());
-        let faults: Vec<(Option<String>,)> = session::fetch_all(conn, query).await?;
-        for (layout, (fault,)) in layouts.iter_mut().zip(faults) {
-            layout.order_fault = fault;
+        let faults: Vec<(Option<String>, bool)> = session::fetch_all(conn, query).await?;
+        for (layout, (damage, is_blocked_by_policies)) in layouts.iter_mut().zip(faults) {
+            layout.order_faults = OrderFaults { damage, is_blocked_by_policies };
         }
     }
 

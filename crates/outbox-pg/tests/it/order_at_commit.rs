@@ -123,6 +123,27 @@ async fn damaged_trigger_is_reported_and_repaired() {
 }
 
 #[tokio::test]
+async fn row_level_security_is_reported_exactly_while_it_loses_the_order() {
+    let (database, mut admin) = ordered("order_policies").await;
+
+    for (change, keeps_order) in [
+        ("ALTER TABLE outbox.events ENABLE ROW LEVEL SECURITY", true),
+        ("ALTER TABLE outbox.events FORCE ROW LEVEL SECURITY", false),
+        ("CREATE POLICY inserting ON outbox.events FOR INSERT WITH CHECK (true)", false),
+        ("CREATE POLICY relaying ON outbox.events TO outbox_relay USING (true)", false),
+        ("CREATE POLICY updating ON outbox.events FOR UPDATE USING (true)", false),
+        ("CREATE POLICY selecting ON outbox.events FOR SELECT TO outbox_migrator USING (true)", true),
+    ] {
+        run(&mut admin, change).await.unwrap();
+        assert_eq!(race(&database).await == ["fast", "slow"], keeps_order, "{change}");
+
+        let findings = check::facts(&mut admin, &SchemaName::default()).await.unwrap().findings();
+        let mut errors = findings.iter().filter(|finding| finding.severity == check::Severity::Error);
+        assert_eq!(errors.any(|finding| finding.text.contains("row-level security hides")), !keeps_order, "{change}");
+    }
+}
+
+#[tokio::test]
 async fn scripts_give_up_on_an_open_producer_instead_of_blocking_the_others() {
     let database = Database::migrated("order_scripts");
     let schema = SchemaName::default();
