@@ -181,11 +181,13 @@ impl Transmitter {
     }
 }
 
-/// Returns the forms in which a response may echo the events' payloads. A JSON body carries bytes in base64.
+/// Returns the forms in which a response may echo the events' payloads. A JSON body carries bytes in base64, and a
+/// framework that has parsed JSON writes it without white space.
 fn payload_forms(events: &[&Envelope]) -> Vec<Bytes> {
     let mut forms = Vec::new();
     for event in events {
         forms.push(event.payload.data().clone());
+        forms.push(event.payload.data().iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect());
         if let Payload::Bytes { data, .. } = &event.payload {
             forms.push(STANDARD.encode(data).into());
         }

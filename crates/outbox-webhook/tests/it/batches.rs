@@ -150,6 +150,7 @@ async fn response_is_hidden_for_the_same_reasons_with_and_without_batches() {
     for (text, is_shown) in [
         (format!("no depot for {}", id(&event)), true),
         ("cannot read <card>4111 1111 1111 1111</card>".to_owned(), false),
+        ("cannot read 4111111111111111".to_owned(), false),
         ("cannot read PGNhcmQ+NDExMSAxMTExIDExMTEgMTExMTwvY2FyZD4=".to_owned(), false),
     ] {
         receiver.respond_to_all(Reply::text(422, &text));
