@@ -91,8 +91,8 @@ impl<'a> Batch<'a> {
                 Ok(receipt)
             }
             Err(error) if is_unavailable => {
-                sizes.record_unavailable(sent.events);
-                Err(error)
+                let is_halved = sizes.record_unavailable(sent.events);
+                Err(if is_halved { describing_halving(error, sent) } else { error })
             }
             Err(error) if error.kind() == ErrorKind::Unconfirmed => {
                 sizes.record_unconfirmed(sent.events);
@@ -102,7 +102,7 @@ impl<'a> Batch<'a> {
                 sizes.record_blame(sent.events);
                 if !is_alone {
                     // The events stay pending, and their next request is smaller.
-                    self.splits.push(describing_split(error, sent));
+                    self.splits.push(describing_halving(error, sent));
                     return;
                 }
 
@@ -166,10 +166,14 @@ fn blaming_url(error: &PublishError, sent: &Sent<'_>) -> PublishError {
     PublishError::new(ErrorKind::Unconfirmed, detail).with_topic(sent.topic)
 }
 
-fn describing_split(error: PublishError, sent: &Sent<'_>) -> PublishError {
-    let mut detail = format!("a batch of {} events: {}", sent.events.len(), error.report());
-    if matches!(sent.end, RequestEnd::Responded { status: 413, .. }) {
-        detail.push_str("; set max_message_bytes to the endpoint's limit, or raise that limit");
-    }
+/// Puts the advice first, because the error can end with a long response.
+fn describing_halving(error: PublishError, sent: &Sent<'_>) -> PublishError {
+    let advice = match sent.end {
+        RequestEnd::Responded { status: 413, .. } => " (set max_message_bytes to the endpoint's limit)",
+        RequestEnd::Responded { status: 503, .. } => " (if the endpoint times out, lower max_batch_events)",
+        _ => "",
+    };
+
+    let detail = format!("a batch of {} events, which is halved{advice}: {}", sent.events.len(), error.report());
     error.with_detail(detail)
 }

@@ -95,11 +95,11 @@ impl BatchSizes {
         self.limit_each(events, limit);
     }
 
-    /// Records a response with status 503.
-    pub(super) fn record_unavailable(&mut self, events: &[&Envelope]) {
+    /// Records a response with status 503, and returns whether that has made the events' requests smaller.
+    pub(super) fn record_unavailable(&mut self, events: &[&Envelope]) -> bool {
         self.refusals_in_a_row += 1;
         if events.len() == 1 {
-            return;
+            return false;
         }
 
         let mut keeps_failing = false;
@@ -115,6 +115,7 @@ impl BatchSizes {
             self.limit = self.limit.min(limit);
             self.limit_each(events, limit);
         }
+        keeps_failing
     }
 
     fn limit_each(&mut self, events: &[&Envelope], limit: usize) {
