@@ -61,9 +61,11 @@ impl Rebalance {
         // Each renewal allows one step of rebalancing, because its numbers are out of date afterwards.
         let Standing { share, free, .. } = self.standing.take()?;
 
-        let owned_count = owned.buckets().len();
-        if owned_count > share {
-            let excess = least_busy(cx, owned.buckets(), owned_count - share);
+        let excess = choose_excess(cx, owned.buckets(), share);
+        // A publish that is still in flight at the next renewal may be hanging.
+        cx.window.begin_period();
+
+        if !excess.is_empty() {
             self.set_to_release(cx, excess);
             return None;
         }
@@ -134,11 +136,31 @@ enum Call {
     ReleaseFailed(Arc<Ownership>),
 }
 
-/// Chooses the buckets with the fewest events in flight, so that a hanging publish does not delay their release.
-fn least_busy(cx: &Context<'_>, owned: Buckets, count: usize) -> Buckets {
+/// Chooses the buckets beyond this relay's `share`. They include their part of the busy buckets, so that the relay
+/// which takes them gets work.
+///
+/// A bucket whose publish may be hanging comes last. Its release would be late, and hold up the next rebalancing step.
+fn choose_excess(cx: &Context<'_>, owned: Buckets, share: usize) -> Buckets {
+    let count = owned.len().saturating_sub(share);
+    if count == 0 {
+        return Buckets::default();
+    }
+
+    // An acknowledged event has left the queue, but still shows that its bucket is in use.
+    let keys = cx.queue.keys_by_bucket();
+    let load = |bucket: u16| keys[usize::from(bucket)].max(cx.window.events_in_bucket(bucket).min(1));
+
     // Among equals, the highest go first. That keeps bucket 0, whose owner runs the jobs that only one relay runs.
     let mut buckets: Vec<u16> = owned.iter().collect();
-    buckets.sort_by_key(|bucket| (cx.window.events_in_bucket(*bucket), Reverse(*bucket)));
+    buckets.sort_by_key(|&bucket| (cx.window.has_lingering_event(bucket), load(bucket), Reverse(bucket)));
+    let is_busy = |bucket: &u16| load(*bucket) > 0 && !cx.window.has_lingering_event(*bucket);
+    let busy: Vec<u16> = buckets.iter().copied().filter(is_busy).collect();
 
-    buckets.into_iter().take(count).collect()
+    // Half a bucket rounds down, because moving the only busy one would gain nothing. Even steps through the sorted
+    // buckets take light and heavy ones alike.
+    let busy_count = (2 * busy.len() * count + owned.len() - 1) / (2 * owned.len());
+    let chosen: Buckets = (0..busy_count).map(|step| busy[step * busy.len() / busy_count]).collect();
+
+    let others = buckets.into_iter().filter(|bucket| !chosen.contains(*bucket));
+    chosen.iter().chain(others).take(count).collect()
 }

@@ -23,12 +23,26 @@ pub(super) struct Window {
     stuck: usize,
     /// The events of each bucket. A bucket can go to another relay only once it has none.
     by_bucket: [usize; Buckets::COUNT],
+    /// Counts the calls of [`begin_period`](Self::begin_period).
+    period: u64,
+    /// Those of `by_bucket` that were admitted in an earlier period.
+    lingering_by_bucket: [usize; Buckets::COUNT],
 }
 
 impl Window {
     pub(super) fn new(max_events: usize, max_bytes: usize) -> Self {
         let by_bucket = [0; Buckets::COUNT];
-        Self { max_events, max_bytes, allowed: max_events, events: 0, bytes: 0, stuck: 0, by_bucket }
+        Self {
+            max_events,
+            max_bytes,
+            allowed: max_events,
+            events: 0,
+            bytes: 0,
+            stuck: 0,
+            by_bucket,
+            period: 0,
+            lingering_by_bucket: by_bucket,
+        }
     }
 
     /// Changes the limits. Events that are already in flight may exceed them.
@@ -80,6 +94,16 @@ impl Window {
         self.by_bucket[usize::from(bucket) % Buckets::COUNT]
     }
 
+    /// From now on, the events that are in flight count as *lingering*.
+    pub(super) fn begin_period(&mut self) {
+        self.period += 1;
+        self.lingering_by_bucket = self.by_bucket;
+    }
+
+    pub(super) fn has_lingering_event(&self, bucket: u16) -> bool {
+        self.lingering_by_bucket[usize::from(bucket) % Buckets::COUNT] > 0
+    }
+
     /// Gives an event a permit. The caller checks the limits.
     pub(super) fn admit(&mut self, event: BoxedEvent) -> InFlight {
         let permit = self.acquire(event.bucket, event.bytes);
@@ -90,13 +114,16 @@ impl Window {
         self.events += 1;
         self.bytes += bytes;
         self.by_bucket[usize::from(bucket) % Buckets::COUNT] += 1;
-        Permit { bucket, bytes, is_stuck: false }
+        Permit { bucket, bytes, is_stuck: false, period: self.period }
     }
 
     pub(super) fn release(&mut self, permit: Permit) {
         self.events -= 1;
         self.bytes -= permit.bytes;
         self.by_bucket[usize::from(permit.bucket) % Buckets::COUNT] -= 1;
+        if permit.period < self.period {
+            self.lingering_by_bucket[usize::from(permit.bucket) % Buckets::COUNT] -= 1;
+        }
         if permit.is_stuck {
             self.stuck -= 1;
         }
@@ -129,6 +156,7 @@ pub(super) struct Permit {
     bucket: u16,
     bytes: usize,
     is_stuck: bool,
+    period: u64,
 }
 
 impl Permit {

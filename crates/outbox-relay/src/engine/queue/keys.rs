@@ -57,6 +57,14 @@ impl Keys {
         entries.map(|(key, entry)| (key, entry.aggregate)).collect()
     }
 
+    pub(super) fn count_by_bucket(&self) -> [usize; Buckets::COUNT] {
+        let mut counts = [0; Buckets::COUNT];
+        for (_, entry) in self.iter() {
+            counts[usize::from(entry.bucket) % Buckets::COUNT] += 1;
+        }
+        counts
+    }
+
     pub(super) fn is_in(&self, key: Key, state: &State) -> bool {
         self.get(key).is_some_and(|entry| entry.state == *state)
     }

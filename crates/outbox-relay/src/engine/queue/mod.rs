@@ -481,6 +481,11 @@ impl Queue {
         }
     }
 
+    /// The number of keys in each bucket that have an event queued or in flight.
+    pub(super) fn keys_by_bucket(&self) -> [usize; Buckets::COUNT] {
+        self.keys.count_by_bucket()
+    }
+
     /// Drops all records of spilled events, so that none is reloaded. Call this when buckets are gained: the cursor
     /// then scans from the start, and returns those events in order, as new ones.
     ///

@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 use std::sync::atomic::Ordering::Relaxed;
 
 use async_trait::async_trait;
@@ -258,4 +259,81 @@ async fn read_results_are_ignored_for_buckets_that_changed_owner_during_the_read
     });
     assert_eq!(first.health.counters().late_full_sweep.load(Relaxed), 0);
     first.stop().await;
+}
+
+/// A destination that takes one event per request, and counts them. It never answers for the aggregates in `hanging`.
+#[derive(Debug)]
+struct Endpoint {
+    received: Arc<Destination>,
+    requests: AtomicUsize,
+    hanging: Vec<String>,
+}
+
+#[async_trait]
+impl Publisher for Endpoint {
+    fn capabilities(&self) -> Capabilities {
+        Capabilities::CAUTIOUS.with_max_requests(8)
+    }
+
+    fn topic<'a>(&'a self, _: &'a Envelope) -> Cow<'a, str> {
+        Cow::Borrowed("endpoint")
+    }
+
+    async fn publish(&self, events: &[Envelope]) -> PublishReport {
+        if self.hanging.contains(&events[0].aggregate_id) {
+            std::future::pending::<()>().await;
+        }
+        self.requests.fetch_add(1, Relaxed);
+        self.received.publish(events).await
+    }
+
+    async fn check(&self) -> Result<(), PublishError> {
+        Ok(())
+    }
+
+    async fn close(&self) {}
+}
+
+#[tokio::test(start_paused = true)]
+async fn joining_relay_gets_its_part_of_a_few_busy_aggregates() {
+    for first_aggregate in [0, 100, 200, 300] {
+        let (store, received) =
+            (MemoryStore::new(), Arc::new(Destination(MemoryPublisher::new().with_latency(300 * MILLI))));
+        let joining = store.another_relay();
+        let endpoints = [(); 2].map(|()| {
+            Arc::new(Endpoint { received: Arc::clone(&received), requests: AtomicUsize::new(0), hanging: Vec::new() })
+        });
+        insert(&store, (0..4_000).map(|number| first_aggregate + number % 16));
+
+        let first = run(config(), &store, &endpoints[0]);
+        first.status(|status| status.buckets == 64).await;
+        let _second = run(config(), &joining, &endpoints[1]);
+        store.wait_until(|view| is_fair(view, &[&store, &joining])).await;
+
+        let before = endpoints[0].requests.load(Relaxed);
+        settled(&store).await;
+        let (kept, moved) = (endpoints[0].requests.load(Relaxed) - before, endpoints[1].requests.load(Relaxed));
+        assert!((35..=65).contains(&(100 * moved / (kept + moved))), "{first_aggregate}: {kept} and {moved}");
+        received.view(|view| assert_eq!((view.inversions().len(), view.copies()), (0, 0)));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn hanging_publishes_do_not_delay_a_joining_relay() {
+    let (store, received) =
+        (MemoryStore::new(), Arc::new(Destination(MemoryPublisher::new().with_latency(300 * MILLI))));
+    let joining = store.another_relay();
+    let hanging = (0..5).map(|aggregate| aggregate.to_string()).collect();
+    let endpoint = Arc::new(Endpoint { received, requests: AtomicUsize::new(0), hanging });
+    insert(&store, (0..4_000).map(|number| number % 16));
+
+    let mut patient = config();
+    patient.publish_timeout = 600 * SECOND;
+    let first = run(patient.clone(), &store, &endpoint);
+    first.status(|status| status.buckets == 64).await;
+    elapse(10 * SECOND).await;
+    let _second = run(patient, &joining, &endpoint);
+
+    elapse(60 * SECOND).await;
+    assert!(store.view(|view| is_fair(view, &[&store, &joining])));
 }
