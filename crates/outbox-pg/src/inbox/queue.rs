@@ -105,6 +105,18 @@ impl LocalQueue {
     pub const fn set_direct(&mut self, is_direct: bool) {
         self.insert_mode = if is_direct { Mode::Direct } else { Mode::LockFirst };
     }
+
+    /// Makes a [direct](Self::set_direct) connection plan each named statement once. This changes its session, so it
+    /// must be used only for this queue.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn keep_plans(conn: &mut PgConnection) -> Result<(), StoreError> {
+        let settings = sqlx::raw_sql(include_str!("sql/queue_session.sql"));
+        conn.execute(settings).await.map_err(|error| store_error("configuring the session", error))?;
+        Ok(())
+    }
 }
 
 /// Storing received messages.

@@ -91,7 +91,15 @@ impl QueueConnection {
     /// Fast inserts do not work through a transaction pooler, such as PgBouncer.
     async fn enable_fast_inserts_unless_pooled(&mut self) {
         let pool = Arc::clone(&self.pool);
-        let pooler_check = self.run(async |_, connection| pool.is_direct(connection).await).await;
+        let pooler_check = self
+            .run(async |_, connection| {
+                let is_direct = pool.is_direct(connection).await?;
+                if is_direct {
+                    LocalQueue::keep_plans(connection).await?;
+                }
+                Ok(is_direct)
+            })
+            .await;
 
         // An error is ignored. It has closed the connection, and the next one starts with ordinary inserts.
         if let Ok(bypasses_pooler) = pooler_check

@@ -202,6 +202,47 @@ async fn consumer_skips_old_versions_of_its_position_and_dead_rows_of_its_queue(
     assert_eq!(queue.count(&mut conn, 100).await.unwrap(), 3, "row IDs have gone back");
 }
 
+/// The plan is made while the analyzed table has one page, and nothing invalidates it.
+#[tokio::test]
+async fn kept_plan_of_a_consumer_skips_old_versions_of_its_position() {
+    let server = explaining_server();
+    let mut conn = migrated(&server).await;
+    ConsumerMigrations::new(Inbox::default(), SchemaName::default()).apply(&mut conn).await.unwrap();
+    let setup = "ALTER TABLE outbox.positions SET (autovacuum_enabled = off);
+        INSERT INTO outbox.positions (subscription_id, partition, subscription, stored_until, server)
+        VALUES ('00000000-0000-0000-0000-000000000000', '', 'orders', '{0}', '');
+        ANALYZE outbox.positions";
+    run(&mut conn, setup).await.unwrap();
+
+    let mut queue = LocalQueue::new(&Inbox::default(), "billing", SchemaName::default());
+    queue.set_direct(true);
+    let mut direct = connect(&server).await;
+    LocalQueue::keep_plans(&mut direct).await.unwrap();
+    let subscription = SubscriptionKey { id: Uuid::nil(), name: "orders".to_owned() };
+    let mut advance_from = async |start| {
+        let spans = [Span::new("", Position::new(start), Position::new(start + 1))];
+        let advance = Advance { subscription: &subscription, spans: &spans, logs: &[].into() };
+        assert_eq!(queue.store_at(&mut direct, &[], Some(advance)).await.unwrap(), Some(0));
+        pages(&server, "AS places")
+    };
+    advance_from(0).await;
+
+    let _old = old_snapshot(&server).await;
+    let age = "SET auto_explain.log_min_duration = -1; SET enable_seqscan = off;
+        DO $$ DECLARE place tid := (SELECT ctid FROM outbox.positions); BEGIN
+          FOR n IN 1..20000 LOOP
+            UPDATE outbox.positions SET seen_at = now() WHERE ctid = place RETURNING ctid INTO place;
+          END LOOP;
+        END $$";
+    run(&mut conn, age).await.unwrap();
+
+    let mut accesses = Vec::new();
+    for start in 1..=20 {
+        accesses.push(advance_from(start).await);
+    }
+    assert!(accesses[0] > 200 && accesses.iter().filter(|pages| **pages > 30).count() <= 3, "{accesses:?}");
+}
+
 /// Reads and settles 500 events per second for the given duration, then prints the read latency.
 async fn measure(reader: &mut Reader, server: &Postgres, state: &str, length: Duration) {
     let mut conn = connect(server).await;
