@@ -354,3 +354,38 @@ mod slow {
         assert!(pages < 10, "{state}: {pages} pages\n{plan}");
     }
 }
+
+#[tokio::test]
+async fn future_events_in_another_partition_wait() {
+    let database = Database::migrated("scheduled_partitions");
+    let mut conn = database.connect().await;
+    let partition = "SET search_path = outbox;
+        ALTER TABLE scheduled RENAME TO former;
+        CREATE TABLE scheduled (LIKE former INCLUDING DEFAULTS INCLUDING IDENTITY) PARTITION BY RANGE (due_at);
+        CREATE TABLE past PARTITION OF scheduled FOR VALUES FROM (MINVALUE) TO ('2100-01-01');
+        CREATE TABLE future PARTITION OF scheduled DEFAULT;
+        CREATE INDEX ON scheduled (id);
+        CREATE INDEX ON scheduled (due_at, id);
+        INSERT INTO scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
+        VALUES ('order', '1', 'due', '1', now()), ('order', '1', 'later', '1', '2200-01-01')";
+    run(&mut conn, partition).await.unwrap();
+
+    assert_eq!(promote(&store(&database)).await, 1);
+    assert_eq!(event_types(&mut conn).await, ["due"]);
+}
+
+#[tokio::test]
+async fn purge_of_a_partitioned_inbox_keeps_recent_entries() {
+    let database = Database::migrated("inbox_partitions");
+    let mut conn = database.connect().await;
+    let partitioned = "CREATE SCHEMA inbox; SET search_path = inbox;
+        CREATE TABLE processed_events (consumer text, event_id uuid, processed_at timestamptz) PARTITION BY LIST (consumer);
+        CREATE TABLE billing PARTITION OF processed_events FOR VALUES IN ('billing');
+        CREATE TABLE shipping PARTITION OF processed_events DEFAULT;
+        INSERT INTO processed_events
+        VALUES ('billing', gen_random_uuid(), now() - interval '1 year'), ('shipping', gen_random_uuid(), now())";
+    run(&mut conn, partitioned).await.unwrap();
+
+    assert_eq!(Inbox::default().purge(&mut conn, Duration::from_secs(30 * 86_400)).await.unwrap(), 1);
+    assert_eq!(number(&mut conn, "SELECT count(*) FROM inbox.shipping").await, 1);
+}

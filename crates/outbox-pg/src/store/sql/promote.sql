@@ -14,8 +14,8 @@
 -- outbox.keep_row_ids exempts the events from order at commit.
 --
 -- Index: scheduled_pkey and scheduled_due_at. Rows are deleted by ctid: for IDs, the planner reads all of the latter if
--- it knows of no live rows. A row that was updated since the statement began waits for the next call, like a locked
--- one.
+-- it knows of no live rows. The ID is checked too, because each partition of a table has the same ctids. A row that was
+-- updated since the statement began waits for the next call, like a locked one.
 -- Locks: a transaction-level advisory lock; rows of scheduled, FOR UPDATE SKIP LOCKED; RowExclusiveLock on events.
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL enable_seqscan = off;
@@ -52,10 +52,13 @@ WITH server AS MATERIALIZED (
    LIMIT {most}
      FOR UPDATE SKIP LOCKED
 ), page AS (
-  SELECT place, sum(bytes) OVER (ORDER BY due_at, id ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before FROM due
+  SELECT place, id
+    FROM (SELECT place, id, sum(bytes) OVER (ORDER BY due_at, id ROWS UNBOUNDED PRECEDING) - bytes AS bytes_before
+            FROM due) AS sized
+   WHERE bytes_before < 16777216
 ), moved AS (
   DELETE FROM {schema}.scheduled
-   WHERE ctid = ANY (ARRAY(SELECT place FROM page WHERE bytes_before < 16777216))
+   WHERE ctid = ANY (ARRAY(SELECT place FROM page)) AND ((ctid, id) IN (SELECT place, id FROM page)) IS TRUE
   RETURNING id, event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, due_at
 ), promoted AS (
   INSERT INTO {schema}.events
