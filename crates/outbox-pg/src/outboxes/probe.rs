@@ -16,7 +16,6 @@ use outbox_core::StoreError;
 use outbox_core::unstable::LeaseState;
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection, Row as _};
-use tokio::time::Instant;
 
 use super::channel::Channel;
 use crate::SchemaName;
@@ -29,7 +28,6 @@ const MAX_DUE_IN: Duration = Duration::from_secs(3_600);
 
 /// Probes the outboxes, and returns their results in the order of `targets`. Fails only if the connection has failed.
 pub(super) async fn probe(connection: &mut PgConnection, targets: &[Target]) -> Result<Vec<ProbeResult>, StoreError> {
-    let started = Instant::now();
     let catalog = read_catalog(connection, targets).await?;
     let mut results_by_place = BTreeMap::new();
 
@@ -62,8 +60,7 @@ pub(super) async fn probe(connection: &mut PgConnection, targets: &[Target]) -> 
         results_by_place.insert(outbox.place, interpret_full_probe(row, outbox.channel));
     }
 
-    let took = started.elapsed();
-    Ok(results_by_place.into_values().map(|result| result.map(|probe| Probe { took, ..probe })).collect())
+    Ok(results_by_place.into_values().collect())
 }
 
 /// An outbox to probe.
@@ -97,8 +94,6 @@ pub(super) struct Probe {
     /// The time until the next retry or scheduled event that is not due yet.
     pub(super) due_in: Option<Duration>,
     pub(super) work: Work,
-    /// How long it took together with the other outboxes of its batch.
-    pub(super) took: Duration,
 }
 
 impl Probe {
@@ -145,7 +140,6 @@ impl Probe {
                 Some(fingerprint) => Work::Found(WorkFingerprint(fingerprint)),
                 None => Work::Nothing,
             },
-            took: Duration::ZERO,
         })
     }
 }

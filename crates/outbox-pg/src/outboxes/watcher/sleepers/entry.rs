@@ -28,8 +28,6 @@ pub(super) struct Entry {
     pub(super) next_probe: NextProbe,
     /// Consecutive probes that failed.
     pub(super) probe_failures: u32,
-    /// How long its last successful probe took.
-    pub(super) last_probe_took: Duration,
 }
 
 impl Entry {
@@ -41,7 +39,6 @@ impl Entry {
             lock: Lock { holder: Holder::None, not_before: now, blocked_attempts: 0 },
             next_probe: NextProbe::first(now),
             probe_failures: 0,
-            last_probe_took: Duration::ZERO,
         }
     }
 

@@ -233,7 +233,6 @@ impl Scheduler {
         }
 
         entry.next_probe = self.schedule.after_success(entry, probe, outbox_count, now);
-        entry.last_probe_took = probe.took;
     }
 
     /// Decides whether this process is responsible for a probed outbox. One that has an owner is normally left to it.

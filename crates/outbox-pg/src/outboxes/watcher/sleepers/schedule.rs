@@ -29,14 +29,6 @@ const FAILURE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(250), Durati
 /// After more consecutive failed probes than this, an outbox also waits at least until the next sweep.
 const MAX_RETRIES_BEFORE_SWEEP: u32 = 3;
 
-/// Probes take longer than this if they pass over many dead rows, because an old snapshot blocks vacuum.
-const SLOW_PROBE: Duration = Duration::from_millis(100);
-
-/// After slow probes, the next waits this multiple of the excess, up to [`MAX_REST`]. They then keep a connection busy
-/// for at most a tenth of the time. A notification still wakes the outbox at once.
-const REST_FACTOR: u32 = 20;
-const MAX_REST: Duration = Duration::from_secs(10);
-
 /// The probe schedule of one database. Both clocks slow down as its `outbox_count` grows.
 #[derive(Debug)]
 pub(super) struct Schedule {
@@ -74,12 +66,6 @@ impl Schedule {
         // A lock is tried only after a probe. If it may not be tried yet, a probe must run as soon as it may.
         if entry.is_lock_suspended(now) {
             next.no_later_than(entry.lock.not_before);
-        }
-
-        // A single slow probe is normal on a new connection.
-        let excess = probe.took.min(entry.last_probe_took).saturating_sub(SLOW_PROBE);
-        if !excess.is_zero() {
-            next.set_time(next.at().max(now + (excess * REST_FACTOR).min(MAX_REST)));
         }
         next
     }

@@ -120,21 +120,3 @@ fn locks_stay_within_the_servers_limit() {
         (0..5).map(|table_oid| Ok(Probe { channel: Some(Channel { table_oid }), ..Probe::default() })).collect();
     assert_eq!(case.scheduler.on_probed(case.scheduler.next_batch(case.now), results, case.now).len(), 2);
 }
-
-#[test]
-fn lastingly_slow_probes_become_rarer() {
-    let mut case = Case::listening();
-    let mut wait_after = |millis| {
-        let probe = Probe { took: Duration::from_millis(millis), ..Probe::default() };
-        case.scheduler.on_probed(case.scheduler.next_batch(case.now), vec![Ok(probe)], case.now);
-        let wait = case.scheduler.next_probe_at().unwrap() - case.now;
-        case.now += wait;
-        wait
-    };
-
-    assert!(wait_after(500) <= INTERVAL);
-    assert_eq!(wait_after(500), Duration::from_secs(8));
-    assert_eq!(wait_after(9_000), Duration::from_secs(8));
-    assert_eq!(wait_after(9_000), Duration::from_secs(10));
-    assert!(wait_after(20) <= INTERVAL);
-}
