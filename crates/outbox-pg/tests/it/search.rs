@@ -7,7 +7,7 @@ use outbox_pg::events::{self, Record, Search, State};
 use outbox_pg::operator::Selector;
 use sqlx::PgConnection;
 
-use crate::database::{Database, run};
+use crate::database::{Database, number, run};
 
 /// Fetches all pages, round-tripping the cursor through its text form. Also returns how many pages hit the time budget.
 async fn all(conn: &mut PgConnection, mut search: Search) -> (Vec<Record>, usize) {
@@ -105,5 +105,37 @@ async fn published_events_are_newest_first_wherever_their_rows_are_stored() {
         let (records, _) = all(&mut conn, Search::new(Selector::default(), limit, Duration::ZERO)).await;
         let ids: Vec<i64> = records.iter().map(|record| record.id).collect();
         assert_eq!(ids, expected, "{limit}");
+    }
+}
+
+#[tokio::test]
+async fn history_is_paged_without_temporary_files_and_searched_through_the_optional_indexes() {
+    let database = Database::migrated("search_history");
+    let mut conn = database.connect().await;
+    let setup = "
+        INSERT INTO outbox.history SELECT n, lpad(to_hex(n), 32, '0')::uuid, 'order', n, 'e', '1', NULL, NULL, NULL, now(), 1
+          FROM generate_series(1, 20000) AS n;
+        ANALYZE outbox.history";
+    run(&mut conn, setup).await.unwrap();
+    let search = |selector| Search::new(selector, 20, Duration::from_secs(3_600));
+
+    run(&mut conn, "SET work_mem = '64kB'; SET temp_file_limit = 0").await.unwrap();
+    let mut tx = events::snapshot(&mut conn, Duration::from_secs(60)).await.unwrap();
+    let page = events::search(&mut tx, &SchemaName::default(), &search(Selector::default())).await.unwrap();
+    assert_eq!(page.records.first().map(|record| record.id), Some(20_000));
+    tx.commit().await.unwrap();
+
+    let manual = include_str!("../../../../docs/operations/redrive.md");
+    let indexes: String = manual.lines().filter(|line| line.starts_with("CREATE INDEX")).collect();
+    run(&mut conn, &format!("RESET ALL; {indexes}")).await.unwrap();
+    let by_event_id = Selector::default().with_event_ids([uuid::Uuid::from_u128(7).into()]);
+    for (selector, index) in [(by_event_id, "event_id"), (Selector::default().with_aggregate_id("7"), "aggregate_id")] {
+        let mut tx = events::snapshot(&mut conn, Duration::from_secs(60)).await.unwrap();
+        let page = events::search(&mut tx, &SchemaName::default(), &search(selector)).await.unwrap();
+        assert_eq!(page.records.iter().map(|record| record.id).collect::<Vec<_>>(), [7]);
+
+        let scans = format!("SELECT pg_stat_get_xact_numscans('outbox.history_default_{index}_idx'::regclass)");
+        assert!(number(&mut tx, &scans).await > 0, "{index}");
+        tx.commit().await.unwrap();
     }
 }

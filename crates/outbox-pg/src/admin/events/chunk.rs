@@ -131,7 +131,10 @@ impl Chunk {
     fn sql(self, schema: &SchemaName, template: &str) -> String {
         let with_conditions = Selector::sql(schema, template);
         let rows_subquery = schema.sql(self.table.source());
-        filled(&with_conditions, &[("{source}", &*rows_subquery), ("{order}", self.table.order())])
+        filled(
+            &with_conditions,
+            &[("{source}", &*rows_subquery), ("{order}", self.table.order()), ("{ties}", self.table.ties())],
+        )
     }
 
     /// Binds the parameters that `search.sql` and `content.sql` share. A selector's conditions always take $3 to $18,

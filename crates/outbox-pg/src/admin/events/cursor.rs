@@ -123,6 +123,15 @@ impl Table {
         }
     }
 
+    /// Whether a page takes all rows that share its last position, which a cursor cannot tell apart. The history has
+    /// no such rows, and looking for them would make PostgreSQL sort the whole chunk, on disk.
+    pub(super) const fn ties(self) -> &'static str {
+        match self {
+            Self::History => "ONLY",
+            _ => "WITH TIES",
+        }
+    }
+
     /// The subquery that presents this table with the columns that all tables share.
     pub(super) const fn source(self) -> &'static str {
         match self {

@@ -13,5 +13,5 @@ SELECT position, state, id, event_id, aggregate_type, aggregate_id, event_type, 
            AND {in_route}
            AND ($20::text IS NULL OR state = $20)
          ORDER BY {order}
-         FETCH FIRST ($2::bigint) ROWS WITH TIES) AS page
+         FETCH FIRST ($2::bigint) ROWS {ties}) AS page
  ORDER BY {order}
