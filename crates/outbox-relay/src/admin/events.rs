@@ -22,6 +22,9 @@ use super::error::{AdminError, ErrorCode, Result};
 use super::local::LocalConfig;
 use super::response::EventSummary;
 
+/// What to do about searches that are cut short.
+pub(crate) const INDEX_ADVICE: &str = "a large history needs the indexes on event_id and aggregate_id from docs/operations/redrive.md#searching-the-history";
+
 /// The page size of the search for an event's *timeline*: all events of its aggregate, itself included.
 const TIMELINE_EVENTS: u32 = 50;
 
@@ -146,7 +149,7 @@ pub(super) async fn find_summary(database: &mut Database, local: &LocalConfig, i
 
     // The event may still exist if the search ran out of time, or had to skip a table.
     if cut_short {
-        return Err(AdminError::new(ErrorCode::Busy, "the search was cut short"));
+        return Err(AdminError::new(ErrorCode::Busy, format!("the search was cut short; {INDEX_ADVICE}")));
     }
     match missing_privilege {
         Some(message) => Err(AdminError::new(ErrorCode::Denied, message)),
@@ -237,7 +240,8 @@ fn not_found_error(
 ) -> AdminError {
     if let Some(next) = page.next {
         let text = format!(
-            "the search was cut short; continue it with `outbox-relay events list --event-id {id} --cursor {next}`"
+            "the search was cut short; continue it with `outbox-relay events list --event-id {id} --cursor {next}`; \
+             {INDEX_ADVICE}"
         );
         return AdminError::new(ErrorCode::Busy, local.add_command_flags(&text));
     }

@@ -9,6 +9,7 @@ use maud::{Markup, html};
 use super::event_cells::{self, SHORT_ID_CHARS};
 use super::params::{FILTERS, Params, SELECTED};
 use super::widgets::{Icon, Tone, empty, notice, pager, table, text_with_code, time};
+use crate::admin::events::INDEX_ADVICE;
 use crate::admin::events::{Event, EventList};
 
 /// The filters that usually come from links. The form has a field for one only while it is set.
@@ -124,6 +125,7 @@ fn cut_short_notice(next: Option<&str>) -> Markup {
             "The search was cut short to limit database load. "
             a href=[next] { "Continue searching" }
         }
+        p { "To search by ID, " (INDEX_ADVICE) "." }
     };
     notice(Tone::Info, body)
 }
