@@ -146,7 +146,7 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
     if migrations.is_foreign() {
         return Err(StatusError::Foreign(MigrateError::Foreign { schema: schema.quoted().to_owned() }));
     }
-    if !migrations.is_current() {
+    if !migrations.is_usable() {
         return Err(StatusError::Unprepared { schema: schema.to_string(), pending: migrations.pending });
     }
 

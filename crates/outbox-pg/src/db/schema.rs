@@ -112,8 +112,13 @@ impl SchemaName {
     /// The template is scanned once, so a placeholder inside the name is not expanded. The header comment is removed so
     /// that it is not sent with every call.
     pub(crate) fn sql(&self, template: &str) -> Arc<str> {
-        without_header(template).replace(PLACEHOLDER, &self.quoted).into()
+        without_header(template).replace("{new_event_id}", new_event_id()).replace(PLACEHOLDER, &self.quoted).into()
     }
+}
+
+/// Returns the SQL expression that generates an event ID.
+pub(crate) fn new_event_id() -> &'static str {
+    without_header(include_str!("sql/new_event_id.sql")).trim_end()
 }
 
 /// Returns the text of an SQL file without the comment at its start.

@@ -34,7 +34,7 @@ pub use self::order::{disable_order_at_commit, enable_order_at_commit, no_order_
 pub(crate) use self::records::Presence;
 use self::records::{Records, is_foreign_version};
 pub use self::script::{sql, sql_from, sql_from_no_transaction, sql_no_transaction};
-use self::steps::STEPS;
+use self::steps::{STEPS, TIME_ORDERED_IDS};
 use self::transaction::{begin, roll_back_if_failed};
 use crate::db::error::RedactedError;
 use crate::db::{session, statement};
@@ -263,6 +263,13 @@ impl MigrationStatus {
     #[must_use]
     pub const fn is_current(&self) -> bool {
         self.pending.is_empty()
+    }
+
+    /// Whether relays and commands work on this schema, although an optional migration may be pending.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_usable(&self) -> bool {
+        self.pending.iter().all(|&version| version == TIME_ORDERED_IDS)
     }
 
     /// Whether `_sqlx_migrations` belongs to another application. The outbox then needs a separate schema.

@@ -18,6 +18,9 @@ pub(crate) struct Step {
     pub(crate) down: &'static str,
 }
 
+/// The only migration that nothing depends on.
+pub(super) const TIME_ORDERED_IDS: i64 = 20_270_104_000_001;
+
 /// All migrations, oldest first. A test compares this list with the `migrations` directory.
 pub(crate) const STEPS: &[Step] = &[
     Step {
@@ -109,6 +112,12 @@ pub(crate) const STEPS: &[Step] = &[
         name: "doorbell_hint",
         up: migration!("20261229000003_doorbell_hint.up.sql"),
         down: migration!("20261229000003_doorbell_hint.down.sql"),
+    },
+    Step {
+        version: TIME_ORDERED_IDS,
+        name: "time_ordered_ids",
+        up: migration!("20270104000001_time_ordered_ids.up.sql"),
+        down: migration!("20270104000001_time_ordered_ids.down.sql"),
     },
 ];
 

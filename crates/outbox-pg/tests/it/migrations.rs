@@ -219,3 +219,79 @@ async fn sql_functions_enqueue_and_redrive_events() {
         .unwrap();
     assert_eq!(row, (2, "{\"x\": 1}".to_owned(), "{\"h\":\"v\"}".to_owned()));
 }
+
+const BEFORE_TIME_ORDERED_IDS: i64 = 20_261_229_000_003;
+
+#[tokio::test]
+async fn generated_event_ids_are_version_7_unless_the_user_has_changed_the_default() {
+    let database = Database::migrated("migrations_ids");
+    let (mut conn, schema) = (database.connect().await, SchemaName::default());
+    let generate = async |conn: &mut sqlx::PgConnection| -> Vec<uuid::Uuid> {
+        let write = "SET search_path = outbox; TRUNCATE events, scheduled;
+            INSERT INTO events (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '1', 'a', '1');
+            SELECT enqueue('order', '1', 'b', '1'), enqueue_jsonb('order', '1', 'c', '1');
+            INSERT INTO scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
+            VALUES ('order', '1', 'd', '1', now())";
+        run(conn, write).await.unwrap();
+        let ids = "(SELECT event_id FROM events ORDER BY id) UNION ALL SELECT event_id FROM scheduled";
+        sqlx::query_scalar(ids).fetch_all(conn).await.unwrap()
+    };
+    let versions = |ids: &[uuid::Uuid]| ids.iter().map(uuid::Uuid::get_version_num).collect::<Vec<_>>();
+
+    let before = uuid::Uuid::now_v7().get_timestamp().unwrap().to_unix().0;
+    let ids = generate(&mut conn).await;
+    let after = uuid::Uuid::now_v7().get_timestamp().unwrap().to_unix().0;
+    assert_eq!(versions(&ids), [7; 4]);
+    for id in ids {
+        assert_eq!(id.get_variant(), uuid::Variant::RFC4122);
+        // The time is rounded to the nearest millisecond.
+        assert!((before..=after + 1).contains(&id.get_timestamp().unwrap().to_unix().0), "{id}");
+    }
+
+    migrate::down(&mut conn, &schema, BEFORE_TIME_ORDERED_IDS).await.unwrap();
+    assert_eq!(versions(&generate(&mut conn).await), [4; 4]);
+    let own = "ALTER TABLE events ALTER event_id SET DEFAULT '00000000-0000-5000-8000-000000000000'";
+    run(&mut conn, own).await.unwrap();
+    migrate::up(&mut conn, &schema).await.unwrap();
+    assert_eq!(versions(&generate(&mut conn).await), [5, 7, 7, 7]);
+}
+
+#[tokio::test]
+async fn schema_without_time_ordered_ids_has_a_status_and_only_a_warning() {
+    let database = Database::migrated("migrations_optional");
+    let (mut conn, schema) = (database.connect().await, SchemaName::default());
+    migrate::down(&mut conn, &schema, BEFORE_TIME_ORDERED_IDS).await.unwrap();
+
+    outbox_pg::status::status(&mut conn, &schema).await.unwrap();
+    let findings = outbox_pg::check::facts(&mut conn, &schema).await.unwrap().findings();
+    let finding = findings.iter().find(|finding| finding.text.contains("lacks migrations")).unwrap();
+    assert_eq!(finding.severity, outbox_pg::check::Severity::Warning);
+}
+
+/// The transaction holds one table and then writes the other, while the migration is waiting.
+#[tokio::test]
+async fn migration_of_both_tables_does_not_deadlock_with_a_producer() {
+    let database = Database::migrated("migrations_locks");
+    let (mut conn, schema) = (database.connect().await, SchemaName::default());
+    let (mut producer, mut observer) = (database.connect().await, database.connect().await);
+    let waiting = "SELECT count(*) FROM pg_locks WHERE NOT granted AND mode = 'AccessExclusiveLock'
+                      AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+
+    for [first, second] in [["events", "scheduled"], ["scheduled", "events"]] {
+        migrate::down(&mut conn, &schema, BEFORE_TIME_ORDERED_IDS).await.unwrap();
+        run(&mut producer, &format!("BEGIN; LOCK outbox.{first} IN ROW EXCLUSIVE MODE")).await.unwrap();
+
+        let migrating = async {
+            // On a slow machine, the wait for a lock can time out.
+            while let Err(error) = migrate::up(&mut conn, &schema).await {
+                assert!(!format!("{error:?}").contains("40P01"), "{error:?}");
+            }
+        };
+        let producing = async {
+            outbox_fixtures::wait::until("the migration waits", async || number(&mut observer, waiting).await > 0)
+                .await;
+            run(&mut producer, &format!("LOCK outbox.{second} IN ROW EXCLUSIVE MODE; COMMIT")).await.unwrap();
+        };
+        tokio::join!(migrating, producing);
+    }
+}

@@ -92,7 +92,8 @@ async fn compare(deployment: Deployment) {
             correct_history_of_queue(&mut old.json);
             correct_warnings_of_source(&mut old.json);
             compared += 1;
-            let new = current.outcome(&command).await;
+            let mut new = current.outcome(&command).await;
+            remove_later_migrations(&mut new.json);
             if new.code != old.code {
                 failures.push(format!("{command}: exit code {:?} became {:?}: {}", old.code, new.code, new.stderr));
             } else if new.events != old.events {
@@ -104,6 +105,15 @@ async fn compare(deployment: Deployment) {
     }
     assert!(failures.is_empty(), "{}", failures.join("\n"));
     assert!(compared >= MIN_COMPARED, "the release accepted only {compared} commands");
+}
+
+/// `migrate status` also lists the migrations that no release has.
+fn remove_later_migrations(result: &mut Value) {
+    const LAST_RELEASED: i64 = 20_261_229_000_003;
+
+    if let Some(items) = result.get_mut("items").and_then(Value::as_array_mut) {
+        items.retain(|item| item["version"].as_i64().is_none_or(|version| version <= LAST_RELEASED));
+    }
 }
 
 /// With `--all-outboxes`, 0.1.4 gave a queue the history setting of its outbox. A queue has no history.

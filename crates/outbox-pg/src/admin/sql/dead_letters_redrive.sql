@@ -12,7 +12,7 @@ WITH moved AS (
 ), sent AS (
   INSERT INTO {schema}.events
          (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, created_at)
-  SELECT CASE WHEN $3::boolean THEN gen_random_uuid() ELSE event_id END, aggregate_type, aggregate_id, event_type,
+  SELECT CASE WHEN $3::boolean THEN {new_event_id} ELSE event_id END, aggregate_type, aggregate_id, event_type,
          payload, payload_bytes, content_type,
          CASE WHEN aggregate_type = 'undecodable' AND event_type = 'undecodable'
                    AND headers::text NOT LIKE '%"the database rejected the event%'

@@ -9,7 +9,7 @@ WITH moved AS (
    USING unnest($1::bigint[], $2::uuid[], $3::text[]::tid[], $4::bigint[]) AS found (id, event_id, place, first_id)
    WHERE h.ctid = found.place AND h.id = found.id AND h.event_id = found.event_id
   RETURNING found.first_id, h.id,
-            CASE WHEN $5::boolean THEN gen_random_uuid() ELSE h.event_id END AS event_id,
+            CASE WHEN $5::boolean THEN {new_event_id} ELSE h.event_id END AS event_id,
             aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, created_at,
             published_at
 ), sent AS (

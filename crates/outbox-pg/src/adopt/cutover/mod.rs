@@ -28,7 +28,7 @@ use sha2::{Digest as _, Sha256};
 use self::encode::Encoder;
 use self::quote::{identifier, json_literal, literal, name_literal, render};
 use super::table::Table;
-use crate::db::schema::SchemaName;
+use crate::db::schema::{SchemaName, new_event_id};
 use crate::wal::TableMapping;
 
 /// PostgreSQL silently truncates longer identifiers.
@@ -246,6 +246,7 @@ fn placeholders(
     vec![
         ("timing", timing.to_owned()),
         ("retire", retire),
+        ("new_event_id", new_event_id().to_owned()),
         ("schema", outbox_schema.quoted().to_owned()),
         ("events_literal", outbox_schema.literal("events")),
         ("scheduled_literal", outbox_schema.literal("scheduled")),

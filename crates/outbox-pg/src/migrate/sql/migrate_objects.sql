@@ -1,5 +1,6 @@
 -- Called by: migrate::up, to compare two schemas. Describes each object of schema $1 in one row, without the schema
--- name. Function bodies are compared without comments and white space, which some dump tools change.
+-- name. Function bodies are compared without comments and white space, which some dump tools change. A body in
+-- standard SQL has no source text, so the one change that a migration has made to such a body has a row of its own.
 -- Index: catalogs only. Locks: none.
 WITH relation AS (
   SELECT c.* FROM pg_class AS c JOIN pg_namespace AS n ON n.oid = c.relnamespace WHERE n.nspname = $1
@@ -17,3 +18,7 @@ UNION ALL
 SELECT format('function %s(%s) with body hash %s', p.proname, oidvectortypes(p.proargtypes),
               hashtext(regexp_replace(p.prosrc, '--.*|[[:space:]]', '', 'gn')))
   FROM pg_proc AS p JOIN pg_namespace AS n ON n.oid = p.pronamespace WHERE n.nspname = $1
+UNION ALL
+SELECT 'time-ordered IDs in function enqueue'
+  FROM pg_proc AS p JOIN pg_namespace AS n ON n.oid = p.pronamespace
+ WHERE n.nspname = $1 AND p.proname = 'enqueue' AND pg_get_function_sqlbody(p.oid) LIKE '%clock_timestamp%'

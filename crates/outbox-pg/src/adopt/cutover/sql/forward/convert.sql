@@ -228,7 +228,7 @@ DECLARE
   extra jsonb;
   e cutover_pending;
 BEGIN
-  e.event_id := coalesce(to_event_id(id.value, names[1].value, names[2].value, salt.value), gen_random_uuid());
+  e.event_id := coalesce(to_event_id(id.value, names[1].value, names[2].value, salt.value), {new_event_id});
   e.aggregate_type := CASE WHEN octet_length(names[1].value) BETWEEN 1 AND 255 THEN names[1].value ELSE 'invalid' END;
   e.aggregate_id := CASE WHEN octet_length(names[2].value) BETWEEN 1 AND 255 THEN names[2].value ELSE 'invalid' END;
   e.event_type := CASE WHEN octet_length(names[3].value) BETWEEN 1 AND 255 THEN names[3].value ELSE 'invalid' END;
