@@ -1,13 +1,12 @@
 // Writes events with JDBC.
 import java.sql.*;
-import java.util.UUID;
 import java.util.stream.IntStream;
 import org.postgresql.util.PSQLException;
 
 class Producer {
     static final String ENQUEUE = """
-        INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload, headers)
-        VALUES (?, 'order', ?, ?, ?::json, ?::json)""";
+        INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+        VALUES ('order', ?, ?, ?::json, ?::json)""";
     static final String SCHEDULE = """
         INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
         VALUES ('order', ?, ?, ?::json, now() + ?::interval)""";
@@ -30,8 +29,7 @@ class Producer {
             conn.setAutoCommit(false); // otherwise each statement commits separately
             statement.execute("INSERT INTO orders (id, total_cents) VALUES (17, 4200)");
             String paid = "{\"order\": 17, \"customer\": \"Zo\u00eb\"}"; // from a JSON library
-            UUID eventId = UUID.randomUUID();
-            write(conn, ENQUEUE, eventId, "17", "order.paid", paid, "{\"tenant\": \"acme\"}");
+            write(conn, ENQUEUE, "17", "order.paid", paid, "{\"tenant\": \"acme\"}");
             write(conn, SCHEDULE, "17", "order.review", "{\"order\": 17}", "7 days");
 
             // Bind one value: statements allow only 65,535 parameters.
@@ -43,7 +41,7 @@ class Producer {
             // Recover from an invalid event.
             Savepoint savepoint = conn.setSavepoint();
             try {
-                write(conn, ENQUEUE, UUID.randomUUID(), "17", "", "{}", null);
+                write(conn, ENQUEUE, "17", "", "{}", null);
             } catch (PSQLException error) {
                 conn.rollback(savepoint);
                 // events_event_type
@@ -52,9 +50,9 @@ class Producer {
             conn.commit();
 
             statement.execute("INSERT INTO orders (id, total_cents) VALUES (18, 4200)");
-            write(conn, ENQUEUE, UUID.randomUUID(), "18", "order.paid", "{\"order\": 18}", null);
+            write(conn, ENQUEUE, "18", "order.paid", "{\"order\": 18}", null);
             conn.rollback(); // discards the order and the event
-            System.out.println("enqueued: " + eventId);
+            System.out.println("enqueued: order 17");
         }
     }
 }

@@ -1,9 +1,8 @@
 // Writes events with pg.
-const { randomUUID } = require("node:crypto");
 const { Client } = require("pg");
 
-const ENQUEUE = `INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload, headers)
-                 VALUES ($1, 'order', $2, $3, $4, $5)`;
+const ENQUEUE = `INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+                 VALUES ('order', $1, $2, $3, $4)`;
 const SCHEDULE = `INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
                   VALUES ('order', $1, $2, $3, now() + $4::interval)`;
 const IMPORT = `INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
@@ -26,11 +25,10 @@ async function main() {
   const client = new Client({ connectionString: process.env.DATABASE_URL });
   await client.connect();
 
-  const eventId = randomUUID();
   await transaction(client, async () => {
     await client.query("INSERT INTO orders (id, total_cents) VALUES (17, 4200)");
     const paid = { order: 17, customer: "Zoë" };
-    await client.query(ENQUEUE, [eventId, "17", "order.paid", paid, { tenant: "acme" }]);
+    await client.query(ENQUEUE, ["17", "order.paid", paid, { tenant: "acme" }]);
     await client.query(SCHEDULE, ["17", "order.review", { order: 17 }, "7 days"]);
 
     // Bind one value: statements allow only 65,535 parameters.
@@ -41,7 +39,7 @@ async function main() {
     // Recover from an invalid event.
     await client.query("SAVEPOINT event");
     try {
-      await client.query(ENQUEUE, [randomUUID(), "17", "", {}, null]);
+      await client.query(ENQUEUE, ["17", "", {}, null]);
     } catch (error) {
       await client.query("ROLLBACK TO SAVEPOINT event");
       console.log("refused:", error.constraint); // events_event_type
@@ -50,11 +48,11 @@ async function main() {
 
   await transaction(client, async () => {
     await client.query("INSERT INTO orders (id, total_cents) VALUES (18, 4200)");
-    await client.query(ENQUEUE, [randomUUID(), "18", "order.paid", { order: 18 }, null]);
+    await client.query(ENQUEUE, ["18", "order.paid", { order: 18 }, null]);
     throw new Error("the card was refused"); // discards the order and the event
   }).catch((error) => console.log("rolled back:", error.message));
 
-  console.log("enqueued:", eventId);
+  console.log("enqueued: order 17");
   await client.end();
 }
 

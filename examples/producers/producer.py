@@ -1,13 +1,12 @@
 """Writes events with psycopg 3."""
 
 import os
-from uuid import uuid4
 
 import psycopg
 from psycopg.types.json import Json
 
-ENQUEUE = """INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload, headers)
-             VALUES (%s, 'order', %s, %s, %s, %s)"""
+ENQUEUE = """INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+             VALUES ('order', %s, %s, %s, %s)"""
 SCHEDULE = """INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
               VALUES ('order', %s, %s, %s, now() + %s::interval)"""
 IMPORT = """INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
@@ -18,8 +17,7 @@ with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as conn:
     with conn.transaction():  # commits when the block exits
         conn.execute("INSERT INTO orders (id, total_cents) VALUES (17, 4200)")
         paid = {"order": 17, "customer": "Zoë"}
-        event_id = uuid4()
-        conn.execute(ENQUEUE, [event_id, "17", "order.paid", Json(paid), Json({"tenant": "acme"})])
+        conn.execute(ENQUEUE, ["17", "order.paid", Json(paid), Json({"tenant": "acme"})])
         conn.execute(SCHEDULE, ["17", "order.review", Json({"order": 17}), "7 days"])
 
         # Bind one value: statements allow only 65,535 parameters.
@@ -28,16 +26,16 @@ with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as conn:
         # Recover from an invalid event.
         try:
             with conn.transaction():
-                conn.execute(ENQUEUE, [uuid4(), "17", "", Json({}), None])
+                conn.execute(ENQUEUE, ["17", "", Json({}), None])
         except psycopg.errors.CheckViolation as error:
             print("refused:", error.diag.constraint_name)  # events_event_type
 
     try:
         with conn.transaction():  # an exception rolls back the order and the event
             conn.execute("INSERT INTO orders (id, total_cents) VALUES (18, 4200)")
-            conn.execute(ENQUEUE, [uuid4(), "18", "order.paid", Json({"order": 18}), None])
+            conn.execute(ENQUEUE, ["18", "order.paid", Json({"order": 18}), None])
             raise RuntimeError("the card was refused")
     except RuntimeError as error:
         print("rolled back:", error)
 
-print("enqueued:", event_id)
+print("enqueued: order 17")

@@ -2,9 +2,8 @@
 \set ON_ERROR_STOP on
 BEGIN;
 INSERT INTO orders (id, total_cents) VALUES (17, 4200);
-SELECT gen_random_uuid() AS event_id \gset
-INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload, headers)
-VALUES (:'event_id', 'order', '17', 'order.paid', '{"order": 17, "customer": "Zoë"}', '{"tenant": "acme"}');
+INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+VALUES ('order', '17', 'order.paid', '{"order": 17, "customer": "Zoë"}', '{"tenant": "acme"}');
 INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
 VALUES ('order', '17', 'order.review', '{"order": 17}', now() + interval '7 days');
 
@@ -25,4 +24,4 @@ BEGIN;
 INSERT INTO orders (id, total_cents) VALUES (18, 4200);
 INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '18', 'order.paid', '{}');
 ROLLBACK; -- discards the order and the event
-\echo enqueued: :event_id
+\echo enqueued: order 17

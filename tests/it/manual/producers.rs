@@ -37,14 +37,13 @@ fn printed(command: &mut Command) -> String {
     format!("{}{errors}", String::from_utf8_lossy(&output.stdout))
 }
 
-/// Returns the event ID that an example program printed. Also asserts that the program reported its deliberately
-/// invalid event with the name of the violated constraint.
-fn enqueued_id(output: &str) -> EventId {
+/// Asserts that an example program reported its deliberately invalid event with the name of the violated constraint,
+/// and ran to its end.
+fn assert_complete(output: &str) {
     let refused =
         output.lines().find(|line| line.starts_with("refused: ")).expect("the program reports the invalid event");
     assert!(refused.contains("events_event_type"), "{refused}");
-    let id = output.lines().find_map(|line| line.strip_prefix("enqueued: ")).expect("the program prints the event ID");
-    EventId::from_uuid(id.parse().unwrap())
+    assert!(output.contains("enqueued: order 17"), "{output}");
 }
 
 /// Asserts that the query returns two identical rows.
@@ -55,13 +54,16 @@ async fn assert_identical_rows(conn: &mut PgConnection, sql: &'static str) {
 }
 
 /// Runs a producer, then writes the same events with `Outbox`. The rows and the delivered messages must be equivalent.
-async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str) -> EventId) {
+async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str)) {
     let db = Database::shared(name);
     let url = broker();
     let config = RelayConfig::new(&db.url());
     let mut conn = db.connect().await;
     run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, total_cents bigint NOT NULL)").await;
-    let theirs = produce(&db.url()).await;
+    produce(&db.url()).await;
+    let theirs: EventId =
+        db.psql("SELECT event_id FROM outbox.events WHERE event_type = 'order.paid'").parse().unwrap();
+    assert_eq!(theirs.as_uuid().get_version_num(), 7);
     assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "one order was rolled back");
     // The bulk insert preserves the order of its 20,000 events, which would exceed PostgreSQL's parameter limit if
     // each value were bound separately.
@@ -99,7 +101,7 @@ async fn python_producer_matches_rust_enqueue() {
     let driver = require("python", driver);
     assert_matches_rust("producers_python", async |url| {
         let mut python = Command::new("python3");
-        enqueued_id(&printed(python.arg(file("producer.py")).env("PYTHONPATH", driver).env("DATABASE_URL", url)))
+        assert_complete(&printed(python.arg(file("producer.py")).env("PYTHONPATH", driver).env("DATABASE_URL", url)));
     })
     .await;
 }
@@ -111,7 +113,7 @@ async fn nodejs_producer_matches_rust_enqueue() {
     let driver = require("node", driver);
     assert_matches_rust("producers_node", async |url| {
         let mut node = Command::new("node");
-        enqueued_id(&printed(node.arg(file("producer.js")).env("NODE_PATH", driver).env("DATABASE_URL", url)))
+        assert_complete(&printed(node.arg(file("producer.js")).env("NODE_PATH", driver).env("DATABASE_URL", url)));
     })
     .await;
 }
@@ -132,7 +134,9 @@ async fn java_producer_matches_rust_enqueue() {
     let driver = require("java", driver);
     assert_matches_rust("producers_java", async |url| {
         let mut java = Command::new("java");
-        enqueued_id(&printed(java.arg("-cp").arg(driver).arg(file("Producer.java")).env("JDBC_URL", jdbc_url(url))))
+        assert_complete(&printed(
+            java.arg("-cp").arg(driver).arg(file("Producer.java")).env("JDBC_URL", jdbc_url(url)),
+        ));
     })
     .await;
 }
@@ -141,7 +145,7 @@ async fn java_producer_matches_rust_enqueue() {
 async fn psql_producer_matches_rust_enqueue() {
     assert_matches_rust("producers_psql", async |url| {
         let program = Binaries::find(None).map_or_else(|_| PathBuf::from("psql"), |found| found.path("psql"));
-        enqueued_id(&printed(Command::new(program).args(["-X", "-q", "-d", url, "-f"]).arg(file("producer.sql"))))
+        assert_complete(&printed(Command::new(program).args(["-X", "-q", "-d", url, "-f"]).arg(file("producer.sql"))));
     })
     .await;
 }
