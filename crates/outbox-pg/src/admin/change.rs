@@ -71,12 +71,12 @@ impl Change {
         after: i64,
     ) -> Result<Changed, sqlx::Error> {
         let mut transaction = operator::begin(conn, schema).await?;
-        let changed = self.apply_in(&mut transaction, schema, selector, operator, after).await?;
+        let (changed, _) = self.apply_in(&mut transaction, schema, selector, operator, after).await?;
         transaction.commit().await?;
         Ok(changed)
     }
 
-    /// Changes one page in a transaction from [`operator::begin`], which the caller commits.
+    /// Changes one page in a transaction from [`operator::begin`], which the caller commits. Also returns its rows.
     pub(super) async fn apply_in(
         &self,
         transaction: &mut PgConnection,
@@ -84,8 +84,8 @@ impl Change {
         selector: &Selector,
         operator: &Operator,
         after: i64,
-    ) -> Result<Changed, sqlx::Error> {
-        let selected = self.select(transaction, schema, selector, after).await?;
+    ) -> Result<(Changed, Vec<SelectedRow>), sqlx::Error> {
+        let mut selected = self.select(transaction, schema, selector, after).await?;
         let len = batch_len(selected.iter().map(|row| (row.id, row.bytes)));
         let batch = &selected[..len];
 
@@ -100,7 +100,9 @@ impl Change {
             Some(last) if may_have_more => Some(last.id),
             _ => None,
         };
-        Ok(Changed::new(affected, next))
+
+        selected.truncate(len);
+        Ok((Changed::new(affected, next), selected))
     }
 
     async fn select(
@@ -145,11 +147,20 @@ pub(super) struct SelectedRow {
     event_id: Uuid,
     /// The stored size of the headers and payload, or zero if the statement does not measure it.
     bytes: i64,
+    /// The aggregate type and the event type, if the statement returns them.
+    pub(super) types: Option<(String, String)>,
 }
 
 impl FromRow<'_, PgRow> for SelectedRow {
     fn from_row(row: &PgRow) -> Result<Self, sqlx::Error> {
-        Ok(Self { id: row.try_get("id")?, event_id: row.try_get("event_id")?, bytes: row.try_get("bytes")? })
+        let text = |column| row.try_get(column).ok().map(|bytes| String::from_utf8_lossy(bytes).into_owned());
+
+        Ok(Self {
+            id: row.try_get("id")?,
+            event_id: row.try_get("event_id")?,
+            bytes: row.try_get("bytes")?,
+            types: text("aggregate_type_bytes").zip(text("event_type_bytes")),
+        })
     }
 }
 

@@ -144,7 +144,7 @@ pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routin
     Ok(Routing { routes, pauses, members })
 }
 
-async fn active_routes(conn: &mut PgConnection, schema: &SchemaName) -> Result<Option<Routes>, sqlx::Error> {
+pub(super) async fn active_routes(conn: &mut PgConnection, schema: &SchemaName) -> Result<Option<Routes>, sqlx::Error> {
     let query = statement::query_scalar(AssertSqlSafe(schema.sql(include_str!("sql/routes_config.sql"))));
     let json: Option<String> = query.fetch_optional(conn).await?.flatten();
     Ok(json.and_then(|json| serde_json::from_str(&json).ok()))

@@ -11,7 +11,7 @@ use serde::Serialize;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres, Row as _, Transaction};
 use uuid::Uuid;
 
-use super::hold::{UnawareRelay, hold_relays, older_relays};
+use super::hold::{Deleted, UnawareRelay, hold_relays, older_relays};
 use crate::SchemaName;
 use crate::admin::operator::{self, Operator, Selector};
 use crate::admin::routes;
@@ -134,7 +134,8 @@ async fn erase_from_each_table(
 
         // Relays keep only undelivered events in memory. The hold lasts until this transaction ends.
         if deleted > 0 && state == State::Undelivered {
-            let unaware = hold_relays(&mut tx, schema, MAX_HOLD_WAIT).await?;
+            let types = by_type.keys().map(|event_type| (selector.aggregate_type.as_deref(), event_type.as_str()));
+            let unaware = hold_relays(&mut tx, schema, &Deleted::of_types(types), MAX_HOLD_WAIT).await?;
             erased.unaware_relays.extend(unaware);
         }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use sqlx::{Arguments as _, AssertSqlSafe, PgConnection};
 
-use super::hold::{UnawareRelay, hold_relays, older_relays};
+use super::hold::{Deleted, UnawareRelay, hold_relays, older_relays};
 use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter, SelectedRow};
 use crate::admin::operator::{self, Changed, MAX_ATTEMPTS, Operator, Selector};
@@ -29,7 +29,7 @@ const SELECT_PAGE: &str = include_str!("sql/undelivered_select.sql");
 #[derive(Debug, Clone)]
 pub struct Discarded {
     pub changed: Changed,
-    /// The last page's list covers the earlier pages too.
+    /// The relays that this page's hold has not reached.
     pub unaware_relays: Vec<UnawareRelay>,
 }
 
@@ -63,9 +63,9 @@ pub async fn count_undelivered(
 ///
 /// `since` and `before` select by creation time. A selector with an error or error kind matches nothing.
 ///
-/// Running relays pause for a few seconds, and drop the deleted events that they have already read. The call waits up
-/// to 15 s for them. That is left to a later page while more events match, so a caller that stops early may see deleted
-/// events published.
+/// The events' routes pause for a few seconds, and drop the deleted events that they have already read. The call waits
+/// up to 15 s for them. That is left to a later page while more events match, so a caller that stops early may see
+/// deleted events published.
 ///
 /// # Errors
 /// Returns the database error. Nothing was changed, unless the connection was lost during commit.
@@ -121,12 +121,15 @@ async fn try_discard(
     };
 
     let mut tx = operator::begin(conn, schema).await?;
-    let deleted = change.apply_in(&mut tx, schema, selector, operator, after).await?;
+    let (deleted, rows) = change.apply_in(&mut tx, schema, selector, operator, after).await?;
     let changed = Changed::new(deleted.affected, deleted.next.or(end));
 
     // One hold serves all earlier pages. A deletion commits without one only while the next page has a match, so a
-    // discard that is interrupted and repeated still has an event to delete, and holds the relays then.
+    // discard that is interrupted and repeated still has an event to delete, and holds the relays then. A selection by
+    // ID has few matches, and only its rows tell their routes.
+    let is_by_id = !selector.event_ids.is_empty() || selector.aggregate_id.is_some();
     let needs_hold = match changed.next {
+        _ if is_by_id => changed.affected > 0,
         Some(next) => changed.affected > 0 && count_undelivered(&mut tx, schema, selector, next).await?.affected == 0,
         // The match on which an earlier page relied may have been published since.
         None => changed.affected > 0 || after > 0,
@@ -136,7 +139,14 @@ async fn try_discard(
     if needs_hold {
         let routing = routes::list(&mut tx, schema).await?;
         unaware_relays.extend(older_relays(&routing));
-        unaware_relays.extend(hold_relays(&mut tx, schema, MAX_HOLD_WAIT).await?);
+
+        let types = rows.iter().filter_map(|row| row.types.as_ref());
+        let deleted = if is_by_id {
+            Deleted::of_types(types.map(|(aggregate, event)| (Some(aggregate.as_str()), event.as_str())))
+        } else {
+            Deleted::matching(selector)
+        };
+        unaware_relays.extend(hold_relays(&mut tx, schema, &deleted, MAX_HOLD_WAIT).await?);
     }
 
     tx.commit().await?;

@@ -52,13 +52,13 @@ pub(crate) enum EventsCommand {
     },
     /// Permanently delete undelivered events: pending, unrouted, retrying or blocked
     ///
-    /// Running relays pause for a few seconds and drop them. If the command is interrupted, repeat it. Changes are
-    /// recorded in the `audit` table. Requires the outbox_operator role.
+    /// Running relays pause their routes for a few seconds and drop them. If the command is interrupted, repeat it.
+    /// Changes are recorded in the `audit` table. Requires the outbox_operator role.
     #[command(after_help = DISCARD_EXAMPLES)]
     Discard(Box<ChangeArgs<FilterArgs>>),
     /// Permanently delete an aggregate's events in every state, from every outbox, queue and consumer of the file
     ///
-    /// Safe to repeat. If it deletes undelivered events, running relays pause for a few seconds and drop them. Changes
+    /// Safe to repeat. If it deletes undelivered events, their routes pause for a few seconds and drop them. Changes
     /// are recorded in the `audit` table. Requires the outbox_operator role.
     #[command(after_help = erase::EXAMPLE)]
     Erase(EraseArgs),

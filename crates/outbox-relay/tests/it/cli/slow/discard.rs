@@ -79,3 +79,34 @@ fn id_that_ends_in_white_space_is_pointed_out_and_matched_exactly() {
         assert_eq!(db.psql("SELECT count(*) FROM outbox.events").unwrap(), "4");
     }
 }
+
+#[test]
+fn discard_and_erase_hold_only_the_routes_of_their_events() {
+    let db = migrated("cli_discard_routes");
+    let directory = tempfile::tempdir().unwrap();
+    let env = [
+        ("OUTBOX__DATABASE__URL", db.url.as_str()),
+        ("OUTBOX__ROUTE__0__NAME", "orders"),
+        ("OUTBOX__ROUTE__0__STDOUT", "{}"),
+        ("OUTBOX__ROUTE__0__MATCH__AGGREGATE_TYPE", "order"),
+    ];
+    assert_eq!(relay(directory.path(), &["run", "--until-idle"], &env, "").code, Some(0));
+
+    // This relay never renews its lease, so every hold of its route reports it.
+    let frozen = "INSERT INTO outbox.relays (id, route, name, lease_end, config_fingerprint, version)
+                  SELECT gen_random_uuid(), 'orders', 'frozen', now() + interval '1 day',
+                         split_part(fingerprint, ' ', 1), '0.1.7' FROM outbox.config_in_force";
+    db.psql(frozen).unwrap();
+    db.psql(EVENTS).unwrap();
+    db.psql("SELECT outbox.enqueue('order', '4', 'placed', '1')").unwrap();
+
+    let events =
+        |args: &[&str]| relay(directory.path(), &[&["events"], args, &["--reason", "test"]].concat(), &env, "");
+    assert_eq!(events(&["discard", "--aggregate-id", "1"]).stdout, "2 deleted\n");
+    let erased = events(&["erase", "--aggregate-type", "user", "--aggregate-id", "2"]);
+    assert!(erased.stdout.contains("1 erased") && !format!("{erased:?}").contains("frozen"), "{erased:?}");
+    assert_eq!(events(&["discard", "--unrouted"]).stdout, "1 deleted\n");
+
+    let routed = events(&["discard", "--aggregate-id", "4"]).stdout;
+    assert!(routed.starts_with("1 deleted; not reached: the memory of relay frozen"), "{routed}");
+}
