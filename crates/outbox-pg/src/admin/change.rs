@@ -35,8 +35,8 @@ pub(super) struct Change {
 #[derive(Clone, Copy)]
 pub(super) enum ExtraParameter {
     None,
-    /// $19 of `select_sql`: the highest id to scan.
-    LastId(i64),
+    /// $19 of `select_sql`: an upper bound, such as the highest id to scan.
+    Bound(Option<i64>),
     /// $3 of `change_sql`: whether a redrive assigns new event ids.
     AssignsNewIds(bool),
 }
@@ -113,8 +113,8 @@ impl Change {
         after: i64,
     ) -> Result<Vec<SelectedRow>, sqlx::Error> {
         let mut arguments = selector.arguments(after, self.limit)?;
-        if let ExtraParameter::LastId(last_id) = self.extra_parameter {
-            arguments.add(last_id).map_err(sqlx::Error::Encode)?;
+        if let ExtraParameter::Bound(bound) = self.extra_parameter {
+            arguments.add(bound).map_err(sqlx::Error::Encode)?;
         }
 
         let sql = Selector::sql(schema, self.select_sql);

@@ -4,12 +4,13 @@ use std::time::SystemTime;
 
 use outbox_core::EventId;
 use sqlx::postgres::PgRow;
-use sqlx::{PgConnection, Row as _};
+use sqlx::{Arguments as _, AssertSqlSafe, PgConnection, Row as _};
 
 use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
 use crate::admin::operator::{Changed, Operator, Selector};
-use crate::admin::timestamp::system_time;
+use crate::admin::timestamp::{micros, system_time};
+use crate::db::{session, statement};
 
 /// The maximum events cancelled per transaction, which keeps locks under a second.
 pub const MAX_CHANGED: u32 = 10_000;
@@ -44,7 +45,13 @@ pub async fn list(
     after: i64,
     most: u32,
 ) -> Result<Vec<Scheduled>, sqlx::Error> {
-    let rows = selector.fetch_page(conn, schema, include_str!("sql/scheduled_list.sql"), after, most).await?;
+    let mut arguments = selector.arguments(after, most)?;
+    arguments.add(selector.due_before.map(micros)).map_err(sqlx::Error::Encode)?;
+    let sql = Selector::sql(schema, include_str!("sql/scheduled_list.sql"));
+
+    let mut tx = session::begin_query(conn).await?;
+    let rows = statement::query_with(AssertSqlSafe(sql), arguments).fetch_all(&mut *tx).await?;
+    tx.commit().await?;
     rows.iter().map(Scheduled::from_row).collect()
 }
 
@@ -63,7 +70,7 @@ pub async fn cancel(
         action: "scheduled cancel",
         select_sql: include_str!("sql/scheduled_lock.sql"),
         change_sql: include_str!("sql/scheduled_cancel.sql"),
-        extra_parameter: ExtraParameter::None,
+        extra_parameter: ExtraParameter::Bound(selector.due_before.map(micros)),
         limit: MAX_CHANGED,
     };
     change.apply(conn, schema, selector, operator, after).await

@@ -119,6 +119,10 @@ pub struct Selector {
     /// Matches events that failed, were scheduled or were published before this database time.
     #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
     pub before: Option<SystemTime>,
+    /// Matches scheduled events that are due before this database time. Only the `scheduled` module reads it.
+    #[doc(hidden)]
+    #[serde(skip_serializing_if = "Option::is_none", serialize_with = "as_text")]
+    pub due_before: Option<SystemTime>,
 }
 
 impl Selector {

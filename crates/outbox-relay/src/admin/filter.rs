@@ -44,6 +44,8 @@ pub(crate) struct Filter {
     pub(crate) since: Option<String>,
     /// The exclusive end of the time range to select: an age such as `1h30m`, a date or a timestamp.
     pub(crate) before: Option<String>,
+    /// Selects the scheduled events that are due before a date, a timestamp, or a duration from now.
+    pub(crate) due_before: Option<String>,
     /// Confirms that a change without conditions is intended.
     pub(crate) all: bool,
 }
@@ -91,6 +93,7 @@ impl Filter {
             unrouted,
             since,
             before,
+            due_before,
             all: _,
         } = self;
 
@@ -99,7 +102,7 @@ impl Filter {
         let by_event_type = event_type.is_some() || !more_event_types.is_empty();
         let by_error = kind.is_some() || error.is_some() || error_pattern.is_some();
         let by_route = route.is_some() || *unrouted;
-        let by_time = since.is_some() || before.is_some();
+        let by_time = since.is_some() || before.is_some() || due_before.is_some();
 
         by_id || by_aggregate_type || by_event_type || by_error || by_route || by_time
     }
@@ -115,6 +118,7 @@ impl Filter {
         // Only the syntax is checked here; ages are resolved later, by the database clock.
         parse_bound("since", self.since.as_deref(), SystemTime::UNIX_EPOCH)?;
         parse_bound("before", self.before.as_deref(), SystemTime::UNIX_EPOCH)?;
+        self.due_bound(SystemTime::UNIX_EPOCH)?;
 
         if self.all && self.has_conditions() {
             return Err(AdminError::invalid("all", "conflicts with other filters; use either `all` or filters"));
@@ -157,6 +161,8 @@ impl Filter {
             ensure(since < before, "since", "must be earlier than `before`")?;
         }
 
+        let due_before = self.due_bound(now)?;
+
         let mut selector = Selector::default().with_event_ids(self.event_ids);
         selector.aggregate_type = self.aggregate_type;
         selector.more_aggregate_types = self.more_aggregate_types;
@@ -171,7 +177,19 @@ impl Filter {
         selector.route = route;
         selector.since = since;
         selector.before = before;
+        selector.due_before = due_before;
         Ok(selector)
+    }
+
+    /// Parses `due_before`, in which a duration counts forward from `now`.
+    fn due_bound(&self, now: SystemTime) -> Result<Option<SystemTime>> {
+        let Some(text) = &self.due_before else { return Ok(None) };
+
+        let time = parse_time(text).or_else(|| now.checked_add(parse_duration(text).ok()?));
+        time.map(Some).ok_or_else(|| {
+            let problem = format!("`{}` is neither a duration like 14d nor a time like 2026-12-24", excerpt(text));
+            AdminError::invalid("due_before", problem)
+        })
     }
 
     /// Looks up the `route` or `unrouted` condition among the active `routes`. Returns `None` if neither is set.

@@ -40,6 +40,7 @@ pub(crate) struct Job {
     /// The actor and the reason, for the audit log.
     operator: Operator,
     dry_run: bool,
+    has_future_before: bool,
     /// Used only if the action is a redrive.
     redriver: Redriver,
     /// Used only if the action is a replay.
@@ -64,6 +65,8 @@ impl Job {
         let mut selector = change.filter.resolve(now, routes)?;
         let mut progress = Progress { next: Some(change.after), ..Progress::default() };
 
+        let has_future_before = selector.before.is_some_and(|before| before > now);
+
         // A purge deletes history by its age, so the filter's `before` alone is its cutoff.
         if action != Action::PurgeHistory {
             progress.began_at = Some(began_at);
@@ -74,11 +77,30 @@ impl Job {
         }
 
         let operator = to_operator(change.reason, change.actor);
-        Ok(Self { database, local, action, selector, operator, dry_run: change.dry_run, redriver, replayer, progress })
+        Ok(Self {
+            database,
+            local,
+            action,
+            selector,
+            operator,
+            dry_run: change.dry_run,
+            has_future_before,
+            redriver,
+            replayer,
+            progress,
+        })
     }
 
     pub(crate) const fn progress(&self) -> &Progress {
         &self.progress
+    }
+
+    /// Returns a warning if `before` was probably meant as a due time, and so selects too much.
+    pub(crate) fn mistaken_time(&self) -> Option<&'static str> {
+        (self.action == Action::CancelScheduled && self.has_future_before).then_some(
+            "before: selects by the time of scheduling, so a future time excludes nothing; to select by due time, use \
+             --due-before (due_before in the API)",
+        )
     }
 
     pub(crate) fn cutoff(&self) -> SystemTime {

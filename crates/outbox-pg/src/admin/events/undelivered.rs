@@ -116,7 +116,7 @@ async fn try_discard(
         action: "events discard",
         select_sql: SELECT_PAGE,
         change_sql: include_str!("sql/undelivered_discard.sql"),
-        extra_parameter: ExtraParameter::LastId(end.unwrap_or(i64::MAX)),
+        extra_parameter: ExtraParameter::Bound(Some(end.unwrap_or(i64::MAX))),
         limit: MAX_CHANGED,
     };
 

@@ -66,6 +66,21 @@ pub(crate) struct FilterWithErrorArgs {
     error_pattern: Option<String>,
 }
 
+#[derive(Debug, Args)]
+pub(crate) struct ScheduledFilterArgs {
+    #[command(flatten)]
+    filter: FilterArgs,
+    /// Select events that are due before TIME: a duration from now (14d), a date or a timestamp
+    #[arg(long, value_name = "TIME", conflicts_with = "all")]
+    due_before: Option<String>,
+}
+
+impl From<ScheduledFilterArgs> for Filter {
+    fn from(args: ScheduledFilterArgs) -> Self {
+        Self { due_before: args.due_before, ..args.filter.into() }
+    }
+}
+
 impl From<FilterArgs> for Filter {
     fn from(args: FilterArgs) -> Self {
         let filter = Self {

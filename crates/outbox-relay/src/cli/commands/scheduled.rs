@@ -6,7 +6,7 @@ use crate::admin::failure::CommandError;
 use crate::admin::response::ScheduledEvent;
 use crate::admin::{Action, AdminService};
 use crate::cli::bulk::change::{ChangeArgs, run_and_print};
-use crate::cli::bulk::filter::{FilterArgs, ListArgs};
+use crate::cli::bulk::filter::{ListArgs, ScheduledFilterArgs};
 use crate::cli::print::list::{Row, print_page};
 use crate::cli::print::output::Output;
 use crate::cli::print::state_notes::{EventState, note_events_after_change, note_events_after_list};
@@ -19,7 +19,7 @@ Examples:
 
 const LIST_EXAMPLES: &str = "\
 Examples:
-  outbox-relay scheduled list --event-type reminder.due
+  outbox-relay scheduled list --event-type reminder.due --due-before 14d
   outbox-relay scheduled list --after 4711 --limit 1000 --output json";
 
 const CANCEL_EXAMPLES: &str = "\
@@ -31,10 +31,10 @@ Examples:
 pub(crate) enum ScheduledCommand {
     /// List scheduled events in insertion order, without payloads
     #[command(after_help = LIST_EXAMPLES)]
-    List(ListArgs<FilterArgs>),
+    List(ListArgs<ScheduledFilterArgs>),
     /// Delete scheduled events; events already moved to the outbox are not affected
     #[command(after_help = CANCEL_EXAMPLES)]
-    Cancel(ChangeArgs<FilterArgs>),
+    Cancel(ChangeArgs<ScheduledFilterArgs>),
 }
 
 pub(crate) async fn run(

@@ -79,10 +79,11 @@ impl OutboxCall {
     }
 
     async fn run_one_batch(&self, action: Action, change: Change) -> Result<BatchResult, AdminError> {
-        let warnings = change.warnings(action);
+        let mut warnings = change.warnings(action);
 
         // Each step of a job is one batch.
         let mut job = self.admin().start_job(action, change).await?;
+        warnings.extend(job.mistaken_time().map(str::to_owned));
         job.step().await?;
         let progress = job.progress();
 

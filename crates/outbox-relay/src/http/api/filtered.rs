@@ -79,6 +79,7 @@ macro_rules! with_filter_fields {
                     since: request.since,
                     before: request.before,
                     all: request.all,
+                    due_before: None,
                     // Only the command line or the console sets these.
                     more_aggregate_types: Vec::new(),
                     more_event_types: Vec::new(),
@@ -140,6 +141,34 @@ impl ListFailedEvents {
     }
 }
 
+// Lists scheduled events.
+with_filter_fields! {
+    struct ListScheduledEvents {
+        /// Select the events that are due before this date or timestamp, or within a duration such as `14d`.
+        #[schema(nullable = false)]
+        due_before: Option<String>,
+        /// The last id of the previous page.
+        #[serde(default)]
+        #[schema(minimum = 0)]
+        #[param(minimum = 0)]
+        after: i64,
+        /// Page size. A page may be longer if several items share the last id.
+        #[schema(minimum = 1, maximum = 1000)]
+        #[param(minimum = 1, maximum = 1000, default = 100)]
+        limit: Option<u32>,
+    }
+}
+
+impl ListScheduledEvents {
+    /// Fails if the filter is invalid.
+    pub(super) fn into_filter_and_page(mut self) -> Result<(Filter, Page), AdminError> {
+        let page = Page { after: self.after, limit: self.limit.unwrap_or(DEFAULT_LIMIT) };
+        let filter = Filter { due_before: self.due_before.take(), ..Filter::from(self) };
+        filter.validate()?;
+        Ok((filter, page))
+    }
+}
+
 // Counts dead letters by error.
 with_filter_fields! {
     struct GroupDeadLetters {
@@ -173,6 +202,9 @@ with_filter_fields! {
         /// Assign new event ids to bypass deduplication by brokers and consumers.
         #[serde(default)]
         new_id: bool,
+        /// Select the events that are due before this date or timestamp, or within a duration such as `14d`.
+        #[schema(nullable = false)]
+        due_before: Option<String>,
     }
 }
 
@@ -186,7 +218,7 @@ impl From<ChangeFields> for Change {
             reason: request.reason.take(),
             actor: request.actor.take(),
             new_id: request.new_id,
-            filter: Filter::from(request),
+            filter: Filter { due_before: request.due_before.take(), ..Filter::from(request) },
             // Only the command line sets these.
             into: None,
             batch_size: None,

@@ -10,6 +10,8 @@
 //! | [`Replay`] | no | yes |
 //! | [`DiscardEvents`], [`Cancel`] | no | no |
 //!
+//! Only [`Cancel`] accepts [`DUE_BEFORE`].
+//!
 //! Serde alone would still accept those fields. The `Query` and `Body` extractors reject every field that is not in the
 //! schema, so a wrapper must be parsed only through them. The omitted fields then keep their defaults.
 //!
@@ -22,7 +24,7 @@ use utoipa::openapi::path::{Parameter, ParameterIn};
 use utoipa::openapi::{RefOr, Schema};
 use utoipa::{IntoParams, PartialSchema, ToSchema};
 
-use super::filtered::{ChangeFields, ListFailedEvents};
+use super::filtered::{ChangeFields, ListScheduledEvents};
 use crate::admin::{self, AdminError, Filter};
 
 /// The fields that select events by their last error. They apply only to events that have failed.
@@ -31,7 +33,10 @@ const ERROR_FIELDS: [&str; 3] = ["kind", "error", "error_pattern"];
 /// The field that applies only to events that are published again.
 const NEW_ID: &str = "new_id";
 
-/// Redrives dead letters, which moves them back into the outbox. It accepts every field.
+/// The field that applies only to scheduled events.
+const DUE_BEFORE: &str = "due_before";
+
+/// Redrives dead letters, which moves them back into the outbox.
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
 pub(super) struct Redrive {
@@ -40,7 +45,7 @@ pub(super) struct Redrive {
 
 impl PartialSchema for Redrive {
     fn schema() -> RefOr<Schema> {
-        ChangeFields::schema()
+        without(ChangeFields::schema(), &[DUE_BEFORE])
     }
 }
 
@@ -55,7 +60,7 @@ pub(super) struct RetryOrSkip {
 
 impl PartialSchema for RetryOrSkip {
     fn schema() -> RefOr<Schema> {
-        without(ChangeFields::schema(), &[NEW_ID])
+        without(ChangeFields::schema(), &[NEW_ID, DUE_BEFORE])
     }
 }
 
@@ -74,7 +79,7 @@ pub(super) struct DiscardDeadLetters {
 
 impl PartialSchema for DiscardDeadLetters {
     fn schema() -> RefOr<Schema> {
-        without(ChangeFields::schema(), &[NEW_ID])
+        without(ChangeFields::schema(), &[NEW_ID, DUE_BEFORE])
     }
 }
 
@@ -93,7 +98,7 @@ pub(super) struct Replay {
 
 impl PartialSchema for Replay {
     fn schema() -> RefOr<Schema> {
-        without(ChangeFields::schema(), &ERROR_FIELDS)
+        without(Redrive::schema(), &ERROR_FIELDS)
     }
 }
 
@@ -108,8 +113,7 @@ pub(super) struct DiscardEvents {
 
 impl PartialSchema for DiscardEvents {
     fn schema() -> RefOr<Schema> {
-        let schema = without(ChangeFields::schema(), &ERROR_FIELDS);
-        without(schema, &[NEW_ID])
+        without(Cancel::schema(), &[DUE_BEFORE])
     }
 }
 
@@ -135,18 +139,18 @@ impl ToSchema for Cancel {}
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
 pub(super) struct ListScheduled {
-    pub(super) fields: ListFailedEvents,
+    pub(super) fields: ListScheduledEvents,
 }
 
 impl PartialSchema for ListScheduled {
     fn schema() -> RefOr<Schema> {
-        without(ListFailedEvents::schema(), &ERROR_FIELDS)
+        without(ListScheduledEvents::schema(), &ERROR_FIELDS)
     }
 }
 
 impl IntoParams for ListScheduled {
     fn into_params(location: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
-        let mut parameters = ListFailedEvents::into_params(location);
+        let mut parameters = ListScheduledEvents::into_params(location);
         parameters.retain(|parameter| !ERROR_FIELDS.contains(&parameter.name.as_str()));
         parameters
     }

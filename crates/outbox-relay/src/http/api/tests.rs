@@ -73,6 +73,10 @@ fn modifying_requests_require_a_filter_or_an_explicit_all_flag() {
     check(CancelScheduled, r#"{"kind":"failed"}"#, "kind: unknown field");
     check(CancelScheduled, "{}", "all: is required when no event filter");
     check(Replay, r#"{"before":"2h","new_id":true}"#, "");
+    check(CancelScheduled, r#"{"due_before":"2h"}"#, "");
+    for action in [Replay, Redrive, Discard, DiscardEvents] {
+        check(action, r#"{"due_before":"2h"}"#, "due_before: ");
+    }
     check(Replay, r#"{"all":true,"kind":"failed"}"#, "kind: unknown field");
     check(Replay, r#"{"all":true,"after":7}"#, "until: is required");
     check(Redrive, r#"{"all":true,"after":7,"until":"now"}"#, "until: `now` is not an RFC 3339 timestamp");

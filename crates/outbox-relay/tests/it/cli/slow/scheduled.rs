@@ -74,3 +74,32 @@ fn scheduled_events_are_written_listed_and_cancelled() {
     let by_command = "ewa|scheduled cancel";
     assert_eq!(audit, format!("|scheduled cancel|1|by hand\n{by_command}|2|a mistake\n{by_command}|1|a mistake"));
 }
+
+#[test]
+fn due_before_selects_by_due_time_and_a_future_before_warns() {
+    let db = migrated("cli_scheduled_due");
+    let directory = tempfile::tempdir().unwrap();
+    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
+    let scheduled = |args: &[&str]| relay(directory.path(), &[&["scheduled"], args].concat(), &env, "");
+    let every_ten_days = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
+                          SELECT 'order', n, 'due', '1', now() + n * interval '10 days' FROM generate_series(1, 10) AS n";
+    db.psql(every_ten_days).unwrap();
+
+    let listed = scheduled(&["list", "--due-before", "25d", "--output", "json"]).json();
+    assert_eq!(listed["items"].as_array().unwrap().len(), 2);
+    assert_eq!(scheduled(&["cancel", "--due-before", "soon"]).code, Some(2));
+    let day = db.psql("SELECT (now() + interval '14 days')::date").unwrap();
+    let cancelled = scheduled(&["cancel", "--due-before", &day]);
+    assert!(cancelled.stdout == "1 cancelled\n" && !cancelled.stderr.contains("warning"), "{cancelled:?}");
+
+    let running = crate::cli::running::Running::start(directory.path(), &env);
+    let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
+    let api = crate::cli::api_client::Client::new(&address, "Host: localhost\r\n");
+    assert_eq!(api.get("/scheduled?due_before=35d")["items"].as_array().unwrap().len(), 2);
+    assert_eq!(api.post("/scheduled/cancel", r#"{"due_before": "25d"}"#)["affected"], 1);
+    let counted = api.post("/scheduled/cancel", r#"{"before": "2126-01-01", "dry_run": true}"#);
+    assert!(counted["warnings"][0].as_str().unwrap().contains("due_before"), "{counted}");
+
+    let cancelled = scheduled(&["cancel", "--before", &day]);
+    assert!(cancelled.stdout == "8 cancelled\n" && cancelled.stderr.contains("use --due-before"), "{cancelled:?}");
+}
