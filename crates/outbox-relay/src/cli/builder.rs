@@ -189,7 +189,8 @@ impl Cli {
 
     /// Returns the definition of the command line, with this binary's name and version.
     fn command(&self, name: &'static str) -> clap::Command {
-        let command = help::group_commands(program::with_program_name_in_help(Args::command())).name(name);
+        let command = super::bulk::filter::describe_times(Args::command());
+        let command = help::group_commands(program::with_program_name_in_help(command)).name(name);
         let Some(version) = self.version else { return command };
 
         // `--version` also shows the version of `outbox-relay` itself. clap takes the text as a `'static` string.

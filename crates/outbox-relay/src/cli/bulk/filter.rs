@@ -6,6 +6,35 @@ use uuid::Uuid;
 
 use crate::admin::{ERROR_KINDS, Filter, Page};
 
+/// Says in the help of each command which time its `--since` and `--before` mean.
+pub(crate) fn describe_times(program: clap::Command) -> clap::Command {
+    program.mut_subcommands(|group| {
+        let name = group.get_name().to_owned();
+        describe_time(&name, group).mut_subcommands(|command| describe_time(&name, command))
+    })
+}
+
+fn describe_time(group: &str, command: clap::Command) -> clap::Command {
+    let verb = match (group, command.get_name()) {
+        ("dead-letters", _) => "became dead letters",
+        ("blocked" | "retries", _) => "last failed",
+        ("scheduled", _) => "were written, whenever they are due,",
+        ("events", "discard") => "were written",
+        ("events", "list") => "last failed, were published, or else were written",
+        ("replay", _) | ("inbox", "verify") => "were published",
+        _ => return command,
+    };
+
+    command.mut_args(|arg| match arg.get_id().as_str() {
+        "since" => arg.help(format!(
+            "Select events that {verb} since TIME: an age by the database clock (1h30m), a date (2026-12-24) or a \
+             timestamp (2026-12-24T18:00:00Z); UTC unless it has an offset"
+        )),
+        "before" => arg.help(format!("Select events that {verb} before TIME")),
+        _ => arg,
+    })
+}
+
 #[derive(Debug, Args)]
 pub(crate) struct FilterArgs {
     /// Filter by event id (repeatable)
@@ -26,12 +55,9 @@ pub(crate) struct FilterArgs {
     /// Select events that no active route matches
     #[arg(long, conflicts_with_all = ["all", "route"])]
     unrouted: bool,
-    /// Select events that last failed (scheduled, events discard: were written; replay, verify: were published) since
-    /// TIME: an age by the database clock (1h30m), a date (2026-12-24) or a timestamp (2026-12-24T18:00:00Z); UTC
-    /// unless it has an offset
+    // `describe_times` adds the help of these two.
     #[arg(long, value_name = "TIME")]
     since: Option<String>,
-    /// Select events before TIME (see --since)
     #[arg(long, value_name = "TIME")]
     before: Option<String>,
     /// Select all events

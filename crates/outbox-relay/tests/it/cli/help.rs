@@ -36,6 +36,20 @@ fn help_lists_options_and_examples_for_every_command() {
     check(&["replay", "--help"], &["--since", "--new-id", "--rate", "--dry-run", "Examples:"]);
     check(&["purge", "--help"], &["--before", "--dead-letters", "--dry-run", "Examples:"]);
     check(&["scheduled", "--help"], &["list", "cancel", "Examples:"]);
+    for (command, time) in [
+        ("dead-letters list", "became dead letters"),
+        ("dead-letters reasons", "became dead letters"),
+        ("blocked skip", "last failed"),
+        ("retries now", "last failed"),
+        ("scheduled cancel", "were written, whenever they are due,"),
+        ("events discard", "were written"),
+        ("events list", "or else were written"),
+        ("replay", "were published"),
+        ("inbox verify", "were published"),
+    ] {
+        let args: Vec<&str> = command.split(' ').chain(["--help"]).collect();
+        check(&args, &[&format!("{time} since TIME"), &format!("{time} before TIME")]);
+    }
     check(&["scheduled", "list", "--help"], &["--since", "--aggregate-id", "Examples:"]);
     check(&["scheduled", "cancel", "--help"], &["--all", "--dry-run", "--reason", "Examples:"]);
     check(&["enqueue", "--help"], &["--aggregate-id", "--in", "--at", "payload_base64", "Examples:"]);
