@@ -104,7 +104,7 @@ impl Error {
 }
 
 /// Removes a value from a message.
-fn without_value(message: &str, value: &str) -> String {
+pub(crate) fn without_value(message: &str, value: &str) -> String {
     let reworded = message.replace(&format!("`{value}`"), "the value").replace(&format!("{value:?}"), "the value");
 
     // The message may also contain the value without quotes.

@@ -42,8 +42,8 @@ pub(super) fn add(merged: &mut MergedValues, layer: Vec<(KeyPath, RawEntry)>) {
 }
 
 /// Adds a layer with a single value, which is text without a TOML type.
-pub(super) fn add_untyped(merged: &mut MergedValues, path: KeyPath, text: String, origin: Origin) {
-    add(merged, vec![(path, RawEntry { raw: Raw::Untyped(text), origin })]);
+pub(super) fn add_url_option(merged: &mut MergedValues, path: KeyPath, text: String, origin: Origin) {
+    add(merged, vec![(path, RawEntry { raw: Raw::UrlOption(text), origin })]);
 }
 
 fn record_consumer_source_and_route(merged: &mut MergedValues, path: &KeyPath, origin: &Origin) {

@@ -18,8 +18,10 @@ pub(crate) enum Raw {
     String(String),
     /// A TOML integer.
     Integer(String),
-    /// Text without a TOML type to check: a variable, a flag, an option of a URL, or JSON.
+    /// Text without a TOML type to check: a variable, a flag or JSON.
     Untyped(String),
+    /// An option of a URL. Errors do not quote it, because a wrong separator makes the next secret part of it.
+    UrlOption(String),
     /// A TOML boolean.
     Boolean(bool),
     /// A route's subtable, possibly empty. Written as `{}` in an environment variable or `--set`.

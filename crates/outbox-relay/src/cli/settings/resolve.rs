@@ -13,6 +13,7 @@ use super::raw::{Raw, RawEntry};
 use super::registry::{Definition, Registry};
 use super::{secret_file, unknown_key};
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS, Origin, nearest};
+use crate::url::options::without_value;
 
 /// The values of all keys that were set, by path. The path of a secret never ends in `_file`.
 pub(crate) type ParsedValues = BTreeMap<KeyPath, ParsedEntry>;
@@ -72,7 +73,11 @@ pub(super) fn parse_entry(registry: &Registry, path: &KeyPath, entry: &RawEntry)
     };
 
     parse_raw(definition, &entry.raw).map_err(|error| {
-        let mut problem = InvalidInput::new(path.to_string(), error.problem).at(&entry.origin);
+        let text = match &entry.raw {
+            Raw::UrlOption(value) => without_value(&error.problem, value),
+            _ => error.problem,
+        };
+        let mut problem = InvalidInput::new(path.to_string(), text).at(&entry.origin);
         problem.remedy = error.remedy;
         problem
     })
@@ -121,7 +126,7 @@ fn to_text(kind: Kind, raw: &Raw) -> Result<String, ValueError> {
 
     match (raw, kind) {
         // Variables and flags have no type to check.
-        (Raw::Untyped(text), _) => Ok(text.clone()),
+        (Raw::Untyped(text) | Raw::UrlOption(text), _) => Ok(text.clone()),
 
         (Raw::List(items), Kind::Patterns | Kind::List | Kind::Command) => {
             serde_json::to_string(items).map_err(|error| ValueError::new(error.to_string()))

@@ -83,7 +83,7 @@ fn webhook_excess(merged: &MergedValues, route: Option<Scope>, timeout: &str) ->
         let is_in_route = path.scope().map(Scope::whole_route) == route;
         if is_in_route
             && path.key == key
-            && let Raw::String(text) | Raw::Untyped(text) = &entry.raw
+            && let Raw::String(text) | Raw::Untyped(text) | Raw::UrlOption(text) = &entry.raw
             && let Ok(duration) = parse_duration(text)
         {
             excess = excess.max(duration.saturating_sub(default));

@@ -156,7 +156,7 @@ impl RouteUrl {
         }
 
         let origin = self.entry.origin.clone();
-        layers::add_untyped(merged, path.clone(), text, origin.clone());
+        layers::add_url_option(merged, path.clone(), text, origin.clone());
 
         // Credentials are reloaded from the URL's file, except one such as `password_file`, which has its own.
         let is_reloaded = is_credential(definition.key) && !definition.is_file_form;

@@ -98,7 +98,7 @@ impl<'a> SourceUrl<'a> {
 
     /// Reads and validates a secret file, in the same way as if the broker table had this option as a key.
     fn read_secret_file(&self, option: &str, file_name: &str) -> Result<Value, InvalidInput> {
-        let entry = RawEntry { raw: Raw::Untyped(file_name.to_owned()), origin: self.origin().clone() };
+        let entry = RawEntry { raw: Raw::UrlOption(file_name.to_owned()), origin: self.origin().clone() };
         resolve::parse_entry(&self.lookup.merged.registry, &self.broker_table.child(option), &entry)
     }
 

@@ -346,3 +346,22 @@ mod slow {
         assert_eq!(db.psql("SELECT action, affected, reason FROM outbox.audit").unwrap(), "dead-letters discard|3|old");
     }
 }
+
+#[test]
+fn errors_quote_no_value_from_a_url() {
+    let directory = tempfile::tempdir().unwrap();
+    for url in [
+        "https://localhost/hook#signing=whsec_hunter2",
+        "https://localhost/hook#signing=none&request_timeout=5s;secret=hunter2",
+        "https://localhost/hook#signing=none&max_batch_events=5;secret=hunter2",
+        "https://localhost/hook#signing=none&max_message_bytes=5MiB;secret=hunter2",
+        "https://localhost/hook#secret_file=/missing;secret=hunter2",
+        "kafka://localhost:9092?sasl=plain;password=hunter2",
+        "kafka://localhost:9092?tls=true;password=hunter2",
+        "kafka://localhost:9092?ca_file=/missing.pem;password=hunter2",
+    ] {
+        let env = [("OUTBOX__DATABASE__URL", "postgres://localhost/app"), ("OUTBOX__ROUTE__0__URL", url)];
+        let done = relay(directory.path(), &["check"], &env, "");
+        assert!(done.code == Some(2) && !format!("{done:?}").contains("hunter2"), "{url}: {done:?}");
+    }
+}
