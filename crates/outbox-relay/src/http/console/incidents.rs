@@ -57,7 +57,8 @@ impl Incident {
         }
     }
 
-    /// Says which parts and relays are affected, and why. `problems` are those that were passed to [`Self::all`].
+    /// Gives the cause, and then the affected parts and relays, whose names may not fit on a small screen.
+    /// `problems` are those that were passed to [`Self::all`].
     pub(super) fn sentence(&self, problems: &[Problem]) -> String {
         let parts: Vec<String> = self.groups.iter().filter_map(part).collect();
         let relays = self.relays(problems);
@@ -72,7 +73,7 @@ impl Incident {
         }
 
         let cause = first_clause(&self.problem().cause);
-        if places.is_empty() { cause.to_owned() } else { format!("{}: {cause}", places.join(", on ")) }
+        if places.is_empty() { cause.to_owned() } else { format!("{cause} ({})", places.join(", on ")) }
     }
 
     /// A group keeps only the first relay's problem, so this looks up the others.
@@ -198,7 +199,7 @@ mod tests {
             in_outbox("consumer_mail", Code::IntakeFailing, &at_source),
         ];
 
-        let expected = format!("Broker unavailable | route events, consumer billing and consumer mail: {REFUSED}");
+        let expected = format!("Broker unavailable | {REFUSED} (route events, consumer billing and consumer mail)");
         assert_eq!(notices(&problems), [expected]);
     }
 
@@ -222,7 +223,7 @@ mod tests {
 
         assert_eq!(
             notices(&problems),
-            [format!("Destination unavailable | route events, on relays a and b: {REFUSED}")]
+            [format!("Destination unavailable | {REFUSED} (route events, on relays a and b)")]
         );
     }
 
@@ -233,7 +234,7 @@ mod tests {
             in_outbox("outbox", Code::DatabaseError, "not migrated; run `outbox-relay migrate up`"),
         ];
 
-        let expected = ["Handler is down | consumer billing: 503", "Database error | the outbox: not migrated"];
+        let expected = ["Handler is down | 503 (consumer billing)", "Database error | not migrated (the outbox)"];
         assert_eq!(notices(&problems), expected);
     }
 
