@@ -63,14 +63,24 @@ fn overdue_problem(stored: &StoredState, known: &[Problem], now: SystemTime) -> 
         return None;
     }
 
-    let cause = format!("a scheduled event has been due for {} s", stored.overdue.as_secs());
+    let cause = format!("a scheduled event has been due for {}", duration(stored.overdue.as_secs_f64()));
     let since = now.checked_sub(stored.overdue);
     Some(Problem { since, ..Problem::new(Code::Stalled, cause) })
 }
 
 fn late_problem(code: Code, age: Duration, now: SystemTime) -> Problem {
-    let cause = format!("the oldest event has waited {} s", age.as_secs());
+    let cause = format!("the oldest event has waited {}", duration(age.as_secs_f64()));
     Problem { since: now.checked_sub(age), ..Problem::new(code, cause) }
+}
+
+/// Rounds a duration to a unit that suits it.
+pub(crate) fn duration(seconds: f64) -> String {
+    match seconds {
+        ..120.0 => format!("{seconds:.0} s"),
+        ..7_200.0 => format!("{:.0} min", seconds / 60.0),
+        ..172_800.0 => format!("{:.0} h", seconds / 3_600.0),
+        _ => format!("{:.0} days", seconds / 86_400.0),
+    }
 }
 
 /// A problem without a route affects every route.
@@ -104,4 +114,15 @@ const fn can_delay_any_event(code: Code) -> bool {
             | Code::RoutePaused
             | Code::Stale
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_wait_is_given_in_days() {
+        let problem = late_problem(Code::Stalled, Duration::from_secs(510_190), SystemTime::now());
+        assert_eq!(problem.cause, "the oldest event has waited 6 days");
+    }
 }

@@ -11,7 +11,7 @@
 #[cfg(feature = "wal")]
 mod capture;
 mod component;
-mod delays;
+pub(crate) mod delays;
 pub(crate) mod groups;
 mod ownership;
 pub(crate) mod relays;

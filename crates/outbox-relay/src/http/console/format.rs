@@ -3,6 +3,7 @@
 use std::str::Chars;
 
 use crate::admin::response::Count;
+pub(super) use crate::problems::delays::duration;
 
 /// Deeper JSON is not indented further, which bounds the size of the result.
 const MAX_INDENT: usize = 12;
@@ -42,15 +43,6 @@ pub(super) fn estimate(count: &Count) -> String {
 
 pub(super) fn rate(per_second: f64) -> String {
     if per_second < 10.0 { format!("{per_second:.1}/s") } else { rounded(per_second) + "/s" }
-}
-
-pub(super) fn duration(seconds: f64) -> String {
-    match seconds {
-        ..120.0 => format!("{seconds:.0} s"),
-        ..7_200.0 => format!("{:.0} min", seconds / 60.0),
-        ..172_800.0 => format!("{:.0} h", seconds / 3_600.0),
-        _ => format!("{:.0} days", seconds / 86_400.0),
-    }
 }
 
 pub(super) fn bytes(bytes: u64) -> String {
