@@ -83,7 +83,8 @@ fn explain_deduplication(outbox: &Outbox) {
     } else {
         eprintln!(
             "note: NATS, Redis and FIFO queues and topics drop a known event id within their deduplication window; \
-             to have one consumer handle events again, use --outbox CONSUMER --new-id"
+             if the events are missing and were published within that window, replay them again after it"
         );
+        eprintln!("note: to have one consumer handle events that it did get again, use --outbox CONSUMER --new-id");
     }
 }
