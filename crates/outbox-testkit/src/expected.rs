@@ -138,8 +138,11 @@ impl Expected {
     /// If no event matches. The message lists the events and how each differs.
     #[track_caller]
     pub fn is_among<'e, E: Observed>(&self, events: &'e [E]) -> &'e E {
-        let found = events.iter().find(|event| self.differs(&event.observed()).is_none());
-        found.unwrap_or_else(|| panic!("{}", self.missing(events)))
+        // A panic in a closure would name this line instead of the caller's.
+        let Some(found) = events.iter().find(|event| self.differs(&event.observed()).is_none()) else {
+            panic!("{}", self.missing(events));
+        };
+        found
     }
 
     /// Asserts that no event matches.
@@ -298,5 +301,22 @@ mod tests {
         let expected = Expected::event("order.placed");
         let failure = catch_unwind(AssertUnwindSafe(|| expected.is_not_among(&events))).unwrap_err();
         assert!(failure.downcast::<String>().unwrap().contains("but found: order.placed about order 7"));
+    }
+
+    #[test]
+    fn failure_names_the_line_of_the_test() {
+        let (lines, received) = std::sync::mpsc::channel();
+        let (own_thread, previous) = (std::thread::current().id(), std::panic::take_hook());
+        std::panic::set_hook(Box::new(move |panic| {
+            if std::thread::current().id() == own_thread {
+                lines.send(panic.location().unwrap().line()).unwrap();
+            }
+        }));
+
+        let (result, line) = (catch_unwind(|| Expected::event("a").is_among::<Envelope>(&[]).id), line!());
+        std::panic::set_hook(previous);
+
+        assert!(result.is_err());
+        assert_eq!(received.try_recv(), Ok(line));
     }
 }
