@@ -310,6 +310,8 @@ pub struct Capabilities {
     /// Each of the [`max_requests`](Self::max_requests) can carry this many events of one topic. The relay then fills a
     /// call with the events that are ready, and the publisher may [defer](PublishError::deferred) any of them, as long
     /// as each event eventually gets an outcome. Default `None`: one event.
+    ///
+    /// It applies only to the events for which [`Publisher::can_batch_in_order`] returns `true`.
     pub max_events_per_request: Option<usize>,
     /// The destination is the application itself, and each topic is a *handler*: a function that processes one event
     /// type. Default `false`. Each handler has dependencies of its own, so:
@@ -378,7 +380,8 @@ impl Capabilities {
         self
     }
 
-    /// Sets [`max_events_per_request`](Self::max_events_per_request).
+    /// Sets [`max_events_per_request`](Self::max_events_per_request). Also implement
+    /// [`Publisher::can_batch_in_order`], or it has no effect.
     #[must_use]
     pub const fn with_max_events_per_request(mut self, events: usize) -> Self {
         self.max_events_per_request = Some(events);
