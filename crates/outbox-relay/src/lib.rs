@@ -44,7 +44,7 @@
 //! | One outbox, without consumers or queued destinations | [`PgRelay`] |
 //! | Only handlers | `outbox_consumer::Consumer` |
 //! | A schema or database per tenant | Those in [`outboxes`] |
-//! | The binary's configuration and commands | [`cli::Cli`] |
+//! | The binary's configuration and commands | `cli::Cli` |
 //! | Another store than PostgreSQL | [`Relay`], or [`Route`] for one route |
 //!
 //! # Cargo features
@@ -52,21 +52,21 @@
 //! | Feature | Enables | Default |
 //! |---|---|---|
 //! | `postgres` | [`Service`], [`PgRelay`], and `outbox-pg` as [`postgres`] | yes |
-//! | `wal` | Change data capture from the write-ahead log ([`PgRelayBuilder::with_capture`]); implies `postgres` | no |
-//! | `rabbitmq` | The RabbitMQ publisher, as [`rabbitmq`] | no |
-//! | `nats` | The NATS JetStream publisher, as [`nats`] | no |
-//! | `kafka-base` | The Apache Kafka publisher, as [`kafka`] | no |
+//! | `wal` | Change data capture from the write-ahead log (`PgRelayBuilder::with_capture`); implies `postgres` | no |
+//! | `rabbitmq` | The RabbitMQ publisher, as `rabbitmq` | no |
+//! | `nats` | The NATS JetStream publisher, as `nats` | no |
+//! | `kafka-base` | The Apache Kafka publisher, as `kafka` | no |
 //! | `kafka` | The same, and the AWS crates for Amazon MSK IAM | no |
-//! | `sqs` | The Amazon SQS publisher, as [`sqs`] | no |
-//! | `sns` | The Amazon SNS publisher, as [`sns`] | no |
-//! | `redis` | The Redis Streams publisher, as [`redis`] | no |
-//! | `pubsub` | The Google Cloud Pub/Sub publisher, as [`pubsub`] | no |
-//! | `webhook` | The HTTP webhook publisher, as [`webhook`] | no |
-//! | `subscriber` | The subscriber of each enabled broker, and [`url::subscriber`] | no |
+//! | `sqs` | The Amazon SQS publisher, as `sqs` | no |
+//! | `sns` | The Amazon SNS publisher, as `sns` | no |
+//! | `redis` | The Redis Streams publisher, as `redis` | no |
+//! | `pubsub` | The Google Cloud Pub/Sub publisher, as `pubsub` | no |
+//! | `webhook` | The HTTP webhook publisher, as `webhook` | no |
+//! | `subscriber` | The subscriber of each enabled broker, and `url::subscriber` | no |
 //! | `source` | Receiving from a broker into an outbox, for `outbox-consumer`; implies `postgres` and `subscriber` | no |
-//! | `traces` | Span export to an OpenTelemetry collector ([`traces`]) | no |
-//! | `admin` | Probes, metrics, the HTTP API and the web console as an axum router ([`http`]); implies `wal` | no |
-//! | `cli` | The binary and its commands ([`cli`]); implies `admin` and `source` | no |
+//! | `traces` | Span export to an OpenTelemetry collector (`traces`) | no |
+//! | `admin` | Probes, metrics, the HTTP API and the web console as an axum router (`http`); implies `wal` | no |
+//! | `cli` | The binary and its commands (`cli`); implies `admin` and `source` | no |
 //!
 //! Without any feature, the crate has no database driver or broker client.
 //!
@@ -81,11 +81,11 @@
 //! | Send every event to several brokers | [`FanOut`] |
 //! | Change payloads or headers before they are sent | [`Transform`], [`MessageTemplate`] |
 //! | Handle events in process, without a broker | [`HandlerPublisher`] |
-//! | Mount the console and the API in your application | [`http::AdminRouter`] |
+//! | Mount the console and the API in your application | `http::AdminRouter` |
 //! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`problems`], [`metrics`] |
 //! | React to published, retried and dead-lettered events | [`Observer`] |
 //! | Publish the backlog and exit | [`Relay::run_until_idle`] |
-//! | Support another broker | [`outbox_core::Publisher`], [`cli::Cli`] |
+//! | Support another broker | [`outbox_core::Publisher`], `cli::Cli` |
 //!
 //! The manual is in the repository's `docs` directory. Start with `guides/service.md`, and see
 //! `concepts/guarantees.md` for the exact delivery guarantees.

@@ -48,7 +48,7 @@ pub(super) static FULL: &[Part] = &[
     ("other-postgres", || (OLDEST + 1..NEWEST).try_for_each(|major| tests(major, "--ci -p outbox-pg"))),
     ("all-demos", all_demos),
     ("benchmarks", benchmarks),
-    ("features", || features::check().and_then(|()| rustdoc(&[]))),
+    ("features", || features::check().and_then(|()| rustdoc(&[])).and_then(|()| default_rustdoc())),
     ("archives", || dist::run(&[]).and_then(|()| dist::run(&words("--assemble example.com/relay")))),
     // Building each crate from its package verifies that the package includes every file it needs.
     ("packages", || execute(cargo(&["package", "--allow-dirty", "--quiet"]).args(dist::package_arguments()))),
@@ -123,6 +123,11 @@ fn benchmarks() -> Outcome {
 fn rustdoc(targets: &[&str]) -> Outcome {
     let mut doc = cargo(&["doc", "--workspace", "--all-features", "--no-deps"]);
     execute(doc.args(targets).env("RUSTDOCFLAGS", "-D warnings"))
+}
+
+/// With default features, a link to an optional item is dead.
+fn default_rustdoc() -> Outcome {
+    execute(cargo(&["doc", "-p", "outbox-relay", "--no-deps"]).env("RUSTDOCFLAGS", "-D warnings"))
 }
 
 /// Builds and runs `tests/two-providers`, which is outside the workspace, with the workspace's dependency versions.
