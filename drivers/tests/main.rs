@@ -1,5 +1,6 @@
-//! Producers on diesel-async, SeaORM and sqlx 0.8.
+//! Producers on Diesel, SeaORM and sqlx 0.8.
 
+mod blocking_diesel;
 mod sqlx_08;
 #[path = "../../crates/outbox-pg/tests/it/drivers/suite.rs"]
 mod suite;
@@ -57,4 +58,26 @@ async fn events_enqueued_through_sqlx_0_8_commit_and_roll_back_with_the_transact
         ids
     })
     .await;
+}
+
+#[tokio::test]
+async fn events_inserted_through_blocking_diesel_commit_and_roll_back_with_the_transaction() {
+    let database = services::postgres::require_database("blocking_diesel");
+    let outbox = outbox_pg::Outbox::default();
+    let mut reader = outbox_pg::PgConfig::new(&database.url).connect().await.unwrap();
+    outbox_pg::migrate::up(&mut reader, outbox.schema()).await.unwrap();
+
+    let mut conn = <diesel::PgConnection as diesel::Connection>::establish(&database.url).unwrap();
+    for (order, end) in [(17, Ok(())), (18, Err(RollbackTransaction))] {
+        let commits = end.is_ok();
+        let result = diesel::Connection::transaction(&mut conn, |conn| {
+            blocking_diesel::enqueue(conn, order, "order.paid", r#"{"customer": "Zoë"}"#).unwrap();
+            end
+        });
+        assert_eq!(result.is_ok(), commits);
+    }
+
+    let [event] = &outbox.pending(&mut reader).await.unwrap()[..] else { panic!("one event was committed") };
+    assert_eq!(event.aggregate_id, "17");
+    assert_eq!(event.payload, outbox_core::Payload::raw_json(r#"{"customer": "Zoë"}"#));
 }
