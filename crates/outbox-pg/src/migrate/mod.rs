@@ -53,7 +53,8 @@ const DOORBELL_OFF: &str = include_str!("sql/doorbell_off.sql");
 /// except to set up a [Citus](self#citus) cluster as [`up`] does.
 ///
 /// # Errors
-/// As [`up`], but never [`MigrateError::Unknown`].
+/// As [`up`], but never [`MigrateError::Unknown`]. If only the optional migration for time-ordered IDs is pending, its
+/// failure is just logged.
 ///
 /// # Cancel safety
 /// See [`up`].
@@ -62,7 +63,8 @@ pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<
         return Err(MigrateError::InTransaction);
     }
 
-    if status(conn, schema).await?.is_current() {
+    let before = status(conn, schema).await?;
+    if before.is_current() {
         set_up_citus_if_needed(conn, schema).await?;
         return Ok(Vec::new());
     }
@@ -70,6 +72,12 @@ pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<
     match up(conn, schema).await {
         // A newer release took the migration lock first, and has applied this release's migrations too.
         Err(MigrateError::Unknown { .. }) => Ok(Vec::new()),
+        // The program's role may not own the tables, or a backup may have locked them.
+        Err(error) if before.is_usable() && !before.is_foreign() => {
+            tracing::warn!(%schema, %error, "an optional migration was not applied; run `outbox-relay migrate up`");
+            set_up_citus_if_needed(conn, schema).await?;
+            Ok(Vec::new())
+        }
         done => done,
     }
 }

@@ -268,6 +268,21 @@ async fn schema_without_time_ordered_ids_has_a_status_and_only_a_warning() {
     assert_eq!(finding.severity, outbox_pg::check::Severity::Warning);
 }
 
+#[tokio::test]
+async fn program_starts_although_its_role_may_not_apply_the_optional_migration() {
+    let database = Database::migrated("migrations_optional_role");
+    let (mut conn, schema) = (database.connect().await, SchemaName::default());
+    migrate::down(&mut conn, &schema, BEFORE_TIME_ORDERED_IDS).await.unwrap();
+    run(&mut conn, &migrate::roles_sql(&schema)).await.unwrap();
+
+    run(&mut conn, "SET SESSION AUTHORIZATION outbox_relay").await.unwrap();
+    migrate::up(&mut conn, &schema).await.unwrap_err();
+    assert!(migrate::ensure(&mut conn, &schema).await.unwrap().is_empty());
+
+    run(&mut conn, "RESET SESSION AUTHORIZATION").await.unwrap();
+    assert_eq!(migrate::ensure(&mut conn, &schema).await.unwrap().len(), 1);
+}
+
 /// The transaction holds one table and then writes the other, while the migration is waiting.
 #[tokio::test]
 async fn migration_of_both_tables_does_not_deadlock_with_a_producer() {
