@@ -151,6 +151,19 @@ async fn promotion_skips_dead_rows_and_still_releases_late_events_first() {
     run(&mut long, "COMMIT").await.unwrap();
     promotes_both_in_order(&mut conn).await;
 
+    // While a peer holds the lock, batches see the old event without moving it.
+    skips_dead_rows(&mut conn).await;
+    let lock = "BEGIN; SELECT pg_advisory_xact_lock(
+                  hashtextextended('outbox scheduled', pg_typeof(NULL::outbox.scheduled)::oid::bigint))";
+    run(&mut long, lock).await.unwrap();
+    schedule(&mut conn, 1, "1 day").await;
+    schedule(&mut conn, 1, "0 s").await;
+    for _ in 0..3 {
+        assert_eq!(promote().await, 0);
+    }
+    run(&mut long, "COMMIT").await.unwrap();
+    promotes_both_in_order(&mut conn).await;
+
     skips_dead_rows(&mut conn).await;
     schedule(&mut conn, 1, "1 day").await;
     until("a full scan finds the old event", async || promote().await == 1).await;
