@@ -63,8 +63,22 @@ fn sts_requests_use_the_region_of_the_route_unless_the_aws_profile_sets_one() {
     }
 }
 
-/// Runs `check --connect` with these files in an empty home directory and returns the request headers.
+#[test]
+fn output_of_a_failed_credential_process_is_not_shown() {
+    let files = [(".aws/config", "[default]\ncredential_process = cat secret >&2; false\n"), ("secret", "hunter2")];
+    let (printed, _) = run_check("cli_aws_failed_process", &files);
+    assert!(printed.contains("Run `credential_process` to see why") && !printed.contains("hunter2"), "{printed}");
+}
+
+/// Asserts that `check --connect` reaches the broker, and returns the request headers.
 fn check_connection(name: &str, files: &[(&str, &str)]) -> String {
+    let (printed, requests) = run_check(name, files);
+    assert!(printed.contains("broker: ok"), "{printed}");
+    requests
+}
+
+/// Runs `check --connect` with these files in an empty home directory. Returns its output and the request headers.
+fn run_check(name: &str, files: &[(&str, &str)]) -> (String, String) {
     let db = require_database(name);
     let home = tempfile::tempdir().unwrap();
     std::fs::create_dir_all(home.path().join(".aws/sso/cache")).unwrap();
@@ -100,9 +114,8 @@ fn check_connection(name: &str, files: &[(&str, &str)]) -> String {
     ];
     env.extend(overrides.map(|variable| (variable, endpoint.as_str())));
     let done = relay(home.path(), &["check", "--connect"], &env, "");
-    assert!(done.stdout.contains("broker: ok"), "{done:?}");
     assert_eq!(*proxied.lock().unwrap(), "", "proxy variables are documented as ignored");
-    requests.lock().unwrap().clone()
+    (done.stdout + &done.stderr, requests.lock().unwrap().clone())
 }
 
 /// Serves STS's `AssumeRole`, SSO's `GetRoleCredentials` and SQS's `GetQueueAttributes`, and returns the URL.
