@@ -113,6 +113,7 @@ impl Calls {
     pub(super) fn record_response(&mut self, batch: &mut [InFlight], result: &Published) -> EndedCall {
         self.in_flight -= 1;
         self.events_in_flight -= batch.len();
+        debug_assert!(self.in_flight > 0 || self.events_in_flight == 0, "an event is in flight without a call");
 
         EndedCall {
             slot_topic: batch.first_mut().and_then(|first| first.event.call.slot_topic.take()),

@@ -199,3 +199,18 @@ impl SetAside {
         Self { range: union_of_optional(self.range, other.range), deadline: earlier(self.deadline, other.deadline) }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plan_contains_the_ids_that_are_set_aside() {
+        let mut plan = ReloadPlan::new(1, false);
+        plan.add(3);
+        plan.mark_reloading();
+        plan.add(5);
+
+        assert_eq!((0..=6).filter(|id| plan.contains(*id)).collect::<Vec<_>>(), [1, 3, 5]);
+    }
+}

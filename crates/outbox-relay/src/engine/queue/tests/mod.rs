@@ -2,11 +2,11 @@
 
 mod model;
 
-use outbox_core::RetryState;
+use outbox_core::{RetryState, Retrying};
 use outbox_fixtures::tier::workload;
 use proptest::prelude::*;
 
-use self::model::{Answer, Model, Step, TOPICS};
+use self::model::{Answer, Model, Step, TOPICS, claimed};
 use super::*;
 
 fn answers() -> impl Strategy<Value = Vec<Answer>> {
@@ -181,4 +181,18 @@ fn retry_state_read_before_the_latest_failure_does_not_cancel_the_new_retry_dela
     model.step(&Step::Take { events: 1, kib: 64 });
     assert!(model.out.is_empty(), "the newer delay still applies");
     model.drain();
+}
+
+#[test]
+fn event_with_a_recorded_crash_is_tested_after_the_other_suspects() {
+    let started = Instant::now();
+    let mut queue = Queue::new(&RouteConfig::new("test"), started);
+    let now = started + std::time::Duration::from_secs(60);
+    queue.set_suspect_buckets(Buckets::ALL, now);
+
+    let crashed = Retrying { attempts: 0, crashes: 1, blocked: false, due_in: std::time::Duration::ZERO };
+    queue.add_new_events(vec![claimed(1, 1, Some(crashed), 10), claimed(2, 2, None, 10)], &[], None, now);
+
+    let tested = std::iter::from_fn(|| queue.take_crash_suspect(now, |_| None));
+    assert_eq!(tested.map(|event| event.id()).collect::<Vec<_>>(), [2, 1]);
 }

@@ -96,7 +96,7 @@ fn name(topic: usize) -> Arc<str> {
     Arc::from(format!("topic-{topic}"))
 }
 
-fn claimed(id: i64, key: u64, retrying: Option<Retrying>, payload: usize) -> Claimed {
+pub(super) fn claimed(id: i64, key: u64, retrying: Option<Retrying>, payload: usize) -> Claimed {
     let envelope = Envelope::new(
         id,
         EventId::from_uuid(Uuid::from_u128(u128::from(id.cast_unsigned()))),
