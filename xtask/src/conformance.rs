@@ -177,7 +177,7 @@ fn table(lines: &BTreeSet<Line<'_>>) -> String {
     }
     text.push_str("\nA check is skipped in whole or in part if the publisher or its harness lacks a capability:\n\n");
     for (at, note) in notes.iter().enumerate() {
-        let _ = writeln!(text, "{}. Not claimed: {note}.", at + 1);
+        let _ = writeln!(text, "{}. Lacks: {note}.", at + 1);
     }
     text
 }
@@ -248,8 +248,8 @@ Every variant passes every check, with these exceptions:
 
 A check is skipped in whole or in part if the publisher or its harness lacks a capability:
 
-1. Not claimed: faults.
-2. Not claimed: faults; a part.
+1. Lacks: faults.
+2. Lacks: faults; a part.
 ";
         assert_eq!(table(&lines(ledger).unwrap()), expected);
     }

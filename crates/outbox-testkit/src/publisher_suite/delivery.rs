@@ -49,7 +49,7 @@ pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn Publ
 #[doc(alias = "outcomes_match_batch_order")]
 pub async fn outcomes_are_in_the_order_of_the_batch(harness: &dyn PublisherHarness) {
     let Some(max) = harness.claims().max_event_bytes else {
-        return not_claimed("a largest event, so none that surely fails");
+        return not_claimed("a size limit, which is needed to fail one event");
     };
     let publisher = harness.publisher().await;
     for bad in [0, 5, 9] {
@@ -66,7 +66,7 @@ pub async fn outcomes_are_in_the_order_of_the_batch(harness: &dyn PublisherHarne
 pub async fn an_empty_batch_does_no_io(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     if !harness.set_fault(Fault::Refuse).await {
-        partly_not_claimed("faults; the empty batch met a broker that is well");
+        partly_not_claimed("fault injection, so the empty batch was sent to a healthy broker");
     }
     assert!(publish(&*publisher, &[]).await.is_empty());
 }
@@ -119,7 +119,7 @@ pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness)
     assert_eq!(found, expected);
 
     let Some(max) = harness.claims().max_event_bytes else {
-        return partly_not_claimed("a largest event, so none that surely fails in the middle");
+        return partly_not_claimed("a size limit, which is needed to fail an event in the middle of a batch");
     };
     batch = (1..=3).map(|number| event("d", number)).collect();
     fill(harness, &mut batch[1], max + 1);

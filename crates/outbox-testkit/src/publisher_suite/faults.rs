@@ -14,7 +14,7 @@ use crate::tier::workload;
 #[doc(alias = "unreachable_broker_returns_unavailable")]
 pub async fn a_broker_that_is_away_is_unavailable(harness: &dyn PublisherHarness) {
     if !harness.set_fault(Fault::Refuse).await {
-        return not_claimed("faults");
+        return not_claimed("fault injection");
     }
     let publisher = harness.impatient().await;
     assert_all(&publish(&*publisher, &events(20)).await, ErrorKind::Unavailable);
@@ -37,7 +37,7 @@ pub async fn a_broker_that_goes_away_is_never_a_success(harness: &dyn PublisherH
         publish_until_confirmed(&*publisher, event).await;
     }
     if !harness.set_fault(Fault::Refuse).await {
-        return not_claimed("faults");
+        return not_claimed("fault injection");
     }
     for outcome in publish(&*publisher, &events(20)).await {
         let kind = outcome.expect_err("the broker is unavailable").kind();
@@ -54,7 +54,7 @@ pub async fn a_cut_reply_is_unconfirmed(harness: &dyn PublisherHarness) {
     let started = Instant::now();
     loop {
         let Some(batch) = publish_unconfirmed(harness, &*publisher, Fault::CutReplies).await else {
-            return not_claimed("faults");
+            return not_claimed("fault injection");
         };
         let sent = sorted(ids(&batch));
         let arrived = arrivals_of(harness, &sent).await;
@@ -136,7 +136,7 @@ async fn publish_unconfirmed(
 pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     if publish_unconfirmed(harness, &*publisher, Fault::Blackhole).await.is_none() {
-        return not_claimed("faults");
+        return not_claimed("fault injection");
     }
     let check = timeout(PATIENCE, publisher.check()).await.expect("the check must be bounded");
     if harness.check_awaits_response() {
@@ -148,7 +148,7 @@ pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherH
 #[doc(alias = "publish_succeeds_with_high_latency")]
 pub async fn a_slow_broker_still_confirms(harness: &dyn PublisherHarness) {
     if !harness.set_fault(Fault::Latency(HIGH_LATENCY)).await {
-        return not_claimed("faults");
+        return not_claimed("fault injection");
     }
     let publisher = harness.publisher().await;
     let mut sent = events(20);
@@ -172,7 +172,7 @@ pub async fn it_recovers_without_being_rebuilt(harness: &dyn PublisherHarness) {
     publish_until_confirmed(&*publisher, &confirmed[0]).await;
     for fault in [Fault::Refuse, Fault::CutReplies, Fault::Blackhole] {
         if !harness.set_fault(fault).await {
-            return not_claimed("faults");
+            return not_claimed("fault injection");
         }
         for outcome in publish(&*publisher, &events(5)).await {
             outcome.expect_err("no event can be acknowledged during the fault");
@@ -194,11 +194,11 @@ pub async fn an_outage_blames_no_event(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     publish_until_confirmed(&*publisher, &event("one", 1)).await;
     if !harness.set_fault(Fault::Refuse).await {
-        return not_claimed("faults");
+        return not_claimed("fault injection");
     }
     assert_no_blame(&*publisher).await;
     harness.set_fault(Fault::None).await;
-    let Some(publisher) = harness.failing().await else { return partly_not_claimed("unexplained errors") };
+    let Some(publisher) = harness.failing().await else { return partly_not_claimed("errors without a known cause") };
     assert_no_blame(&*publisher).await;
     publisher.check().await.expect("the destination is reachable");
 }

@@ -95,7 +95,7 @@ pub async fn no_secret_is_shown(harness: &dyn PublisherHarness) {
     if let Some(max) = harness.claims().max_event_bytes {
         batch[1].payload = outbox_core::Payload::bytes(MARKER.repeat(max / MARKER.len() + 1), "text/plain");
     } else {
-        partly_not_claimed("a largest event; its refusal was not looked at");
+        partly_not_claimed("a size limit");
     }
     let publisher = harness.impatient().await;
     let mut output = vec![format!("{publisher:?}"), format!("{publisher:#?}")];
@@ -108,7 +108,7 @@ pub async fn no_secret_is_shown(harness: &dyn PublisherHarness) {
             record_error(&error);
         }
     } else {
-        partly_not_claimed("a destination that does not exist; its errors were not looked at");
+        partly_not_claimed("a missing destination");
     }
     if harness.set_fault(Fault::Refuse).await {
         let outcomes = publish(&*publisher, &batch).await;
@@ -117,7 +117,7 @@ pub async fn no_secret_is_shown(harness: &dyn PublisherHarness) {
             record_error(&error);
         }
     } else {
-        partly_not_claimed("faults; their errors were not looked at");
+        partly_not_claimed("fault injection");
     }
     for text in output {
         for secret in &secrets {

@@ -7,7 +7,7 @@ use super::{PublisherHarness, arrived_ids, assert_all, event, events, fill, ids,
 /// An oversized event is rejected with a reason. The rest of its batch, and an event at the size limit, are delivered.
 #[doc(alias = "oversized_event_is_rejected_without_failing_batch")]
 pub async fn an_oversize_event_is_rejected_and_its_neighbours_are_sent(harness: &dyn PublisherHarness) {
-    let Some(max) = harness.claims().max_event_bytes else { return not_claimed("a largest event") };
+    let Some(max) = harness.claims().max_event_bytes else { return not_claimed("a size limit") };
     let publisher = harness.publisher().await;
     let mut batch = events(7);
     fill(harness, &mut batch[2], max);
@@ -28,7 +28,7 @@ pub async fn an_oversize_event_is_rejected_and_its_neighbours_are_sent(harness: 
 /// A missing destination is reported as neither an event failure nor an outage.
 #[doc(alias = "missing_destination_returns_misconfigured")]
 pub async fn an_unknown_destination_is_misconfigured(harness: &dyn PublisherHarness) {
-    let Some(publisher) = harness.lost().await else { return not_claimed("a destination that does not exist") };
+    let Some(publisher) = harness.lost().await else { return not_claimed("a missing destination") };
     for _ in 0..2 {
         let batch = events(5);
         let outcomes = publish(&*publisher, &batch).await;
