@@ -59,6 +59,10 @@ impl<'a> Deleted<'a> {
         Self { types, scope: selector.route.as_ref() }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.types.is_empty()
+    }
+
     /// The names of the routes that could take one of the events.
     fn routes<'r>(&self, routes: &'r Routes) -> BTreeSet<&'r str> {
         // Whether a list of patterns matches a type, or `None` if that depends on the unknown type.

@@ -1,5 +1,6 @@
 //! Counts and deletes undelivered events, in pages that scan a bounded part of the backlog.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use sqlx::{Arguments as _, AssertSqlSafe, PgConnection};
@@ -43,6 +44,17 @@ pub async fn count_undelivered(
     selector: &Selector,
     after: i64,
 ) -> Result<Changed, sqlx::Error> {
+    let (rows, next) = select_page(conn, schema, selector, after).await?;
+    Ok(Changed::new(rows.len() as u64, next))
+}
+
+/// Returns the matches of one page, and the id after which the next one starts.
+async fn select_page(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    selector: &Selector,
+    after: i64,
+) -> Result<(Vec<SelectedRow>, Option<i64>), sqlx::Error> {
     let end = page_end(conn, schema, after).await?;
 
     let mut arguments = selector.arguments(after, MAX_CHANGED)?;
@@ -55,7 +67,7 @@ pub async fn count_undelivered(
         Some(last) => Some(last.id),
         None => end,
     };
-    Ok(Changed::new(rows.len() as u64, next))
+    Ok((rows, next))
 }
 
 /// Deletes one page of undelivered events with ids above `after`, whether pending, unrouted, retrying or blocked.
@@ -124,33 +136,35 @@ async fn try_discard(
     let (deleted, rows) = change.apply_in(&mut tx, schema, selector, operator, after).await?;
     let changed = Changed::new(deleted.affected, deleted.next.or(end));
 
-    // One hold serves all earlier pages. A deletion commits without one only while the next page has a match, so a
-    // discard that is interrupted and repeated still has an event to delete, and holds the relays then. A selection by
-    // ID has few matches, and only its rows tell their routes.
-    let is_by_id = !selector.event_ids.is_empty() || selector.aggregate_id.is_some();
-    let needs_hold = match changed.next {
-        _ if is_by_id => changed.affected > 0,
-        Some(next) => changed.affected > 0 && count_undelivered(&mut tx, schema, selector, next).await?.affected == 0,
-        // The match on which an earlier page relied may have been published since.
-        None => changed.affected > 0 || after > 0,
+    // A hold takes seconds, so it is left to the next page if that has events of the same types. A discard that is
+    // interrupted and repeated then still finds those, and holds their routes. A selection by ID has few matches.
+    let may_defer = selector.event_ids.is_empty() && selector.aggregate_id.is_none();
+    let next_rows = match changed.next {
+        Some(next) if may_defer && !rows.is_empty() => select_page(&mut tx, schema, selector, next).await?.0,
+        _ => Vec::new(),
+    };
+
+    let deleted = if may_defer && after > 0 && changed.next.is_none() {
+        // The matches on which an earlier page relied may have been published since.
+        Deleted::matching(selector)
+    } else {
+        Deleted::of_types(types_of(&rows).difference(&types_of(&next_rows)).copied())
     };
 
     let mut unaware_relays = Vec::new();
-    if needs_hold {
+    if !deleted.is_empty() {
         let routing = routes::list(&mut tx, schema).await?;
         unaware_relays.extend(older_relays(&routing));
-
-        let types = rows.iter().filter_map(|row| row.types.as_ref());
-        let deleted = if is_by_id {
-            Deleted::of_types(types.map(|(aggregate, event)| (Some(aggregate.as_str()), event.as_str())))
-        } else {
-            Deleted::matching(selector)
-        };
         unaware_relays.extend(hold_relays(&mut tx, schema, &deleted, MAX_HOLD_WAIT).await?);
     }
 
     tx.commit().await?;
     Ok(Discarded { changed, unaware_relays })
+}
+
+fn types_of(rows: &[SelectedRow]) -> BTreeSet<(Option<&str>, &str)> {
+    let types = rows.iter().filter_map(|row| row.types.as_ref());
+    types.map(|(aggregate, event)| (Some(aggregate.as_str()), event.as_str())).collect()
 }
 
 /// The highest id of the page that starts above `after`, or `None` if that page reaches the end of the table.

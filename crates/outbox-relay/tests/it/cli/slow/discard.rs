@@ -107,6 +107,9 @@ fn discard_and_erase_hold_only_the_routes_of_their_events() {
     assert!(erased.stdout.contains("1 erased") && !format!("{erased:?}").contains("frozen"), "{erased:?}");
     assert_eq!(events(&["discard", "--unrouted"]).stdout, "1 deleted\n");
 
+    db.psql("SELECT outbox.enqueue('user', '5', 'left', '1')").unwrap();
+    assert_eq!(events(&["discard", "--event-type", "left"]).stdout, "1 deleted\n");
+
     let routed = events(&["discard", "--aggregate-id", "4"]).stdout;
     assert!(routed.starts_with("1 deleted; not reached: the memory of relay frozen"), "{routed}");
 }
