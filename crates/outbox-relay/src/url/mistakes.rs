@@ -1,5 +1,7 @@
 //! Recognizes addresses and options that were copied from another tool. No problem quotes the URL.
 
+use super::options::looks_secret;
+
 /// Properties of Kafka's own clients, and what replaces them.
 const KAFKA_PROPERTIES: [(&str, &str); 15] = [
     ("security.protocol", "set `tls=true` for SSL or SASL_SSL, and `sasl` to the SASL mechanism"),
@@ -25,6 +27,18 @@ pub(super) fn kafka_property_problem(pair: &str) -> Option<String> {
     let dotted = name.replace('_', ".");
     let (property, remedy) = KAFKA_PROPERTIES.into_iter().find(|(property, _)| *property == dotted)?;
     Some(format!("Kafka's client property `{property}` is not an option; {remedy}"))
+}
+
+/// Returns the problem with a pair such as `topic=a;password=b`, which would use and show the secret as a name.
+pub(super) fn separator_problem(name: &str, value: &str) -> Option<String> {
+    // These may hold options of their own, and are never shown.
+    if looks_secret(name) || name.ends_with("url") || name == "headers" {
+        return None;
+    }
+
+    let mut later_pairs = value.split([';', ',', '?', ' ']).skip(1).filter_map(|pair| pair.split_once('='));
+    let has_secret = later_pairs.any(|(later_name, _)| looks_secret(later_name));
+    has_secret.then(|| format!("the value of `{name}` runs into a secret option; separate options with `&`"))
 }
 
 /// Returns the problem with an address as the AWS console shows it.

@@ -70,6 +70,10 @@ impl BrokerOptions {
             return Err(invalid("url", MALFORMED));
         }
 
+        if let Some(problem) = mistakes::separator_problem(name, encoded) {
+            return Err(invalid("url", problem));
+        }
+
         let value = String::from_utf8(percent_decode(encoded.as_bytes())).map_err(|_| invalid("url", MALFORMED))?;
         self.values.insert(name.to_owned(), value);
         Ok(())

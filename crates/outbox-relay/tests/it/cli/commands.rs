@@ -352,13 +352,16 @@ fn errors_quote_no_value_from_a_url() {
     let directory = tempfile::tempdir().unwrap();
     for url in [
         "https://localhost/hook#signing=whsec_hunter2",
-        "https://localhost/hook#signing=none&request_timeout=5s;secret=hunter2",
-        "https://localhost/hook#signing=none&max_batch_events=5;secret=hunter2",
-        "https://localhost/hook#signing=none&max_message_bytes=5MiB;secret=hunter2",
-        "https://localhost/hook#secret_file=/missing;secret=hunter2",
+        "https://localhost/hook#signing=none&request_timeout=5s;key=hunter2",
+        "https://localhost/hook#signing=none&max_batch_events=5;key=hunter2",
+        "https://localhost/hook#signing=none&max_message_bytes=5MiB;key=hunter2",
+        "https://localhost/hook#secret_file=/missing;key=hunter2",
         "kafka://localhost:9092?sasl=plain;password=hunter2",
-        "kafka://localhost:9092?tls=true;password=hunter2",
-        "kafka://localhost:9092?ca_file=/missing.pem;password=hunter2",
+        "kafka://localhost:9092?sasl=plain;pwd=hunter2",
+        "kafka://localhost:9092?topic=a;password=hunter2",
+        "nats://localhost?topic=a,token=hunter2",
+        "kafka://localhost:9092?tls=true;pwd=hunter2",
+        "kafka://localhost:9092?ca_file=/missing.pem;pwd=hunter2",
     ] {
         let env = [("OUTBOX__DATABASE__URL", "postgres://localhost/app"), ("OUTBOX__ROUTE__0__URL", url)];
         let done = relay(directory.path(), &["check"], &env, "");
