@@ -24,6 +24,7 @@ Examples:
 
 const CANCEL_EXAMPLES: &str = "\
 Examples:
+  outbox-relay scheduled cancel --event-type reminder.due --due-before 14d
   outbox-relay scheduled cancel --event-id 0191d1a2-0000-7000-8000-000000000001
   outbox-relay scheduled cancel --event-type reminder.due --since 2h --reason 'scheduled by mistake' --dry-run";
 
