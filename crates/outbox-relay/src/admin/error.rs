@@ -88,7 +88,9 @@ impl From<AdminError> for CommandError {
     fn from(error: AdminError) -> Self {
         match (error.code, error.field) {
             // The error's text starts with the field's name, which the dashes turn into the name of a flag.
-            (ErrorCode::Invalid, Some(_)) => Self::Usage(format!("--{error}")),
+            (ErrorCode::Invalid, Some(field)) => {
+                Self::Usage(format!("--{error}").replacen(field, &field.replace('_', "-"), 1))
+            }
             (ErrorCode::Invalid, None) => Self::Usage(error.message),
             _ => Self::Failed(error.message),
         }

@@ -87,7 +87,8 @@ fn due_before_selects_by_due_time_and_a_future_before_warns() {
 
     let listed = scheduled(&["list", "--due-before", "25d", "--output", "json"]).json();
     assert_eq!(listed["items"].as_array().unwrap().len(), 2);
-    assert_eq!(scheduled(&["cancel", "--due-before", "soon"]).code, Some(2));
+    let refused = scheduled(&["cancel", "--due-before", "soon"]);
+    assert!(refused.code == Some(2) && refused.stderr.contains("--due-before: `soon`"), "{refused:?}");
     let day = db.psql("SELECT (now() + interval '14 days')::date").unwrap();
     let cancelled = scheduled(&["cancel", "--due-before", &day]);
     assert!(cancelled.stdout == "1 cancelled\n" && !cancelled.stderr.contains("warning"), "{cancelled:?}");
