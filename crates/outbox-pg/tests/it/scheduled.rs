@@ -5,6 +5,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use outbox_core::{EventId, Promotion, Store as _, StoreErrorKind};
 use outbox_fixtures::tier::is_full;
+use outbox_fixtures::wait::until;
 use outbox_pg::inbox::{Arrival, Inbox};
 use outbox_pg::operator::Selector;
 use outbox_pg::{Cancellation, Outbox, PgConfig, PgStore, SchemaName, scheduled};
@@ -194,6 +195,50 @@ async fn rejected_scheduled_event_does_not_block_others() {
     assert_eq!((promote(&store).await, promote(&store).await), (2, 0));
 }
 
+/// Only a rejection is a reason to skip an event. If a timeout were one too, the next event would overtake it.
+#[tokio::test]
+async fn timeout_behind_a_rejected_event_does_not_reorder_promoted_events() {
+    let database = Database::migrated("scheduled_timeout");
+    let mut conn = database.connect().await;
+    let own = "CREATE FUNCTION own_check() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                 IF NEW.event_type = 'bad' THEN DELETE FROM not_there; END IF;
+                 IF NEW.event_type = 'slow' THEN RAISE query_canceled; END IF;
+                 RETURN NEW; END $$;
+               CREATE TRIGGER own_check BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION own_check()";
+    run(&mut conn, own).await.unwrap();
+    for name in ["bad", "first", "slow", "third"] {
+        Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event(name)).await.unwrap();
+    }
+    let store = store(&database);
+
+    let error = loop {
+        match store.promote(ROUTE).await {
+            Ok(promotion) => assert!(promotion.more, "{promotion:?}"),
+            Err(error) => break error,
+        }
+    };
+    assert_eq!(error.kind(), StoreErrorKind::Unavailable);
+    assert_eq!(event_types(&mut conn).await, ["first"]);
+}
+
+#[tokio::test]
+async fn promotion_continues_with_smaller_batches_after_a_timeout() {
+    let database = Database::migrated("scheduled_shrinking");
+    let mut conn = database.connect().await;
+    let own = "CREATE FUNCTION own_check() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+                 IF (SELECT count(*) FROM inserted) > 100 THEN RAISE query_canceled; END IF;
+                 RETURN NULL; END $$;
+               CREATE TRIGGER own_check AFTER INSERT ON outbox.events REFERENCING NEW TABLE AS inserted
+                 FOR EACH STATEMENT EXECUTE FUNCTION own_check()";
+    run(&mut conn, own).await.unwrap();
+    schedule(&mut conn, 150, "now() - interval '1 hour'").await;
+    let store = store(&database);
+
+    assert_eq!(store.promote(ROUTE).await.unwrap_err().kind(), StoreErrorKind::Unavailable);
+    assert_eq!(promote(&store).await, 150);
+    assert_eq!(number(&mut conn, OUT_OF_ORDER).await, 0);
+}
+
 /// A user-defined trigger can raise any SQLSTATE and can be slow. After a timeout, promotion continues with smaller
 /// batches.
 #[tokio::test]
@@ -271,23 +316,33 @@ async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
     let bad = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
-               SELECT 'scan', i, 'bad', '{}', now() - interval '1 minute' FROM generate_series(1, 120) AS i";
+               SELECT 'scan', i, 'bad', '{}', now() - interval '1 minute' FROM generate_series(1, 250) AS i";
     run(&mut conn, bad).await.unwrap();
     Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("good")).await.unwrap();
     let store = store(&database);
 
     let started = Instant::now();
-    let first = store.promote(ROUTE).await.unwrap();
-    assert_eq!((first.events, first.more, first.refusal.is_some()), (0, true, true));
-    let second = finish_promotion(&store, started).await;
-    assert_eq!((second.events, second.refusal.is_some()), (1, true));
+    for _ in 0..2 {
+        let early = store.promote(ROUTE).await.unwrap();
+        assert_eq!((early.events, early.more, early.refusal.is_some()), (0, true, true));
+    }
+    let last = finish_promotion(&store, started).await;
+    assert_eq!((last.events, last.refusal.is_some()), (1, true));
     assert_eq!(event_types(&mut conn).await, ["good"]);
 
     // A later event needs only one call, which resumes after the rejected events.
     Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("later")).await.unwrap();
-    let third = finish_promotion(&store, Instant::now()).await;
-    assert_eq!((third.events, third.refusal.is_some()), (1, true));
+    let later = finish_promotion(&store, Instant::now()).await;
+    assert_eq!((later.events, later.refusal.is_some()), (1, true));
     assert_eq!(event_types(&mut conn).await, ["good", "later"]);
+
+    // The rejected events are tried again once a minute, which also takes several calls.
+    run(&mut conn, "UPDATE outbox.scheduled SET event_type = 'repaired' WHERE aggregate_id = '240'").await.unwrap();
+    tokio::time::pause();
+    tokio::time::advance(Duration::from_secs(60)).await;
+    tokio::time::resume();
+    until("the repaired event's promotion", async || store.promote(ROUTE).await.unwrap().events > 0).await;
+    assert_eq!(event_types(&mut conn).await, ["good", "later", "repaired"]);
 }
 
 /// If a failed promotion just dropped its connection, the next one could start on a new connection before the server
