@@ -128,6 +128,8 @@ mod slow {
         let mut reader = Reader::open(&server.url()).await;
         let first = insert(&mut conn, "a").await;
         assert_eq!(reader.ids(100).await, [first]);
+        // Until a prepared read has succeeded, a failure makes all reads unprepared, and those always look for a crash.
+        reader.assert_no_unread_events().await;
 
         server.restart(Mode::Fast).unwrap();
         let (kind, detail) = next_error(&mut reader).await;
@@ -138,11 +140,15 @@ mod slow {
         // Killing one backend makes the postmaster terminate the others and recover, keeping its own PID and start time.
         let pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut conn).await.unwrap();
         let mut watch = connect(&server).await;
+        let mut other_lane = reader.open_another_lane().await;
         let killed = std::process::Command::new("sh").args(["-c", &format!("kill -9 {pid}")]).status().unwrap();
         assert!(killed.success());
         until("the postmaster terminates the other sessions", async || run(&mut watch, "SELECT 1").await.is_err())
             .await;
         block_until_rows(&server.url(), "SELECT 1", "1");
+
+        // Another lane reconnects first, so this one finds a connection that works and has already been used.
+        until("the other lane reads", async || other_lane.read(forward(10)).await.is_ok()).await;
         let (kind, detail) = next_error(&mut reader).await;
         assert!(kind == StoreErrorKind::Restarted && detail.contains("crash"), "{kind:?} {detail}");
         assert_eq!(reopened(&mut reader).await, [first]);
