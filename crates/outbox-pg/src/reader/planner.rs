@@ -317,6 +317,22 @@ mod tests {
         assert!(plan(&planner, &none, 0, now).unwrap().max_ids.is_some(), "dead rows may have caused the failure");
     }
 
+    /// A range that grew over a gap may hold too many rows to scan within the timeout, however often it is tried.
+    #[test]
+    fn failed_read_is_repeated_with_the_narrowest_range() {
+        let now = Instant::now();
+        let none = Unwanted::default();
+        let mut planner = Planner::new(now);
+        planner.record_sampled_failure();
+        let narrowest = plan(&planner, &none, 0, now).unwrap();
+
+        planner.record_sampled_success(narrowest, outcome(ReadEnd::RangeLimit(1), false));
+        assert!(plan(&planner, &none, 0, now).unwrap().max_ids > narrowest.max_ids);
+
+        planner.record_sampled_failure();
+        assert_eq!(plan(&planner, &none, 0, now).unwrap().max_ids, narrowest.max_ids);
+    }
+
     #[test]
     fn skipping_reads_use_the_long_range_only_to_cross_a_gap() {
         let now = Instant::now();
