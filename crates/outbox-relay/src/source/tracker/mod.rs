@@ -27,6 +27,8 @@ mod report;
 mod rule;
 mod schedule;
 mod stall;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 
