@@ -182,6 +182,7 @@ impl World {
             poll_interval: Duration::from_secs(1),
             lease: RouteConfig::MIN_LEASE,
             full_sweep_interval: Duration::from_secs(5),
+            reads_after_failure: seed.is_multiple_of(5),
             ..RouteConfig::new("orders")
         };
         let mut capabilities = Capabilities::CAUTIOUS;
