@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Capabilities, ErrorKind, NewEvent, Payload, StoreErrorKind};
+use outbox_core::{Capabilities, ErrorKind, NewEvent, Payload, PublishError, StoreErrorKind};
 use outbox_relay::{OnDead, Ordering, RouteConfig};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted, StoreView};
 use tokio::sync::watch;
@@ -187,6 +187,28 @@ async fn failed_publish_during_crash_recovery_counts_as_an_attempt_and_not_as_a_
     settled(&store).await;
     running.stop().await;
     assert_no_retries_or_dead_letters(&store);
+}
+
+// Without a marker, an event that crashes the relay only as a probe would never be found.
+#[tokio::test(start_paused = true)]
+async fn suspect_that_probes_a_paused_topic_has_a_crash_marker() {
+    let store = MemoryStore::new();
+    insert(&store, ["a"]);
+    crash_twice(&short_lease(), &store).await;
+    let probe = Hold::new();
+    let held = probe.clone();
+    let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, nth| match nth {
+        1 => Scripted::Fail(PublishError::new(ErrorKind::Misconfigured, "no exchange").with_topic("order")),
+        _ => Scripted::hold(&held, Scripted::Confirm),
+    }));
+
+    let running = run(short_lease(), &store, &publisher);
+    probe.reached().await;
+    assert_eq!(store.view(|view| view.retry(1).map(|row| row.crashes)), Some(1));
+
+    probe.release();
+    settled(&store).await;
+    running.stop().await;
 }
 
 // The relay is shut down during crash recovery, and the broker does not respond within the grace period.
