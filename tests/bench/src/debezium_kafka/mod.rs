@@ -24,7 +24,7 @@ use self::usage::{CPU, JIT_SHARE, PEAK_MEMORY};
 use crate::Outcome;
 use crate::latency::{P50, P99};
 use crate::machine::CPU_POSTGRES;
-use crate::report::{Better, Case, Contestant, EVENTS_PER_SECOND, Report};
+use crate::report::{Better, Case, Contestant, EVENTS_PER_SECOND, Figures, Report};
 use crate::servers::{Servers, record_postgres_version};
 use crate::settings::Settings;
 
@@ -40,8 +40,8 @@ Each measurement has a new database and topic. The topic is then checked for los
 - **Latency** is measured from just before `COMMIT` until a consumer has the record, over 150 transactions. Their
   events arrive together, so the p99 reflects the two slowest. PostgreSQL's CPU time includes the inserts in this case.
 - **Debezium** runs in one worker for the whole scenario, so its peak memory includes earlier measurements. It first
-  drains backlogs until the JIT compiler uses at most 5% of its CPU time, or a time limit is reached. A JIT share above
-  10% in a backlog case means that Debezium was not fully warmed up.
+  drains backlogs for 70 s. A measurement in which the JIT compiler uses over 5% of its CPU time is discarded and
+  repeated.
 - **The relay** is a new process with default settings for each measurement. Only `direct` deletes the source rows.";
 
 const DEBEZIUM: &str = "debezium";
@@ -68,11 +68,15 @@ const CASES: [(Case, Workload); 6] = [
     (Case { name: "latency", about: "50 aggregates at 500 events/s" }, Workload::steady(50)),
 ];
 
-/// The warm-up ends when the JIT compiler uses at most this percentage of the CPU time needed to publish one backlog.
+/// The time after which the warm-up starts no further backlog. One quiet backlog does not end it, because the JIT
+/// compiler works in bursts.
+const WARM_UP: Duration = Duration::from_secs(70);
+
+/// The JIT compiler's largest share of Debezium's CPU time in a measurement that counts.
 const QUIET_JIT_PERCENT: f64 = 5.0;
 
-/// The time after which the warm-up starts no further backlog, even if the JIT compiler is still busy.
-const WARM_UP_LIMIT: Duration = Duration::from_secs(36);
+/// The scenario fails if this many measurements in a row are discarded.
+const MAX_DISCARDED: u32 = 10;
 
 /// The time limit for publishing one warm-up backlog. It is longer than for a measured backlog, because a cold JVM is
 /// slow and would leave most of the events unpublished.
@@ -116,24 +120,49 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
             CAPTURE => Publisher::Capture,
             _ => Publisher::Debezium(worker.as_ref().ok_or("Kafka Connect is not running")?),
         };
-        Box::pin(testbed.measure(publisher, workload, window)).await
+        match publisher {
+            Publisher::Debezium(worker) if !settings.quick => {
+                Box::pin(measure_compiled(&testbed, worker, workload, window)).await
+            }
+            _ => Box::pin(testbed.measure(publisher, workload, window)).await,
+        }
     };
     report.run_rounds_by_case(settings, contestants, run_one).await?;
     Ok(report)
 }
 
-/// Publishes backlogs with Debezium until its JIT compiler is nearly idle, which also warms up the broker. Returns the
-/// time that took.
+/// Publishes backlogs with Debezium, which also warms up the broker. Returns the time that took.
 async fn warm_up(testbed: &Testbed<'_>, worker: &Worker) -> Outcome<Duration> {
     let started = Instant::now();
     for aggregates in [50, 10_000, 1].into_iter().cycle() {
         let workload = Workload::backlog(aggregates);
         let figures = Box::pin(testbed.measure(Publisher::Debezium(worker), workload, WARM_UP_WINDOW)).await?;
-        let jit = figures.iter().find(|(measure, _)| *measure == JIT_SHARE).map_or(0.0, |(_, percent)| *percent);
-        eprintln!("warm-up: the JIT compiler used {jit:.0}% of Debezium's CPU time");
-        if jit <= QUIET_JIT_PERCENT || started.elapsed() > WARM_UP_LIMIT {
+        eprintln!("warm-up: the JIT compiler used {:.0}% of Debezium's CPU time", jit_percent(&figures));
+        if started.elapsed() > WARM_UP {
             break;
         }
     }
     Ok(started.elapsed())
+}
+
+/// Repeats a measurement of Debezium until its JIT compiler is nearly idle.
+async fn measure_compiled(
+    testbed: &Testbed<'_>,
+    worker: &Worker,
+    workload: Workload,
+    window: Duration,
+) -> Outcome<Figures> {
+    for _ in 0..MAX_DISCARDED {
+        let figures = Box::pin(testbed.measure(Publisher::Debezium(worker), workload, window)).await?;
+        let jit = jit_percent(&figures);
+        if jit <= QUIET_JIT_PERCENT {
+            return Ok(figures);
+        }
+        eprintln!("discarded: the JIT compiler used {jit:.1}% of Debezium's CPU time");
+    }
+    Err(format!("the JIT compiler was still busy after {MAX_DISCARDED} measurements").into())
+}
+
+fn jit_percent(figures: &Figures) -> f64 {
+    figures.iter().find(|(measure, _)| *measure == JIT_SHARE).map_or(0.0, |(_, percent)| *percent)
 }
