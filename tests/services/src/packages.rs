@@ -19,6 +19,9 @@ const APT_LISTS_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// Fails if `micromamba` is not installed or the packages are unavailable for this platform.
 pub(crate) fn conda(packages: &[&str], target: &Path) -> Result<()> {
     let client = on_path("micromamba").ok_or_else(|| ServiceError::new("`micromamba` is not on the PATH"))?;
+    // Concurrent installations corrupt a dependency that both download into micromamba's shared cache.
+    let _lock = lock("micromamba")?;
+
     // Installed files embed their absolute path and cannot be moved. Install into a private directory, then atomically
     // create `target` as a symlink to it.
     let (home, link) = (unique_path(target, "home"), staging_path(target));
