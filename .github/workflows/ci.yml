@@ -66,7 +66,7 @@ jobs:
     steps:
       - uses: actions/checkout@v7
         with:
-          # The compatibility checks build the earlier releases.
+          # The parts `compat` and `chart` check out the last release.
           fetch-depth: 0
       - uses: ./.github/actions/setup
       - run: .ci/run "$PART"

@@ -92,7 +92,7 @@ cargo xtask <command>
   install-check                            install the relay from its packages and from Git, and run it
   drivers                                  lint and test the diesel-async, SeaORM and sqlx 0.8 producers
   fuzz [--minutes N] [TARGET]              fuzz the input parsers
-  compat [api|data] [VERSION...]           check compatibility with the earlier releases
+  compat                                   run the last release beside the current version
   tidy                                     check repository conventions and documentation links
   ci [--full] [--from PART | PART...]      run the CI checks; --full adds the release checks, which --list names
   services up [--pg MAJOR] | down | status keep services running between runs

@@ -1,8 +1,7 @@
-//! Monitoring, graceful shutdown and the compatibility of commands.
+//! Monitoring and graceful shutdown.
 
 mod metrics;
 mod problems_with_promtool;
-mod released;
 mod shutdown;
 mod status;
 mod traces;

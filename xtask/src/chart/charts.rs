@@ -14,7 +14,7 @@ use crate::cargo::output;
 pub(super) enum Layout {
     Alone,
     Dependency,
-    /// In a parent without objects of its own, so that 0.1.4 installs under any release name.
+    /// In a parent without objects of its own, so that the relays can have the release's name.
     Umbrella,
 }
 

@@ -17,7 +17,7 @@ use crate::cargo::root;
 use crate::steps::step;
 use crate::{Outcome, compat, error_text, progress};
 
-const RELEASED: &str = "0.1.4";
+const RELEASED: &str = compat::VERSION;
 const CURRENT: &str = env!("CARGO_PKG_VERSION");
 
 const RELEASED_VALUES: &str = include_str!("released.yaml");
@@ -27,7 +27,7 @@ const CONVENTIONAL_VALUES: &str = include_str!("conventional.yaml");
 const PAGE: &str = "docs/operations/deploying.md";
 
 pub(crate) fn check() -> Outcome {
-    let released = compat::released_directory(RELEASED, "deploy/helm")?;
+    let released = compat::released_directory("deploy/helm")?;
     let cluster = Kubernetes::start(&progress).map_err(error_text)?;
     charts::lay_out(&cluster, RELEASED, &released)?;
     charts::lay_out(&cluster, CURRENT, &root().join("deploy/helm"))?;
@@ -67,7 +67,12 @@ fn install(namespace: &Namespace, layout: Layout, release: &str, name: &str) -> 
 /// A release of the earlier chart keeps its objects and settings, with its values given again or reused.
 fn upgrade(namespace: &Namespace, layout: Layout, release: &str) -> Outcome {
     namespace.write("values.yaml", &layout.values(RELEASED_VALUES))?;
-    namespace.helm(&format!("install {release} {} --values=values.yaml", layout.chart(RELEASED)))?;
+    // The upgrade must keep this name without the override.
+    let name = match layout {
+        Layout::Umbrella => format!(" --set=outbox-relay.fullnameOverride={release}"),
+        Layout::Alone | Layout::Dependency => String::new(),
+    };
+    namespace.helm(&format!("install {release} {} --values=values.yaml{name}", layout.chart(RELEASED)))?;
     let installed = Relays::read(namespace, release, release)?;
     for values in ["--values=values.yaml", "--reuse-values"] {
         let jobs = namespace.helm(&format!("upgrade {release} {} {values}", layout.chart(CURRENT)))?;
@@ -198,14 +203,6 @@ impl Relays {
         let objects: Vec<Value> = items(&listed["items"]).map(identity).collect();
         expect("the number of objects", &objects.len(), &4)?;
 
-        // Since 0.1.4, the configuration's volume has a second source and the variables have another order.
-        let pod = &mut deployment["spec"]["template"]["spec"];
-        pod["volumes"][0].take();
-        if let Some(variables) = pod["containers"][0]["env"].as_array_mut() {
-            // Those from the optional Secret are new, and unset in an existing installation.
-            variables.retain(|variable| variable["valueFrom"]["secretKeyRef"]["optional"].as_bool() != Some(true));
-            variables.sort_by_key(|variable| variable["name"].to_string());
-        }
         Ok(Self { objects, deployment: deployment["spec"].take() })
     }
 }

@@ -1,4 +1,4 @@
-# Every value of 0.1.4, except the PodMonitor, which needs the Prometheus Operator.
+# The values with which the last release is installed. A PodMonitor would need the Prometheus Operator.
 config: "[[route]]"
 secret: relay-secrets
 migrate:

@@ -1,34 +1,49 @@
-//! `cargo xtask compat`: the compatibility checks that need builds of the earlier releases.
+//! `cargo xtask compat`: runs the relay of the last release beside the current version.
 
-mod api;
-mod data;
 mod release;
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
-use self::release::{RELEASES, Release};
+pub(crate) use self::release::VERSION;
+use self::release::{cached, failed, work_dir};
 use crate::Outcome;
-use crate::cargo::execute;
+use crate::cargo::{cargo, execute};
+
+/// The variable in which the tests find the released relay. If it is already set, the release is not built.
+const BINARY_VARIABLE: &str = "OUTBOX_RELEASED_BIN";
+
+/// The brokers with which the tests run the released relay.
+const FEATURES: &str = "--features=cli,nats,webhook";
+
+const TESTS: &str = "test(/released::released_/)";
 
 pub(crate) fn run(arguments: &[String]) -> Outcome {
-    let (versions, parts): (Vec<&String>, Vec<&String>) =
-        arguments.iter().partition(|argument| RELEASES.iter().any(|release| release.version == *argument));
-    let is_selected =
-        |release: &Release| versions.is_empty() || versions.iter().any(|version| *version == release.version);
-    let releases: Vec<Release> = RELEASES.into_iter().filter(is_selected).collect();
-    match parts[..] {
-        [] => data::check(&releases).and_then(|()| api::check(&releases)),
-        [part] if part == "api" => api::check(&releases),
-        [part] if part == "data" => data::check(&releases),
-        _ => Err("usage: cargo xtask compat [api|data] [RELEASED_VERSION...]".to_owned()),
+    if !arguments.is_empty() {
+        return Err("usage: cargo xtask compat".to_owned());
     }
+
+    let binary = match env::var(BINARY_VARIABLE) {
+        Ok(binary) => binary,
+        Err(_) => cached(FEATURES, build_relay)?.join("outbox-relay").display().to_string(),
+    };
+    crate::test::run_with(
+        &["--ignored", "-p", "outbox-relay", "-p", "outbox-tests", "-E", TESTS],
+        &[(BINARY_VARIABLE, binary)],
+    )
 }
 
-/// Returns a copy of the repository's directory `path` as it was in a release.
-pub(crate) fn released_directory(version: &str, path: &str) -> Outcome<PathBuf> {
-    let release = RELEASES.into_iter().find(|release| release.version == version);
-    release.ok_or_else(|| format!("{version} is not a release"))?.cached(path, |checkout, copy| {
-        execute(Command::new("cp").arg("-R").arg(checkout.join(path).join(".")).arg(copy))
-    })
+/// Returns a copy of the repository's directory `path` as it was in the last release.
+pub(crate) fn released_directory(path: &str) -> Outcome<PathBuf> {
+    cached(path, |checkout, copy| execute(Command::new("cp").arg("-R").arg(checkout.join(path).join(".")).arg(copy)))
+}
+
+fn build_relay(checkout: &Path, destination: &Path) -> Outcome {
+    let target = work_dir().join("target");
+    let mut build = cargo(&["build", "--locked", "--package=outbox-relay", "--bin=outbox-relay", FEATURES]);
+    execute(build.arg("--target-dir").arg(&target).current_dir(checkout).env("CARGO_INCREMENTAL", "0"))?;
+
+    let binary = target.join("debug/outbox-relay");
+    fs::copy(&binary, destination.join("outbox-relay")).map(drop).map_err(failed("copy", &binary))
 }

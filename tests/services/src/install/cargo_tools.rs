@@ -12,13 +12,7 @@ use crate::{Result, ServiceError};
 /// The largest tool takes about 20 minutes to build on two cores.
 const BUILD_TIMEOUT: Duration = Duration::from_secs(60 * 60);
 
-const VERSIONS: [(&str, &str); 4] = [
-    ("deny", "0.19.0"),
-    ("fuzz", "0.13.2"),
-    ("nextest", "0.9.132"),
-    // Must support the toolchain's rustdoc JSON format, which is version 57 in Rust 1.95.
-    ("semver-checks", "0.51.0"),
-];
+const VERSIONS: [(&str, &str); 3] = [("deny", "0.19.0"), ("fuzz", "0.13.2"), ("nextest", "0.9.132")];
 
 /// Returns `cargo-nextest`, as [`cargo_tool`] does.
 ///

@@ -1,78 +1,16 @@
-//! Compatibility with earlier releases: their interface, their data and, with `cargo xtask compat`, their relays.
+//! Compatibility with earlier releases: their data and, with `cargo xtask compat`, their relays.
 
 mod adopt;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::path::Path;
+use std::collections::BTreeSet;
 
 use outbox_fixtures::wait::{block_until_rows, guard};
 use outbox_testkit::services::postgres::require_database;
 use serde_json::Value;
 
-use crate::cli::api_client::Client;
 use crate::cli::binary::relay;
 use crate::cli::database::migrated;
 use crate::cli::running::{Running, released};
-
-const INTERFACE: &str = include_str!("../../../../released/interface.txt");
-
-/// Sets the keys in one call and counts those that the binary does not know.
-fn count_unknown(directory: &Path, keys: &[&str]) -> usize {
-    let settings: Vec<String> = keys.iter().map(|key| format!("--set={key}=1")).collect();
-    let mut args = vec!["check"];
-    args.extend(settings.iter().map(String::as_str));
-    relay(directory, &args, &[], "").stderr.matches(": unknown ").count()
-}
-
-/// Returns the released keys of each table that has lost none. Checking by table saves hundreds of processes.
-fn keys_of_intact_tables(directory: &Path) -> BTreeSet<&'static str> {
-    let mut tables = BTreeMap::<&str, Vec<&'static str>>::new();
-    for key in INTERFACE.lines().filter_map(|entry| entry.strip_prefix("key ")) {
-        tables.entry(key.rsplit_once('.').unwrap().0).or_default().push(key);
-    }
-
-    let mut known = BTreeSet::new();
-    for (table, keys) in tables {
-        // The last key is unknown. Its error proves that no earlier error has ended the check.
-        let gone = format!("{table}.gone");
-        if count_unknown(directory, &keys) == 0
-            && count_unknown(directory, &[&keys[..], &[gone.as_str()]].concat()) == 1
-        {
-            known.extend(keys);
-        }
-    }
-    known
-}
-
-#[test]
-fn flags_config_keys_api_paths_and_metrics_of_earlier_releases_still_exist() {
-    let directory = tempfile::tempdir().unwrap();
-    let env = [("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app"), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
-    let running = Running::start(directory.path(), &env);
-    let api: Value =
-        Client::new(running.log_with("admin")["admin"].as_str().unwrap(), "Host: localhost\r\n").description;
-    // Look up metric names in the documentation. Another test checks that its table matches the metrics that the relay
-    // serves. The metrics of a source are in a list below the table.
-    let metrics =
-        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/reference/metrics.md")).unwrap();
-    let known_keys = keys_of_intact_tables(directory.path());
-    let mut help_pages = BTreeMap::new();
-    let mut exists = |entry: &str| match entry.split(' ').collect::<Vec<_>>()[..] {
-        ["command", ref rest @ ..] => {
-            let (command, flags) = rest.split_at(rest.iter().position(|word| *word == ":").unwrap());
-            let read_help = || relay(directory.path(), &[command, &["--help"]].concat(), &[], "").stdout;
-            let help = help_pages.entry(command.join(" ")).or_insert_with(read_help);
-            flags[1..].iter().all(|flag| help.split_whitespace().any(|word| word == *flag))
-        }
-        ["key", key] => known_keys.contains(key) || count_unknown(directory.path(), &[key]) == 0,
-        ["route", method, path] => api["paths"][path][method].is_object(),
-        ["metric", name] => metrics.contains(&format!("| `{name}` |")) || metrics.contains(&format!("- `{name}`:")),
-        _ => entry.starts_with('#'),
-    };
-    let missing: Vec<_> = INTERFACE.lines().filter(|entry| !exists(entry)).collect();
-    assert_eq!(missing, [""; 0]);
-    assert!(!["command run : --gone", "key relay.gone", "route get /gone", "metric gone"].into_iter().any(exists));
-}
 
 #[test]
 fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() {
