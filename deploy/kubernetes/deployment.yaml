@@ -46,7 +46,7 @@ spec:
               app.kubernetes.io/component: relay
       containers:
         - name: relay
-          image: "outbox-relay:0.1.9"
+          image: "outbox-relay:0.2.0"
           securityContext:
             allowPrivilegeEscalation: false
             capabilities:
