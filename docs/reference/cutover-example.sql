@@ -1,6 +1,7 @@
 -- Forwards each new row of the table to the outbox. Run this script as the table's owner.
--- The owner needs CREATE on the database, and the producer role for as long as the trigger exists. A rollback also
--- needs the operator role.
+-- The owner needs CREATE on the database, the operator role for this script and the later steps, and the producer role
+-- for as long as the trigger exists.
+-- All routes of the outbox are then paused until the drain step reports `drained`.
 -- After any error, including a lock timeout, nothing has changed.
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL lock_timeout = '500ms';
@@ -267,7 +268,7 @@ BEGIN
   RETURN encode(substr(hash, 1, 16), 'hex')::uuid;
 END $$;
 
--- Converts a row. A row that does not fit gives an event with the header outbox-defect, which becomes a dead letter.
+-- Converts a row. A row that does not fit gives an event with the header outbox-defect, which fails permanently.
 CREATE FUNCTION "cutover_outbox_events".to_event(cells text[]) RETURNS "cutover_outbox_events".cutover_pending LANGUAGE plpgsql
 SET search_path = pg_catalog, "cutover_outbox_events", pg_temp SET DateStyle FROM CURRENT SET TimeZone = 'UTC' AS $$
 DECLARE
@@ -484,7 +485,7 @@ BEGIN
   IF defects > 0 AND defects = total THEN
     RAISE 'none of the % sampled rows fits the mapping: %', total, reason;
   ELSIF defects > 0 THEN
-    RAISE WARNING '% of % sampled rows do not fit the mapping, and such rows will become dead letters: %',
+    RAISE WARNING '% of % sampled rows do not fit the mapping, and such rows will fail permanently: %',
                   defects, total, reason;
   END IF;
 END $$;
@@ -619,6 +620,7 @@ BEGIN
   IF remaining > 0 THEN
     RAISE WARNING '% events have no row in % and stay in the outbox', remaining, old_table();
   END IF;
+  PERFORM resume_if(true);
   RETURN total;
 END $$;
 
@@ -729,28 +731,135 @@ BEGIN
   END LOOP;
 END $$;
 
+-- ==== Installation: pause the routes until the old relay has drained ====
+
+CREATE FUNCTION "cutover_outbox_events".pause_name() RETURNS text IMMUTABLE RETURN 'cutover:public.outbox_events';
+
+CREATE FUNCTION "cutover_outbox_events".outbox_schema() RETURNS regnamespace STABLE
+RETURN (SELECT relnamespace FROM pg_class WHERE oid = E'"outbox".events'::regclass);
+
+-- A relay reads the pauses when it renews its lease. Until this transaction ends, it takes these locks for a pause.
+CREATE FUNCTION "cutover_outbox_events".hold_relays(held uuid[]) RETURNS uuid[] LANGUAGE plpgsql AS $$
+DECLARE
+  live constant text := format('FROM %s.relays WHERE lease_end >= clock_timestamp()', outbox_schema());
+  joined uuid[];
+  since timestamptz;
+  unaware text;
+BEGIN
+  EXECUTE format('SELECT min(name) %s AND version LIKE ''0.1.%%''', live) INTO unaware;
+  IF unaware IS NOT NULL THEN
+    RAISE 'relay % is too old to wait for a cut-over; upgrade or stop it', unaware;
+  END IF;
+
+  EXECUTE format('SELECT array_agg(id ORDER BY id) %s AND id <> ALL ($1)', live) INTO joined USING held;
+  IF joined IS NULL THEN
+    RETURN held;
+  END IF;
+  PERFORM pg_advisory_xact_lock(1869968488, hashtext(id::text)) FROM unnest(joined) AS id;
+  since := clock_timestamp();
+
+  LOOP
+    EXECUTE format('SELECT min(name) %s AND id = ANY ($1) AND (renewed_at > $2) IS NOT TRUE', live)
+       INTO unaware USING joined, since;
+    -- After the last renewal, this leaves time for the response to reach the relay.
+    PERFORM pg_sleep(0.25);
+    EXIT WHEN unaware IS NULL;
+    IF clock_timestamp() > since + interval '1 minute' THEN
+      RAISE 'relay % has not renewed its lease for a minute; stop it, and run this again', unaware;
+    END IF;
+  END LOOP;
+  RETURN held || joined;
+END $$;
+
+DO $$
+DECLARE
+  held uuid[];
+BEGIN
+  -- A transaction that has locked the table and dropped its trigger replaces a cut-over, and adds nothing to drain.
+  IF (SELECT bool_or(relation = old_table()) AND bool_or(classid = 'pg_trigger'::regclass)
+        FROM pg_locks WHERE pid = pg_backend_pid() AND mode = 'AccessExclusiveLock') THEN
+    RETURN;
+  END IF;
+
+  IF NOT has_column_privilege(outbox_schema() || '.config_in_force', 'paused_routes', 'UPDATE') THEN
+    RAISE insufficient_privilege USING MESSAGE = format(
+      'permission denied to pause the routes; grant %I the operator role of the outbox', current_user);
+  END IF;
+
+  held := hold_relays('{}');
+  EXECUTE format('UPDATE %s.config_in_force SET paused_routes = paused_routes || $1', outbox_schema())
+    USING jsonb_build_object(pause_name(), jsonb_build_object(
+      'cutover', true, 'reason', format('waiting for the old relay of %s to drain', mapping() ->> 'name'),
+      'actor', session_user, 'at', (extract(epoch FROM clock_timestamp()) * 1000000)::bigint));
+  -- No relay can join while that row is locked, but one may have joined during the wait.
+  PERFORM hold_relays(held);
+END $$;
+
+-- Ends the pause if `drained`, and returns that.
+CREATE FUNCTION "cutover_outbox_events".resume_if(drained boolean) RETURNS boolean LANGUAGE plpgsql
+SET search_path = pg_catalog, "cutover_outbox_events", pg_temp AS $$
+BEGIN
+  IF drained THEN
+    EXECUTE format('UPDATE %s.config_in_force SET paused_routes = paused_routes - $1 WHERE paused_routes ? $1',
+                   outbox_schema()) USING pause_name();
+  END IF;
+  RETURN drained;
+END $$;
+
 -- ==== Installation ====
 
 CREATE FUNCTION "cutover_outbox_events".drain(OUT drained boolean, OUT waiting bigint) LANGUAGE plpgsql
 SET search_path = pg_catalog, "cutover_outbox_events", pg_temp SET row_security = off AS $$
 BEGIN
-  EXECUTE format('SELECT count(*) = 0, count(*) FROM %s AS t WHERE (%s) AND is_selected(t.*)', old_table(), is_unsent())
+  EXECUTE format('SELECT resume_if(count(*) = 0), count(*) FROM %s AS t WHERE (%s) AND is_selected(t.*)',
+                 old_table(), is_unsent())
      INTO drained, waiting;
+END $$;
+
+-- While the routes are still paused, moves the other events of these events' aggregates behind them. An event that has
+-- already been tried keeps its place.
+CREATE FUNCTION "cutover_outbox_events".put_first(ids uuid[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+  is_paused boolean;
+BEGIN
+  EXECUTE format('SELECT paused_routes ? $1 FROM %s.config_in_force', outbox_schema()) INTO is_paused USING pause_name();
+  IF ids IS NULL OR NOT is_paused THEN
+    RETURN;
+  END IF;
+
+  LOCK TABLE cutover_events IN SHARE ROW EXCLUSIVE MODE;
+  EXECUTE format($query$
+    WITH first AS MATERIALIZED (
+      SELECT id, aggregate_type, aggregate_id FROM cutover_events WHERE event_id IN (SELECT unnest($1))
+    ), moved AS (
+      DELETE FROM cutover_events AS e
+       WHERE (aggregate_type, aggregate_id) IN (SELECT aggregate_type, aggregate_id FROM first)
+         AND NOT EXISTS (SELECT FROM first WHERE id = e.id) AND NOT EXISTS (SELECT FROM %s.retries WHERE id = e.id)
+      RETURNING *
+    )
+    INSERT INTO cutover_events (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes,
+                                content_type, headers, created_at)
+    SELECT event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, created_at
+      FROM moved ORDER BY id
+  $query$, outbox_schema()) USING ids;
 END $$;
 
 CREATE FUNCTION "cutover_outbox_events".requeue(ordering text DEFAULT '(r)."created_at", (r)."id"') RETURNS bigint LANGUAGE plpgsql AS $$
 DECLARE
   failed record;
-  total bigint := 0;
+  e cutover_pending;
+  ids uuid[];
 BEGIN
   FOR failed IN EXECUTE format(
     'WITH marked AS (UPDATE %1$s AS t SET %2$s WHERE (%3$s) AND is_selected(t.*) RETURNING t.*::%1$s AS r) '
     'SELECT cells(r) FROM marked %4$s', old_table(), marking(), is_unsent(), 'ORDER BY ' || ordering)
   LOOP
-    PERFORM store(to_event(failed.cells));
-    total := total + 1;
+    e := to_event(failed.cells);
+    PERFORM store(e);
+    ids := array_append(ids, e.event_id);
   END LOOP;
-  RETURN total;
+  PERFORM put_first(ids);
+  RETURN coalesce(cardinality(ids), 0);
 END $$;
 
 -- If deferred, runs at commit and sees the row's final values. The old relay never sees the row without its mark.
@@ -782,13 +891,14 @@ FOR EACH ROW WHEN ("cutover_outbox_events".holds('($1)."published_at" IS NOT NUL
 REVOKE ALL ON FUNCTION "cutover_outbox_events".on_insert() FROM PUBLIC;
 COMMIT;
 
--- Drain (--sql=drain). Start outbox-relay only when `drained` is true.
+-- Drain (--sql=drain). Repeat it until `drained` is true, which resumes the routes.
 --   SELECT * FROM "cutover_outbox_events".drain();
 
 -- Requeue (--sql=requeue). Optional: forwards the rows that the old relay gave up on.
 --   BEGIN ISOLATION LEVEL READ COMMITTED;
 --   SET LOCAL lock_timeout = '500ms';
 --   SELECT FROM set_config('search_path', concat_ws(', ', '"cutover_outbox_events"', nullif(current_setting('search_path'), '')), true);
+--   SET LOCAL outbox.keep_row_ids = on;
 --   SELECT "cutover_outbox_events".requeue() AS requeued;
 --   COMMIT;
 

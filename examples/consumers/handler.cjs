@@ -57,7 +57,7 @@ async function handle(request, response) {
     events = readEvents(request.headers, body);
     orders = events.filter((event) => BILLED.includes(event.event_type)).map(readOrder);
   } catch {
-    return 422; // reject: the event becomes a dead letter
+    return 422; // reject: the event is blocked until an operator acts
   }
 
   try {
@@ -66,7 +66,7 @@ async function handle(request, response) {
     return 204;
   } catch (error) {
     console.error(error);
-    // 500: this event is retried, and then becomes a dead letter. 503: everything waits, and no attempt is used.
+    // 500: this event is retried, and its aggregate waits. 503: everything waits, and no attempt is used.
     return error instanceof DatabaseError && !OUTAGE.test(error.code ?? "") ? 500 : 503;
   }
 }

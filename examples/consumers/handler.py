@@ -46,7 +46,7 @@ class Handler(BaseHTTPRequestHandler):
             return 503  # an outage: everything waits, and no attempt is used
         except Exception:
             traceback.print_exc()
-            return 500  # a failure of this event: it is retried, and then becomes a dead letter
+            return 500  # a failure of this event: it is retried, and its aggregate waits
 
         return 204
 
@@ -57,7 +57,7 @@ class Handler(BaseHTTPRequestHandler):
             billed = [event for event in events if event["event_type"] in BILLED]
             orders = [(event["event_id"], int(event["payload"]["order"])) for event in billed]
         except (KeyError, TypeError, ValueError):
-            return self.respond(422)  # reject: the event becomes a dead letter
+            return self.respond(422)  # reject: the event is blocked until an operator acts
 
         self.respond(self.bill(orders), len(events))
 

@@ -29,7 +29,7 @@ const TRUNCATION_SUFFIX: &str = "...";
 /// | `Throttled` | Slows the destination | Pauses only that topic |
 /// | `Unconfirmed` | Sends the event again | Pauses only that topic |
 /// | `Misconfigured` | Pauses the destination | Pauses only that topic |
-/// | `Rejected` | Dead-letters the event | Also resumes that topic, if it is paused |
+/// | `Rejected` | Blocks or dead-letters the event | Also resumes that topic, if it is paused |
 /// | `Failed` | Uses an attempt | (does not apply) |
 ///
 /// There are two exceptions. If the error is [ambiguous](Self::ambiguous), the outcomes of other events decide what is
@@ -51,6 +51,8 @@ pub struct PublishError {
     awaits_handler: bool,
     /// See [`Self::deadlocked`].
     is_deadlock: bool,
+    /// See [`Self::dead_letter`].
+    is_dead_letter: bool,
     /// Overrides the route's backoff.
     retry_delay: Option<Duration>,
     /// Overrides the route's limit on attempts.
@@ -72,6 +74,7 @@ impl PublishError {
             is_deferred: false,
             awaits_handler: false,
             is_deadlock: false,
+            is_dead_letter: false,
             retry_delay: None,
             max_attempts: None,
         }
@@ -94,6 +97,12 @@ impl PublishError {
     #[must_use]
     pub fn deadlocked() -> Self {
         Self { is_deadlock: true, ..Self::deferred() }
+    }
+
+    /// Creates an [`ErrorKind::Rejected`] error for an event that its aggregate can do without. The event becomes a
+    /// dead letter and later events pass it, unless the route's `on_dead` is explicitly set to `block`.
+    pub fn dead_letter(detail: impl Into<String>) -> Self {
+        Self { is_dead_letter: true, ..Self::new(ErrorKind::Rejected, detail) }
     }
 
     /// Attaches the underlying cause.
@@ -206,6 +215,12 @@ impl PublishError {
         self.is_deferred
     }
 
+    /// Whether the error comes from [`dead_letter`](Self::dead_letter).
+    #[must_use]
+    pub const fn is_dead_letter(&self) -> bool {
+        self.is_dead_letter
+    }
+
     /// Returns the value of [`with_retry_delay`](Self::with_retry_delay).
     #[must_use]
     pub const fn retry_delay(&self) -> Option<Duration> {
@@ -316,7 +331,8 @@ pub enum ErrorKind {
     /// An exchange, queue, stream, binding or permission is missing. Uses no attempt; pauses the named topic, or the
     /// whole destination if none is named, until fixed.
     Misconfigured,
-    /// The event can never be accepted because of its size, headers or key. It is dead-lettered immediately.
+    /// The event can never be accepted because of its size, headers or key. It is not retried: by default, it blocks
+    /// its aggregate until an operator retries or skips it.
     Rejected,
     /// Any other failure of this event. Uses one attempt, unless it is [ambiguous](PublishError::ambiguous).
     Failed,

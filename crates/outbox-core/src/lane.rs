@@ -142,7 +142,7 @@ pub struct Claimed {
     /// Present when the event has failed before.
     pub retrying: Option<Retrying>,
     /// Why the row cannot be published, for example headers that are not a JSON object. The envelope holds the readable
-    /// parts, and the event becomes a dead letter.
+    /// parts, and the event fails permanently.
     pub defect: Option<String>,
 }
 

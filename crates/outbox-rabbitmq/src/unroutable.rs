@@ -17,7 +17,7 @@ pub enum OnUnroutable {
     /// Pause the routing key until a queue is bound. The aggregate's later events wait.
     #[default]
     Pause,
-    /// Reject the event, so that the relay applies the route's `on_dead`.
+    /// Dead-letter the event and continue with its aggregate, unless the route's `on_dead` is explicitly `block`.
     DeadLetter,
     /// Report the event as [dropped](outbox_core::Receipt::dropped). A binding that is missing by mistake loses events.
     Drop,

@@ -24,10 +24,10 @@ pub struct RouteConfig {
     pub filter: Filter,
     /// Whether events of one aggregate wait for each other. Default [`Ordering::Aggregate`].
     pub ordering: Ordering,
-    /// The policy for permanently failed events. Default [`OnDead::Continue`], which does not block the aggregate.
+    /// The policy for permanently failed events. Default [`OnDead::Auto`], which keeps the aggregate in order.
     pub on_dead: OnDead,
-    /// Maximum attempts per event, at least 1. Low values dead-letter events on transient faults; high values let a
-    /// poison event delay its aggregate. Default 10, which takes 4 minutes on average and 8.5 at most.
+    /// Maximum attempts per event, at least 1. After the last one, [`on_dead`](Self::on_dead) applies. Default 10,
+    /// which takes 4 minutes on average and 8.5 at most.
     pub max_attempts: u32,
     /// Maximum backoff after the first failed attempt. Doubles with each attempt. Default 1 s.
     pub retry_initial: Duration,
@@ -108,7 +108,7 @@ impl RouteConfig {
             name: name.into(),
             filter: Filter::default(),
             ordering: Ordering::Aggregate,
-            on_dead: OnDead::Continue,
+            on_dead: OnDead::Auto,
             max_attempts: 10,
             retry_initial: Duration::from_secs(1),
             retry_max: Duration::from_secs(300),
@@ -182,6 +182,15 @@ impl RouteConfig {
         with_lease(lease: Duration);
         with_full_sweep_interval(full_sweep_interval: Duration);
         with_shutdown_grace(shutdown_grace: Duration);
+    }
+
+    /// Whether an event that fails permanently is blocked, rather than dead-lettered.
+    pub(crate) const fn blocks_failed_events(&self) -> bool {
+        match self.on_dead {
+            OnDead::Auto => matches!(self.ordering, Ordering::Aggregate),
+            OnDead::Continue => false,
+            OnDead::Block => true,
+        }
     }
 
     /// Validates the settings individually and in combination.
@@ -282,10 +291,15 @@ pub enum Ordering {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub enum OnDead {
-    /// Dead-letter the event and continue with the aggregate's next event.
+    /// [`Block`](Self::Block), so that no later event of the aggregate passes the failed one. With [`Ordering::None`],
+    /// or if the publisher [asks for a dead letter](outbox_core::PublishError::dead_letter), it is
+    /// [`Continue`](Self::Continue).
     #[default]
+    Auto,
+    /// Dead-letter the event and continue with the aggregate's next event, which leaves a gap in its order.
     Continue,
-    /// Keep the event and block its aggregate until an operator retries or skips it.
+    /// Keep the event and block its aggregate. An event that has only used up its attempts is tried again every
+    /// [`retry_max`](RouteConfig::retry_max). Any other waits until an operator retries or skips it.
     Block,
 }
 

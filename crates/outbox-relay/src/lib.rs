@@ -83,7 +83,7 @@
 //! | Handle events in process, without a broker | [`HandlerPublisher`] |
 //! | Mount the console and the API in your application | `http::AdminRouter` |
 //! | Serve health checks and Prometheus metrics | [`PgRelayHealth`], [`problems`], [`metrics`] |
-//! | React to published, retried and dead-lettered events | [`Observer`] |
+//! | React to published, retried, blocked and dead-lettered events | [`Observer`] |
 //! | Publish the backlog and exit | [`Relay::run_until_idle`] |
 //! | Support another broker | [`outbox_core::Publisher`], `cli::Cli` |
 //!

@@ -15,7 +15,7 @@ use tokio::sync::mpsc::error::TrySendError;
 /// A full queue takes about 2 MB, or 40 MB with the longest names and errors.
 const QUEUE_CAPACITY: usize = 8192;
 
-/// The part of the queue that only failures may use, so that a burst of published events cannot displace a dead letter.
+/// The part of the queue that only failures may use, so that a burst of published events cannot displace a failure.
 const RESERVED_FOR_FAILURES: usize = QUEUE_CAPACITY / 2;
 
 /// Receives event outcomes from a [`Relay`](crate::Relay), for example for metrics or alerts.
@@ -31,8 +31,8 @@ const RESERVED_FOR_FAILURES: usize = QUEUE_CAPACITY / 2;
 ///     tokio::spawn(async move {
 ///         // The loop ends when the relay stops.
 ///         while let Some(event) = observer.next().await {
-///             if let Became::Dead(failure) = event.became {
-///                 println!("{} {} was dead-lettered: {}", event.aggregate_type, event.aggregate_id, failure.error);
+///             if let Became::Blocked(failure) | Became::Dead(failure) = event.became {
+///                 println!("{} {} failed permanently: {}", event.aggregate_type, event.aggregate_id, failure.error);
 ///             }
 ///         }
 ///     });
@@ -40,7 +40,7 @@ const RESERVED_FOR_FAILURES: usize = QUEUE_CAPACITY / 2;
 /// ```
 ///
 /// Unread notifications are lost when the process exits. A resent event is reported again with the same ID. For a
-/// durable record of failures, use the `dead_letters` table.
+/// durable record of failures, use the `retries` and `dead_letters` tables.
 #[derive(Debug)]
 pub struct Observer {
     queue: mpsc::Receiver<Observed>,
@@ -92,8 +92,7 @@ pub enum Became {
     Published,
     /// An attempt failed and will be retried automatically.
     Retrying(Failure),
-    /// The event failed permanently and blocks its aggregate until an operator acts
-    /// ([`OnDead::Block`](crate::OnDead::Block)).
+    /// The event failed permanently and [blocks its aggregate](crate::OnDead::Block). This is the default.
     Blocked(Failure),
     /// The event was dead-lettered.
     Dead(Failure),

@@ -144,7 +144,7 @@ async fn assert_only_bad_events_are_dead_lettered(
     let db = Database::shared(&format!("bad_{}", destination.kind()));
     let config = RelayConfig::new(&db.url());
     destination.provision().await;
-    let config = config.with("relay.lease", "15s");
+    let config = config.with("relay.lease", "15s").with("relay.on_dead", "continue");
     let mut config = destination.configure(config).with(&key(&destination, "max_message_bytes"), "64KiB");
     for (name, value) in keys {
         config = config.with(&key(&destination, name), value);

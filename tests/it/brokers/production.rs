@@ -74,7 +74,11 @@ async fn delivery_works_with_several_database_hosts_a_full_stream_and_rotated_se
     write_secrets(1);
     let config = keys.iter().fold(config, |config, key| config.with_file(key, &directory.join(key)));
     // With `max_attempts = 1`, any failure that used an attempt would leave a dead letter, which makes it detectable.
-    let config = config.with("relay.max_attempts", "1").with("relay.lease", "30s").with("log.level", "trace");
+    let config = config
+        .with("relay.max_attempts", "1")
+        .with("relay.on_dead", "continue")
+        .with("relay.lease", "30s")
+        .with("log.level", "trace");
     let relay = config.start_with(&[]).await;
     let per_stream: u32 = workload(40, 40, 200);
     load::fill_types(&db, i64::from(2 * per_stream), &["full", "ok"]).await;
@@ -131,7 +135,12 @@ async fn events_use_no_attempts_while_a_replicated_stream_is_full_on_nats_2_11()
     let limited = Config { num_replicas: 3, duplicate_window: seconds(600), ..stream("order", 10) };
     until("the cluster is ready", async || admin.create_stream(limited.clone()).await.is_ok()).await;
     load::prepare(&db).await;
-    let relay = config.with("route.0.nats.url", &nodes[0].url()).with("relay.max_attempts", "1").start_with(&[]).await;
+    let relay = config
+        .with("route.0.nats.url", &nodes[0].url())
+        .with("relay.max_attempts", "1")
+        .with("relay.on_dead", "continue")
+        .start_with(&[])
+        .await;
     load::fill(&db, 10, 10).await;
     until("the stream is full", async || db.count("events").await == 0).await;
     load::fill(&db, 5, 5).await;
@@ -151,7 +160,7 @@ async fn oversized_event_is_dead_lettered_and_relays_warn_if_their_destinations_
     let admin = connect_jetstream(&nats.url()).await;
     let orders = admin.create_stream(stream("order", -1)).await.unwrap();
     db.psql("SELECT outbox.enqueue('order', '1', 'x', to_json(repeat('x', size))) FROM unnest('{20000000,1}'::int[]) AS size");
-    let config = config.with("route.0.nats.url", &nats.url());
+    let config = config.with("route.0.nats.url", &nats.url()).with("relay.on_dead", "continue");
     let relay = config.start_with(&[]).await;
     until("the next event is delivered", async || stored(&orders).await == 1).await;
     until("the outbox is empty", async || db.count("events").await == 0).await;

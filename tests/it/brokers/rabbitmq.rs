@@ -57,7 +57,12 @@ async fn unusual_events_arrive_unchanged_or_are_dead_lettered() {
         );
         assert!(sqlx::raw_sql(sqlx::AssertSqlSafe(sql)).execute(&mut conn).await.is_err(), "exactly one payload");
     }
-    let relay = config.with_rabbitmq(&url, &queue.name).with("relay.lease", "15s").start().await;
+    let relay = config
+        .with_rabbitmq(&url, &queue.name)
+        .with("relay.lease", "15s")
+        .with("relay.on_dead", "continue")
+        .start()
+        .await;
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     let expected = json.len() + 6 + 2 + 1;
     consumer.wait_for(expected).await;

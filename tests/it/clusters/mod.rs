@@ -102,7 +102,8 @@ async fn survives_node_failures<C: Cluster>() {
     let cluster = C::start().await;
     load::prepare(&db).await;
     // With `max_attempts = 1`, any failure that used an attempt would leave a dead letter, which makes it detectable.
-    let relay = cluster.configure(config).with("relay.max_attempts", "1").with("relay.lease", "30s").start().await;
+    let config = cluster.configure(config).with("relay.max_attempts", "1").with("relay.on_dead", "continue");
+    let relay = config.with("relay.lease", "30s").start().await;
     let writer = load::trickle(&db.url(), Duration::from_millis(20), 20);
 
     let mut scenario = Scenario { cluster, db: &db, started };

@@ -130,7 +130,9 @@ async fn failing_events_roll_back_become_dead_letters_and_can_be_redriven() {
     case.queue.send_raw([("odd\0".to_owned(), "ü".to_owned())].into(), b"\xff".to_vec());
     case.queue.send(&changed(1, "last"));
     let impatient = HandlerOptions::default().with_timeout(Duration::from_secs(1));
-    let _running = case.start(&case.db.url(), |builder| builder.handle_with(impatient, hang));
+    let _running = case.start(&case.db.url(), |builder| {
+        builder.handle_with(impatient, hang).with_route(|route| route.with_on_dead(outbox_consumer::OnDead::Continue))
+    });
     case.wait_ledger(1).await;
     let dead = "SELECT count(*) FROM consumer_test.dead_letters";
     until("all failures are dead letters", async || case.db.number(dead).await == 7).await;

@@ -18,7 +18,7 @@ async fn row_ids_up_to_i64_max_are_delivered() {
     let queue = Queue::declared(&url).await;
     let consumer = queue.consume().await;
     let config = config.with_rabbitmq(&url, &queue.name).with("route.0.rabbitmq.max_message_bytes", "64KiB");
-    let config = config.with("relay.lease", "15s");
+    let config = config.with("relay.lease", "15s").with("relay.on_dead", "continue");
     let mut relay = config.start().await;
     let mut expected = 0;
     let firsts = [1_i64, 3_000_000_000, (1 << 53) + 1, i64::MAX - 807];

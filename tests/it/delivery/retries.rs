@@ -27,7 +27,7 @@ async fn redriven_dead_letter_is_delivered_after_events_enqueued_before_the_redr
         _ => Scripted::Confirm,
     };
     let publisher = Arc::new(MemoryPublisher::new().with_script(script));
-    let relay = Embedded::start(&db.url(), config(), &publisher).await;
+    let relay = Embedded::start(&db.url(), config().with_on_dead(OnDead::Continue), &publisher).await;
     let names = || publisher.delivered().into_iter().map(|event| event.event_type).collect::<Vec<_>>();
     until("a1 is dead-lettered and the others are delivered", || async {
         db.count("dead_letters").await == 1 && db.count("events").await == 0
@@ -46,7 +46,7 @@ async fn redriven_dead_letter_is_delivered_after_events_enqueued_before_the_redr
     assert_eq!((db.count("retries").await, db.count("dead_letters").await), (0, 0));
 }
 
-/// With `on_dead = "block"`, the aggregate waits, even across a restart, until an operator retries or skips its first
+/// By default, the aggregate waits, even across a restart, until an operator retries or skips its first
 /// event.
 #[tokio::test(flavor = "multi_thread")]
 async fn blocked_aggregate_resumes_in_order_after_retry_or_skip() {
@@ -61,7 +61,7 @@ async fn blocked_aggregate_resumes_in_order_after_retry_or_skip() {
         _ => Scripted::Confirm,
     };
     let mut config = config();
-    (config.on_dead, config.max_attempts) = (OnDead::Block, 2);
+    config.max_attempts = 2;
     (config.retry_initial, config.retry_max) = (Duration::from_millis(100), Duration::from_millis(100));
     let publisher = Arc::new(MemoryPublisher::new().with_script(script));
     let relay = Embedded::start(&db.url(), config.clone(), &publisher).await;

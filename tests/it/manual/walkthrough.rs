@@ -165,9 +165,8 @@ fn assert_arrived(consumer: &Consumer, written: &str) {
             continue; // Skip duplicates.
         }
         let aggregate = (message.headers["aggregate-type"].clone(), message.headers["aggregate-id"].clone());
-        let before = last.insert(aggregate, (place, message.body.len()));
-        // The oversized events were dead-lettered and redriven, so they arrive after later, smaller events.
-        let in_order = before.is_none_or(|(before, length)| before < place || length != message.body.len());
+        let before = last.insert(aggregate, place);
+        let in_order = before.is_none_or(|before| before < place);
         assert!(in_order, "{:?} came after {before:?}", (place, message));
     }
     assert_eq!(seen.len() + 1, places.len(), "one payment was skipped");

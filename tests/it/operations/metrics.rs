@@ -129,7 +129,8 @@ async fn metrics_report_relay_activity_pass_promtool_and_are_still_served_while_
     let config = RelayConfig::new(&db.url());
     let mut endpoint = WebhookEndpoint::own().await;
     endpoint.provision().await;
-    let config = endpoint.configure(config).with("route.0.webhook.max_message_bytes", "4KiB");
+    let config =
+        endpoint.configure(config).with("route.0.webhook.max_message_bytes", "4KiB").with("relay.on_dead", "continue");
     let config = config.with("route.0.webhook.authorization", "config-planted").with("route.0.name", "to \"all\"");
     let relay = config.with("route.0.webhook.request_timeout", "10m").start().await;
     relay.wait_owner().await;

@@ -28,9 +28,11 @@ struct Tenants {
 
 impl Tenants {
     /// The aggregate type selects the route and the URL. The webhook refuses the payload `"poison"`.
+    ///
+    /// Each tenant has an aggregate for each payload, so the poison event blocks no other event.
     async fn enqueue(&mut self, tenant: usize, aggregate_type: &str, payload: &str) -> String {
         let sql = format!("SELECT {}.enqueue($1, $2, 'changed', '\"{payload}\"')", self.schemas[tenant]);
-        let query = sqlx::query_scalar(AssertSqlSafe(sql)).bind(aggregate_type).bind(tenant.to_string());
+        let query = sqlx::query_scalar(AssertSqlSafe(sql)).bind(aggregate_type).bind(format!("{tenant}-{payload}"));
         let id: Uuid = query.fetch_one(&mut self.conn).await.unwrap();
         id.to_string()
     }
@@ -94,10 +96,10 @@ async fn failures_stay_isolated(is_many: bool) {
     tenants.wait_seen(&healthy, "a dead route holds up no other").await;
 
     tenants.enqueue(0, "order", "poison").await;
-    let dead_letters = format!("SELECT count(*) FROM {}.dead_letters", tenants.schemas[0]);
+    let blocked = format!("SELECT count(*) FROM {}.retries WHERE blocked", tenants.schemas[0]);
     until("other tenants' successes show that the event is at fault", async || {
         tenants.enqueue(1, "order", "fine").await;
-        db.number(&dead_letters).await == 1
+        db.number(&blocked).await == 1
     })
     .await;
 

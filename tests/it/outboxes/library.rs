@@ -6,7 +6,7 @@ use std::time::Duration;
 use outbox_core::{ErrorKind, EventId, Publisher};
 use outbox_pg::{Partition, PgConfig};
 use outbox_relay::outboxes::{Discovery, NAME_HEADER, OutboxState, PgOutboxes, PgOutboxesBuilder, PgOutboxesHealth};
-use outbox_relay::{OnDead, Pattern, RouteConfig};
+use outbox_relay::{Pattern, RouteConfig};
 use outbox_testkit::memory::{MemoryPublisher, Scripted};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use tokio_util::task::AbortOnDropHandle;
@@ -105,7 +105,7 @@ async fn outboxes_with_recent_work_keep_their_leases_and_get_scheduled_events() 
 async fn sleeping_outbox_still_gets_scheduled_events_retries_and_retention() {
     let (db, builder) = tenants("outboxes_timers", 2).await;
     let builder = builder.with_history(HOUR, Partition::Day).with_sleep_after(Duration::ZERO);
-    let relay = Running::start(builder, RouteConfig::new("all").with_on_dead(OnDead::Block));
+    let relay = Running::start(builder, RouteConfig::new("all"));
     relay.publisher.set_script(|_, _| Scripted::fail(ErrorKind::Rejected));
     let mut conn = db.connect().await;
     let blocked = enqueue(&mut conn, "t0", "1").await.unwrap();

@@ -106,7 +106,7 @@ async fn failed_and_held_events_on_rabbitmq() {
     let service = Service::on_rabbitmq().await;
     let db = &service.db;
     let config = service.config.clone().with("route.0.match.aggregate_type", "order");
-    let config = config.with("consumer.0.route.0.on_dead", "block").with("relay.retry_initial", "1h");
+    let config = config.with("consumer.1.route.0.on_dead", "continue").with("relay.retry_initial", "1h");
     let config = config.with("relay.retry_max", "1h").with_short_lease();
     service.billing.fail_with(Some(422));
     service.mail.fail_with(Some(422));

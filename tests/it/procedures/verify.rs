@@ -111,7 +111,11 @@ async fn never_passes_for_what_it_cannot_compare_on_rabbitmq() {
     assert_eq!(relay.stop().await, Some(0));
     expect(call(config, &format!("replay --event-id {second}")), 0, &[]);
     expect(call(config, VERIFY), 1, &["1 replayed events have not arrived"]);
-    let rejecting = service.producer.clone().with("route.0.headers", r#"{"to": "{header:absent}"}"#);
+    let rejecting = service
+        .producer
+        .clone()
+        .with("relay.on_dead", "continue")
+        .with("route.0.headers", r#"{"to": "{header:absent}"}"#);
     let relay = rejecting.start_with(&[]).await;
     until_command("it is a dead letter", async || call(config, "dead-letters list").1.contains(&second)).await;
     assert_eq!(relay.stop().await, Some(0));

@@ -11,7 +11,7 @@ use outbox_core::{ErrorKind, PublishError};
 use outbox_fixtures::wait::guard;
 use outbox_pg::{Partition, PgConfig};
 use outbox_relay::http::{AdminRouter, Auth, User};
-use outbox_relay::{Destination, PgRelay, Service, url};
+use outbox_relay::{Destination, OnDead, PgRelay, RouteConfig, Service, url};
 use outbox_testkit::memory::{MemoryPublisher, Scripted};
 use serde_json::Value;
 use tokio::time::Instant;
@@ -78,7 +78,8 @@ async fn every_view_shows_the_state_of_each_destination_and_consumer() {
         Destination::queued("partner", partner),
         Destination::queued("archive", archive),
     ];
-    let relay = PgRelay::builder(database.clone()).fan_out("orders", destinations);
+    let route = RouteConfig::new("orders").with_on_dead(OnDead::Continue);
+    let relay = PgRelay::builder(database.clone()).fan_out(route, destinations);
     let service = Service::builder()
         .relay(relay.with_history(seconds(86_400), Partition::Day))
         .consumer(Consumer::builder("billing", database.clone(), url::subscriber("memory:").unwrap()).on(bill))

@@ -52,13 +52,35 @@ async fn destination_that_is_down_holds_no_other_and_catches_up_in_order_through
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn poison_event_holds_its_aggregate_at_its_destination_alone() {
+    let db = Database::shared("queues_blocked");
+    let (direct, partner) = (endpoint().await, endpoint().await);
+    let config = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]);
+    expect(call(&config, "migrate up"), 0, &[]);
+    db.psql("SELECT outbox.enqueue('order', '1', 'placed', to_json(repeat('x', size))) FROM unnest('{9000,9}'::int[]) AS size");
+
+    let limited = config.clone().with("route.0.destination.1.webhook.max_message_bytes", "4KiB");
+    expect(call(&limited, "run --until-idle"), 3, &["blocked"]);
+    assert_eq!((direct.received().len(), partner.received().len()), (2, 0));
+
+    expect(call(&config, "blocked retry --all --outbox partner"), 0, &["1 will be sent again"]);
+    expect(call(&config, "run --until-idle"), 0, &[]);
+    let [direct, partner] =
+        [direct, partner].map(|endpoint| endpoint.received().iter().map(|each| each.body.len()).collect::<Vec<_>>());
+    assert_eq!(partner, direct);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn poison_event_is_a_dead_letter_for_its_destination_alone() {
     let db = Database::shared("queues_poison");
     let (direct, partner) = (endpoint().await, endpoint().await);
     let config = fan_out(&db.url(), &[("direct", &direct), ("partner+", &partner)]);
     expect(call(&config, "migrate up"), 0, &[]);
     db.psql("SELECT outbox.enqueue('order', '1', 'placed', to_json(repeat('x', size))) FROM unnest('{9000,9}'::int[]) AS size");
-    let limited = config.clone().with("route.0.destination.1.webhook.max_message_bytes", "4KiB");
+    let limited = config
+        .clone()
+        .with("relay.on_dead", "continue")
+        .with("route.0.destination.1.webhook.max_message_bytes", "4KiB");
     expect(call(&limited, "run --until-idle"), 0, &[]);
     assert_eq!((direct.received().len(), partner.received().len()), (2, 1));
     assert_eq!(db.count("dead_letters").await, 0);

@@ -182,7 +182,7 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
         until("one event is delivered", async || endpoint.request_count() > 0).await;
         captured.add(format!("the first log as {format}"), relay.log_text());
         assert_eq!(relay.stop().await, Some(0));
-        let relay = config.clone().with("relay.blame_after", "0s").start().await;
+        let relay = config.clone().with("relay.blame_after", "0s").with("relay.on_dead", "continue").start().await;
         // The endpoint rejects two events with responses that echo the payload or only the headers. The third is
         // oversized.
         endpoint.refuse(2);

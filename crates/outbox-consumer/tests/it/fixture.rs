@@ -147,7 +147,7 @@ impl Case {
     }
 }
 
-/// A running consumer. Any failed attempt becomes a dead letter.
+/// A running consumer. Any failed attempt blocks its event.
 pub(crate) struct Replica {
     pub(crate) health: ConsumerHealth,
     stop: CancellationToken,
@@ -160,6 +160,11 @@ impl Replica {
         let (health, stop) = (consumer.health(), CancellationToken::new());
         let running = consumer.run(stop.clone().cancelled_owned());
         Self { health, stop, task: AbortOnDropHandle::new(tokio::spawn(async { running.await.unwrap() })) }
+    }
+
+    /// Like [`start`](Self::start), but any failed attempt makes a dead letter.
+    pub(crate) fn dead_lettering<S: Send + Sync + 'static>(builder: ConsumerBuilder<S>) -> Self {
+        Self::start(builder.with_route(|route| route.with_on_dead(outbox_consumer::OnDead::Continue)))
     }
 
     pub(crate) fn ready(self) -> Self {

@@ -62,7 +62,7 @@ async fn other_handlers_keep_their_own_transactions_beside_a_batch_handler() {
 fn only_event_37_fails(case: &Case, builder: ConsumerBuilder) {
     let count = workload(45, 45, 100);
     (0..count).for_each(|number| drop(case.queue.send(&event("placed", number))));
-    let _replica = Replica::start(builder);
+    let _replica = Replica::dead_lettering(builder);
     case.wait_for(ENTRIES, &sequence(count).replace(" 37 ", " "));
     case.wait_for(DEAD_PAYLOADS, "37");
 }

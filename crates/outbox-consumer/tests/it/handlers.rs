@@ -49,7 +49,7 @@ async fn handlers_of_every_form_run_in_registration_order_in_one_transaction() {
             anyhow::ensure!(event.0 != 1, "the last handler fails");
             Ok(())
         });
-    let _replica = Replica::start(builder);
+    let _replica = Replica::dead_lettering(builder);
     case.queue.send(&event("placed", 1));
     case.queue.send(&event("placed", 2));
     case.wait_for(ENTRIES, "anyhow own 2 captured inferred");
@@ -75,7 +75,7 @@ async fn handler_uses_its_state_in_a_query_and_schedules_an_event_in_the_same_tr
     case.wait_for("SELECT event_type, headers->>'traceparent' FROM outbox.scheduled", &format!("reminded|{TRACE}"));
 }
 
-/// One failed attempt would make a dead letter.
+/// One failed attempt would block the event.
 #[tokio::test(flavor = "multi_thread")]
 async fn outage_and_deadlock_behind_anyhow_use_no_attempt() {
     let case = Case::new();
@@ -104,7 +104,7 @@ async fn event_whose_session_is_always_terminated_becomes_a_dead_letter_while_ot
         Ok(())
     }
     let case = Case::new();
-    let _replica = Replica::start(case.builder().handle(bill));
+    let _replica = Replica::dead_lettering(case.builder().handle(bill));
 
     case.queue.send(&event("placed", 0));
     block_until("the event becomes a dead letter", || {
@@ -139,7 +139,7 @@ async fn wrappers_share_the_transaction_and_see_failures() {
         Ok(())
     }
     let case = Case::new();
-    let _replica = Replica::start(case.builder().wrap(report).handle(bill).wrap(as_tenant));
+    let _replica = Replica::dead_lettering(case.builder().wrap(report).handle(bill).wrap(as_tenant));
     case.queue.send(&event("placed", 0));
     case.queue.send(&event("placed", 1).with_header("tenant", "red"));
     let billed = case.queue.send(&event("placed", 2).with_header("tenant", "blue"));

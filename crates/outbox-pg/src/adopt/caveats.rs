@@ -62,7 +62,10 @@ fn nullable_fields(table: &Table, mapping: &TableMapping) -> Option<String> {
         return None;
     }
 
-    Some(format!("Can be NULL, which makes the row a dead letter unless you add a fallback: {}.", nullable.join(", ")))
+    Some(format!(
+        "Can be NULL, which makes the row fail permanently unless you add a fallback: {}.",
+        nullable.join(", ")
+    ))
 }
 
 fn unindexed_id(table: &Table, mapping: &TableMapping) -> Option<String> {

@@ -292,8 +292,7 @@ impl GroupContext<'_> {
                 let detail = format!("{detail}; bind a queue, or set on_unroutable to dead_letter or drop");
                 Err(error_for_fault(message, Fault::Returned, Stage::Sent, &detail))
             }
-            // The relay dead-letters a rejected event at once.
-            OnUnroutable::DeadLetter => Err(PublishError::new(ErrorKind::Rejected, detail).with_topic(topic.as_str())),
+            OnUnroutable::DeadLetter => Err(PublishError::dead_letter(detail).with_topic(topic.as_str())),
             OnUnroutable::Drop => Ok(Receipt::dropped()),
         }
     }

@@ -127,6 +127,7 @@ async fn on_unroutable_rejects_or_drops_only_the_returned_event() {
         let mut batch = events(3);
         batch[1].event_type = "viewed".to_owned();
         let outcomes = publish(&publisher, &batch).await;
+        assert!(outcomes[1].as_ref().err().is_none_or(outbox_core::PublishError::is_dead_letter));
         let outcomes: Vec<_> = outcomes.into_iter().map(|outcome| outcome.map_err(|error| error.kind())).collect();
         assert_eq!(outcomes, [Ok(Receipt::confirmed()), expected, Ok(Receipt::confirmed())]);
         batch.remove(1);

@@ -164,6 +164,8 @@ pub(super) enum StoreAction {
     CountAttempt(PublishError),
     /// Dead-letter or block the event.
     FailPermanently { kind: &'static str, reason: String },
+    /// Dead-letter the event, even if the route blocks others.
+    DeadLetter { kind: &'static str, reason: String },
     /// Write a crash marker. The event then returns to the dispatch stage, to be published for this purpose.
     WriteCrashMarker(Purpose),
     /// Undo the crash marker, because the relay has survived the event.

@@ -22,7 +22,7 @@ type Change = dyn Fn(&Envelope, &mut Envelope) -> Result<(), HandlerError> + Sen
 /// ordered batches, topics, health check and statistics. Its size limit applies to the stored event and the result.
 ///
 /// An error from the function counts as a failed attempt, and the aggregate's later events wait. A [`PublishError`]
-/// keeps its kind instead: `Rejected` dead-letters the event at once, and `Unavailable` uses no attempt. The outbox,
+/// keeps its kind instead: `Rejected` blocks the event at once, and `Unavailable` uses no attempt. The outbox,
 /// dead letters and history keep the original event.
 ///
 /// The function must not block, and can run several times for one event. If a topic template uses a header that the

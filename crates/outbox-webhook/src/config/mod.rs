@@ -1,7 +1,7 @@
 //! Publisher configuration, its defaults and its validation.
 //!
 //! Some settings refer to the way the relay retries. An event has a limited number of *attempts*, after which it is
-//! dead-lettered, and a failure that is not the event's fault uses none. An *unconfirmed* event may have arrived, and
+//! blocked, and a failure that is not the event's fault uses none. An *unconfirmed* event may have arrived, and
 //! is sent again.
 
 mod connecting;
@@ -339,7 +339,7 @@ pub enum Responses {
     /// succeed. The default.
     #[default]
     Webhook,
-    /// The endpoint is your own handler, which answers 503 during an outage. 422 dead-letters an event at once, and
+    /// The endpoint is your own handler, which answers 503 during an outage. 422 rejects an event at once, and
     /// other errors, such as 500, always use an attempt.
     Handler,
 }

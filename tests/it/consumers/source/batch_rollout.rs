@@ -96,7 +96,10 @@ impl Deployment {
         server.spawn(serve(listener, None, Options::default(), move |request| shared.lock().unwrap().handle(&request)));
 
         // One failed attempt would make a dead letter.
-        let config = source(&db, &subscription).with("relay.max_attempts", "1").with("relay.probe_max", "100ms");
+        let config = source(&db, &subscription)
+            .with("relay.max_attempts", "1")
+            .with("relay.on_dead", "continue")
+            .with("relay.probe_max", "100ms");
         let config = config.with("route.0.webhook.signing", "none").with("route.0.webhook.request_timeout", "10m");
         let config = config.with("route.0.webhook.max_in_flight", "2");
         let single = config.clone().with("route.0.webhook.url", &format!("{origin}/events"));

@@ -38,6 +38,7 @@ async fn poison_event_is_the_only_dead_letter(language: Language) {
     let handler = Handler::new(language);
     // One failed attempt makes a dead letter.
     let config = batching(handler.route(source(&db, &subscription))).with("relay.max_attempts", "1");
+    let config = config.with("relay.on_dead", "continue");
     publish(&subscription, &(0..1_000).map(order).collect::<Vec<_>>()).await;
     let _relay = config.start_with(&[]).await;
     wait_for(&db, QUEUED, "1000").await;
@@ -69,7 +70,9 @@ async fn nodejs_rejects_an_order_that_its_parser_would_round_on_redis() {
 
     let as_string = event(2, "order.placed", r#"{"order": "9123456789654321"}"#);
     publish(&subscription, &[placed(1, 9_123_456_789_654_321), as_string]).await;
-    wait_for(&db, "SELECT string_agg(aggregate_id, ' ') FROM consumer_billing.dead_letters", "1").await;
+    let blocked = "SELECT string_agg(aggregate_id, ' ') FROM consumer_billing.retries
+                    WHERE blocked AND last_error_kind = 'rejected'";
+    wait_for(&db, blocked, "1").await;
     wait_for(&db, INVOICES, "9123456789654321").await;
 }
 

@@ -17,7 +17,7 @@ async fn handler_bills_rejects_and_waits(language: Language, broker: &str) {
     let handler = Handler::new(language);
     let config = handler.route(source(&db, &subscription)).with("relay.max_attempts", "1");
     let config = config.with("route.0.match.event_type", "order.p*").with("route.1.name", "rest");
-    let config = config.with("route.1.discard", "{}");
+    let config = config.with("route.1.discard", "{}").with("relay.on_dead", "continue");
     let first = placed(1, 1);
     publish(&subscription, &[first.clone(), first, event(1, "order.imported", "{}"), placed(1, 2)]).await;
     let relay = config.start_with(&[]).await;

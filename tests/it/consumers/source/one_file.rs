@@ -105,6 +105,7 @@ async fn each_destination_wraps_once_and_a_binary_payload_is_a_dead_letter() {
     let mut queued = endpoint().await;
     let mut plain = endpoint().await;
     let config = RelayConfig::new(&db.url())
+        .with("relay.on_dead", "continue")
         .with("route.0.body", r#"["{event_type}", "{payload}"]"#)
         .with("route.0.destination.0.name", "wrapped")
         .with("route.0.destination.0.queue", "true")
@@ -205,6 +206,7 @@ async fn captured_rows_reach_a_nats_consumer_whose_queue_keeps_its_own_dead_lett
     let mut partner = endpoint().await;
     let config = with_consumer(publisher(&db, &orders), &orders)
         .with("relay.probe_max", "250ms")
+        .with("relay.on_dead", "continue")
         .with("capture.slot", "app")
         .with("capture.table", r#"[{"name": "public.outboxevent"}]"#)
         .with("consumer.0.route.0.destination.0.name", "handler")

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, Store};
-use outbox_relay::{Route, RouteConfig, RouteHealth};
+use outbox_relay::{OnDead, Route, RouteConfig, RouteHealth};
 use outbox_testkit::history::Verdict;
 use sqlx::{Connection as _, PgConnection};
 use tokio::task::JoinHandle;
@@ -259,7 +259,7 @@ async fn checker_detects_events_lost_by_a_relay_that_does_not_rescan_after_a_tak
 /// A relay freezes before writing back a dead letter. Another relay takes over and is about to publish the same event.
 async fn late_write_back(bug: Bug) -> Verdict {
     let (db, recorder) = scenario().await;
-    let mut config = config();
+    let mut config = config().with_on_dead(OnDead::Continue);
     config.lease = RouteConfig::MIN_LEASE;
     let frozen = FaultyStore::new(&db.url(), bug);
     let mut rejecting = Gated::new(&recorder);

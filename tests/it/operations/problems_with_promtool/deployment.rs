@@ -115,7 +115,7 @@ impl Deployment {
                 http_consumer = Some(consumer);
                 let migrated = config.call(&["migrate", "up"]);
                 assert!(migrated.status.success(), "{migrated:?}");
-                if on_dead == OnDead::Block { config.with("consumer.0.route.0.on_dead", "block") } else { config }
+                if on_dead == OnDead::Continue { config.with("consumer.0.route.0.on_dead", "continue") } else { config }
             }
             _ => config.with("database.schema", SCHEMA),
         };

@@ -138,7 +138,7 @@ async fn interfaces_agree(is_selected: impl Fn(Kind, Code) -> bool) {
         let is_ready = is_ready || matches!(kind, Consumer | Service) && code == Code::TopicPaused;
         let name = format!("{kind:?}_{}", code.as_str()).to_lowercase();
         db.psql(&format!("CREATE DATABASE {name}"));
-        let on_dead = if code == Code::Blocked { OnDead::Block } else { OnDead::default() };
+        let on_dead = if code == Code::DeadLetters { OnDead::Continue } else { OnDead::default() };
         let deployment = Box::pin(Deployment::new(kind, db.server().url_of(&name), &name, on_dead)).await;
         // Each case has a thread, because rendering and searching pages would delay the others. It starts at once, so
         // that the relays do not all connect at the same time.

@@ -13,7 +13,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt};
 use outbox_pg::{PgConfig, PgStore};
-use outbox_relay::{Relay, RouteConfig};
+use outbox_relay::{OnDead, Relay, RouteConfig};
 use tokio::task::block_in_place;
 
 /// Appends event IDs to a file and syncs it, or aborts the process on an event of the poison aggregate.
@@ -69,7 +69,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     };
     tracing_subscriber::fmt().with_writer(std::io::stderr).with_ansi(false).init();
     let file = OpenOptions::new().create(true).append(true).open(path)?;
-    let mut config = RouteConfig::new("orders");
+    let mut config = RouteConfig::new("orders").with_on_dead(OnDead::Continue);
     (config.lease, config.full_sweep_interval) = (RouteConfig::MIN_LEASE, Duration::from_secs(3600));
     (config.window, config.retry_initial) = (window.parse()?, Duration::from_millis(100));
     let store = Arc::new(PgStore::new(&PgConfig::new(url), "killable")?);

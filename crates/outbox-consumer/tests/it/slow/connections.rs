@@ -101,7 +101,7 @@ async fn serialization_failures_use_an_attempt_only_if_they_persist() {
         placed(event, cx).await
     }
     let case = Case::new();
-    let _replica = Replica::start(case.builder().on(conflict));
+    let _replica = Replica::dead_lettering(case.builder().on(conflict));
 
     // The repetitions have a time limit, after which the failure counts as persistent.
     block_until("an event succeeds after two failures", || {

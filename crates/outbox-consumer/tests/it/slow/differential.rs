@@ -153,7 +153,7 @@ async fn tables(program: &Arc<Program>, way: Way) -> [String; 4] {
         case.queue.send(&tenant.iter().fold(event, |event, tenant| event.with_header("tenant", tenant.to_string())));
     }
     connection.execute("BEGIN; SELECT FROM counters WHERE id = 0 FOR UPDATE").await.unwrap();
-    let replica = Replica::start(consumer(&case, program, way));
+    let replica = Replica::dead_lettering(consumer(&case, program, way));
     let waits = "SELECT count(*) > 0 FROM pg_stat_activity
                   WHERE datname = current_database() AND wait_event_type = 'Lock' AND query LIKE 'UPDATE counters%'";
     case.wait_for(waits, "t");

@@ -29,7 +29,7 @@ async fn outage_and_slow_handler_hold_only_their_types_and_aggregates() {
         write(cx, "mailed").await
     }
     async fn print(_: Printed, cx: &mut Context) -> HandlerResult {
-        let _tray = TRAYS.try_acquire()?; // a third call at once would become a dead letter
+        let _tray = TRAYS.try_acquire()?; // a third call at once would be blocked
         drop(PRINTER.acquire().await?);
         write(cx, "printed").await
     }
@@ -77,7 +77,7 @@ async fn handler_has_its_own_attempts_retry_delay_timeout_and_metrics() {
         .with_route(|route| route.with_retry_initial(HOUR).with_retry_max(HOUR))
         .handle_with(HandlerOptions::default().with_max_attempts(3), succeed_at)
         .handle_with(HandlerOptions::default().with_timeout(Duration::from_millis(200)), hang);
-    let replica = Replica::start(builder);
+    let replica = Replica::dead_lettering(builder);
     case.wait_for(ENTRIES, "3");
     case.wait_for(DEAD, "2");
     let labels = r#"route="test",aggregate_type="order",event_type="placed""#;
@@ -115,13 +115,13 @@ async fn unknown_enum_value_holds_its_aggregate_until_a_version_reads_it_or_the_
         let payload = Payload::json(&serde_json::json!({ "order": order, "method": method })).unwrap();
         case.queue.send(&NewEvent::new("order", order.to_string(), "paid", payload));
     }
-    let replica = Replica::start(case.builder().handle(old));
+    let replica = Replica::dead_lettering(case.builder().handle(old));
     case.wait_for("SELECT count(*) FROM consumer_test.retries WHERE last_error LIKE '%field `method`%'", "1");
     case.wait_for(ENTRIES, "2Card");
     replica.stop().await;
 
     case.query("UPDATE consumer_test.retries SET next_attempt_at = now()");
-    let _replica = Replica::start(case.builder().handle(new).with_handler_wait(Duration::from_secs(1)));
+    let _replica = Replica::dead_lettering(case.builder().handle(new).with_handler_wait(Duration::from_secs(1)));
     case.wait_for(ENTRIES, "2Card 1Cash 1Card");
     case.wait_for("SELECT reason_kind FROM consumer_test.dead_letters", "rejected");
 }

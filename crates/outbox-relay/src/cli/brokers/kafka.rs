@@ -192,7 +192,7 @@ const KEYS: &[Key] = &[
         "max_message_bytes",
         Kind::Size,
         KeyDefault::Literal("1MiB"),
-        "Maximum uncompressed record size, including key and headers: 2KiB to 256MiB. Larger events are dead-lettered. Keep it within the topic's `max.message.bytes`.",
+        "Maximum uncompressed record size, including key and headers: 2KiB to 256MiB. Larger events are rejected. Keep it within the topic's `max.message.bytes`.",
     ),
     key(
         KAFKA,

@@ -177,7 +177,7 @@ const KEYS: &[Key] = &[
         "max_message_bytes",
         Kind::Size,
         KeyDefault::Literal("1MiB"),
-        "Maximum body size: 1B to 64MiB. Larger events are dead-lettered. Headers and body together must also fit the server's `max_payload`.",
+        "Maximum body size: 1B to 64MiB. Larger events are rejected. Headers and body together must also fit the server's `max_payload`.",
     ),
     key(
         NATS,

@@ -87,7 +87,7 @@ const KEYS: &[Key] = &[
         "on_unroutable",
         Kind::Choice(&["pause", "dead_letter", "drop"]),
         KeyDefault::Literal("pause"),
-        "How to handle an event that matches no queue. `pause` holds its routing key and aggregate until a queue is bound, `dead_letter` applies `on_dead`, and `drop` discards and counts it.",
+        "How to handle an event that matches no queue. `pause` holds its routing key and aggregate until a queue is bound, and `drop` discards and counts it. `dead_letter` dead-letters it, unless you set `on_dead = \"block\"`.",
     ),
     key(
         RABBITMQ,
@@ -139,7 +139,7 @@ const KEYS: &[Key] = &[
         "max_message_bytes",
         Kind::Size,
         KeyDefault::Literal("16MiB"),
-        "Maximum body size: 1B to 512MiB. Larger events are dead-lettered. Do not exceed the broker's `max_message_size`.",
+        "Maximum body size: 1B to 512MiB. Larger events are rejected. Do not exceed the broker's `max_message_size`.",
     ),
 ];
 

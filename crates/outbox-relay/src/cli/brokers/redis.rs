@@ -102,7 +102,7 @@ const KEYS: &[Key] = &[
         "max_message_bytes",
         Kind::Size,
         KeyDefault::Literal("16MiB"),
-        "Maximum body size: 1B to 256MiB. Larger events are dead-lettered.",
+        "Maximum body size: 1B to 256MiB. Larger events are rejected.",
     ),
     tls::ca_file(REDIS),
     tls::cert_file(REDIS),

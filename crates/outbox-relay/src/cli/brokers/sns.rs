@@ -65,7 +65,7 @@ const KEYS: &[Key] = &[
         "max_message_bytes",
         Kind::Size,
         KeyDefault::Literal("256KiB"),
-        "Maximum message size, including attributes: 1KiB to 1MiB. Larger events are dead-lettered. Keep it within the topic's `MaximumMessageSize`.",
+        "Maximum message size, including attributes: 1KiB to 1MiB. Larger events are rejected. Keep it within the topic's `MaximumMessageSize`.",
     ),
     key(
         SNS,

@@ -66,7 +66,7 @@ const KEYS: &[Key] = &[
         "max_message_bytes",
         Kind::Size,
         KeyDefault::Literal("1MiB"),
-        "Maximum message size, including attributes: 1KiB to 1MiB. Larger events are dead-lettered. Keep it within the queue's `MaximumMessageSize`.",
+        "Maximum message size, including attributes: 1KiB to 1MiB. Larger events are rejected. Keep it within the queue's `MaximumMessageSize`.",
     ),
     key(
         SQS,

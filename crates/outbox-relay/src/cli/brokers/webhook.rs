@@ -76,7 +76,7 @@ const KEYS: &[Key] = &[
         "responses",
         Kind::Choice(&["webhook", "handler"]),
         KeyDefault::Described("`handler` in a `[[consumer]]` or with `[source]`, otherwise `webhook`"),
-        "What error statuses mean. `webhook`: they may be an outage, and use attempts only while other events succeed. `handler`: [422 dead-letters the event and 500 uses an attempt](../guides/http-handlers.md#responses).",
+        "What error statuses mean. `webhook`: they may be an outage, and use attempts only while other events succeed. `handler`: [422 rejects the event and 500 uses an attempt](../guides/http-handlers.md#responses).",
     ),
     key(
         WEBHOOK,
@@ -167,7 +167,7 @@ const KEYS: &[Key] = &[
         "max_message_bytes",
         Kind::Size,
         KeyDefault::Literal("1MiB"),
-        "Maximum body size: 1B to 512MiB. Larger events are dead-lettered.",
+        "Maximum body size: 1B to 512MiB. Larger events are rejected.",
     ),
     key(
         WEBHOOK,

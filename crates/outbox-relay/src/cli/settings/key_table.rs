@@ -193,16 +193,16 @@ pub(crate) const KEYS: &[Key] = &[
     key(
         RELAY_OR_ROUTE,
         "on_dead",
-        Kind::Choice(&["continue", "block"]),
-        KeyDefault::Literal("continue"),
-        "Action when an event fails permanently. `continue`: dead-letter it and continue with its aggregate. `block`: keep it in the outbox and block its aggregate until `outbox-relay blocked retry` or `skip`.",
+        Kind::Choice(&["block", "continue"]),
+        KeyDefault::Described("`block`, or `continue` with `ordering = \"none\"`"),
+        "Action when an event [fails permanently](../concepts/retries.md#dead-letters-and-blocked-aggregates). `block`: keep it in the outbox, where its aggregate's later events wait for it. `continue`: dead-letter it, and let later events pass.",
     ),
     field_key(
         RELAY_OR_ROUTE,
         "max_attempts",
         Kind::Number,
         Field::Attempts(|route| &mut route.max_attempts),
-        "Failed attempts before `on_dead` applies, 1 to 4,294,967,295. Outages do not use attempts. Higher values tolerate longer transient faults, but a poison event delays its aggregate for longer.",
+        "Failed attempts before `on_dead` applies, 1 to 4,294,967,295. Outages do not use attempts. Higher values tolerate longer transient faults, but a poison event is reported later.",
     ),
     field_key(
         RELAY_OR_ROUTE,
@@ -223,7 +223,7 @@ pub(crate) const KEYS: &[Key] = &[
         "blame_after",
         Kind::Duration,
         Field::Duration(|route| &mut route.blame_after),
-        "How long an event may get [ambiguous errors](../concepts/retries.md#ambiguous-failures), such as HTTP 500, before they use attempts although no other event succeeds, 0s to 365d. Longer outages cause dead letters.",
+        "How long an event may get [ambiguous errors](../concepts/retries.md#ambiguous-failures), such as HTTP 500, before they use attempts although no other event succeeds, 0s to 365d. After a longer outage, `on_dead` applies.",
     ),
     field_key(
         RELAY_OR_ROUTE,

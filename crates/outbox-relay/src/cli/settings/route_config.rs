@@ -29,9 +29,11 @@ pub(super) fn read(lookup: &Lookup<'_>, route: Option<Scope>, problems: &mut Vec
     if choice(lookup, route, "ordering").as_deref() == Some("none") {
         config.ordering = Ordering::None;
     }
-    if choice(lookup, route, "on_dead").as_deref() == Some("block") {
-        config.on_dead = OnDead::Block;
-    }
+    config.on_dead = match choice(lookup, route, "on_dead").as_deref() {
+        Some("block") => OnDead::Block,
+        Some("continue") => OnDead::Continue,
+        _ => OnDead::Auto,
+    };
 
     for key in KEYS {
         let Some(field) = key.field else { continue };

@@ -82,7 +82,19 @@ impl Listing<'_> {
         {
             return Some(format_duration(longest));
         }
+        if key.name == "on_dead" {
+            return Some(self.default_on_dead(None));
+        }
         key.default_text()
+    }
+
+    /// The default of `on_dead` for a route, or for `[relay]`. It follows from the `ordering` that applies there.
+    fn default_on_dead(&self, route: Option<Scope>) -> String {
+        let in_route = route.and_then(|route| self.values.get(&route.path("ordering")));
+        let ordering = in_route.or_else(|| self.values.get(&KeyPath::top_level("relay.ordering")));
+
+        let is_unordered = ordering.is_some_and(|parsed| matches!(&parsed.value, Value::Text(word) if word == "none"));
+        if is_unordered { "continue" } else { "block" }.to_owned()
     }
 
     /// Returns `None` without routes.
@@ -150,7 +162,16 @@ impl Listing<'_> {
             return;
         }
 
-        // Neither table sets the key, but the route's broker may change its default, as Kafka does for `window`.
+        // Neither table sets the key, but the route's `ordering` may change its default.
+        if key.name == "on_dead" {
+            let route_default = self.default_on_dead(Some(route));
+            if route_default != self.default_on_dead(None) {
+                self.add(&path, route_default, Origin::Default);
+            }
+            return;
+        }
+
+        // So may the route's broker, as Kafka does for `window`.
         let route_config = route_config::defaults_of(self.merged, route);
         let Some(route_default) = key.default_text_in(route_config) else { return };
         let Some(relay_default) = key.default_text() else { return };

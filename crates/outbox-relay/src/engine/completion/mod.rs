@@ -24,7 +24,9 @@ use outbox_core::{Buckets, Ownership, StoreError, StoreErrorKind, WriteBackStatu
 use tokio::time::Instant;
 
 use self::settler::Settler;
-use self::write_backs::{clear_crash_marker, crash_marker, fail_permanently, retry_or_fail, retry_row_removal};
+use self::write_backs::{
+    clear_crash_marker, crash_marker, dead_letter, fail_permanently, retry_or_fail, retry_row_removal,
+};
 pub(super) use self::writer::WriteEffects;
 use self::writer::Writer;
 use super::command::{Acked, Command, History, SettleResult, Stop, StoreAction, StoreResult, Write, WriteKind};
@@ -80,6 +82,10 @@ impl Completion {
             }
             StoreAction::FailPermanently { kind, reason } => {
                 let write_back = fail_permanently(cx, event, kind, reason);
+                self.writer.push(write_back, in_flight, WriteKind::Ordinary);
+            }
+            StoreAction::DeadLetter { kind, reason } => {
+                let write_back = dead_letter(cx, event, kind, reason);
                 self.writer.push(write_back, in_flight, WriteKind::Ordinary);
             }
             StoreAction::WriteCrashMarker(purpose) => {

@@ -5,10 +5,10 @@ use std::time::Duration;
 use outbox_core::{Backoff, Change, ErrorKind, PublishError, WriteBack};
 
 use super::retry;
+use crate::RouteConfig;
 use crate::engine::context::Context;
 use crate::engine::event::{Event, KIND_CRASH, MAX_CRASHES};
 use crate::telemetry::Counters;
-use crate::{OnDead, RouteConfig};
 
 /// Counts a failed attempt. Returns the write-back for a retry, or for a permanent failure if no attempt is left.
 pub(super) fn retry_or_fail(cx: &mut Context<'_>, event: &mut Event, error: &PublishError) -> WriteBack {
@@ -38,15 +38,19 @@ pub(super) fn retry_or_fail(cx: &mut Context<'_>, event: &mut Event, error: &Pub
 
 /// Returns the write-back that dead-letters or blocks an event.
 pub(super) fn fail_permanently(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: String) -> WriteBack {
-    let (change, message) = match cx.config.on_dead {
-        OnDead::Continue => (Change::Dead, "event failed permanently; dead-lettering it"),
-        OnDead::Block => {
-            (Change::Block, "event failed permanently; its aggregate is blocked until an operator retries or skips it")
-        }
-    };
+    if !cx.config.blocks_failed_events() {
+        return dead_letter(cx, event, kind, reason);
+    }
 
+    let message = "event failed permanently; its aggregate is blocked until an operator retries or skips it";
     cx.log_event(event, kind, &reason, message);
-    event.to_write_back(kind, reason, change)
+    event.to_write_back(kind, reason, Change::Block)
+}
+
+/// Returns the write-back that dead-letters an event.
+pub(super) fn dead_letter(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: String) -> WriteBack {
+    cx.log_event(event, kind, &reason, "event failed permanently; dead-lettering it");
+    event.to_write_back(kind, reason, Change::Dead)
 }
 
 /// Returns the write-back that counts a crash against an event before it is sent, in case it crashes the relay.

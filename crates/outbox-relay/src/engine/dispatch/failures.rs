@@ -26,6 +26,7 @@ use super::pauses::{self, MAX_DELAY_WITHOUT_ATTEMPT};
 use super::sender::Sender;
 use super::topics::PauseScope;
 use super::{hints, lost_acks};
+use crate::OnDead;
 use crate::engine::command::{PauseKind, Purpose, StoreAction};
 use crate::engine::context::Context;
 use crate::engine::event::Event;
@@ -200,7 +201,13 @@ fn fail_permanently(cx: &mut Context<'_>, sender: &mut Sender<'_>, mut in_flight
     // The event may have been suspected of crashing the relay, but the relay has survived it.
     in_flight.event.reset_crashes();
 
-    let action = StoreAction::FailPermanently { kind: error.kind().as_str(), reason: error.report() };
+    let kind = error.kind().as_str();
+    let reason = error.report();
+    let action = if error.is_dead_letter() && cx.config.on_dead != OnDead::Block {
+        StoreAction::DeadLetter { kind, reason }
+    } else {
+        StoreAction::FailPermanently { kind, reason }
+    };
     sender.store(in_flight, action);
 }
 

@@ -40,7 +40,7 @@ pub(super) fn errors(mut errors: Vec<PublishError>) -> Option<PublishError> {
 
 /// What an error costs the event, from least to most.
 ///
-/// The mildest error of a fan-out decides. A harsher one could dead-letter an event that another destination would
+/// The mildest error of a fan-out decides. A harsher one could give up an event that another destination would
 /// still accept.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Blame {
@@ -55,6 +55,8 @@ enum Blame {
     /// Uses an attempt only while other events succeed.
     Ambiguous,
     Attempt,
+    Rejected,
+    /// The aggregate continues without the event.
     DeadLetter,
 }
 
@@ -65,7 +67,8 @@ fn blame(error: &PublishError) -> Blame {
 
     match error.kind() {
         ErrorKind::Unavailable => Blame::Unavailable,
-        ErrorKind::Rejected => Blame::DeadLetter,
+        ErrorKind::Rejected if error.is_dead_letter() => Blame::DeadLetter,
+        ErrorKind::Rejected => Blame::Rejected,
         ErrorKind::Failed | ErrorKind::Misconfigured | ErrorKind::Unconfirmed if error.is_ambiguous() => {
             Blame::Ambiguous
         }

@@ -58,9 +58,9 @@ const NO_TIMEOUT: Duration = Duration::MAX;
 /// 50,000 most recent incomplete events at least. Beyond that, or after a restart or takeover, the other destinations
 /// receive a duplicate. A redriven or replayed event goes to all destinations.
 ///
-/// An event is dead-lettered after a number of failed attempts, but some kinds of error, such as an outage, do not
+/// An event is blocked after a number of failed attempts, but some kinds of error, such as an outage, do not
 /// count as an attempt. If several destinations fail an event, the error names them all and has the kind that is least
-/// likely to count. An event is therefore not dead-lettered by one destination while another is unavailable.
+/// likely to count. An event is therefore not blocked by one destination while another is unavailable.
 ///
 /// # Cancel safety
 /// A dropped `publish` future keeps the acknowledgements of the destinations that had already returned.

@@ -17,7 +17,7 @@ use crate::cli::helm_pods::{Pod, Release};
 use crate::cli::running::{Running, block_until_command};
 
 /// Needs a header that the events lack, so they become dead letters.
-const FAULTY_ROUTE: &str = "headers = { region = '{header:region}' }\n[route.stdout]\n";
+const FAULTY_ROUTE: &str = "on_dead = 'continue'\nheaders = { region = '{header:region}' }\n[route.stdout]\n";
 const FIXED_ROUTE: &str = "[route.stdout]\n";
 
 /// Returns the first shell block after a heading of the deployment page.

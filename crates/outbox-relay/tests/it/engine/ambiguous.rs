@@ -8,7 +8,9 @@ use outbox_relay::DestinationState;
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::engine::fixture::{MILLI, SECOND, assert_no_retries_or_dead_letters, config, elapse, insert, run, settled};
+use crate::engine::fixture::{
+    MILLI, SECOND, assert_no_retries_or_dead_letters, config, dead_lettering, elapse, insert, run, settled,
+};
 
 const LATENCY: Duration = Duration::from_millis(10);
 const REQUESTS: usize = 32;
@@ -41,7 +43,7 @@ async fn failing_aggregates_do_not_slow_healthy_ones() {
         insert(&store, (0..50).map(|n| format!("bad{n}")));
         insert(&store, (0..200).map(|n| n % 10));
         insert(&store, (50..150).map(|n| format!("bad{n}")));
-        let (running, started) = (run(config().with_max_attempts(3), &store, &publisher), Instant::now());
+        let (running, started) = (run(dead_lettering().with_max_attempts(3), &store, &publisher), Instant::now());
         publisher.wait_for(200).await;
         // Requests without a response do not raise the concurrency limit, so the first 50 events go two at a time,
         // which takes 25 round trips.
@@ -65,7 +67,7 @@ async fn lone_event_that_fails_ambiguously_uses_attempts_only_after_the_blame_af
     let (store, publisher) = (MemoryStore::new(), endpoint(|_| ambiguous(ErrorKind::Failed)));
     insert(&store, ["a"]);
     let running = run(
-        config().with_poll_interval(SECOND).with_blame_after(600 * SECOND).with_max_attempts(3),
+        dead_lettering().with_poll_interval(SECOND).with_blame_after(600 * SECOND).with_max_attempts(3),
         &store,
         &publisher,
     );

@@ -61,7 +61,7 @@ async fn crashing_event_is_dead_lettered_and_others_are_delivered() {
         let store = MemoryStore::new();
         let (publisher, mut deaths) = crashing_publisher("killer");
         insert(&store, ["a", "b", "killer", "c", "a"]);
-        let mut config = short_lease();
+        let mut config = short_lease().with_on_dead(OnDead::Continue);
         config.ordering = ordering;
         let over = |view: &StoreView<'_>| view.pending() == 0;
         let crashes = supervise(&config, &store, &publisher, &mut deaths, over).await;
@@ -97,7 +97,7 @@ async fn event_that_crashes_the_relay_is_dead_lettered_even_behind_hundreds_of_e
     }));
     insert(&store, ["a"].repeat(600));
     let over = |view: &StoreView<'_>| view.pending() == 0;
-    let crashes = supervise(&short_lease(), &store, &publisher, &mut deaths, over).await;
+    let crashes = supervise(&short_lease().with_on_dead(OnDead::Continue), &store, &publisher, &mut deaths, over).await;
     assert!(crashes <= 5, "{crashes} crashes");
     store.view(|view| {
         assert_eq!(view.dead_letters().iter().map(|dead| dead.envelope.id).collect::<Vec<_>>(), [CRASHING_ID]);
@@ -113,7 +113,7 @@ async fn other_events_are_delivered_before_the_crashing_event_is_dead_lettered()
     let (publisher, mut deaths) = crashing_publisher("killer");
     insert(&store, ["killer", "killer"]);
     let others = insert(&store, (0..50).map(|n| n % 10));
-    let config = short_lease();
+    let config = short_lease().with_on_dead(OnDead::Continue);
     let only_crashing_events_left = |view: &StoreView<'_>| view.pending() == 2;
     let crashes = supervise(&config, &store, &publisher, &mut deaths, only_crashing_events_left).await;
     assert!(crashes <= 3, "{crashes} crashes before the other events were delivered");
@@ -287,7 +287,7 @@ async fn database_restart_during_crash_recovery_adds_no_crashes_or_attempts_to_e
 async fn repeatedly_unconfirmed_event_is_dead_lettered_during_crash_recovery() {
     let store = MemoryStore::new();
     insert(&store, ["a", "b"]);
-    let mut config = short_lease();
+    let mut config = short_lease().with_on_dead(OnDead::Continue);
     (config.max_attempts, config.retry_max, config.blame_after) = (3, SECOND, 10 * SECOND);
     crash_twice(&config, &store).await;
     let publisher = Arc::new(MemoryPublisher::new().with_script(|event, _| match event.id {
@@ -312,7 +312,7 @@ async fn crashing_event_is_dead_lettered_when_relays_share_a_route() {
         let (one, two) = (store.clone(), store.another_relay());
         let ((publisher, mut deaths), (other, mut other_deaths)) =
             (crashing_publisher("killer"), crashing_publisher("killer"));
-        let config = short_lease();
+        let config = short_lease().with_on_dead(OnDead::Continue);
         insert(&store, [first]);
         let (mut running, mut peer) = (run(config.clone(), &one, &publisher), run(config.clone(), &two, &other));
         elapse(10 * SECOND).await;
@@ -381,7 +381,10 @@ async fn search_widens_until_it_finds_the_crashing_event() {
     let (publisher, mut deaths) = crashing_publisher("300");
     let publisher = Arc::new(Arc::into_inner(publisher).unwrap().with_capabilities(HANDLERS));
     insert(&store, 0..600);
-    let crashes = supervise(&short_lease(), &store, &publisher, &mut deaths, |view| view.pending() == 0).await;
+    let crashes = supervise(&short_lease().with_on_dead(OnDead::Continue), &store, &publisher, &mut deaths, |view| {
+        view.pending() == 0
+    })
+    .await;
     assert!(crashes <= 8, "{crashes} crashes");
     store.view(|view| assert_eq!(view.dead_letters().iter().map(|dead| dead.envelope.id).collect::<Vec<_>>(), [301]));
 }

@@ -8,7 +8,9 @@ use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::engine::fixture::{MILLI, SECOND, assert_once_in_order, config, elapse, event, insert, run, settled};
+use crate::engine::fixture::{
+    MILLI, SECOND, assert_once_in_order, config, dead_lettering, elapse, event, insert, run, settled,
+};
 
 #[tokio::test(start_paused = true)]
 async fn database_outage_stops_publishing_once_the_window_is_full_and_causes_no_duplicates() {
@@ -82,7 +84,7 @@ async fn failed_publish_is_counted_as_one_attempt_even_if_its_write_back_is_retr
         store.script(Call::WriteBack, fault);
     }
     let events = insert(&store, ["a", "b", "a", "b"]);
-    let mut config = config();
+    let mut config = dead_lettering();
     (config.retry_initial, config.retry_max) = (60 * SECOND, 60 * SECOND);
     let running = run(config, &store, &publisher);
     publisher.wait_for(1).await;

@@ -9,7 +9,8 @@ use outbox_relay::{DestinationState, FanOut, Relay, RouteStatus};
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 
 use crate::engine::fixture::{
-    ROUTE, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert, run, settled,
+    ROUTE, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, dead_lettering, elapse, insert,
+    run, settled,
 };
 
 fn pair(old: MemoryPublisher, new: MemoryPublisher) -> (Arc<FanOut>, Arc<MemoryPublisher>, Arc<MemoryPublisher>) {
@@ -53,7 +54,7 @@ async fn rejected_event_is_dead_lettered_only_after_the_other_destination_has_it
     let failing = |kind: ErrorKind| MemoryPublisher::new().with_script(move |_, _| Scripted::fail(kind));
     let (fan_out, _, new) = pair(failing(ErrorKind::Rejected), failing(ErrorKind::Unavailable));
     insert(&store, [1]);
-    let running = run(config(), &store, &fan_out);
+    let running = run(dead_lettering(), &store, &fan_out);
     elapse(60 * SECOND).await;
     assert_no_retries_or_dead_letters(&store);
     new.set_script(|_, _| Scripted::Confirm);
@@ -94,7 +95,7 @@ async fn ambiguous_failure_is_judged_by_the_topic_of_the_destination_that_failed
             _ => Scripted::Confirm,
         });
         insert(&store, ["poison"]);
-        let running = run(config().with_max_attempts(2), &store, &pair(other, webhook).0);
+        let running = run(dead_lettering().with_max_attempts(2), &store, &pair(other, webhook).0);
         for aggregate in 0..60 {
             insert(&store, [aggregate]);
             elapse(SECOND).await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{NewEvent, Payload, Publisher};
-use outbox_relay::{Route, RouteConfig, RouteHealth, RouteStatus, RunError};
+use outbox_relay::{OnDead, Route, RouteConfig, RouteHealth, RouteStatus, RunError};
 use outbox_testkit::memory::{Inserted, MemoryPublisher, MemoryStore};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -18,6 +18,11 @@ pub(crate) fn config() -> RouteConfig {
     let mut config = RouteConfig::new(ROUTE);
     config.full_sweep_interval = Duration::from_secs(24 * 3600);
     config
+}
+
+/// Like [`config`], but an event that fails permanently becomes a dead letter.
+pub(crate) fn dead_lettering() -> RouteConfig {
+    config().with_on_dead(OnDead::Continue)
 }
 
 pub(crate) fn event(aggregate: impl ToString) -> NewEvent {

@@ -10,7 +10,8 @@ use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted
 use tokio::time::Instant;
 
 use crate::engine::fixture::{
-    MILLI, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert, run, settled,
+    MILLI, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, dead_lettering, elapse, insert,
+    run, settled,
 };
 
 /// Records the route's not-ready reason at every later status change.
@@ -106,7 +107,7 @@ async fn outage_ends_when_the_only_failing_event_is_dead_lettered() {
         1 => Scripted::fail(ErrorKind::Throttled),
         _ => Scripted::fail(ErrorKind::Rejected),
     }));
-    let running = run(config(), &store, &publisher);
+    let running = run(dead_lettering(), &store, &publisher);
     running.status(|status| status.not_ready().is_none()).await;
     insert(&store, ["a"]);
     running.status(|status| status.not_ready().is_some()).await;

@@ -12,7 +12,8 @@ use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
 use crate::engine::fixture::{
-    MILLI, Running, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, run, settled,
+    MILLI, Running, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, dead_lettering, elapse,
+    run, settled,
 };
 
 /// A consumer's handlers. The event types `mail` and `quick` take 5 ms, and all others 2 s.
@@ -267,7 +268,7 @@ async fn handler_reads_its_attempt_and_chooses_its_delays_and_attempts() {
         Scripted::Fail(error.with_retry_delay(7 * SECOND).with_max_attempts(3))
     });
     insert(&store, "mail", [1]);
-    let running = run(config().with_max_attempts(1), &store, &handlers);
+    let running = run(dead_lettering().with_max_attempts(1), &store, &handlers);
     store.wait_until(|view| view.dead_letters().len() == 1).await;
     assert_eq!(*calls.lock().unwrap(), [(1, 0), (2, 7), (2, 14), (3, 21)]);
     running.stop().await;

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 use outbox_core::{ErrorKind, PublishError, Publisher, StoreErrorKind};
-use outbox_relay::{Filter, HandlerPublisher, Relay, Rest, RouteConfig};
+use outbox_relay::{Filter, HandlerPublisher, OnDead, Relay, Rest, RouteConfig};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -42,8 +42,8 @@ async fn event_that_crashes_every_run_until_idle_call_is_eventually_dead_lettere
     insert(&store, ["killer", "killer", "good"]);
     let (publisher, mut deaths) = crashing_publisher("killer");
     for _ in 0..10 {
-        let route =
-            Relay::builder(Arc::new(store.clone())).publish(short_lease(), Arc::<MemoryPublisher>::clone(&publisher));
+        let route = Relay::builder(Arc::new(store.clone()))
+            .publish(short_lease().with_on_dead(OnDead::Continue), Arc::<MemoryPublisher>::clone(&publisher));
         tokio::select! {
             changed = deaths.changed() => changed.expect("the publisher is alive"),
             rest = route.build().expect("a valid config").run_until_idle(std::future::pending()) => {
@@ -88,7 +88,8 @@ async fn run_until_idle_does_not_wait_for_retries_or_future_scheduled_events() {
     assert_eq!(arrived.len(), 2, "{arrived:?}");
     assert!(arrived.contains(&"good".to_owned()) && arrived.contains(&"due".to_owned()), "{arrived:?}");
     store.view(|view| {
-        assert_eq!((view.ids(), view.scheduled(), view.dead_letters().len()), (vec![1, 2], 1, 1));
+        assert_eq!((view.ids(), view.scheduled(), view.dead_letters().len()), (vec![1, 2, 3], 1, 0));
+        assert!(view.retry(3).is_some_and(|row| row.blocked));
         assert_eq!(view.retry(1).map(|row| row.attempts), Some(1));
     });
 }

@@ -11,7 +11,7 @@ use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Sc
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::fixture::{SECOND, config, elapse, insert, run, settled};
+use crate::engine::fixture::{SECOND, config, dead_lettering, elapse, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn route_is_not_reported_as_stuck_while_idle_awaiting_the_database_or_in_an_outage() {
@@ -113,7 +113,7 @@ async fn panic_in_topic_lookup_counts_as_a_failed_attempt_of_the_event() {
         other => other.to_owned(),
     })));
     insert(&store, ["other", "bad", "good", "good"]);
-    let mut config = config();
+    let mut config = dead_lettering();
     (config.max_attempts, config.retry_max) = (3, 2 * SECOND);
     let running = run(config, &store, &publisher);
     store.wait_until(|view| view.dead_letters().len() == 1).await;

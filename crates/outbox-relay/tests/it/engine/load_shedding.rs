@@ -60,7 +60,7 @@ impl Publisher for Endpoint {
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
         if self.is_delayed() {
-            // The dead letter fails the test.
+            // The blocked event fails the test.
             return PublishReport::all_failed(1, &PublishError::new(ErrorKind::Rejected, "sent during Retry-After"));
         }
         if let Ok(_worker) = self.workers.try_acquire() {

@@ -14,7 +14,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing::subscriber::DefaultGuard;
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use crate::engine::fixture::{SECOND, config, elapse, insert, run};
+use crate::engine::fixture::{SECOND, config, dead_lettering, elapse, insert, run};
 
 /// A subscriber that collects this thread's log messages.
 #[derive(Debug, Default, Clone)]
@@ -117,7 +117,7 @@ async fn dead_letter_log_messages_are_rate_limited() {
     let (lines, _guard) = LogCapture::begin();
     let store = MemoryStore::new();
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
-    let running = run(config(), &store, &publisher);
+    let running = run(dead_lettering(), &store, &publisher);
     insert(&store, 0..5_000);
     store.wait_until(|view| view.dead_letters().len() == 5_000).await;
     elapse(30 * SECOND).await;

@@ -10,7 +10,7 @@ use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::fixture::{ROUTE, SECOND, config, elapse, event, insert, settled};
+use crate::engine::fixture::{ROUTE, SECOND, config, dead_lettering, elapse, event, insert, settled};
 
 struct Running {
     health: RelayHealth,
@@ -68,7 +68,7 @@ async fn metrics_match_the_event_outcomes() {
     insert(&store, (0..100).map(|n| n.to_string()));
     insert(&store, ["rejected", "failing", "late", "known"]);
     store.insert_defective(&event("odd"), "headers are not an object");
-    let mut config = config();
+    let mut config = dead_lettering();
     config.max_attempts = 3;
     let running = Running::start(config, &store, &Arc::new(publisher));
     settled(&store).await;

@@ -22,6 +22,7 @@ mod load_shedding;
 mod logging;
 mod metrics;
 mod observers;
+mod on_dead;
 mod ordered_batches;
 mod ownership;
 mod pauses;

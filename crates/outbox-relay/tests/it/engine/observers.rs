@@ -9,7 +9,9 @@ use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::fixture::{ROUTE, SECOND, assert_once_in_order, config, elapse, event, insert, settled};
+use crate::engine::fixture::{
+    ROUTE, SECOND, assert_once_in_order, config, dead_lettering, elapse, event, insert, settled,
+};
 
 struct Running {
     observer: Observer,
@@ -93,7 +95,7 @@ async fn full_observer_queue_does_not_block_the_relay_and_still_receives_a_dead_
         _ => Scripted::Confirm,
     });
     insert(&store, 0..EVENTS);
-    let running = start(config(), &store, &Arc::new(publisher));
+    let running = start(dead_lettering(), &store, &Arc::new(publisher));
     settled(&store).await;
     insert(&store, ["rejected"]);
     settled(&store).await;

@@ -7,7 +7,7 @@ use outbox_relay::{DestinationState, Ordering};
 use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::engine::fixture::{SECOND, assert_no_retries_or_dead_letters, config, insert, run, settled};
+use crate::engine::fixture::{SECOND, assert_no_retries_or_dead_letters, config, dead_lettering, insert, run, settled};
 
 #[tokio::test(start_paused = true)]
 async fn only_the_event_that_makes_the_publisher_panic_uses_attempts() {
@@ -17,7 +17,7 @@ async fn only_the_event_that_makes_the_publisher_panic_uses_attempts() {
         _ => Scripted::Confirm,
     }));
     insert(&store, (0..60).map(|n| n % 20));
-    let mut config = config();
+    let mut config = dead_lettering();
     config.max_attempts = 3;
     let running = run(config, &store, &publisher);
     let begun = Instant::now();

@@ -16,7 +16,7 @@ use outbox_testkit::memory::{MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::engine::fixture::{MILLI, SECOND, config, elapse, event, insert};
+use crate::engine::fixture::{MILLI, SECOND, config, dead_lettering, elapse, event, insert};
 
 /// A predicate that decides whether the store accepts a write-back.
 type AcceptsWrite = Box<dyn Fn(&WriteBack) -> bool + Send + Sync>;
@@ -139,7 +139,7 @@ async fn rejected_write_back_delays_only_its_event() {
     let rejecting = Arc::new(RejectingStore::new(&store, |change| change.id != 300));
     let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Rejected)));
     insert(&store, 1..=500);
-    let config = config().with_poll_interval(SECOND);
+    let config = dead_lettering().with_poll_interval(SECOND);
     let route = Route::new(config, Arc::<RejectingStore>::clone(&rejecting), Arc::<MemoryPublisher>::clone(&publisher))
         .unwrap();
     let (health, shutdown) = (route.health(), CancellationToken::new());
@@ -203,7 +203,7 @@ async fn error_text_that_the_database_rejects_is_replaced_with_a_short_ascii_mes
         _ => Scripted::Confirm,
     }));
     insert(&store, ["a", "b", "c"]);
-    let route = Route::new(config(), rejecting, Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
+    let route = Route::new(dead_lettering(), rejecting, Arc::<MemoryPublisher>::clone(&publisher)).unwrap();
     let shutdown = CancellationToken::new();
     let task = tokio::spawn(route.run(shutdown.clone().cancelled_owned()));
     store.wait_until(|view| view.pending() == 0).await;

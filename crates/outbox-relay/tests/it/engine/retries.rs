@@ -9,7 +9,7 @@ use outbox_relay::RouteConfig;
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::engine::fixture::{MILLI, ROUTE, SECOND, config, elapse, event, insert, run, settled};
+use crate::engine::fixture::{MILLI, ROUTE, SECOND, config, dead_lettering, elapse, event, insert, run, settled};
 
 // A retry holds back its own aggregate, but no other.
 #[tokio::test(start_paused = true)]
@@ -75,7 +75,7 @@ async fn rejected_event_is_dead_lettered_before_its_successor_is_sent() {
     let hold = Hold::new();
     store.script(Call::WriteBack, Fault::HoldBefore(hold.clone()));
     insert(&store, ["a", "a", "b"]);
-    let running = run(config(), &store, &publisher);
+    let running = run(dead_lettering(), &store, &publisher);
     hold.reached().await;
     elapse(2 * SECOND).await;
     assert_eq!(publisher.delivered_ids(), [3], "the move to the dead letters has not committed");
@@ -99,7 +99,7 @@ async fn last_failed_attempt_dead_letters_the_event_and_unblocks_its_aggregate()
         _ => Scripted::Confirm,
     }));
     let events = insert(&store, ["a", "a"]);
-    let mut config = config();
+    let mut config = dead_lettering();
     config.max_attempts = 3;
     let running = run(config, &store, &publisher);
     settled(&store).await;
@@ -120,7 +120,7 @@ async fn undecodable_row_is_dead_lettered_without_affecting_others() {
     insert(&store, ["a", "b"]);
     store.insert_defective(&event("a"), "headers are not an object");
     insert(&store, ["a", "c"]);
-    let running = run(config(), &store, &publisher);
+    let running = run(dead_lettering(), &store, &publisher);
     settled(&store).await;
     assert_eq!(publisher.delivered_ids(), [1, 2, 5, 4]);
     store.view(|view| {
@@ -156,7 +156,7 @@ async fn large_attempt_counts_do_not_overflow_the_backoff() {
         1 => Scripted::fail(ErrorKind::Failed),
         _ => Scripted::Confirm,
     }));
-    let mut config = config();
+    let mut config = dead_lettering();
     (config.max_attempts, config.retry_initial, config.retry_max) = (u32::MAX, 10 * SECOND, 60 * SECOND);
     config.poll_interval = SECOND;
     let running = run(config, &store, &publisher);

@@ -7,7 +7,9 @@ use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Call, MemoryPublisher, MemoryStore, MemoryTransaction, Scripted};
 use tokio::time::Instant;
 
-use crate::engine::fixture::{MILLI, ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::engine::fixture::{
+    MILLI, ROUTE, SECOND, assert_once_in_order, config, dead_lettering, elapse, insert, run, settled,
+};
 
 fn lock(store: &MemoryStore, ids: impl IntoIterator<Item = i64>) -> MemoryTransaction {
     let mut session = store.begin();
@@ -125,7 +127,7 @@ async fn locked_retry_row_delays_only_its_aggregate() {
         ("3", _) => Scripted::fail(ErrorKind::Rejected),
         _ => Scripted::Confirm,
     }));
-    let mut config = config();
+    let mut config = dead_lettering();
     (config.retry_initial, config.retry_max, config.max_batch_bytes) = (SECOND, SECOND, 1024);
     let backlog = workload(80, 150, 300);
     insert(&store, [1].repeat(backlog));

@@ -6,7 +6,9 @@ use outbox_core::{ErrorKind, StoreErrorKind};
 use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::engine::fixture::{ROUTE, SECOND, assert_once_in_order, config, elapse, insert, run, settled};
+use crate::engine::fixture::{
+    ROUTE, SECOND, assert_once_in_order, config, dead_lettering, elapse, insert, run, settled,
+};
 
 #[tokio::test(start_paused = true)]
 async fn shutdown_waits_for_acknowledgements_then_settles_the_events_and_releases_the_route() {
@@ -105,7 +107,7 @@ async fn failures_during_shutdown_are_written_back() {
         _ => Scripted::Confirm,
     }));
     insert(&store, ["a", "b", "c"]);
-    let running = run(config(), &store, &publisher);
+    let running = run(dead_lettering(), &store, &publisher);
     hold.reached().await;
     running.request_shutdown();
     elapse(SECOND).await;

@@ -11,7 +11,9 @@ use outbox_fixtures::tier::workload;
 use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
 use tokio::time::Instant;
 
-use crate::engine::fixture::{MILLI, SECOND, assert_no_retries_or_dead_letters, config, elapse, insert, run, settled};
+use crate::engine::fixture::{
+    MILLI, SECOND, assert_no_retries_or_dead_letters, config, dead_lettering, elapse, insert, run, settled,
+};
 
 #[tokio::test(start_paused = true)]
 async fn event_whose_acknowledgement_is_lost_is_resent_with_the_same_id_and_uses_no_attempt() {
@@ -121,7 +123,7 @@ async fn event_that_breaks_the_connection_is_isolated_and_dead_lettered() {
     let store = MemoryStore::new();
     let publisher = Arc::new(Disconnecting { inner: MemoryPublisher::new().with_latency(MILLI), poison: "7" });
     insert(&store, (0..30).map(|n| n % 10));
-    let mut config = config();
+    let mut config = dead_lettering();
     (config.max_attempts, config.retry_initial, config.retry_max) = (3, 200 * MILLI, 400 * MILLI);
     let running = run(config, &store, &publisher);
     let begun = Instant::now();
@@ -167,7 +169,7 @@ async fn event_that_breaks_the_connection_is_dead_lettered_even_while_its_topic_
         _ => Scripted::Confirm,
     }));
     insert(&store, ["7"]);
-    let mut config = config();
+    let mut config = dead_lettering();
     (config.max_attempts, config.retry_initial, config.retry_max) = (3, 200 * MILLI, 400 * MILLI);
     let running = run(config, &store, &publisher);
     let begun = Instant::now();

@@ -302,15 +302,36 @@ fn precedence_is_flags_then_env_then_file_then_default() {
     assert_eq!(window(file, &env, &[]), (6, "OUTBOX__RELAY__WINDOW".into()));
     assert_eq!(window(file, &env, &flag), (7, "--set".into()));
 
-    let text = VALID.replace("[[route]]", "[[route]]\nwindow = 9\nordering = 'none'\non_dead = 'block'");
+    let text = VALID.replace("[[route]]", "[[route]]\nwindow = 9\nordering = 'none'");
     let settings = load_text(&text, &env, &flag).unwrap();
     assert_eq!(
         (settings.outboxes[0].routes[0].config.window, settings.outboxes[0].routes[0].config.ordering),
         (9, crate::Ordering::None)
     );
-    assert_eq!(settings.outboxes[0].routes[0].config.on_dead, crate::OnDead::Block);
-    let text = format!("{VALID}[relay]\non_dead = 'block'");
-    assert_eq!(load_text(&text, &[], &[]).unwrap().outboxes[0].routes[0].config.on_dead, crate::OnDead::Block);
+}
+
+#[test]
+fn on_dead_follows_the_ordering_unless_it_is_set() {
+    let cases = [
+        ("", "", "block"),
+        ("", "ordering = 'none'", "continue"),
+        ("ordering = 'none'", "", "continue"),
+        ("ordering = 'none'", "ordering = 'aggregate'", "block"),
+        ("on_dead = 'continue'", "", "continue"),
+        ("", "on_dead = 'continue'", "continue"),
+        ("on_dead = 'block'", "ordering = 'none'", "block"),
+        ("ordering = 'none'", "on_dead = 'block'", "block"),
+        ("on_dead = 'continue'", "on_dead = 'block'", "block"),
+    ];
+    for (relay, route, expected) in cases {
+        let text = VALID.replace("[[route]]", &format!("[relay]\n{relay}\n[[route]]\n{route}"));
+        let settings = load_text(&text, &[], &[]).unwrap();
+        assert_eq!(settings.outboxes[0].routes[0].config.blocks_failed_events(), expected == "block", "{text}");
+
+        // `check --show` lists a route's value after that of `[relay]`.
+        let shown = settings.effective_values.iter().rfind(|shown| shown.key.ends_with(".on_dead")).unwrap();
+        assert_eq!(shown.value, expected, "{text}");
+    }
 }
 
 #[test]

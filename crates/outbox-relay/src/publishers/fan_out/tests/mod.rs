@@ -153,9 +153,11 @@ fn error_that_blames_the_event_least_takes_precedence() {
         error(ErrorKind::Failed).ambiguous(),
         error(ErrorKind::Failed),
         error(ErrorKind::Rejected),
+        PublishError::dead_letter("unwanted"),
     ];
-    let class =
-        |error: &PublishError| (error.kind(), error.topic().is_some(), error.is_ambiguous(), error.is_deferred());
+    let class = |error: &PublishError| {
+        (error.kind(), error.topic().is_some(), error.is_ambiguous(), error.is_deferred(), error.is_dead_letter())
+    };
     for (index, safer) in ranked.iter().enumerate() {
         for other in &ranked[index..] {
             for errors in [vec![safer.clone(), other.clone()], vec![other.clone(), safer.clone()]] {

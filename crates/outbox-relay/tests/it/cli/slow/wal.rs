@@ -72,7 +72,7 @@ fn until(server: &Postgres, rows: &str) {
 
 #[test]
 fn capture_is_set_up_halted_resumed_and_dropped() {
-    let (server, directory) = prepared("header_columns = { tenant = 'aggregateid' }");
+    let (server, directory) = prepared("header_columns = { tenant = 'aggregateid' }\n[relay]\non_dead = 'continue'");
     insert(&server, "(7, 'existing')");
     assert!(call(&directory, "check --connect", 1).stdout.contains("wal init"));
     assert_eq!(call(&directory, "wal init --backfill --order-by id --output json", 0).json()["backfilled"], 1);
@@ -133,7 +133,7 @@ fn readiness_status_check_and_console_show_why_capture_cannot_connect() {
 
 #[test]
 fn slot_advances_past_blocked_events_and_is_still_monitored_after_capture_is_unconfigured() {
-    let (server, directory) = prepared("[relay]\non_dead = 'block'");
+    let (server, directory) = prepared("");
     call(&directory, "wal init", 0);
     insert(&server, "(7, NULL), (7, 'waiting'), (8, 'other')");
     let end = server.psql("SELECT pg_current_wal_flush_lsn()").unwrap();

@@ -85,7 +85,7 @@ BEGIN
   IF defects > 0 AND defects = total THEN
     RAISE 'none of the % sampled rows fits the mapping: %', total, reason;
   ELSIF defects > 0 THEN
-    RAISE WARNING '% of % sampled rows do not fit the mapping, and such rows will become dead letters: %',
+    RAISE WARNING '% of % sampled rows do not fit the mapping, and such rows will fail permanently: %',
                   defects, total, reason;
   END IF;
 END $$;

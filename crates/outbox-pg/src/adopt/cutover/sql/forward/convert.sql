@@ -214,7 +214,7 @@ BEGIN
   RETURN encode(substr(hash, 1, 16), 'hex')::uuid;
 END $$;
 
--- Converts a row. A row that does not fit gives an event with the header outbox-defect, which becomes a dead letter.
+-- Converts a row. A row that does not fit gives an event with the header outbox-defect, which fails permanently.
 CREATE FUNCTION {cutover}.to_event(cells text[]) RETURNS {cutover}.cutover_pending LANGUAGE plpgsql
 SET search_path = pg_catalog, {cutover}, pg_temp SET DateStyle FROM CURRENT SET TimeZone = 'UTC' AS $$
 DECLARE
