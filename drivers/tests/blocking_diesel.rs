@@ -3,7 +3,7 @@
 use diesel::sql_types::Text;
 use diesel::{PgConnection, QueryResult, RunQueryDsl as _};
 
-/// Call this inside `conn.transaction(…)`, after the statement that locks the aggregate. `payload` is JSON text.
+/// Call this inside `conn.transaction(…)`. `payload` is JSON text.
 pub fn enqueue(conn: &mut PgConnection, order: i64, event_type: &str, payload: &str) -> QueryResult<()> {
     let insert = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
                   VALUES ('order', $1, $2, $3::json)";

@@ -19,7 +19,6 @@
 //!     let outbox = Outbox::default();
 //!
 //!     let mut tx = conn.begin().await?;
-//!     // Update the aggregate first: its row lock keeps its events in commit order.
 //!     sqlx::query("UPDATE orders SET state = 'paid' WHERE id = 17").execute(&mut *tx).await?;
 //!     let payload = Payload::json(&serde_json::json!({ "order": 17 }))?;
 //!     let event = NewEvent::new("order", "17", "order.paid", payload);

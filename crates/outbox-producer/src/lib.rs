@@ -25,7 +25,6 @@
 //!     let event = NewEvent::new("order", order.to_string(), "order.paid", payload);
 //!
 //!     let tx = client.transaction().await?;
-//!     // Lock the aggregate's row before enqueueing, so that event order matches commit order.
 //!     tx.execute("UPDATE orders SET paid = true WHERE id = $1", &[&order]).await?;
 //!     producer.enqueue(&tx, &event).await?;
 //!     tx.commit().await?;

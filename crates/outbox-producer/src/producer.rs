@@ -20,8 +20,7 @@ const MAX_OFFSET: Duration = Duration::from_secs(100_000_000_000);
 
 /// Writes events to the outbox of one schema, using the driver `D`. Cheap to clone; holds no connection.
 ///
-/// Enqueue **after** the statement that locks the aggregate's row. Order is assigned at enqueue time, and only the lock
-/// makes it match commit order.
+/// Transactions that lock an aggregate's row, as an `UPDATE` does, have its events delivered in commit order.
 ///
 /// # Cancel safety
 /// If a method's future is dropped, some or all of its changes may be in the transaction. Roll the transaction back.

@@ -210,7 +210,7 @@ async fn inbox_is_set_up_and_other_layouts_are_reported() {
 async fn order_at_commit_follows_the_locks_of_a_distributed_table_and_commits_in_two_phases() {
     const LOCK: &str = "UPDATE accounts SET version = version + 1 WHERE account = 1";
     let mut cluster = Cluster::start(NO_RECOVERY).await;
-    expect(call(&cluster.config("postgres"), "migrate up --order-at-commit"), 0, &[]);
+    expect(call(&cluster.config("postgres"), "migrate up"), 0, &[]);
     cluster.add_citus();
     cluster.apply_roles();
     cluster.db.psql(LOGINS);
@@ -218,19 +218,17 @@ async fn order_at_commit_follows_the_locks_of_a_distributed_table_and_commits_in
     let mut slow = PgConnection::connect(&cluster.url("app")).await.unwrap();
     let mut fast = PgConnection::connect(&cluster.url("app")).await.unwrap();
 
-    // The option is turned on once before Citus is added, and once after.
-    for (command, is_on) in
-        [("migrate up", true), ("migrate up --no-order-at-commit", false), ("migrate up --order-at-commit", true)]
-    {
-        expect(call(&deploy, command), 0, &[]);
+    // The trigger is installed once before Citus is added, and once after.
+    for _ in 0..2 {
+        expect(call(&deploy, "migrate up"), 0, &[]);
         let (code, report) = call(&relay, "check --connect");
-        assert!(code == 0 && !report.contains("max_prepared_transactions"), "{command}: {report}");
+        assert!(code == 0 && !report.contains("max_prepared_transactions"), "{report}");
 
-        let [first, second] = overtake(&mut slow, &mut fast, LOCK).await;
-        assert!(cluster.commits_in_two_phases(&mut slow).await, "{command}");
-        assert_eq!(drain(&relay), if is_on { [first, second] } else { [second, first] }, "{command}");
+        let in_lock_order = overtake(&mut slow, &mut fast, LOCK).await;
+        assert!(cluster.commits_in_two_phases(&mut slow).await);
+        assert_eq!(drain(&relay), in_lock_order);
+        cluster.db.psql("ALTER TABLE outbox.events DISABLE TRIGGER outbox_order_at_commit");
     }
-    expect(call(&deploy, "migrate up --no-order-at-commit"), 0, &["order at commit turned off"]);
 }
 
 /// Gives an account its next version, and writes the event.

@@ -177,7 +177,7 @@ async fn relay_and_commands_work_through_transaction_pooler() {
 async fn order_at_commit_works_through_transaction_pooler() {
     let pooled = Pooled::start("pooler_order");
     let config = RelayConfig::new(&pooled.url).with("route.0.stdout", "{}");
-    expect(call(&config, "migrate up --order-at-commit"), 0, &["order at commit turned on"]);
+    expect(call(&config, "migrate up"), 0, &[]);
     let mut slow = pooled.connect().await;
     let mut fast = pooled.connect().await;
 

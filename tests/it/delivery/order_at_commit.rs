@@ -1,9 +1,9 @@
-//! `migrate up --order-at-commit`, and what the relay reports without it.
+//! Order at commit, however an outbox gets its schema and whoever reads it.
 
 use outbox_core::EventId;
 use outbox_fixtures::wait::block_until_rows;
+use outbox_pg::{SchemaName, migrate};
 use outbox_testkit::services::postgres::Options;
-use serde_json::Value;
 use sqlx::AssertSqlSafe;
 use tokio::task::block_in_place;
 use uuid::Uuid;
@@ -15,9 +15,6 @@ use crate::fixtures::destination::{Destination as _, WebhookEndpoint};
 use crate::fixtures::doorbell::wait_asleep;
 use crate::fixtures::race::{self, ADVISORY_LOCK, drain, overtake};
 use crate::fixtures::relay::{Relay, RelayConfig};
-
-const TURN_ON: &str = "migrate up --order-at-commit";
-const LAST_ID: &str = "SELECT last_value FROM outbox.events_id_seq";
 
 fn to_stdout(db: &Database) -> RelayConfig {
     RelayConfig::new(&db.url()).with("route.0.stdout", "{}")
@@ -54,94 +51,67 @@ fn stdout(config: &RelayConfig, arguments: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-#[track_caller]
-fn assert_status(config: &RelayConfig, is_on: bool) {
-    let json: Value = serde_json::from_str(&stdout(config, "status --output json")).unwrap();
-    assert_eq!(json["order_at_commit"], is_on, "{json}");
-
-    let text = stdout(config, "status");
-    assert_eq!(text.contains("order           at commit\n"), is_on, "{text}");
-}
-
 async fn wait_printed(relay: &Relay, event: EventId) {
     until("the event is printed", async || relay.output().contains(&event.to_string())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn option_stays_on_until_it_is_turned_off() {
-    let db = Database::shared("order_switch");
+async fn disabled_trigger_fails_the_checks_until_migrate_up_repairs_it() {
+    const CAUSE: &str = "the trigger outbox_order_at_commit is missing or disabled";
+    let db = Database::shared("order_repair");
     let config = to_stdout(&db);
-    assert_status(&config, false);
-    expect(call(&config, "migrate up --order-at-commit --no-order-at-commit"), 2, &["cannot be used with"]);
-
-    expect(call(&config, TURN_ON), 0, &["up to date; order at commit turned on"]);
-    for command in [TURN_ON, "migrate up"] {
-        assert_eq!(stdout(&config, command), "schema outbox is up to date\n");
-    }
-    assert_status(&config, true);
     let in_lock_order = race(&db).await;
     assert_eq!(drain(&config), in_lock_order);
 
-    expect(call(&config, "migrate up --no-order-at-commit"), 0, &["order at commit turned off"]);
-    assert_status(&config, false);
-    let [first, second] = race(&db).await;
-    assert_eq!(drain(&config), [second, first]);
+    db.psql("ALTER TABLE outbox.events DISABLE TRIGGER outbox_order_at_commit");
+    expect(call(&config, "check --connect"), 1, &[CAUSE, "migrate up"]);
+    expect(call(&config, "status"), 0, &[CAUSE]);
+
+    assert_eq!(stdout(&config, "migrate up"), "schema outbox is up to date; order at commit repaired\n");
+    assert_eq!(stdout(&config, "migrate up"), "schema outbox is up to date\n");
+    let in_lock_order = race(&db).await;
+    assert_eq!(drain(&config), in_lock_order);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scripts_turn_the_option_on_and_off() {
+async fn scripts_install_order_at_commit_in_new_and_upgraded_outboxes() {
+    const PREVIOUS: i64 = 20_270_104_000_001;
     let db = Database::unmigrated("order_scripts");
     let config = to_stdout(&db);
     let mut conn = db.connect().await;
 
     // The extended protocol accepts only one statement.
-    let install = stdout(&config, "migrate sql --single-statement --order-at-commit");
+    let install = stdout(&config, "migrate sql --single-statement");
     sqlx::query(AssertSqlSafe(install)).execute(&mut conn).await.unwrap();
     let in_lock_order = race(&db).await;
     assert_eq!(drain(&config), in_lock_order);
 
-    let latest = db.number("SELECT max(version) FROM outbox._sqlx_migrations").await;
-    for (flags, schemas) in [
-        ("", "outbox"),
-        (" --order-at-commit", "outbox"),
-        (" --no-order-at-commit --single-statement", ""),
-        (" --no-order-at-commit", ""),
-        (" --order-at-commit --no-transaction", "outbox"),
-    ] {
-        db.psql(&stdout(&config, &format!("migrate sql --from {latest}{flags}")));
-        assert_eq!(ordered_schemas(&db), schemas, "{flags}");
+    for flags in ["", " --no-transaction", " --single-statement"] {
+        migrate::down(&mut conn, &SchemaName::default(), PREVIOUS).await.unwrap();
+        db.psql(&stdout(&config, &format!("migrate sql --from {PREVIOUS}{flags}")));
+        let in_lock_order = race(&db).await;
+        assert_eq!(drain(&config), in_lock_order, "{flags}");
+        expect(call(&config, "check --connect"), 0, &[]);
     }
-    expect(call(&config, "migrate status"), 0, &[]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_names_the_tenants_that_lack_the_option() {
+async fn every_tenant_has_order_at_commit() {
     let db = Database::unmigrated("order_tenants");
     db.psql("CREATE SCHEMA t_a; CREATE SCHEMA t_b");
     let config = to_stdout(&db).with("outboxes.schemas", "t_*");
 
-    expect(call(&config, TURN_ON), 0, &["applied; order at commit turned on"]);
+    expect(call(&config, "migrate up"), 0, &[]);
     assert_eq!(ordered_schemas(&db), "t_a,t_b");
-    expect(call(&config, "status"), 0, &["\norder at commit is on\n"]);
 
-    let turn_off = "migrate up --no-order-at-commit";
-    expect(call(&config, &format!("{turn_off} --outbox t_b")), 0, &["order at commit turned off"]);
-    assert_eq!(ordered_schemas(&db), "t_a");
-    let text = stdout(&config, "status");
-    let (_, exceptions) = text.split_once("order at commit is on, except in ").expect(&text);
-    assert!(exceptions.lines().next().unwrap().contains("`t_b`"), "{text}");
-
-    let json: Value = serde_json::from_str(&stdout(&config, "status --output json")).unwrap();
-    for item in json["items"].as_array().unwrap() {
-        assert_eq!(item["order_at_commit"], item["outbox"] == "t_a", "{json}");
-    }
-
-    expect(call(&config, turn_off), 0, &["t_a: up to date; order at commit turned off", "t_b: up to date\n"]);
-    assert!(!stdout(&config, "status").contains("order at commit"));
+    db.psql("DROP TRIGGER outbox_order_at_commit ON t_b.events");
+    expect(call(&config, "status"), 0, &["outbox_order_at_commit is missing"]);
+    expect(call(&config, "migrate up"), 0, &["t_a: up to date\n", "t_b: up to date; order at commit repaired"]);
+    assert_eq!(ordered_schemas(&db), "t_a,t_b");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn queued_destination_and_history_keep_lock_order_and_the_queue_has_no_trigger() {
+async fn queued_destination_and_history_keep_lock_order() {
     let db = Database::shared("order_queue");
     let mut partner = WebhookEndpoint::own().await;
     partner.provision().await;
@@ -152,13 +122,7 @@ async fn queued_destination_and_history_keep_lock_order_and_the_queue_has_no_tri
         .with("route.0.destination.0.webhook.url", &partner.url())
         .with("route.0.destination.0.webhook.signing", "none");
 
-    expect(call(&config, TURN_ON), 0, &["schema outbox_queue_partner: "]);
-    assert_eq!(ordered_schemas(&db), "outbox");
-    for command in ["up", "sql"] {
-        expect(call(&config, &format!("migrate {command} --order-at-commit --outbox partner")), 2, &["or a queue"]);
-    }
-    let script = stdout(&config, "migrate sql --order-at-commit");
-    assert_eq!(script.matches("CREATE CONSTRAINT TRIGGER outbox_order_at_commit").count(), 1);
+    expect(call(&config, "migrate up"), 0, &["schema outbox_queue_partner: "]);
 
     let in_lock_order = race(&db).await;
     expect(call(&config, "run --until-idle"), 0, &[]);
@@ -167,28 +131,19 @@ async fn queued_destination_and_history_keep_lock_order_and_the_queue_has_no_tri
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn relay_reports_commits_out_of_order_only_without_the_option() {
-    const METRIC: &str = "outbox_out_of_order_commits_total{route=\"orders\"}";
-    let db = Database::shared("order_reported");
-    let config = to_stdout(&db).with("route.0.name", "orders");
-    let relay = config.start_with(&[]).await;
+async fn event_that_commits_after_a_delivered_one_follows_it() {
+    let db = Database::shared("order_live");
+    let relay = to_stdout(&db).start_with(&[]).await;
     relay.wait_owner().await;
     let mut slow = db.connect().await;
-    let mut fast = db.connect().await;
 
-    for (command, total) in [("migrate up", 1), ("migrate up", 2), (TURN_ON, 2)] {
-        expect(call(&config, command), 0, &[]);
-        let [first, second] = overtake(&mut slow, &mut fast, ADVISORY_LOCK).await;
-        wait_printed(&relay, first).await;
-        run(&mut slow, "COMMIT").await;
-        wait_printed(&relay, second).await;
+    let [first, second] = overtake(&mut slow, &mut db.connect().await, ADVISORY_LOCK).await;
+    wait_printed(&relay, first).await;
+    until("the first event is deleted", async || db.count("events").await == 0).await;
+    run(&mut slow, "COMMIT").await;
+    wait_printed(&relay, second).await;
 
-        let metrics = relay.scrape().await;
-        assert!(metrics.contains(&format!("{METRIC} {total}\n")), "{metrics}");
-    }
-
-    until("the relay warns", async || relay.logged(TURN_ON) > 0).await;
-    assert_eq!(relay.logged(TURN_ON), 1, "{}", relay.log_text());
+    assert_eq!(db.number("SELECT last_value FROM outbox.events_id_seq").await, 2, "no event was rewritten");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -219,7 +174,6 @@ async fn prepared_transactions_work_once_the_doorbell_that_check_warns_of_is_rem
     db.psql(&format!("COMMIT PREPARED '{name}'"));
     until("the event is delivered", async || db.count("history").await == 1).await;
 
-    expect(call(&config, TURN_ON), 0, &[]);
     let in_lock_order = overtake(&mut slow, &mut fast, ADVISORY_LOCK).await;
     run(&mut slow, &format!("PREPARE TRANSACTION '{name}'")).await;
     run(&mut fast, &format!("COMMIT PREPARED '{name}'")).await;
@@ -232,14 +186,9 @@ async fn logical_subscriber_gets_the_final_row_ids_and_keeps_replicating() {
     const ROWS: &str = "SELECT id, event_id FROM outbox.events ORDER BY id";
     let publisher = with_logical_wal().await;
     let subscriber = Database::own().await;
-    for db in [&publisher, &subscriber] {
-        expect(call(&to_stdout(db), TURN_ON), 0, &[]);
-    }
     publisher.psql("CREATE PUBLICATION everything FOR ALL TABLES");
     let source = format!("CONNECTION '{}' PUBLICATION everything", publisher.url());
     subscriber.psql(&format!("CREATE SUBSCRIPTION copy {source} WITH (copy_data = false)"));
-    // The subscriber's trigger would renumber every row with a lower ID, if it fired.
-    subscriber.psql("SELECT setval('outbox.events_id_seq', 1000)");
 
     // The second round also needs the deletes of the first.
     for _ in 0..2 {
@@ -249,58 +198,4 @@ async fn logical_subscriber_gets_the_final_row_ids_and_keeps_replicating() {
         assert_eq!(drain(&to_stdout(&publisher)), in_lock_order);
     }
     until("the subscriber's outbox is empty", async || subscriber.count("events").await == 0).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn captured_events_are_not_renumbered() {
-    // The trigger stands for another producer, which takes an ID after each insert.
-    const SET_UP: &str = "
-        CREATE TABLE outboxevent (id uuid PRIMARY KEY, aggregatetype text, aggregateid text, type text, payload jsonb);
-        CREATE FUNCTION interfere() RETURNS trigger LANGUAGE plpgsql
-          AS $$ BEGIN PERFORM nextval('outbox.events_id_seq'); RETURN NULL; END $$;
-        CREATE TRIGGER interfere AFTER INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION interfere()";
-    let db = with_logical_wal().await;
-    let config =
-        to_stdout(&db).with("capture.slot", "outbox").with("capture.table", r#"[{"name": "public.outboxevent"}]"#);
-    db.psql(SET_UP);
-    expect(call(&config, TURN_ON), 0, &[]);
-    db.psql(&stdout(&config, "wal sql"));
-    expect(call(&config, "wal init"), 0, &[]);
-    let relay = config.start_with(&[]).await;
-
-    let captured = Uuid::now_v7();
-    db.psql(&format!("INSERT INTO outboxevent VALUES ('{captured}', 'order', '1', 'captured', '1')"));
-    wait_printed(&relay, EventId::from_uuid(captured)).await;
-    assert_eq!(db.number(LAST_ID).await, 2);
-
-    // A producer's event takes a third ID.
-    db.psql("SELECT outbox.enqueue('order', '1', 'produced', '1')");
-    assert_eq!(db.number(LAST_ID).await, 2 + 3);
-}
-
-mod released {
-    use super::*;
-
-    #[tokio::test(flavor = "multi_thread")]
-    #[ignore = "needs the released binary; run `cargo xtask compat`"]
-    async fn released_relay_delivers_renumbered_events_in_lock_order() {
-        let db = Database::unmigrated("order_released");
-        let current = to_stdout(&db);
-        let released = current.released();
-        expect(call(&released, "migrate up"), 0, &[]);
-        expect(call(&current, TURN_ON), 0, &["order at commit turned on"]);
-
-        expect(call(&released, "check --connect"), 0, &[]);
-        let in_lock_order = race(&db).await;
-        assert_eq!(drain(&released), in_lock_order);
-
-        // A running relay has seen the first row ID as a gap, which the commit does not fill.
-        let relay = released.start_with(&[]).await;
-        let mut slow = db.connect().await;
-        let [first, second] = overtake(&mut slow, &mut db.connect().await, ADVISORY_LOCK).await;
-        wait_printed(&relay, first).await;
-        run(&mut slow, "COMMIT").await;
-        wait_printed(&relay, second).await;
-        assert_eq!(relay.stop().await, Some(0));
-    }
 }

@@ -46,51 +46,31 @@ const SETUP: &str = "
 
 const HELD: &str = "SELECT count(*) FROM pg_stat_activity WHERE usename = 'slow' AND wait_event = 'advisory'";
 
-#[derive(Clone, Copy)]
-enum Recipe {
-    AsPrinted,
-    WithoutFlush,
-}
-
-fn source(name: &str) -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("it/delivery/writers").join(name)).unwrap()
-}
-
-/// Copies a program into `directory`, and returns the copy's path.
-fn copy_source(name: &str, recipe: Recipe, directory: &Path) -> PathBuf {
-    let source = source(name);
-    let mut lines: Vec<&str> = source.lines().collect();
-    if matches!(recipe, Recipe::WithoutFlush) {
-        lines.retain(|line| !line.contains(".flush()"));
-    }
-
-    let path = directory.join(name);
-    fs::write(&path, lines.join("\n")).unwrap();
-    path
+fn source_path(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("it/delivery/writers").join(name)
 }
 
 /// A writer's command, which lacks only the database URL.
 struct Program {
     command: Command,
-    _directory: TempDir,
+    _classes: Option<TempDir>,
 }
 
 impl Program {
-    fn hibernate(recipe: Recipe) -> Self {
+    fn hibernate() -> Self {
         let directory = tempfile::tempdir().unwrap();
-        let source = copy_source(HIBERNATE, recipe, directory.path());
+        let source = source_path(HIBERNATE);
         let compiled = block_in_place(|| orms::compile_with_hibernate(&source, directory.path(), &|_| {}));
 
         let mut command = require("hibernate", compiled);
         command.arg("OrderWriter");
-        Self { command, _directory: directory }
+        Self { command, _classes: Some(directory) }
     }
 
-    fn sqlalchemy(recipe: Recipe) -> Self {
-        let directory = tempfile::tempdir().unwrap();
+    fn sqlalchemy() -> Self {
         let mut command = require("sqlalchemy", block_in_place(|| orms::sqlalchemy(&|_| {})));
-        command.arg(copy_source(SQLALCHEMY, recipe, directory.path()));
-        Self { command, _directory: directory }
+        command.arg(source_path(SQLALCHEMY));
+        Self { command, _classes: None }
     }
 
     fn start(&self, db: &Database, role: &str) -> Writer {
@@ -158,10 +138,10 @@ struct Delivered {
 }
 
 /// Creates the roles and the orders on a server of their own, because roles belong to the whole server.
-async fn database(migrate_flag: &str) -> Database {
+async fn database() -> Database {
     let db = Database::own().await;
     let config = RelayConfig::new(&db.url());
-    let migrated = config.call(&["migrate", "up", migrate_flag]);
+    let migrated = config.call(&["migrate", "up"]);
     assert!(migrated.status.success(), "{migrated:?}");
 
     db.psql(&String::from_utf8(config.call(&["migrate", "roles"]).stdout).unwrap());
@@ -171,8 +151,7 @@ async fn database(migrate_flag: &str) -> Database {
 }
 
 /// Races two writers on every order, and returns the orders whose last delivered event contradicts their row.
-async fn stale_orders(program: &Program, migrate_flag: &str) -> Vec<i64> {
-    let db = database(migrate_flag).await;
+async fn stale_orders(program: &Program, db: Database) -> Vec<i64> {
     let mut race =
         Race { slow: program.start(&db, "slow"), fast: program.start(&db, "fast"), gate: db.connect().await };
 
@@ -205,43 +184,27 @@ async fn stale_orders(program: &Program, migrate_flag: &str) -> Vec<i64> {
     stale
 }
 
-async fn assert_only_order_at_commit_keeps_order(program: &Program) {
-    let stale = stale_orders(program, "--order-at-commit").await;
+async fn assert_recipe_keeps_order(program: &Program) {
+    let stale = stale_orders(program, database().await).await;
     assert!(stale.is_empty(), "{stale:?}");
 
-    let stale = stale_orders(program, "--no-order-at-commit").await;
+    // The race does reorder the events of writers that opt out.
+    let db = database().await;
+    db.psql("ALTER ROLE slow SET outbox.keep_row_ids = on");
+    let stale = stale_orders(program, db).await;
     assert!(stale.starts_with(&Vec::from_iter(BACKLOG)), "{stale:?}");
 }
 
-async fn assert_order_is_always_kept(program: &Program) {
-    for migrate_flag in ["--order-at-commit", "--no-order-at-commit"] {
-        let stale = stale_orders(program, migrate_flag).await;
-        assert!(stale.is_empty(), "{migrate_flag}: {stale:?}");
-    }
-}
-
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads Hibernate; runs with --full"]
-async fn hibernate_without_a_flush_needs_order_at_commit() {
-    assert_only_order_at_commit_keeps_order(&Program::hibernate(Recipe::WithoutFlush)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "downloads Hibernate; runs with --full"]
-async fn hibernate_recipe_keeps_order_either_way() {
-    assert_order_is_always_kept(&Program::hibernate(Recipe::AsPrinted)).await;
+async fn hibernate_recipe_keeps_order() {
+    assert_recipe_keeps_order(&Program::hibernate()).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads SQLAlchemy; runs with --full"]
-async fn sqlalchemy_without_a_flush_needs_order_at_commit() {
-    assert_only_order_at_commit_keeps_order(&Program::sqlalchemy(Recipe::WithoutFlush)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "downloads SQLAlchemy; runs with --full"]
-async fn sqlalchemy_recipe_keeps_order_either_way() {
-    assert_order_is_always_kept(&Program::sqlalchemy(Recipe::AsPrinted)).await;
+async fn sqlalchemy_recipe_keeps_order() {
+    assert_recipe_keeps_order(&Program::sqlalchemy()).await;
 }
 
 fn unindented(code: &str) -> String {
@@ -252,7 +215,7 @@ fn unindented(code: &str) -> String {
 fn writers_contain_the_recipes_of_the_manual() {
     let guide = page("guides/producers.md");
     for (heading, language, name) in [("### Hibernate", "java", HIBERNATE), ("### SQLAlchemy", "python", SQLALCHEMY)] {
-        let program = unindented(&source(name));
+        let program = unindented(&fs::read_to_string(source_path(name)).unwrap());
         let [model, transaction] = below(&guide, heading, language);
         for block in [model, transaction] {
             assert!(program.contains(&unindented(block)), "{name} lacks: {block}");

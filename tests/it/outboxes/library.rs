@@ -46,7 +46,8 @@ impl Running {
     }
 
     async fn wait_delivered(&self, event: EventId) {
-        until("the event is delivered", async || self.publisher.view(|view| view.times(event) > 0)).await;
+        let is_delivered = async || self.publisher.delivered().iter().any(|delivered| delivered.event_id == event);
+        until("the event is delivered", is_delivered).await;
     }
 
     /// Waits until an outbox is in a state and its problem contains `problem`.

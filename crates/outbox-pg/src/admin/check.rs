@@ -214,7 +214,7 @@ impl Facts {
             findings.push(Finding::error(MigrateError::Foreign { schema: schema.clone() }.to_string()));
         } else if !status.is_current() {
             let text = format!("schema {schema} lacks migrations {:?}: run `outbox-relay migrate up`", status.pending);
-            findings.push(if status.is_usable() { Finding::warning(text) } else { Finding::error(text) });
+            findings.push(Finding::error(text));
         } else if !status.unknown.is_empty() {
             let text = format!("schema {schema} has migrations {:?} from a newer release", status.unknown);
             findings.push(Finding::warning(text));

@@ -99,8 +99,6 @@ pub struct Status {
     pub blocked: Count,
     /// Events that failed permanently.
     pub dead_letters: Count,
-    /// Whether events take their row IDs at commit; see [`migrate::enable_order_at_commit`].
-    pub order_at_commit: bool,
 }
 
 /// An error from [`status`].
@@ -146,7 +144,7 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
     if migrations.is_foreign() {
         return Err(StatusError::Foreign(MigrateError::Foreign { schema: schema.quoted().to_owned() }));
     }
-    if !migrations.is_usable() {
+    if !migrations.is_current() {
         return Err(StatusError::Unprepared { schema: schema.to_string(), pending: migrations.pending });
     }
 
@@ -161,9 +159,6 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
     let retry_counts = retry_counts(conn, schema).await.map_err(error_reading(schema, "retries"))?;
     let dead_letters = dead_letters(conn, schema).await.map_err(error_reading(schema, "dead_letters"))?;
 
-    // This reads only the system catalogs, so no `GRANT` on the outbox applies.
-    let order_at_commit = migrate::order::works(conn, schema).await?;
-
     tx.commit().await?;
     Ok(Status {
         migrations,
@@ -175,7 +170,6 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
         retries: retry_counts.retrying,
         blocked: retry_counts.blocked,
         dead_letters,
-        order_at_commit,
     })
 }
 

@@ -1,5 +1,5 @@
 //! Recognizes databases in which an outbox may not keep its guarantees: those that span several servers, and those
-//! whose trigger for order at commit is damaged.
+//! whose triggers for order at commit are damaged.
 //!
 //! Some distributed products are not supported at all. Citus is, if the outbox consists of plain tables on the *coordinator*,
 //! the server that clients connect to. The other servers are *workers*, which hold the tables that Citus *manages*.
@@ -40,7 +40,7 @@ pub struct Layout {
     order_faults: OrderFaults,
 }
 
-/// Why order at commit cannot work, although it is on.
+/// Why order at commit cannot work.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct OrderFaults {
     damage: Option<String>,
@@ -64,12 +64,13 @@ impl Layout {
         self.order_faults.is_blocked_by_policies.then(|| text.to_owned())
     }
 
-    /// Returns the problem that `migrate up --order-at-commit` fixes.
-    pub(crate) fn damaged_order(&self) -> Option<String> {
+    /// Returns why order at commit cannot work, if `migrate up` repairs that.
+    #[must_use]
+    pub fn damaged_order(&self) -> Option<String> {
         let fault = self.order_faults.damage.as_ref()?;
         Some(format!(
-            "order at commit can fail commits or reorder events, because {fault}: run `outbox-relay migrate up \
-             --order-at-commit` as a role that has the privileges of both the table's and the function's owner"
+            "order at commit can fail commits or reorder events, because {fault}: run `outbox-relay migrate up` \
+             as a role that has the privileges of both the table's and the function's owner"
         ))
     }
 

@@ -1,6 +1,7 @@
 //! Applies and reverts the outbox schema migrations.
 //!
-//! Pending migrations are applied in one transaction. Concurrent runs are serialized by a lock, also behind a pooler.
+//! A new schema is created in one transaction, and an upgrade commits each migration separately. Concurrent runs are
+//! serialized by a lock, also behind a pooler.
 //!
 //! Versions are recorded in the outbox schema's `_sqlx_migrations` table, in the sqlx format.
 //!
@@ -18,7 +19,7 @@
 
 mod error;
 mod history_key;
-pub(crate) mod order;
+mod order;
 mod records;
 mod restore;
 pub(crate) mod roles;
@@ -30,11 +31,10 @@ mod transaction;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 
 pub use self::error::MigrateError;
-pub use self::order::{disable_order_at_commit, enable_order_at_commit, no_order_at_commit_sql, order_at_commit_sql};
 pub(crate) use self::records::Presence;
 use self::records::{Records, is_foreign_version};
 pub use self::script::{sql, sql_from, sql_from_no_transaction, sql_no_transaction};
-use self::steps::{STEPS, TIME_ORDERED_IDS};
+use self::steps::STEPS;
 use self::transaction::{begin, roll_back_if_failed};
 use crate::db::error::RedactedError;
 use crate::db::{session, statement};
@@ -50,11 +50,10 @@ const DOORBELL_OFF: &str = include_str!("sql/doorbell_off.sql");
 ///
 /// Call this when a program starts. It accepts a schema that a newer release has migrated, so the program also starts
 /// during a rolling upgrade and after a rollback. If nothing is pending, it verifies no checksums, and changes nothing
-/// except to set up a [Citus](self#citus) cluster as [`up`] does.
+/// except to repair order at commit and set up a [Citus](self#citus) cluster as [`up`] does.
 ///
 /// # Errors
-/// As [`up`], but never [`MigrateError::Unknown`]. If only the optional migration for time-ordered IDs is pending, its
-/// failure is just logged.
+/// As [`up`], but never [`MigrateError::Unknown`]. If nothing is pending, a failed repair is just logged.
 ///
 /// # Cancel safety
 /// See [`up`].
@@ -65,6 +64,12 @@ pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<
 
     let before = status(conn, schema).await?;
     if before.is_current() {
+        // A newer release may define the triggers differently, and the program's role may not own the tables.
+        if before.unknown.is_empty()
+            && let Err(error) = order::repair_if_damaged(conn, schema).await
+        {
+            tracing::warn!(%schema, error = redacted(error), "cannot repair order at commit; run `outbox-relay migrate up`");
+        }
         set_up_citus_if_needed(conn, schema).await?;
         return Ok(Vec::new());
     }
@@ -72,12 +77,6 @@ pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<
     match up(conn, schema).await {
         // A newer release took the migration lock first, and has applied this release's migrations too.
         Err(MigrateError::Unknown { .. }) => Ok(Vec::new()),
-        // The program's role may not own the tables, or a backup may have locked them.
-        Err(error) if before.is_usable() && !before.is_foreign() => {
-            tracing::warn!(%schema, %error, "an optional migration was not applied; run `outbox-relay migrate up`");
-            set_up_citus_if_needed(conn, schema).await?;
-            Ok(Vec::new())
-        }
         done => done,
     }
 }
@@ -86,7 +85,7 @@ pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<
 ///
 /// Rejects a schema that a newer release has migrated. A program that migrates when it starts should call [`ensure`].
 ///
-/// Idempotent. The connection must not be in a transaction. Producers are blocked for about two seconds at most.
+/// Idempotent. The connection must not be in a transaction. A migration blocks producers for about two seconds at most.
 ///
 /// # Special cases
 ///
@@ -96,14 +95,15 @@ pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<
 ///   because those are replicated from the source database.
 /// - If the table `history`, which keeps published events, is large and from before release 0.1.4, it is indexed first.
 ///   That can take minutes, but blocks nothing.
+/// - If a trigger for order at commit is missing, disabled or cannot work, this installs it again.
 /// - On [Citus](self#citus), this then sets up two-phase commit. If the cluster refuses that, it logs a warning and
 ///   succeeds, and [`check`](crate::check) reports the problem.
 ///
 /// # Errors
-/// Returns [`MigrateError`] and leaves the schema unchanged.
+/// Returns [`MigrateError`]. The failed migration changes nothing, and an upgrade keeps the ones before it.
 ///
 /// # Cancel safety
-/// If the future is dropped, nothing changes unless the commit was already sent. Close the connection afterwards.
+/// If the future is dropped, the running migration is undone unless its commit was sent. Close the connection afterwards.
 pub async fn up(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
     // The history's indexes are built concurrently, which cannot be done in the migrations' transaction.
     history_key::build_indexes(conn, schema).await?;
@@ -111,6 +111,7 @@ pub async fn up(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>
     let result = run::apply(conn, schema).await;
     let applied = roll_back_if_failed(conn, schema, result).await?;
 
+    order::repair_if_damaged(conn, schema).await?;
     set_up_citus_if_needed(conn, schema).await?;
     Ok(applied)
 }
@@ -129,18 +130,22 @@ pub(crate) async fn set_up_citus_if_needed(conn: &mut PgConnection, schema: &Sch
     match roll_back_if_failed(conn, schema, result).await {
         Ok(()) => tracing::info!(%schema, "set up two-phase commit for Citus"),
         Err(error) => {
-            let error = match error {
-                MigrateError::Database(cause) => RedactedError(cause).to_string(),
-                other => other.to_string(),
-            };
             tracing::warn!(
                 %schema,
-                error,
+                error = redacted(error),
                 "cannot set up two-phase commit, so a Citus coordinator crash can lose events"
             );
         }
     }
     Ok(())
+}
+
+/// Describes an error for the log, without the values that PostgreSQL may quote.
+fn redacted(error: MigrateError) -> String {
+    match error {
+        MigrateError::Database(cause) => RedactedError(cause).to_string(),
+        other => other.to_string(),
+    }
 }
 
 async fn install_two_phase_trigger(conn: &mut PgConnection, schema: &SchemaName) -> Result<(), MigrateError> {
@@ -271,13 +276,6 @@ impl MigrationStatus {
     #[must_use]
     pub const fn is_current(&self) -> bool {
         self.pending.is_empty()
-    }
-
-    /// Whether relays and commands work on this schema, although an optional migration may be pending.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn is_usable(&self) -> bool {
-        self.pending.iter().all(|&version| version == TIME_ORDERED_IDS)
     }
 
     /// Whether `_sqlx_migrations` belongs to another application. The outbox then needs a separate schema.

@@ -1,4 +1,4 @@
-//! Runs the migrations of a schema, forwards or backwards, in one transaction.
+//! Runs the migrations of a schema, forwards or backwards.
 //!
 //! A *step* is one migration. Its *record* is a row of `_sqlx_migrations` that says that it has been applied, and its
 //! *objects* are the tables, indexes and functions that it creates.
@@ -9,13 +9,27 @@ use sqlx::{AssertSqlSafe, PgConnection, PgTransaction};
 
 use super::error::MigrateError;
 use super::records::{self, Records};
+use super::restore;
 use super::steps::{STEPS, Step};
 use super::transaction::{apply_settings, begin, remaining_wait};
-use super::{order, restore};
 use crate::SchemaName;
 
 /// Applies the pending migrations, and returns their versions.
 pub(super) async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
+    let newest = STEPS.last().map(|step| &step.version);
+
+    let mut done = Vec::new();
+    loop {
+        let applied = apply_next(conn, schema).await?;
+        done.extend(&applied);
+        if applied.is_empty() || applied.last() == newest {
+            return Ok(done);
+        }
+    }
+}
+
+/// Runs one transaction, which applies all migrations to a new schema, or the next one to an existing schema.
+async fn apply_next(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<i64>, MigrateError> {
     let mut tx = begin(conn, schema).await?;
     let existed = records::create_table(&mut tx, schema).await?;
 
@@ -47,6 +61,12 @@ pub(super) async fn apply(conn: &mut PgConnection, schema: &SchemaName) -> Resul
 
         records::insert(&mut tx, schema, step).await?;
         done.push(step.version);
+
+        // Producers write `events` and `scheduled` in either order. While they are busy, a transaction that holds the
+        // lock of one table cannot get that of the other.
+        if !recorded.is_empty() {
+            break;
+        }
     }
 
     restore::config_row(&mut tx, schema).await?;
@@ -76,7 +96,7 @@ async fn apply_on_subscriber(mut tx: PgTransaction<'_>, schema: &SchemaName) -> 
     Ok(done)
 }
 
-async fn apply_step(tx: &mut PgConnection, step: &Step) -> Result<(), MigrateError> {
+pub(super) async fn apply_step(tx: &mut PgConnection, step: &Step) -> Result<(), MigrateError> {
     sqlx::raw_sql(step.up).execute(tx).await.map_err(|source| MigrateError::Step { version: step.version, source })?;
     Ok(())
 }
@@ -113,11 +133,6 @@ pub(super) async fn revert(
 
 /// Runs a migration's `down` script, and drops the related objects that no migration has created.
 async fn revert_step(tx: &mut PgConnection, schema: &SchemaName, step: &Step) -> sqlx::Result<()> {
-    // The optional trigger for order at commit, and its functions.
-    if step.name == "outbox" {
-        order::remove(tx, schema).await?;
-    }
-
     sqlx::raw_sql(step.down).execute(&mut *tx).await?;
 
     // The table in which capture notes the source rows that it has copied. If it outlived the outbox, a later capture

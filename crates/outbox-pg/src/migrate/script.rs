@@ -17,6 +17,8 @@ pub fn sql(schema: &SchemaName) -> String {
 }
 
 /// Returns a script that upgrades a schema whose latest migration is `version`, or `None` if that version is unknown.
+///
+/// Each migration has its own transaction, so stop the script at the first error.
 #[must_use]
 pub fn sql_from(schema: &SchemaName, version: i64) -> Option<String> {
     upgrade(schema, version, Transaction::Script)
@@ -51,14 +53,12 @@ fn upgrade(schema: &SchemaName, version: i64, transaction: Transaction) -> Optio
     let last_applied = STEPS.iter().position(|step| step.version == version)?;
     let pending = &STEPS[last_applied + 1..];
 
-    let body = settings(schema, transaction) + &migrations(pending);
-    Some(transaction.enclose(schema, &body))
-}
-
-/// Returns `statements` with a migration's `search_path` and `lock_timeout`, for use inside or outside a transaction.
-pub(super) fn standalone(schema: &SchemaName, statements: &str) -> String {
-    let transaction = Transaction::Caller;
-    transaction.enclose(schema, &(settings(schema, transaction) + statements))
+    let script = |steps: &[Step]| transaction.enclose(schema, &(settings(schema, transaction) + &migrations(steps)));
+    Some(match transaction {
+        // Like `up`, lock one busy table at a time.
+        Transaction::Script if !pending.is_empty() => pending.chunks(1).map(script).collect(),
+        _ => script(pending),
+    })
 }
 
 fn settings(schema: &SchemaName, transaction: Transaction) -> String {

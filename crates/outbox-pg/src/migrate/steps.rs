@@ -18,9 +18,6 @@ pub(crate) struct Step {
     pub(crate) down: &'static str,
 }
 
-/// The only migration that nothing depends on.
-pub(super) const TIME_ORDERED_IDS: i64 = 20_270_104_000_001;
-
 /// All migrations, oldest first. A test compares this list with the `migrations` directory.
 pub(crate) const STEPS: &[Step] = &[
     Step {
@@ -114,10 +111,28 @@ pub(crate) const STEPS: &[Step] = &[
         down: migration!("20261229000003_doorbell_hint.down.sql"),
     },
     Step {
-        version: TIME_ORDERED_IDS,
+        version: 20_270_104_000_001,
         name: "time_ordered_ids",
         up: migration!("20270104000001_time_ordered_ids.up.sql"),
         down: migration!("20270104000001_time_ordered_ids.down.sql"),
+    },
+    Step {
+        version: 20_270_105_000_001,
+        name: "history_mark",
+        up: migration!("20270105000001_history_mark.up.sql"),
+        down: migration!("20270105000001_history_mark.down.sql"),
+    },
+    Step {
+        version: 20_270_105_000_002,
+        name: "order_at_commit",
+        up: migration!("20270105000002_order_at_commit.up.sql"),
+        down: migration!("20270105000002_order_at_commit.down.sql"),
+    },
+    Step {
+        version: 20_270_105_000_003,
+        name: "moved_timers",
+        up: migration!("20270105000003_moved_timers.up.sql"),
+        down: migration!("20270105000003_moved_timers.down.sql"),
     },
 ];
 

@@ -17,8 +17,7 @@ pub const MAX_ENQUEUED: i64 = 10_000;
 
 /// Writes events to the outbox of one schema. Cheap to clone; holds no connection.
 ///
-/// Enqueue **after** the statement that locks the aggregate (its `INSERT`, `UPDATE` or `SELECT … FOR UPDATE`). Order is
-/// assigned at enqueue time, and only the lock makes it match commit order.
+/// Transactions that lock an aggregate's row, as an `UPDATE` does, have its events delivered in commit order.
 ///
 /// ```no_run
 /// use outbox_core::{NewEvent, Payload};

@@ -94,7 +94,7 @@
 //! - A replica does not list the primary's lock holders, so reads from a replica are rejected.
 //! - A table rewrite would make `events` appear empty to an older snapshot, so a sampled read locks the table first,
 //!   and a quick read compares the tables' file nodes.
-//! - With [order at commit](crate::migrate::enable_order_at_commit), a writer may replace an ID just before it commits.
+//! - With order at commit, a writer may replace an ID just before it commits.
 //!   It still holds the lock, so F1 and F2 apply to the new ID. No snapshot sees the old one, as after a rollback.
 //! - The argument covers only IDs that a lock holder takes from the sequence. An ID that was assigned manually, or
 //!   fetched beforehand, is found by the full sweep, or by a forward read if it is above that read's start.

@@ -2,8 +2,8 @@
 //!
 //! A batch starts at a due time, to skip dead rows. An event that commits afterwards can be due before that time, and
 //! its successors would overtake it. Each batch therefore looks at the unseen events by row ID, and starts no later
-//! than the first of them. It cannot notice an `UPDATE` of a due time, or an insert that stalls for a whole batch
-//! between taking its row ID and its transaction ID.
+//! than the first of them. An `UPDATE` of a due time gives its event a new row ID. A batch cannot notice an insert that
+//! stalls for a whole batch between taking its row ID and its transaction ID.
 
 use std::collections::BTreeMap;
 

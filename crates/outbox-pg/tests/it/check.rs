@@ -137,7 +137,8 @@ async fn public_security_definer_functions_are_reported_with_a_working_fix() {
     assert_single_finding(
         &found,
         Severity::Warning,
-        "outbox.cancel(uuid), outbox.extend_history(boolean), outbox.purge_history(",
+        "outbox.cancel(uuid), outbox.extend_history(boolean), outbox.mark_history(), outbox.order_at_commit(), \
+         outbox.purge_history(timestamp with time zone, bigint), outbox.renumber_moved() FROM",
     );
     let text = &found[0].1;
     run(&mut conn, &text[text.find("REVOKE").unwrap()..]).await.unwrap();

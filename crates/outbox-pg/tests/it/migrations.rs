@@ -256,31 +256,53 @@ async fn generated_event_ids_are_version_7_unless_the_user_has_changed_the_defau
     assert_eq!(versions(&generate(&mut conn).await), [5, 7, 7, 7]);
 }
 
-#[tokio::test]
-async fn schema_without_time_ordered_ids_has_a_status_and_only_a_warning() {
-    let database = Database::migrated("migrations_optional");
-    let (mut conn, schema) = (database.connect().await, SchemaName::default());
-    migrate::down(&mut conn, &schema, BEFORE_TIME_ORDERED_IDS).await.unwrap();
-
-    outbox_pg::status::status(&mut conn, &schema).await.unwrap();
-    let findings = outbox_pg::check::facts(&mut conn, &schema).await.unwrap().findings();
-    let finding = findings.iter().find(|finding| finding.text.contains("lacks migrations")).unwrap();
-    assert_eq!(finding.severity, outbox_pg::check::Severity::Warning);
-}
+const BEFORE_ORDER_AT_COMMIT: i64 = 20_270_104_000_001;
 
 #[tokio::test]
-async fn program_starts_although_its_role_may_not_apply_the_optional_migration() {
-    let database = Database::migrated("migrations_optional_role");
+async fn program_does_not_start_while_its_role_may_not_apply_a_migration() {
+    let database = Database::migrated("migrations_role");
     let (mut conn, schema) = (database.connect().await, SchemaName::default());
-    migrate::down(&mut conn, &schema, BEFORE_TIME_ORDERED_IDS).await.unwrap();
     run(&mut conn, &migrate::roles_sql(&schema)).await.unwrap();
+    let reverted = migrate::down(&mut conn, &schema, BEFORE_ORDER_AT_COMMIT).await.unwrap();
 
     run(&mut conn, "SET SESSION AUTHORIZATION outbox_relay").await.unwrap();
-    migrate::up(&mut conn, &schema).await.unwrap_err();
-    assert!(migrate::ensure(&mut conn, &schema).await.unwrap().is_empty());
+    migrate::ensure(&mut conn, &schema).await.unwrap_err();
 
-    run(&mut conn, "RESET SESSION AUTHORIZATION").await.unwrap();
-    assert_eq!(migrate::ensure(&mut conn, &schema).await.unwrap().len(), 1);
+    run(&mut conn, "SET SESSION AUTHORIZATION outbox_migrator").await.unwrap();
+    assert_eq!(migrate::ensure(&mut conn, &schema).await.unwrap().len(), reverted.len());
+}
+
+/// The upgrade waits for a producer that holds `scheduled`, and that producer then writes to `events`.
+#[tokio::test]
+async fn upgrade_holds_no_other_table_while_it_waits_for_one() {
+    let database = Database::migrated("migrations_one_table");
+    let (mut conn, schema) = (database.connect().await, SchemaName::default());
+    let (mut producer, mut observer) = (database.connect().await, database.connect().await);
+    let is_waiting = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted AND relation = 'outbox.scheduled'::regclass
+                         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+
+    for is_script in [false, true] {
+        migrate::down(&mut conn, &schema, BEFORE_ORDER_AT_COMMIT).await.unwrap();
+        run(&mut producer, "BEGIN; LOCK outbox.scheduled IN ROW EXCLUSIVE MODE").await.unwrap();
+
+        let migrating = async {
+            if is_script {
+                let script = migrate::sql_from(&schema, BEFORE_ORDER_AT_COMMIT).unwrap();
+                run(&mut conn, &script.replace("'2000ms'", "0")).await.unwrap();
+                return;
+            }
+            // On a slow machine, the wait for a lock can time out.
+            while let Err(error) = migrate::up(&mut conn, &schema).await {
+                assert!(matches!(error, MigrateError::InUse { .. }), "{error:?}");
+            }
+        };
+        let producing = async {
+            wait_until(&mut observer, is_waiting).await;
+            run(&mut producer, "LOCK outbox.events IN ROW EXCLUSIVE MODE NOWAIT; COMMIT").await.unwrap();
+        };
+        tokio::join!(migrating, producing);
+        assert!(migrate::status(&mut conn, &schema).await.unwrap().is_current());
+    }
 }
 
 /// The transaction holds one table and then writes the other, while the migration is waiting.

@@ -2,22 +2,21 @@
 
 use std::time::Duration;
 
-use outbox_core::Store as _;
-use outbox_pg::dead_letters::{self, Redriven};
+use outbox_pg::dead_letters::Redriven;
 use outbox_pg::operator::{Operator, Selector};
-use outbox_pg::{PgConfig, PgStore, SchemaName, check, history, migrate, status};
+use outbox_pg::{PgConfig, PgStore, SchemaName, check, history, migrate};
 use sqlx::PgConnection;
 
 use crate::database::{Database, code, event_types, number, run};
-use crate::lane::{ROUTE, Reader};
+use crate::lane::Reader;
 
+const ISOLATION_LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 const LAST_ID: &str = "SELECT last_value FROM outbox.events_id_seq";
 
-/// Returns an outbox with the option, and a connection of its owner.
+/// Returns an outbox with its roles, and an administrator's connection.
 async fn ordered(name: &str) -> (Database, PgConnection) {
     let database = Database::migrated(name);
     let mut owner = database.connect().await;
-    assert!(migrate::enable_order_at_commit(&mut owner, &SchemaName::default()).await.unwrap());
     run(&mut owner, &migrate::roles_sql(&SchemaName::default())).await.unwrap();
     (database, owner)
 }
@@ -40,6 +39,10 @@ fn insert_into(schema: &str, event_type: &str) -> String {
     )
 }
 
+fn insert_for(aggregate_id: &str, event_type: &str) -> String {
+    insert(event_type).replace("('order', '1'", &format!("('order', '{aggregate_id}'"))
+}
+
 /// Lets a transaction that inserts first commit last, and returns the event types in row ID order.
 async fn race(database: &Database) -> Vec<String> {
     let mut slow = database.connect().await;
@@ -51,38 +54,11 @@ async fn race(database: &Database) -> Vec<String> {
     event_types(&mut fast).await
 }
 
-async fn is_on(conn: &mut PgConnection) -> bool {
-    status::status(conn, &SchemaName::default()).await.unwrap().order_at_commit
-}
-
-#[tokio::test]
-async fn option_is_off_by_default_and_stays_as_it_was_set() {
-    let database = Database::migrated("order_switch");
-    let schema = SchemaName::default();
-    let mut conn = database.connect().await;
-    assert!(!is_on(&mut conn).await);
-    assert_eq!(race(&database).await, ["slow", "fast"]);
-
-    assert!(migrate::enable_order_at_commit(&mut conn, &schema).await.unwrap());
-    assert!(!migrate::enable_order_at_commit(&mut conn, &schema).await.unwrap());
-    migrate::up(&mut conn, &schema).await.unwrap();
-    assert!(is_on(&mut conn).await);
-    assert_eq!(race(&database).await, ["fast", "slow"]);
-
-    run(&mut conn, "ALTER TABLE outbox.events DISABLE TRIGGER outbox_order_at_commit").await.unwrap();
-    assert!(!is_on(&mut conn).await);
-    for _ in 0..2 {
-        run(&mut conn, &migrate::order_at_commit_sql(&schema)).await.unwrap();
-    }
-    assert_eq!(race(&database).await, ["fast", "slow"]);
-
-    assert!(migrate::disable_order_at_commit(&mut conn, &schema).await.unwrap());
-    assert!(!migrate::disable_order_at_commit(&mut conn, &schema).await.unwrap());
-    assert_eq!(race(&database).await, ["slow", "fast"]);
-
-    migrate::enable_order_at_commit(&mut conn, &schema).await.unwrap();
-    migrate::down(&mut conn, &schema, 0).await.unwrap();
-    assert_eq!(number(&mut conn, "SELECT count(*) FROM pg_proc WHERE pronamespace = 'outbox'::regnamespace").await, 0);
+/// Counts the errors of `check` that advise the repair.
+async fn objections(conn: &mut PgConnection) -> usize {
+    let findings = check::facts(conn, &SchemaName::default()).await.unwrap().findings();
+    let errors = findings.iter().filter(|finding| finding.severity == check::Severity::Error);
+    errors.filter(|finding| finding.text.contains("order at commit") && finding.text.contains("migrate up`")).count()
 }
 
 #[tokio::test]
@@ -97,29 +73,66 @@ async fn damaged_trigger_is_reported_and_repaired() {
                FOR EACH ROW EXECUTE FUNCTION outbox.order_at_commit()"
         )
     };
-    let objections = async |conn: &mut PgConnection| {
-        let findings = check::facts(conn, &schema).await.unwrap().findings();
-        let errors = findings.iter().filter(|finding| finding.severity == check::Severity::Error);
-        errors.filter(|finding| finding.text.contains("migrate up --order-at-commit")).count()
-    };
+    assert_eq!(objections(&mut admin).await, 0);
 
-    for damage in [
+    let damages = [
+        "DROP FUNCTION outbox.order_at_commit() CASCADE".to_owned(),
+        "ALTER TABLE outbox.events DISABLE TRIGGER outbox_order_at_commit".to_owned(),
+        "ALTER TABLE outbox.history DISABLE TRIGGER outbox_history_mark".to_owned(),
+        "DROP TRIGGER outbox_moved_timers ON outbox.scheduled".to_owned(),
+        "DROP SEQUENCE outbox.history_mark".to_owned(),
         recreate("TRIGGER", ""),
         recreate("CONSTRAINT TRIGGER", "DEFERRABLE INITIALLY IMMEDIATE"),
+        recreate("CONSTRAINT TRIGGER", "DEFERRABLE INITIALLY DEFERRED"),
         "ALTER FUNCTION outbox.order_at_commit() SECURITY INVOKER".to_owned(),
+        "REVOKE UPDATE ON outbox.events FROM outbox_migrator".to_owned(),
         format!("CREATE ROLE {former}; ALTER FUNCTION outbox.order_at_commit() OWNER TO {former}"),
         format!(
             "ALTER TABLE outbox.events OWNER TO {former}; ALTER FUNCTION outbox.order_at_commit() OWNER TO {former}"
         ),
         format!("CREATE ROLE {new}; ALTER TABLE outbox.events OWNER TO {new}"),
-    ] {
-        run(&mut admin, &damage).await.unwrap();
-        assert_eq!((objections(&mut admin).await, is_on(&mut admin).await), (1, false), "{damage}");
+        format!("REVOKE ALL ON outbox.history FROM {new}"),
+        format!("ALTER TABLE outbox.scheduled OWNER TO {new}"),
+    ];
+    for (number, damage) in damages.iter().enumerate() {
+        run(&mut admin, damage).await.unwrap();
+        assert_eq!(objections(&mut admin).await, 1, "{damage}");
 
-        assert!(migrate::enable_order_at_commit(&mut admin, &schema).await.unwrap(), "{damage}");
-        assert_eq!((objections(&mut admin).await, is_on(&mut admin).await), (0, true), "{damage}");
+        if number % 2 == 0 {
+            migrate::up(&mut admin, &schema).await.unwrap();
+        } else {
+            migrate::ensure(&mut admin, &schema).await.unwrap();
+        }
+        assert_eq!(objections(&mut admin).await, 0, "{damage}");
         assert_eq!(race(&database).await, ["fast", "slow"], "{damage}");
     }
+}
+
+#[tokio::test]
+async fn new_owner_of_the_table_fails_commits_until_the_roles_are_applied() {
+    let (database, mut admin) = ordered("order_new_owner").await;
+    let mut conn = producer(&database).await;
+    let role = format!("{}_owner", database.name());
+
+    run(&mut admin, &format!("CREATE ROLE {role}; ALTER TABLE outbox.events OWNER TO {role}")).await.unwrap();
+    assert_eq!(code(&run(&mut conn, &insert("refused")).await.unwrap_err()), "42501");
+
+    run(&mut admin, &migrate::roles_sql(&SchemaName::default())).await.unwrap();
+    assert_eq!(objections(&mut admin).await, 0);
+    assert_eq!(race(&database).await, ["fast", "slow"]);
+}
+
+#[tokio::test]
+async fn producers_need_no_privilege_on_any_function() {
+    let (database, mut owner) = ordered("order_revoked").await;
+    let mut slow = producer(&database).await;
+    run(&mut owner, "REVOKE EXECUTE ON ALL FUNCTIONS IN SCHEMA outbox FROM PUBLIC").await.unwrap();
+
+    run(&mut slow, &format!("BEGIN; {}", insert("slow"))).await.unwrap();
+    run(&mut owner, &insert("fast")).await.unwrap();
+    run(&mut slow, "COMMIT").await.unwrap();
+    assert_eq!(event_types(&mut owner).await, ["fast", "slow"]);
+    assert_eq!(objections(&mut owner).await, 0);
 }
 
 #[tokio::test]
@@ -144,58 +157,171 @@ async fn row_level_security_is_reported_exactly_while_it_loses_the_order() {
 }
 
 #[tokio::test]
-async fn scripts_give_up_on_an_open_producer_instead_of_blocking_the_others() {
-    let database = Database::migrated("order_scripts");
-    let schema = SchemaName::default();
-    let mut open = database.connect().await;
-    let mut admin = database.connect().await;
-
-    for script in [migrate::order_at_commit_sql(&schema), migrate::no_order_at_commit_sql(&schema)] {
-        run(&mut open, &format!("BEGIN; {}", insert("open"))).await.unwrap();
-        assert_eq!(code(&run(&mut admin, &script).await.unwrap_err()), "55P03");
-
-        run(&mut open, "COMMIT").await.unwrap();
-        run(&mut admin, &script).await.unwrap();
-        assert_eq!(number(&mut admin, "SELECT setting::bigint FROM pg_settings WHERE name = 'lock_timeout'").await, 0);
+async fn events_follow_those_that_committed_first_and_keep_their_own_order() {
+    let (database, mut owner) = ordered("order_savepoints").await;
+    for level in ISOLATION_LEVELS {
+        run(&mut owner, "DELETE FROM outbox.events").await.unwrap();
+        write_in_every_way(&database, level).await;
+        assert_eq!(event_types(&mut owner).await, ["fast", "1", "2", "3", "4", "5"], "{level}");
     }
 }
 
-#[tokio::test]
-async fn events_follow_those_that_committed_first_and_keep_their_own_order() {
-    let (database, mut owner) = ordered("order_savepoints").await;
-    let mut slow = producer(&database).await;
-    let mut fast = producer(&database).await;
+/// Writes five events in one transaction, while another one commits an event of the same aggregate.
+async fn write_in_every_way(database: &Database, level: &str) {
+    let mut slow = producer(database).await;
+    let mut fast = producer(database).await;
 
-    run(&mut slow, &format!("BEGIN; {} SAVEPOINT kept; {} RELEASE kept", insert("1"), insert("2"))).await.unwrap();
+    let (first, second) = (insert("1"), insert("2"));
+    let begin = format!("BEGIN ISOLATION LEVEL {level}; SAVEPOINT kept; {first} RELEASE kept; {second}");
+    run(&mut slow, &begin).await.unwrap();
     run(&mut slow, &format!("SAVEPOINT undone; {}", insert("undone"))).await.unwrap();
     run(&mut fast, &insert("fast")).await.unwrap();
-    run(&mut slow, "ROLLBACK TO undone; SELECT outbox.enqueue('order', '1', '3', '1')").await.unwrap();
+    run(&mut slow, "ROLLBACK TO undone; SAVEPOINT last; SELECT outbox.enqueue('order', '1', '3', '1')").await.unwrap();
 
     let copy = "COPY outbox.events (aggregate_type, aggregate_id, event_type, payload) FROM STDIN";
     let mut copy = slow.copy_in_raw(copy).await.unwrap();
     copy.send(&b"order\t1\t4\t1\norder\t1\t5\t1\n"[..]).await.unwrap();
     copy.finish().await.unwrap();
     run(&mut slow, "COMMIT").await.unwrap();
-
-    assert_eq!(event_types(&mut owner).await, ["fast", "1", "2", "3", "4", "5"]);
 }
 
 #[tokio::test]
-async fn events_keep_their_ids_unless_another_transaction_came_between() {
+async fn transaction_that_is_alone_keeps_its_ids() {
     let (database, mut owner) = ordered("order_bulk").await;
     let mut conn = producer(&database).await;
     let bulk = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
                 SELECT 'order', '1', 'bulk', '1' FROM generate_series(1, 100);";
 
-    run(&mut conn, &insert("single")).await.unwrap();
-    run(&mut conn, &format!("BEGIN; {bulk} SAVEPOINT next; {bulk} COMMIT")).await.unwrap();
-    assert_eq!(number(&mut owner, LAST_ID).await, 201);
+    for level in ISOLATION_LEVELS {
+        run(&mut conn, &format!("BEGIN ISOLATION LEVEL {level}; {bulk} SAVEPOINT next; {bulk} COMMIT")).await.unwrap();
+    }
+    assert_eq!(number(&mut owner, LAST_ID).await, 600);
+}
 
-    run(&mut conn, &format!("BEGIN; {bulk}")).await.unwrap();
-    run(&mut owner, &insert("between")).await.unwrap();
-    run(&mut conn, "COMMIT").await.unwrap();
-    assert_eq!(number(&mut owner, LAST_ID).await, 402);
-    assert_eq!(event_types(&mut owner).await[201], "between");
+/// The foreign key refuses a new ID for every event but those of type `moved`.
+#[tokio::test]
+async fn only_the_events_of_an_overtaken_aggregate_are_rewritten() {
+    let (database, mut owner) = ordered("order_only_overtaken").await;
+    let audit = "
+        CREATE TABLE audited (id bigint REFERENCES outbox.events);
+        CREATE FUNCTION audit() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+          AS $$ BEGIN INSERT INTO public.audited VALUES (NEW.id); RETURN NULL; END $$;
+        CREATE TRIGGER audit AFTER INSERT ON outbox.events
+          FOR EACH ROW WHEN (NEW.event_type <> 'moved') EXECUTE FUNCTION audit()";
+    run(&mut owner, audit).await.unwrap();
+    let mut slow = producer(&database).await;
+    let mut open = producer(&database).await;
+
+    run(&mut slow, &format!("BEGIN; {}", insert("single"))).await.unwrap();
+    run(&mut owner, &(insert_for("2", "other ID") + &insert("other type").replace("'order'", "'cart'"))).await.unwrap();
+    run(&mut open, &format!("BEGIN; {}", insert("open"))).await.unwrap();
+    run(&mut slow, "COMMIT").await.unwrap();
+    run(&mut open, "COMMIT").await.unwrap();
+
+    run(&mut slow, &format!("BEGIN; {}{}", insert("kept"), insert_for("2", "moved"))).await.unwrap();
+    run(&mut owner, &(insert_for("2", "fast") + &insert_for("3", "earlier"))).await.unwrap();
+    run(&mut slow, &format!("{} COMMIT", insert_for("3", "later"))).await.unwrap();
+
+    let expected = ["single", "other ID", "other type", "open", "kept", "fast", "earlier", "later", "moved"];
+    assert_eq!(event_types(&mut owner).await, expected);
+}
+
+#[tokio::test]
+async fn keep_row_ids_counts_only_before_the_first_event() {
+    const KEEP: &str = "SET LOCAL outbox.keep_row_ids = on;";
+    let (database, mut owner) = ordered("order_keep").await;
+    let mut slow = producer(&database).await;
+    let (first, second) = (insert("1"), insert("2"));
+
+    for level in ISOLATION_LEVELS {
+        for (statements, expected) in [
+            (format!("{KEEP} {first} {second}"), ["1", "2", "fast"]),
+            (format!("{first} {KEEP} {second}"), ["fast", "1", "2"]),
+        ] {
+            run(&mut slow, &format!("BEGIN ISOLATION LEVEL {level}; {statements}")).await.unwrap();
+            run(&mut owner, &format!("DELETE FROM outbox.events; {}", insert("fast"))).await.unwrap();
+            run(&mut slow, "COMMIT").await.unwrap();
+            assert_eq!(event_types(&mut owner).await, expected, "{level}: {statements}");
+        }
+    }
+}
+
+/// These are the statements of `pg_dump --data-only`, whose rows are in page order.
+#[tokio::test]
+async fn restored_events_keep_their_ids() {
+    let (database, mut owner) = ordered("order_restored").await;
+    let copy = "COPY outbox.events (id, aggregate_type, aggregate_id, event_type, payload, created_at) FROM STDIN";
+
+    for level in ISOLATION_LEVELS {
+        let mut restore = database.connect().await;
+        run(&mut restore, &format!("BEGIN ISOLATION LEVEL {level}; DELETE FROM outbox.events")).await.unwrap();
+        let mut rows = restore.copy_in_raw(copy).await.unwrap();
+        for id in [7, 2, 9, 4] {
+            rows.send(format!("{id}\torder\t1\t{id}\t1\t2020-01-01\n").as_bytes()).await.unwrap();
+        }
+        rows.finish().await.unwrap();
+        run(&mut restore, "SELECT setval('outbox.events_id_seq', 20); COMMIT").await.unwrap();
+
+        assert_eq!(event_types(&mut owner).await, ["2", "4", "7", "9"], "{level}");
+        assert_eq!(number(&mut owner, LAST_ID).await, 20, "{level}");
+    }
+}
+
+#[tokio::test]
+async fn event_with_its_own_creation_time_is_ordered_too() {
+    let (database, mut owner) = ordered("order_created_at").await;
+    let mut slow = database.connect().await;
+    let backdated = "BEGIN; INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, created_at)
+                     VALUES ('order', '1', 'slow', '1', '2020-01-01');";
+
+    // The trigger may not read the sequence that the second transaction used last.
+    for more in ["", "CREATE SEQUENCE private; SELECT nextval('private')"] {
+        run(&mut slow, &format!("{backdated} {more}")).await.unwrap();
+        run(&mut owner, &format!("DELETE FROM outbox.events; {}", insert("fast"))).await.unwrap();
+        run(&mut slow, "COMMIT").await.unwrap();
+        assert_eq!(event_types(&mut owner).await, ["fast", "slow"], "{more}");
+    }
+}
+
+#[tokio::test]
+async fn replay_keeps_the_order_although_the_later_event_was_delivered_before_the_commit() {
+    let (database, mut owner) = ordered("order_replayed").await;
+    let (schema, all) = (SchemaName::default(), Selector::default());
+    let mut slow = producer(&database).await;
+    let store = PgStore::new(&PgConfig::new(database.url()), "test").unwrap().with_history();
+    let mut reader = Reader::with_store(store).await;
+
+    run(&mut slow, &format!("BEGIN; {}", insert("slow"))).await.unwrap();
+    run(&mut owner, &insert("fast")).await.unwrap();
+    let fast = reader.read(10).await.events;
+    reader.settle(&fast).await;
+    run(&mut slow, "COMMIT").await.unwrap();
+    let late = reader.read(10).await.events;
+    reader.settle(&late).await;
+
+    let found = history::find(&mut owner, &schema, &all, 0, 10, Duration::from_secs(300)).await.unwrap();
+    history::replay(&mut owner, &schema, &all, &Operator::default(), Redriven::SameId, &found).await.unwrap();
+    assert_eq!(event_types(&mut owner).await, ["fast", "slow"]);
+
+    // A transaction that no move to the history has overlapped does not wait for its locks.
+    let mut holder = database.connect().await;
+    run(&mut holder, "BEGIN; LOCK outbox.history").await.unwrap();
+    assert_eq!(race(&database).await, ["fast", "slow"]);
+}
+
+#[tokio::test]
+async fn timers_that_one_update_moves_keep_their_order() {
+    let (_database, mut owner) = ordered("order_timers").await;
+    let order = "SELECT string_agg(event_type || ':' || id, ' ' ORDER BY due_at, id) FROM outbox.scheduled";
+
+    // The first update changes no due time, but puts the first row last in the table.
+    let moves = "
+        INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
+        SELECT 'order', '1', name, '1', now() + interval '1 day' FROM unnest(ARRAY['a', 'b', 'c']) AS name;
+        UPDATE outbox.scheduled SET payload = '2' WHERE event_type = 'a';
+        UPDATE outbox.scheduled SET due_at = now() WHERE event_type <> 'b'";
+    run(&mut owner, moves).await.unwrap();
+    assert_eq!(sqlx::query_scalar::<_, String>(order).fetch_one(&mut owner).await.unwrap(), "a:4 c:5 b:2");
 }
 
 /// The IDs in the second outbox continue the run in the first, by coincidence.
@@ -204,7 +330,6 @@ async fn ids_in_another_outbox_do_not_count_as_the_transactions_own() {
     let (database, mut owner) = ordered("order_two_outboxes").await;
     let other = SchemaName::new("other").unwrap();
     migrate::up(&mut owner, &other).await.unwrap();
-    migrate::enable_order_at_commit(&mut owner, &other).await.unwrap();
     run(&mut owner, &insert_into("other", "earlier")).await.unwrap();
 
     let mut slow = database.connect().await;
@@ -220,14 +345,16 @@ async fn event_that_its_transaction_has_updated_or_deleted_does_not_disturb_the_
     let (database, mut owner) = ordered("order_updated").await;
     let mut slow = database.connect().await;
 
-    let events = ["1", "2", "deleted", "3"].map(insert).concat();
+    let events = ["deleted", "1", "2", "deleted", "3"].map(insert).concat();
     let changes = "UPDATE outbox.events SET payload = '2' WHERE event_type = '2';
                    DELETE FROM outbox.events WHERE event_type = 'deleted'";
-    run(&mut slow, &format!("BEGIN; {events} {changes}")).await.unwrap();
-    run(&mut owner, &insert("fast")).await.unwrap();
-    run(&mut slow, "COMMIT").await.unwrap();
-
-    assert_eq!(event_types(&mut owner).await, ["fast", "1", "2", "3"]);
+    for level in ISOLATION_LEVELS {
+        run(&mut owner, "DELETE FROM outbox.events").await.unwrap();
+        run(&mut slow, &format!("BEGIN ISOLATION LEVEL {level}; {events} {changes}")).await.unwrap();
+        run(&mut owner, &insert("fast")).await.unwrap();
+        run(&mut slow, "COMMIT").await.unwrap();
+        assert_eq!(event_types(&mut owner).await, ["fast", "1", "2", "3"], "{level}");
+    }
 }
 
 #[tokio::test]
@@ -289,45 +416,9 @@ async fn producer_cannot_attach_the_function_to_its_own_table() {
     assert_eq!(code(&run(&mut conn, attach).await.unwrap_err()), "42501");
 
     // The migrator owns the functions, also when an administrator has created them.
-    run(&mut owner, &migrate::no_order_at_commit_sql(&schema)).await.unwrap();
-    run(&mut owner, &migrate::order_at_commit_sql(&schema)).await.unwrap();
-    run(&mut owner, "SET SESSION AUTHORIZATION outbox_migrator").await.unwrap();
-    assert!(migrate::disable_order_at_commit(&mut owner, &schema).await.unwrap());
-    assert!(migrate::enable_order_at_commit(&mut owner, &schema).await.unwrap());
-}
-
-#[tokio::test]
-async fn promoted_redriven_and_replayed_events_are_not_renumbered() {
-    let (database, mut owner) = ordered("order_own_inserts").await;
-    let schema = SchemaName::default();
-    let all = Selector::default();
-    let operator = Operator::default();
-    let store = PgStore::new(&PgConfig::new(database.url()), "test").unwrap().with_history();
-
-    // This stands for another producer, which takes an ID after each insert.
-    let setup = "
-        CREATE FUNCTION interfere() RETURNS trigger LANGUAGE plpgsql
-          AS $$ BEGIN PERFORM nextval('outbox.events_id_seq'); RETURN NULL; END $$;
-        CREATE TRIGGER interfere AFTER INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION interfere();
-        INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
-        VALUES ('order', '1', 'scheduled', '1', now());
-        INSERT INTO outbox.dead_letters (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at,
-                                         attempts, reason_kind, reason)
-        VALUES (1, gen_random_uuid(), 'order', '1', 'redriven', '1', now(), 1, 'failed', 'refused')";
-    run(&mut owner, setup).await.unwrap();
-
-    assert_eq!(store.promote(ROUTE).await.unwrap().events, 1);
-    dead_letters::redrive(&mut owner, &schema, &all, &operator, Redriven::SameId, 0, 10).await.unwrap();
-    run(&mut owner, &insert("produced")).await.unwrap();
-
-    let mut reader = Reader::with_store(store).await;
-    let events = reader.read(10).await.events;
-    assert_eq!(events.iter().map(|event| event.envelope.id).collect::<Vec<_>>(), [1, 3, 7]);
-    reader.settle(&events).await;
-    assert_eq!(number(&mut owner, "SELECT id FROM outbox.history WHERE event_type = 'produced'").await, 7);
-
-    let found = history::find(&mut owner, &schema, &all, 0, 10, Duration::from_secs(300)).await.unwrap();
-    history::replay(&mut owner, &schema, &all, &operator, Redriven::SameId, &found).await.unwrap();
-    assert_eq!(event_types(&mut owner).await, ["scheduled", "redriven", "produced"]);
-    assert_eq!(number(&mut owner, "SELECT max(id) FROM outbox.events").await, 10);
+    migrate::down(&mut owner, &schema, 20_270_104_000_001).await.unwrap();
+    migrate::up(&mut owner, &schema).await.unwrap();
+    let foreign = "SELECT count(*) FROM pg_proc
+                    WHERE pronamespace = 'outbox'::regnamespace AND proowner <> 'outbox_migrator'::regrole";
+    assert_eq!(number(&mut owner, foreign).await, 0);
 }

@@ -236,6 +236,7 @@ mod slow {
         let store = store(&server.url());
         let mut lane = lane(&store, &routes(), "carts").await;
         let mut slow = begin(&server).await;
+        run(&mut slow, "SET LOCAL outbox.keep_row_ids = on").await.unwrap();
         insert(&mut slow, "cart", 3).await;
         let mut expected = vec![1, 2, 3];
         let mut passed = 0;

@@ -64,13 +64,11 @@ impl RouteChange {
     }
 }
 
-/// A change to an outbox's optional triggers: the doorbell and order at commit.
+/// A change to an outbox's optional trigger, the doorbell.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum TriggerChange {
     AddDoorbell,
     RemoveDoorbell,
-    EnableOrderAtCommit,
-    DisableOrderAtCommit,
 }
 
 /// When a scheduled event becomes due.

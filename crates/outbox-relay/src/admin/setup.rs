@@ -1,4 +1,4 @@
-//! Inspects and changes the database objects of one outbox: its tables and its optional triggers.
+//! Inspects and changes the database objects of one outbox: its tables and its triggers.
 //!
 //! `run_query` gives a query a timeout and classifies its error. The changes run without that timeout.
 
@@ -35,14 +35,12 @@ impl SetupAdmin<'_> {
             .map_err(|error| AdminError::database(&error, schema).explained_by(&layout))
     }
 
-    /// Adds or removes an optional trigger. Returns whether anything changed.
+    /// Adds or removes the doorbell trigger. Returns whether anything changed.
     pub(crate) async fn change_trigger(&mut self, change: TriggerChange) -> Result<bool> {
         let (connection, schema) = self.database.ensure_open().await?;
         let changed = match change {
             TriggerChange::AddDoorbell => migrate::add_doorbell(connection, schema).await,
             TriggerChange::RemoveDoorbell => migrate::remove_doorbell(connection, schema).await,
-            TriggerChange::EnableOrderAtCommit => migrate::enable_order_at_commit(connection, schema).await,
-            TriggerChange::DisableOrderAtCommit => migrate::disable_order_at_commit(connection, schema).await,
         };
         changed.map_err(|error| AdminError::database(&error, schema))
     }

@@ -30,8 +30,6 @@ pub(crate) struct Status {
     pub(crate) unrouted: Count,
     pub(crate) paused_routes: Vec<String>,
     // By default, an event gets its row ID, which orders it, when it is inserted.
-    /// Whether events take their row IDs at commit, after `migrate up --order-at-commit`.
-    pub(crate) order_at_commit: bool,
     /// Fingerprint of the active route configuration.
     #[schema(required)]
     pub(crate) config_in_force: Option<String>,
@@ -79,7 +77,6 @@ impl Status {
             dead_letters: counts.dead_letters.into(),
             unrouted,
             paused_routes,
-            order_at_commit: counts.order_at_commit,
             sources: subscriptions.iter().map(|subscription| subscription.description.clone()).collect(),
             subscriptions,
             problems,

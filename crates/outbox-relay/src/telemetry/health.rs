@@ -100,8 +100,6 @@ pub struct Counters {
     pub late_look_back: AtomicU64,
     /// Events that regular reads missed and only the periodic full sweep found. A nonzero value indicates a bug.
     pub late_full_sweep: AtomicU64,
-    /// Events that were seen to commit after a later event of their aggregate. Many such commits go unseen.
-    pub committed_out_of_order: AtomicU64,
     /// Published events deleted without a history row because the insert failed.
     pub history_lost: AtomicU64,
     /// Leases lost.
@@ -157,7 +155,6 @@ impl Counters {
             blocked,
             late_look_back,
             late_full_sweep,
-            committed_out_of_order,
             history_lost,
             lease_losses,
             reads,
@@ -175,7 +172,6 @@ impl Counters {
             blocked,
             late_look_back,
             late_full_sweep,
-            committed_out_of_order,
             history_lost,
             lease_losses,
             reads,

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use outbox_core::{Buckets, Envelope, StoreError, StoreErrorKind};
+use outbox_core::{Buckets, StoreError, StoreErrorKind};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -29,10 +29,6 @@ const READ_OVERDUE: Duration = Duration::from_secs(5);
 /// The interval between log messages about locked events.
 const LOCKED_LOG_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The interval between warnings about commits out of order. It is long, because such commits are frequent and harmless
-/// if producers only append.
-const OUT_OF_ORDER_LOG_INTERVAL: Duration = Duration::from_secs(60 * 60);
-
 /// The writing side of a [`RouteHealth`].
 #[derive(Debug)]
 pub(crate) struct Reporter {
@@ -52,7 +48,6 @@ pub(crate) struct Reporter {
     log_limits: [LogLimit; LogKind::ALL.len()],
     /// Limits the warnings about locked events. It is dropped when none are left, so that the next are logged at once.
     locked_log: Option<LogLimit>,
-    out_of_order_log: LogLimit,
 }
 
 impl Reporter {
@@ -75,7 +70,6 @@ impl Reporter {
             store_problems: BTreeMap::from([(StoreProblem::Failed(StoreCall::AcquireLease), not_connected)]),
             log_limits: std::array::from_fn(|_| LogLimit::new(MESSAGES_PER_PERIOD)),
             locked_log: None,
-            out_of_order_log: LogLimit::once_per(OUT_OF_ORDER_LOG_INTERVAL),
         }
     }
 
@@ -213,25 +207,6 @@ impl Reporter {
             status.destination = state;
             status.awaits_handler = awaits_handler;
         });
-    }
-
-    /// Reports an event that committed after a later event of its aggregate.
-    pub(crate) fn report_commit_out_of_order(&mut self, event: &Envelope, now: Instant) {
-        Counters::increment(&self.counters.committed_out_of_order, 1);
-
-        if self.out_of_order_log.permit(now) {
-            let Envelope { event_id, event_type, aggregate_type, aggregate_id, .. } = event;
-            tracing::warn!(
-                route = self.route,
-                %event_id,
-                event_type,
-                aggregate_type,
-                aggregate_id,
-                "an aggregate's events committed out of row ID order; this is harmless if its producers only append, \
-                 but if they update its row, flush that before the event or run \
-                 `outbox-relay migrate up --order-at-commit`"
-            );
-        }
     }
 }
 

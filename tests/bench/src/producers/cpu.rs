@@ -38,10 +38,9 @@ const PLAIN: Contestant = Contestant::new("plain", "a table with the same column
 const INSERT: Contestant = Contestant::new("insert", "an `INSERT` into the outbox").against(&[PLAIN.name]);
 const ENQUEUE: Contestant = Contestant::new("enqueue", "a call of `enqueue()`").against(BASELINES);
 const ENQUEUE_JSONB: Contestant = Contestant::new("enqueue_jsonb", "a call of `enqueue_jsonb()`").against(BASELINES);
-const ORDERED: Contestant = Contestant::new("order_at_commit", "an `INSERT` with order at commit").against(BASELINES);
+const KEPT: Contestant = Contestant::new("keep_row_ids", "an `INSERT` with `outbox.keep_row_ids`").against(BASELINES);
 const OVERTAKEN: Contestant =
-    Contestant::new("order_at_commit_overtaken", "the same, but a later row ID is taken before each commit")
-        .against(BASELINES);
+    Contestant::new("overtaken", "an `INSERT`, and a later row ID is taken before each commit").against(BASELINES);
 
 const BASELINES: &[&str] = &[PLAIN.name, INSERT.name];
 
@@ -56,9 +55,9 @@ const PAYLOAD: &str = r#"{"total_cents":4200}"#;
 pub(super) fn contestants() -> Vec<Contestant> {
     let mut all = Vec::new();
     for (case, contestants) in [
-        (ALONE, vec![PLAIN, INSERT, ENQUEUE, ENQUEUE_JSONB, ORDERED]),
-        (CONCURRENT, vec![PLAIN, INSERT, ORDERED]),
-        (BULK, vec![PLAIN, INSERT, ORDERED, OVERTAKEN]),
+        (ALONE, vec![PLAIN, INSERT, ENQUEUE, ENQUEUE_JSONB, KEPT]),
+        (CONCURRENT, vec![PLAIN, INSERT, KEPT]),
+        (BULK, vec![PLAIN, INSERT, KEPT, OVERTAKEN]),
     ] {
         all.extend(contestants.into_iter().map(|contestant| Contestant { case: Some(case), ..contestant }));
     }
@@ -76,8 +75,7 @@ pub(super) async fn measure(
     events: i64,
 ) -> Outcome<Figures> {
     let url = servers.postgres()?;
-    let is_ordered = name == ORDERED.name || name == OVERTAKEN.name;
-    let mut admin = create_tables(&url, is_ordered).await?;
+    let mut admin = create_tables(&url).await?;
 
     let writers = if case == CONCURRENT { i64::try_from(writers)? } else { 1 };
     let transactions = if case == BULK { BULK_TRANSACTIONS } else { (events / writers).max(1) };
@@ -85,6 +83,9 @@ pub(super) async fn measure(
     let mut producers = Vec::new();
     for number in 0..writers {
         let mut producer = Producer::connect(&url, number, statement(case, name), name == OVERTAKEN.name).await?;
+        if name == KEPT.name {
+            producer.connection.execute("SET outbox.keep_row_ids = on").await?;
+        }
         producer.write(WARM_UP, 1).await?;
         producers.push(producer);
     }
@@ -102,7 +103,7 @@ pub(super) async fn measure(
         figures.push((BACKEND_CPU, (after - before) as f64 / 1_000.0 / written));
     }
     figures.push((EVENTS_PER_SECOND, written / seconds));
-    if is_ordered {
+    if name != PLAIN.name {
         // A renumbered event takes a second ID.
         let overtaking = if name == OVERTAKEN.name { transactions } else { 0 };
         let taken = (last_id(&mut admin).await? - id_before - overtaking) as f64;
@@ -111,14 +112,11 @@ pub(super) async fn measure(
     Ok(figures)
 }
 
-async fn create_tables(url: &str, is_ordered: bool) -> Outcome<PgConnection> {
+async fn create_tables(url: &str) -> Outcome<PgConnection> {
     let mut connection = reset_database(url).await?;
     let schema = SchemaName::default();
 
     migrate::up(&mut connection, &schema).await?;
-    if is_ordered {
-        migrate::enable_order_at_commit(&mut connection, &schema).await?;
-    }
     connection.execute(sqlx::raw_sql(TABLES)).await?;
     Ok(connection)
 }

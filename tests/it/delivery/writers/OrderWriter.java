@@ -17,7 +17,6 @@ public final class OrderWriter {
     private static void change(EntityManager entityManager, long orderId, String status) {
         var order = entityManager.find(Order.class, orderId);
         order.status = status;
-        entityManager.flush(); // sends the UPDATE, which locks the order
 
         var event = new OutboxEvent();
         event.aggregateType = "order";

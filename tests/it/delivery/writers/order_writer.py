@@ -35,7 +35,6 @@ def change(order_id: int, status: str) -> None:
     with Session(engine) as session, session.begin():
         order = session.get_one(Order, order_id)
         order.status = status
-        session.flush()  # sends the UPDATE, which locks the order
         session.add(Event(aggregate_type="order", aggregate_id=str(order.id), event_type=f"order.{status}", payload={}))
 
 

@@ -24,7 +24,8 @@ SELECT s.seqincrement AS sequence_increment, s.seqcache AS sequence_cache, coale
        ARRAY(SELECT name FROM unnest('{retries,dead_letters,scheduled,history,buckets,relays,config_in_force,audit}'::text[]) AS name
               WHERE NOT EXISTS (SELECT FROM pg_class AS t WHERE t.relnamespace = n.oid AND t.relname = name)) AS missing,
        ARRAY(SELECT format('%I.%I(%s)', n.nspname, f.proname, oidvectortypes(f.proargtypes)) FROM pg_proc AS f
-              WHERE f.pronamespace = n.oid AND f.proname IN ('cancel', 'extend_history', 'order_at_commit', 'purge_history')
+              WHERE f.pronamespace = n.oid
+                AND f.proname IN ('cancel', 'extend_history', 'mark_history', 'order_at_commit', 'purge_history', 'renumber_moved')
                 AND f.prosecdef AND has_function_privilege('public', f.oid, 'EXECUTE')
               ORDER BY f.proname) AS public_functions
   FROM pg_namespace AS n

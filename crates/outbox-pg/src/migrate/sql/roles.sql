@@ -29,7 +29,8 @@ GRANT USAGE, CREATE ON SCHEMA {schema} TO {migrator};
 -- These functions are SECURITY DEFINER, so they must not be executable by everyone. The migrations revoke that
 -- privilege too, but restoring a dump without privileges grants it again.
 REVOKE ALL
-  ON FUNCTION {schema}.cancel(uuid), {schema}.extend_history(boolean), {schema}.purge_history(timestamptz, bigint) FROM PUBLIC;
+  ON FUNCTION {schema}.cancel(uuid), {schema}.extend_history(boolean), {schema}.purge_history(timestamptz, bigint),
+              {schema}.order_at_commit(), {schema}.mark_history(), {schema}.renumber_moved() FROM PUBLIC;
 
 -- Producers can write events, but cannot read their contents or choose their position: they can neither set id,
 -- bucket and created_at nor use the sequence. The enqueue functions run with the privileges of their caller.
@@ -102,14 +103,14 @@ BEGIN
          AND (c.relname IN ('events', 'retries', 'dead_letters', 'history', 'scheduled', 'buckets', 'relays',
                             'config_in_force', 'audit', 'all_events', '_sqlx_migrations', 'capture_position',
                             'two_phase_commit',
-                            'capture_copied', 'replay_order')
+                            'capture_copied', 'replay_order', 'history_mark')
               OR c.oid IN (SELECT inhrelid FROM pg_catalog.pg_inherits WHERE inhparent = 'history'::regclass))
       UNION ALL
       SELECT 'FUNCTION', p.oid::regprocedure::text, p.proowner
         FROM pg_catalog.pg_proc AS p JOIN pg_catalog.pg_namespace AS n ON n.oid = p.pronamespace
        WHERE n.nspname = current_schema() AND p.proname IN ('enqueue', 'enqueue_jsonb', 'cancel', 'redrive', 'ring_doorbell', 'history_partitions', 'extend_history',
-                                                           'force_two_phase_commit', 'order_at_commit', 'track_row_id',
-                                                           'purge_history')
+                                                           'force_two_phase_commit', 'order_at_commit', 'mark_history',
+                                                           'history_between', 'renumber_moved', 'purge_history')
     ) AS ours
      WHERE owner <> (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = migrator)
      ORDER BY name = 'events' -- last, so that producers wait for this table alone
@@ -137,14 +138,5 @@ EXCEPTION WHEN insufficient_privilege THEN
   RAISE WARNING 'cannot grant privileges on capture_copied: %; run this again, as an administrator', SQLERRM;
 END
 $copied$;
-
--- This SECURITY DEFINER function exists only after `migrate up --order-at-commit`.
-DO $order$
-BEGIN
-  IF pg_catalog.to_regprocedure('order_at_commit()') IS NOT NULL THEN
-    REVOKE ALL ON FUNCTION order_at_commit() FROM PUBLIC;
-  END IF;
-END
-$order$;
 RESET search_path;
 RESET outbox.roles;

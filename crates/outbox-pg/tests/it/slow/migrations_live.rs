@@ -15,6 +15,11 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::database::{Database, event, number, run};
 
+const PREVIOUS_RELEASE: i64 = 20_270_104_000_001;
+
+/// A migration that locks `events`.
+const ORDER_AT_COMMIT: i64 = 20_270_105_000_002;
+
 /// Records what could make a writer wait in each migration step: a long lock timeout, or a scan or rewrite of `events`.
 const RECORD_STEPS: &str = "
     CREATE TABLE public.steps (version bigint, lock_timeout interval, rows_read bigint, file oid);
@@ -52,7 +57,7 @@ async fn park_after(database: &Database, version: i64) -> PgConnection {
     gate
 }
 
-/// Starts a migration run and returns once it is waiting, with its steps applied but not committed.
+/// Starts a migration run and returns once it is waiting, with a step applied but not committed.
 async fn start_parked_run(conn: &mut PgConnection, url: &str) -> (i64, JoinHandle<Result<Vec<i64>, MigrateError>>) {
     let mut runner = PgConnection::connect(url).await.unwrap();
     let process = number(&mut runner, "SELECT pg_backend_pid()::bigint").await;
@@ -156,13 +161,15 @@ async fn round(database: &Database, conn: &mut PgConnection, version: i64, later
             assert_eq!(done, later);
             run(&mut open, "ROLLBACK").await.unwrap();
         }
-        // The error names the blocking session, nothing is applied, and a retry succeeds after that session commits.
+        // The error names the blocking session, and a retry succeeds after that session commits.
         Err(MigrateError::InUse { holders, .. }) => {
             let expected = [&format!("process {process} of user "), "(forgetful, idle in transaction) uses events"];
             assert!(expected.iter().all(|part| holders.contains(part)), "{holders}");
-            assert_eq!(migrate::status(conn, &schema).await.unwrap().pending, later);
+            let pending = migrate::status(conn, &schema).await.unwrap().pending;
+            assert!(!pending.is_empty() && later.ends_with(&pending), "{pending:?}");
             run(&mut open, "COMMIT").await.unwrap();
-            assert_eq!(despite_writers(async || migrate::up(conn, &schema).await).await, later);
+            despite_writers(async || migrate::up(conn, &schema).await).await;
+            assert!(migrate::status(conn, &schema).await.unwrap().is_current());
         }
         Err(error) => panic!("from {version}: {error:?}"),
     }
@@ -177,10 +184,10 @@ async fn migrations_from_earlier_versions_do_not_block_writers_for_long() {
     run(&mut conn, RECORD_STEPS).await.unwrap();
     let file = number(&mut conn, "SELECT pg_relation_filenode('outbox.events')::bigint").await;
     let versions = migrate::status(&mut conn, &SchemaName::default()).await.unwrap().applied;
-    // Without `--full`, start only from the previous version and from the first, which runs every later migration.
-    let previous = versions.len() - 2;
+    // Without `--full`, start only from the previous release and from the first version, which runs every later migration.
+    let previous = versions.iter().position(|&version| version == PREVIOUS_RELEASE).unwrap();
     let mut expected_steps = 0;
-    for at in (0..=previous).rev().filter(|at| is_full() || [0, previous].contains(at)) {
+    for at in (0..versions.len() - 1).rev().filter(|at| is_full() || [0, previous].contains(at)) {
         let later = &versions[at + 1..];
         round(&database, &mut conn, versions[at], later).await;
         expected_steps += 2 * later.len();
@@ -204,15 +211,15 @@ async fn interrupted_migration_rolls_back_and_can_be_rerun() {
     let schema = SchemaName::default();
     let mut conn = database.connect().await;
     let versions = migrate::status(&mut conn, &schema).await.unwrap().applied;
-    let first = versions[0];
-    migrate::down(&mut conn, &schema, first).await.unwrap();
-    let mut open = park_after(&database, *versions.last().unwrap()).await;
+    let (earlier, later) = versions.split_at(versions.partition_point(|&version| version < ORDER_AT_COMMIT));
+    migrate::down(&mut conn, &schema, versions[0]).await.unwrap();
+    let mut open = park_after(&database, ORDER_AT_COMMIT).await;
     let (process, runs) = start_parked_run(&mut conn, database.url()).await;
     assert_eq!(number(&mut conn, &format!("SELECT pg_terminate_backend({process})::int::bigint")).await, 1);
     runs.await.unwrap().unwrap_err();
-    assert_eq!(migrate::status(&mut conn, &schema).await.unwrap().applied, [first]);
+    assert_eq!(migrate::status(&mut conn, &schema).await.unwrap().applied, earlier);
 
-    // A run whose client disconnects also rolls back. Then exactly one of 20 concurrent runners applies the migrations.
+    // A run whose client disconnects also rolls back. Then exactly one of 20 concurrent runners applies each migration.
     let (_, runs) = start_parked_run(&mut conn, database.url()).await;
     runs.abort();
     assert!(runs.await.unwrap_err().is_cancelled());
@@ -222,8 +229,9 @@ async fn interrupted_migration_rolls_back_and_can_be_rerun() {
         let mut conn = database.connect().await;
         runners.spawn(async move { migrate::up(&mut conn, &SchemaName::default()).await.unwrap() });
     }
-    let applied: Vec<_> = runners.join_all().await.into_iter().filter(|done| !done.is_empty()).collect();
-    assert_eq!(applied.len(), 1, "{applied:?}");
+    let mut applied = runners.join_all().await.concat();
+    applied.sort_unstable();
+    assert_eq!(applied, later);
     assert!(migrate::status(&mut conn, &schema).await.unwrap().is_current());
 }
 
@@ -235,7 +243,7 @@ async fn unresponsive_migration_runner_blocks_writers_only_until_timeout() {
     let versions = migrate::status(&mut conn, &SchemaName::default()).await.unwrap().applied;
     migrate::down(&mut conn, &SchemaName::default(), versions[0]).await.unwrap();
     let network = FaultProxy::start(database.authority()).await.unwrap();
-    let mut open = park_after(&database, *versions.last().unwrap()).await;
+    let mut open = park_after(&database, ORDER_AT_COMMIT).await;
     let (_, runs) = start_parked_run(&mut conn, &network.url_for(database.url())).await;
     network.apply(Mode::Blackhole).await;
     run(&mut open, "COMMIT").await.unwrap();
@@ -243,7 +251,7 @@ async fn unresponsive_migration_runner_blocks_writers_only_until_timeout() {
     guarded("the locks are released", Outbox::default().enqueue(&mut conn, &event("written"))).await.unwrap();
     assert!(!runs.is_finished(), "the runner was not cut off");
     runs.abort();
-    assert_eq!(migrate::up(&mut conn, &SchemaName::default()).await.unwrap(), versions[1..]);
+    assert_eq!(migrate::up(&mut conn, &SchemaName::default()).await.unwrap()[0], ORDER_AT_COMMIT);
 }
 
 #[tokio::test]

@@ -151,6 +151,15 @@ async fn promotion_skips_dead_rows_and_still_releases_late_events_first() {
     run(&mut long, "COMMIT").await.unwrap();
     promotes_both_in_order(&mut conn).await;
 
+    // A timer is moved to the past long after the batches have seen its row ID.
+    schedule(&mut conn, 1, "-1 day").await;
+    for _ in 0..3 {
+        skips_dead_rows(&mut conn).await;
+    }
+    run(&mut conn, "UPDATE outbox.scheduled SET due_at = now() - interval '1 day'").await.unwrap();
+    schedule(&mut conn, 1, "0 s").await;
+    promotes_both_in_order(&mut conn).await;
+
     // While a peer holds the lock, batches see the old event without moving it.
     skips_dead_rows(&mut conn).await;
     let lock = "BEGIN; SELECT pg_advisory_xact_lock(

@@ -35,7 +35,6 @@ async fn unusual_schema_names_work_without_sql_injection() {
     for name in names {
         let schema = SchemaName::new(name).unwrap();
         migrate::up(&mut conn, &schema).await.unwrap();
-        assert!(migrate::enable_order_at_commit(&mut conn, &schema).await.unwrap());
         run(&mut conn, &migrate::roles_sql(&schema)).await.unwrap();
         let outbox = Outbox::new(schema.clone());
         outbox.enqueue(&mut conn, &event("one")).await.unwrap();
@@ -51,6 +50,12 @@ async fn unusual_schema_names_work_without_sql_injection() {
 
         let later = "(aggregate_type, aggregate_id, event_type, payload, due_at) VALUES ('a', 'b', 'four', '4', now())";
         run(&mut conn, &format!("INSERT INTO {}.scheduled {later}", schema.quoted())).await.unwrap();
+        let overtaken = format!(
+            "BEGIN; SELECT {0}.enqueue('a', 'b', 'five', '5'), nextval(tableoid) FROM {0}.events_id_seq;
+             UPDATE {0}.scheduled SET due_at = now(); SET CONSTRAINTS ALL IMMEDIATE; ROLLBACK",
+            schema.quoted()
+        );
+        run(&mut conn, &overtaken).await.unwrap();
         let config = PgConfig::new(database.url()).with_schema(schema.clone());
         let mut reader = Reader::with_store(PgStore::new(&config, "test").unwrap().with_history()).await;
         assert_eq!(reader.store.promote(ROUTE).await.unwrap().events, 1, "{name}");

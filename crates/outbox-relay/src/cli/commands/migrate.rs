@@ -7,7 +7,7 @@
 //! - With `[outboxes]`, they work on the tenants concurrently, and print a line for each.
 //!
 //! All outboxes have the same migrations. A queue also needs setting up, and a consumer has further tables, such as its
-//! inbox. Two optional triggers can be switched on or off: the doorbell and order at commit.
+//! inbox. The doorbell trigger can be switched on or off.
 
 use clap::Args;
 use outbox_pg::SchemaName;
@@ -41,66 +41,10 @@ pub(crate) struct UpArgs {
     /// relay.wakeup = "poll"
     #[arg(long)]
     no_doorbell: bool,
-    #[command(flatten)]
-    order: OrderArgs,
 }
 
-#[derive(Debug, Args)]
-pub(super) struct OrderArgs {
-    /// Give events their row IDs at commit, so that order holds even if an ORM inserts the event before it updates the
-    /// row. Stays on until --no-order-at-commit
-    #[arg(long, conflicts_with = "no_order_at_commit")]
-    order_at_commit: bool,
-    /// Give events their row IDs at insert again, which is the default
-    #[arg(long)]
-    no_order_at_commit: bool,
-}
-
-impl OrderArgs {
-    /// Says what to do with order at commit in one outbox. It applies only to an outbox that services write to, and not
-    /// to a queue or a consumer, to which only relays write.
-    pub(super) fn switch_for(&self, outbox: &Outbox) -> Switch {
-        if outbox.has_producers() {
-            Switch::from_flags(self.order_at_commit, self.no_order_at_commit)
-        } else {
-            Switch::Leave
-        }
-    }
-
-    /// Refuses an option that would have no effect.
-    pub(super) fn validate(&self, selection: &Selection<'_>) -> Result<(), CommandError> {
-        if self.order_at_commit && !selection.known().iter().any(Outbox::has_producers) {
-            let text =
-                "--order-at-commit applies only to an outbox that a service writes to, not to a consumer or a queue";
-            return Err(CommandError::Usage(text.to_owned()));
-        }
-        Ok(())
-    }
-}
-
-/// What to do with an optional trigger.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Switch {
-    On,
-    Off,
-    /// Neither flag is given, so the schema keeps an earlier choice. That lets a service migrate at every start.
-    Leave,
-}
-
-impl Switch {
-    /// Combines a flag and its opposite.
-    const fn from_flags(on: bool, off: bool) -> Self {
-        match (on, off) {
-            (true, _) => Self::On,
-            (false, true) => Self::Off,
-            (false, false) => Self::Leave,
-        }
-    }
-}
-
-/// Applies pending migrations, and switches the triggers that the flags name.
+/// Applies pending migrations, and switches the doorbell if a flag asks for it.
 pub(crate) async fn up(selection: &Selection<'_>, args: &UpArgs, output: Output) -> Result<(), CommandError> {
-    args.order.validate(selection)?;
     if selection.is_all_tenants() {
         return for_each_tenant(selection, async |outbox| migrate_outbox(outbox, args).await, output).await;
     }
@@ -192,14 +136,18 @@ impl Migrated {
     }
 }
 
-/// Migrates one outbox, switches its triggers, sets up what its kind needs, and checks that its database is safe.
+/// Migrates one outbox, switches its doorbell, sets up what its kind needs, and checks that its database is safe.
 async fn migrate_outbox(outbox: &Outbox, args: &UpArgs) -> Result<Migrated, CommandError> {
     let schema = outbox.schema();
     let mut admin = for_admin::admin_with_relay_login(outbox);
 
+    let was_damaged = admin.setup().read_layout().await?.damaged_order().is_some();
     let applied = admin.setup().migrate().await?;
-    let remarks = switch_triggers(&mut admin, outbox, args).await?;
-    let mut migrated = Migrated { applied, remarks };
+    let mut migrated = Migrated { applied, remarks: Vec::new() };
+    if was_damaged && migrated.applied.is_empty() {
+        migrated.remarks.push("order at commit repaired".to_owned());
+    }
+    migrated.remarks.extend(switch_doorbell(&mut admin, args).await?);
 
     match &outbox.kind {
         OutboxKind::Queue(queue) => admin.queues().set_up(queue).await?,
@@ -236,32 +184,17 @@ async fn check_distributed_database(admin: &mut AdminService, done_so_far: &str)
     Ok(())
 }
 
-/// Adds or removes the triggers that the flags name, and describes each change.
-async fn switch_triggers(
-    admin: &mut AdminService,
-    outbox: &Outbox,
-    args: &UpArgs,
-) -> Result<Vec<String>, CommandError> {
-    let mut requested = Vec::new();
-    match Switch::from_flags(args.doorbell, args.no_doorbell) {
-        Switch::On => requested.push((TriggerChange::AddDoorbell, "doorbell trigger restored")),
-        Switch::Off => requested.push((TriggerChange::RemoveDoorbell, "doorbell trigger removed")),
-        Switch::Leave => {}
-    }
-    match args.order.switch_for(outbox) {
-        Switch::On => requested.push((TriggerChange::EnableOrderAtCommit, "order at commit turned on")),
-        Switch::Off => requested.push((TriggerChange::DisableOrderAtCommit, "order at commit turned off")),
-        Switch::Leave => {}
-    }
+/// Adds or removes the doorbell trigger if a flag asks for it, and describes the change.
+async fn switch_doorbell(admin: &mut AdminService, args: &UpArgs) -> Result<Option<String>, CommandError> {
+    let (change, description) = match (args.doorbell, args.no_doorbell) {
+        (true, _) => (TriggerChange::AddDoorbell, "doorbell trigger restored"),
+        (false, true) => (TriggerChange::RemoveDoorbell, "doorbell trigger removed"),
+        // The schema keeps an earlier choice, so that a service can migrate at every start.
+        (false, false) => return Ok(None),
+    };
 
-    let mut changes = Vec::new();
-    for (change, description) in requested {
-        let has_changed = admin.setup().change_trigger(change).await?;
-        if has_changed {
-            changes.push(description.to_owned());
-        }
-    }
-    Ok(changes)
+    let has_changed = admin.setup().change_trigger(change).await?;
+    Ok(has_changed.then(|| description.to_owned()))
 }
 
 /// Says whether a consumer's own tables are up to date. They may not be even after migrating, which skips the tables

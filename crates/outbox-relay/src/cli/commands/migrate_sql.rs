@@ -7,7 +7,6 @@ use clap::Args;
 use outbox_pg::{Role, SchemaName, migrate};
 use serde_json::json;
 
-use super::migrate::{OrderArgs, Switch};
 use crate::admin::failure::CommandError;
 use crate::cli::print::output::{Output, print};
 use crate::cli::selection::Selection;
@@ -22,8 +21,6 @@ pub(crate) struct SqlArgs {
     /// Omit the doorbell, the trigger that notifies idle relays
     #[arg(long)]
     no_doorbell: bool,
-    #[command(flatten)]
-    order: OrderArgs,
     /// Omit BEGIN and COMMIT, for a tool that manages the transaction, such as Liquibase
     #[arg(long)]
     no_transaction: bool,
@@ -35,8 +32,6 @@ pub(crate) struct SqlArgs {
 
 /// Prints the migrations of the selected outboxes as one script.
 pub(crate) fn sql(selection: &Selection<'_>, args: &SqlArgs, output: Output) -> Result<(), CommandError> {
-    args.order.validate(selection)?;
-
     let mut scripts = Vec::new();
     for outbox in outboxes_of_one_database(selection)? {
         scripts.push(outbox_sql(outbox, args)?);
@@ -93,11 +88,6 @@ fn outbox_sql(outbox: &Outbox, args: &SqlArgs) -> Result<String, CommandError> {
 
     if args.no_doorbell {
         parts.push(migrate::no_doorbell_sql(schema));
-    }
-    match args.order.switch_for(outbox) {
-        Switch::On => parts.push(migrate::order_at_commit_sql(schema)),
-        Switch::Off => parts.push(migrate::no_order_at_commit_sql(schema)),
-        Switch::Leave => {}
     }
 
     match &outbox.kind {

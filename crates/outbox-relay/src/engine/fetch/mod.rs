@@ -13,7 +13,6 @@
 mod buckets;
 mod failover;
 mod lane;
-mod recent;
 mod refresh;
 mod request;
 mod schedule;
@@ -31,7 +30,6 @@ use tokio::time::Instant;
 use self::buckets::LaneBuckets;
 use self::failover::FailoverCheck;
 use self::lane::LaneSlot;
-use self::recent::RecentEvents;
 pub(super) use self::refresh::Refresh;
 use self::schedule::ReadSchedule;
 use self::space::QueueSpace;
@@ -40,7 +38,6 @@ use self::turns::{DueJobs, Job, Turns};
 use super::command::{Command, LeaseGrant, ReadKind, Stop, StoreResult};
 use super::context::Context;
 use super::queue::Reload;
-use crate::Ordering;
 use crate::telemetry::{BatchTimer, Counters, StoreCall};
 
 /// Decides what the lane reads next, and queues the events that it returns.
@@ -59,9 +56,6 @@ pub(super) struct Fetch {
     queue_space: QueueSpace,
     /// Chooses among the jobs that are due, so that none starves.
     turns: Turns,
-
-    /// The latest events read, which are kept to warn of producers that commit out of order.
-    recent_events: RecentEvents,
 }
 
 impl Fetch {
@@ -74,7 +68,6 @@ impl Fetch {
             failover_check: FailoverCheck::NotNeeded,
             queue_space: QueueSpace::default(),
             turns: Turns::default(),
-            recent_events: RecentEvents::default(),
         }
     }
 
@@ -152,7 +145,6 @@ impl Fetch {
     /// A rewound lane returns the spilled events as new ones, so they need no reload.
     fn on_lane_rewound(&mut self, cx: &mut Context<'_>) {
         cx.queue.forget_all_spilled();
-        self.recent_events.clear();
         self.schedule.read_at(cx.now);
     }
 
@@ -248,13 +240,8 @@ impl Fetch {
         cx.clear_error_and_backoff(StoreCall::Read);
         report_read(cx, &batch);
 
-        // Do these before discarding any event, because they count the events that the store has returned. An event
-        // that commits out of order is worth a warning only if the route promises order.
+        // Do this before discarding any event, because it counts the events that the store has returned.
         self.schedule.record_read(&batch, self.lane_slot.since_last_read_started(cx.now), cx.now);
-        if cx.config.ordering == Ordering::Aggregate {
-            self.recent_events.report_out_of_order(cx, &batch.events, batch.late);
-            self.recent_events.record(&batch.events);
-        }
 
         self.discard_released(cx, grant, &mut batch.events);
         self.inform_crash_recovery(cx, grant, &batch);

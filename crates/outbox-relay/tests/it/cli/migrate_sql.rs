@@ -14,7 +14,8 @@ fn no_transaction_flag_omits_begin_and_commit() {
     };
     assert_eq!(boundaries(&[]), 2);
     assert_eq!(boundaries(&["--no-transaction"]), 0);
-    assert_eq!(boundaries(&["--from", "20261130000001"]), 2);
+    let upgrade = relay(directory.path(), &["migrate", "sql", "--from", "20261130000001"], &[], "");
+    assert_eq!(boundaries(&["--from", "20261130000001"]), 2 * upgrade.stdout.matches("\n-- Migration ").count());
     assert_eq!(boundaries(&["--from", "20261130000001", "--no-transaction", "--no-doorbell"]), 0);
 }
 

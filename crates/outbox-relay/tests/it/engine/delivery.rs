@@ -93,32 +93,25 @@ async fn late_commit_is_delivered_before_its_successor() {
     assert!(first.id < others[0].id);
     let counters = running.health.counters();
     assert_eq!([counters.late_look_back.load(Relaxed), counters.late_full_sweep.load(Relaxed)], [1, 0]);
-    assert_eq!(counters.committed_out_of_order.load(Relaxed), 0, "other aggregates may overtake it");
     running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn commit_after_a_later_event_of_its_aggregate_is_counted_unless_order_is_off() {
-    for (ordering, expected) in [(Ordering::Aggregate, 2), (Ordering::None, 0)] {
-        let store = MemoryStore::new();
-        let publisher = Arc::new(MemoryPublisher::new());
-        let mut config = config();
-        config.ordering = ordering;
-        let running = run(config, &store, &publisher);
+async fn commit_with_lower_ids_follows_a_delivered_event_of_its_aggregate() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(MemoryPublisher::new());
+    let running = run(config(), &store, &publisher);
 
-        let mut late = store.begin();
-        for aggregate in ["a", "b", "a"] {
-            late.insert(&event(aggregate));
-        }
-        insert(&store, ["a", "c"]);
-        settled(&store).await;
-        late.commit();
-        settled(&store).await;
+    let mut late = store.begin();
+    let late_ids = ["a", "a"].map(|aggregate| late.insert(&event(aggregate)).id);
+    let first = insert(&store, ["a"]);
+    settled(&store).await;
+    late.commit();
+    let last = insert(&store, ["a"]);
+    settled(&store).await;
 
-        assert_eq!(publisher.delivered_ids().len(), 5);
-        assert_eq!(running.health.counters().committed_out_of_order.load(Relaxed), expected);
-        running.stop().await;
-    }
+    assert_eq!(publisher.delivered_ids(), [first[0].id, late_ids[0], late_ids[1], last[0].id]);
+    running.stop().await;
 }
 
 #[tokio::test(start_paused = true)]

@@ -210,16 +210,72 @@ fn writes(aggregates: &[u64], row_first: bool, commits: bool) -> Vec<Step> {
     steps
 }
 
+/// What the trigger of order at commit can see.
+#[derive(Debug, Clone, Copy)]
+enum Trigger {
+    Missing,
+    /// Without a history, the look into it finds nothing.
+    SeesTable,
+    SeesTableAndHistory,
+    HasFixedSnapshot,
+}
+
 /// Returns the steps of a transaction that inserts its events before it locks their aggregates, as many ORMs do.
-fn inserts_first(aggregates: &[u64], order_at_commit: bool) -> Vec<Step> {
+fn inserts_first(aggregates: &[u64], trigger: Trigger) -> Vec<Step> {
     let mut steps = vec![Step::TakeTableLock, Step::TakeXid];
     steps.extend(aggregates.iter().copied().map(Step::Insert));
     steps.extend(aggregates.iter().copied().collect::<BTreeSet<_>>().into_iter().map(Step::LockAggregate));
-    if order_at_commit {
-        steps.extend((0..aggregates.len()).map(Step::Renumber));
+
+    let events = 0..aggregates.len();
+    match trigger {
+        Trigger::Missing => {}
+        Trigger::SeesTable => steps.extend([Step::CheckTable].into_iter().chain(events.map(Step::Renumber))),
+        Trigger::SeesTableAndHistory => {
+            steps.extend([Step::CheckTable, Step::CheckHistory].into_iter().chain(events.map(Step::Renumber)));
+        }
+        Trigger::HasFixedSnapshot => steps.extend(events.map(Step::RenumberBlindly)),
     }
     steps.extend([Step::BecomeVisible, Step::ReleaseTableLock]);
     steps
+}
+
+/// Interleaves the transactions with moves to the history, and returns the server's state at each end.
+fn final_states_with_history(transactions: &[Vec<Step>]) -> Vec<Server> {
+    let mut server = Server::new(100);
+    let running: Vec<Transaction> = transactions.iter().map(|steps| server.begin(steps.clone())).collect();
+
+    let mut open = vec![(server, running)];
+    let mut seen = HashSet::new();
+    let mut ends = Vec::new();
+    while let Some((server, running)) = open.pop() {
+        if !seen.insert((server.clone(), running.clone())) {
+            continue;
+        }
+        if running.is_empty() {
+            ends.push(server);
+            continue;
+        }
+
+        for index in 0..running.len() {
+            let (mut server, mut running) = (server.clone(), running.clone());
+            if let Some(next) = server.step(running.remove(index)) {
+                running.insert(index, next);
+            }
+            open.push((server, running));
+        }
+        for id in server.table.keys() {
+            let mut server = server.clone();
+            server.archive(*id);
+            open.push((server, running.clone()));
+        }
+    }
+    ends
+}
+
+/// Whether a replay, which sorts by row ID, gives each aggregate's events in commit order.
+fn replays_in_order(server: &Server) -> bool {
+    let mut last_ids = BTreeMap::new();
+    server.commit_order.iter().all(|id| last_ids.insert(server.committed[id], *id).is_none_or(|last| last < *id))
 }
 
 /// Returns the number of visited states and the first violation.
@@ -263,20 +319,49 @@ fn all_interleavings_of_writers_that_insert_first_keep_order_only_if_they_are_re
     let violation =
         |transactions: &[Vec<Step>]| search(CORRECT_ORDER, 1, reads, usize::from(is_full()), transactions).1;
 
-    assert!(violation(&[inserts_first(&[0], false), inserts_first(&[0], false)]).is_some());
+    assert!(violation(&[inserts_first(&[0], Trigger::Missing), inserts_first(&[0], Trigger::Missing)]).is_some());
 
-    assert_eq!(violation(&[inserts_first(&[0], true), inserts_first(&[0], true)]), None);
-    if workload(false, true, true) {
-        assert_eq!(violation(&[inserts_first(&[0, 0], true), inserts_first(&[0], true)]), None);
+    for trigger in [Trigger::SeesTable, Trigger::HasFixedSnapshot] {
+        assert_eq!(violation(&[inserts_first(&[0], trigger), inserts_first(&[0], trigger)]), None);
+        if workload(false, true, true) {
+            assert_eq!(violation(&[inserts_first(&[0, 0], trigger), inserts_first(&[0], Trigger::SeesTable)]), None);
+        }
+        if is_full() {
+            assert_eq!(violation(&[inserts_first(&[0], trigger), inserts_first(&[1], trigger)]), None);
+        }
     }
-    if is_full() {
-        assert_eq!(violation(&[inserts_first(&[0], true), inserts_first(&[1], true)]), None);
+}
+
+#[test]
+fn all_interleavings_replay_in_commit_order_only_if_the_trigger_considers_the_history() {
+    let is_in_order = |first, second| {
+        let transactions = [inserts_first(&[0, 1, 0], first), inserts_first(&[0, 0], second)];
+        final_states_with_history(&transactions).iter().all(replays_in_order)
+    };
+
+    assert!(!is_in_order(Trigger::SeesTable, Trigger::SeesTable));
+    for first in [Trigger::SeesTableAndHistory, Trigger::HasFixedSnapshot] {
+        for second in [Trigger::SeesTableAndHistory, Trigger::HasFixedSnapshot] {
+            assert!(is_in_order(first, second), "{first:?}, {second:?}");
+        }
+    }
+}
+
+#[test]
+fn no_interleaving_renumbers_writers_that_lock_first_or_have_different_aggregates() {
+    let writer = |aggregate| inserts_first(&[aggregate], Trigger::SeesTableAndHistory);
+    let locks_first = [vec![Step::LockAggregate(0)], writer(0)].concat();
+
+    for transactions in [[writer(0), writer(1)], [locks_first.clone(), locks_first]] {
+        let ends = final_states_with_history(&transactions);
+        assert!(!ends.is_empty() && ends.iter().all(|server| server.sequence == 2), "{transactions:?}");
     }
 }
 
 #[test]
 fn long_writer_that_is_renumbered_is_read_in_commit_order() {
-    let mut start = State::new(&[inserts_first(&[0], true), inserts_first(&[0], true)], 1, 0, Instant::now());
+    let writer = inserts_first(&[0], Trigger::SeesTable);
+    let mut start = State::new(&[writer.clone(), writer], 1, 0, Instant::now());
     for _ in 0..3 {
         start.produce(0);
     }

@@ -31,8 +31,14 @@ pub(super) enum Step {
     TakeTableLock,
     TakeXid,
     Insert(u64),
-    /// The trigger of order at commit, for the transaction's event with this index.
+    /// The trigger of order at commit looks for later events in `events`.
+    CheckTable,
+    /// It then reads the history mark, and looks in the history if that has passed the transaction's first event.
+    CheckHistory,
+    /// It gives the transaction's event with this index a new ID, if it has found a later event of its aggregate.
     Renumber(usize),
+    /// Above `READ COMMITTED`, it does so unless all later IDs are the transaction's own.
+    RenumberBlindly(usize),
     BecomeVisible,
     Abort,
     ReleaseTableLock,
@@ -44,20 +50,22 @@ pub(super) struct Transaction {
     xid: Option<u64>,
     steps: Vec<Step>,
     rows: Vec<(i64, u64)>,
-    run: Option<Run>,
-}
-
-/// A transaction's latest consecutive IDs.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Run {
-    first: i64,
-    last: i64,
+    /// The aggregates of which the trigger has found a later event.
+    overtaken: BTreeSet<u64>,
 }
 
 impl Transaction {
     /// Whether readers cannot observe the transaction's next step.
     pub(super) fn next_step_is_invisible(&self) -> bool {
         matches!(self.steps.last(), Some(Step::LockAggregate(_)))
+    }
+
+    fn note_later_events(&mut self, events: &BTreeMap<i64, u64>) {
+        for (id, aggregate) in &self.rows {
+            if events.range(id..).any(|(_, other)| other == aggregate) {
+                self.overtaken.insert(*aggregate);
+            }
+        }
     }
 }
 
@@ -73,6 +81,8 @@ pub(super) struct Server {
     locked: BTreeMap<u64, String>,
     /// The aggregate of each event that is committed and not yet deleted, by ID.
     pub(super) table: BTreeMap<i64, u64>,
+    history: BTreeMap<i64, u64>,
+    history_mark: i64,
     pub(super) committed: BTreeMap<i64, u64>,
     /// The committed events, in the order of their commits and then of their inserts.
     pub(super) commit_order: Vec<i64>,
@@ -89,6 +99,8 @@ impl Server {
             holders: Vec::new(),
             locked: BTreeMap::new(),
             table: BTreeMap::new(),
+            history: BTreeMap::new(),
+            history_mark: 0,
             committed: BTreeMap::new(),
             commit_order: Vec::new(),
         }
@@ -116,6 +128,12 @@ impl Server {
         let running = self.running.range(..=self.latest_completed);
         let short = |xid: u64| u32::try_from(xid & u64::from(u32::MAX)).unwrap();
         running.map(|xid| LockHolder { vxid: format!("of {xid}"), xid: Some(short(*xid)) }).collect()
+    }
+
+    /// Moves an event to the history.
+    pub(super) fn archive(&mut self, id: i64) {
+        self.history_mark = self.sequence;
+        self.history.extend(self.table.remove_entry(&id));
     }
 
     /// Runs the transaction's next step. Returns `None` once the transaction has ended.
@@ -147,15 +165,24 @@ impl Server {
             Step::Insert(aggregate) => {
                 self.sequence += 1;
                 transaction.rows.push((self.sequence, aggregate));
-                transaction.run = match transaction.run {
-                    Some(Run { first, last }) if last + 1 == self.sequence => Some(Run { first, last: self.sequence }),
-                    _ => Some(Run { first: self.sequence, last: self.sequence }),
-                };
+            }
+            Step::CheckTable => transaction.note_later_events(&self.table),
+            Step::CheckHistory => {
+                if self.history_mark > transaction.rows[0].0 {
+                    transaction.note_later_events(&self.history);
+                }
             }
             Step::Renumber(index) => {
+                let (id, aggregate) = &mut transaction.rows[index];
+                if transaction.overtaken.contains(aggregate) {
+                    self.sequence += 1;
+                    *id = self.sequence;
+                }
+            }
+            Step::RenumberBlindly(index) => {
+                let unchecked = i64::try_from(transaction.rows.len() - index).unwrap();
                 let (id, _) = &mut transaction.rows[index];
-                let keeps_id = transaction.run.is_some_and(|run| run.first <= *id && run.last == self.sequence);
-                if !keeps_id {
+                if self.sequence - *id >= unchecked {
                     self.sequence += 1;
                     *id = self.sequence;
                 }
@@ -182,7 +209,8 @@ impl Server {
     pub(super) fn begin(&mut self, mut steps: Vec<Step>) -> Transaction {
         self.next_vxid += 1;
         steps.reverse();
-        Transaction { vxid: format!("3/{}", self.next_vxid), xid: None, steps, rows: Vec::new(), run: None }
+        let vxid = format!("3/{}", self.next_vxid);
+        Transaction { vxid, xid: None, steps, rows: Vec::new(), overtaken: BTreeSet::new() }
     }
 
     pub(super) fn begin_random(&mut self, random: &mut Random, aggregates: u64) -> Transaction {

@@ -24,9 +24,6 @@ pub(super) fn text(report: &Report, outbox: &Outbox) -> String {
     let mut fields = Fields::new(LABEL_WIDTH);
 
     fields.add("schema", &status.schema);
-    if status.order_at_commit {
-        fields.add("order", "at commit");
-    }
     add_backlog(&mut fields, status);
 
     if !status.paused_routes.is_empty() {

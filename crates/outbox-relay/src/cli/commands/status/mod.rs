@@ -101,7 +101,7 @@ fn with_errors_as_problems(mut results: Results<Report>) -> Results<Report> {
 
 async fn read_tenant(settings: &Settings, outbox: &Outbox) -> Result<Report, CommandError> {
     let mut admin = for_admin::admin_with_relay_login(outbox);
-    if !admin.setup().read_migrations().await?.is_usable() {
+    if !admin.setup().read_migrations().await?.is_current() {
         let problem = "the schema is missing or not migrated; run `outbox-relay migrate up`";
         return Err(CommandError::Failed(problem.to_owned()));
     }

@@ -27,7 +27,6 @@ pub(super) fn text(items: &[OutboxResult<Report>], problems: &[Problem]) -> Stri
         text += &row(&item.outbox, name_width, figures(item), &note(item, &common));
     }
 
-    text += &order_at_commit(items);
     text += &common_causes(&common);
     text += &remedies(problems);
     text
@@ -90,28 +89,6 @@ fn note(item: &OutboxResult<Report>, common: &[Group]) -> String {
 
 fn is_common(common: &[Group], item: &OutboxResult<Report>, code: Code) -> bool {
     common.iter().any(|group| group.problem.code == code && group.outboxes.contains(&item.outbox))
-}
-
-/// If any outbox has the `--order-at-commit` option of `migrate up`, says so and names those that lack it.
-fn order_at_commit(items: &[OutboxResult<Report>]) -> String {
-    let mut enabled = 0;
-    let mut disabled = Vec::new();
-    for item in items {
-        match &item.result {
-            Some(report) if report.status.order_at_commit => enabled += 1,
-            Some(_) => disabled.push(item.outbox.clone()),
-            None => {}
-        }
-    }
-
-    if enabled == 0 {
-        return String::new();
-    }
-    let mut line = "order at commit is on".to_owned();
-    if !disabled.is_empty() {
-        line += &format!(", except in {}", name_outboxes(&disabled));
-    }
-    format!("\n{}", one_line(&line))
 }
 
 fn common_causes(common: &[Group]) -> String {

@@ -1,0 +1,2 @@
+DROP TRIGGER IF EXISTS outbox_order_at_commit ON events;
+DROP FUNCTION IF EXISTS order_at_commit();

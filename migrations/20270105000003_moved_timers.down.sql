@@ -1,0 +1,2 @@
+DROP TRIGGER IF EXISTS outbox_moved_timers ON scheduled;
+DROP FUNCTION IF EXISTS renumber_moved();
