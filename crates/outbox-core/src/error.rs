@@ -152,7 +152,8 @@ impl PublishError {
     }
 
     /// Chooses the delay before the next try, up to 365 days. If the failure uses an attempt, the delay replaces the
-    /// route's backoff. If it pauses a topic, the topic is not probed sooner.
+    /// route's backoff. A blocked event waits for this delay or the route's `retry_max`, whichever is longer. If the
+    /// failure pauses a topic, the topic is not probed sooner.
     #[must_use]
     pub const fn with_retry_delay(mut self, delay: Duration) -> Self {
         self.retry_delay = Some(delay);
@@ -160,6 +161,8 @@ impl PublishError {
     }
 
     /// Replaces the route's `max_attempts` if this failure uses an attempt. Zero is no valid limit, and is ignored.
+    ///
+    /// The limit decides when the event is blocked or dead-lettered. It does not end the tries of a blocked event.
     #[doc(hidden)]
     #[must_use]
     pub const fn with_max_attempts(mut self, attempts: u32) -> Self {

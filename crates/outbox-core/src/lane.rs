@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{Buckets, Envelope, StoreError};
+use crate::{Buckets, Envelope, ErrorKind, StoreError};
 
 /// A reader of the outbox, with its own cursor, for the buckets that one relay owns on one route.
 ///
@@ -159,10 +159,31 @@ pub struct Retrying {
     /// Consecutive relay crashes attributed to this event. Each relay incremented the count before sending the event
     /// and crashed before resetting it.
     pub crashes: u32,
-    /// The event is blocked until an operator acts, regardless of `due_in`.
-    pub blocked: bool,
+    /// Why the event is blocked, if it is.
+    pub blocked: Option<BlockReason>,
     /// The time until the next attempt, by the database clock at the time of the read. Zero if it is due.
     pub due_in: Duration,
+}
+
+/// Why an event blocks its aggregate, which decides whether the relay tries it again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BlockReason {
+    /// The event has only used up its attempts. The relay tries it again when it is [due](Retrying::due_in).
+    Exhausted,
+    /// The event was rejected, is undecodable or crashes the relay. It waits for an operator, even if it is due.
+    Permanent,
+}
+
+impl BlockReason {
+    /// Returns the reason for a blocked event whose last error has this [`kind`](crate::WriteBack::kind).
+    #[must_use]
+    pub fn of_kind(kind: &str) -> Self {
+        if kind == ErrorKind::Failed.as_str() || kind == ErrorKind::Unconfirmed.as_str() {
+            Self::Exhausted
+        } else {
+            Self::Permanent
+        }
+    }
 }
 
 /// One page of a full sweep, the periodic table scan for events that normal reads missed.

@@ -34,7 +34,7 @@ use crate::{BrokerObject, DestinationStats, Envelope, ErrorKind, Provision, Prov
 /// The relay judges an ambiguous failure by the outcomes of other events. The event uses an attempt only if its topic
 /// has accepted another event since this one last failed, or if it has been failing for the route's `blame_after` (24
 /// hours by default). Repeated `Unconfirmed` failures that name no topic follow the same rule, with the destination in
-/// place of the topic.
+/// place of the topic. An event that is already blocked needs no such evidence, and pauses nothing when it fails again.
 ///
 /// # Order within a batch
 /// By default, a batch holds at most one event of each aggregate. A publisher can accept more in two ways:

@@ -227,8 +227,12 @@ pub enum Change {
     /// removed.
     #[doc(alias = "reset_crashes")]
     Acquit,
-    /// Keeps the failed event in the outbox, blocking its aggregate until an operator acts.
-    Block,
+    /// Keeps the failed event in the outbox, where it blocks its aggregate. Reads report the
+    /// [reason](crate::BlockReason::of_kind) that follows from the write-back's `kind`.
+    Block {
+        /// The time until the next try, measured on the database clock. Zero for an event that waits for an operator.
+        delay: Duration,
+    },
     /// Dead-letters the event.
     Dead,
 }

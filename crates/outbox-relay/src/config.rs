@@ -31,7 +31,7 @@ pub struct RouteConfig {
     pub max_attempts: u32,
     /// Maximum backoff after the first failed attempt. Doubles with each attempt. Default 1 s.
     pub retry_initial: Duration,
-    /// Upper limit on the backoff. Default 5 min.
+    /// Upper limit on the backoff, and the time between the tries of a blocked event. Default 5 min.
     pub retry_max: Duration,
     // An ambiguous failure, such as HTTP 500, may be the event's fault or an outage. It normally uses an attempt only
     // if the destination accepts other events meanwhile.

@@ -92,7 +92,10 @@ pub enum Became {
     Published,
     /// An attempt failed and will be retried automatically.
     Retrying(Failure),
-    /// The event failed permanently and [blocks its aggregate](crate::OnDead::Block). This is the default.
+    /// The event has begun to [block its aggregate](crate::OnDead::Block). This is the default.
+    ///
+    /// If it has only used up its attempts, the relay keeps trying it. A try is reported only if it succeeds, or if it
+    /// fails permanently, so that the event must wait for an operator.
     Blocked(Failure),
     /// The event was dead-lettered.
     Dead(Failure),
@@ -150,7 +153,7 @@ impl Observers {
     pub(crate) fn wrote_back(&self, event: &Envelope, write_back: &WriteBack) {
         let outcome: fn(Failure) -> Became = match write_back.change {
             Change::Retry { .. } => Became::Retrying,
-            Change::Block => Became::Blocked,
+            Change::Block { .. } => Became::Blocked,
             Change::Dead => Became::Dead,
             // The event is no longer suspected of crashing the relay. That is not an outcome.
             Change::Acquit => return,

@@ -56,8 +56,7 @@ async fn blocked_aggregate_resumes_in_order_after_retry_or_skip() {
     let mut conn = db.connect().await;
     Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
     let script = |event: &outbox_core::Envelope, _| match event.event_type.as_str() {
-        "a1" => Scripted::fail(ErrorKind::Failed),
-        "c1" => Scripted::fail(ErrorKind::Rejected),
+        "a1" | "c1" => Scripted::fail(ErrorKind::Rejected),
         _ => Scripted::Confirm,
     };
     let mut config = config();
@@ -87,4 +86,37 @@ async fn blocked_aggregate_resumes_in_order_after_retry_or_skip() {
     until("the outbox is empty", || async { db.count("events").await == 0 }).await;
     relay.stop().await;
     assert_eq!((db.count("retries").await, db.count("dead_letters").await, db.count("audit").await), (0, 1, 2));
+}
+
+/// The rows are those of a relay that does not try blocked events: each has been due since it was blocked.
+#[tokio::test(flavor = "multi_thread")]
+async fn blocked_event_that_only_used_up_its_attempts_drains_without_an_operator() {
+    let db = Database::shared("healing");
+    let mut conn = db.connect().await;
+    let kinds = ["rejected", "undecodable", "crash", "failed", "unconfirmed"];
+    for name in ["first", "second"] {
+        let events = kinds.map(|kind| NewEvent::new("order", kind, name, Payload::raw_json("1")));
+        Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+    }
+    let block = "INSERT INTO outbox.retries
+                        (id, event_id, bucket, aggregate_type, aggregate_id, attempts, blocked, last_error_kind, updated_at)
+                 SELECT id, event_id, bucket, aggregate_type, aggregate_id, 10, true, aggregate_id, '2020-01-01'
+                   FROM outbox.events WHERE event_type = 'first'";
+    sqlx::raw_sql(block).execute(&mut conn).await.unwrap();
+
+    let publisher = Arc::new(MemoryPublisher::new().with_script(|_, _| Scripted::fail(ErrorKind::Failed)));
+    let delay = Duration::from_millis(100);
+    let config = config().with_on_dead(OnDead::Block).with_retry_initial(delay).with_retry_max(delay);
+    let relay = Embedded::start(&db.url(), config, &publisher).await;
+    let tried = "SELECT count(*) FROM outbox.retries WHERE attempts > 11";
+    until("two events are tried repeatedly", || async { db.number(tried).await == 2 }).await;
+    let blocked_since_then = "SELECT count(*) FROM outbox.retries WHERE blocked AND updated_at = '2020-01-01'";
+    assert_eq!(db.number(blocked_since_then).await, 5);
+
+    publisher.set_script(|_, _| Scripted::Confirm);
+    until("their aggregates drain", || async { db.count("events").await == 6 }).await;
+    relay.stop().await;
+    publisher.view(|view| assert_eq!((view.delivered().len(), view.inversions()), (4, vec![])));
+    assert_eq!(db.number("SELECT count(*) FROM outbox.retries WHERE attempts = 10").await, 3);
+    assert_eq!((db.count("retries").await, db.count("dead_letters").await), (3, 0));
 }

@@ -130,6 +130,27 @@ async fn sleeping_outbox_still_gets_scheduled_events_retries_and_retention() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn sleeping_outbox_tries_its_blocked_event_when_that_is_due() {
+    let (db, builder) = tenants("outboxes_healing", 1).await;
+    let config = RouteConfig::new("all").with_max_attempts(1).with_retry_max(HOUR);
+    let relay = Running::start(builder.with_sleep_after(Duration::ZERO), config);
+    relay.publisher.set_script(|_, _| Scripted::fail(ErrorKind::Failed));
+    let mut conn = db.connect().await;
+    enqueue(&mut conn, "t0", "1").await.unwrap();
+    let successor = enqueue(&mut conn, "t0", "1").await.unwrap();
+    until("the blocked outbox sleeps", async || {
+        let worst = relay.health.outboxes().into_iter().next();
+        worst.is_some_and(|worst| (worst.state, worst.backlog.blocked) == (OutboxState::Sleeping, 1))
+    })
+    .await;
+
+    relay.publisher.set_script(|_, _| Scripted::Confirm);
+    run(&mut conn, "UPDATE t0.retries SET next_attempt_at = now() + interval '2 s'").await;
+    relay.wait_delivered(successor).await;
+    until("the block is cleared", async || db.number("SELECT count(*) FROM t0.retries").await == 0).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn failing_outboxes_are_named_and_do_not_starve_the_others() {
     let (db, builder) = tenants("outboxes_isolation", 8).await;
     let proxy = FaultProxy::start(db.authority()).await.unwrap();

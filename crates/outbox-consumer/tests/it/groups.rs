@@ -2,6 +2,7 @@
 
 use outbox_consumer::{ConsumerBuilder, Context, HandlerOptions, HandlerResult, Next, Service};
 use outbox_fixtures::tier::workload;
+use outbox_relay::OnDead;
 
 use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, event_of, placed, sequence, write};
 
@@ -56,6 +57,24 @@ async fn other_handlers_keep_their_own_transactions_beside_a_batch_handler() {
     let _replica = Replica::start(case.builder().handle_batch(all_placed).handle(paid));
     case.wait_for(ENTRIES, &sequence(10));
     assert_eq!(number(&case, TRANSACTIONS), 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn blocked_event_of_a_group_drains_in_order_after_a_fix() {
+    let case = Case::new();
+    case.query("ALTER TABLE ledger ADD CONSTRAINT bug CHECK (entry <> '7')");
+    (0..20).for_each(|number| drop(case.queue.send(&event("placed", number))));
+    let delay = std::time::Duration::from_millis(100);
+    let builder = case.builder().handle_batch(all_placed).with_route(|route| {
+        route.with_on_dead(OnDead::Block).with_max_attempts(1).with_retry_initial(delay).with_retry_max(delay)
+    });
+    let _replica = Replica::start(builder);
+    case.wait_for("SELECT count(*) FROM consumer_test.retries WHERE blocked AND attempts > 2", "1");
+    assert_eq!(case.query(ENTRIES), sequence(7));
+
+    case.query("ALTER TABLE ledger DROP CONSTRAINT bug");
+    case.wait_for(ENTRIES, &sequence(20));
+    assert_eq!(number(&case, "SELECT count(*) FROM consumer_test.retries"), 0);
 }
 
 /// Any failed attempt is a dead letter here, so an innocent event that used one would be missing.

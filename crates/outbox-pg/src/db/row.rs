@@ -6,7 +6,7 @@
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
-use outbox_core::{Claimed, Envelope, EventId, Headers, NewEvent, Payload, Retrying};
+use outbox_core::{BlockReason, Claimed, Envelope, EventId, Headers, NewEvent, Payload, Retrying};
 use sqlx::postgres::PgRow;
 use sqlx::{Row as _, ValueRef as _};
 use uuid::Uuid;
@@ -96,13 +96,15 @@ pub(crate) fn decode_fit(row: &PgRow) -> Result<Fit, sqlx::Error> {
     })
 }
 
-/// Decodes an event's retry state from four consecutive columns: `attempts`, `crashes`, `blocked` and `due_in`. Returns
-/// `None` if the event has no row in `retries`.
+/// Decodes an event's retry state from four consecutive columns: `attempts`, `crashes`, `blocked_by` and `due_in`.
+/// Returns `None` if the event has no row in `retries`.
+///
+/// `blocked_by` is the kind of a blocked event's last error, and NULL for any other event.
 pub(crate) fn decode_retrying(row: &PgRow, first: usize) -> Result<Option<Retrying>, sqlx::Error> {
     let Some(attempts) = row.try_get::<Option<i32>, _>(first)? else { return Ok(None) };
 
     let crashes: i32 = row.try_get(first + 1)?;
-    let blocked = row.try_get(first + 2)?;
+    let blocked = decode_bytes(row, first + 2)?.map(|kind| BlockReason::of_kind(&String::from_utf8_lossy(&kind)));
     let due_in: Option<f64> = row.try_get(first + 3)?;
 
     let due_in = match due_in {

@@ -91,7 +91,7 @@ pub(super) struct Probe {
     pub(super) has_owner: bool,
     /// An owner reports that it cannot deliver, and has not stepped back in favour of other relays.
     pub(super) has_failing_owner: bool,
-    /// The time until the next retry or scheduled event that is not due yet.
+    /// The time until the next retry, try of a blocked event or scheduled event that is not due yet.
     pub(super) due_in: Option<Duration>,
     pub(super) work: Work,
 }
@@ -183,7 +183,7 @@ pub struct Backlog {
     pub overdue: Duration,
     /// Failed events that wait for their next attempt.
     pub retrying: u64,
-    /// Failed events that wait for an operator.
+    /// Failed events that block their aggregates.
     pub blocked: u64,
     /// Dead letters.
     pub dead_letters: u64,

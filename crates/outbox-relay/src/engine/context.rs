@@ -113,7 +113,7 @@ impl<'a> Context<'a> {
     /// Returns an event to the queue, to be published again.
     pub(super) fn requeue(&mut self, InFlight { event, permit }: InFlight) {
         self.window.release(permit);
-        self.queue.put_back(event);
+        self.queue.put_back(event, self.now);
     }
 
     /// Drops an event whose row no longer exists.

@@ -4,13 +4,16 @@
 //! the time of the next attempt. Other failures, such as a refusal because too many requests are in flight, use no
 //! attempt and are not stored. The event then only backs off in memory.
 //!
+//! An event without attempts left may be *blocked*. It waits for its next try as for any retry, but stays marked as
+//! blocked. If it has failed permanently, that wait has no end.
+//!
 //! The retry row also counts the crashes of relays that were sending the event. A crash marker raises that count, and a
 //! relay that survives resets it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Change, Claimed, Envelope, Retrying, WriteBack};
+use outbox_core::{BlockReason, Change, Claimed, Envelope, Retrying, WriteBack};
 use tokio::time::Instant;
 
 use super::suspicion::Suspicion;
@@ -29,7 +32,7 @@ pub(super) const MAX_CRASHES: u32 = 3;
 const DUE_TOLERANCE: Duration = Duration::from_millis(500);
 
 /// Stands in for the retry row of an event that has none.
-const NEVER_FAILED: Retrying = Retrying { attempts: 0, crashes: 0, blocked: false, due_in: Duration::ZERO };
+const NEVER_FAILED: Retrying = Retrying { attempts: 0, crashes: 0, blocked: None, due_in: Duration::ZERO };
 
 /// Events are boxed, because they move between several lists.
 pub(super) type BoxedEvent = Box<Event>;
@@ -59,15 +62,15 @@ pub(super) struct Event {
     /// When the next attempt is due, or `None` for at once. It is also set, in memory only, if a crash marker could not
     /// be stored.
     pub(super) not_before: Option<Instant>,
-    /// The event has failed permanently and holds back its aggregate until an operator acts.
-    pub(super) blocked: bool,
+    /// Why the event is blocked, if it is. This stays set while the event is tried again.
+    pub(super) blocked: Option<BlockReason>,
     /// The number of consecutive relay crashes that are attributed to this event.
     pub(super) crashes: u32,
     /// Whether `crashes` includes a crash marker for the current publish.
     pub(super) has_crash_marker: bool,
 
     // What is known only in memory.
-    /// When to retry after the latest failure that used no attempt.
+    /// When to retry after the latest failure that used no attempt, or when a blocked event may next ask for its turn.
     pub(super) backoff_until: Option<Instant>,
     /// Signs that the event breaks the connection, makes the publisher panic or is refused by its topic.
     pub(super) suspicion: Suspicion,
@@ -114,11 +117,16 @@ impl Event {
         let stored = retry_row.unwrap_or(NEVER_FAILED);
         let stored_due = not_before_of(&stored, now);
 
-        // The due time of a blocked event is only a placeholder far in the future.
-        let stays_blocked = self.blocked && stored.blocked;
+        // The due time of an event that waits for an operator is only a placeholder far in the future.
+        let still_awaits_operator = self.awaits_operator() && self.blocked == stored.blocked;
         let is_unchanged = self.blocked == stored.blocked && is_about_equal(self.not_before, stored_due);
-        if !stays_blocked && !is_unchanged {
+        if !still_awaits_operator && !is_unchanged {
             self.not_before = stored_due;
+        }
+
+        // An event that an operator has unblocked need not wait for its turn among the blocked ones.
+        if self.is_blocked() && stored.blocked.is_none() {
+            self.backoff_until = None;
         }
 
         self.attempts = stored.attempts;
@@ -126,10 +134,22 @@ impl Event {
         self.blocked = stored.blocked;
     }
 
-    /// Holds the event back until an operator acts.
-    pub(super) fn block(&mut self, now: Instant) {
-        self.blocked = true;
-        self.not_before = Some(far_future(now));
+    /// Holds the event back until its next try, after `delay`. If it has failed permanently, there is none.
+    pub(super) fn block(&mut self, reason: BlockReason, delay: Duration, now: Instant) {
+        self.blocked = Some(reason);
+        self.not_before = Some(match reason {
+            BlockReason::Exhausted => due_at(delay, now),
+            BlockReason::Permanent => far_future(now),
+        });
+    }
+
+    pub(super) fn is_blocked(&self) -> bool {
+        self.blocked.is_some()
+    }
+
+    /// Whether the event is blocked, and is not tried again unless an operator acts.
+    pub(super) fn awaits_operator(&self) -> bool {
+        self.blocked == Some(BlockReason::Permanent)
     }
 
     /// Counts a crash in advance, once its marker has been stored.
@@ -166,10 +186,10 @@ impl Event {
     }
 
     /// Whether the event may follow its predecessor in the same batch. It must be valid, under no suspicion that rules
-    /// out batching, and without a due time. `backoff_until` is ignored: it delays only the first event of a key.
+    /// out batching, not blocked and without a due time. `backoff_until` is ignored: it delays only a key's first event.
     pub(super) fn may_follow_in_batch(&self) -> bool {
-        let has_due_time = self.not_before.is_some();
-        !has_due_time && self.defect.is_none() && self.suspicion.allows_batching() && self.crashes == 0
+        let has_own_schedule = self.not_before.is_some() || self.is_blocked();
+        !has_own_schedule && self.defect.is_none() && self.suspicion.allows_batching() && self.crashes == 0
     }
 
     /// Builds a write-back with the event's counts and its latest error.
@@ -230,6 +250,8 @@ impl Key {
 pub(super) struct LatestCall {
     /// The call's sequence number.
     pub(super) number: u64,
+    /// When the call started. The queue clears it when the event returns.
+    pub(super) started_at: Option<Instant>,
     /// Whether an ambiguous failure, such as a timeout, counts as this event's fault and uses one of its attempts.
     pub(super) blame_on_failure: bool,
     /// The topic whose slot the call holds. Only the call's first event records it, so that the slot is released once.
@@ -246,14 +268,14 @@ pub(super) fn due_at(due_in: Duration, now: Instant) -> Instant {
     now + due_in.min(RouteConfig::MAX_DURATION)
 }
 
-/// The due time of a blocked event. It is replaced once the relay sees that an operator has unblocked the event.
+/// The due time of an event that waits for an operator. It is replaced once the relay sees that the event is unblocked.
 fn far_future(now: Instant) -> Instant {
     due_at(Duration::MAX, now)
 }
 
 /// The value of [`Event::not_before`] for an event with this retry row. `None` means that it is due now.
 fn not_before_of(retry_row: &Retrying, now: Instant) -> Option<Instant> {
-    if retry_row.blocked {
+    if retry_row.blocked == Some(BlockReason::Permanent) {
         return Some(far_future(now));
     }
 

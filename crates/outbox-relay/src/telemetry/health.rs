@@ -94,7 +94,7 @@ pub struct Counters {
     pub failed: AtomicU64,
     /// Dead letters written.
     pub dead_letters: AtomicU64,
-    /// Events that failed permanently and blocked their aggregate.
+    /// Events that began to block their aggregate. Further tries of a blocked event do not count.
     pub blocked: AtomicU64,
     /// Events that committed after the cursor had passed their ID, and that a regular read found (the look-back).
     pub late_look_back: AtomicU64,

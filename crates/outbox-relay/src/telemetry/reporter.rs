@@ -406,6 +406,8 @@ pub(crate) enum StoreCall {
 pub(crate) enum LogKind {
     /// A failed attempt or a dead letter.
     Events,
+    /// A blocked event was delivered.
+    Unblocked,
     /// A topic is paused or resumed.
     Topics,
     /// An event that only the full sweep found.
@@ -419,12 +421,14 @@ pub(crate) enum LogKind {
 }
 
 impl LogKind {
-    const ALL: [Self; 6] = [Self::Events, Self::Topics, Self::Sweep, Self::Panics, Self::Rejections, Self::History];
+    const ALL: [Self; 7] =
+        [Self::Events, Self::Unblocked, Self::Topics, Self::Sweep, Self::Panics, Self::Rejections, Self::History];
 
     /// What the messages of this kind are about.
     fn subject(self) -> &'static str {
         match self {
             Self::Events => "failed attempts and dead letters",
+            Self::Unblocked => "blocked events that were delivered",
             Self::Topics => "paused and resumed topics",
             Self::Sweep => "events found only by the full sweep",
             Self::Panics => "publisher panics",

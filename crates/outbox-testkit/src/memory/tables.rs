@@ -1,11 +1,11 @@
 //! The in-memory tables. Each method runs under the store's lock, so it acts as one atomic statement.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use outbox_core::{
-    Buckets, Change, Claimed, Confirmed, Envelope, Event, EventId, InvalidEvent, NewEvent, Ownership, Promotion,
-    RetryState, Retrying, WriteBack, WriteBackStatus,
+    BlockReason, Buckets, Change, Claimed, Confirmed, Envelope, Event, EventId, InvalidEvent, NewEvent, Ownership,
+    Promotion, RetryState, Retrying, WriteBack, WriteBackStatus,
 };
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -30,7 +30,7 @@ pub struct RetryRow {
     pub attempts: u32,
     /// The number of crashes attributed to the event.
     pub crashes: u32,
-    /// The event is blocked until an operator acts.
+    /// The event blocks its aggregate.
     pub blocked: bool,
     /// The name of the last error's kind.
     pub kind: String,
@@ -251,13 +251,12 @@ impl Tables {
                     }
                 }
             }
-            Change::Retry { .. } | Change::Block => {
-                let delay = if let Change::Retry { delay } = change.change { delay } else { Duration::ZERO };
+            Change::Retry { delay } | Change::Block { delay } => {
                 let row = RetryRow {
                     id: change.id,
                     attempts: change.attempts,
                     crashes: change.crashes,
-                    blocked: change.change == Change::Block,
+                    blocked: matches!(change.change, Change::Block { .. }),
                     kind: change.kind.to_owned(),
                     error: change.error.clone(),
                     due: now + delay,
@@ -287,6 +286,7 @@ impl Tables {
 
 fn retrying(retry: &RetryRow, now: Instant) -> Retrying {
     let RetryRow { attempts, crashes, blocked, due, .. } = *retry;
+    let blocked = blocked.then(|| BlockReason::of_kind(&retry.kind));
     Retrying { attempts, crashes, blocked, due_in: due.saturating_duration_since(now) }
 }
 

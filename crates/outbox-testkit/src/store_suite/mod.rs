@@ -108,7 +108,7 @@ pub struct StoredRetry {
     pub attempts: u32,
     /// The number of crashes attributed to the event.
     pub crashes: u32,
-    /// The event is blocked until an operator acts.
+    /// The event blocks its aggregate.
     pub blocked: bool,
     /// The name of the last error's kind.
     pub kind: String,
@@ -197,6 +197,7 @@ macro_rules! store_suite {
                 retry_states_reflect_operator_changes => an_operators_change_is_seen,
                 crash_count_is_persisted_and_can_be_reset => a_charged_crash_waits_and_is_taken_back,
                 event_stays_blocked_until_operator_unblocks_it => a_blocked_event_stays_until_an_operator_lets_it_go,
+                blocked_event_reports_its_reason_and_next_try => blocked_event_reports_its_reason_and_next_try,
                 dead_letter_keeps_payload_attempts_and_reason => a_dead_letter_is_moved_with_its_reason,
                 write_back_for_deleted_event_removes_retry_row
                     => a_change_of_what_is_gone_removes_the_left_over_retry_row,

@@ -11,7 +11,8 @@ WITH acquitted AS (
      AND attempts = 0 AND NOT blocked
 ), kept AS (
   UPDATE {schema}.retries
-     SET crashes = 0, next_attempt_at = clock_timestamp(), updated_at = clock_timestamp()
+     SET crashes = 0, next_attempt_at = clock_timestamp(),
+         updated_at = CASE WHEN blocked THEN updated_at ELSE clock_timestamp() END
    WHERE id = ANY ($1::bigint[])
      AND (id, event_id) IN (SELECT id, event_id FROM acquitted)
      AND (attempts > 0 OR blocked)

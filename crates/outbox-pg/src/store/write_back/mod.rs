@@ -5,7 +5,7 @@
 //! | Change | Effect |
 //! |---|---|
 //! | `Retry` | The event gets a row in `retries`, with the time of its next attempt |
-//! | `Block` | The same, but the event and its aggregate wait for an operator |
+//! | `Block` | The same, but the row is marked as blocked |
 //! | `Acquit` | The event was suspected of crashing the relay, and did not. Its crash count is reset |
 //! | `Dead` | The event moves to `dead_letters` |
 //!
@@ -208,7 +208,7 @@ async fn apply_writes(
     let mut dead = Vec::new();
     for write in allowed.into_iter().filter(|write| !locked_elsewhere.contains(&write.id)) {
         match write.change {
-            Change::Retry { .. } | Change::Block => retries.push(write),
+            Change::Retry { .. } | Change::Block { .. } => retries.push(write),
             Change::Acquit => acquitted.push(write),
             Change::Dead => dead.push(write),
         }
@@ -273,7 +273,7 @@ async fn schedule_retries(
         .bind(array(writes, delay_seconds))
         .bind(array(writes, error_kind))
         .bind(array(writes, |write| write.error.as_str()))
-        .bind(array(writes, |write| write.change == Change::Block))
+        .bind(array(writes, |write| matches!(write.change, Change::Block { .. })))
         .fetch_all(&mut *connection)
         .await?;
 
@@ -384,8 +384,8 @@ fn error_kind(write: &WriteBack) -> &'static str {
 
 fn delay_seconds(write: &WriteBack) -> f64 {
     match write.change {
-        Change::Retry { delay } => delay.as_secs_f64(),
-        Change::Acquit | Change::Block | Change::Dead => 0.0,
+        Change::Retry { delay } | Change::Block { delay } => delay.as_secs_f64(),
+        Change::Acquit | Change::Dead => 0.0,
     }
 }
 

@@ -216,7 +216,7 @@ pub(crate) const KEYS: &[Key] = &[
         "retry_max",
         Kind::Duration,
         Field::Duration(|route| &mut route.retry_max),
-        "Maximum retry delay, `retry_initial` to 365d.",
+        "Maximum retry delay, `retry_initial` to 365d. An event that is blocked because it has used up its attempts is tried again at this interval.",
     ),
     field_key(
         RELAY_OR_ROUTE,

@@ -25,6 +25,13 @@ pub(super) fn delay(config: &RouteConfig, error: &PublishError, attempts: u32, j
     Some(backoff.jittered(attempts + 1, jitter))
 }
 
+/// Returns the delay until the next try of an event that is blocked because it has no attempt left. The error may ask
+/// for a longer delay than `retry_max`, but not for a shorter one.
+pub(super) fn delay_while_blocked(config: &RouteConfig, error: &PublishError) -> Duration {
+    let chosen = error.retry_delay().unwrap_or_default().min(RouteConfig::MAX_DURATION);
+    chosen.max(config.retry_max)
+}
+
 #[cfg(test)]
 mod tests {
     use outbox_core::ErrorKind;
@@ -45,6 +52,15 @@ mod tests {
     fn retry_delay_doubles_per_attempt_and_jitter_shortens_it_by_up_to_half() {
         for (attempts, jitter, millis) in [(1, 0.0, 500), (1, 0.5, 750), (1, 1.0, 1_000), (3, 1.0, 4_000)] {
             assert_eq!(delay(&RouteConfig::new("r"), &failed(), attempts, jitter), Some(Duration::from_millis(millis)));
+        }
+    }
+
+    #[test]
+    fn chosen_delay_only_lengthens_the_wait_of_a_blocked_event() {
+        let config = RouteConfig::new("r");
+        for (chosen, seconds) in [(None, 300), (Some(1), 300), (Some(3_600), 3_600)] {
+            let error = chosen.map_or_else(failed, |chosen| failed().with_retry_delay(Duration::from_secs(chosen)));
+            assert_eq!(delay_while_blocked(&config, &error), Duration::from_secs(seconds));
         }
     }
 

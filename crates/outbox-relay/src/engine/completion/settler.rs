@@ -80,6 +80,15 @@ impl Settler {
         cx.reporter.counters.recorded.observe_delivery_latency(created_at);
         cx.reporter.observers.published(&event.envelope);
 
+        if event.is_blocked() && cx.reporter.take_log_permit(LogKind::Unblocked, cx.now) {
+            let Envelope { event_type, aggregate_type, aggregate_id, attempt, .. } = &event.envelope;
+            tracing::info!(
+                target: LOG_TARGET,
+                route = cx.config.name, %event_id, event_type, aggregate_type, aggregate_id, attempt,
+                "a blocked event was delivered; its aggregate continues"
+            );
+        }
+
         // The aggregate's next event may be published at once. It need not wait for the DELETE.
         cx.queue.finish(&event);
 

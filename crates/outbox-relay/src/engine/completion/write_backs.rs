@@ -1,8 +1,8 @@
-//! Builds the write-backs for an event's retry, dead letter or crash count.
+//! Builds the write-backs for an event's retry, block, dead letter or crash count.
 
 use std::time::Duration;
 
-use outbox_core::{Backoff, Change, ErrorKind, PublishError, WriteBack};
+use outbox_core::{Backoff, BlockReason, Change, ErrorKind, PublishError, WriteBack};
 
 use super::retry;
 use crate::RouteConfig;
@@ -10,21 +10,12 @@ use crate::engine::context::Context;
 use crate::engine::event::{Event, KIND_CRASH, MAX_CRASHES};
 use crate::telemetry::Counters;
 
-/// Counts a failed attempt. Returns the write-back for a retry, or for a permanent failure if no attempt is left.
+/// Counts a failed attempt. Returns the write-back for a retry or, if no attempt is left, a block or a dead letter.
 pub(super) fn retry_or_fail(cx: &mut Context<'_>, event: &mut Event, error: &PublishError) -> WriteBack {
     Counters::increment(&cx.reporter.counters.failed, 1);
     event.attempts = event.attempts.saturating_add(1);
     // The relay survived the publish, so this write also resets the event's crash count.
     event.reset_crashes();
-
-    let kind = error.kind().as_str();
-    let report = error.report();
-    let Some(delay) = retry::delay(cx.config, error, event.attempts, cx.rng.f64()) else {
-        return fail_permanently(cx, event, kind, report);
-    };
-
-    // The metric of how long a read's events take to deliver does not include retry delays.
-    event.timer = None;
 
     // An event that keeps losing its acknowledgement may be what breaks the connection, so it is still retried alone.
     // Any other error clears that suspicion.
@@ -32,19 +23,56 @@ pub(super) fn retry_or_fail(cx: &mut Context<'_>, event: &mut Event, error: &Pub
         event.suspicion.record_intact_connection();
     }
 
+    let kind = error.kind().as_str();
+    let report = error.report();
+
+    // A blocked event stays blocked, even if a higher limit would give it more attempts.
+    let delay = if event.is_blocked() { None } else { retry::delay(cx.config, error, event.attempts, cx.rng.f64()) };
+    let Some(delay) = delay else {
+        let until_next_try = retry::delay_while_blocked(cx.config, error);
+        return block_or_dead_letter(cx, event, kind, report, until_next_try);
+    };
+
+    // The metric of how long a read's events take to deliver does not include retry delays.
+    event.timer = None;
+
     cx.log_event(event, kind, &report, "an attempt failed; it will be retried");
     event.to_write_back(kind, report, Change::Retry { delay })
 }
 
-/// Returns the write-back that dead-letters or blocks an event.
+/// Returns the write-back that dead-letters an event, or blocks it until an operator acts.
 pub(super) fn fail_permanently(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: String) -> WriteBack {
+    block_or_dead_letter(cx, event, kind, reason, Duration::ZERO)
+}
+
+/// Applies the route's `on_dead`. If the event has only used up its attempts, its next try follows after `delay`.
+fn block_or_dead_letter(
+    cx: &mut Context<'_>,
+    event: &Event,
+    kind: &'static str,
+    reason: String,
+    delay: Duration,
+) -> WriteBack {
     if !cx.config.blocks_failed_events() {
         return dead_letter(cx, event, kind, reason);
     }
 
-    let message = "event failed permanently; its aggregate is blocked until an operator retries or skips it";
-    cx.log_event(event, kind, &reason, message);
-    event.to_write_back(kind, reason, Change::Block)
+    match BlockReason::of_kind(kind) {
+        BlockReason::Permanent => {
+            let message = "event failed permanently; its aggregate is blocked until an operator retries or skips it";
+            cx.log_event(event, kind, &reason, message);
+        }
+        BlockReason::Exhausted if event.is_blocked() => tracing::debug!(
+            route = cx.config.name, event_id = %event.envelope.event_id, attempt = event.attempts, kind, error = reason,
+            "a blocked event failed again"
+        ),
+        BlockReason::Exhausted => {
+            let message = "event has no attempts left; its aggregate is blocked, and it is tried again every retry_max";
+            cx.log_event(event, kind, &reason, message);
+        }
+    }
+
+    event.to_write_back(kind, reason, Change::Block { delay })
 }
 
 /// Returns the write-back that dead-letters an event.
@@ -63,7 +91,13 @@ pub(super) fn crash_marker(cx: &mut Context<'_>, event: &Event) -> WriteBack {
     let delay = (cx.config.lease + backoff).min(RouteConfig::MAX_DURATION);
 
     let error = format!("sent alone by a relay that has not recorded an outcome; crash {crashes} of {MAX_CRASHES}");
-    WriteBack { crashes, ..event.to_write_back(KIND_CRASH, error, Change::Retry { delay }) }
+    let marker = if event.is_blocked() {
+        // The event stays blocked. With the kind `crash`, it would wait for an operator before it has crashed a relay.
+        event.to_write_back(ErrorKind::Failed.as_str(), error, Change::Block { delay: delay.max(cx.config.retry_max) })
+    } else {
+        event.to_write_back(KIND_CRASH, error, Change::Retry { delay })
+    };
+    WriteBack { crashes, ..marker }
 }
 
 /// Resets the crash count of an event that the relay has survived, and returns the write-back that stores this.

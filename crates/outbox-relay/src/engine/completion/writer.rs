@@ -9,7 +9,7 @@
 
 use std::sync::Arc;
 
-use outbox_core::{Buckets, Change, Envelope, Ownership, StoreError, WriteBack, WriteBackStatus};
+use outbox_core::{BlockReason, Buckets, Change, Envelope, Ownership, StoreError, WriteBack, WriteBackStatus};
 use tokio::time::Instant;
 
 use super::write_queue::WriteQueue;
@@ -205,7 +205,12 @@ fn apply_committed(cx: &mut Context<'_>, write: Write) {
     let event = &mut in_flight.event;
     let counters = &cx.reporter.counters;
 
-    cx.reporter.observers.wrote_back(&event.envelope, &write_back);
+    // Observers already know that the event is blocked, so a try that changes nothing is not reported.
+    let reason = BlockReason::of_kind(write_back.kind);
+    let stays_blocked = matches!(write_back.change, Change::Block { .. }) && event.blocked == Some(reason);
+    if !stays_blocked {
+        cx.reporter.observers.wrote_back(&event.envelope, &write_back);
+    }
 
     match write_back.change {
         Change::Dead => {
@@ -215,18 +220,19 @@ fn apply_committed(cx: &mut Context<'_>, write: Write) {
             cx.remove(in_flight);
             return;
         }
-        Change::Block => {
-            Counters::increment(&counters.blocked, 1);
+        Change::Block { delay } => {
+            Counters::increment(&counters.blocked, usize::from(!event.is_blocked()));
             event.has_retry_row = true;
-            event.block(cx.now);
+            event.timer = None;
+            event.block(reason, delay, cx.now);
         }
         Change::Retry { delay } => {
             event.has_retry_row = true;
             // The delay starts after the commit, so the retry is never earlier than the due time in the database.
             event.not_before = Some(due_at(delay, cx.now));
         }
-        // This change clears a crash marker. The retry row remains only if the event has also used an attempt.
-        Change::Acquit => event.has_retry_row = event.attempts > 0,
+        // This change clears a crash marker. The retry row remains only if the event has also failed.
+        Change::Acquit => event.has_retry_row = event.attempts > 0 || event.is_blocked(),
     }
 
     cx.requeue(in_flight);

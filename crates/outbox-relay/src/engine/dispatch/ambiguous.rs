@@ -80,7 +80,7 @@ fn is_stalled(sender: &Sender<'_>, topic: &str) -> bool {
 }
 
 /// Returns the error to store for an ambiguous failure that has proved to be the event's fault.
-fn as_fault_of_event(error: PublishError) -> PublishError {
+pub(super) fn as_fault_of_event(error: PublishError) -> PublishError {
     match error.kind() {
         // This kind would tell operators that a topic or a permission is missing, which other events have disproved.
         ErrorKind::Misconfigured => PublishError::new(ErrorKind::Failed, error.report()),

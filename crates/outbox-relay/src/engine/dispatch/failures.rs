@@ -11,6 +11,9 @@
 //!
 //! Most ambiguous errors get `JudgeByOtherEvents`. Throttling, as with HTTP 429, never does. It is first met by sending
 //! less, and then by a pause.
+//!
+//! A blocked event is known to fail, so its ambiguous failures say nothing about its topic or this relay. They get
+//! `CountAttempt` instead.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -19,7 +22,7 @@ use std::time::Duration;
 use outbox_core::{Capabilities, ErrorKind, PublishError};
 
 use super::action::Remedy;
-use super::ambiguous::AmbiguousFailure;
+use super::ambiguous::{AmbiguousFailure, as_fault_of_event};
 use super::capacity::Reaction;
 use super::hints::PublisherPanic;
 use super::pauses::{self, MAX_DELAY_WITHOUT_ATTEMPT};
@@ -60,8 +63,8 @@ impl BatchFailures {
         sender: &mut Sender<'_>,
         mut in_flight: InFlight,
         purpose: &Purpose,
-        remedy: Remedy,
-        error: PublishError,
+        mut remedy: Remedy,
+        mut error: PublishError,
     ) {
         cx.reporter.counters.recorded.count_failure(&in_flight.event.envelope.event_type, error.kind());
 
@@ -71,6 +74,12 @@ impl BatchFailures {
                 sender.requeue(cx, in_flight);
                 return;
             }
+        }
+
+        if remedy == Remedy::JudgeByOtherEvents && in_flight.event.is_blocked() {
+            in_flight.event.suspicion.record_intact_connection();
+            remedy = Remedy::CountAttempt;
+            error = as_fault_of_event(error);
         }
 
         self.note_for_finish(remedy, &error, sender.capabilities);
@@ -180,7 +189,11 @@ fn record_for_relay_health(sender: &mut Sender<'_>, event: &Event, remedy: Remed
         return;
     }
 
-    let would_fail_on_any_relay = matches!(remedy, Remedy::CountAttempt | Remedy::FailPermanently);
+    let would_fail_on_any_relay = match remedy {
+        Remedy::CountAttempt | Remedy::FailPermanently => true,
+        Remedy::HandleLostAck => event.is_blocked(),
+        Remedy::PauseTopic(_) | Remedy::PauseDestination | Remedy::JudgeByOtherEvents => false,
+    };
     if !would_fail_on_any_relay {
         sender.destination.history.record_failure(event.id(), error);
     }

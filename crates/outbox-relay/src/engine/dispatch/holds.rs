@@ -41,7 +41,8 @@ impl<'a> Holds<'a> {
     }
 
     /// Returns the event's topic if the topic is paused and the pause applies to this event. A pause applies either to
-    /// all events of the topic, or only to those that have already failed.
+    /// all events of the topic, or only to those that have already failed and are not blocked. A blocked event would
+    /// probably fail as a probe, and so prolong the pause.
     pub(super) fn paused_topic(&self, event: &Event) -> Option<Arc<str>> {
         // Rendering a topic allocates, so a healthy route skips it.
         if self.topics.is_empty() {
@@ -50,9 +51,8 @@ impl<'a> Holds<'a> {
 
         let name = hints::topic_if_valid(self.publisher, event)?;
         let topic = self.topics.find_paused(&name)?;
-        let applies = self.topics.pauses_all_events_of(&topic)
-            || event.suspicion.has_failed_on_topic()
-            || self.evidence.has_failed(event.id());
+        let has_failed = event.suspicion.has_failed_on_topic() || self.evidence.has_failed(event.id());
+        let applies = self.topics.pauses_all_events_of(&topic) || (has_failed && !event.is_blocked());
         applies.then_some(topic)
     }
 }

@@ -8,6 +8,8 @@
 //! 2. `Evidence` allows the event to be blamed, normally because another event has been acknowledged since.
 //! 3. The suspect is sent alone, and loses its acknowledgement again.
 //! 4. A health check of the destination then passes.
+//!
+//! A blocked event is known to fail, so it needs only the last step.
 
 use outbox_core::{ErrorKind, PublishError};
 
@@ -33,7 +35,7 @@ pub(super) fn handle(
     }
 
     let was_sent_alone = *purpose == Purpose::ConnectionSuspect;
-    let may_be_blamed = was_sent_alone && event.call.blame_on_failure;
+    let may_be_blamed = event.is_blocked() || (was_sent_alone && event.call.blame_on_failure);
 
     // A suspect's next failure is judged by the acknowledgements that follow this one.
     if may_be_blamed || event.suspicion.is_connection_suspect() {
@@ -69,7 +71,11 @@ pub(super) fn judge_connection_suspect(cx: &mut Context<'_>, sender: &mut Sender
 
     sender.destination.clear_outage(cx.now);
 
-    let detail = "sent alone, the event was not acknowledged although the broker responded to a probe";
+    let detail = if suspect.event.is_blocked() {
+        "the event was not acknowledged although the broker responded to a probe"
+    } else {
+        "sent alone, the event was not acknowledged although the broker responded to a probe"
+    };
     let error = PublishError::new(ErrorKind::Unconfirmed, detail);
     sender.store(suspect, StoreAction::CountAttempt(error));
 }

@@ -294,10 +294,14 @@ impl Dispatch<'_> {
         cx.quota.record_requests(self.calls_in_flight());
     }
 
-    /// Stops reporting the destination's outage if no event is left whose acknowledgement could end it.
-    pub(super) fn clear_outage_if_empty(&mut self, cx: &Context<'_>) {
-        let events_in_flight = cx.window.active_events();
-        if cx.queue.is_empty() && events_in_flight == 0 {
+    /// Stops reporting the destination's outage if no event is left whose acknowledgement could end it soon. Blocked
+    /// events and stored retries do not count.
+    pub(super) fn clear_outage_if_idle(&mut self, cx: &Context<'_>) {
+        if !self.sender.destination.has_outage() || cx.window.active_events() > 0 {
+            return;
+        }
+
+        if cx.queue.is_empty() || (!self.has_paused_topics() && cx.queue.is_idle()) {
             self.sender.destination.clear_outage(cx.now);
         }
     }

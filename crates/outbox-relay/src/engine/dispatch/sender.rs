@@ -128,6 +128,7 @@ impl<'a> Sender<'a> {
         for InFlight { event, .. } in &mut batch {
             event.envelope.attempt = event.attempts.saturating_add(1);
             event.call.number = call_number;
+            event.call.started_at = Some(cx.now);
             // Decide now whether a timeout would use an attempt. Evidence that arrives during the call must not count.
             event.call.blame_on_failure = self.evidence.would_blame(event.id(), cx.now);
         }

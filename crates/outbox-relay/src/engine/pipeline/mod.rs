@@ -472,7 +472,7 @@ impl<'a> Pipeline<'a> {
         self.dispatch.report_requests_to_other_outboxes(&mut self.cx);
 
         // An outage is no longer reported once no event is left to send.
-        self.dispatch.clear_outage_if_empty(&self.cx);
+        self.dispatch.clear_outage_if_idle(&self.cx);
 
         self.cx.reporter.record_heartbeat(self.cx.now);
         self.cx.reporter.track_read(self.fetch.reading_since(), self.cx.now);

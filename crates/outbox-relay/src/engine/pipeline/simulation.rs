@@ -1,7 +1,8 @@
 //! Runs real pipelines over the in-memory store under seeded fault schedules.
 //!
 //! It asserts that nothing is lost or reordered, that duplicates stay within the documented bound, that outages use no
-//! attempts and that no permit leaks.
+//! attempts and that no permit leaks. Events that fail until a repair must drain without an operator, even if they are
+//! blocked by then. Events that have failed permanently must wait for the operator.
 //!
 //! The seed decides the configuration, the order in which commands execute and responses arrive, and every fault.
 //! Replay one with `OUTBOX_SEED=N cargo xtask test --unit simulation`.
@@ -19,11 +20,11 @@ use std::time::Duration;
 use fastrand::Rng;
 use futures_util::FutureExt as _;
 use outbox_core::{
-    Acquisition, Capabilities, Envelope, ErrorKind, NewEvent, Outcome, Payload, PublishError, PublishReport, Publisher,
-    Selection, Store, StoreErrorKind,
+    Acquisition, BlockReason, Capabilities, Envelope, ErrorKind, NewEvent, Outcome, Payload, PublishError,
+    PublishReport, Publisher, Selection, Store, StoreErrorKind,
 };
 use outbox_fixtures::tier::workload;
-use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, MemoryTransaction, Scripted};
+use outbox_testkit::memory::{Call, Fault, Hold, MemoryPublisher, MemoryStore, MemoryTransaction, RetryRow, Scripted};
 
 use super::*;
 use crate::engine::command::{History, Published};
@@ -48,11 +49,16 @@ struct Broker {
     period: u32,
     /// For each event ID, how many of its failures may use an attempt, and the value of `period` when it was last sent.
     events: BTreeMap<i64, (u32, u32)>,
+    /// How often each event has been sent.
+    sends: BTreeMap<i64, usize>,
+    /// Until this is set, events of the type `bug` fail.
+    is_repaired: bool,
 }
 
 impl Broker {
     fn respond(&mut self, event: &Envelope, nth: usize) -> Scripted {
         let error = |kind| PublishError::new(kind, "injected");
+        self.sends.insert(event.id, nth);
         let (faults, period) = self.events.entry(event.id).or_default();
         let is_new_period = std::mem::replace(period, self.period) != self.period;
         if self.period % 2 == 1 {
@@ -68,6 +74,10 @@ impl Broker {
         let own = match Rng::with_seed(self.seed << 32 | event.id.cast_unsigned() << 16 | nth as u64).u8(..odds) {
             _ if event.event_type == "poison" => return Scripted::fail(ErrorKind::Rejected),
             0 => return Scripted::fail(ErrorKind::Unavailable),
+            _ if event.event_type == "bug" && !self.is_repaired => match event.id % 3 {
+                0 => Scripted::Fail(error(ErrorKind::Failed).ambiguous()),
+                _ => Scripted::fail(ErrorKind::Failed),
+            },
             1 => return Scripted::fail(ErrorKind::Throttled),
             2 => return Scripted::Fail(error(ErrorKind::Misconfigured).with_topic(&event.aggregate_type)),
             3 => return Scripted::Fail(error(ErrorKind::Unconfirmed).with_topic(&event.aggregate_type)),
@@ -175,7 +185,7 @@ impl World {
             queue_events: rng.usize(1..30),
             max_batch_bytes: 1 << rng.u8(10..16),
             max_attempts: [1, 2, 3, 1_000][rng.usize(..4)],
-            on_dead: if rng.u8(..3) == 0 { OnDead::Block } else { OnDead::Continue },
+            on_dead: if rng.bool() { OnDead::Block } else { OnDead::Continue },
             publish_timeout: Duration::from_millis(1_500),
             retry_initial: Duration::from_millis(20),
             retry_max: Duration::from_millis(400),
@@ -237,7 +247,9 @@ impl World {
 
     fn check_attempts(&self, command: &Command) {
         let Command::WriteBack { writes, .. } = command else { return };
-        for row in writes.iter().map(|write| &write.write_back) {
+        // The tries of a blocked event count even during an outage, because they cost it nothing.
+        for write in writes.iter().filter(|write| !write.in_flight.event.is_blocked()) {
+            let row = &write.write_back;
             let faults = self.broker.lock().unwrap().events.get(&row.id).map_or(0, |(faults, _)| *faults);
             assert!(row.attempts <= faults, "an outage used an attempt: {row:?}");
         }
@@ -378,6 +390,8 @@ struct Workload {
     events: BTreeMap<i64, (usize, bool)>,
     late: Option<MemoryTransaction>,
     row_lock: Option<MemoryTransaction>,
+    /// The events that wait for the operator, with the time at which the operator found each, and its sends until then.
+    found: BTreeMap<i64, (Instant, usize)>,
 }
 
 impl Workload {
@@ -401,16 +415,32 @@ impl Workload {
                 }
                 return;
             }
+            34..37 => (store.insert(&event(aggregate, "bug")), false),
             _ => return,
         };
         self.events.insert(inserted.id, (aggregate, is_poison));
     }
 
-    /// Deletes a blocked event, as an operator would, after checking that no later event of its aggregate was
-    /// delivered.
+    /// Deletes an event that has failed permanently, as an operator would, after checking that no later event of its
+    /// aggregate was delivered. All other blocked events must drain by themselves.
     fn skip_blocked(&mut self, world: &World) {
-        let is_blocked = |id: &i64| world.store.view(|view| view.retry(*id).is_some_and(|row| row.blocked));
-        let Some(id) = world.store.view(|view| view.ids()).into_iter().find(is_blocked) else { return };
+        let mut rows = world.store.view(|view| view.retries()).into_iter();
+        let awaits_operator = |row: &RetryRow| row.blocked && BlockReason::of_kind(&row.kind) == BlockReason::Permanent;
+        let Some(RetryRow { id, .. }) = rows.find(|row| awaits_operator(row) && self.events.contains_key(&row.id))
+        else {
+            return;
+        };
+
+        // Without faults, no stale owner can send the event. Leave it for some time, to see that the relay does too.
+        if !world.is_faulty.get() {
+            let sends = world.broker.lock().unwrap().sends.get(&id).copied().unwrap_or_default();
+            let (found_at, sends_until_found) = *self.found.entry(id).or_insert((Instant::now(), sends));
+            assert_eq!(sends, sends_until_found, "event {id} was sent again without an operator");
+            if found_at.elapsed() < 5 * world.config.retry_max {
+                return;
+            }
+        }
+
         let (aggregate, _) = self.events.remove(&id).unwrap();
         let delivered = world.publisher.delivered_ids();
         // Skip the check if the event was delivered before it became blocked, since its successors may then have
@@ -429,6 +459,7 @@ impl Workload {
     fn check(&self, world: &World) {
         let (delivered, dead) =
             (world.publisher.delivered_ids(), world.store.view(|view| view.dead_letters().to_vec()));
+        assert!(world.config.on_dead == OnDead::Continue || dead.is_empty(), "a dead letter left a gap: {dead:?}");
         for (id, (_, is_poison)) in &self.events {
             match dead.iter().find(|dead| dead.envelope.id == *id) {
                 Some(dead) => {
@@ -457,8 +488,10 @@ async fn simulate(seed: u64) -> (Vec<i64>, Duration) {
     };
     let links: Vec<_> = (0..=world.below(5) / 2).map(|_| Link::new(&world.publisher)).collect();
     let mut relays: Vec<_> = links.iter().map(start).collect();
+    let repair_step = FAULTY_STEPS + world.below(300);
     for step in 0..MAX_STEPS {
         let now = Instant::now();
+        world.broker.lock().unwrap().is_repaired = step >= repair_step;
         world.is_faulty.set(step < FAULTY_STEPS);
         if world.is_faulty.get() {
             workload.step(&world)

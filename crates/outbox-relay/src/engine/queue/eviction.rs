@@ -26,14 +26,14 @@ use crate::engine::event::{AggregateHash, Event, Key};
 /// An evicted key is reloaded after at most this long, to pick up changes made by operators.
 const MAX_RELOAD_DELAY: Duration = Duration::from_secs(60);
 
-/// Like [`MAX_RELOAD_DELAY`], but for a key that is blocked until an operator acts. It is only a fallback, because
+/// Like [`MAX_RELOAD_DELAY`], but for a blocked key whose next try is further away. It is only a fallback, because
 /// blocked events are also checked against the store periodically.
 const MAX_BLOCKED_RELOAD_DELAY: Duration = Duration::from_secs(600);
 
 /// Evicts stuck keys, and has them reloaded when their wait ends.
 #[derive(Debug)]
 pub(super) struct Evictor {
-    /// The evicted keys that wait for a topic or an operator.
+    /// The evicted keys that wait for a topic or are blocked.
     waiters: SpilledWaiters,
     reserve: Reserve,
 }
@@ -98,8 +98,11 @@ impl Evictor {
 
     /// Remembers what a key waits for, if that wait may end before the key's reload deadline.
     fn register_waiter(&mut self, head: &Event, aggregate: AggregateHash, state: &State) {
+        if head.is_blocked() {
+            self.waiters.add_blocked(head, aggregate);
+        }
+
         match state {
-            State::Delayed(_) if head.blocked => self.waiters.add_blocked(head, aggregate),
             State::TopicPaused(topic) => self.waiters.add_topic_paused(topic, aggregate),
             State::TopicSlow(topic) => self.waiters.add_topic_slow(topic, head.id(), aggregate),
             _ => {}
@@ -168,7 +171,7 @@ impl Evictor {
         self.waiters.slow_topics()
     }
 
-    /// The number of evicted keys that are blocked until an operator acts.
+    /// The number of evicted keys that are blocked.
     pub(super) fn blocked_count(&self) -> usize {
         self.waiters.blocked().len()
     }
@@ -190,7 +193,7 @@ impl Evictor {
 /// When a key that is evicted now must be reloaded at the latest.
 fn reload_deadline(head: &Event, state: &State, now: Instant) -> Instant {
     match state {
-        State::Delayed(_) if head.blocked => now + MAX_BLOCKED_RELOAD_DELAY,
+        State::Delayed(due) if head.is_blocked() => (now + MAX_BLOCKED_RELOAD_DELAY).min(*due),
         State::Delayed(due) => (now + MAX_RELOAD_DELAY).min(*due),
         _ => now + MAX_RELOAD_DELAY,
     }

@@ -17,6 +17,7 @@ use tokio::time::Instant;
 
 use super::lists::{Listed, StateLists};
 use super::state::State;
+use super::tries::Tries;
 use crate::engine::event::{AggregateHash, BoxedEvent, Event, Key};
 
 /// The keys that have events queued or in flight.
@@ -25,6 +26,8 @@ pub(super) struct Keys {
     entries: HashMap<Key, KeyEntry>,
     lists: StateLists,
     totals: Totals,
+    /// The keys whose taken event is blocked.
+    pub(super) tries: Tries,
 }
 
 impl Keys {
@@ -121,6 +124,7 @@ impl Keys {
 
     /// Moves a key's first `count` events to `batch`. The key is then in `State::InFlight`, which has no list.
     pub(super) fn take_events(&mut self, key: Key, count: usize, batch: &mut Vec<BoxedEvent>) {
+        let first = batch.len();
         self.update(key, |entry| {
             batch.extend(entry.drain(0..count));
             entry.set_state(State::InFlight);
@@ -129,6 +133,10 @@ impl Keys {
             // A limit that `lower_max_per_batch` has set recovers with each batch.
             entry.max_per_batch = entry.max_per_batch.saturating_mul(2);
         });
+
+        if batch.get(first).is_some_and(|head| head.is_blocked()) {
+            self.tries.begin(key);
+        }
     }
 
     /// Like [`take_events`](Self::take_events), for the head alone.
@@ -148,6 +156,7 @@ impl Keys {
     /// Sets [`KeyEntry::awaits_write_back`], until the key leaves `State::InFlight`.
     pub(super) fn mark_awaiting_write_back(&mut self, key: Key) {
         self.update(key, |entry| entry.awaits_write_back = true);
+        self.tries.mark_held_up(key);
     }
 
     /// Limits the key's next batch to fewer events than it has in flight now, but to no fewer than one. The key must

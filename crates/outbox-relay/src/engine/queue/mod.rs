@@ -10,7 +10,7 @@
 //! |---------------------|--------------------------------------------------------|-------|---------------------------|
 //! | `Ready`             | for the next batch                                     | no    | `take`, `take_group`      |
 //! | `InFlight`          | for the key's taken events to return                   | no    | `update_states`           |
-//! | `Delayed`           | for a retry or, if it is blocked, for an operator      | yes   | `update_states`           |
+//! | `Delayed`           | for a retry, a try or an operator                      | yes   | `update_states`           |
 //! | `TopicBusy`         | for a topic whose concurrent requests are all in use   | no    | `wake_one`, `wake_busy`   |
 //! | `TopicSlow`         | for a busy topic whose requests also take long         | yes   | `wake_one`                |
 //! | `TopicPaused`       | for a failing topic to recover                         | yes   | `wake_paused`             |
@@ -24,6 +24,7 @@
 //!
 //! [`Queue`] is all that the stages see, and leaves the decisions to the submodules. Start with `keys` for the data,
 //! `scheduler` for changes of state, `batch` for what is taken, and `memory` and `eviction` for what is spilled.
+//! `tries` paces the blocked events.
 
 mod batch;
 mod crash_suspects;
@@ -41,6 +42,7 @@ mod search;
 mod spill;
 mod state;
 mod suspects;
+mod tries;
 mod wait_reason;
 mod waiters;
 mod work;
@@ -142,10 +144,10 @@ impl Queue {
         work::is_progressing(&self.keys, &self.memory, key, self.ordering)
     }
 
-    /// The number of events that are blocked until an operator acts, including spilled ones.
+    /// The number of events that are blocked, including those that are spilled or in flight.
     pub(super) fn blocked_events(&self) -> usize {
-        let in_memory = self.keys.heads().filter(|head| head.blocked).count();
-        in_memory + self.evictor.blocked_count()
+        let in_memory = self.keys.heads().filter(|head| head.is_blocked()).count();
+        in_memory + self.keys.tries.in_flight() + self.evictor.blocked_count()
     }
 
     /// When the next retry or reload is due.
@@ -310,11 +312,18 @@ impl Queue {
 impl Queue {
     /// Records that an event has left the queue for good.
     pub(super) fn finish(&mut self, event: &Event) {
+        // An operator may have changed or deleted the events behind a blocked one, so they are read again.
+        let was_blocked = self.keys.tries.record_finished(event.key);
+        if was_blocked {
+            self.memory.spill_all(&mut self.keys, event.key);
+        }
+
         self.leave_flight(event.key);
     }
 
     /// Returns an event to its key, to be published again. If its bucket is being released, it is dropped instead.
-    pub(super) fn put_back(&mut self, event: BoxedEvent) {
+    pub(super) fn put_back(&mut self, mut event: BoxedEvent, now: Instant) {
+        self.keys.tries.record_returned(event.key, event.call.started_at.take(), now);
         self.leave_flight(event.key);
 
         if self.buckets_to_release.contains(event.bucket) {

@@ -92,7 +92,7 @@ pub(super) fn apply(scheduler: &mut Scheduler<'_>, waiting: &Waiting, stored: Re
 }
 
 fn is_blocked(stored: RetryState) -> bool {
-    matches!(stored, RetryState::Waiting(retry_row) if retry_row.blocked)
+    matches!(stored, RetryState::Waiting(retry_row) if retry_row.blocked.is_some())
 }
 
 fn take_deleted_head(scheduler: &mut Scheduler<'_>, key: Key) -> Refreshed {
@@ -108,8 +108,8 @@ fn take_deleted_head(scheduler: &mut Scheduler<'_>, key: Key) -> Refreshed {
 fn update_head(scheduler: &mut Scheduler<'_>, listed: &Listed, retry_row: Option<Retrying>) -> Refreshed {
     let key = listed.key;
 
-    let was_blocked = scheduler.keys.head(key).is_some_and(|head| head.blocked);
-    let is_blocked = retry_row.is_some_and(|row| row.blocked);
+    let was_blocked = scheduler.keys.head(key).is_some_and(Event::is_blocked);
+    let is_blocked = retry_row.is_some_and(|row| row.blocked.is_some());
     if was_blocked && !is_blocked {
         spill_successors(scheduler, key);
     }

@@ -49,19 +49,32 @@ impl Scheduler<'_> {
     }
 
     /// Pops the next key in this state whose head can be sent. A key for whose head there is a `wait_reason` is passed
-    /// over, and moves to the state in which it waits for its topic. That must be a different state.
+    /// over, and moves to the state in which it waits for its topic. That must be a different state. A blocked head
+    /// is also passed over if it has to wait for its turn.
     pub(super) fn pop_sendable(
         &mut self,
         state: &State,
         wait_reason: impl Fn(&Event) -> Option<WaitReason>,
     ) -> Option<Key> {
         while let Some(key) = self.keys.pop_key(state) {
-            match self.keys.head(key).and_then(&wait_reason) {
-                Some(reason) => self.move_to(key, reason.into_state()),
-                None => return Some(key),
+            let Some(head) = self.keys.head(key) else { return Some(key) };
+
+            if head.is_blocked() && !self.keys.tries.has_room(self.now) {
+                self.delay_until_turn(key);
+            } else if let Some(reason) = wait_reason(head) {
+                self.move_to(key, reason.into_state());
+            } else {
+                return Some(key);
             }
         }
         None
+    }
+
+    /// Delays a key whose blocked head is due, but cannot be tried yet.
+    fn delay_until_turn(&mut self, key: Key) {
+        let turn = self.keys.tries.next_turn(self.now);
+        self.keys.update(key, |entry| entry.events[0].backoff_until = Some(turn));
+        self.enter(key, State::Delayed(turn));
     }
 
     /// Like [`pop_sendable`](Self::pop_sendable) for the ready keys, but the key stays at the front of their list.

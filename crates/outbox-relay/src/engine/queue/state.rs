@@ -26,7 +26,7 @@ pub(super) enum State {
     Ready,
     /// An earlier event of the key is being published, or its failure is being stored.
     InFlight,
-    /// The head waits for a retry at this time, or for an operator if the time is far ahead.
+    /// The head waits for a retry or a try at this time, or for an operator if the time is far ahead.
     Delayed(Instant),
     /// The head's topic is paused, or is treated as paused because it has stopped responding to its requests.
     TopicPaused(Arc<str>),

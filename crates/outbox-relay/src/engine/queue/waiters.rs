@@ -10,7 +10,7 @@ use outbox_core::{Buckets, EventId};
 use super::spill::MAX_SPILLED_AGGREGATES;
 use crate::engine::event::{AggregateHash, Event};
 
-/// The spilled keys that wait for a paused topic, a slow handler or an operator.
+/// The spilled keys that wait for a paused topic or a slow handler, or are blocked.
 #[derive(Debug, Default)]
 pub(super) struct SpilledWaiters {
     /// The aggregates that wait for each paused topic.

@@ -23,9 +23,9 @@ pub(super) fn has_work(keys: &Keys, memory: &Memory, evictor: &Evictor) -> bool 
 fn is_unfinished(head: &Event) -> bool {
     // An event with a recorded crash must still be sent alone, to see whether it crashes the relay again. Its key may
     // not be in `State::CrashSuspect` yet, because it can first have to wait for a delay or a paused topic.
-    let awaits_crash_test = head.crashes > 0 && !head.blocked;
+    let awaits_crash_test = head.crashes > 0 && !head.awaits_operator();
 
-    // If the head's latest failure was not stored, the store still shows it as due.
+    // If the head's latest failure was not stored, or it waits for its turn, the store still shows it as due.
     awaits_crash_test || head.has_unstored_delay()
 }
 

@@ -34,7 +34,8 @@ async fn permanently_failed_event_blocks_only_its_aggregate() {
         let store = MemoryStore::new();
         let publisher = failing(&["bad"], kind);
         insert(&store, ["bad", "bad", "a", "b"]);
-        let running = run(blocking(), &store, &publisher);
+        // No try is due during the test, so only the operator can end the wait.
+        let running = run(blocking().with_retry_max(3_600 * SECOND), &store, &publisher);
         store.wait_until(|view| view.retry(1).is_some_and(|row| row.blocked)).await;
         insert(&store, ["a", "bad"]);
         publisher.wait_for(3).await;
@@ -170,7 +171,7 @@ async fn many_blocked_aggregates_stay_within_the_queue_limit_and_resume_in_order
     }
 }
 
-// After a switch to `on_dead = "continue"`, new failures are dead-lettered but existing blocks remain.
+// After a switch to `on_dead = "continue"`, new failures are dead-lettered but rejected events stay blocked.
 #[tokio::test(start_paused = true)]
 async fn blocked_events_stay_blocked_after_on_dead_is_changed_to_continue() {
     let store = MemoryStore::new();

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 
 use outbox_core::{ErrorKind, PublishError, StoreErrorKind};
 use outbox_fixtures::tier::workload;
-use outbox_relay::Relay;
+use outbox_relay::{OnDead, Relay};
 use outbox_testkit::memory::{Call, Fault, MemoryPublisher, MemoryStore, Scripted};
 use tokio_util::sync::CancellationToken;
 use tracing::field::{Field, Visit};
@@ -68,6 +68,24 @@ impl LogCapture {
     fn take(&self) -> Vec<String> {
         std::mem::take(&mut self.0.lock().expect("the mutex is not poisoned"))
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocked_event_is_logged_when_it_becomes_blocked_and_when_it_is_delivered() {
+    let (lines, _guard) = LogCapture::begin();
+    let store = MemoryStore::new();
+    let publisher = Arc::new(MemoryPublisher::new().with_script(|_, nth| match nth {
+        ..=10 => Scripted::fail(ErrorKind::Failed),
+        _ => Scripted::Confirm,
+    }));
+    insert(&store, ["a"]);
+    let config = config().with_on_dead(OnDead::Block).with_max_attempts(1).with_retry_max(SECOND);
+    let running = run(config, &store, &publisher);
+
+    publisher.wait_for(1).await;
+    running.stop().await;
+    let logged: Vec<_> = lines.take().into_iter().filter(|line| line.contains("blocked")).collect();
+    assert!(logged.len() == 2 && logged[1].contains("was delivered"), "{logged:?}");
 }
 
 /// A failure to move due scheduled events to the outbox is not logged during a database outage, which the routes

@@ -15,6 +15,7 @@ mod fan_out;
 mod fixture;
 mod flapping;
 mod handlers;
+mod healing;
 mod history;
 mod idle;
 mod liveness;

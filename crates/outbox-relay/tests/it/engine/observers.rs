@@ -87,6 +87,26 @@ async fn each_outcome_is_observed_once_and_in_order() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn tries_of_a_blocked_event_are_observed_only_if_they_end_the_tries() {
+    for (last_response, last) in
+        [(Scripted::Confirm, "published"), (Scripted::fail(ErrorKind::Rejected), "blocked: rejected 5")]
+    {
+        let store = MemoryStore::new();
+        let script = move |_: &outbox_core::Envelope, nth: usize| match nth {
+            ..=5 => Scripted::fail(ErrorKind::Failed),
+            _ => last_response.clone(),
+        };
+        insert(&store, ["a"]);
+        let config = config().with_on_dead(OnDead::Block).with_max_attempts(2).with_retry_max(SECOND);
+        let running = start(config, &store, &Arc::new(MemoryPublisher::new().with_script(script)));
+
+        elapse(10 * SECOND).await;
+        let observed: Vec<_> = running.stop().await.iter().map(summary).collect();
+        assert_eq!(observed, ["failed 1", "blocked: failed 2", last]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_observer_queue_does_not_block_the_relay_and_still_receives_a_dead_letter() {
     const EVENTS: usize = 20_000;
     let store = MemoryStore::new();

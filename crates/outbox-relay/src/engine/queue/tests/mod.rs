@@ -15,6 +15,7 @@ fn answers() -> impl Strategy<Value = Vec<Answer>> {
         1 => Just(Answer::Dead),
         2 => Just(Answer::GiveBack),
         2 => (0_u64..50).prop_map(Answer::Retry),
+        2 => (0_u64..50).prop_map(Answer::Block),
         1 => Just(Answer::Park),
         2 => Just(Answer::Cut),
     ];
@@ -190,7 +191,7 @@ fn event_with_a_recorded_crash_is_tested_after_the_other_suspects() {
     let now = started + std::time::Duration::from_secs(60);
     queue.set_suspect_buckets(Buckets::ALL, now);
 
-    let crashed = Retrying { attempts: 0, crashes: 1, blocked: false, due_in: std::time::Duration::ZERO };
+    let crashed = Retrying { attempts: 0, crashes: 1, blocked: None, due_in: std::time::Duration::ZERO };
     queue.add_new_events(vec![claimed(1, 1, Some(crashed), 10), claimed(2, 2, None, 10)], &[], None, now);
 
     let tested = std::iter::from_fn(|| queue.take_crash_suspect(now, |_| None));

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::time::Duration;
 
-use outbox_core::{Envelope, NewEvent, Payload, Retrying};
+use outbox_core::{BlockReason, Envelope, NewEvent, Payload, Retrying};
 use uuid::Uuid;
 
 use super::super::spill::BASE_EVENT_LIMIT;
@@ -19,6 +19,7 @@ pub(super) const TOPICS: usize = 2;
 struct Row {
     key: u64,
     due: Option<Instant>,
+    blocked: Option<BlockReason>,
     visible: bool,
 }
 
@@ -28,6 +29,8 @@ pub(super) enum Answer {
     Dead,
     GiveBack,
     Retry(u64),
+    /// The event has no attempts left, and is tried again after this delay.
+    Block(u64),
     /// The event's topic is paused.
     Park,
     /// The acknowledgement was lost.
@@ -134,7 +137,7 @@ impl Model {
         }
         self.last_id += 1;
         let due = delay.map(|delay| self.now + MILLI * u32::try_from(delay).unwrap());
-        self.rows.insert(self.last_id, Row { key, due, visible });
+        self.rows.insert(self.last_id, Row { key, due, blocked: None, visible });
     }
 
     fn read(&mut self, reload: bool, most: usize) {
@@ -162,7 +165,7 @@ impl Model {
             .iter()
             .map(|(id, row)| {
                 let due_in = row.due.map(|due| due.saturating_duration_since(self.now));
-                let retrying = due_in.map(|due_in| Retrying { attempts: 1, crashes: 0, blocked: false, due_in });
+                let retrying = due_in.map(|due_in| Retrying { attempts: 1, crashes: 0, blocked: row.blocked, due_in });
                 claimed(*id, row.key, retrying, usize::try_from(*id % 7).unwrap() * 100)
             })
             .collect();
@@ -221,6 +224,9 @@ impl Model {
             assert!(!is_out(id) && in_batch.insert(id), "{id} is in flight twice");
             let row = self.rows.get(&id).unwrap_or_else(|| panic!("{id} was dispatched again after it finished"));
             assert!(row.due.is_none_or(|due| due <= self.now), "{id} is not due");
+            assert_eq!(pending.blocked, row.blocked, "{id}");
+            let has_company = batch.iter().any(|other| other.key == pending.key && other.id() != id);
+            assert!(!(pending.is_blocked() && has_company), "blocked event {id} was sent with others of its key");
             if self.ordering == Ordering::Aggregate {
                 let others: Vec<i64> =
                     self.out.iter().flatten().filter(|o| o.aggregate == key).map(|event| event.id()).collect();
@@ -271,10 +277,16 @@ impl Model {
                     pending.not_before = Some(due);
                     self.rows.get_mut(&id).unwrap().due = Some(due);
                 }
+                Answer::Block(delay) => {
+                    pending.block(BlockReason::Exhausted, Duration::from_millis(delay), self.now);
+                    let row = self.rows.get_mut(&id).unwrap();
+                    row.due = pending.not_before;
+                    row.blocked = pending.blocked;
+                }
                 Answer::Park => drop(self.paused.insert(topic(aggregate))),
                 Answer::Cut => pending.suspicion.record_lost_ack(),
             }
-            self.queue.put_back(pending);
+            self.queue.put_back(pending, self.now);
         }
         self.queue.update_states(self.now);
     }
@@ -289,9 +301,9 @@ impl Model {
             let state = match self.rows.get(&asked.id) {
                 None => RetryState::Gone,
                 Some(Row { due: None, .. }) => RetryState::Clear,
-                Some(Row { due: Some(due), .. }) => {
+                Some(Row { due: Some(due), blocked, .. }) => {
                     let due_in = due.saturating_duration_since(self.now);
-                    RetryState::Waiting(Retrying { attempts: 1, crashes: 0, blocked: false, due_in })
+                    RetryState::Waiting(Retrying { attempts: 1, crashes: 0, blocked: *blocked, due_in })
                 }
             };
             if let Refreshed::Deleted(gone) = self.queue.apply_stored_state(&asked, state, self.now) {
@@ -339,9 +351,11 @@ impl Model {
             // Deletes only a delayed event and its successors. The engine notices other deletions when it settles them.
             Step::Delete(at) => {
                 let waiting = self.queue.begin_refresh(0, usize::MAX);
-                if let Some(Row { key, .. }) =
-                    waiting.get(at % waiting.len().max(1)).and_then(|asked| self.rows.remove(&asked.id))
-                {
+                let is_being_read = |id: i64| {
+                    self.reading.as_ref().is_some_and(|(_, events, _)| events.iter().any(|read| read.envelope.id == id))
+                };
+                let chosen = waiting.get(at % waiting.len().max(1)).filter(|asked| !is_being_read(asked.id));
+                if let Some(Row { key, .. }) = chosen.and_then(|asked| self.rows.remove(&asked.id)) {
                     if self.ordering == Ordering::Aggregate && self.reading.is_none() {
                         self.rows.retain(|_, row| row.key != key);
                     }
@@ -372,6 +386,9 @@ impl Model {
         assert!(waiting <= self.budget + TOPICS * BASE_EVENT_LIMIT, "{waiting} wait, the budget is {}", self.budget);
         let out: usize = self.queue.keys.iter().map(|(_, key)| key).map(|key| key.in_flight).sum();
         assert_eq!(out, self.out.iter().map(Vec::len).sum::<usize>());
+        assert_eq!(self.queue.keys.tries.in_flight(), self.out.iter().flatten().filter(|out| out.is_blocked()).count());
+        let blocked = self.rows.values().filter(|row| row.blocked.is_some()).count();
+        assert!(self.queue.blocked_events() >= blocked, "the gauge misses some of {blocked} blocked events");
     }
 
     /// Runs without faults until the table is empty, and asserts that nothing is left in the queue.

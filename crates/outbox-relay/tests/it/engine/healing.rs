@@ -1,0 +1,346 @@
+//! An event that is blocked because it has used up its attempts is tried again every `retry_max`, and stops nothing
+//! else meanwhile.
+
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, Publisher};
+use outbox_fixtures::tier::workload;
+use outbox_relay::{DestinationState, FanOut, OnDead, Ordering, RouteConfig, RouteStatus};
+use outbox_testkit::memory::{Hold, MemoryPublisher, MemoryStore, Scripted};
+use tokio::time::Instant;
+
+use crate::engine::crashing_events::crash_twice;
+use crate::engine::fixture::{
+    MILLI, ROUTE, Running, SECOND, assert_no_retries_or_dead_letters, assert_once_in_order, config, elapse, insert,
+    run, settled,
+};
+
+const RETRY_MAX: Duration = Duration::from_secs(20);
+
+/// The first failed attempt blocks an event.
+fn blocking() -> RouteConfig {
+    config().with_on_dead(OnDead::Block).with_max_attempts(1).with_retry_max(RETRY_MAX).with_poll_interval(SECOND)
+}
+
+/// A webhook-like publisher.
+fn endpoint() -> MemoryPublisher {
+    let capabilities = Capabilities::CAUTIOUS.with_max_requests(32).with_max_requests_per_topic(24);
+    MemoryPublisher::new().with_capabilities(capabilities).with_latency(10 * MILLI)
+}
+
+/// Gives this response to the events of aggregates whose ID starts with `bad`, and confirms all others.
+fn bad_get(response: Scripted) -> impl Fn(&Envelope, usize) -> Scripted + Send + Sync + 'static {
+    move |event, _| if event.aggregate_id.starts_with("bad") { response.clone() } else { Scripted::Confirm }
+}
+
+fn failed() -> Scripted {
+    Scripted::fail(ErrorKind::Failed)
+}
+
+fn ambiguous(kind: ErrorKind) -> Scripted {
+    Scripted::Fail(PublishError::new(kind, "500").ambiguous())
+}
+
+fn blocked_rows(store: &MemoryStore) -> usize {
+    store.view(|view| view.retries().iter().filter(|row| row.blocked).count())
+}
+
+fn attempts(store: &MemoryStore, id: i64) -> u32 {
+    store.view(|view| view.retry(id).expect("the event has failed").attempts)
+}
+
+/// Starts a route, and waits until this many events are blocked and the gauge shows them.
+async fn block(config: RouteConfig, store: &MemoryStore, publisher: &Arc<impl Publisher>, events: usize) -> Running {
+    let running = run(config, store, publisher);
+    while blocked_rows(store) < events {
+        elapse(SECOND).await;
+    }
+    elapse(2 * SECOND).await;
+    assert_eq!(running.health.gauges().blocked.load(Relaxed), events as u64);
+    running
+}
+
+/// Lets time pass, and asserts that the route is ready throughout.
+async fn stays_ready(running: &Running, time: Duration) {
+    let mut status = running.health.watch();
+    let is_unready = |status: &RouteStatus| status.not_ready().is_some();
+    let became_unready = tokio::time::timeout(time, status.wait_for(is_unready)).await.is_ok();
+    assert!(!became_unready, "{:?}", running.health.status());
+}
+
+/// A consumer's HTTP handler answers 500 while its database is down. With `responses = "handler"`, that status is not
+/// ambiguous, so the outage uses up the attempts of each order's first event.
+#[tokio::test(start_paused = true)]
+async fn handler_that_answers_500_for_eight_minutes_gets_all_events_in_order_by_default() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(endpoint().with_script(|_, _| failed()));
+    insert(&store, (0..80).map(|n| n % 40));
+    // Fewer idle polls make the test faster. All other settings are the defaults.
+    let running = run(RouteConfig::new(ROUTE).with_poll_interval(5 * SECOND), &store, &publisher);
+
+    elapse(8 * 60 * SECOND).await;
+    assert_eq!(blocked_rows(&store), 40);
+
+    publisher.set_script(|_, _| Scripted::Confirm);
+    elapse(config().retry_max + 10 * SECOND).await;
+    assert_once_in_order(&store, &publisher, 80);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn failing_tries_keep_the_event_blocked_and_the_quiet_route_ready() {
+    let responses = [
+        failed(),
+        ambiguous(ErrorKind::Failed),
+        ambiguous(ErrorKind::Misconfigured),
+        ambiguous(ErrorKind::Unconfirmed),
+        Scripted::Forget,
+    ];
+    for response in responses {
+        let store = MemoryStore::new();
+        let publisher = Arc::new(endpoint().with_script(bad_get(failed())));
+        insert(&store, ["bad", "bad"]);
+        let running = block(blocking(), &store, &publisher, 1).await;
+
+        // Each try takes long enough for the gauge to be updated meanwhile.
+        for attempt in 2..6 {
+            let hold = Hold::new();
+            publisher.set_script(bad_get(Scripted::hold(&hold, response.clone())));
+            for second in 0..RETRY_MAX.as_secs() + 3 {
+                stays_ready(&running, SECOND).await;
+                assert_eq!((blocked_rows(&store), running.health.gauges().blocked.load(Relaxed)), (1, 1));
+                assert!(second > 10 || publisher.view(|view| view.in_flight()) == 0, "{response:?}: tried too early");
+            }
+            hold.release();
+            stays_ready(&running, 3 * SECOND).await;
+            assert_eq!(attempts(&store, 1), attempt, "{response:?}");
+        }
+        assert_eq!(running.health.counters().blocked.load(Relaxed), 1);
+
+        publisher.set_script(|_, _| Scripted::Confirm);
+        stays_ready(&running, RETRY_MAX + 2 * SECOND).await;
+        assert_once_in_order(&store, &publisher, 2);
+        assert_eq!(running.health.gauges().blocked.load(Relaxed), 0);
+        running.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn outage_that_a_try_meets_is_reported_until_it_ends() {
+    for afterwards in [ambiguous(ErrorKind::Failed), Scripted::fail(ErrorKind::Rejected)] {
+        let store = MemoryStore::new();
+        let publisher = Arc::new(endpoint().with_script(bad_get(failed())));
+        insert(&store, ["bad"]);
+        let running = block(blocking(), &store, &publisher, 1).await;
+
+        publisher.set_down();
+        elapse(3 * RETRY_MAX).await;
+        assert!(matches!(running.health.status().destination, DestinationState::Paused(_)));
+        assert_eq!((attempts(&store, 1), blocked_rows(&store)), (1, 1));
+
+        publisher.set_script(bad_get(afterwards));
+        publisher.set_up();
+        elapse(5 * SECOND).await;
+        stays_ready(&running, 2 * RETRY_MAX).await;
+        assert_eq!(blocked_rows(&store), 1);
+        running.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn event_that_a_try_finds_rejected_waits_for_the_operator() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(endpoint().with_script(bad_get(failed())));
+    insert(&store, ["bad", "bad"]);
+    let running = block(blocking(), &store, &publisher, 1).await;
+    publisher.set_script(bad_get(Scripted::fail(ErrorKind::Rejected)));
+    elapse(RETRY_MAX).await;
+
+    publisher.set_script(|_, _| Scripted::Confirm);
+    elapse(3 * RETRY_MAX).await;
+    running.stop().await;
+    assert_eq!(publisher.view(|view| view.publishes()), 2);
+
+    let publisher = Arc::new(endpoint());
+    let running = run(blocking(), &store, &publisher);
+    elapse(3 * RETRY_MAX).await;
+    assert_eq!((publisher.delivered_ids(), blocked_rows(&store)), (vec![], 1));
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn next_owner_keeps_the_schedule_even_if_it_allows_more_attempts() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(endpoint().with_script(bad_get(failed())));
+    insert(&store, ["bad", "bad"]);
+    block(blocking(), &store, &publisher, 1).await.kill().await;
+    store.end_leases(ROUTE);
+
+    let running = run(blocking().with_max_attempts(100), &store.another_relay(), &publisher);
+    elapse(RETRY_MAX / 2).await;
+    assert_eq!(attempts(&store, 1), 1);
+    elapse(RETRY_MAX).await;
+    assert_eq!((attempts(&store, 1), blocked_rows(&store)), (2, 1));
+
+    publisher.set_script(|_, _| Scripted::Confirm);
+    elapse(RETRY_MAX).await;
+    assert_once_in_order(&store, &publisher, 2);
+    running.stop().await;
+}
+
+/// After two crashes, each event is sent alone under a crash marker, which overwrites its retry row.
+#[tokio::test(start_paused = true)]
+async fn crash_during_a_try_leaves_the_event_blocked_and_due_again() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(endpoint().with_script(bad_get(failed())));
+    insert(&store, ["bad", "bad"]);
+    block(blocking(), &store, &publisher, 1).await.stop().await;
+    crash_twice(&blocking(), &store).await;
+    elapse(RETRY_MAX).await;
+
+    let publisher = Arc::new(endpoint().with_script(bad_get(Scripted::hold(&Hold::new(), failed()))));
+    let running = run(blocking(), &store, &publisher);
+    store.wait_until(|view| view.retry(1).is_some_and(|row| row.crashes == 1)).await;
+    running.kill().await;
+    store.end_leases(ROUTE);
+    assert_eq!(blocked_rows(&store), 1);
+
+    publisher.set_script(|_, _| Scripted::Confirm);
+    let running = run(blocking(), &store, &publisher);
+    settled(&store).await;
+    assert_once_in_order(&store, &publisher, 2);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn evicted_events_stay_visible_and_drain_in_order() {
+    for ordering in [Ordering::Aggregate, Ordering::None] {
+        let store = MemoryStore::new();
+        let publisher = Arc::new(MemoryPublisher::new().with_ordered_batches(10).with_script(bad_get(failed())));
+        insert(&store, (0..300).map(|n| format!("bad{}", n % 100)));
+        let events = if ordering == Ordering::Aggregate { 100 } else { 300 };
+        let running = block(blocking().with_ordering(ordering).with_queue_events(20), &store, &publisher, events).await;
+
+        for _ in 0..2 * RETRY_MAX.as_secs() {
+            elapse(SECOND).await;
+            assert_eq!(running.health.gauges().blocked.load(Relaxed), events as u64);
+        }
+        assert!(store.view(|view| view.retries().iter().all(|row| (2..=3).contains(&row.attempts))), "{ordering:?}");
+
+        publisher.set_script(|_, _| Scripted::Confirm);
+        elapse(2 * RETRY_MAX).await;
+        publisher.view(|view| {
+            assert_eq!((view.delivered().len(), view.copies()), (300, 0));
+            assert!(ordering == Ordering::None || view.inversions().is_empty());
+        });
+        assert_no_retries_or_dead_letters(&store);
+        running.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn thousands_of_blocked_events_do_not_delay_healthy_ones() {
+    let events = workload(1_100, 1_200, 5_000);
+    for hangs in [false, true] {
+        let hold = Hold::new();
+        let response = if hangs { Scripted::hold(&hold, failed()) } else { ambiguous(ErrorKind::Failed) };
+        let store = MemoryStore::new();
+        let publisher = Arc::new(endpoint().with_script(bad_get(failed())));
+        insert(&store, (0..events).map(|n| format!("bad{n}")));
+        let config = blocking().with_poll_interval(50 * MILLI).with_publish_timeout(120 * SECOND);
+        let running = block(config, &store, &publisher, events).await;
+
+        // The first healthy event comes only once all blocked ones are due.
+        publisher.set_script(bad_get(response));
+        stays_ready(&running, RETRY_MAX + 5 * SECOND).await;
+        for healthy in 1..=10 {
+            insert(&store, [healthy]);
+            stays_ready(&running, 200 * MILLI).await;
+            assert_eq!(publisher.delivered_ids().len(), healthy);
+            stays_ready(&running, SECOND).await;
+        }
+
+        publisher.set_script(|_, _| Scripted::Confirm);
+        hold.release();
+        let repaired = Instant::now();
+        while store.view(|view| view.pending()) > 0 {
+            elapse(SECOND).await;
+            assert!(repaired.elapsed() < 120 * SECOND, "{} are left", blocked_rows(&store));
+        }
+        running.stop().await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn event_that_is_discarded_behind_a_blocked_one_is_not_sent() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(MemoryPublisher::new().with_ordered_batches(10).with_script(bad_get(failed())));
+    insert(&store, ["bad"; 3]);
+    let running = block(blocking(), &store, &publisher, 1).await;
+
+    assert!(store.delete_event(2));
+    publisher.set_script(|_, _| Scripted::Confirm);
+    settled(&store).await;
+    assert_eq!(publisher.delivered_ids(), [1, 3]);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn tries_go_only_to_the_destination_of_a_fan_out_that_lacks_the_event() {
+    let store = MemoryStore::new();
+    let healthy = Arc::new(MemoryPublisher::new());
+    let broken = Arc::new(MemoryPublisher::new().with_script(bad_get(failed())));
+    let destinations: [(&str, Arc<dyn Publisher>); 2] =
+        [("healthy", Arc::clone(&healthy) as _), ("broken", Arc::clone(&broken) as _)];
+    let fan_out = Arc::new(FanOut::new(destinations).expect("the names are valid"));
+    insert(&store, ["bad", "bad"]);
+    let running = block(blocking(), &store, &fan_out, 1).await;
+
+    broken.set_script(bad_get(ambiguous(ErrorKind::Failed)));
+    stays_ready(&running, 3 * RETRY_MAX).await;
+    assert_eq!(attempts(&store, 1), 4);
+
+    broken.set_script(|_, _| Scripted::Confirm);
+    settled(&store).await;
+    assert_once_in_order(&store, &healthy, 2);
+    assert_once_in_order(&store, &broken, 2);
+    running.stop().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn limit_of_an_error_blocks_the_event_and_its_delay_only_lengthens_the_wait() {
+    for (delay, interval) in [(SECOND, RETRY_MAX), (2 * RETRY_MAX, 2 * RETRY_MAX)] {
+        let store = MemoryStore::new();
+        let sent_at = Arc::new(Mutex::new(Vec::new()));
+        let record = Arc::clone(&sent_at);
+        let publisher = Arc::new(MemoryPublisher::new().with_script(move |_, _| {
+            record.lock().expect("the mutex is not poisoned").push(Instant::now());
+            Scripted::Fail(PublishError::new(ErrorKind::Failed, "no").with_max_attempts(1).with_retry_delay(delay))
+        }));
+        insert(&store, ["a"]);
+        let running = block(blocking().with_max_attempts(10), &store, &publisher, 1).await;
+
+        elapse(3 * interval).await;
+        running.stop().await;
+        let sent_at = sent_at.lock().expect("the mutex is not poisoned");
+        let gaps: Vec<_> = sent_at.windows(2).map(|pair| (pair[1] - pair[0]).as_secs()).collect();
+        assert_eq!(gaps, [interval.as_secs(); 3]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn after_a_switch_to_continue_the_next_try_delivers_or_dead_letters_the_event() {
+    let store = MemoryStore::new();
+    let publisher = Arc::new(endpoint().with_script(|_, _| failed()));
+    insert(&store, ["bad", "repaired"]);
+    block(blocking(), &store, &publisher, 2).await.stop().await;
+
+    let publisher = Arc::new(endpoint().with_script(bad_get(failed())));
+    let running = run(blocking().with_on_dead(OnDead::Continue), &store, &publisher);
+    settled(&store).await;
+    let dead = store.view(|view| view.dead_letters().iter().map(|dead| dead.envelope.id).collect::<Vec<_>>());
+    assert_eq!((dead, publisher.delivered_ids()), (vec![1], vec![2]));
+    running.stop().await;
+}
