@@ -124,11 +124,6 @@ impl Event {
             self.not_before = stored_due;
         }
 
-        // An event that an operator has unblocked need not wait for its turn among the blocked ones.
-        if self.is_blocked() && stored.blocked.is_none() {
-            self.backoff_until = None;
-        }
-
         self.attempts = stored.attempts;
         self.crashes = stored.crashes;
         self.blocked = stored.blocked;

@@ -96,7 +96,8 @@ fn is_blocked(stored: RetryState) -> bool {
 }
 
 fn take_deleted_head(scheduler: &mut Scheduler<'_>, key: Key) -> Refreshed {
-    spill_successors(scheduler, key);
+    // The operator may also have changed or deleted the later events. Spilling them has their current state read again.
+    scheduler.memory.spill_all_but(scheduler.keys, key, 1);
 
     match scheduler.keys.take_head(key) {
         Some(deleted) => Refreshed::Deleted(deleted),
@@ -111,10 +112,11 @@ fn update_head(scheduler: &mut Scheduler<'_>, listed: &Listed, retry_row: Option
     let was_blocked = scheduler.keys.head(key).is_some_and(Event::is_blocked);
     let is_blocked = retry_row.is_some_and(|row| row.blocked.is_some());
     if was_blocked && !is_blocked {
-        spill_successors(scheduler, key);
+        read_again(scheduler, key);
+        return Refreshed::Done;
     }
 
-    // A key that waits for a paused topic is checked only for the deletion of its head.
+    // A key that waits for a paused topic is checked only for the deletion or unblocking of its head.
     if let State::Delayed(_) = listed.state {
         scheduler.keys.update(key, |entry| entry.events[0].apply_retry_row(retry_row, scheduler.now));
         scheduler.update_state(key);
@@ -122,8 +124,14 @@ fn update_head(scheduler: &mut Scheduler<'_>, listed: &Listed, retry_row: Option
     Refreshed::Done
 }
 
-/// An operator who has unblocked or deleted a key's head may also have changed or deleted its later events. Spilling
-/// those has their current state read again.
-fn spill_successors(scheduler: &mut Scheduler<'_>, key: Key) {
-    scheduler.memory.spill_all_but(scheduler.keys, key, 1);
+/// Replaces all events of a key with their stored state. An operator who unblocks an event has often corrected it
+/// first, and may have changed or deleted its successors.
+fn read_again(scheduler: &mut Scheduler<'_>, key: Key) {
+    let Some(aggregate) = scheduler.keys.get(key).map(|entry| entry.aggregate) else { return };
+
+    scheduler.memory.spill_all(scheduler.keys, key);
+    scheduler.update_state(key);
+
+    // On an unordered route, the aggregate's reload may be postponed for another of its events.
+    scheduler.memory.spilled.reload_early(aggregate, scheduler.now);
 }

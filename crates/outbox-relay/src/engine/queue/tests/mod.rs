@@ -40,6 +40,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         1 => (0..TOPICS).prop_map(Step::Unpause),
         1 => Just(Step::Refresh),
         1 => (0_usize..4).prop_map(Step::Delete),
+        1 => (0_usize..4).prop_map(Step::Unblock),
     ];
     proptest::collection::vec(step, 1..120)
 }
@@ -182,6 +183,22 @@ fn retry_state_read_before_the_latest_failure_does_not_cancel_the_new_retry_dela
     model.step(&Step::Take { events: 1, kib: 64 });
     assert!(model.out.is_empty(), "the newer delay still applies");
     model.drain();
+}
+
+#[test]
+fn unblocked_event_is_read_again_because_the_operator_may_have_corrected_it() {
+    for ordering in [Ordering::Aggregate, Ordering::None] {
+        let mut model = Model::new(ordering, false, 10, 100);
+        model.step(&Step::Insert { key: 1, count: 1, delay: None });
+        model.step(&Step::Read { reload: false, most: 1 });
+        model.step(&Step::EndRead { lost: false });
+        model.step(&Step::Take { events: 1, kib: 64 });
+        model.step(&Step::Answer { batch: 0, answers: vec![Answer::Block(60_000)] });
+
+        model.step(&Step::Unblock(0));
+        assert!(!model.queue.has_ready() && model.queue.wants_reload());
+        model.drain();
+    }
 }
 
 #[test]

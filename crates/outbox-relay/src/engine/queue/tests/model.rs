@@ -72,6 +72,7 @@ pub(super) enum Step {
     Unpause(usize),
     Refresh,
     Delete(usize),
+    Unblock(usize),
 }
 
 pub(super) struct Model {
@@ -313,6 +314,15 @@ impl Model {
         }
     }
 
+    /// Chooses a waiting event for an operator to change. It is none that the read in flight has already seen.
+    fn waiting_id(&mut self, at: usize) -> Option<i64> {
+        let waiting = self.queue.begin_refresh(0, usize::MAX);
+        let id = waiting.get(at % waiting.len().max(1))?.id;
+        let is_being_read =
+            self.reading.as_ref().is_some_and(|(_, events, _)| events.iter().any(|read| read.envelope.id == id));
+        (!is_being_read).then_some(id)
+    }
+
     pub(super) fn step(&mut self, step: &Step) {
         match step {
             Step::Insert { key, count, delay } => (0..*count).for_each(|_| self.insert(*key, *delay, true)),
@@ -348,14 +358,17 @@ impl Model {
             }
             Step::Unpause(topic) => self.unpause(*topic),
             Step::Refresh => self.refresh(),
+            Step::Unblock(at) => {
+                if let Some(row) = self.waiting_id(*at).and_then(|id| self.rows.get_mut(&id))
+                    && row.blocked.take().is_some()
+                {
+                    row.due = None;
+                    self.refresh();
+                }
+            }
             // Deletes only a delayed event and its successors. The engine notices other deletions when it settles them.
             Step::Delete(at) => {
-                let waiting = self.queue.begin_refresh(0, usize::MAX);
-                let is_being_read = |id: i64| {
-                    self.reading.as_ref().is_some_and(|(_, events, _)| events.iter().any(|read| read.envelope.id == id))
-                };
-                let chosen = waiting.get(at % waiting.len().max(1)).filter(|asked| !is_being_read(asked.id));
-                if let Some(Row { key, .. }) = chosen.and_then(|asked| self.rows.remove(&asked.id)) {
+                if let Some(Row { key, .. }) = self.waiting_id(*at).and_then(|id| self.rows.remove(&id)) {
                     if self.ordering == Ordering::Aggregate && self.reading.is_none() {
                         self.rows.retain(|_, row| row.key != key);
                     }
