@@ -133,8 +133,8 @@ groups:
         labels: { severity: critical }
         annotations:
           runbook: docs/operations/OutboxBlocked.md
-          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Events wait for an operator (outboxes: {{ $value }})"
-          description: Run `outbox-relay blocked list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`, fix the cause, then retry the events.
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Failed events hold up their aggregates (outboxes: {{ $value }})"
+          description: Run `outbox-relay blocked list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` and fix the cause. Then retry the events that wait for an operator; the others are retried automatically.
 
       - alert: OutboxNotDiscovered
         expr: |
@@ -312,8 +312,16 @@ groups:
             and the other relays have taken over
           description: Events still flow. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` names the relay and the cause.
 
+      # The backlog includes the events behind blocked ones. While there are any, only `lagging` shows a slow delivery.
+      - record: job_outbox:outbox_backlog_behind_blocked:max
+        expr: |
+          max by (job, outbox) (outbox_blocked_aggregates) > 0
+          unless on (job, outbox) job_outbox_code:outbox_affected_outboxes:max{code="lagging"}
+
       - alert: OutboxPendingHigh
-        expr: max by (job, outbox) (outbox_events_pending) > 1000
+        expr: |
+          max by (job, outbox) (outbox_events_pending) > 1000
+          unless on (job, outbox) job_outbox:outbox_backlog_behind_blocked:max
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -323,7 +331,9 @@ groups:
 
       - alert: OutboxPendingGrowing
         # The threshold of 1,000 excludes normal fluctuation.
-        expr: max by (job, outbox) (deriv(outbox_events_pending[10m])) > 0 and max by (job, outbox) (outbox_events_pending) > 1000
+        expr: |
+          max by (job, outbox) (deriv(outbox_events_pending[10m])) > 0 and max by (job, outbox) (outbox_events_pending) > 1000
+          unless on (job, outbox) job_outbox:outbox_backlog_behind_blocked:max
         for: 10m
         labels: { severity: warning }
         annotations:
@@ -354,7 +364,7 @@ groups:
         annotations:
           runbook: docs/operations/OutboxBlockedAggregates.md
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}{{ $value }} aggregates are blocked"
-          description: A permanently failed event is blocking its successors. Run `outbox-relay blocked list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}`, fix the cause, then retry it.
+          description: A failed event holds up the later events of its aggregate. `outbox-relay blocked list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` shows its error, and whether it is retried automatically.
 
       - alert: OutboxLookBackMissed
         # Not increase(): it needs two samples, and a single missed event already indicates a bug.

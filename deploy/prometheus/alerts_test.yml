@@ -63,12 +63,29 @@ tests:
         eval_time: 5m
         exp_samples: [{ labels: '{}', value: 1 }]
 
+  - name: the events behind a blocked event raise no alert for the backlog, except in another part
+    interval: 15s
+    input_series:
+      - { series: 'outbox_events_pending{job="relay",instance="a",outbox="consumer_billing",route="*"}', values: '2000+100x120' }
+      - { series: 'outbox_oldest_pending_age_seconds{job="relay",instance="a",outbox="consumer_billing",route="*"}', values: '0+15x120' }
+      - { series: 'outbox_blocked_aggregates{job="relay",instance="a",outbox="consumer_billing",route="*"}', values: '1x120' }
+      - { series: 'outbox_problems{job="relay",instance="a",outbox="consumer_billing",route="*",code="blocked"}', values: '1x120' }
+      - { series: 'outbox_events_pending{job="relay",instance="a",outbox="consumer_mail",route="*"}', values: '2000x120' }
+    promql_expr_test:
+      - expr: count by (alertname, outbox) (count_over_time(ALERTS{alertstate="firing"}[25m]))
+        eval_time: 25m
+        exp_samples:
+          - { labels: '{alertname="OutboxBlocked",outbox="consumer_billing"}', value: 1 }
+          - { labels: '{alertname="OutboxBlockedAggregates",outbox="consumer_billing"}', value: 1 }
+          - { labels: '{alertname="OutboxPendingHigh",outbox="consumer_mail"}', value: 1 }
+
   - name: everything that should wake somebody
     interval: 15s
     input_series:
       - { series: 'outbox_events_pending{job="relay",instance="a",route="*"}', values: '2000+100x120' }
       - { series: 'outbox_dead_letters{job="relay",instance="a",route="*"}', values: '0x4 1x120' }
       - { series: 'outbox_blocked_aggregates{job="relay",instance="a",route="*"}', values: '0x4 2x120' }
+      - { series: 'outbox_problems{job="relay",instance="a",route="*",code="lagging"}', values: '1x120' }
       # It goes on probing: half-open now and then.
       - { series: 'outbox_breaker_state{job="relay",instance="a",route="orders"}', values: '2 1 2 2 1 2 2 1 2x120' }
       - { series: 'outbox_paused_topics{job="relay",instance="a",route="orders"}', values: '3x120' }

@@ -1,5 +1,5 @@
-//! Blocked events. With `on_dead = "block"`, a permanently failed event holds up its aggregate until an operator
-//! retries or skips it.
+//! Blocked events. A failed event holds up its aggregate until it is delivered or skipped. One that has only used up
+//! its attempts is tried again every `retry_max`, and any other waits for an operator.
 //!
 //! A running relay notices a retry or skip within its poll interval. It takes up to a second instead if that interval
 //! is longer than a second, or if many events are waiting.
@@ -8,15 +8,20 @@ use std::time::Duration;
 
 use outbox_core::EventId;
 use sqlx::postgres::PgRow;
-use sqlx::{PgConnection, Row as _};
+use sqlx::{AssertSqlSafe, PgConnection, Row as _};
 
 use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
 use crate::admin::operator::{Changed, Operator, Selector};
 use crate::admin::timestamp::duration;
+use crate::db::{session, statement};
 
 /// The maximum events changed per transaction, which keeps locks under a second.
 pub const MAX_CHANGED: u32 = 10_000;
+
+/// The maximum events that [`followers`] examines. No index finds an aggregate's events, so it scans the backlog.
+#[doc(hidden)]
+pub const MAX_SCANNED: u64 = 100_000;
 
 /// A blocked event. On an ordered route, it is the first of its aggregate.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,6 +47,30 @@ pub struct Blocked {
     pub error: String,
     /// How long the event has been blocked, by the database clock.
     pub since: Duration,
+    /// The time until a relay tries the event again, or `None` if it waits for an operator.
+    pub due_in: Option<Duration>,
+}
+
+/// The later events in the aggregates of some blocked events.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct Followers {
+    /// One group for each blocked event and event type.
+    pub groups: Vec<FollowerGroup>,
+    /// Whether the scan has reached the end of the backlog. If not, the counts are lower bounds.
+    pub is_complete: bool,
+}
+
+/// The later events of one type in a blocked event's aggregate.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct FollowerGroup {
+    /// The row id of the blocked event.
+    pub blocked_id: i64,
+    /// The type of the later events.
+    pub event_type: String,
+    /// Their number.
+    pub events: u64,
 }
 
 /// Lists up to `most` blocked events with ids above `after` (0 for the first page), in id order.
@@ -57,6 +86,32 @@ pub async fn list(
 ) -> Result<Vec<Blocked>, sqlx::Error> {
     let rows = selector.fetch_page(conn, schema, include_str!("sql/blocked_list.sql"), after, most).await?;
     rows.iter().map(Blocked::from_row).collect()
+}
+
+/// Counts the later events in the aggregates of the events with these row ids, in one scan from the first of them.
+/// Call it inside a [`snapshot`](crate::events::snapshot), which keeps that scan on the index.
+///
+/// # Errors
+/// Returns the database error.
+#[doc(hidden)]
+pub async fn followers(conn: &mut PgConnection, schema: &SchemaName, ids: &[i64]) -> Result<Followers, sqlx::Error> {
+    let mut followers = Followers { groups: Vec::new(), is_complete: true };
+    let Some(&first) = ids.iter().min() else { return Ok(followers) };
+
+    // The extra row shows whether the backlog goes on.
+    let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/blocked_followers.sql"))))
+        .bind(ids)
+        .bind(first)
+        .bind(MAX_SCANNED.cast_signed() + 1);
+    let rows: Vec<(Option<i64>, Option<String>, i64, i64)> = session::fetch_all(conn, query).await?;
+
+    for (blocked_id, event_type, events, scanned) in rows {
+        followers.is_complete = scanned.unsigned_abs() <= MAX_SCANNED;
+        if let (Some(blocked_id), Some(event_type)) = (blocked_id, event_type) {
+            followers.groups.push(FollowerGroup { blocked_id, event_type, events: events.unsigned_abs() });
+        }
+    }
+    Ok(followers)
 }
 
 /// Retries blocked events with ids above `after` immediately, resetting attempts and crashes. Writes an audit record.
@@ -115,6 +170,7 @@ impl Blocked {
             kind: row.try_get("kind")?,
             error: row.try_get("error")?,
             since: duration(row.try_get("since")?),
+            due_in: row.try_get::<Option<i64>, _>("due_in")?.map(duration),
         })
     }
 }

@@ -95,7 +95,7 @@ pub struct Status {
     pub overdue: Duration,
     /// Failed events that are waiting for their next attempt.
     pub retries: Count,
-    /// Blocked events, which are waiting for an operator.
+    /// Failed events that hold up their aggregates.
     pub blocked: Count,
     /// Events that failed permanently.
     pub dead_letters: Count,
@@ -221,8 +221,8 @@ pub(crate) async fn overdue(conn: &mut PgConnection, schema: &SchemaName) -> Res
 
 /// Summarizes the table `retries`. Returns two counts, each capped at [`COUNT_LIMIT`]:
 ///
-/// 1. All failed events, whether they wait for their next attempt or for an operator.
-/// 2. The aggregates that have an event which waits for an operator.
+/// 1. All failed events, whether they are retrying or blocked.
+/// 2. The aggregates that have a blocked event.
 ///
 /// # Errors
 /// Returns the database error.
@@ -312,7 +312,7 @@ impl FromRow<'_, PgRow> for PendingRow {
 struct RetryCounts {
     /// Events that wait for their next attempt.
     retrying: Count,
-    /// Events that wait for an operator.
+    /// Events that hold up their aggregates.
     blocked: Count,
     /// The aggregates of the `blocked` events.
     blocked_aggregates: Count,

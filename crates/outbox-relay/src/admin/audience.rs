@@ -1,4 +1,5 @@
-//! Says who gets the events of a replay or a redrive, and who would process an event twice. It does no I/O.
+//! Says who gets the events of a replay or a redrive, in which order, and who would process an event twice. It does no
+//! I/O.
 //!
 //! The routes and destinations come from the reports of the running relays. Where there are none, they come from the
 //! caller's own configuration (`LocalConfig`).
@@ -19,6 +20,8 @@ pub(crate) struct Audience {
     pub(crate) destinations: Vec<String>,
     /// The name of a consumer, if the outbox is its local queue and only its handlers get the events.
     consumer: Option<String>,
+    /// Says that the events arrive after newer ones. `None` if no route that can take them keeps an order.
+    pub(crate) order_warning: Option<String>,
 }
 
 impl Audience {
@@ -29,14 +32,18 @@ impl Audience {
         };
 
         let mut destinations = Vec::new();
+        // A route is ordered by default, so unknown routes count as ordered.
+        let mut is_ordered = routes.is_empty();
         for route in routes.iter().filter(|route| can_take(routing, route, filter)) {
+            is_ordered |= local.is_ordered(routing, route);
             let described = describe(routing, local, route);
             destinations.push(if routes.len() > 1 { format!("{described} on route `{route}`") } else { described });
         }
 
         // A *bridge* is a route on which a consumer forwards events to another broker, where others get them too.
         let consumer = local.subject.consumer.as_ref().filter(|consumer| consumer.bridges.is_empty());
-        Self { destinations, consumer: consumer.map(|consumer| consumer.name.clone()) }
+        let order_warning = is_ordered.then(|| order_warning(routing, local));
+        Self { destinations, consumer: consumer.map(|consumer| consumer.name.clone()), order_warning }
     }
 
     /// Says who gets the events.
@@ -69,6 +76,19 @@ impl Audience {
             }
         }
     }
+}
+
+/// Delivered events leave no trace without a history, so this cannot say whether an aggregate has newer ones.
+fn order_warning(routing: &Routing, local: &LocalConfig) -> String {
+    let evidence = if local.keeps_history(routing) {
+        "`outbox-relay events list --aggregate-id ID` shows an aggregate's events"
+    } else {
+        "history is off (history.keep), so it is unknown whether any were delivered"
+    };
+    local.add_command_flags(&format!(
+        "these events arrive out of order, after any newer events of their aggregates, and can overwrite newer data; \
+         {evidence}"
+    ))
 }
 
 /// Whether the route can match an event that the filter selects. This judges by the filter alone, so the route may get
@@ -167,5 +187,18 @@ mod tests {
         assert_eq!(reached(None, None), ["nats on route `orders`", "webhook on route `rest`"]);
         assert_eq!(reached(None, Some("user.joined")), ["webhook on route `rest`"]);
         assert_eq!(reached(Some("order"), Some("order.placed")), ["nats on route `orders`"]);
+    }
+
+    #[test]
+    fn warns_of_the_order_only_if_a_route_keeps_one() {
+        let warning = |is_ordered, keeps_history| {
+            let routes = vec![("orders".to_owned(), is_ordered)];
+            let local = LocalConfig { routes, keeps_history, ..LocalConfig::default() };
+            Audience::new(&Routing::default(), &local, &Filter::default()).order_warning
+        };
+
+        assert!(warning(true, false).unwrap().contains("it is unknown whether any were delivered"));
+        assert!(warning(true, true).unwrap().contains("events list --aggregate-id"));
+        assert_eq!(warning(false, false), None);
     }
 }

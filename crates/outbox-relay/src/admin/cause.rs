@@ -17,7 +17,7 @@ pub(crate) enum Cause {
     Scheduled,
     // It has failed permanently.
     DeadLetter,
-    // It has failed permanently, and holds back its aggregate until an operator acts.
+    // It has failed, and holds back its aggregate until it is delivered or skipped.
     Blocked,
     // No route matches it.
     NoRoute,

@@ -13,6 +13,7 @@ use outbox_pg::routes::{Member, Routing};
 use serde::Serialize;
 use utoipa::ToSchema;
 
+use super::blocked::FollowerCounts;
 use super::cause::{Cause, Wording};
 use super::local::LocalConfig;
 use crate::command_line;
@@ -27,6 +28,8 @@ pub(super) struct OutboxFacts<'a> {
     pub(super) routing: Routing,
     /// The failing events that share an aggregate with an event being diagnosed, oldest first.
     pub(super) failing: Vec<Record>,
+    /// How many events wait behind each blocked event that is being diagnosed.
+    pub(super) followers: FollowerCounts,
     pub(super) local: &'a LocalConfig,
     pub(super) now: SystemTime,
 }
@@ -42,6 +45,7 @@ impl OutboxFacts<'_> {
         let diagnosis = match event.state {
             State::Published => return None,
             State::Dead => Diagnosis::new(Cause::DeadLetter, last_error),
+            State::Blocked if event.due_at.is_some() => Diagnosis::of_blocked_with_retries(last_error),
             State::Blocked => Diagnosis::new(Cause::Blocked, last_error),
             State::Scheduled => Diagnosis::new(self.cause_of_scheduled(event), last_error),
             // The event is pending or retrying.
@@ -190,6 +194,14 @@ impl Diagnosis {
         Self { cause, summary, title: summary, detail: detail.cloned(), remedy: remedy.to_owned(), behind: None }
     }
 
+    /// Diagnoses a blocked event that has only used up its attempts, and so needs no operator.
+    fn of_blocked_with_retries(detail: Option<&String>) -> Self {
+        let summary = "Blocked until a retry succeeds";
+        let remedy =
+            "It is retried automatically every `retry_max`. Fix the cause, and its aggregate continues in order.";
+        Self { summary, title: summary, remedy: remedy.to_owned(), ..Self::new(Cause::Blocked, detail) }
+    }
+
     /// Converts a problem of the outbox. Returns `None` if its code corresponds to no cause.
     pub(super) fn from_problem(problem: &Problem) -> Option<Self> {
         let cause = Cause::from_code(problem.code)?;
@@ -222,7 +234,7 @@ impl Diagnosis {
                 format!("To redrive it, run `outbox-relay dead-letters redrive --event-id {id}`.")
             }
             (Cause::Blocked, _) => format!(
-                "To retry it, run `outbox-relay blocked retry --event-id {id}`. \
+                "To retry it now, run `outbox-relay blocked retry --event-id {id}`. \
                  To skip it, run `outbox-relay blocked skip --event-id {id}`."
             ),
             // This follows "If the cause is fixed, retry it now."

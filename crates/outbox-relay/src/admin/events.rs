@@ -16,11 +16,12 @@ use serde::{Serialize, Serializer};
 use sqlx::PgConnection;
 use utoipa::ToSchema;
 
+use super::blocked::{FollowerCounts, Head};
 use super::database::{Database, run_query};
 use super::diagnosis::{Diagnosis, OutboxFacts};
 use super::error::{AdminError, ErrorCode, Result};
 use super::local::LocalConfig;
-use super::response::EventSummary;
+use super::response::{Count, EventSummary};
 
 /// What to do about searches that are cut short.
 pub(crate) const INDEX_ADVICE: &str = "a large history needs the indexes on event_id and aggregate_id from docs/operations/redrive.md#searching-the-history";
@@ -48,11 +49,13 @@ pub(crate) struct Event {
     /// Time of publication, last failure or creation.
     #[schema(format = DateTime)]
     pub(crate) changed_at: String,
-    /// Time of the next attempt or scheduled delivery.
+    /// Time of the next attempt or scheduled delivery. A blocked event without one waits for an operator.
     #[schema(format = DateTime)]
     pub(crate) due_at: Option<String>,
     /// Why the event has not been delivered; null once it is published.
     pub(crate) waiting: Option<Diagnosis>,
+    /// For a blocked event, the events that wait behind it. It is a lower bound in a backlog of over 100,000 events.
+    pub(crate) events_behind: Option<Count>,
     /// Whether it was published to a consumer's handler. It is not in the JSON.
     #[serde(skip)]
     pub(crate) is_handled: bool,
@@ -123,8 +126,7 @@ pub(super) async fn show(
     let timeline_budget = (limits.search_budget / 2).saturating_sub(started.elapsed());
     let timeline = read_timeline(&mut tx, schema, &record, timeline_budget).await?;
 
-    // The facts are read by aggregate, so those of this record also cover the rest of its timeline.
-    let facts = run_query(schema, read_facts(&mut tx, schema, local, std::slice::from_ref(&record))).await?;
+    let facts = run_query(schema, read_facts(&mut tx, schema, local, &timeline.records)).await?;
     run_query(schema, tx.commit()).await?;
 
     Ok(EventDetail {
@@ -199,6 +201,13 @@ async fn read_timeline(
     let search = Search::new(aggregate, TIMELINE_EVENTS, budget);
     let mut page = run_query(schema, events::search(conn, schema, &search)).await?;
 
+    // A search returns the newest events, but those that matter for a waiting event are the next ones.
+    let is_waiting = matches!(record.state, State::Pending | State::Retrying | State::Blocked);
+    if is_waiting && page.next.is_some() {
+        page.records.retain(|other| other.state != State::Pending || other.id <= record.id);
+        page.records.extend(run_query(schema, events::following(conn, schema, record, TIMELINE_EVENTS)).await?);
+    }
+
     // A search that ran out of time or filled its page may not have reached the record.
     if !page.records.contains(record) {
         page.records.push(record.clone());
@@ -222,8 +231,16 @@ async fn read_facts<'a>(
     records: &[Record],
 ) -> sqlx::Result<OutboxFacts<'a>> {
     let ids: Vec<&str> = records.iter().map(|record| record.aggregate_id.as_str()).collect();
+    let heads: Vec<Head<'_>> = records
+        .iter()
+        .filter(|record| record.state == State::Blocked)
+        .map(|record| Head { id: record.id, aggregate_type: &record.aggregate_type, event_type: &record.event_type })
+        .collect();
+
+    let routing = routes::list(conn, schema).await?;
     Ok(OutboxFacts {
-        routing: routes::list(conn, schema).await?,
+        followers: FollowerCounts::read(conn, schema, &routing, local, heads).await?,
+        routing,
         failing: events::failing(conn, schema, &ids).await?,
         now: operator::now(conn).await?,
         local,
@@ -300,6 +317,7 @@ impl Event {
             changed_at: rfc3339_micros(record.changed_at),
             due_at: record.due_at.map(rfc3339_micros),
             waiting,
+            events_behind: (record.state == State::Blocked).then(|| facts.followers.of(id)),
             is_handled: is_for_handler && record.state == State::Published,
             location: record.cursor.to_string(),
         }

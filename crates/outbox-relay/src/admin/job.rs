@@ -41,6 +41,8 @@ pub(crate) struct Job {
     operator: Operator,
     dry_run: bool,
     has_future_before: bool,
+    /// What the operator should know before the first batch.
+    warnings: Vec<String>,
     /// Used only if the action is a redrive.
     redriver: Redriver,
     /// Used only if the action is a replay.
@@ -85,10 +87,19 @@ impl Job {
             operator,
             dry_run: change.dry_run,
             has_future_before,
+            warnings: Vec::new(),
             redriver,
             replayer,
             progress,
         })
+    }
+
+    pub(super) fn with_warnings(self, warnings: Vec<String>) -> Self {
+        Self { warnings, ..self }
+    }
+
+    pub(crate) fn warnings(&self) -> &[String] {
+        &self.warnings
     }
 
     pub(crate) const fn progress(&self) -> &Progress {

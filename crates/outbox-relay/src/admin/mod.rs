@@ -2,6 +2,7 @@
 
 mod attribution;
 mod audience;
+mod blocked;
 #[cfg(feature = "cli")]
 mod capture;
 mod cause;

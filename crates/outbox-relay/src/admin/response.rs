@@ -18,6 +18,15 @@ const UNDECODABLE_EVENT_TYPE: &str = "undecodable";
 #[derive(Debug, Serialize, ToSchema)]
 pub(crate) struct Items<T> {
     pub(crate) items: Vec<T>,
+    /// Says what the list leaves out. A list of dead letters has it if blocked events match the filter.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
+}
+
+impl<T> Items<T> {
+    pub(crate) const fn new(items: Vec<T>) -> Self {
+        Self { items, warning: None }
+    }
 }
 
 #[derive(Debug, Clone, Serialize, ToSchema)]
@@ -58,6 +67,11 @@ pub(crate) struct BlockedEvent {
     pub(crate) kind: String,
     pub(crate) error: String,
     pub(crate) blocked_seconds: f64,
+    /// Time until the next automatic attempt; null if the event waits for an operator.
+    #[schema(required)]
+    pub(crate) due_in_seconds: Option<f64>,
+    /// The events that wait behind this one. It is a lower bound in a backlog of over 100,000 events.
+    pub(crate) events_behind: Count,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -87,6 +101,9 @@ pub(crate) struct Reasons {
     pub(crate) items: Vec<Reason>,
     /// All matching dead letters, counted up to 200,000.
     pub(crate) total: Count,
+    /// Present if blocked events match the filter. They are not dead letters, so they are not counted.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) warning: Option<String>,
 }
 
 // One group of dead letters with the same final error.
@@ -158,7 +175,7 @@ pub(crate) fn undecodable_text(event_type: &str, payload_base64: Option<&str>) -
 
 impl<Row, T: From<Row>> From<Vec<Row>> for Items<T> {
     fn from(rows: Vec<Row>) -> Self {
-        Self { items: rows.into_iter().map(T::from).collect() }
+        Self::new(rows.into_iter().map(T::from).collect())
     }
 }
 
@@ -188,16 +205,17 @@ impl From<retries::Waiting> for WaitingEvent {
     }
 }
 
-impl From<blocked::Blocked> for BlockedEvent {
-    fn from(row: blocked::Blocked) -> Self {
-        let time_blocked = row.since;
+impl BlockedEvent {
+    pub(super) fn new(events_behind: Count, row: blocked::Blocked) -> Self {
         Self {
             event: summary!(row),
             attempts: row.attempts,
             crashes: row.crashes,
             kind: row.kind,
             error: row.error,
-            blocked_seconds: time_blocked.as_secs_f64(),
+            blocked_seconds: row.since.as_secs_f64(),
+            due_in_seconds: row.due_in.map(|delay| delay.as_secs_f64()),
+            events_behind,
         }
     }
 }
@@ -236,7 +254,7 @@ impl From<(dead_letters::DeadLetter, dead_letters::Body)> for WholeDeadLetter {
 
 impl From<(Vec<dead_letters::Reason>, status::Count)> for Reasons {
     fn from((rows, total): (Vec<dead_letters::Reason>, status::Count)) -> Self {
-        Self { items: rows.into_iter().map(Reason::from).collect(), total: total.into() }
+        Self { items: rows.into_iter().map(Reason::from).collect(), total: total.into(), warning: None }
     }
 }
 

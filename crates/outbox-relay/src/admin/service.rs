@@ -18,12 +18,12 @@ use outbox_core::{EventId, NewEvent, Routes};
 use outbox_pg::events::{Copies, Receipt, Search};
 use outbox_pg::operator::Selector;
 use outbox_pg::routes::Routing;
-use outbox_pg::{PgConfig, SchemaName, audit, blocked, dead_letters, retries, scheduled};
+use outbox_pg::{PgConfig, SchemaName, audit, dead_letters, retries, scheduled};
 use sqlx::PgConnection;
 
 use super::attribution::to_operator;
 use super::audience::Audience;
-use super::change::{Action, Change};
+use super::change::{Action, BEFORE_FIRST_ROW, Change};
 use super::database::{Database, Limits, read, run_query, scan};
 use super::error::{AdminError, ErrorCode, Result};
 use super::events::{self, Event, EventDetail, EventList};
@@ -39,7 +39,7 @@ use super::response::{
 };
 use super::routes::{RouteChanged, RouteList};
 use super::setup::SetupAdmin;
-use super::{enqueue, pause};
+use super::{blocked, enqueue, pause};
 use crate::problems::state::ProcessState;
 
 /// The most groups that [`AdminService::group_dead_letters`] returns.
@@ -224,7 +224,8 @@ impl AdminService {
             Grouping::Exact => read!(self.database, dead_letters::reasons, &selector, MAX_REASONS).await?,
             Grouping::Normalized => read!(self.database, dead_letters::patterns, &selector, MAX_REASONS).await?,
         };
-        Ok(Reasons::from(groups))
+        let warning = blocked::warning_if_left_out(&mut self.database, &self.local, &selector).await?;
+        Ok(Reasons { warning, ..Reasons::from(groups) })
     }
 
     /// Lists audit records, newest first. `after` is the last ID of the previous page.
@@ -240,11 +241,15 @@ impl AdminService {
         Ok(Items::from(rows))
     }
 
-    /// Lists one page of the blocked events, which wait for an operator.
+    /// Lists one page of the blocked events.
     pub(crate) async fn list_blocked(&mut self, filter: Filter, page: Page) -> Result<Items<BlockedEvent>> {
         let selector = self.resolve_filter(filter).await?;
-        let rows = read!(self.database, blocked::list, &selector, page.after, page.limit).await?;
-        Ok(Items::from(rows))
+        Box::pin(blocked::list(&mut self.database, &self.local, &selector, page)).await.map(Items::new)
+    }
+
+    /// Whether the event with this ID is blocked.
+    pub(crate) async fn is_blocked(&mut self, id: EventId) -> Result<bool> {
+        blocked::any_matches(&mut self.database, &Selector::default().with_event_ids([id])).await
     }
 
     /// Lists one page of the scheduled events.
@@ -258,7 +263,8 @@ impl AdminService {
     pub(crate) async fn list_dead_letters(&mut self, filter: Filter, page: Page) -> Result<Items<DeadLetter>> {
         let selector = self.resolve_filter(filter).await?;
         let rows = read!(self.database, dead_letters::list, &selector, page.after, page.limit).await?;
-        Ok(Items::from(rows))
+        let warning = blocked::warning_if_left_out(&mut self.database, &self.local, &selector).await?;
+        Ok(Items { warning, ..Items::from(rows) })
     }
 
     /// Returns the dead letter of one event in full, with its payload. There are several items if the event was
@@ -276,6 +282,7 @@ impl AdminService {
 
         let rows = read!(self.database, dead_letters::show, id).await?;
         if rows.is_empty() {
+            Box::pin(blocked::ensure_not_mistaken_for_dead_letters(&mut self.database, &self.local, &[id])).await?;
             return Err(AdminError::new(ErrorCode::NotFound, format!("no dead letter has the event id {id}")));
         }
         Ok(Items::from(rows))
@@ -319,7 +326,40 @@ impl AdminService {
         change.validate(action)?;
         let now = self.now().await?;
         let routes = self.read_routes_if_needed(&change.filter).await?;
-        Job::new(self.database, self.local, action, change, now, routes)
+
+        // A job that continues an earlier one has been reviewed with it.
+        let mut warnings = Vec::new();
+        if change.after == BEFORE_FIRST_ROW {
+            let selector = change.filter.clone().resolve(now, routes.clone())?;
+            warnings = Box::pin(self.review(action, &change.filter, &selector)).await?;
+        }
+
+        Job::new(self.database, self.local, action, change, now, routes).map(|job| job.with_warnings(warnings))
+    }
+
+    /// Returns what an operator should know before a change to failed events. Fails if a change to dead letters names a
+    /// blocked event, which it would silently leave as it is.
+    async fn review(&mut self, action: Action, filter: &Filter, selector: &Selector) -> Result<Vec<String>> {
+        let mut warnings = Vec::new();
+        if matches!(action, Action::Redrive | Action::Discard) {
+            blocked::ensure_not_mistaken_for_dead_letters(&mut self.database, &self.local, &filter.event_ids).await?;
+            warnings.extend(blocked::warning_if_left_out(&mut self.database, &self.local, selector).await?);
+        }
+
+        if action == Action::Redrive {
+            let first = read!(self.database, dead_letters::list, selector, BEFORE_FIRST_ROW, 1).await?;
+            if !first.is_empty() {
+                warnings.extend(self.find_audience(filter).await?.order_warning);
+            }
+        }
+
+        if action == Action::SkipBlocked
+            && blocked::any_matches(&mut self.database, selector).await?
+            && self.find_audience(filter).await?.order_warning.is_some()
+        {
+            warnings.push("their aggregates continue without them, so a later redrive arrives out of order".to_owned());
+        }
+        Ok(warnings)
     }
 
     /// Counts the stored copies of the selected events in every state, which [`erase`](Self::erase) would delete.

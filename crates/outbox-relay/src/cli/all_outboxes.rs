@@ -22,7 +22,7 @@ use super::commands::scheduled::{self, ScheduledCommand};
 use super::commands::{erase, migrate_sql};
 use super::discover::Discovered;
 use super::each::{OutboxResult, Results, run_on_each};
-use super::print::list::{Row, columns};
+use super::print::list::{Row, columns, print_warning};
 use super::print::output::{Output, print};
 use super::selection::{NO_OTHER_OUTBOXES, Selection};
 use crate::admin::escape::one_line;
@@ -213,6 +213,7 @@ async fn list_first_pages<F: Args + Into<Filter>, T: Serialize>(
     let discovered = discover_unless_only_main(selection).await?;
     let results = run_on_each(&discovered, async |outbox| {
         let found = read(&mut for_admin::admin_for_operator(outbox), filter.clone(), page).await?;
+        print_warning(output, found.warning.as_deref());
         Ok(Reply { text: columns(page, &found, describe).plain(), data: json!(found) })
     })
     .await;

@@ -176,13 +176,15 @@ pub(crate) enum Command {
 
     /// List, show, redrive or discard dead letters
     ///
-    /// Changes are recorded in the `audit` table. Requires the outbox_operator role.
+    /// By default, a failed event blocks its aggregate and is not a dead letter; see `blocked`. Changes are recorded in
+    /// the `audit` table. Requires the outbox_operator role.
     #[command(subcommand, after_help = super::commands::dead_letters::EXAMPLES)]
     DeadLetters(DeadLettersCommand),
 
-    /// List, retry or skip failed events that block their aggregates (on_dead = "block")
+    /// List, retry or skip failed events that block their aggregates
     ///
-    /// A running relay picks up changes within about a second. Changes are recorded in the `audit` table.
+    /// An event that has only used up its attempts is retried automatically every `retry_max`. Any other waits for an
+    /// operator. A running relay picks up changes within about a second. Changes are recorded in the `audit` table.
     #[command(subcommand, after_help = super::commands::blocked::EXAMPLES)]
     Blocked(BlockedCommand),
 

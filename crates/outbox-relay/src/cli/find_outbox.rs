@@ -7,6 +7,7 @@ use outbox_core::EventId;
 
 use super::discover::{self, Discovered};
 use super::selection::{NO_OTHER_OUTBOXES, Selection};
+use crate::admin::ErrorCode;
 use crate::admin::escape::{excerpt, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::failure::problem::nearest;
@@ -165,12 +166,15 @@ pub(super) async fn by_dead_letter(settings: &Settings, id: EventId) -> Option<O
     let mut outboxes = all.discover().await.outboxes;
     outboxes.extend(discover::recorded_consumers(settings).await.unwrap_or_default());
 
+    // Without a dead letter, select the outbox in which the event is blocked, so that the error leads there.
+    let mut blocked_in = None;
     for outbox in outboxes {
         let mut admin = for_admin::admin_for_operator(&outbox);
         // `Box::pin` keeps the large future off the stack.
-        if Box::pin(admin.read_whole_dead_letter(id)).await.is_ok() {
-            return Some(outbox);
+        let Err(error) = Box::pin(admin.read_whole_dead_letter(id)).await else { return Some(outbox) };
+        if error.code == ErrorCode::NotFound && Box::pin(admin.is_blocked(id)).await.unwrap_or(false) {
+            blocked_in = blocked_in.or(Some(outbox));
         }
     }
-    None
+    blocked_in
 }

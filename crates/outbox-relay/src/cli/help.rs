@@ -4,7 +4,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
     ("Set up", &["init", "migrate", "provision", "check", "completions"]),
     ("Run", &["run", "console", "enqueue"]),
     ("Inspect and control", &["status", "events", "routes", "scheduled", "audit"]),
-    ("Recover from failures", &["dead-letters", "blocked", "retries", "inbox", "replay", "handlers", "gaps"]),
+    ("Recover from failures", &["blocked", "dead-letters", "retries", "inbox", "replay", "handlers", "gaps"]),
     ("Clean up", &["purge"]),
     ("Use an existing table", &["adopt", "wal"]),
 ];

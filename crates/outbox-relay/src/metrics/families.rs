@@ -111,7 +111,7 @@ families! {
     DEAD_LETTERS_STORED = "outbox_dead_letters", Gauge, ["route"],
         "Stored dead letters, across all routes. Capped at 10,000.";
     BLOCKED = "outbox_blocked_aggregates", Gauge, ["route"],
-        "Aggregates blocked until an operator intervenes, across all routes. Capped at 10,000.";
+        "Aggregates that a blocked event holds up, across all routes. Capped at 10,000.";
     SPILLED_AGGREGATES = "outbox_spilled_aggregates", Gauge, ["route"],
         "Aggregates with events that were evicted from the in-memory queue and will be reread.";
     UNROUTED = "outbox_unrouted_oldest_age_seconds", Gauge, ["route"],

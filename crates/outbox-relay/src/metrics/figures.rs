@@ -33,7 +33,7 @@ pub struct DatabaseFigures {
     pub oldest_pending_age: Option<Duration>,
     /// Events that wait for their next attempt.
     pub retries_waiting: Option<u64>,
-    /// Aggregates that a permanently failed event blocks until an operator acts.
+    /// Aggregates that a blocked event holds up.
     pub blocked_aggregates: Option<u64>,
     /// Stored dead letters.
     pub dead_letters: Option<u64>,

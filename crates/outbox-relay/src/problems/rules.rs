@@ -104,7 +104,7 @@ fn event_state_problems(stored: &StoredState) -> Vec<Problem> {
     for (code, count, state) in [
         (Code::NoRoute, unrouted, "without a matching route"),
         (Code::Retrying, stored.retrying, "waiting for a retry"),
-        (Code::Blocked, stored.blocked, "waiting for an operator"),
+        (Code::Blocked, stored.blocked, "failed; later events of the same aggregate wait"),
         (Code::DeadLetters, stored.dead_letters, "failed permanently"),
     ] {
         if count > 0 {
@@ -192,12 +192,16 @@ mod tests {
             status.store_error = Some(NOT_CONNECTED_YET.to_owned());
             status.is_connecting = true;
         };
-        let cases: [(StoredState, ProcessState, &[Code]); 20] = [
+        let blocked = || StoredState { blocked: 1, backlog: vec![group("order", 0)], ..waiting(3_600) };
+        let cases: [(StoredState, ProcessState, &[Code]); 23] = [
             (waiting(0), relay(|status| status.isolates_crash = true), &[CrashIsolation]),
             (waiting(59), relay(|_| ()), &[]),
             (waiting(61), relay(|_| ()), &[Stalled]),
             (StoredState { dead_letters: 1, ..waiting(61) }, relay(|_| ()), &[Stalled, DeadLetters]),
             (held(), relay(|_| ()), &[Retrying]),
+            (blocked(), relay(|_| ()), &[Blocked]),
+            (StoredState { routing: None, ..blocked() }, ProcessState::default(), &[Blocked]),
+            (StoredState { may_sleep: true, ..blocked() }, ProcessState::default(), &[Blocked]),
             (StoredState { retrying: 1, ..waiting(61) }, relay(|_| ()), &[Stalled, Retrying]),
             (StoredState { routing: None, ..waiting(61) }, ProcessState::default(), &[Lagging]),
             (waiting(61), relay(down), &[BrokerUnavailable]),

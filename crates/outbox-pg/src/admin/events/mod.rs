@@ -31,6 +31,7 @@ pub use self::record::{Content, Record, State};
 pub use self::undelivered::{Discarded, discard_with_report};
 pub use self::undelivered::{count_undelivered, discard};
 use crate::SchemaName;
+use crate::admin::blocked::MAX_SCANNED;
 use crate::admin::operator::Selector;
 use crate::db::statement;
 
@@ -178,6 +179,30 @@ pub async fn failing(
         .await?;
 
     rows.iter().map(|row| Record::from_row(row, Table::Retries, NO_PARTITION)).collect()
+}
+
+/// Returns up to `limit` pending events that follow `record` in its aggregate, oldest first. It looks only at the next
+/// 100,000 events of the backlog.
+///
+/// # Errors
+/// Returns the database error.
+#[doc(hidden)]
+pub async fn following(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    record: &Record,
+    limit: u32,
+) -> Result<Vec<Record>, sqlx::Error> {
+    let rows = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/following.sql"))))
+        .bind(record.id)
+        .bind(&record.aggregate_type)
+        .bind(&record.aggregate_id)
+        .bind(MAX_SCANNED.cast_signed())
+        .bind(i64::from(limit))
+        .fetch_all(conn)
+        .await?;
+
+    rows.iter().map(|row| Record::from_row(row, Table::Events, NO_PARTITION)).collect()
 }
 
 /// Why the search of one table has stopped.

@@ -44,7 +44,7 @@ pub struct Record {
 }
 
 impl Record {
-    /// Decodes a row of `search.sql` or `failing.sql`.
+    /// Decodes a row of `search.sql`, `failing.sql` or `following.sql`.
     pub(super) fn from_row(row: &PgRow, table: Table, partition: u32) -> Result<Self, sqlx::Error> {
         let id = row.try_get("id")?;
         let sort_key = match row.try_get::<Option<i64>, _>("changed_at")? {
@@ -79,7 +79,7 @@ pub enum State {
     Pending,
     /// Failed, and waiting for its next attempt.
     Retrying,
-    /// Out of attempts, and waiting for an operator.
+    /// Failed, and holding up its aggregate. It waits for an operator unless it has a [`Record::due_at`].
     Blocked,
     /// Not yet due.
     Scheduled,

@@ -133,8 +133,8 @@ pub(crate) async fn run_to_end(
     let warnings = change.warnings(action);
 
     let mut job = admin.start_job(action, change).await?;
-    for warning in warnings {
-        eprintln!("warning: {warning}");
+    for warning in warnings.iter().chain(job.warnings()) {
+        eprintln!("warning: {}", one_line(warning));
     }
 
     if let Some(warning) = job.mistaken_time() {

@@ -17,7 +17,8 @@ pub(crate) fn describe_times(program: clap::Command) -> clap::Command {
 fn describe_time(group: &str, command: clap::Command) -> clap::Command {
     let verb = match (group, command.get_name()) {
         ("dead-letters", _) => "became dead letters",
-        ("blocked" | "retries", _) => "last failed",
+        ("blocked", _) => "became blocked",
+        ("retries", _) => "last failed",
         ("scheduled", _) => "were written, whenever they are due,",
         ("events", "discard") => "were written",
         ("events", "list") => "last failed, were published, or else were written",

@@ -7,7 +7,7 @@ use crate::admin::response::BlockedEvent;
 use crate::admin::{Action, AdminService};
 use crate::cli::bulk::change::{ChangeArgs, run_and_print};
 use crate::cli::bulk::filter::ListArgs;
-use crate::cli::print::list::{Row, failure, print_page};
+use crate::cli::print::list::{Row, event_count, failure, print_page};
 use crate::cli::print::output::Output;
 use crate::cli::print::state_notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::selection::Selection;
@@ -34,13 +34,15 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BlockedCommand {
-    /// List the event that blocks each aggregate, ordered by id
+    /// List the event that blocks each aggregate, how many events wait behind it, and its next attempt
     #[command(after_help = LIST_EXAMPLE)]
     List(ListArgs),
-    /// Retry blocked events, resetting their attempt and crash counts
+    /// Retry blocked events now and in order, resetting their attempt and crash counts
     #[command(after_help = RETRY_EXAMPLE)]
     Retry(ChangeArgs),
     /// Dead-letter blocked events so that their aggregates can continue
+    ///
+    /// A later redrive arrives out of order, after the newer events of the same aggregate.
     #[command(after_help = SKIP_EXAMPLE)]
     Skip(ChangeArgs),
 }
@@ -70,7 +72,14 @@ pub(crate) async fn run(
 }
 
 pub(crate) fn describe(item: &BlockedEvent) -> Row<'_> {
-    let BlockedEvent { event, attempts, crashes, kind, error, blocked_seconds } = item;
-    let details = format!("{}, {} s ago: {error}", failure(kind, *attempts, Some(*crashes)), blocked_seconds.trunc());
+    let BlockedEvent { event, attempts, crashes, kind, error, blocked_seconds, due_in_seconds, events_behind } = item;
+    let failure = failure(kind, *attempts, Some(*crashes));
+    let behind = event_count(*events_behind);
+    let next = match due_in_seconds {
+        Some(seconds) => format!("next attempt in {} s", seconds.ceil()),
+        None => "waits for an operator".to_owned(),
+    };
+
+    let details = format!("{failure}, {behind} behind it, {next}, blocked {} s ago: {error}", blocked_seconds.trunc());
     Row { event, details }
 }

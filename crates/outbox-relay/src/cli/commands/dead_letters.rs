@@ -11,7 +11,7 @@ use crate::admin::{Action, AdminService, Grouping};
 use crate::cli::bulk::change::{ChangeArgs, RepublishArgs, run_and_print};
 use crate::cli::bulk::filter::{FilterWithErrorArgs, ListArgs};
 use crate::cli::print::columns::Columns;
-use crate::cli::print::list::{Row, failure, print_page};
+use crate::cli::print::list::{Row, failure, print_page, print_warning};
 use crate::cli::print::notes::note_copies_after_deletion;
 use crate::cli::print::output::{Output, print};
 use crate::cli::print::state_notes::{EventState, note_events_after_change, note_events_after_list};
@@ -66,7 +66,8 @@ pub(crate) enum DeadLettersCommand {
     },
     /// Move dead letters back into the outbox in their original order
     ///
-    /// They are published after any newer events of the same aggregate. Concurrent redrives move each event only once.
+    /// They arrive out of order, after any newer events of the same aggregate. Concurrent redrives move each event only
+    /// once. For a blocked event, use `blocked retry`.
     #[command(after_help = REDRIVE_EXAMPLES)]
     Redrive(RepublishArgs),
     /// Permanently delete dead letters
@@ -90,6 +91,7 @@ pub(crate) async fn run(
             let grouping = if normalized { Grouping::Normalized } else { Grouping::Exact };
             let found = admin.group_dead_letters(filter.into(), grouping).await?;
             reason_columns(&found.items, &found.total).print(output, &found)?;
+            print_warning(output, found.warning.as_deref());
             note_events_after_list(selection, EventState::Dead, output).await;
         }
         DeadLettersCommand::Show { event_id } => {

@@ -99,7 +99,7 @@ pub(crate) async fn run(mut admin: AdminService, args: &EnqueueArgs, output: Out
     let text: String = ids.iter().map(|id| format!("{id}\n")).collect();
     let items = ids.into_iter().map(|event_id| Written { event_id }).collect();
     // If printing fails, say that the events were written; otherwise the caller might retry and write them twice.
-    print(output, &text, &Items { items })
+    print(output, &text, &Items::new(items))
         .map_err(|failure| failure.context("the events are committed, do not write them again"))
 }
 

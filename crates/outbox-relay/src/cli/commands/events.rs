@@ -14,6 +14,7 @@ use crate::cli::bulk::change::{ChangeArgs, run_and_print};
 use crate::cli::bulk::filter::{FilterArgs, FilterWithErrorArgs};
 use crate::cli::print::columns::Columns;
 use crate::cli::print::fields::Fields;
+use crate::cli::print::list::event_count;
 use crate::cli::print::notes::{note_copies_after_deletion, note_event_in_other_outboxes, note_outboxes_after_list};
 use crate::cli::print::output::{Output, print};
 use crate::cli::print::program;
@@ -166,6 +167,9 @@ fn details_cell(event: &Event) -> String {
     if let Some(id) = waiting.behind {
         text += &format!(" ({id})");
     }
+    if let Some(count) = event.events_behind {
+        text += &format!(", {} behind it", event_count(count));
+    }
     if let Some(detail) = &waiting.detail {
         text += &format!(": {detail}");
     }
@@ -199,6 +203,7 @@ fn render_fields(found: &EventDetail) -> String {
     if let Some(waiting) = &event.waiting {
         fields.add("why", waiting.title);
         fields.add_optional("behind", waiting.behind);
+        fields.add_optional("behind it", event.events_behind.map(event_count));
         // The detail is often the last error, which has a line of its own below.
         if waiting.detail != event.error {
             fields.add_optional("detail", waiting.detail.as_ref());

@@ -62,7 +62,7 @@ pub(crate) async fn up(selection: &Selection<'_>, args: &UpArgs, output: Output)
 
     // The JSON output lists only the migrations of the first outbox.
     let items = first.applied.into_iter().map(|version| Migration { version, state: "applied" }).collect();
-    print_report(output, &lines.join("\n"), &Items { items })
+    print_report(output, &lines.join("\n"), &Items::new(items))
 }
 
 /// Lists the migrations of the first outbox, and then fails if any outbox is out of date.
@@ -75,7 +75,7 @@ pub(crate) async fn status(selection: &Selection<'_>, output: Output) -> Result<
     let status = for_admin::admin_with_relay_login(&outboxes[0]).setup().read_migrations().await?;
     let items = list_migrations(&status);
     let text: String = items.iter().map(|item| format!("{} {}\n", item.version, item.state)).collect();
-    print_report(output, &text, &Items { items })?;
+    print_report(output, &text, &Items::new(items))?;
 
     for outbox in outboxes {
         Box::pin(ensure_up_to_date(outbox)).await?;

@@ -5,8 +5,9 @@ use serde::Serialize;
 use super::columns::Columns;
 use super::output::Output;
 use crate::admin::Page;
+use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
-use crate::admin::response::{EventSummary, Items};
+use crate::admin::response::{Count, EventSummary, Items};
 
 /// Prints a page of events. `describe` turns an item into its row.
 pub(crate) fn print_page<T: Serialize>(
@@ -15,7 +16,25 @@ pub(crate) fn print_page<T: Serialize>(
     found: &Items<T>,
     describe: fn(&T) -> Row<'_>,
 ) -> Result<(), CommandError> {
-    columns(page, found, describe).print(output, found)
+    columns(page, found, describe).print(output, found)?;
+    print_warning(output, found.warning.as_deref());
+    Ok(())
+}
+
+/// Prints a list's warning on stderr. JSON output has it as a field.
+pub(crate) fn print_warning(output: Output, warning: Option<&str>) {
+    if let (Output::Text, Some(warning)) = (output, warning) {
+        eprintln!("warning: {}", one_line(warning));
+    }
+}
+
+/// For example `1 event`, or `100000+ events` for a lower bound.
+pub(crate) fn event_count(count: Count) -> String {
+    match count {
+        Count { rows: 1, exact: true } => "1 event".to_owned(),
+        Count { rows, exact: true } => format!("{rows} events"),
+        Count { rows, exact: false } => format!("{rows}+ events"),
+    }
 }
 
 /// One event in a list.

@@ -37,19 +37,16 @@ async fn note_events_elsewhere(selection: &Selection<'_>, state: EventState, arg
     let recorded = recorded_consumers(selection).await;
 
     for outbox in own_outboxes.others() {
-        match count_events(outbox, state).await {
-            Ok(count) if count.rows == 0 => {}
-            Ok(count) => note_count(outbox, state, count, arguments),
+        match count_events(outbox).await {
+            Ok(counts) => note_counts(outbox, state, &counts, arguments),
             Err(_) => note_unreadable(outbox, arguments),
         }
     }
 
     // A recorded consumer that cannot be read is another service's, so it gets no note.
     for outbox in &recorded {
-        if let Ok(count) = count_events(outbox, state).await
-            && count.rows > 0
-        {
-            note_count(outbox, state, count, arguments);
+        if let Ok(counts) = count_events(outbox).await {
+            note_counts(outbox, state, &counts, arguments);
         }
     }
 }
@@ -68,13 +65,25 @@ async fn recorded_consumers(selection: &Selection<'_>) -> Vec<Outbox> {
     discover::recorded_consumers(selection.settings).await.unwrap_or_default()
 }
 
-async fn count_events(outbox: &Outbox, state: EventState) -> Result<Count, AdminError> {
-    let counts = Box::pin(for_admin::admin_for_operator(outbox).read_counts()).await?;
-    Ok(state.count(&counts))
+async fn count_events(outbox: &Outbox) -> Result<Status, AdminError> {
+    Box::pin(for_admin::admin_for_operator(outbox).read_counts()).await
+}
+
+fn note_counts(outbox: &Outbox, state: EventState, counts: &Status, arguments: &str) {
+    note_count(outbox, state, state.count(counts), arguments);
+
+    // The failed event that a user seeks among the dead letters is usually blocked.
+    if matches!(state, EventState::Dead) {
+        note_count(outbox, EventState::Blocked, counts.blocked, EventState::Blocked.list_command());
+    }
 }
 
 /// For example: "this leaves out consumer `billing`, which has dead letters (3); see …".
 fn note_count(outbox: &Outbox, state: EventState, count: Count, arguments: &str) {
+    if count.rows == 0 {
+        return;
+    }
+
     let qualifier = if count.exact { "" } else { " or more" };
     let events = format!("{} ({}{qualifier})", state.noun(), count.rows);
 

@@ -83,6 +83,7 @@ impl OutboxCall {
 
         // Each step of a job is one batch.
         let mut job = self.admin().start_job(action, change).await?;
+        warnings.extend_from_slice(job.warnings());
         warnings.extend(job.mistaken_time().map(str::to_owned));
         job.step().await?;
         let progress = job.progress();
@@ -197,8 +198,8 @@ pub(crate) struct BatchResult {
     /// Relays that may still send discarded events, each with a remedy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) not_reached: Vec<String>,
-    /// Problems that did not prevent the change: a reason or actor over 500 characters, a blank reason for a discard,
-    /// or white space around a type or an aggregate ID.
+    /// Problems that do not prevent the change, such as events that arrive out of order, blocked events that a change
+    /// to dead letters leaves out, or a reason over 500 characters. Read them first with `dry_run`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     warnings: Vec<String>,
 }

@@ -207,7 +207,7 @@ async fn list_retries(call: OutboxCall, Query(query): Query<ListFailedEvents>) -
     call.run(call.admin().list_retries(filter, page)).await.map(Json)
 }
 
-/// List the event that blocks each aggregate
+/// List the event that blocks each aggregate, how many events wait behind it, and its next attempt
 #[utoipa::path(get, path = "/blocked", params(ListFailedEvents), responses((status = OK, body = Items<BlockedEvent>)))]
 async fn list_blocked(call: OutboxCall, Query(query): Query<ListFailedEvents>) -> Reply<Items<BlockedEvent>> {
     let (filter, page) = query.into_filter_and_page()?;
@@ -221,12 +221,16 @@ async fn retry_blocked(call: OutboxCall, Body(body): Body<RetryOrSkip>) -> Reply
 }
 
 /// Dead-letter blocked events so that their aggregates can continue
+///
+/// A later redrive arrives out of order, after the newer events of the same aggregate.
 #[utoipa::path(post, path = "/blocked/skip", request_body = RetryOrSkip, responses((status = OK, body = BatchResult)))]
 async fn skip_blocked(call: OutboxCall, Body(body): Body<RetryOrSkip>) -> Reply<BatchResult> {
     call.apply_batch(Action::SkipBlocked, Change::from(body.fields)).await.map(Json)
 }
 
 /// List dead letters without payloads
+///
+/// By default, a failed event blocks its aggregate and is not a dead letter; see `/blocked`.
 #[utoipa::path(get, path = "/dead-letters", params(ListFailedEvents),
     responses((status = OK, body = Items<DeadLetter>)))]
 async fn list_dead_letters(call: OutboxCall, Query(query): Query<ListFailedEvents>) -> Reply<Items<DeadLetter>> {
@@ -253,7 +257,8 @@ async fn show_dead_letter(call: OutboxCall, uri: Uri, _: Query<NoFields>) -> Rep
 
 /// Move dead letters back into the outbox in their original order
 ///
-/// Events are published after any newer events of the same aggregate. Concurrent redrives move each event only once.
+/// Events arrive out of order, after any newer events of the same aggregate. Concurrent redrives move each event only
+/// once. If one of `event_ids` is a blocked event's, the response is 404 and nothing changes; use `/blocked/retry`.
 #[utoipa::path(post, path = "/dead-letters/redrive", request_body = Redrive,
     responses((status = OK, body = BatchResult)))]
 async fn redrive_dead_letters(call: OutboxCall, Body(body): Body<Redrive>) -> Reply<BatchResult> {

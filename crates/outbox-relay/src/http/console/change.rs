@@ -251,6 +251,7 @@ fn recipients(audience: &Audience) -> Markup {
         strong { "Who gets them" }
         p { (text_with_code(&sentence(&audience.recipients()))) }
         p { "With their own ids, " (audience.effects_with_same_ids()) "." }
+        @if let Some(warning) = &audience.order_warning { p { (text_with_code(&sentence(warning))) } }
     };
     notice(Tone::Warn, body)
 }

@@ -7,7 +7,7 @@ use outbox_pg::events::State;
 use super::layout::{Page, Reply};
 use super::params::Params;
 use super::session::User;
-use super::widgets::{Icon, Tone, card, empty, heading, table, text, text_with_code, time};
+use super::widgets::{Icon, Tone, card, empty, heading, notice, table, text, text_with_code, time};
 use super::{event_list, format, operations};
 use crate::admin::Grouping;
 use crate::admin::response::{Count, Reasons};
@@ -37,6 +37,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
 
     let body = html! {
         (heading("Dead letters", subtitle, actions))
+        @if reasons.warning.is_some() { (blocked_notice(&filters)) }
         @if has_matches || params.is_filtered() {
             (event_list::filter_form(&params, "dead-letters"))
             @if !reasons.items.is_empty() { (reasons_card(&reasons, &filters)) }
@@ -46,6 +47,17 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
         }
     };
     Ok(Page::new("Dead letters", body).with_sidebar_counts_of(counts.as_ref()).auto_refresh())
+}
+
+fn blocked_notice(filters: &Params) -> Markup {
+    let body = html! {
+        strong { "Some failed events are blocked" }
+        p {
+            "They hold up their aggregates and are not dead letters. "
+            a href=(filters.with("state", State::Blocked.as_str()).url("events")) { "Open blocked events" }
+        }
+    };
+    notice(Tone::Bad, body)
 }
 
 fn reasons_card(reasons: &Reasons, filters: &Params) -> Markup {
@@ -69,6 +81,6 @@ fn reasons_card(reasons: &Reasons, filters: &Params) -> Markup {
 }
 
 fn no_dead_letters() -> Markup {
-    let hint = html! { p { "Events appear here when delivery fails permanently." } };
+    let hint = html! { p { "A failed event appears here if it is skipped, or does not block its aggregate." } };
     html! { .card { (empty(Tone::Good, Icon::Check, "No dead letters", hint)) } }
 }

@@ -194,6 +194,11 @@ fn facts(event: &Event) -> Markup {
             dt { "Route" }
             dd { (route_link(event, if_unrouted)) }
 
+            @if let Some(count) = &event.events_behind {
+                dt { "Behind it" }
+                dd { (format::counted(count, "event")) }
+            }
+
             dt { "Created" }
             dd { (time(&event.created_at)) small { (event.created_at) } }
 
@@ -256,9 +261,19 @@ fn preformatted(content: &str) -> Markup {
 fn timeline(found: &EventDetail) -> Markup {
     let timeline = &found.timeline;
 
+    // An incomplete timeline has the events after a pending event, but may lack pending ones before it.
+    let jump_before = if timeline.next.is_some() && found.event.state == State::Pending {
+        timeline.items.iter().position(|event| event.state == State::Pending)
+    } else {
+        None
+    };
+
     let body = html! {
         ol.timeline {
-            @for event in &timeline.items { (timeline_item(event, &found.event)) }
+            @for (index, event) in timeline.items.iter().enumerate() {
+                @if jump_before == Some(index) { li { small { "Events may be missing here." } } }
+                (timeline_item(event, &found.event))
+            }
         }
         @if timeline.next.is_some() {
             footer {

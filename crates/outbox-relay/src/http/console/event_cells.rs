@@ -3,6 +3,7 @@
 use maud::{Markup, html};
 use outbox_pg::events::State;
 
+use super::format;
 use super::params::Params;
 use super::widgets::{Tone, badge, text, text_with_code, time};
 use crate::admin::events::Event;
@@ -46,13 +47,14 @@ pub(super) fn aggregate(event: &Event) -> Markup {
 pub(super) fn delivery(event: &Event, previous_error: Option<&str>) -> Markup {
     let Some(waiting) = &event.waiting else { return html! { (outcome(event)) } };
     let due_at = match event.state {
-        State::Scheduled | State::Retrying => event.due_at.as_deref(),
+        State::Scheduled | State::Retrying | State::Blocked => event.due_at.as_deref(),
         _ => None,
     };
 
     html! {
         (waiting.title)
         @if event.attempts > 0 { " · attempt " (event.attempts) }
+        @if let Some(count) = &event.events_behind { small { (format::counted(count, "event")) " behind it" } }
         @if let Some(due_at) = due_at { small { "Due " (time(due_at)) } }
         @if let Some(error) = waiting.detail.as_deref() {
             small {

@@ -58,7 +58,8 @@ static OPERATIONS: [Operation; 8] = [
         state: State::Blocked,
         verb: "Skip",
         past_tense: "skipped",
-        effect: "Skipped events become dead letters, and their aggregates continue without them.",
+        effect: "Skipped events become dead letters, and their aggregates continue without them. A later redrive \
+                 arrives out of order.",
     },
     Operation {
         name: "retry-now",

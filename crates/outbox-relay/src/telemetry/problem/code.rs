@@ -86,7 +86,8 @@ codes! {
         "`outbox-relay events list` shows the events that wait. Look for a hanging destination or a locked table, and \
          read the relays' logs.";
     Blocked = "blocked", Error, "Blocked events",
-        "`outbox-relay blocked list` shows their errors. Fix the cause, and then run \
+        "`outbox-relay blocked list` shows their errors, and how many events wait behind each. Fix the cause. Events \
+         that have only used up their attempts are retried automatically; for the others, run \
          `outbox-relay blocked retry --all`. If an event can never be sent, skip it so that its aggregate can \
          continue.";
     UnsafeDatabase(33) = "unsafe_database", Error, "The database can lose or reorder events",
@@ -139,7 +140,7 @@ codes! {
     DeadLetters = "dead_letters", Warning, "Dead letters",
         "`outbox-relay dead-letters reasons` shows why they failed. Fix the cause. \
          `outbox-relay dead-letters redrive --all --dry-run` then says who would get them; without --dry-run, it sends \
-         them.";
+         them, after any newer events of their aggregates.";
     Lagging = "lagging", Warning, "Delivery is behind",
         "Events are being published. If the backlog does not shrink, look for a slow route with \
          `outbox-relay routes list`.";

@@ -132,13 +132,10 @@ mod slow {
         let printed = run(&["status"]).json();
         assert_eq!(status.as_object().unwrap().len(), printed.as_object().unwrap().len(), "{printed}");
 
-        assert_eq!(api.post("/blocked/skip", r#"{"all": true, "dry_run": true}"#), json!({ "affected": 3 }));
-        assert_eq!(
-            api.post("/blocked/skip", r#"{"aggregate_id": "2", "reason": "by hand"}"#),
-            json!({ "affected": 1 })
-        );
+        assert_eq!(api.post("/blocked/skip", r#"{"all": true, "dry_run": true}"#)["affected"], 3);
+        assert_eq!(api.post("/blocked/skip", r#"{"aggregate_id": "2", "reason": "by hand"}"#)["affected"], 1);
         assert_eq!(api.post("/blocked/retry", r#"{"all": true}"#), json!({ "affected": 2 }));
-        assert_eq!(api.post("/dead-letters/redrive", r#"{"kind": "rejected"}"#), json!({ "affected": 2 }));
+        assert_eq!(api.post("/dead-letters/redrive", r#"{"kind": "rejected"}"#)["affected"], 2);
         let audit = db.psql("SELECT os_user, action, affected, reason FROM outbox.audit ORDER BY id").unwrap();
         assert_eq!(audit, "|blocked skip|1|by hand\n|blocked retry|2|\n|dead-letters redrive|2|");
 

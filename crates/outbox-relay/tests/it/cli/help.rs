@@ -13,7 +13,7 @@ fn help_lists_options_and_examples_for_every_command() {
         }
     };
     check(&["--help"], &["run", "migrate", "check", "status", "enqueue", "Examples:", "Exit codes: 0 success"]);
-    check(&["-h"], &["\n\nSet up:\n  init ", "\n\nRecover from failures:\n  dead-letters  List", "\n\nOptions:\n"]);
+    check(&["-h"], &["\n\nSet up:\n  init ", "\n\nRecover from failures:\n  blocked       List", "\n\nOptions:\n"]);
     check(&["init", "--help"], &["--name", "--publish", "Examples:"]);
     check(&["run", "--help"], &["SIGTERM", "/readyz", "--until-idle", "Examples:"]);
     check(&["migrate", "--help"], &["up", "status", "sql"]);
@@ -39,7 +39,7 @@ fn help_lists_options_and_examples_for_every_command() {
     for (command, time) in [
         ("dead-letters list", "became dead letters"),
         ("dead-letters reasons", "became dead letters"),
-        ("blocked skip", "last failed"),
+        ("blocked skip", "became blocked"),
         ("retries now", "last failed"),
         ("scheduled cancel", "were written, whenever they are due,"),
         ("events discard", "were written"),

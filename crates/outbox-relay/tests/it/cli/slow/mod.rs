@@ -3,6 +3,7 @@
 mod api_invalid_requests;
 #[cfg(all(unix, feature = "sqs"))]
 mod aws_credentials;
+mod blocked;
 mod bulk_changes;
 mod discard;
 mod events;
