@@ -323,6 +323,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
 
     /// Stops receiving while the local queue holds this many events, so that a backlog stays in the broker. Each
     /// replica checks for itself. Default 50,000.
+    ///
+    /// A blocked event counts, but the events that wait behind it do not.
     #[must_use]
     pub const fn with_max_backlog(mut self, events: u64) -> Self {
         self.source.max_backlog = events;

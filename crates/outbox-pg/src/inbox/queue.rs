@@ -27,6 +27,9 @@ use crate::db::error::store_error;
 use crate::db::fence::ServerFence;
 use crate::db::{session, statement};
 
+/// A count reads at most this many events that wait behind blocked ones, and ignores anything older.
+const MAX_FOLLOWERS_READ: i64 = 100_000;
+
 /// Stores received events exactly once and in order, for a relay that runs the consumer's handlers. This is the storage
 /// of the `outbox-consumer` crate, which is the way to use it.
 #[derive(Debug, Clone)]
@@ -45,7 +48,7 @@ pub struct LocalQueue {
     insert_sql: InsertSql,
     position_hints: RowHints,
     count_sql: Arc<str>,
-    /// The lowest row ID at the last complete count. Only deleted rows are below it, so the next count stops there.
+    /// The row ID at which the next count stops. The rows below it are deleted, or have waited behind a blocked event.
     count_floor: Arc<AtomicI64>,
 }
 
@@ -64,7 +67,7 @@ impl LocalQueue {
             insert_sql: InsertSql::new(&schema, &inbox.schema),
             position_hints: RowHints::default(),
             count_sql: schema.sql(include_str!("sql/queue_count.sql")),
-            count_floor: Arc::new(AtomicI64::new(i64::MIN)),
+            count_floor: Arc::new(AtomicI64::new(0)),
             consumer,
             schema,
         }
@@ -381,35 +384,29 @@ impl LocalQueue {
 
 /// Handling the queued events.
 impl LocalQueue {
-    /// Counts the events in the queue, up to `limit`.
+    /// Counts the backlog, up to `limit`. A blocked event counts, but its *followers*, the later events of its
+    /// aggregate, do not. Otherwise one aggregate could fill the queue and stop all others.
+    ///
+    /// A count resumes at the oldest event that the previous one has counted, so followers and deleted rows are not read
+    /// again and again. Followers may therefore stay uncounted while they drain.
     ///
     /// # Errors
     /// Returns the database error.
     pub async fn count(&self, conn: &mut PgConnection, limit: u64) -> Result<u64, StoreError> {
-        let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-        let floor = self.count_floor.load(Relaxed);
+        // The statement adds these two limits.
+        let limit = i64::try_from(limit).unwrap_or(i64::MAX).min(i64::MAX - MAX_FOLLOWERS_READ);
+        let query = statement::query(AssertSqlSafe(Arc::clone(&self.count_sql)))
+            .bind(limit)
+            .bind(self.count_floor.load(Relaxed))
+            .bind(MAX_FOLLOWERS_READ);
+        let (count, floor): (i64, i64) =
+            session::fetch_one(conn, query).await.map_err(|error| store_error("counting received events", error))?;
 
-        let (mut count, mut lowest_id) = self.count_from(conn, floor, limit).await?;
-        // After a restore, new rows can be below the floor.
-        if count == 0 && floor != i64::MIN {
-            (count, lowest_id) = self.count_from(conn, i64::MIN, limit).await?;
-        }
-
+        // A count that has reached the limit may have stopped above the oldest event.
         if count < limit {
-            self.count_floor.store(lowest_id.unwrap_or(i64::MIN), Relaxed);
+            self.count_floor.store(floor, Relaxed);
         }
         Ok(count.unsigned_abs())
-    }
-
-    /// Returns the count and the lowest row ID in it.
-    async fn count_from(
-        &self,
-        conn: &mut PgConnection,
-        floor: i64,
-        limit: i64,
-    ) -> Result<(i64, Option<i64>), StoreError> {
-        let query = statement::query(AssertSqlSafe(Arc::clone(&self.count_sql))).bind(limit).bind(floor);
-        session::fetch_one(conn, query).await.map_err(|error| store_error("counting received events", error))
     }
 
     /// Removes an event as the last statement of the transaction that handles it. Returns `false` if it is already

@@ -16,7 +16,7 @@ use super::tracker::{Proposal, Tracker};
 /// The local queue and the subscription's marks. After an error, a call may still have committed.
 #[async_trait]
 pub(super) trait Database: std::fmt::Debug + Send {
-    /// Counts the events in the local queue, up to `limit`.
+    /// Counts the events in the local queue up to `limit`, except those that wait behind a blocked event.
     async fn count_queued(&mut self, limit: u64) -> Result<u64, DatabaseError>;
 
     /// Returns the event types that any version of the consumer handles.

@@ -1,7 +1,7 @@
 -- Called by: LocalQueue::known, after queue_lock.sql. $1 the consumer, $2 event IDs. Returns those that the inbox has,
 -- each with its aggregate ID and type if $3 is set and the event is still queued.
 -- Index: the inbox's primary key, once per ID whatever the statistics say. The queue has no index on event_id, so it is
--- scanned, but only if an ID is known; max_backlog bounds its live rows. Locks: AccessShareLock.
+-- scanned, but only if an ID is known. Locks: AccessShareLock.
 WITH known AS MATERIALIZED (
   SELECT n.event_id
     FROM unnest($2::uuid[]) AS n (event_id),

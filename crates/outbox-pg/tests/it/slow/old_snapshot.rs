@@ -224,6 +224,39 @@ async fn consumer_skips_old_versions_of_its_position_and_dead_rows_of_its_queue(
     assert_eq!(queue.count(&mut conn, 100).await.unwrap(), 3, "row IDs have gone back");
 }
 
+#[tokio::test]
+async fn backlog_count_reads_the_followers_of_a_blocked_event_only_once() {
+    let server = explaining_server();
+    let mut conn = migrated(&server).await;
+    let queue = LocalQueue::new(&Inbox::default(), "billing", SchemaName::default());
+
+    // One aggregate keeps its 5,000 events, among the dead rows of the others.
+    let _old = old_snapshot(&server).await;
+    let block = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+                 SELECT 'account', i % 4, 'changed', '{}' FROM generate_series(1, 20000) AS i;
+                 DELETE FROM outbox.events WHERE aggregate_id <> '1';
+                 INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, blocked)
+                 SELECT id, event_id, bucket, aggregate_type, aggregate_id, true FROM outbox.events ORDER BY id LIMIT 1";
+    run(&mut conn, block).await.unwrap();
+    insert(&mut conn, 10).await;
+    run(&mut conn, "VACUUM ANALYZE").await.unwrap();
+
+    let mut accesses = Vec::new();
+    for _ in 0..2 {
+        assert_eq!(queue.count(&mut conn, 100).await.unwrap(), 11);
+        accesses.push(pages(&server, "AS capped"));
+    }
+    assert!(accesses[0] > 200 && accesses[1] < 30, "{accesses:?}");
+    assert_eq!(queue.count(&mut conn, 5).await.unwrap(), 5);
+
+    run(&mut conn, "DELETE FROM outbox.events WHERE aggregate_type = 'order'").await.unwrap();
+    for _ in 0..2 {
+        assert_eq!(queue.count(&mut conn, 100).await.unwrap(), 1);
+    }
+    assert!(pages(&server, "AS capped") < 30);
+    assert_eq!(queue.count(&mut conn, 1).await.unwrap(), 1, "blocked events fill the queue");
+}
+
 /// The plan is made while the analyzed table has one page, and nothing invalidates it.
 #[tokio::test]
 async fn kept_plan_of_a_consumer_skips_old_versions_of_its_position() {

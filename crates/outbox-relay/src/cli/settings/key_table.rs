@@ -148,7 +148,7 @@ pub(crate) const KEYS: &[Key] = &[
         "max_backlog",
         Kind::Number,
         KeyDefault::Described("50000"),
-        "Receiving pauses while the outbox holds this many events, so that a backlog stays in the broker. At least 1.",
+        "Receiving pauses while the outbox holds this many events, so that a backlog stays in the broker. Events that wait behind a blocked one do not count. At least 1.",
     ),
     key(
         CONSUMER,
