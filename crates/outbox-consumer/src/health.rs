@@ -39,7 +39,7 @@ impl ConsumerHealth {
     /// Returns why events are not being received or not being handled.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        if let Some(cause) = self.not_ready() {
+        if let Some(cause) = self.not_ready().or_else(|| self.intake.problem()) {
             return Some(cause);
         }
 

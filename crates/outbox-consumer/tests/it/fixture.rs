@@ -156,7 +156,12 @@ pub(crate) struct Replica {
 
 impl Replica {
     pub(crate) fn start<S: Send + Sync + 'static>(builder: ConsumerBuilder<S>) -> Self {
-        let consumer = builder.with_route(|route| route.with_max_attempts(1)).build().unwrap();
+        Self::with_defaults(builder.with_route(|route| route.with_max_attempts(1)))
+    }
+
+    /// Like [`start`](Self::start), but with the usual retries.
+    pub(crate) fn with_defaults<S: Send + Sync + 'static>(builder: ConsumerBuilder<S>) -> Self {
+        let consumer = builder.build().unwrap();
         let (health, stop) = (consumer.health(), CancellationToken::new());
         let running = consumer.run(stop.clone().cancelled_owned());
         Self { health, stop, task: AbortOnDropHandle::new(tokio::spawn(async { running.await.unwrap() })) }

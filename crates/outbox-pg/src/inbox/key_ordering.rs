@@ -1,73 +1,57 @@
-//! Switches a consumer to ordering CloudEvents by their message keys.
+//! Migrates a local queue to ordering CloudEvents by their keys.
 //!
-//! Events are handled in order per aggregate ID. Old releases ignore the message key of a CloudEvent, and use its
-//! subject as that ID. Newer ones use the key. An aggregate's events would lose their order if they were queued under
-//! both IDs, so a consumer switches only when its queue is empty and none of its processes runs an old release.
-//!
-//! The switch is permanent. It is made separately for each [`KeyKind`], because their support came in two releases.
-
-use std::borrow::Cow;
-use std::sync::Arc;
+//! Releases up to 0.1.9 use a CloudEvent's subject or source as its aggregate ID, until the table `ordered_by_key` has
+//! the consumer's rows. An aggregate would lose its order if it were queued under both IDs. So the rows are added once
+//! no such event is queued, and the consumer must not receive before that.
 
 use outbox_core::StoreError;
 use sqlx::{AssertSqlSafe, PgConnection};
 
-use super::access::fetch_bool_if_accessible;
+use super::access::{begin_locked, fetch_bool_if_accessible, if_accessible};
 use crate::SchemaName;
-use crate::db::schema::filled;
-use crate::db::statement;
+use crate::db::error::store_error;
+use crate::db::{session, statement};
 
-/// The switch of one local queue.
+const OPERATION: &str = "recording the order of CloudEvents";
+
+/// The migration of one local queue.
 #[derive(Debug, Clone)]
 pub(super) struct KeyOrdering {
-    switch_sql: Arc<str>,
+    queue: SchemaName,
+    inbox: SchemaName,
+    /// The rows for keys that are text, and for binary keys.
+    rows: [String; 2],
 }
 
 impl KeyOrdering {
-    pub(super) fn new(queue: &SchemaName, inbox: &SchemaName) -> Self {
-        let template = queue.sql(include_str!("sql/queue_by_key.sql"));
-        Self { switch_sql: filled(&template, &[("{inbox}", inbox.quoted())]).into() }
+    pub(super) fn new(consumer: &str, queue: &SchemaName, inbox: &SchemaName) -> Self {
+        let rows = [consumer.to_owned(), format!("{consumer} (binary keys)")];
+        Self { queue: queue.clone(), inbox: inbox.clone(), rows }
     }
 
-    /// Makes the switch if that is safe. Returns whether it has been made, now or earlier. `tx` must hold the queue's
-    /// lock.
-    pub(super) async fn try_switch(
-        &self,
-        tx: &mut PgConnection,
-        consumer: &str,
-        kind: KeyKind,
-    ) -> Result<bool, StoreError> {
-        let switch_name = kind.switch_name(consumer);
-        let query = statement::query(AssertSqlSafe(Arc::clone(&self.switch_sql)))
-            .bind(&*switch_name)
-            .bind(kind.old_releases_regex());
+    /// Adds the rows unless they exist. Returns `false` if queued events prevent that.
+    pub(super) async fn record(&self, conn: &mut PgConnection) -> Result<bool, StoreError> {
+        let failed = |error| store_error(OPERATION, error);
 
-        // The statement both reads and records the switch. Without access to its table, none is made.
-        fetch_bool_if_accessible(tx, "reading the order of CloudEvents", query).await
-    }
-}
-
-/// Whether a message key is text.
-#[derive(Clone, Copy)]
-pub(super) enum KeyKind {
-    Text,
-    Binary,
-}
-
-impl KeyKind {
-    /// Returns the name under which the database records a consumer's switch.
-    fn switch_name(self, consumer: &str) -> Cow<'_, str> {
-        match self {
-            Self::Text => Cow::Borrowed(consumer),
-            Self::Binary => Cow::Owned(format!("{consumer} (binary keys)")),
+        let is_recorded = statement::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/by_key_recorded.sql"))))
+            .bind(self.rows.as_slice());
+        if fetch_bool_if_accessible(conn, OPERATION, is_recorded).await? {
+            return Ok(true);
         }
-    }
 
-    /// Matches the version numbers of the releases that ignore such keys.
-    const fn old_releases_regex(self) -> &'static str {
-        match self {
-            Self::Text => r"^0\.1\.[0-3]$",
-            Self::Binary => r"^0\.1\.[0-4]$",
+        // The lock keeps a replica of an earlier release from storing such an event in between.
+        let mut tx = begin_locked(conn, &self.queue).await.map_err(failed)?;
+        let search = statement::query(AssertSqlSafe(self.queue.sql(include_str!("sql/queue_by_subject.sql"))));
+        let (has_events_by_subject,): (bool,) = session::fetch_one(&mut tx, search).await.map_err(failed)?;
+
+        if !has_events_by_subject {
+            // Without the table, every start repeats the search.
+            let record = statement::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/by_key_record.sql"))))
+                .bind(self.rows.as_slice());
+            if_accessible(OPERATION, session::fetch_all::<()>(&mut tx, record).await)?;
         }
+
+        tx.commit().await.map_err(failed)?;
+        Ok(!has_events_by_subject)
     }
 }

@@ -19,7 +19,7 @@ use super::advance::RowHints;
 use super::completion::Completer;
 use super::inbox_queries::{AggregateIdAndEventType, InboxQueries};
 use super::insert::{InsertSql, Inserter, Intent, Mode, Outcome};
-use super::key_ordering::{KeyKind, KeyOrdering};
+use super::key_ordering::KeyOrdering;
 use super::row::{PLACEHOLDER_TYPE, Row};
 use super::{Advance, GroupTransaction, Inbox, Positions, redriven};
 use crate::SchemaName;
@@ -62,7 +62,7 @@ impl LocalQueue {
             insert_mode: Mode::LockFirst,
             are_handler_statements_named: true,
             completer: Completer::new(&schema),
-            key_ordering: KeyOrdering::new(&schema, &inbox.schema),
+            key_ordering: KeyOrdering::new(&consumer, &schema, &inbox.schema),
             inbox: InboxQueries::new(Arc::clone(&consumer), &schema, &inbox.schema),
             insert_sql: InsertSql::new(&schema, &inbox.schema),
             position_hints: RowHints::default(),
@@ -213,6 +213,16 @@ impl LocalQueue {
         begin_locked(conn, &self.schema).await.map_err(|error| store_error("locking the local queue", error))
     }
 
+    /// Records, once, that this queue orders CloudEvents by their keys. Returns `false` while it holds some that an
+    /// earlier release has ordered by their subject or source. Nothing may be received until then.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    #[doc(hidden)]
+    pub async fn migrate_to_key_order(&self, conn: &mut PgConnection) -> Result<bool, StoreError> {
+        self.key_ordering.record(conn).await
+    }
+
     fn inserter(&self) -> Inserter<'_> {
         Inserter {
             schema: &self.schema,
@@ -221,41 +231,6 @@ impl LocalQueue {
             sql: &self.insert_sql,
             hints: &self.position_hints,
         }
-    }
-}
-
-/// The one-time *switch* of how a consumer orders CloudEvents, which follows an upgrade.
-///
-/// Events are handled in order per aggregate ID. Before the switch, that ID is a CloudEvent's `subject` attribute.
-/// Afterwards, it is the key of the broker's message. The switch is permanent.
-///
-/// An aggregate that was queued under both IDs would lose its order. A consumer therefore switches only once its queue
-/// is empty, and none of its processes runs a release that ignores keys.
-///
-/// A key is either text or arbitrary bytes (*binary*). Support for the two came in different releases, so each has its
-/// own switch. To try both, call `lock` and then pass its transaction to `orders_by_binary_key`.
-impl LocalQueue {
-    /// Takes the queue's lock in a new transaction, and makes the switch for text keys if that is safe.
-    ///
-    /// Returns `(transaction, has_switched)`. `has_switched` is also `true` if the switch was made earlier.
-    ///
-    /// # Errors
-    /// Returns the database error.
-    #[doc(hidden)]
-    pub async fn lock<'a>(&self, conn: &'a mut PgConnection) -> Result<(PgTransaction<'a>, bool), StoreError> {
-        let mut tx = self.begin(conn).await?;
-        let has_switched = self.key_ordering.try_switch(&mut tx, &self.consumer, KeyKind::Text).await?;
-        Ok((tx, has_switched))
-    }
-
-    /// Makes the switch for binary keys if that is safe. Returns whether it has been made, now or earlier. `tx` must
-    /// hold the queue's lock.
-    ///
-    /// # Errors
-    /// Returns the database error.
-    #[doc(hidden)]
-    pub async fn orders_by_binary_key(&self, tx: &mut PgConnection) -> Result<bool, StoreError> {
-        self.key_ordering.try_switch(tx, &self.consumer, KeyKind::Binary).await
     }
 }
 

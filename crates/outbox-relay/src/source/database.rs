@@ -64,7 +64,7 @@ pub(super) enum DatabaseError {
 pub(super) enum Batch {
     /// The messages can be stored as they are.
     Final(Vec<Delivery>),
-    /// Some IDs or aggregates depend on what the queue holds.
+    /// Some IDs depend on what the queue holds.
     Provisional(Vec<Decoded>),
 }
 

@@ -133,6 +133,12 @@ impl Component for IntakeHealth {
 
     /// Returns the first error other than lost messages. Those need an operator, but receiving continues.
     fn not_ready(&self) -> Option<Problem> {
+        // Replicas of the earlier release keep filling the queue, and a rolling upgrade stops them only if this one is
+        // ready.
+        if self.subscriptions.iter().all(|subscription| subscription.is_draining()) {
+            return None;
+        }
+
         self.problems().into_iter().find(|problem| problem.is_error() && problem.code != Code::MessagesLost)
     }
 

@@ -1,10 +1,6 @@
 //! Inserts a received batch into the consumer's local queue.
 //!
-//! A message is *provisional* if what is stored for it depends on what was stored before:
-//!
-//! - It gets a new ID if a different event has the same one.
-//! - If it is a CloudEvent, it keeps the former aggregate until the queue has switched to ordering CloudEvents by their
-//!   keys.
+//! A message is *provisional* if it would get a new ID, should a different event have the same one.
 
 use outbox_core::{Delivery, StoreError, StoreErrorKind};
 use outbox_pg::inbox::{Advance, LocalQueue};
@@ -14,13 +10,10 @@ use super::clash;
 use super::database::{Batch, Insertion};
 use super::decoder::Decoded;
 use super::misfits::MappingProblems;
-use super::order::{KeyOrdering, lock_queue_and_upgrade_ordering};
 
 /// Inserts the batches of one subscription, and remembers what they have shown about the queue.
 #[derive(Debug, Default)]
 pub(super) struct Inserter {
-    /// The kinds of key to which the queue had switched when that was last read.
-    switched_keys: KeyOrdering,
     /// Whether the last batch that needed the lock had duplicates or shared IDs. The next one probably has too, so it
     /// skips the optimistic insert, which would only be rolled back.
     expects_known_ids: bool,
@@ -44,7 +37,7 @@ impl Inserter {
 
         // A variant, such as the exchange that a message came through, must be recorded even if the ID is new.
         let has_variants = messages.iter().any(|message| message.variant.is_some());
-        let needs_lock = self.expects_known_ids || has_variants || self.may_use_former_aggregates(messages);
+        let needs_lock = self.expects_known_ids || has_variants;
 
         // A new ID cannot clash with a stored event. So first try an optimistic insert, which stores nothing unless all
         // IDs are new.
@@ -60,7 +53,7 @@ impl Inserter {
         self.finalize_under_lock(queue, connection, messages.clone(), advance, mapping_problems).await
     }
 
-    /// Decides the final IDs and aggregates of the messages, and inserts them. Both happen under the queue's lock, so
+    /// Decides the final IDs of the messages, and inserts them. Both happen under the queue's lock, so
     /// that no other replica stores anything in between.
     async fn finalize_under_lock(
         &mut self,
@@ -70,12 +63,7 @@ impl Inserter {
         advance: Option<Advance<'_>>,
         mapping_problems: &MappingProblems,
     ) -> Result<Insertion, StoreError> {
-        let (mut tx, switched_keys) = if self.may_use_former_aggregates(&messages) {
-            lock_queue_and_upgrade_ordering(queue, connection).await?
-        } else {
-            // `begin` takes the queue's lock too.
-            (queue.begin(connection).await?, self.switched_keys)
-        };
+        let mut tx = queue.begin(connection).await?;
 
         let clash = clash::replace_shared_ids(queue, &mut tx, &mut messages).await?;
         if let Some(clash) = clash {
@@ -83,22 +71,15 @@ impl Inserter {
         }
 
         let deliveries: Vec<Delivery> =
-            messages.into_iter().map(|message| message.into_delivery(switched_keys)).collect();
+            messages.into_iter().map(|message| message.delivery).collect();
         let Insertion::Stored { new_events } = insert_as_they_are(queue, &mut tx, &deliveries, advance).await? else {
             // Dropping the transaction rolls it back.
             return Ok(Insertion::Refused);
         };
         commit(tx).await?;
 
-        self.switched_keys = switched_keys;
         self.expects_known_ids = clash.is_some() || new_events < deliveries.len() as u64;
         Ok(Insertion::Stored { new_events })
-    }
-
-    /// Whether some message has a kind of key to which the queue had not switched yet. It may have switched since, so
-    /// that must be read again. A switch is permanent, so other messages need no such query.
-    fn may_use_former_aggregates(&self, messages: &[Decoded]) -> bool {
-        messages.iter().any(|message| message.has_former_aggregate_in_use(self.switched_keys))
     }
 }
 

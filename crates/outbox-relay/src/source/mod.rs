@@ -30,7 +30,6 @@ mod intake;
 mod intakes;
 mod known_ids;
 mod misfits;
-mod order;
 mod pool;
 mod position_table;
 mod queue_connection;
@@ -216,8 +215,14 @@ impl Source {
     /// event IDs and renews the claims.
     pub(crate) async fn run(mut self, stop: &CancellationToken) {
         let intakes = self.intakes.take();
+        let receive = async {
+            // After `stop`, the intakes only close their subscribers.
+            stop.run_until_cancelled(self.upkeep.wait_for_key_order(&self.queue)).await;
+            join_all(intakes.into_iter().map(|intake| intake.run(stop))).await;
+        };
+
         tokio::join!(
-            join_all(intakes.into_iter().map(|intake| intake.run(stop))),
+            receive,
             stop.run_until_cancelled(self.upkeep.purge_periodically()),
             stop.run_until_cancelled(self.upkeep.renew_periodically())
         );

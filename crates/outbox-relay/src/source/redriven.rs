@@ -24,7 +24,6 @@ use super::decoder::Decoded;
 use super::gate_choice::{AmbiguousSource, choose_gate};
 use super::health::IntakeHealth;
 use super::inserter::commit;
-use super::order::{KeyOrdering, lock_queue_and_upgrade_ordering};
 use super::pool::Pool;
 use crate::publishers::method::Method;
 
@@ -77,14 +76,11 @@ impl Redecoder {
         let mut conn = self.pool.acquire().await?;
         let handled_types = self.read_handled_types(&mut conn).await?;
 
-        // Earlier releases gave CloudEvents other aggregates. `key_ordering` says which ones this queue now uses.
-        let (mut tx, key_ordering) = lock_queue_and_upgrade_ordering(&self.queue, &mut conn).await?;
-
+        let mut tx = self.queue.begin(&mut conn).await?;
         let messages = self.take_oldest_while_present(&mut tx, placeholder).await?;
         let step = if messages.is_empty() { Step::PlaceholderGone } else { Step::ReplacedSome };
-        self.decode_and_store(&mut tx, messages, &handled_types, key_ordering).await?;
+        self.decode_and_store(&mut tx, messages, &handled_types).await?;
 
-        // Commit even if there were no messages, because the ordering may have been upgraded.
         commit(tx).await?;
         Ok(step)
     }
@@ -109,7 +105,6 @@ impl Redecoder {
         tx: &mut PgConnection,
         messages: Vec<Undecodable>,
         handled_types: &[HandledType],
-        key_ordering: KeyOrdering,
     ) -> Result<(), StoreError> {
         let mut decoded: Vec<Decoded> =
             messages.into_iter().filter_map(|message| decode_or_skip(&self.gates, message, handled_types)).collect();
@@ -121,7 +116,7 @@ impl Redecoder {
         }
 
         let deliveries: Vec<Delivery> =
-            decoded.into_iter().map(|message| message.into_delivery(key_ordering)).collect();
+            decoded.into_iter().map(|message| message.delivery).collect();
         self.queue.store_redriven(tx, &deliveries).await?;
         Ok(())
     }

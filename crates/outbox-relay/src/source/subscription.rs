@@ -69,12 +69,26 @@ impl SubscriptionHealth {
         match &*lock(&self.state) {
             State::Starting => Some("not receiving yet".to_owned()),
             State::Receiving => None,
+            State::Draining(reason) => Some((*reason).to_owned()),
             State::Failing(problem) => Some(problem.clone()),
         }
     }
 
     pub(super) fn is_starting(&self) -> bool {
         matches!(*lock(&self.state), State::Starting)
+    }
+
+    pub(super) fn is_draining(&self) -> bool {
+        matches!(*lock(&self.state), State::Draining(_))
+    }
+
+    /// Records why queued events must be handled before any is received. Logs it the first time.
+    pub(super) fn set_draining(&self, reason: &'static str) {
+        let previous = std::mem::replace(&mut *lock(&self.state), State::Draining(reason));
+
+        if !matches!(previous, State::Draining(_)) {
+            tracing::warn!(consumer = self.consumer, source = self.name, reason, "not receiving events yet");
+        }
     }
 
     /// Records why no events are being received. Logs it unless receiving was already failing.
@@ -95,7 +109,7 @@ impl SubscriptionHealth {
     pub(super) fn clear_problem(&self) {
         let previous = std::mem::replace(&mut *lock(&self.state), State::Receiving);
 
-        if matches!(previous, State::Failing(_)) {
+        if matches!(previous, State::Draining(_) | State::Failing(_)) {
             tracing::info!(consumer = self.consumer, source = self.name, "receiving events again");
         }
     }
@@ -293,6 +307,8 @@ impl SubscriptionHealth {
 #[derive(Debug)]
 enum State {
     Starting,
+    /// Events from before an upgrade are handled first.
+    Draining(&'static str),
     Receiving,
     Failing(String),
 }

@@ -1,6 +1,6 @@
 //! The database work of a consumer apart from receiving: at startup, periodically and at shutdown.
 //!
-//! - It creates the consumer's tables.
+//! - It creates the consumer's tables, and migrates the order of its CloudEvents.
 //! - It claims the consumer's schema and subscriptions, so that no other consumer uses them. Claims expire unless they
 //!   are renewed.
 //! - It *announces* the event types that this replica handles, so that other versions do not skip them.
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use outbox_core::unstable::{causes, join_causes};
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{Inbox, directory};
+use outbox_pg::inbox::{Inbox, LocalQueue, directory};
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::{sleep, timeout};
 
@@ -36,6 +36,13 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 
 /// How long shutdown waits to release the subscription. Otherwise the claim expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// How often the queue is searched for CloudEvents that an earlier release has ordered by their subject or source.
+const KEY_ORDER_INTERVAL: Duration = Duration::from_secs(1);
+
+const WAITING_FOR_KEY_ORDER: &str = "the local queue holds CloudEvents that an earlier release has ordered by subject or \
+                                     source; receiving starts once they are handled; if this lasts, finish the upgrade, \
+                                     and retry or skip the blocked events";
 
 type UpkeepError = Box<dyn Error + Send + Sync>;
 
@@ -114,6 +121,29 @@ impl Upkeep {
 
         connection.close().await?;
         Ok(access)
+    }
+
+    /// Completes once no queued CloudEvent could be overtaken by one that is ordered by its key. Retries through
+    /// outages.
+    pub(super) async fn wait_for_key_order(&self, queue: &LocalQueue) {
+        loop {
+            let migration = self.pool.briefly(async |connection| -> Result<bool, UpkeepError> {
+                Ok(queue.migrate_to_key_order(connection).await?)
+            });
+            let result = with_timeout(migration).await;
+
+            for subscription in &self.subscriptions {
+                match &result {
+                    Ok(true) => {}
+                    Ok(false) => subscription.set_draining(WAITING_FOR_KEY_ORDER),
+                    Err(error) => subscription.set_problem(format!("database: {error}")),
+                }
+            }
+            if result == Ok(true) {
+                return;
+            }
+            sleep(KEY_ORDER_INTERVAL).await;
+        }
     }
 
     /// Returns whether this replica would be granted the schema if it started now. Claims nothing.

@@ -145,7 +145,7 @@ impl Counters {
 
     /// Returns the counters that have no labels. The pattern names every field, so that a new one cannot be left out.
     #[cfg(feature = "postgres")]
-    const fn unlabelled(&self) -> [&AtomicU64; 14] {
+    const fn unlabelled(&self) -> [&AtomicU64; 13] {
         let Self {
             published,
             duplicates_reported,

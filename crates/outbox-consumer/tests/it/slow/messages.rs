@@ -2,11 +2,12 @@
 
 use std::process::Command;
 
-use outbox_consumer::{Consumer, Context, Headers, NewEvent, Payload};
+use outbox_consumer::{Consumer, Context, HandlerResult, Headers, NewEvent, Payload};
 use outbox_fixtures::tier::workload;
+use outbox_fixtures::wait::block_until;
 use outbox_testkit::services::{install, require};
 
-use crate::fixture::{Case, DEAD, ENTRIES, Replica, placed, sequence, write};
+use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, placed, sequence, write};
 
 fn cloudevents(case: &Case) -> Replica {
     let subscriber = case.queue.subscriber().with_format("cloudevents".parse().unwrap());
@@ -85,36 +86,58 @@ fn send_line(case: &Case, number: u32) {
     case.queue.send_raw(attributes.map(|(name, value)| (format!("ce-{name}"), value.to_owned())).collect(), id.clone());
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn cloudevents_are_ordered_by_key_once_nothing_is_queued_by_subject() {
-    const QUEUED: &str = "SELECT string_agg(aggregate_id, ' ' ORDER BY id) FROM consumer_test.events";
-    const PAUSE: &str = r#"UPDATE consumer_test.config_in_force SET paused_routes = '{"test": {}}'"#;
-    const OLD_REPLICA: &str =
-        "INSERT INTO consumer_test.relays (id, route, name, lease_end, version, config_fingerprint)
-                               SELECT gen_random_uuid(), 'other', 'old', now() + interval '1 hour', '0.1.3', fingerprint
-                                 FROM consumer_test.config_in_force";
-    let case = Case::new();
-    let first = cloudevents(&case).ready();
-    case.wait_for("SELECT count(*) FROM consumer_test.relays", "1");
-    first.stop().await;
-    case.query(&format!("{PAUSE}; {OLD_REPLICA}"));
-    let _replica = cloudevents(&case);
-    send_line(&case, 1);
-    case.wait_for(QUEUED, "line-1");
-    case.query("DELETE FROM consumer_test.relays WHERE name = 'old'");
-    send_line(&case, 2);
-    case.wait_for(QUEUED, "line-1 line-2");
+const SWITCHES: &str = "SELECT count(*) FROM inbox.ordered_by_key WHERE consumer IN ('test', 'test (binary keys)')";
 
-    // Release 0.1.4 holds back only the switch for binary keys.
-    case.query(&OLD_REPLICA.replace("0.1.3", "0.1.4"));
-    case.query("DELETE FROM consumer_test.events");
-    send_line(&case, 3);
-    case.wait_for(QUEUED, "order-1");
-    case.wait_for("SELECT string_agg(consumer, ',') FROM inbox.ordered_by_key", "test");
-    case.query("DELETE FROM consumer_test.relays WHERE name = 'old'");
-    let _another = cloudevents(&case).ready();
-    (4..=5).for_each(|number| send_line(&case, number));
-    case.wait_for(QUEUED, "order-1 order-1 order-1");
+/// Queues the event 0 of the subject `line-0` as an earlier release does, with a retry in an hour.
+const RETRYING_BY_SUBJECT: &str = r#"
+    SELECT consumer_test.enqueue('order', 'line-0', 'placed', '0',
+                                 '{"ce-partitionkey":"order-1","ce-source":"/shop","ce-subject":"line-0"}');
+    INSERT INTO consumer_test.retries (id, event_id, bucket, aggregate_type, aggregate_id, attempts, next_attempt_at)
+    SELECT id, event_id, bucket, aggregate_type, aggregate_id, 1, now() + interval '1 hour' FROM consumer_test.events"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn new_consumer_orders_cloudevents_by_key_while_an_unrelated_event_is_retrying() {
+    let case = Case::new();
+    let fail_first = async |event: Placed, cx: &mut Context| -> HandlerResult {
+        if event.0 <= 1 { Err("a bug".into()) } else { placed(event, cx).await }
+    };
+    let subscriber = case.queue.subscriber().with_format("cloudevents".parse().unwrap());
+    let _replica = Replica::with_defaults(Consumer::builder("test", case.database(), subscriber).handle(fail_first));
+    send_cloudevent(&case, 0);
+    case.wait_for("SELECT count(*) FROM consumer_test.retries", "1");
+
+    send_line(&case, 1);
+    send_line(&case, 2);
+    case.wait_for(
+        "SELECT string_agg(aggregate_id, ' ' ORDER BY id) FROM consumer_test.events",
+        "/shop order-1 order-1",
+    );
+    assert_eq!(case.query(SWITCHES), "2");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn cloudevents_queued_by_subject_are_handled_before_more_are_received() {
+    let case = Case::new();
+    case.query(RETRYING_BY_SUBJECT);
+    send_line(&case, 1);
+
+    let replica = cloudevents(&case);
+    block_until("the replica is ready, and says why it waits", || {
+        replica.health.is_ready() && replica.health.problem().is_some_and(|problem| problem.contains("by subject"))
+    });
+    assert_eq!(case.queue.unacknowledged(), 1);
+    assert_eq!(case.query(SWITCHES), "0", "a replica of the earlier release must keep ordering by subject");
+
+    case.query("UPDATE consumer_test.retries SET next_attempt_at = now()");
+    case.wait_for(ENTRIES, "0 1");
+    assert_eq!(case.query(SWITCHES), "2");
+    replica.stop().await;
+
+    // From then on, an event that is queued under its subject delays no start.
+    case.query(RETRYING_BY_SUBJECT);
+    send_line(&case, 2);
+    let _replica = cloudevents(&case);
+    case.wait_for(ENTRIES, "0 1 2");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -14,9 +14,8 @@ use outbox_core::wire::{Format, Unreadable};
 use outbox_core::{Delivery, EventId, Headers, parse_rfc3339};
 use serde_json::value::RawValue;
 
-use super::cloudevent_aggregate::AggregateCandidates;
-use super::id::{derived_from_position, derived_id};
-use super::message::{self, RawMessage, header};
+use super::id::{derived_from_position, derived_id, hash_if_long_or_blank};
+use super::message::{self, Key, RawMessage, header};
 use super::{Decoded, EventField};
 
 /// The prefix of the headers that hold the attributes of a decoded event, whatever prefix its message had.
@@ -97,7 +96,6 @@ impl<'a> CloudEvent<'a> {
     pub(super) fn read(&self, format: &Format, aggregate_type: &str, parsing: Parsing) -> Result<Decoded, Unreadable> {
         let source = self.required("source")?;
         let event_id = self.event_id(source)?;
-        let candidates = self.aggregate_candidates(source);
 
         let mut headers = self.binary_mode_headers();
         if parsing == Parsing::Lenient {
@@ -107,7 +105,7 @@ impl<'a> CloudEvent<'a> {
 
         // The format takes the event's ID and aggregate from these three attributes, so it must see the relay's values.
         headers.insert(header_name("id"), event_id.to_string());
-        headers.insert(header_name("subject"), candidates.aggregate_id());
+        headers.insert(header_name("subject"), self.aggregate_id(source));
         headers.insert(header_name("aggregatetype"), aggregate_type.to_owned());
 
         let mut event = format.read(headers, self.data()?, DEFAULT_PREFIX)?;
@@ -115,8 +113,6 @@ impl<'a> CloudEvent<'a> {
         event.created_at = self.attribute("time").and_then(parse_time);
 
         Ok(Decoded {
-            // Earlier releases chose the aggregate by other rules, which the local queue may still follow.
-            former_aggregate: candidates.former_aggregate(&event.aggregate_id),
             delivery: Delivery::Event(event),
             // Nothing outside the event's own fields tells it apart from others with the same ID.
             variant: None,
@@ -125,14 +121,11 @@ impl<'a> CloudEvent<'a> {
         })
     }
 
-    /// Returns the values that can serve as the aggregate ID, in order of preference.
-    fn aggregate_candidates<'s>(&'s self, source: &'s str) -> AggregateCandidates<'s> {
-        AggregateCandidates {
-            partition_key: self.attribute("partitionkey"),
-            message_key: message::key(self.message),
-            subject: self.attribute("subject"),
-            source,
-        }
+    /// Returns the first that exists of `partitionkey`, the message's key, `subject` and `source`.
+    fn aggregate_id(&self, source: &str) -> String {
+        let message_key = message::key(self.message);
+        let key = self.attribute("partitionkey").or(message_key.as_ref().map(Key::as_str));
+        hash_if_long_or_blank(key.or(self.attribute("subject")).unwrap_or(source))
     }
 
     /// Returns the headers that the message would have in binary mode, with the default prefix.

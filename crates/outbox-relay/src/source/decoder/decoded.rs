@@ -1,15 +1,11 @@
-//! The result of decoding a message, with the facts that decide its final ID and aggregate when it is stored.
+//! The result of decoding a message, with the facts that decide its final ID when it is stored.
 
 use outbox_core::Delivery;
-
-use crate::source::order::{FormerAggregate, KeyOrdering};
 
 /// A message that is ready to be stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::source) struct Decoded {
     pub(in crate::source) delivery: Delivery,
-    /// The aggregate ID that earlier releases gave this CloudEvent, if it differs. The queue may still use that.
-    pub(in crate::source) former_aggregate: Option<FormerAggregate>,
     /// What tells this message apart from others with the same event ID, beyond the event's own fields.
     pub(in crate::source) variant: Option<Variant>,
     /// The fields that tell events apart if another producer has given them one ID.
@@ -17,31 +13,15 @@ pub(in crate::source) struct Decoded {
 }
 
 impl Decoded {
-    /// Whether the event's ID or aggregate depends on what the queue holds.
+    /// Whether the event's ID depends on what the queue holds.
     pub(in crate::source) const fn is_provisional(&self) -> bool {
-        !self.compared_fields.is_empty() || self.variant.is_some() || self.former_aggregate.is_some()
-    }
-
-    /// Whether a queue that has switched to these kinds of key still gives this event its former aggregate.
-    pub(in crate::source) fn has_former_aggregate_in_use(&self, switched: KeyOrdering) -> bool {
-        self.former_aggregate.as_ref().is_some_and(|former| former.id_unless_switched(switched).is_some())
-    }
-
-    /// Returns what to store. An event gets its former aggregate if the queue still uses that.
-    pub(in crate::source) fn into_delivery(mut self, switched: KeyOrdering) -> Delivery {
-        if let Delivery::Event(event) = &mut self.delivery
-            && let Some(former) = &self.former_aggregate
-            && let Some(former_id) = former.id_unless_switched(switched)
-        {
-            former_id.clone_into(&mut event.aggregate_id);
-        }
-        self.delivery
+        !self.compared_fields.is_empty() || self.variant.is_some()
     }
 }
 
 impl From<Delivery> for Decoded {
     fn from(delivery: Delivery) -> Self {
-        Self { delivery, former_aggregate: None, variant: None, compared_fields: &[] }
+        Self { delivery, variant: None, compared_fields: &[] }
     }
 }
 

@@ -105,15 +105,7 @@ impl ForeignReader<'_, '_> {
 
         let message = cloudevent.message;
         let reader = MappedReader { mapping, message, cloudevent: Some(event), default_aggregate_type: declared_type };
-        let mut mapped = reader.read(self.aggregate_types_for)?;
-
-        // Earlier releases gave some CloudEvents another aggregate ID, which an upgraded consumer keeps for a while so
-        // that no events are reordered. That is irrelevant if the mapping chooses the aggregate ID.
-        let keeps_aggregate_id = mapping.aggregate_id.is_none() && !mapping.unordered;
-        if keeps_aggregate_id {
-            mapped.former_aggregate = unmapped.former_aggregate;
-        }
-        Ok(mapped)
+        reader.read(self.aggregate_types_for)
     }
 }
 

@@ -10,7 +10,6 @@
 mod advice;
 mod aggregate_type;
 mod cloudevent;
-mod cloudevent_aggregate;
 mod debezium;
 mod decoded;
 mod fields;

@@ -3,7 +3,6 @@ use outbox_core::{Decoding, Delivery, Envelope, NewEvent, Origin, Payload, Undec
 
 use super::super::{Decoder, json};
 use super::{START, decode, decoder, raw};
-use crate::source::order::KeyOrdering;
 
 fn mapped(format: &str, mapping: &str) -> Decoder {
     let mut decoding = Decoding::new(format.parse().unwrap());
@@ -165,17 +164,10 @@ fn debezium_is_read_with_each_converter() {
 }
 
 #[test]
-fn binary_key_is_ignored_until_the_queue_has_switched() {
-    for (rest, binary, expected) in [
-        ("", false, "/shop"),
-        (r#","subject":"line-1""#, false, "line-1"),
-        (r#","subject":"line-1","partitionkey":"order-1""#, false, "order-1"),
-        (r#","subject":"line-1""#, true, "0x0007"),
-    ] {
+fn binary_key_is_the_aggregate_of_a_cloudevent() {
+    for rest in ["", r#","subject":"line-1""#] {
         let message = keyed(&[0, 7], &[], format!(r#"{{{START},"type":"paid"{rest}}}"#));
-        let decoded = decoder("cloudevents", None).decode(Delivery::Undecodable(message), &|_| Vec::new()).unwrap();
-        let delivery = decoded.into_delivery(KeyOrdering { text: true, binary });
-        assert!(matches!(delivery, Delivery::Event(event) if event.aggregate_id == expected), "{expected}");
+        assert_eq!(decode(&decoder("cloudevents", None), message).unwrap().aggregate_id, "0x0007", "{rest}");
     }
 }
 
