@@ -8,6 +8,7 @@ use outbox_fixtures::subscription::Subscription;
 use super::service::{Service, place, recipe, run, until_history};
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
+use crate::fixtures::deadline::until;
 use crate::fixtures::destination::Destination as _;
 use crate::fixtures::polling::until_rows;
 use crate::fixtures::relay::RelayConfig;
@@ -39,6 +40,49 @@ async fn recipes_work_for_a_configured_consumer_on_rabbitmq() {
     let _relay = config.start_with(&[]).await;
     expect(call(&config, "replay --all"), 0, &["--outbox CONSUMER --new-id"]);
     service.until_handled(1).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn renamed_consumer_receives_nothing_until_its_former_events_are_handled_on_rabbitmq() {
+    const REASON: &str = "consumer `billing` had this subscription and left 1 event in schema consumer_billing";
+    const REMEDY: &str = "`schema` to consumer_billing";
+    let service = Service::on_rabbitmq().await;
+    let db = &service.db;
+    let url = db.url();
+    service.billing.fail_with(Some(503));
+    let relay = service.config.start_with(&[]).await;
+    place(db, 1);
+    until_rows(&url, "SELECT count(*) FROM consumer_billing.events", "1").await;
+    until_history(db, "consumer_mail", 1).await;
+    assert_eq!(relay.stop().await, Some(0));
+    service.billing.fail_with(None);
+
+    // The claims have long expired. The next one, by `mail`, deletes those that are not needed.
+    db.psql("UPDATE inbox.replicas SET seen_at = seen_at - interval '1 day'");
+    let renamed = service.config.clone().with("consumer.0.name", "invoicing");
+    service.migrate(&renamed);
+    expect(call(&renamed, "status"), 0, &["intake_failing", REASON, REMEDY]);
+
+    // `mail` has another subscription, so the stranded event does not stop it.
+    let relay = renamed.start_with(&[]).await;
+    db.psql("SELECT outbox.enqueue('order', '1', 'order.placed', '2')");
+    until_history(db, "consumer_mail", 2).await;
+    until("the probe says why", async || relay.probe("/readyz").await.1.to_string().contains(REASON)).await;
+    until("the alert's metric is set", async || {
+        let metrics = relay.scrape().await;
+        metrics.lines().any(|line| {
+            line.starts_with("outbox_consumer_receiving{") && line.contains("invoicing") && line.ends_with(" 0")
+        })
+    })
+    .await;
+    expect(call(&renamed, "check --connect"), 1, &[REASON, REMEDY]);
+    assert_eq!(relay.stop().await, Some(0));
+    assert_eq!(db.psql("SELECT count(*) FROM consumer_invoicing.all_events"), "0");
+
+    let _relay = renamed.with("consumer.0.schema", "consumer_billing").start_with(&[]).await;
+    until_history(db, "consumer_billing", 2).await;
+    let handled: Vec<_> = service.billing.received().into_iter().map(|request| request.body).collect();
+    assert_eq!(handled, ["1", "2"]);
 }
 
 const BILLED: &str = "SELECT string_agg(number::text, ' ' ORDER BY number) FROM invoices";

@@ -33,8 +33,19 @@ pub async fn unclaimed(conn: &mut PgConnection, inbox: &Inbox) -> sqlx::Result<V
 /// # Errors
 /// Returns the database error.
 pub async fn stranded_events(conn: &mut PgConnection, queue: &SchemaName) -> sqlx::Result<u64> {
-    let query = statement::query(AssertSqlSafe(queue.sql(include_str!("sql/directory_stranded.sql"))))
-        .bind(COUNT_LIMIT.cast_signed());
+    count(conn, queue, include_str!("sql/directory_stranded.sql")).await
+}
+
+/// Counts the events of a queue, up to [`COUNT_LIMIT`].
+///
+/// # Errors
+/// Returns the database error.
+pub async fn queued_events(conn: &mut PgConnection, queue: &SchemaName) -> sqlx::Result<u64> {
+    count(conn, queue, include_str!("sql/directory_queued.sql")).await
+}
+
+async fn count(conn: &mut PgConnection, queue: &SchemaName, sql: &'static str) -> sqlx::Result<u64> {
+    let query = statement::query(AssertSqlSafe(queue.sql(sql))).bind(COUNT_LIMIT.cast_signed());
     let (count,): (i64,) = session::fetch_one(conn, query).await?;
     Ok(count.unsigned_abs())
 }

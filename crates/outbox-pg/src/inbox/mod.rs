@@ -72,7 +72,7 @@ pub use self::migrations::ConsumerMigrations;
 pub use self::pool::HandlerPool;
 pub use self::positions::{Positions, has_asynchronous_standby};
 pub use self::queue::LocalQueue;
-pub use self::replicas::{Replicas, SchemaClaim};
+pub use self::replicas::{Predecessor, Replicas, SchemaClaim};
 use crate::SchemaName;
 pub use crate::db::primary::FailoverWatch;
 use crate::db::{sqlstate, statement};

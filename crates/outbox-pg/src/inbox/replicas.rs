@@ -6,6 +6,8 @@
 //! - A claim to the schema of its local queue. Two consumers with one schema would handle each other's events.
 //!
 //! A claim is *refused* while another consumer has a recent claim to the same subscription or schema.
+//!
+//! The latest claim to a schema is kept, and names its subscriptions. It leads a renamed consumer to its former queue.
 
 use std::time::Duration;
 
@@ -25,7 +27,7 @@ const CLAIM_LIFETIME: Duration = Duration::from_secs(90);
 /// A consumer that has been refused respects the owner's claim for this long after its last renewal. With only
 /// [`CLAIM_LIFETIME`], it would take the subscription whenever the owner restarts.
 ///
-/// This is also the lifetime of a claim to a schema, and the age at which rows are deleted.
+/// This is also the lifetime of a claim to a schema, and the age at which other rows are deleted.
 const WAIT_AFTER_REFUSAL: Duration = Duration::from_secs(3_600);
 
 /// One replica's entry in the table `replicas` beside an [`Inbox`]. It is part of the storage of the `outbox-consumer`
@@ -138,6 +140,34 @@ impl Replicas {
             .await
     }
 
+    /// Returns the queues that were last filled from `subscription`, other than those of `consumer` in `schema`.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn predecessors(
+        &self,
+        conn: &mut PgConnection,
+        schema: &SchemaName,
+        consumer: &str,
+        subscription: &str,
+    ) -> Result<Vec<Predecessor>, StoreError> {
+        let query = statement::query(AssertSqlSafe(self.schema.sql(include_str!("sql/replicas_predecessors.sql"))))
+            .bind(schema.as_str())
+            .bind(consumer)
+            .bind(subscription)
+            .bind(CLAIM_LIFETIME.as_secs_f64());
+        let rows: Option<Vec<(String, String, String, bool)>> =
+            if_accessible("looking for a former consumer", session::fetch_all(conn, query).await)?;
+
+        let mut predecessors = Vec::new();
+        for (name, schema, queue, is_running) in rows.unwrap_or_default() {
+            if let Ok(queue) = SchemaName::new(queue) {
+                predecessors.push(Predecessor { name, schema, queue, is_running });
+            }
+        }
+        Ok(predecessors)
+    }
+
     /// Ends this replica's claim to its subscription, by backdating it by `CLAIM_LIFETIME`. A consumer that has been
     /// refused waits longer than that, so it still cannot take the subscription.
     ///
@@ -150,6 +180,20 @@ impl Replicas {
         if_accessible("releasing the subscription", session::fetch_all::<()>(conn, query).await)?;
         Ok(())
     }
+}
+
+/// A queue of another consumer, which has had the same subscription.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct Predecessor {
+    /// That consumer's name.
+    pub name: String,
+    /// The schema of its local queue.
+    pub schema: String,
+    /// The same schema, or that of one of its destinations' queues.
+    pub queue: SchemaName,
+    /// Whether the subscription is still claimed.
+    pub is_running: bool,
 }
 
 /// One replica's claim to the schema of its local queue.

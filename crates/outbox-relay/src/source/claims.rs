@@ -2,8 +2,12 @@
 //!
 //! A replica's claims to its consumer's schema and subscriptions expire unless they are renewed. A claim is refused
 //! while another consumer has one to the same thing. Replicas of one consumer do not conflict.
+//!
+//! A *predecessor* is a consumer that had the subscription before, with another schema. That is usually this consumer
+//! under its former name. The subscription is not claimed while a predecessor's events wait, so none is overtaken.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use outbox_core::StoreError;
 use outbox_pg::SchemaName;
@@ -11,6 +15,7 @@ use outbox_pg::inbox::{Replicas, SchemaClaim};
 use sqlx::PgConnection;
 
 use super::config::SourceConfig;
+use super::stranded::reason_to_wait_for;
 use super::subscription::SubscriptionHealth;
 
 /// Advice that is appended to a conflict over a subscription.
@@ -41,7 +46,12 @@ impl Claims {
 
         let subscription_claims = subscriptions
             .iter()
-            .map(|health| SubscriptionClaim { health: Arc::clone(health), row: Replicas::new(&config.inbox) })
+            .map(|health| SubscriptionClaim {
+                health: Arc::clone(health),
+                row: Replicas::new(&config.inbox),
+                was_refused: AtomicBool::new(false),
+                is_receiving: AtomicBool::new(false),
+            })
             .collect();
 
         Self {
@@ -85,18 +95,73 @@ impl Claims {
     /// Claims the subscriptions, or renews the claims. One that is refused gets a conflict in its health, which keeps
     /// this replica from receiving from it.
     pub(super) async fn claim_subscriptions(&self, connection: &mut PgConnection) -> Result<(), StoreError> {
-        for SubscriptionClaim { health, row } in &self.subscription_claims {
+        for claim in &self.subscription_claims {
             // A subscription without a name cannot be compared with those of other consumers.
-            let Some(subscription) = &health.name else { continue };
+            let Some(subscription) = &claim.health.name else { continue };
 
-            // Once refused, this consumer waits longer for the other's claim to expire. Otherwise it would take the
-            // subscription whenever the other restarts.
-            let was_refused = health.conflict().is_some();
-            let other_owner = row.claim(connection, &self.inbox_name, subscription, was_refused).await?;
-
-            health.set_conflict(other_owner.map(|owner| subscription_conflict(&owner, subscription) + AFTER_RENAMING));
+            let conflict = self.claim_subscription(connection, claim, subscription).await?;
+            claim.is_receiving.store(conflict.is_none(), Relaxed);
+            claim.health.set_conflict(conflict);
         }
         Ok(())
+    }
+
+    /// Returns why this replica must not receive from the subscription.
+    async fn claim_subscription(
+        &self,
+        connection: &mut PgConnection,
+        claim: &SubscriptionClaim,
+        subscription: &str,
+    ) -> Result<Option<String>, StoreError> {
+        let leftover =
+            if claim.is_receiving.load(Relaxed) { None } else { self.find_leftover(connection, subscription).await? };
+
+        // A claim would keep the predecessor from returning for its events. If that still runs, the claim is refused.
+        if let Some(Leftover { is_running: false, reason }) = leftover {
+            return Ok(Some(reason));
+        }
+
+        // Once refused, this consumer waits longer for the other's claim to expire. Otherwise it would take the
+        // subscription whenever the other restarts.
+        let was_refused = claim.was_refused.load(Relaxed);
+        let other_owner = claim.row.claim(connection, &self.inbox_name, subscription, was_refused).await?;
+        claim.was_refused.store(other_owner.is_some(), Relaxed);
+
+        match other_owner {
+            Some(owner) => Ok(Some(subscription_conflict(&owner, subscription) + AFTER_RENAMING)),
+            // The predecessor may have stopped since it was found.
+            None => Ok(leftover.map(|leftover| leftover.reason)),
+        }
+    }
+
+    /// Finds a predecessor whose events wait.
+    async fn find_leftover(
+        &self,
+        connection: &mut PgConnection,
+        subscription: &str,
+    ) -> Result<Option<Leftover>, StoreError> {
+        let predecessors = self.table.predecessors(connection, &self.schema, &self.inbox_name, subscription).await?;
+
+        for predecessor in predecessors {
+            if let Some(reason) = reason_to_wait_for(connection, &predecessor).await {
+                return Ok(Some(Leftover { is_running: predecessor.is_running, reason }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns why a replica that started now would wait for the events of a stopped predecessor.
+    #[cfg(feature = "cli")]
+    pub(super) async fn check_predecessors(&self, connection: &mut PgConnection) -> Result<Option<String>, StoreError> {
+        for claim in &self.subscription_claims {
+            if let Some(subscription) = &claim.health.name
+                && let Some(Leftover { is_running: false, reason }) =
+                    self.find_leftover(connection, subscription).await?
+            {
+                return Ok(Some(reason));
+            }
+        }
+        Ok(None)
     }
 
     /// Ends the claims to the subscriptions.
@@ -114,6 +179,17 @@ struct SubscriptionClaim {
     health: Arc<SubscriptionHealth>,
     /// Each `Replicas` handle writes one row, under an ID of its own, so each subscription needs a separate one.
     row: Replicas,
+    /// Whether another consumer had the subscription at the last attempt to claim it.
+    was_refused: AtomicBool,
+    /// Whether the last attempt found no conflict, so that predecessors need no more checks.
+    is_receiving: AtomicBool,
+}
+
+/// Events that wait in a predecessor's queue.
+struct Leftover {
+    is_running: bool,
+    /// Explains the wait to an operator.
+    reason: String,
 }
 
 /// Whether this replica may use the consumer's schema.

@@ -20,7 +20,7 @@ pub(super) enum IntakeError {
     #[error("broker: the stream or topic may have changed; checking it again")]
     StreamChanged,
 
-    /// Another consumer has the subscription or the schema.
+    /// Another consumer has the subscription or the schema, or has left events that must be handled first.
     #[error("{0}")]
     Conflict(String),
 

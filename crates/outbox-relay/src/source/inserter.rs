@@ -70,8 +70,7 @@ impl Inserter {
             mapping_problems.report_clash(clash);
         }
 
-        let deliveries: Vec<Delivery> =
-            messages.into_iter().map(|message| message.delivery).collect();
+        let deliveries: Vec<Delivery> = messages.into_iter().map(|message| message.delivery).collect();
         let Insertion::Stored { new_events } = insert_as_they_are(queue, &mut tx, &deliveries, advance).await? else {
             // Dropping the transaction rolls it back.
             return Ok(Insertion::Refused);

@@ -128,7 +128,7 @@ impl Intake {
 
     /// Waits until this replica may receive, and returns the size of the next batch.
     async fn wait_until_ready(&mut self) -> Result<usize, IntakeError> {
-        // Do not receive while another consumer has claimed the subscription or the schema.
+        // Do not receive while another consumer has the subscription or the schema, or has left events behind.
         if let Some(conflict) = self.endpoints.health.conflict() {
             return Err(IntakeError::Conflict(conflict));
         }

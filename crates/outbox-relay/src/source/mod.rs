@@ -193,6 +193,13 @@ impl Source {
         Box::pin(self.upkeep.check_schema_access()).await
     }
 
+    /// Returns why this source would receive nothing if it started now: a consumer that had its subscription has left
+    /// events in another schema. Fails if the database cannot be asked.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn check_predecessors(&self) -> Result<Option<String>, String> {
+        Box::pin(self.upkeep.check_predecessors()).await
+    }
+
     /// Creates the tables and claims the schema, retrying through outages. No route may start before this returns.
     ///
     /// If another consumer has the schema, this reports the conflict and never returns.

@@ -115,8 +115,7 @@ impl Redecoder {
             self.health.report_clash_in_redrive(clash);
         }
 
-        let deliveries: Vec<Delivery> =
-            decoded.into_iter().map(|message| message.delivery).collect();
+        let deliveries: Vec<Delivery> = decoded.into_iter().map(|message| message.delivery).collect();
         self.queue.store_redriven(tx, &deliveries).await?;
         Ok(())
     }

@@ -1,9 +1,10 @@
-//! Reports the events that a renamed or removed consumer has left behind.
+//! Finds the events that a renamed or removed consumer has left behind.
 
 use std::time::Duration;
 
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::directory::stranded_events;
+use outbox_pg::inbox::Predecessor;
+use outbox_pg::inbox::directory::{queued_events, stranded_events};
 use outbox_pg::operator::begin_looking;
 use sqlx::PgConnection;
 
@@ -13,6 +14,9 @@ use crate::problems::{Code, Problem};
 
 /// A lock in another consumer's schema must not hold up the caller.
 const TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Longer than [`TIMEOUT`], because a predecessor's queue that cannot be read delays receiving.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Describes the first of these consumers that has events and no relay. One that cannot be read is another service's.
 pub(crate) async fn find_stranded(conn: &mut PgConnection, queues: &[SchemaName]) -> Option<Problem> {
@@ -30,4 +34,26 @@ pub(crate) async fn find_stranded(conn: &mut PgConnection, queues: &[SchemaName]
     }
 
     None
+}
+
+/// Explains why the subscription of `predecessor` must not be received from yet. Returns `None` if its queue is empty.
+///
+/// Its relays' leases do not matter. A replica that shuts down gives up the subscription before its lease.
+pub(super) async fn reason_to_wait_for(conn: &mut PgConnection, predecessor: &Predecessor) -> Option<String> {
+    let Predecessor { name, schema, queue, .. } = predecessor;
+
+    let count = async { queued_events(&mut *begin_looking(conn, PREDECESSOR_TIMEOUT).await?, queue).await };
+    match count.await {
+        Ok(0) => None,
+        Ok(count) => Some(format!(
+            "consumer `{name}` had this subscription and left {} in schema {queue}, which newer ones would overtake; \
+             set this `[[consumer]]`'s `schema` to {schema}, or run `{name}` until its queue is empty; to give the \
+             events up, drop schema {queue}",
+            events(count)
+        )),
+        Err(error) => Some(format!(
+            "consumer `{name}` had this subscription and may have left events in schema {queue}; let this role read \
+             that schema, or drop it if it is empty: {error}"
+        )),
+    }
 }

@@ -43,7 +43,7 @@ pub(super) struct SubscriptionHealth {
     times_drained: watch::Sender<u64>,
     state: Mutex<State>,
     tracking_state: Mutex<TrackingState>,
-    /// Why this replica must not receive, while another consumer has claimed the subscription or the schema.
+    /// Why this replica must not receive, if that is because of another consumer's claims or events.
     conflict: Mutex<Option<String>>,
 }
 

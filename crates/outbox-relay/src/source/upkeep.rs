@@ -162,6 +162,18 @@ impl Upkeep {
         with_timeout(check).await
     }
 
+    /// Returns why this replica would wait for another consumer's events if it started now.
+    #[cfg(feature = "cli")]
+    pub(super) async fn check_predecessors(&self) -> Result<Option<String>, ErrorText> {
+        let check = async {
+            let mut connection = self.pool.connect().await?;
+            let reason = self.claims.check_predecessors(&mut connection).await?;
+            connection.close().await?;
+            Ok(reason)
+        };
+        with_timeout(check).await
+    }
+
     /// Keeps this replica's claims and handled types from expiring, and looks for stranded events.
     pub(super) async fn renew_periodically(&self) -> Infallible {
         let interval = match &self.admission {
@@ -207,8 +219,8 @@ impl Upkeep {
         Ok(())
     }
 
-    /// Looks for events in the schemas that no replica claims. This is only a diagnostic, so a failure counts as
-    /// finding none.
+    /// Looks for events in the schemas that no replica claims. They may be any consumer's, so this only warns, and
+    /// a failure counts as finding none.
     async fn look_for_stranded_events(&self, connection: &mut PgConnection) {
         let unclaimed_schemas = directory::unclaimed(connection, &self.inbox).await.unwrap_or_default();
         let found = find_stranded(connection, &unclaimed_schemas).await;

@@ -136,7 +136,7 @@ async fn has_received(outbox: &Outbox) -> bool {
     source.has_received().await == Ok(true)
 }
 
-/// Checks that the consumer's tables are usable and migrated, and that its schema does not belong to another consumer.
+/// Checks that the consumer's tables are usable and migrated, and that no other consumer keeps it from receiving.
 pub(super) async fn check_database(
     consumer: &Consumer,
     routes: &[RouteSettings],
@@ -146,7 +146,7 @@ pub(super) async fn check_database(
     findings.extend(check_tables(database).await);
 
     let source = build(consumer, routes, database)?;
-    findings.extend(check_schema_owner(&source).await);
+    findings.extend(check_other_consumers(&source).await);
     Ok(findings)
 }
 
@@ -179,11 +179,16 @@ async fn require_usable_tables(database: &PgConfig) -> Result<(), String> {
     ))
 }
 
-/// Returns an error if the schema belongs to another consumer, or if its owner cannot be read.
-async fn check_schema_owner(source: &Source) -> Option<Finding> {
-    match source.check_schema_access().await {
-        Ok(SchemaAccess::Granted) => None,
-        Ok(SchemaAccess::Refused { conflict }) => Some(Finding::new("source", Grade::Error, conflict)),
+/// Returns an error if another consumer owns the schema or has left events to wait for, or if that cannot be read.
+async fn check_other_consumers(source: &Source) -> Option<Finding> {
+    let conflict = match source.check_schema_access().await {
+        Ok(SchemaAccess::Granted) => source.check_predecessors().await,
+        Ok(SchemaAccess::Refused { conflict }) => Ok(Some(conflict)),
+        Err(database_error) => Err(database_error),
+    };
+
+    match conflict {
+        Ok(conflict) => conflict.map(|conflict| Finding::new("source", Grade::Error, conflict)),
         Err(database_error) => Some(Finding::new("database", Grade::Error, database_error)),
     }
 }

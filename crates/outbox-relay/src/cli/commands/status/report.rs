@@ -14,7 +14,7 @@ use crate::cli::settings::{Outbox, OutboxKind, Settings, for_admin};
 use crate::cli::source;
 use crate::problems::{Code, Problem, rules};
 use crate::publishers::fan_out::DESCRIPTION_PREFIX;
-use crate::source::{SchemaAccess, gap_problem};
+use crate::source::{SchemaAccess, Source, gap_problem};
 
 /// The status of one outbox.
 #[derive(Serialize)]
@@ -65,6 +65,11 @@ async fn add_consumer_problems(status: &mut Status, outbox: &Outbox) {
         status.problems.insert(0, Problem { subject: subject.clone(), ..Problem::new(Code::IntakeFailing, refusal) });
     }
 
+    let reports_intake = status.problems.iter().any(|problem| problem.code == Code::IntakeFailing);
+    if !reports_intake && let Some(reason) = Box::pin(wait_for_predecessor(outbox)).await {
+        status.problems.insert(0, Problem { subject: subject.clone(), ..Problem::new(Code::IntakeFailing, reason) });
+    }
+
     let reports_gap =
         status.problems.iter().any(|problem| matches!(problem.code, Code::MessagesLost | Code::PossibleGap));
     if outbox.is_local_queue() && !reports_gap {
@@ -80,14 +85,23 @@ async fn add_consumer_problems(status: &mut Status, outbox: &Outbox) {
 ///
 /// Errors are ignored, so that they do not hide the rest of the status. `check --connect` reports them.
 async fn refusal(outbox: &Outbox) -> Option<String> {
-    let consumer = outbox.consumer()?;
-    let database = outbox.pg().ok()?;
-    let source = source::build(consumer, &outbox.routes, database).ok()?;
+    let source = source_of(outbox)?;
 
     match source.check_schema_access().await {
         Ok(SchemaAccess::Refused { conflict }) => Some(conflict),
         Ok(SchemaAccess::Granted) | Err(_) => None,
     }
+}
+
+/// Returns why a configured consumer would receive nothing: it has left events behind under a former name. Errors are
+/// ignored, as in [`refusal`].
+async fn wait_for_predecessor(outbox: &Outbox) -> Option<String> {
+    let source = source_of(outbox)?;
+    source.check_predecessors().await.ok()?
+}
+
+fn source_of(outbox: &Outbox) -> Option<Source> {
+    source::build(outbox.consumer()?, &outbox.routes, outbox.pg().ok()?).ok()
 }
 
 /// Returns a problem for a consumer's oldest gap. A relay reports gaps only once it has run for some seconds, so this
