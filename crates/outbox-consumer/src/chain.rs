@@ -111,11 +111,9 @@ impl<S: Send + Sync + 'static> Chain<S> {
     }
 
     async fn call_handlers(&self, cx: &mut Context<S>) -> HandlerResult {
-        let attempt = cx.attempt();
         for handler in &self.handlers {
             // Starting a handler decodes its events.
-            let handling =
-                handler(&mut *cx).map_err(|error| decode_error(&error, attempt, self.wait_for_newer_version))?;
+            let handling = handler(&mut *cx).map_err(|error| decode_error(&error, self.wait_for_newer_version))?;
             handling.await?;
         }
         Ok(())

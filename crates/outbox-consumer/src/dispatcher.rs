@@ -45,6 +45,8 @@ pub(crate) struct Dispatcher<S> {
     /// The event types that this and other versions of the consumer handle.
     pub(crate) type_record: Arc<TypeRecord>,
     pub(crate) concurrency: usize,
+    /// The route's limit on attempts.
+    pub(crate) max_attempts: u32,
 }
 
 impl<S: Send + Sync + 'static> Dispatcher<S> {
@@ -118,7 +120,8 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
         let mut conn = self.database.transactions.pool.acquire().await.map_err(unavailable)?;
         let types_of_all_versions = self.type_record.recorded(&mut conn).await.map_err(unavailable)?;
 
-        Err(missing_handler_error(event, &self.type_record, &types_of_all_versions).with_topic(self.topic(event)))
+        let error = missing_handler_error(event, &self.type_record, &types_of_all_versions, self.max_attempts);
+        Err(error.with_topic(self.topic(event)))
     }
 
     /// Handles events in one transaction. `chains` has one entry per event.

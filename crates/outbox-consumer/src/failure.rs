@@ -1,6 +1,6 @@
 //! Turns the errors of a handler's transaction into the `PublishError` that tells the relay what to do.
 //!
-//! With `Failed`, the event uses one of its attempts and is retried. With `Rejected`, it becomes a dead letter at once.
+//! With `Failed`, the event uses one of its attempts and is retried. With `Rejected`, it is not retried.
 //! `Unavailable` pauses handling without using an attempt: for one event type if the error names a topic, and otherwise
 //! for all.
 
@@ -88,10 +88,11 @@ fn with_causes(summary: &str, error: &HandlerError) -> String {
 /// Returns the error for a payload that does not match its Rust type.
 ///
 /// The event is rejected, unless a later version of the consumer may read it, as with an unknown enum value. It is then
-/// first retried [`DECODE_RETRIES`] times, spread over `wait`. Counting attempts measures that time even across a
-/// restart. Pausing the event type instead would also hold back its readable events.
-pub(crate) fn decode_error(error: &Unreadable, attempt: u32, wait: Duration) -> PublishError {
-    if !error.is_possibly_newer() || attempt > DECODE_RETRIES {
+/// retried [`DECODE_RETRIES`] times, spread over `wait`, and afterwards like any event that has used up its attempts.
+/// Counting attempts measures that time even across a restart. Pausing the event type instead would also hold back its
+/// readable events.
+pub(crate) fn decode_error(error: &Unreadable, wait: Duration) -> PublishError {
+    if !error.is_possibly_newer() {
         return PublishError::new(ErrorKind::Rejected, error.to_string());
     }
 

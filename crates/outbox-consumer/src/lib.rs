@@ -6,8 +6,10 @@
 //! - A handler's database effects commit exactly once.
 //! - An aggregate's events are handled in the order in which the broker delivered them, across retries, crashes and
 //!   replicas. Different aggregates are handled concurrently.
-//! - A failing event is retried and then dead-lettered. The local queue is an outbox schema, so `outbox-relay`'s
-//!   commands and console work on it.
+//! - A failing event is retried, and its aggregate's later events wait. Once it has used up its attempts it is
+//!   *blocked*, and is tried again every [`retry_max`](RouteConfig::retry_max). A deployed fix therefore drains the
+//!   aggregate in order. A rejected event waits for an operator.
+//! - The local queue is an outbox schema, so `outbox-relay`'s commands and console work on it.
 //!
 //! # Example
 //!

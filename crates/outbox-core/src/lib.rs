@@ -112,6 +112,7 @@ mod template;
 mod timestamp;
 mod topic;
 pub mod units;
+mod unknown_aggregate;
 pub mod unstable;
 mod wakeup;
 pub mod wire;

@@ -69,10 +69,7 @@ async fn renamed_consumer_receives_nothing_until_its_former_events_are_handled_o
     until_history(db, "consumer_mail", 2).await;
     until("the probe says why", async || relay.probe("/readyz").await.1.to_string().contains(REASON)).await;
     until("the alert's metric is set", async || {
-        let metrics = relay.scrape().await;
-        metrics.lines().any(|line| {
-            line.starts_with("outbox_consumer_receiving{") && line.contains("invoicing") && line.ends_with(" 0")
-        })
+        relay.scrape().await.contains(r#"code="intake_failing",severity="error"} 1"#)
     })
     .await;
     expect(call(&renamed, "check --connect"), 1, &[REASON, REMEDY]);

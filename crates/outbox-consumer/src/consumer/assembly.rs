@@ -50,7 +50,8 @@ pub(super) fn assemble<S: Send + Sync + 'static>(
     let queue = local_queue(&source, &queue_database, &relay).with_server_fence(fence.clone());
 
     let group_size = handlers.group_size;
-    let dispatcher = handlers.into_dispatcher(&source.name, &queue_database, Tables { queue, outbox })?;
+    let tables = Tables { queue, outbox };
+    let dispatcher = handlers.into_dispatcher(&source.name, &queue_database, tables, relay.route.max_attempts)?;
     let type_record = Arc::clone(&dispatcher.type_record);
 
     let source = build_source(source, &queue_database, &type_record)?;
@@ -85,6 +86,7 @@ impl<S: Send + Sync + 'static> HandlerSettings<S> {
         name: &str,
         queue_database: &PgConfig,
         tables: Tables,
+        max_attempts: u32,
     ) -> Result<Dispatcher<S>, ConfigError> {
         let chain_settings = self.chain_settings();
         let handled_types = self.registry.handled_types();
@@ -102,6 +104,7 @@ impl<S: Send + Sync + 'static> HandlerSettings<S> {
             group_policy: GroupPolicy::default(),
             type_record: Arc::new(type_record),
             concurrency: concurrency as usize,
+            max_attempts,
         })
     }
 

@@ -275,7 +275,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// Declares that an earlier version's handler is gone for good.
     ///
     /// After the last replica with the handler has stopped:
-    /// 1. For 5 minutes, or the [handler wait](Self::with_handler_wait), events of that type are dead-lettered.
+    /// 1. For 5 minutes, or the [handler wait](Self::with_handler_wait), events of that type are dead-lettered. Their
+    ///    aggregates continue.
     /// 2. From then on, they are skipped.
     #[must_use]
     pub fn retire(mut self, aggregate_type: &'static str, event_type: &'static str) -> Self {
@@ -283,8 +284,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Sets how long events wait after the last replica with their handler has stopped, before they are dead-lettered.
-    /// An event with an unknown enum value waits as long for a version that can read it.
+    /// Sets how long events wait after the last replica with their handler has stopped, before they are dead-lettered
+    /// and their aggregates continue. An event with an unknown enum value is retried for as long before it is blocked.
     ///
     /// From 1 s to 30 days; default 5 minutes.
     ///

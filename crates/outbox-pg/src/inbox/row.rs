@@ -20,7 +20,7 @@ use crate::admin::operator::micros;
 use crate::db::row::DEFECT_HEADER;
 
 /// The aggregate type and event type of a defect, which is a placeholder for the real event.
-pub(super) const PLACEHOLDER_TYPE: &str = "undecodable";
+pub(super) const PLACEHOLDER_TYPE: &str = outbox_core::unstable::UNDECODABLE;
 
 /// An event as the columns of `events`.
 pub(super) struct Row<'a> {

@@ -7,6 +7,7 @@
 
 use std::ops::Range;
 
+use outbox_core::unstable::INVALID_NAME;
 use serde_json::json;
 use sqlx::Postgres;
 use sqlx::postgres::PgArguments;
@@ -227,7 +228,7 @@ fn column<T>(entries: &[Entry], value_of: impl Fn(&Entry) -> T) -> Vec<T> {
 fn valid_name_or_placeholder(name: Option<&str>) -> &str {
     match name {
         Some(name) if is_valid_name(name) => name,
-        _ => "invalid",
+        _ => INVALID_NAME,
     }
 }
 

@@ -147,6 +147,11 @@ impl Event {
         self.blocked == Some(BlockReason::Permanent)
     }
 
+    /// Whether the event's aggregate is only a placeholder, which unrelated events can share. It is never blocked.
+    pub(super) fn has_unknown_aggregate(&self) -> bool {
+        outbox_core::unstable::has_unknown_aggregate(&self.envelope, self.defect.is_some())
+    }
+
     /// Counts a crash in advance, once its marker has been stored.
     pub(super) fn mark_crash(&mut self) {
         self.crashes += 1;

@@ -55,7 +55,7 @@ async fn older_replica_keeps_events_in_order_for_the_version_that_handles_them()
 async fn rollback_turns_waiting_events_into_redrivable_dead_letters() {
     let case = Case::new();
     record_newer(&case).await;
-    let old = Replica::dead_lettering(case.builder().on(placed));
+    let old = Replica::start(case.builder().on(placed));
     let waiting: u32 = workload(30, 30, 300);
     (1..=waiting).for_each(|number| drop(case.queue.send(&event("paid", number))));
     case.queue.send(&event("placed", 0));
@@ -74,15 +74,26 @@ async fn retired_type_is_skipped_only_after_its_handler_has_been_gone_for_the_wa
     let case = Case::new();
     record_newer(&case).await;
     let retiring = || case.builder().on(placed).retire("order", "paid");
-    let first = Replica::dead_lettering(retiring());
+    let first = Replica::start(retiring());
     case.queue.send(&event("paid", 1));
     case.wait_for(DEAD, "1");
-    let _second = Replica::dead_lettering(retiring().with_handler_wait(Duration::from_secs(2)));
+    let _second = Replica::start(retiring().with_handler_wait(Duration::from_secs(2)));
     case.wait_for(TYPES, "1");
     first.stop().await;
     case.queue.send(&event("paid", 2));
     case.queue.send(&event("placed", 3));
     case.wait_for(ENTRIES, "3");
+    case.wait_for(DEAD, "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn queued_event_of_a_forgotten_type_does_not_block_its_aggregate() {
+    let case = Case::new();
+    case.query("SELECT consumer_test.enqueue('order', 'a', 'paid', '1')");
+    case.queue.send(&event("placed", 2));
+
+    let _replica = Replica::start(case.builder().handle(placed));
+    case.wait_for(ENTRIES, "2");
     case.wait_for(DEAD, "1");
 }
 

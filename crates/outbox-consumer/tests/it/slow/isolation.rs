@@ -91,7 +91,7 @@ async fn handler_has_its_own_attempts_retry_delay_timeout_and_metrics() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unknown_enum_value_holds_its_aggregate_until_a_version_reads_it_or_the_wait_ends() {
+async fn unknown_enum_value_holds_its_aggregate_until_a_version_reads_it() {
     #[derive(Debug, serde::Deserialize)]
     enum Old {
         Card,
@@ -115,13 +115,15 @@ async fn unknown_enum_value_holds_its_aggregate_until_a_version_reads_it_or_the_
         let payload = Payload::json(&serde_json::json!({ "order": order, "method": method })).unwrap();
         case.queue.send(&NewEvent::new("order", order.to_string(), "paid", payload));
     }
-    let replica = Replica::dead_lettering(case.builder().handle(old));
+    let replica = Replica::start(case.builder().handle(old));
     case.wait_for("SELECT count(*) FROM consumer_test.retries WHERE last_error LIKE '%field `method`%'", "1");
     case.wait_for(ENTRIES, "2Card");
     replica.stop().await;
 
     case.query("UPDATE consumer_test.retries SET next_attempt_at = now()");
-    let _replica = Replica::dead_lettering(case.builder().handle(new).with_handler_wait(Duration::from_secs(1)));
-    case.wait_for(ENTRIES, "2Card 1Cash 1Card");
-    case.wait_for("SELECT reason_kind FROM consumer_test.dead_letters", "rejected");
+    let _replica = Replica::start(case.builder().handle(new).with_handler_wait(Duration::from_secs(1)));
+    case.wait_for(ENTRIES, "2Card 1Cash");
+
+    // With this kind, the event is tried again without an operator.
+    case.wait_for("SELECT last_error_kind, attempts FROM consumer_test.retries WHERE blocked", "failed|11");
 }

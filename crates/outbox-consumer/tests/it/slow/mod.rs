@@ -1,5 +1,6 @@
 //! Scenarios that run with `--ci`.
 
+mod blocking;
 mod connections;
 mod deploys;
 mod differential;

@@ -53,7 +53,7 @@ fn block_or_dead_letter(
     reason: String,
     delay: Duration,
 ) -> WriteBack {
-    if !cx.config.blocks_failed_events() {
+    if !cx.config.blocks_failed_events() || event.has_unknown_aggregate() {
         return dead_letter(cx, event, kind, reason);
     }
 

@@ -1,9 +1,8 @@
 //! Chooses the aggregate type of an event whose message names none.
 
-use super::reason::Reason;
+use outbox_core::unstable::ANY_AGGREGATE;
 
-/// Stands for an aggregate type or ID that the message does not have.
-pub(super) const ANY_AGGREGATE: &str = "*";
+use super::reason::Reason;
 
 /// A function that takes an event type, and returns the aggregate types for which the consumer handles it.
 pub(in crate::source) type AggregateTypesFor<'f, 'a> = &'f dyn Fn(&str) -> Vec<&'a str>;

@@ -15,7 +15,7 @@ use outbox_core::{Delivery, EventId, Headers, parse_rfc3339};
 use serde_json::value::RawValue;
 
 use super::id::{derived_from_position, derived_id, hash_if_long_or_blank};
-use super::message::{self, Key, RawMessage, header};
+use super::message::{self, RawMessage, header};
 use super::{Decoded, EventField};
 
 /// The prefix of the headers that hold the attributes of a decoded event, whatever prefix its message had.
@@ -124,7 +124,7 @@ impl<'a> CloudEvent<'a> {
     /// Returns the first that exists of `partitionkey`, the message's key, `subject` and `source`.
     fn aggregate_id(&self, source: &str) -> String {
         let message_key = message::key(self.message);
-        let key = self.attribute("partitionkey").or(message_key.as_ref().map(Key::as_str));
+        let key = self.attribute("partitionkey").or(message_key.as_deref());
         hash_if_long_or_blank(key.or(self.attribute("subject")).unwrap_or(source))
     }
 

@@ -4,14 +4,14 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use outbox_core::mapping::{Field, MessageMapping, Part};
+use outbox_core::unstable::ANY_AGGREGATE;
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::aggregate_type::ANY_AGGREGATE;
 use super::json;
 use super::message::RawMessage;
 
-/// Fills the fields that `mapping` leaves out. Records without a key share one aggregate, which keeps their order.
+/// Fills the fields that `mapping` leaves out. Records without a key share a placeholder as their aggregate.
 pub(super) fn add_defaults(mapping: &mut MessageMapping) {
     mapping.event_id.get_or_insert_with(|| Field::header("id"));
 

@@ -22,7 +22,7 @@ use outbox_core::{Delivery, EventId, Headers, NewEvent, parse_rfc3339};
 use super::aggregate_type::{self, AggregateTypesFor};
 use super::identity::{Identity, TypeSource};
 use super::lookup;
-use super::message::{self, Key, RawMessage};
+use super::message::{self, RawMessage};
 use super::reason::Reason;
 use super::{Decoded, id, payload};
 
@@ -108,7 +108,7 @@ impl<'a> MappedReader<'a> {
             (None, Some(event)) => Ok(event.aggregate_id.clone()),
             (None, None) => {
                 let key = message::key(self.message).ok_or(Reason::NoKey)?;
-                Ok(id::hash_if_long_or_blank(key.as_str()))
+                Ok(id::hash_if_long_or_blank(&key))
             }
         }
     }
@@ -117,7 +117,7 @@ impl<'a> MappedReader<'a> {
     /// with the key by which the event would otherwise be ordered.
     fn unordered_aggregate_id(&self, event_id: EventId) -> String {
         let message_key = message::key(self.message);
-        let message_key = message_key.as_ref().map(Key::as_str);
+        let message_key = message_key.as_deref();
         let ordering_key = match self.cloudevent {
             // This is the precedence with which an ordered CloudEvent gets its aggregate ID.
             Some(event) => event.header("ce-partitionkey").or(message_key).or(event.header("ce-subject")),

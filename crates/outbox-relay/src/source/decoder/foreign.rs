@@ -5,14 +5,15 @@
 
 use outbox_core::Delivery;
 use outbox_core::mapping::MessageMapping;
+use outbox_core::unstable::ANY_AGGREGATE;
 use outbox_core::wire::{FORWARDED_HEADER, Format, Received};
 
 use super::advice::with_advice;
-use super::aggregate_type::{self, ANY_AGGREGATE, AggregateTypesFor};
+use super::aggregate_type::{self, AggregateTypesFor};
 use super::cloudevent::{self, CloudEvent, Parsing};
 use super::decoded::Decoded;
 use super::fields::MappedReader;
-use super::message::RawMessage;
+use super::message::{self, RawMessage};
 use super::reason::Reason;
 use super::{debezium, json};
 
@@ -81,6 +82,13 @@ impl ForeignReader<'_, '_> {
 
         if let Delivery::Event(event) = &mut decoded.delivery {
             mark_as_received_cloudevent(event);
+
+            // The source is only a placeholder for the aggregate, unless a mapping or the message's key has named it.
+            let is_mapped = self.mapping.is_some_and(|mapping| mapping.aggregate_id.is_some());
+            let is_named = is_mapped || message::key(cloudevent.message).is_some();
+            if is_named && cloudevent.attribute("source") == Some(event.aggregate_id.as_str()) {
+                event.headers.entry("ce-partitionkey".to_owned()).or_insert_with(|| event.aggregate_id.clone());
+            }
         }
         Ok(decoded)
     }

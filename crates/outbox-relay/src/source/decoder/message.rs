@@ -18,30 +18,9 @@ pub(super) fn header<'a>(message: &'a RawMessage, name: &str) -> Option<&'a str>
     Some(value)
 }
 
-/// Returns the message's key unless it is empty.
-pub(super) fn key(message: &RawMessage) -> Option<Key<'_>> {
-    let bytes = message.origin.key.as_deref().filter(|key| !key.is_empty())?;
-
-    // `text_or_hex` borrows the bytes exactly if they are text.
-    match text_or_hex(bytes) {
-        Cow::Borrowed(text) => Some(Key::Text(text)),
-        Cow::Owned(hex) => Some(Key::Binary { hex }),
-    }
-}
-
-/// The key by which the broker has ordered a message.
-pub(super) enum Key<'a> {
-    Text(&'a str),
-    Binary { hex: String },
-}
-
-impl Key<'_> {
-    pub(super) fn as_str(&self) -> &str {
-        match self {
-            Self::Text(text) => text,
-            Self::Binary { hex } => hex,
-        }
-    }
+/// Returns the key by which the broker has ordered a message, unless it is empty. A binary key is in hexadecimal.
+pub(super) fn key(message: &RawMessage) -> Option<Cow<'_, str>> {
+    message.origin.key.as_deref().filter(|key| !key.is_empty()).map(text_or_hex)
 }
 
 /// Returns the exchange of a RabbitMQ message if its routing key, which is usually the topic, is empty.

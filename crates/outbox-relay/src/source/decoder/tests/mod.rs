@@ -81,6 +81,16 @@ fn message_key_comes_between_partitionkey_and_subject() {
 }
 
 #[test]
+fn source_becomes_the_partitionkey_if_the_message_key_names_it() {
+    let partition_key = |key: Option<&'static str>| {
+        let mut message = raw(&[], format!(r#"{{{START},"type":"paid"}}"#));
+        message.origin = Origin::default().with_key(key.map(Into::into));
+        decode(&decoder("cloudevents", None), message).unwrap().headers.remove("ce-partitionkey")
+    };
+    assert_eq!([None, Some("7"), Some("/shop")].map(partition_key), [None, None, Some("/shop".to_owned())]);
+}
+
+#[test]
 fn structured_data_follows_its_content_type() {
     for (data, payload) in [
         (r#""data":{"a": 1.10}"#, r#"{"a": 1.10}"#),
