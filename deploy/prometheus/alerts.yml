@@ -136,6 +136,16 @@ groups:
           summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}Failed events hold up their aggregates (outboxes: {{ $value }})"
           description: Run `outbox-relay blocked list{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` and fix the cause. Then retry the events that wait for an operator; the others are retried automatically.
 
+      - alert: OutboxScheduledRefused
+        expr: |
+          max by (job, outbox) (job_outbox_code:outbox_affected_outboxes:max{code="scheduled_refused"})
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          runbook: docs/operations/OutboxScheduledRefused.md
+          summary: "{{ with $labels.outbox }}{{ . }}: {{ end }}The database refuses a scheduled event (outboxes: {{ $value }})"
+          description: Its aggregate's later scheduled events wait. `outbox-relay status{{ with $labels.outbox }} --outbox {{ . }}{{ end }}` names the event and the constraint.
+
       - alert: OutboxNotDiscovered
         expr: |
           max by (job) (job_code:outbox_affected_outboxes:max{code="discovery_failing"})

@@ -2,8 +2,11 @@
 //!
 //! The other relays learn from the report that a relay cannot deliver, and whether it has yielded.
 
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
+use crate::EventId;
 use crate::condition::{ascii_json, shorten};
 
 /// A route's destination, settings and publish rate on one relay. Stored beside the [`Condition`](crate::Condition), so
@@ -63,11 +66,18 @@ pub struct RouteReport {
     /// The relay publishes events one at a time, to find one that has crashed earlier relays.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub isolates_crash: bool,
+    /// Up to [`MAX_REFUSED`](Self::MAX_REFUSED) due events that the relay could not move into the outbox when it last
+    /// tried, in due order. They can belong to any route. The store sets this field, not the relay.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub refused_scheduled: Vec<RefusedEvent>,
 }
 
 impl RouteReport {
     /// The maximum number of entries in [`paused_topics`](Self::paused_topics).
     pub const MAX_TOPICS: usize = 10;
+
+    /// The maximum number of entries in [`refused_scheduled`](Self::refused_scheduled).
+    pub const MAX_REFUSED: usize = 20;
 
     /// Returns the state of each subscription from which the relay fills the outbox.
     #[must_use]
@@ -103,6 +113,9 @@ impl RouteReport {
         for source in &mut short.sources {
             shorten(&mut source.problem);
         }
+        for event in &mut short.refused_scheduled {
+            shorten([&mut event.reason]);
+        }
 
         short
     }
@@ -119,6 +132,25 @@ pub struct DestinationReport {
     pub is_up: Option<bool>,
     /// The number of events per minute that it has acknowledged since the previous report.
     pub acknowledged_per_minute: u64,
+}
+
+/// A scheduled event that a constraint or trigger on the outbox table refuses.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RefusedEvent {
+    /// The event's ID.
+    pub event_id: EventId,
+    /// The type of the aggregate, whose later scheduled events wait.
+    pub aggregate_type: String,
+    /// The ID of that aggregate.
+    pub aggregate_id: String,
+    /// The database's message, without the row.
+    pub reason: String,
+}
+
+impl fmt::Display for RefusedEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the database refuses the scheduled event {}: {}", self.event_id, self.reason)
+    }
 }
 
 /// A problem that a relay stores for other processes to see.

@@ -268,8 +268,8 @@ pub struct Promotion {
     pub events: u64,
     /// Whether more events may be due.
     pub more: bool,
-    /// Set if a constraint or trigger on the outbox table rejected some due events. They stay scheduled, block no
-    /// others and are retried on each call.
+    /// Set if a constraint or trigger on the outbox table rejected some due events. They stay scheduled and are
+    /// retried. The later scheduled events of their aggregates wait, and other aggregates go on.
     pub refusal: Option<StoreError>,
 }
 

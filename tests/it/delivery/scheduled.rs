@@ -5,6 +5,7 @@ use std::time::Duration;
 use outbox_core::{EventId, NewEvent, Payload};
 use outbox_pg::{Cancellation, Outbox, SchemaName, migrate};
 use sqlx::{Connection as _, PgConnection};
+use tokio::task::block_in_place;
 use uuid::Uuid;
 
 use crate::fixtures::database::{Database, number, run};
@@ -60,6 +61,43 @@ async fn missing_privilege_on_the_scheduled_table_delays_scheduled_events_but_no
     for role in names {
         run(&mut admin, &format!("DROP ROLE {role}")).await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_scheduled_event_is_named_and_its_aggregate_drains_after_the_repair() {
+    let db = Database::shared("scheduled_refused");
+    db.psql(
+        "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'refused');
+         INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, created_at, due_at)
+         SELECT 'order', aggregate, type, to_json(text 'confidential'), now() - interval '1 h', now() - interval '1 h'
+           FROM (VALUES ('1', 'refused'), ('1', 'follower'), ('2', 'other')) AS events (aggregate, type)",
+    );
+    let [refused, follower, other] = ["refused", "follower", "other"]
+        .map(|name| db.psql(&format!("SELECT event_id FROM outbox.scheduled WHERE event_type = '{name}'")));
+    let config = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");
+    let print = |arguments: &[&str]| String::from_utf8(block_in_place(|| config.call(arguments)).stdout).unwrap();
+
+    let relay = config.start_with(&[]).await;
+    until("status names the event", async || print(&["status"]).contains(&refused)).await;
+    let status = print(&["status"]);
+    assert!(status.contains("scheduled_refused") && status.contains("own_rule"), "{status}");
+    assert!(!status.contains("stalled") && !status.contains("confidential"), "{status}");
+
+    let shown = print(&["events", "show", &refused]);
+    assert!(shown.contains("own_rule") && shown.contains("scheduled cancel --event-id"), "{shown}");
+    let shown = print(&["events", "show", &follower]);
+    assert!(shown.contains("own_rule") && shown.contains(&refused), "{shown}");
+
+    until("the other aggregate goes on", async || relay.output().contains(&other)).await;
+    assert_eq!(relay.output().lines().count(), 1);
+    assert_eq!(relay.reason().await, "");
+    let log = relay.log_text();
+    assert!(log.contains(&refused) && log.contains("own_rule") && !log.contains("confidential"), "{log}");
+
+    db.psql("ALTER TABLE outbox.events DROP CONSTRAINT own_rule");
+    until("the aggregate drains", async || relay.output().contains(&follower)).await;
+    assert!(relay.output().lines().nth(1).unwrap().contains(&refused));
+    until("the problem ends", async || !print(&["status"]).contains("scheduled_refused")).await;
 }
 
 /// Inserts overdue scheduled events for 50 aggregates, in random order.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use outbox_core::unstable::LeaseState;
-use outbox_core::{Buckets, Condition, RouteReport, Routes};
+use outbox_core::{Buckets, Condition, RefusedEvent, RouteReport, Routes};
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
 use uuid::Uuid;
@@ -59,6 +59,19 @@ impl Routing {
     #[must_use]
     pub fn pause_of(&self, route: &str) -> Option<&Pause> {
         self.pauses.iter().find(|pause| pause.route == route)
+    }
+
+    /// The first scheduled events that the database refuses. They are reported by the relay that moves due events,
+    /// which owns the first bucket of the first route.
+    #[must_use]
+    pub fn refused_scheduled(&self) -> &[RefusedEvent] {
+        let Some((first_route, _)) = self.routes.iter().flat_map(Routes::iter).next() else { return &[] };
+        let leader = self.members.iter().find(|member| member.route == first_route && member.buckets.contains(0));
+
+        match leader.and_then(|leader| leader.report.as_ref()) {
+            Some(report) => &report.refused_scheduled,
+            None => &[],
+        }
     }
 
     fn reports(&self) -> impl Iterator<Item = &RouteReport> {

@@ -318,6 +318,7 @@ impl Store for PgStore {
 
     fn set_report(&self, route: &str, mut report: RouteReport) {
         report.keeps_history = matches!(self.history, History::Kept);
+        report.refused_scheduled = self.promoter.refused_events();
         self.reports.set(route, report);
     }
 

@@ -3,11 +3,11 @@
 //!
 //! A call normally promotes all due events in large batches. A user-defined constraint or trigger on `events` can
 //! *reject* an event, which makes its whole batch fail. The call then goes on in `promote_rejected`, which finds and
-//! skips such events.
+//! skips such events and their aggregates. The relay stores the first of them with its lease, for operators.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use outbox_core::{Promotion, StoreError};
+use outbox_core::{Promotion, RefusedEvent, StoreError, StoreErrorKind};
 use tokio::time::Instant;
 
 use crate::db::lock_wait::LockWait;
@@ -28,6 +28,8 @@ pub(crate) struct Promoter {
     unseen: Mutex<Unseen>,
     /// Set while there are more rejected events than one call can try.
     backlog: Mutex<Option<RejectedBacklog>>,
+    /// The first rejected events, as of the last call.
+    refused: Mutex<Vec<RefusedEvent>>,
 }
 
 impl Promoter {
@@ -37,17 +39,28 @@ impl Promoter {
             start: Mutex::default(),
             unseen: Mutex::default(),
             backlog: Mutex::default(),
+            refused: Mutex::default(),
         }
     }
 
     /// Promotes due events until none is left or [`TIME_BUDGET`] has passed.
     pub(crate) async fn run(&self, sessions: &Sessions) -> Result<Promotion, StoreError> {
         match sessions.within("promoting scheduled events", CALL_TIMEOUT, self.promote_all(sessions)).await {
-            Err(rejection) if may_be_caused_by_one_event(&rejection) => {
-                self.promote_skipping_rejected(sessions, rejection).await
+            Err(error) if may_be_caused_by_one_event(&error) => self.promote_skipping_rejected(sessions).await,
+            // The next call continues with the same backlog.
+            Err(error) if error.kind() == StoreErrorKind::Unavailable => Err(error),
+            promoted => {
+                // No event is rejected, or all are late for another reason, such as a missing privilege.
+                self.refused().clear();
+                *self.backlog() = None;
+                promoted
             }
-            promoted => promoted,
         }
+    }
+
+    /// Returns the first events that were rejected, as of the last call.
+    pub(crate) fn refused_events(&self) -> Vec<RefusedEvent> {
+        self.refused().clone()
     }
 
     /// Promotes due events in batches, and fails if PostgreSQL rejects one.
@@ -104,15 +117,12 @@ impl Promoter {
         Ok(check)
     }
 
-    /// Promotes the due events that PostgreSQL accepts, after a batch has failed with `rejection`.
-    async fn promote_skipping_rejected(
-        &self,
-        sessions: &Sessions,
-        rejection: StoreError,
-    ) -> Result<Promotion, StoreError> {
+    /// Promotes the due events that PostgreSQL accepts, after it has rejected a batch.
+    async fn promote_skipping_rejected(&self, sessions: &Sessions) -> Result<Promotion, StoreError> {
         let backlog = self.backlog().clone();
-        let outcome = SkippingCall::new(sessions, &self.batches, rejection).run(backlog).await?;
+        let outcome = SkippingCall::new(sessions, &self.batches, self.refused_events()).run(backlog).await?;
 
+        *self.refused() = outcome.refused;
         *self.backlog() = outcome.backlog;
         Ok(outcome.promotion)
     }
@@ -123,6 +133,10 @@ impl Promoter {
 
     fn unseen(&self) -> MutexGuard<'_, Unseen> {
         self.unseen.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn refused(&self) -> MutexGuard<'_, Vec<RefusedEvent>> {
+        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn backlog(&self) -> MutexGuard<'_, Option<RejectedBacklog>> {

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use outbox_core::{StoreError, StoreErrorKind};
+use outbox_core::{EventId, StoreError, StoreErrorKind};
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, Row as _};
 use tokio::time::Instant;
@@ -48,7 +48,7 @@ pub(super) struct BatchPromoter {
     page_count: Prepared,
     lock_wait: LockWait,
     promote_template: Arc<str>,
-    next_position_template: Arc<str>,
+    next_event_template: Arc<str>,
     max_size: AtomicU32,
 }
 
@@ -59,7 +59,7 @@ impl BatchPromoter {
             page_count: Prepared::in_schema(schema, include_str!("sql/promote_pages.sql")),
             lock_wait,
             promote_template: lock_wait.fill(&schema.sql(include_str!("sql/promote.sql"))),
-            next_position_template: schema.sql(include_str!("sql/promote_place.sql")),
+            next_event_template: schema.sql(include_str!("sql/promote_place.sql")),
             max_size: AtomicU32::new(MAX_BATCH),
         }
     }
@@ -134,20 +134,39 @@ impl BatchPromoter {
         filled(&unseen.fill(&position.fill(&self.promote_template)), &[("{most}", batch_size.as_str())])
     }
 
-    /// Returns the position of the first due event after `position`, if there is one.
-    pub(super) async fn next_position(
+    /// Returns the event with which a batch after `position` starts, if there is one.
+    pub(super) async fn next_event(
         &self,
         sessions: &Sessions,
         position: &Position,
-    ) -> Result<Option<Position>, CallError> {
-        let query = position.fill(&self.next_position_template);
+    ) -> Result<Option<DueEvent>, CallError> {
+        let query = position.fill(&self.next_event_template);
 
         let mut session = sessions.open().await?;
         let rows = session.connection().fetch_all(sqlx::raw_sql(AssertSqlSafe(query))).await?;
         session.keep();
 
         let Some(row) = rows.first() else { return Ok(None) };
-        Ok(Some(Position::new(row.try_get("due_at_text")?, Some(row.try_get("id")?))))
+        Ok(Some(DueEvent::decode(row)?))
+    }
+}
+
+/// The row of `promote_place.sql`.
+pub(super) struct DueEvent {
+    pub(super) position: Position,
+    pub(super) event_id: EventId,
+    pub(super) aggregate_type: String,
+    pub(super) aggregate_id: String,
+}
+
+impl DueEvent {
+    fn decode(row: &PgRow) -> Result<Self, sqlx::Error> {
+        Ok(Self {
+            position: Position::new(row.try_get("due_at_text")?, Some(row.try_get("id")?)),
+            event_id: EventId::from_uuid(row.try_get("event_id")?),
+            aggregate_type: String::from_utf8_lossy(&row.try_get::<Vec<u8>, _>("aggregate_type_bytes")?).into_owned(),
+            aggregate_id: String::from_utf8_lossy(&row.try_get::<Vec<u8>, _>("aggregate_id_bytes")?).into_owned(),
+        })
     }
 }
 
@@ -167,8 +186,10 @@ impl Check {
 pub(super) struct Batch {
     /// The number of events promoted.
     pub(super) events: u64,
-    /// The due time of the last one, or `None` if the batch had room for more.
+    /// The due time at which the next batch starts, or `None` if this one had room for more.
     pub(super) last_due_at: Option<String>,
+    /// Whether the batch has passed over a locked event, whose aggregate then waits.
+    pub(super) has_passed: bool,
     /// Whether an unseen event has moved the start to over a minute ago, where a partial scan may not look.
     pub(super) is_long_overdue: bool,
     pub(super) seen: Seen,
@@ -179,6 +200,7 @@ impl Batch {
         Ok(Self {
             events: row.try_get::<i64, _>("events")?.unsigned_abs(),
             last_due_at: row.try_get("last_due_at")?,
+            has_passed: row.try_get("has_passed")?,
             is_long_overdue: row.try_get("is_long_overdue")?,
             seen: Seen {
                 server: row.try_get("server")?,
@@ -190,6 +212,7 @@ impl Batch {
 }
 
 /// A position among the scheduled events, which are ordered by due time and then by row ID. A batch starts after it.
+/// After the position of an event, it leaves out every aggregate that still has an event up to there.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Position {
     /// The due time, as an SQL expression.

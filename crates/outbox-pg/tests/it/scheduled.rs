@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
-use outbox_core::{EventId, Promotion, Store as _, StoreErrorKind};
+use outbox_core::{EventId, NewEvent, Payload, Promotion, Store as _, StoreErrorKind};
 use outbox_fixtures::tier::is_full;
 use outbox_fixtures::wait::until;
 use outbox_pg::inbox::{Arrival, Inbox};
@@ -57,6 +57,16 @@ async fn schedule(conn: &mut PgConnection, count: u32, from: &str) {
     run(conn, &sql).await.unwrap();
 }
 
+/// Schedules an event that is due now for each name. Its aggregate is the name's first letter.
+async fn schedule_named(conn: &mut PgConnection, names: &[&str]) -> Vec<EventId> {
+    let mut ids = Vec::new();
+    for name in names {
+        let event = NewEvent::new("order", &name[..1], *name, Payload::raw_json(r#"{"card": "secret"}"#));
+        ids.push(Outbox::default().enqueue_in(&mut *conn, Duration::ZERO, &event).await.unwrap());
+    }
+    ids
+}
+
 /// Renders one of the relay's multi-statement queries without its final `COMMIT`.
 fn without_commit(message: &str) -> String {
     let message = message.replace("{schema}", "outbox").replace("{from}", "timestamptz '-infinity'");
@@ -85,20 +95,17 @@ async fn slow_promotion_does_not_block_other_relays_or_break_order() {
 }
 
 #[tokio::test]
-async fn uncommitted_cancellation_delays_the_promotion_of_only_the_cancelled_event() {
+async fn uncommitted_cancellation_delays_only_the_later_events_of_its_aggregate() {
     let database = Database::migrated("scheduled_cancel");
     let (mut conn, mut producer) = (database.connect().await, database.connect().await);
     let (outbox, store) = (Outbox::default(), store(&database));
-    let mut ids = Vec::new();
-    for name in ["first", "second", "third"] {
-        ids.push(outbox.enqueue_in(&mut conn, Duration::ZERO, &event(name)).await.unwrap());
-    }
+    let ids = schedule_named(&mut conn, &["a1", "a2", "b1", "a3"]).await;
     let mut cancelling = producer.begin().await.unwrap();
-    assert_eq!(outbox.cancel(&mut cancelling, ids[0]).await.unwrap(), Cancellation::Cancelled);
+    assert_eq!(outbox.cancel(&mut cancelling, ids[1]).await.unwrap(), Cancellation::Cancelled);
     assert_eq!((promote(&store).await, promote(&store).await), (2, 0));
     cancelling.rollback().await.unwrap();
-    assert_eq!(promote(&store).await, 1);
-    assert_eq!(event_types(&mut conn).await, ["second", "third", "first"]);
+    assert_eq!(promote(&store).await, 2);
+    assert_eq!(event_types(&mut conn).await, ["a1", "b1", "a2", "a3"]);
     assert_eq!(outbox.cancel(&mut conn, ids[0]).await.unwrap(), Cancellation::NotScheduled);
 
     let fourth = outbox.enqueue_in(&mut conn, Duration::ZERO, &event("fourth")).await.unwrap();
@@ -176,23 +183,66 @@ async fn out_of_range_due_time_does_not_abort_transaction() {
     assert_eq!(number(&mut conn, young).await, 1, "a due time in the past is clamped to now");
 }
 
+/// Each call uses another store, as after a restart or on another relay.
 #[tokio::test]
-async fn rejected_scheduled_event_does_not_block_others() {
+async fn rejected_scheduled_event_holds_only_its_aggregate_until_it_is_repaired() {
     let database = Database::migrated("scheduled_refused");
     let mut conn = database.connect().await;
-    let own_rule = "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type NOT LIKE 'bad%')";
+    let own_rule = "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type NOT LIKE '%!')";
     run(&mut conn, own_rule).await.unwrap();
-    for name in ["bad one", "first", "second", "bad two", "third"] {
-        Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event(name)).await.unwrap();
-    }
-    let store = store(&database);
+    let ids = schedule_named(&mut conn, &["a1", "a2!", "b1!", "a3", "c1!", "d1", "b2", "c2", "a4", "d2"]).await;
+
     for _ in 0..2 {
-        let refused = finish_promotion(&store, Instant::now()).await.refusal.unwrap().to_string();
-        assert!(refused.contains("own_rule") && !refused.contains("bad"), "{refused}");
-        assert_eq!(event_types(&mut conn).await, ["first", "second", "third"]);
+        let refused = finish_promotion(&store(&database), Instant::now()).await.refusal.unwrap().to_string();
+        assert!(refused.contains("own_rule") && refused.contains(&ids[1].to_string()), "{refused}");
+        assert!(!refused.contains("secret"), "{refused}");
+        assert_eq!(event_types(&mut conn).await, ["a1", "d1", "d2"]);
     }
+
+    // The correction locks the row, so batches pass over it.
+    let mut operator = database.connect().await;
+    run(&mut operator, "BEGIN; UPDATE outbox.scheduled SET event_type = 'a2' WHERE event_type = 'a2!'").await.unwrap();
+    schedule_named(&mut conn, &["d3"]).await;
+    let refused = finish_promotion(&store(&database), Instant::now()).await.refusal.unwrap().to_string();
+    assert!(refused.contains(&ids[2].to_string()), "{refused}");
+    assert_eq!(event_types(&mut conn).await[3..], ["d3"]);
+    run(&mut operator, "COMMIT").await.unwrap();
+    promote(&store(&database)).await;
+    assert_eq!(event_types(&mut conn).await[4..], ["a2", "a3", "a4"]);
+
+    assert_eq!(Outbox::default().cancel(&mut conn, ids[2]).await.unwrap(), Cancellation::Cancelled);
+    promote(&store(&database)).await;
+    assert_eq!(event_types(&mut conn).await[7..], ["b2"]);
+
     run(&mut conn, "ALTER TABLE outbox.events DROP CONSTRAINT own_rule").await.unwrap();
-    assert_eq!((promote(&store).await, promote(&store).await), (2, 0));
+    assert!(finish_promotion(&store(&database), Instant::now()).await.refusal.is_none());
+    assert_eq!(event_types(&mut conn).await[8..], ["c1!", "c2"]);
+}
+
+#[tokio::test]
+async fn refusal_does_not_quote_the_value_of_a_failed_cast() {
+    let database = Database::migrated("scheduled_cast");
+    let mut conn = database.connect().await;
+    run(&mut conn, "ALTER TABLE outbox.events ADD CHECK ((payload ->> 'card')::int > 0)").await.unwrap();
+    schedule_named(&mut conn, &["a1"]).await;
+
+    let refused = finish_promotion(&store(&database), Instant::now()).await.refusal.unwrap().to_string();
+    assert!(refused.contains("22P02") && !refused.contains("secret"), "{refused}");
+}
+
+/// The second batch must not start after the locked event, where it would not see it.
+#[tokio::test]
+async fn locked_event_holds_its_aggregate_in_later_batches() {
+    let database = Database::migrated("scheduled_locked_row");
+    let (mut conn, mut holder) = (database.connect().await, database.connect().await);
+    schedule(&mut conn, 2_500, "now() - interval '1 day'").await;
+    run(&mut holder, "BEGIN; SELECT FROM outbox.scheduled ORDER BY due_at LIMIT 1 FOR UPDATE").await.unwrap();
+    let store = store(&database);
+
+    assert_eq!(promote(&store).await, 2_250);
+    run(&mut holder, "COMMIT").await.unwrap();
+    assert_eq!(promote(&store).await, 250);
+    assert_eq!(number(&mut conn, OUT_OF_ORDER).await, 0);
 }
 
 /// Only a rejection is a reason to skip an event. If a timeout were one too, the next event would overtake it.
@@ -206,9 +256,7 @@ async fn timeout_behind_a_rejected_event_does_not_reorder_promoted_events() {
                  RETURN NEW; END $$;
                CREATE TRIGGER own_check BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION own_check()";
     run(&mut conn, own).await.unwrap();
-    for name in ["bad", "first", "slow", "third"] {
-        Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event(name)).await.unwrap();
-    }
+    schedule_named(&mut conn, &["bad", "first", "slow", "second"]).await;
     let store = store(&database);
 
     let error = loop {
@@ -253,9 +301,7 @@ async fn promotion_progresses_despite_slow_or_failing_trigger() {
                  PERFORM pg_sleep(0.016); RETURN NEW; END $$;
                CREATE TRIGGER own_check BEFORE INSERT ON outbox.events FOR EACH ROW EXECUTE FUNCTION own_check()";
     run(&mut conn, own).await.unwrap();
-    for name in ["worse", "good", "bad", "better"] {
-        Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event(name)).await.unwrap();
-    }
+    schedule_named(&mut conn, &["bad", "good", "worse", "fine"]).await;
     let store = store(&database);
     let promotion = finish_promotion(&store, Instant::now()).await;
     assert_eq!(promotion.events, 2);
@@ -330,19 +376,30 @@ async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
     assert_eq!((last.events, last.refusal.is_some()), (1, true));
     assert_eq!(event_types(&mut conn).await, ["good"]);
 
-    // A later event needs only one call, which resumes after the rejected events.
+    // A later event needs only one call, which resumes after the rejected events and still holds their aggregates.
+    let follower = NewEvent::new("scan", "240", "follower", Payload::raw_json("{}"));
+    Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &follower).await.unwrap();
     Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("later")).await.unwrap();
     let later = finish_promotion(&store, Instant::now()).await;
     assert_eq!((later.events, later.refusal.is_some()), (1, true));
     assert_eq!(event_types(&mut conn).await, ["good", "later"]);
 
     // The rejected events are tried again once a minute, which also takes several calls.
-    run(&mut conn, "UPDATE outbox.scheduled SET event_type = 'repaired' WHERE aggregate_id = '240'").await.unwrap();
+    run(
+        &mut conn,
+        "UPDATE outbox.scheduled SET event_type = 'repaired' WHERE aggregate_id = '240' AND event_type = 'bad'",
+    )
+    .await
+    .unwrap();
     tokio::time::pause();
     tokio::time::advance(Duration::from_secs(60)).await;
     tokio::time::resume();
-    until("the repaired event's promotion", async || store.promote(ROUTE).await.unwrap().events > 0).await;
-    assert_eq!(event_types(&mut conn).await, ["good", "later", "repaired"]);
+    until("the repaired event's promotion", async || {
+        store.promote(ROUTE).await.unwrap();
+        number(&mut conn, "SELECT count(*) FROM outbox.events").await >= 4
+    })
+    .await;
+    assert_eq!(event_types(&mut conn).await, ["good", "later", "repaired", "follower"]);
 }
 
 /// If a failed promotion just dropped its connection, the next one could start on a new connection before the server
@@ -352,9 +409,7 @@ async fn failed_promotion_is_rolled_back_without_opening_a_new_connection() {
     let database = Database::migrated("scheduled_rollback");
     let mut conn = database.connect().await;
     run(&mut conn, "ALTER TABLE outbox.events ADD CONSTRAINT own_rule CHECK (event_type <> 'bad')").await.unwrap();
-    for name in ["bad", "bad", "good"] {
-        Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event(name)).await.unwrap();
-    }
+    schedule_named(&mut conn, &["bad", "bad", "good"]).await;
     let proxy = FaultProxy::start(database.authority()).await.unwrap();
     let store = PgStore::new(&PgConfig::new(proxy.url_for(database.url())), "test").unwrap();
     assert_eq!(promote(&store).await, 1);

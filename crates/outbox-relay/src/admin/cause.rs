@@ -15,6 +15,8 @@ use crate::problems::Code;
 pub(crate) enum Cause {
     // The event is to be delivered at a later time.
     Scheduled,
+    // It is due, but the database refuses to move it into the outbox.
+    ScheduledRefused,
     // It has failed permanently.
     DeadLetter,
     // It has failed, and holds back its aggregate until it is delivered or skipped.
@@ -81,6 +83,7 @@ impl Cause {
             Self::DatabaseError => Wording::SameAs(Code::DatabaseError),
             Self::BrokerUnavailable => Wording::SameAs(Code::BrokerUnavailable),
             Self::Stalled => Wording::SameAs(Code::Stalled),
+            Self::ScheduledRefused => Wording::SameAs(Code::ScheduledRefused),
             Self::Scheduled => Wording::Own {
                 summary: "Scheduled for later",
                 remedy: "A relay moves it to the outbox when it is due.",

@@ -7,7 +7,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use outbox_core::EventId;
+use outbox_core::{EventId, RouteReport};
 use outbox_pg::events::{Record, State};
 use outbox_pg::routes::{Member, Routing};
 use serde::Serialize;
@@ -47,7 +47,7 @@ impl OutboxFacts<'_> {
             State::Dead => Diagnosis::new(Cause::DeadLetter, last_error),
             State::Blocked if event.due_at.is_some() => Diagnosis::of_blocked_with_retries(last_error),
             State::Blocked => Diagnosis::new(Cause::Blocked, last_error),
-            State::Scheduled => Diagnosis::new(self.cause_of_scheduled(event), last_error),
+            State::Scheduled => self.diagnose_scheduled(event),
             // The event is pending or retrying.
             _ => self.diagnose_pending_or_retrying(event),
         };
@@ -61,10 +61,38 @@ impl OutboxFacts<'_> {
         Some(diagnosis)
     }
 
-    fn cause_of_scheduled(&self, event: &Record) -> Cause {
+    fn diagnose_scheduled(&self, event: &Record) -> Diagnosis {
         let is_due = event.due_at.is_none_or(|due_at| due_at < self.now);
+        if is_due && let Some(refusal) = self.diagnose_refusal(event) {
+            return refusal;
+        }
+
         let has_live_relay = !self.routing.members.is_empty();
-        if is_due && !has_live_relay { self.cause_without_relay() } else { Cause::Scheduled }
+        let cause = if is_due && !has_live_relay { self.cause_without_relay() } else { Cause::Scheduled };
+        Diagnosis::new(cause, event.error.as_ref())
+    }
+
+    /// Returns a diagnosis if the database refuses a due event, or an earlier one of its aggregate.
+    fn diagnose_refusal(&self, event: &Record) -> Option<Diagnosis> {
+        let listed = self.routing.refused_scheduled();
+        let of_aggregate = listed.iter().find(|refused| {
+            refused.aggregate_type == event.aggregate_type && refused.aggregate_id == event.aggregate_id
+        });
+
+        match of_aggregate {
+            Some(refused) if refused.event_id == event.event_id => {
+                Some(Diagnosis::new(Cause::ScheduledRefused, Some(&refused.reason)))
+            }
+            Some(refused) => {
+                let diagnosis = Diagnosis::new(Cause::BehindEvent, Some(&refused.to_string()));
+                Some(Diagnosis { behind: Some(refused.event_id), ..diagnosis })
+            }
+            None if listed.len() >= RouteReport::MAX_REFUSED => {
+                let detail = format!("too many events are refused to tell whether this is one; first, {}", listed[0]);
+                Some(Diagnosis::new(Cause::Scheduled, Some(&detail)))
+            }
+            None => None,
+        }
     }
 
     /// Returns the cause to give if no relay is running. That is normal for a tenant.
@@ -237,6 +265,9 @@ impl Diagnosis {
                 "To retry it now, run `outbox-relay blocked retry --event-id {id}`. \
                  To skip it, run `outbox-relay blocked skip --event-id {id}`."
             ),
+            (Cause::ScheduledRefused, _) => {
+                format!("To cancel it, run `outbox-relay scheduled cancel --event-id {id}`.")
+            }
             // This follows "If the cause is fixed, retry it now."
             (Cause::Backoff, _) => format!("To do so, run `outbox-relay retries now --event-id {id}`."),
             (Cause::BehindEvent, Some(earlier)) => format!("See `outbox-relay events show {earlier}`."),

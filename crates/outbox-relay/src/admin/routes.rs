@@ -150,7 +150,11 @@ impl RouteList {
         let Some(destination) = destinations.find(|destination| destination.name == name) else { return };
 
         // A blocked event delays only its own aggregate, so it does not mean that the destination is down.
-        if queue.problems.iter().any(|problem| problem.is_error() && problem.code != Code::Blocked) {
+        if queue
+            .problems
+            .iter()
+            .any(|problem| problem.is_error() && !matches!(problem.code, Code::Blocked | Code::ScheduledRefused))
+        {
             destination.up = Some(false);
         }
 

@@ -4,6 +4,7 @@
 //! route. If any of these tasks fails, all are stopped.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use outbox_core::{Errors, IntoPublisher, Publisher, Routes, Store, Wakeup};
@@ -51,6 +52,7 @@ impl Relay {
         let health = RelayHealth {
             routes: routes.iter().map(Route::health).collect(),
             unrouted: watcher.as_ref().map(Watcher::subscribe),
+            has_refused_scheduled: promoter.refusal_flag(),
         };
         Self { routes, health, watcher, promoter }
     }
@@ -315,9 +317,16 @@ impl Added {
 pub struct RelayHealth {
     routes: Vec<RouteHealth>,
     unrouted: Option<watch::Receiver<Option<Unrouted>>>,
+    has_refused_scheduled: Arc<AtomicBool>,
 }
 
 impl RelayHealth {
+    /// Whether the database refuses a scheduled event that this relay tries to move into the outbox.
+    #[cfg_attr(not(feature = "postgres"), expect(dead_code, reason = "only PostgreSQL has many outboxes"))]
+    pub(crate) fn has_refused_scheduled(&self) -> bool {
+        self.has_refused_scheduled.load(Ordering::Relaxed)
+    }
+
     /// Returns the status handle of each route, in configuration order.
     #[must_use]
     pub fn routes(&self) -> &[RouteHealth] {

@@ -119,9 +119,11 @@ impl Monitor<'_> {
 
     /// A relay with a problem must keep running. If its publishes fail, it is finding out whether an event or the
     /// destination is at fault, and a new relay would have to start over. If its database fails, it could not release
-    /// its leases.
+    /// its leases. A refused scheduled event is retried and reported only while a relay runs.
     fn has_work_or_problem(&self) -> bool {
-        self.health.routes().iter().any(has_work_in_progress) || relay_status::problem(self.health).is_some()
+        self.health.routes().iter().any(has_work_in_progress)
+            || relay_status::problem(self.health).is_some()
+            || self.health.has_refused_scheduled()
     }
 }
 

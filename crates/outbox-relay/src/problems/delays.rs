@@ -55,10 +55,12 @@ fn late_outbox_problem(stored: &StoredState, known: &[Problem], now: SystemTime)
 }
 
 fn overdue_problem(stored: &StoredState, known: &[Problem], now: SystemTime) -> Option<Problem> {
-    // A relay moves due scheduled events to the outbox even while its destinations are down. Only a missing relay or a
-    // problem with the database therefore explains why one is overdue. (`Stale` means that the health is unknown.)
-    let is_explained =
-        known.iter().any(|problem| matches!(problem.code, Code::NoRelay | Code::DatabaseError | Code::Stale));
+    // A relay moves due scheduled events to the outbox even while its destinations are down. Only a missing relay, a
+    // refusal or a problem with the database therefore explains why one is overdue. (`Stale` means that the health is
+    // unknown.)
+    let is_explained = known.iter().any(|problem| {
+        matches!(problem.code, Code::NoRelay | Code::ScheduledRefused | Code::DatabaseError | Code::Stale)
+    });
     if stored.overdue <= LATE || is_explained {
         return None;
     }

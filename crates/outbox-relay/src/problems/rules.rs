@@ -9,6 +9,7 @@
 
 use std::time::SystemTime;
 
+use outbox_core::RouteReport;
 use outbox_pg::routes::Routing;
 use outbox_pg::status::COUNT_LIMIT;
 
@@ -30,6 +31,7 @@ pub(crate) fn derive(stored: &StoredState, process: &ProcessState, now: SystemTi
     if let Some(routing) = &stored.routing {
         known.extend(problems_in_reports(routing));
         known.extend(pause_problems(routing));
+        known.extend(refusal_problem(routing));
         known.extend(ownership::problems(stored, process, now));
     }
     known.extend(event_state_problems(stored));
@@ -93,6 +95,18 @@ fn pause_problems(routing: &Routing) -> impl Iterator<Item = Problem> {
         let problem = Problem::new(Code::RoutePaused, &pause.reason).on_route(&pause.route);
         Problem { since: Some(pause.since), ..problem }
     })
+}
+
+fn refusal_problem(routing: &Routing) -> Option<Problem> {
+    let refused = routing.refused_scheduled();
+    let first = refused.first()?;
+
+    let cause = match refused.len() {
+        1 => first.to_string(),
+        count @ RouteReport::MAX_REFUSED.. => format!("{first} (one of {count} or more that are refused)"),
+        count => format!("{first} (one of {count} that are refused)"),
+    };
+    Some(Problem::new(Code::ScheduledRefused, cause))
 }
 
 /// Returns a problem for each of the states unrouted, retrying, blocked and dead that has events.

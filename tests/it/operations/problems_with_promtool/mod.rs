@@ -22,12 +22,13 @@ use self::recording::{Recording, alert_of};
 use crate::fixtures::database::Database;
 
 /// Each failure, the deployments that can have it, and whether their relay stays ready.
-const FAILURES: [(Code, &[Kind], bool); 12] = [
+const FAILURES: [(Code, &[Kind], bool); 13] = [
     (Code::BrokerUnavailable, &[One, Many, FanOut, Capture, Queue, Binary], false),
     (Code::TopicPaused, &[One, Many, FanOut, Capture, Consumer, Queue, Service, Binary], false),
     (Code::DatabaseError, &[One, Many, FanOut, Capture, Queue, Binary], false),
     (Code::NoRelay, &[One, Many, FanOut, Capture, Consumer, Queue, Service, Binary], false),
     (Code::Stalled, &[One, Many, FanOut, Queue, Service, Binary], true),
+    (Code::ScheduledRefused, &[One, Many, Queue, Service, Binary], true),
     (Code::NoRoute, &[One, Many, FanOut, Capture], true),
     (Code::RoutePaused, &[One, Many, FanOut, Capture, Consumer, Queue, Service, Binary], true),
     (Code::Blocked, &[One, Many, FanOut, Capture, Consumer, Queue, Service, Binary], true),
@@ -38,11 +39,12 @@ const FAILURES: [(Code, &[Kind], bool); 12] = [
 ];
 
 /// `--full` runs every combination. These cover each failure and each deployment.
-const REQUIRED: [(Kind, Code); 12] = [
+const REQUIRED: [(Kind, Code); 13] = [
     (One, Code::Stalled),
     (One, Code::NoRoute),
     (Many, Code::DatabaseError),
     (Many, Code::NoRelay),
+    (Many, Code::ScheduledRefused),
     (FanOut, Code::TopicPaused),
     (Capture, Code::CaptureHalted),
     (Capture, Code::CleanupFailing),
@@ -79,6 +81,12 @@ async fn inject(code: Code, deployment: &mut Deployment, hold: &Hold) {
                        VALUES ('order', '1', 'placed', '{}', now() - interval '60 s')";
             return deployment.sql(old).await;
         }
+        Code::ScheduledRefused => {
+            let refused = "ALTER TABLE events ADD CONSTRAINT own_rule CHECK (aggregate_id <> 'refused');
+                INSERT INTO scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
+                VALUES ('order', 'refused', 'placed', json_build_object('order', 1), now())";
+            return deployment.sql(refused).await;
+        }
         Code::NoRoute => return deployment.enqueue("unrouted").await,
         Code::RoutePaused => drop(deployment.command("routes pause orders --reason maintenance").await),
         Code::Blocked | Code::DeadLetters => deployment.broker.set_script(|_, _| Scripted::fail(ErrorKind::Rejected)),
@@ -107,6 +115,7 @@ async fn repair(code: Code, deployment: &mut Deployment) {
         Code::DatabaseError | Code::TopicPaused => deployment.sql("GRANT DELETE ON events TO relay").await,
         Code::NoRelay => deployment.start().await,
         Code::Stalled => deployment.sql("GRANT DELETE ON scheduled TO relay").await,
+        Code::ScheduledRefused => deployment.sql("ALTER TABLE events DROP CONSTRAINT own_rule").await,
         Code::NoRoute => deployment.sql("DELETE FROM events").await,
         Code::RoutePaused => drop(deployment.command("routes resume orders").await),
         Code::Blocked => drop(deployment.command("blocked retry --all").await),

@@ -1,6 +1,8 @@
 //! Moves scheduled events into the `events` table when they are due (*promotes* them). One task serves all routes.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use outbox_core::{Beat, Promotion, Store, StoreError, StoreErrorKind, Wakeup};
@@ -45,6 +47,8 @@ pub(crate) struct Promoter {
     log: OutageLog,
     /// The number of consecutive polls that have failed.
     errors: u32,
+    /// Whether the database has refused an event in this relay's last successful poll.
+    has_refusal: Arc<AtomicBool>,
     /// If set, each poll also waits for this source to wake it, unless more events are known to be due.
     wakeup: Option<Box<dyn Wakeup>>,
 }
@@ -59,7 +63,16 @@ impl Promoter {
     ) -> Self {
         let interval = interval.max(RouteConfig::MIN_POLL_INTERVAL);
         let log = OutageLog::new("the table `scheduled`", route);
-        Self { store, interval, route: route.to_owned(), routes, log, errors: 0, wakeup: None }
+        Self {
+            store,
+            interval,
+            route: route.to_owned(),
+            routes,
+            log,
+            errors: 0,
+            has_refusal: Arc::default(),
+            wakeup: None,
+        }
     }
 
     /// Creates a promoter that polls when `wakeup` wakes it.
@@ -70,6 +83,11 @@ impl Promoter {
         routes: Vec<watch::Receiver<RouteStatus>>,
     ) -> Self {
         Self { wakeup: Some(wakeup), ..Self::polling(store, MIN_WOKEN_INTERVAL, route, routes) }
+    }
+
+    /// Returns a flag that is set while the database refuses a due event.
+    pub(crate) fn refusal_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.has_refusal)
     }
 
     /// Promotes all due events except those that the database rejects, stopping early on shutdown. Waits through
@@ -103,11 +121,14 @@ impl Promoter {
 
             // On shutdown, even a relay that does not lead goes on to `promote`, which ends the loop.
             if !self.leads() && !shutdown.is_cancelled() {
+                self.has_refusal.store(false, Relaxed);
                 delay = schedule.pause(begun.elapsed());
                 continue;
             }
 
-            if !has_more && let Some(wakeup) = &mut self.wakeup {
+            // Nothing announces that a refused event has been repaired.
+            let must_poll = has_more || self.has_refusal.load(Relaxed);
+            if !must_poll && let Some(wakeup) = &mut self.wakeup {
                 shutdown.run_until_cancelled(wakeup.wait()).await;
             }
 
@@ -146,6 +167,7 @@ impl Promoter {
 
     fn report_promotion(&mut self, promotion: Promotion, now: Instant) {
         self.errors = 0;
+        self.has_refusal.store(promotion.refusal.is_some(), Relaxed);
         match promotion.refusal {
             Some(refusal) => self.log.record_failure(now, refusal.kind().as_str(), &refusal.to_string()),
             None => self.log.record_success(now),

@@ -62,6 +62,7 @@ pub(super) fn details_url(problem: &Problem) -> Option<String> {
         Code::Blocked => "events?state=blocked",
         // The only stall that belongs to no route is that of an overdue scheduled event.
         Code::Stalled if problem.scope.route.is_none() => "events?state=scheduled",
+        Code::ScheduledRefused => "events?state=scheduled",
         Code::Stalled | Code::Lagging | Code::LocalQueueFull => "events?state=pending",
         Code::DeadLetters => "dead-letters",
         Code::MessagesUndecodable => "dead-letters?kind=undecodable",

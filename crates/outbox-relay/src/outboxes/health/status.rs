@@ -103,5 +103,5 @@ pub(crate) struct RouteReadiness {
 
 fn makes_outbox_fail(problem: &Problem) -> bool {
     // Blocked events have their own count and alert.
-    problem.code.severity() == Severity::Error && problem.code != Code::Blocked
+    problem.code.severity() == Severity::Error && !matches!(problem.code, Code::Blocked | Code::ScheduledRefused)
 }

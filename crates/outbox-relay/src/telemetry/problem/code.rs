@@ -90,6 +90,9 @@ codes! {
          that have only used up their attempts are retried automatically; for the others, run \
          `outbox-relay blocked retry --all`. If an event can never be sent, skip it so that its aggregate can \
          continue.";
+    ScheduledRefused(45) = "scheduled_refused", Error, "A scheduled event is refused",
+        "Change the constraint or trigger on `events`, correct the row in `scheduled`, or cancel the event. Its \
+         aggregate's later scheduled events wait until then, and follow automatically.";
     UnsafeDatabase(33) = "unsafe_database", Error, "The database can lose or reorder events",
         "Apply the remedy in the cause. Delivery continues meanwhile.";
 
