@@ -76,7 +76,10 @@ const PRIVILEGES: &[&str] = &[
     "ALTER TABLE $table OWNER TO service; GRANT service TO table_owner",
 ];
 
+/// The owner gets only the part of the operator role that pauses routes, to show that the trigger needs no more.
 const ROLES: &str = "CREATE ROLE table_owner; CREATE ROLE service;
+    GRANT SELECT ON outbox.relays, outbox.config_in_force TO table_owner;
+    GRANT UPDATE (paused_routes) ON outbox.config_in_force TO table_owner;
     DO $$ BEGIN EXECUTE format('GRANT CREATE ON DATABASE %I TO table_owner', current_database()); END $$";
 
 /// Recreates the legacy table, empty. The service has no privileges on the schema `outbox`.
@@ -258,7 +261,8 @@ async fn row_with_an_invalid_name_becomes_a_dead_letter() {
     let mut migration = Migration::prepare(&fixture, STATUS, GRANT).await;
     let cut_over = migration.script("cutover");
     let insert = "SET ROLE service; INSERT INTO $table (aggregateid) VALUES (NULL), (''), ('1')";
-    migration.run(&[&cut_over, insert, "RESET ROLE"]).await;
+    let drain = migration.script("drain");
+    migration.run(&[&cut_over, insert, "RESET ROLE", &drain]).await;
     let relay = fixture.relay.clone().with("route.0.stdout", "{}").start_with(&[]).await;
     until("the outbox is empty", async || fixture.db.count("events").await == 0).await;
     migration.assert_rows(2, "outbox.dead_letters WHERE reason LIKE '%public.outboxevent: aggregate_id%'").await;

@@ -5,6 +5,7 @@ mod conversions;
 mod fixture;
 mod live;
 mod old_recipes;
+mod order;
 mod shapes;
 mod tables;
 mod writes;

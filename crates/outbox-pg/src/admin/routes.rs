@@ -2,6 +2,8 @@
 //!
 //! A pause is stored by route name, so it survives restarts. If a new configuration moves events from a paused route to
 //! another route, that route inherits the pause. Relays read pauses when they join a route and with each lease renewal.
+//!
+//! A cut-over stores a pause under a name of its own, which applies to every route.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -55,10 +57,11 @@ impl Routing {
         self.reports().any(|report| report.keeps_history)
     }
 
-    /// The pause of a route, if it is paused.
+    /// The pause of a route, if it is paused. Its own pause comes before that of a cut-over.
     #[must_use]
     pub fn pause_of(&self, route: &str) -> Option<&Pause> {
-        self.pauses.iter().find(|pause| pause.route == route)
+        let own = self.pauses.iter().find(|pause| pause.route == route);
+        own.or_else(|| self.pauses.iter().find(|pause| pause.is_cutover))
     }
 
     /// The first scheduled events that the database refuses. They are reported by the relay that moves due events,
@@ -79,11 +82,11 @@ impl Routing {
     }
 }
 
-/// An operator's pause of a route.
+/// An operator's pause of a route, or a cut-over's pause of all routes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Pause {
-    /// The route's name.
+    /// The route's name, or `cutover:` and the name of the table.
     pub route: String,
     /// The operator's reason.
     pub reason: String,
@@ -91,6 +94,8 @@ pub struct Pause {
     pub actor: String,
     /// When the route was paused.
     pub since: SystemTime,
+    /// Whether a cut-over waits for the old relay to drain.
+    pub is_cutover: bool,
 }
 
 /// A live relay on one route.
@@ -286,6 +291,7 @@ impl Pause {
             reason: row.try_get("reason")?,
             actor: row.try_get("actor")?,
             since: system_time(row.try_get("since")?),
+            is_cutover: row.try_get("is_cutover")?,
         })
     }
 }

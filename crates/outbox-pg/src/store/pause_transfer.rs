@@ -66,6 +66,11 @@ pub(super) struct StoredPause {
 }
 
 impl StoredPause {
+    /// Whether a cut-over has set the pause, which then applies to every route.
+    pub(super) fn is_cutover(&self) -> bool {
+        self.other.contains_key("cutover")
+    }
+
     fn is_from_operator(&self) -> bool {
         self.from.is_empty()
     }

@@ -55,7 +55,7 @@ pub(super) async fn register_standby(
         .bind(state.into_json());
     connection.execute(query).await?;
 
-    let is_paused = conflict.paused_routes.contains_key(route);
+    let is_paused = conflict.paused_routes.iter().any(|(name, pause)| name == route || pause.is_cutover());
     relay.pauses.set(route, is_paused);
     Ok(())
 }

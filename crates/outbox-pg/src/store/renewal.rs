@@ -38,7 +38,14 @@ pub(super) async fn renew(
     let has_yielded = relay.reports.has_yielded(route);
 
     let request = RenewalRequest { ownership, state, has_yielded, detector: relay.detector };
-    let Some(roster) = request.send(sessions, sql).await? else { return Ok(Renewal::Lost) };
+    let Some(mut roster) = request.send(sessions, sql).await? else { return Ok(Renewal::Lost) };
+
+    // A cut-over's commit replaces a hold with a pause. A statement that spans the commit sees neither, so only a
+    // second one proves that the route may resume.
+    if relay.pauses.contains(route) && !roster.is_paused {
+        let Some(second) = request.send(sessions, sql).await? else { return Ok(Renewal::Lost) };
+        roster = second;
+    }
 
     let owned_bucket_count = ownership.tokens.len(); // one fencing token for each
     let mut standing = roster.standing(owned_bucket_count);

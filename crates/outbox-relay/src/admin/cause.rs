@@ -25,6 +25,8 @@ pub(crate) enum Cause {
     NoRoute,
     // An operator has paused its route.
     RoutePaused,
+    // A cut-over has paused all routes.
+    CutoverDraining,
     // No relay runs its route.
     NoRelay,
     // Its route has relays, but none of them is responsible for the event at the moment.
@@ -88,6 +90,9 @@ impl Cause {
                 summary: "Scheduled for later",
                 remedy: "A relay moves it to the outbox when it is due.",
             },
+            Self::CutoverDraining => {
+                Wording::Own { summary: Code::CutoverDraining.summary(), remedy: Code::CutoverDraining.remedy() }
+            }
             Self::DeadLetter => Wording::Own {
                 summary: "Delivery failed permanently",
                 remedy: "Fix the cause and redrive the event, or discard it.",

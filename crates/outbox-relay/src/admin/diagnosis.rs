@@ -113,7 +113,8 @@ impl OutboxFacts<'_> {
         if let Some(pause) = self.routing.pause_of(route)
             && owner.is_none_or(|owner| owner.supports_pause)
         {
-            return Diagnosis::new(Cause::RoutePaused, Some(&pause.reason));
+            let cause = if pause.is_cutover { Cause::CutoverDraining } else { Cause::RoutePaused };
+            return Diagnosis::new(cause, Some(&pause.reason));
         }
 
         match owner {

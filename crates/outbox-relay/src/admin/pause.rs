@@ -42,6 +42,12 @@ pub(super) async fn store_change(
         return Err(AdminError::invalid("reason", advice));
     }
 
+    // A route cannot be resumed on its own while a cut-over pauses all of them.
+    if !change.paused && routing.pause_of(route).is_some_and(|pause| pause.route != *route) {
+        let advice = "a cut-over has paused all routes until the old relay has drained; its drain script resumes them";
+        return Err(AdminError::invalid("route", advice));
+    }
+
     let warnings = length_warnings(change.reason.as_deref(), change.actor.as_deref());
     let operator = to_operator(change.reason, change.actor);
     let (conn, schema) = database.ensure_open().await?;

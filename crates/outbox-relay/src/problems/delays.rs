@@ -85,9 +85,9 @@ pub(crate) fn duration(seconds: f64) -> String {
     }
 }
 
-/// A problem without a route affects every route.
+/// A cut-over, and a problem without a route, affect every route.
 fn affects(problem: &Problem, route: &str) -> bool {
-    problem.scope.route.as_deref().is_none_or(|own| own == route)
+    problem.code == Code::CutoverDraining || problem.scope.route.as_deref().is_none_or(|own| own == route)
 }
 
 /// Whether a relay reports a publish rate, or has yet to measure one.
@@ -114,6 +114,7 @@ const fn can_delay_any_event(code: Code) -> bool {
             | Code::RelayLate
             | Code::RowsLocked
             | Code::RoutePaused
+            | Code::CutoverDraining
             | Code::Stale
     )
 }

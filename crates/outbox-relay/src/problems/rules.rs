@@ -92,7 +92,8 @@ fn problems_in_reports(routing: &Routing) -> impl Iterator<Item = Problem> {
 
 fn pause_problems(routing: &Routing) -> impl Iterator<Item = Problem> {
     routing.pauses.iter().map(|pause| {
-        let problem = Problem::new(Code::RoutePaused, &pause.reason).on_route(&pause.route);
+        let code = if pause.is_cutover { Code::CutoverDraining } else { Code::RoutePaused };
+        let problem = Problem::new(code, &pause.reason).on_route(&pause.route);
         Problem { since: Some(pause.since), ..problem }
     })
 }

@@ -2,6 +2,9 @@
 //! relay*, the program that has published the table so far. How it does that depends on the [`OldRelay`], which may
 //! mark the rows that it has sent, delete them, or read a replication slot.
 //!
+//! The cut-over also pauses every route of the outbox, so that no forwarded event overtakes the old relay's rows. The
+//! drain or a rollback ends that pause.
+//!
 //! The script is assembled from templates with `{name}` placeholders. It installs fixed functions that interpret the
 //! mapping. They are in the *cut-over schema*, of which each table has its own. The later steps (drain, requeue,
 //! rollback and clean-up) call those functions, so they act on the mapping that was installed.
@@ -10,7 +13,7 @@
 //! |---|---|
 //! | `forward` | The functions that run for each new row |
 //! | `check` | Tests that run once, and stop the script if the trigger could fail a service's writes |
-//! | `install` | The triggers, and any change to the table |
+//! | `install` | The pause, the triggers, and any change to the table |
 //! | `rollback` | The functions that only a rollback calls |
 //! | `steps` | The separate scripts that follow a cut-over |
 //!
@@ -51,22 +54,26 @@ const MARKS_TEMPLATES: &[&str] = &[
     include_str!("sql/forward/marks.sql"),
     include_str!("sql/rollback/marks.sql"),
     include_str!("sql/check/marks.sql"),
+    PAUSE,
     include_str!("sql/install/marks.sql"),
 ];
 const DELETES_TEMPLATES: &[&str] = &[
     include_str!("sql/forward/types.sql"),
     include_str!("sql/rollback/reinsert.sql"),
     include_str!("sql/check/deletes.sql"),
+    PAUSE,
     include_str!("sql/install/deletes.sql"),
 ];
 const SLOT_TEMPLATES: &[&str] = &[
     include_str!("sql/forward/types.sql"),
     include_str!("sql/rollback/reinsert.sql"),
+    PAUSE,
     include_str!("sql/install/slot_table.sql"),
     include_str!("sql/check/slot.sql"),
     include_str!("sql/install/slot.sql"),
 ];
 
+const PAUSE: &str = include_str!("sql/install/pause.sql");
 const WARN: &str = include_str!("sql/check/warn.sql");
 const COMMIT: &str = include_str!("sql/commit.sql");
 
@@ -83,10 +90,11 @@ const CLEANUP: &str = include_str!("sql/steps/cleanup.sql");
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Cutover {
-    /// Tests the mapping and installs the trigger, in one transaction.
+    /// Tests the mapping, pauses all routes and installs the trigger, in one transaction.
     pub script: String,
     /// Returns one row, whose column `drained` is true once the old relay has published the earlier rows. Unless the
-    /// old relay reads a slot, the column `waiting` counts the remaining rows.
+    /// old relay reads a slot, the column `waiting` counts the remaining rows. Once it is true, the query
+    /// resumes the routes.
     pub drain: String,
     /// Forwards the rows that the old relay left unpublished, and marks them as published. Only for
     /// [`OldRelay::Marks`].
@@ -157,7 +165,7 @@ impl Cutover {
 
         push_commented_step(
             &mut text,
-            "Drain (--sql=drain). Start outbox-relay only when `drained` is true.",
+            "Drain (--sql=drain). Repeat it until `drained` is true, which resumes the routes.",
             &self.drain,
         );
         if let Some(requeue) = &self.requeue {
@@ -246,6 +254,7 @@ fn placeholders(
     vec![
         ("timing", timing.to_owned()),
         ("retire", retire),
+        ("pause_name", literal(&format!("cutover:{}.{}", table.schema, table.name))),
         ("new_event_id", new_event_id().to_owned()),
         ("schema", outbox_schema.quoted().to_owned()),
         ("events_literal", outbox_schema.literal("events")),

@@ -5,4 +5,4 @@
 WITH stood_by AS (DELETE FROM {schema}.relays WHERE id = $7)
 INSERT INTO {schema}.relays (id, route, name, lease_end, config_fingerprint, version, supports_pause)
 VALUES ($1, $6, $2, clock_timestamp() + make_interval(secs => $3), $5, $4, true)
-RETURNING EXISTS (SELECT FROM {schema}.config_in_force WHERE paused_routes ? $6::text)
+RETURNING EXISTS (SELECT FROM {schema}.config_in_force WHERE paused_routes ? $6::text OR paused_routes @? '$.*.cutover')

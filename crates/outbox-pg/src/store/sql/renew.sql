@@ -10,7 +10,7 @@
 -- JSON operators fail on escapes that the database encoding cannot represent. A last row without a name follows, unless
 -- another relay has deleted the lease. `free` counts the buckets that take_buckets.sql could acquire.
 --
--- The route also counts as paused while hold_relays.sql holds this relay.
+-- The route also counts as paused during a cut-over, and while hold_relays.sql holds this relay.
 --
 -- The update runs when its row is needed. It comes last, so that a relay that stops reading cannot keep its row locked.
 --
@@ -25,7 +25,8 @@ WITH renewed AS (
                              THEN clock_timestamp() + make_interval(secs => $2::float8 / 2) END
    WHERE id = $1::uuid
   RETURNING shares_until IS NOT NULL AS is_member,
-            EXISTS (SELECT FROM {schema}.config_in_force WHERE paused_routes ? r.route) AS is_paused,
+            EXISTS (SELECT FROM {schema}.config_in_force
+                     WHERE paused_routes ? r.route OR paused_routes @? '$.*.cutover') AS is_paused,
             (SELECT count(*) FROM {schema}.buckets AS b
               WHERE $5::bigint <> -1 AND b.route = r.route
                 AND CASE WHEN b.owner = r.id THEN ($5::bigint >> b.bucket) & 1 = 0

@@ -238,6 +238,7 @@ impl Backlog {
     fn waits_for_operator(&self, problem: &Problem) -> bool {
         match problem.code {
             Code::RoutePaused => problem.scope.route.as_deref().is_some_and(|route| self.has_pending(route)),
+            Code::CutoverDraining => self.status.pending.rows > 0,
             Code::Blocked | Code::NoRoute => true,
             _ => false,
         }

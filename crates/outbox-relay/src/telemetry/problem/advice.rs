@@ -39,6 +39,16 @@ impl<'a> Advice<'a> {
         {
             return resume_advice(route);
         }
+        if self.code == Code::CutoverDraining
+            && let Some(pause) = self.route
+        {
+            let remedy = self.code.remedy();
+            let pause = quoted(pause);
+            return format!(
+                "{remedy} If the old relay has given up on the remaining rows, requeue them, or leave them behind with \
+                 `outbox-relay routes resume {pause}`."
+            );
+        }
         if let Some(consumer) = self.consumer()
             && let Some(remedy) = consumer.remedy(self.code, self.route)
         {

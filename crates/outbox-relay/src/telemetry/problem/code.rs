@@ -129,6 +129,9 @@ codes! {
         "Fix the cause. Until then, events that a database failover loses or that the broker deletes can go unnoticed.";
     QueueDraining(26) = "queue_draining", Warning, "A former queue is being emptied",
         "This ends by itself. If the queue never catches up, pause the route for a moment.";
+    CutoverDraining(46) = "cutover_draining", Warning, "A cut-over waits for the old relay",
+        "All routes wait, so that no event overtakes the old relay's rows. Repeat the cut-over's drain script; when it \
+         reports `drained`, delivery resumes.";
     RoutePaused(14) = "route_paused", Warning, "Route paused",
         "Resume the route. Waiting uses no attempts.";
     NoRoute = "no_route", Warning, "Unrouted events",

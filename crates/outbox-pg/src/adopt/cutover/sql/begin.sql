@@ -3,8 +3,9 @@
 -- Index: none. Locks: AccessShareLock on the outbox tables.
 
 -- Forwards each new row of the table to the outbox. Run this script as the table's owner.
--- The owner needs CREATE on the database, and the producer role for as long as the trigger exists. A rollback also
--- needs the operator role.
+-- The owner needs CREATE on the database, the operator role for this script and the later steps, and the producer role
+-- for as long as the trigger exists.
+-- All routes of the outbox are then paused until the drain step reports `drained`.
 -- After any error, including a lock timeout, nothing has changed.
 BEGIN ISOLATION LEVEL READ COMMITTED;
 SET LOCAL lock_timeout = '500ms';

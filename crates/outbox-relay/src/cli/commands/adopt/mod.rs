@@ -85,7 +85,7 @@ enum Part {
     All,
     /// The transaction that installs the trigger
     Cutover,
-    /// The query that shows whether the old relay has finished
+    /// The query that shows whether the old relay has finished, and then resumes the routes
     Drain,
     /// The statement that forwards the rows that the old relay gave up on
     Requeue,

@@ -23,7 +23,7 @@ END $$;
 
 CREATE FUNCTION {cutover}.drain(OUT drained boolean, OUT waiting bigint) SET row_security = off
 BEGIN ATOMIC
-  SELECT count(*) = 0, count(*) FROM {table} AS t WHERE {cutover}.is_selected(t.*);
+  SELECT {cutover}.resume_if(count(*) = 0), count(*) FROM {table} AS t WHERE {cutover}.is_selected(t.*);
 END;
 
 CREATE CONSTRAINT TRIGGER outbox_forward AFTER INSERT ON {table} {timing}

@@ -41,8 +41,8 @@ CREATE TABLE {cutover}.cutover_position AS SELECT pg_current_wal_insert_lsn() AS
 
 CREATE FUNCTION {cutover}.drain(OUT drained boolean)
 BEGIN ATOMIC
-  SELECT EXISTS (SELECT FROM pg_replication_slots, {cutover}.cutover_position
-                  WHERE slot_name = {cutover}.old_slot() AND confirmed_flush_lsn >= lsn);
+  SELECT {cutover}.resume_if(EXISTS (SELECT FROM pg_replication_slots, {cutover}.cutover_position
+                                      WHERE slot_name = {cutover}.old_slot() AND confirmed_flush_lsn >= lsn));
 END;
 
 -- Forwards the row as it is inserted, which is also what the connector sent.

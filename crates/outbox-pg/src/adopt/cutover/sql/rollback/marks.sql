@@ -50,5 +50,6 @@ BEGIN
   IF remaining > 0 THEN
     RAISE WARNING '% events have no row in % and stay in the outbox', remaining, old_table();
   END IF;
+  PERFORM resume_if(true);
   RETURN total;
 END $$;

@@ -105,5 +105,6 @@ BEGIN
   IF total > 0 AND unmapped IS NOT NULL THEN
     RAISE WARNING 'the % restored rows have default values in the columns that are not mapped: %', total, unmapped;
   END IF;
+  PERFORM resume_if(true);
   RETURN total;
 END $$;
