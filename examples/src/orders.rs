@@ -64,7 +64,7 @@ pub async fn create_table(conn: &mut PgConnection) -> Result<(), OrderError> {
 
 /// Adds an item to an order and enqueues the event in the same transaction.
 ///
-/// The transaction locks the order's row, so its events are delivered in commit order.
+/// The update locks the order's row, so its events are delivered in commit order.
 ///
 /// # Errors
 /// Roll back the transaction after any error.

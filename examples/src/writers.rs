@@ -1,7 +1,8 @@
 //! Concurrent writers whose workload exposes lost or reordered events.
 //!
-//! Each transaction stays open briefly after enqueueing, so commit order differs from row ID order. Some transactions
-//! roll back, and a few stay open for seconds.
+//! Each transaction inserts its event, pauses and only then locks its order, as an ORM may do. Even the events of one
+//! order therefore commit in another order than they were inserted. Some transactions roll back, and a few stay open
+//! for seconds.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use sqlx::PgPool;
 use tokio::task::JoinSet;
 
 use crate::legacy_outbox;
-use crate::orders::{OrderError, add_item};
+use crate::orders::{OrderError, update_order};
 
 /// The percentage of transactions that roll back.
 const ROLLED_BACK_PERCENT: u8 = 5;
@@ -28,6 +29,15 @@ const PAUSE_MS: Range<u64> = 0..21;
 
 /// How long a long-running transaction stays open.
 const LONG_PAUSE_MS: Range<u64> = 1000..2000;
+
+/// The writers' event. It lacks the order's version, which is known only under the order's lock.
+#[derive(serde::Serialize, outbox_core::Event)]
+#[event(aggregate_type = "order", event_type = "order.changed")]
+struct OrderChanged {
+    #[event(aggregate_id)]
+    order: i64,
+    cents: i64,
+}
 
 /// The workload parameters.
 #[derive(Debug, Clone, Copy)]
@@ -58,7 +68,7 @@ pub struct Committed {
     pub event: EventId,
     /// The order ID.
     pub order: i64,
-    /// The order's version, which is the event's sequence number within the order.
+    /// The version that the writer gave the order under its lock, which is the event's true position.
     pub version: i64,
     /// When the writer began the transaction.
     pub began_at: Instant,
@@ -138,11 +148,14 @@ async fn write(
 
         let began_at = Instant::now();
         let mut tx = pool.begin().await?;
-        let (event, added) = match table {
-            Table::Events => add_item(&mut tx, &outbox, order, cents).await?,
-            Table::Legacy => legacy_outbox::add_item(&mut tx, order, cents).await?,
+        let changed = OrderChanged { order, cents };
+        let event = match table {
+            Table::Events => outbox.in_transaction(&mut tx).enqueue(&changed).await?,
+            Table::Legacy => legacy_outbox::enqueue(&mut tx, &changed).await?,
         };
         tokio::time::sleep(Duration::from_millis(pause)).await;
+        let added = update_order(&mut tx, order, cents).await?;
+
         if keep {
             tx.commit().await?;
             let committed_at = Instant::now();

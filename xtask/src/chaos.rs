@@ -8,7 +8,8 @@ const OPTIONS: &str = "  --minutes N  duration of fault injection per seed (defa
   --seeds N    number of consecutive seeds to run (default 1)
   --broker B   destination broker (default rabbitmq)
   --second-relay FILE
-               absolute path of another release's binary, to run as one of the relays
+               absolute path of another release's binary, to run as one of the relays;
+               no event fails in such a run
 
 Set OUTBOX_CHAOS_PGBOUNCER=1 to connect the relays through PgBouncer.
 Prints the fault schedule, a timeline and the result of the history check.";

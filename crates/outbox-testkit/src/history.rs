@@ -1,7 +1,8 @@
 //! The history checker, which compares committed events with delivered ones.
 //!
 //! Record the producers' commits and rollbacks, then check a sequence of deliveries for lost, phantom and reordered
-//! events. The checker does no I/O, so it works with any database and broker.
+//! events. It allows no gap and no swap: an aggregate's first deliveries must be exactly its committed events, in
+//! order. The checker does no I/O, so it works with any database and broker.
 
 use std::collections::hash_map::Entry;
 use std::collections::{HashMap, HashSet};
@@ -13,7 +14,8 @@ use outbox_core::EventId;
 pub const MAX_EXAMPLES: usize = 5;
 
 /// The producers' commits and rollbacks. Order within an aggregate is given by a position that increases with each
-/// commit, such as the version of the aggregate's locked row. Gaps are allowed.
+/// commit, such as the version of the aggregate's locked row. Take it under that lock, because events can be inserted
+/// in another order. Positions need not be consecutive.
 #[derive(Debug, Clone, Default)]
 pub struct History {
     committed: HashMap<EventId, Position>,

@@ -1,7 +1,10 @@
 //! A webhook consumer: an HTTP server that accepts only signed requests.
+//!
+//! At first it has a bug that fails a few events. The relay must hold their orders, and go on by itself afterwards.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use axum::Router;
@@ -18,6 +21,12 @@ const PATH: &str = "/events";
 
 /// The base64 length of a 24-byte key, the shortest that Standard Webhooks allows.
 const SECRET_CHARACTERS: usize = 32;
+
+/// How long the bug lasts: long enough to use up an event's attempts with the demo's retry delays.
+const BUG_LASTS: Duration = Duration::from_secs(2);
+
+/// The bug fails the events whose ID ends with this, which is one in 256.
+const UNLUCKY: &str = "13";
 
 /// An in-process HTTP endpoint.
 pub struct Webhook {
@@ -68,7 +77,7 @@ impl Destination for Webhook {
         let listener = self.listener.lock().map_err(|_| "the listener's lock is poisoned")?.take();
         let listener = listener.ok_or("there is one consumer only")?;
         let verifier = Arc::new(standardwebhooks::Webhook::new(&self.secret)?);
-        let router = Router::new().route(PATH, post(receive)).with_state((verifier, arrivals));
+        let router = Router::new().route(PATH, post(receive)).with_state((verifier, arrivals, Instant::now()));
         // The server stops once in-flight requests finish and their connections close.
         let server = axum::serve(listener, router).with_graceful_shutdown(self.end.clone().cancelled_owned());
         Ok(Box::pin(async move { Ok(server.await?) }))
@@ -84,15 +93,25 @@ impl Destination for Webhook {
     }
 }
 
-type Receiving = (Arc<standardwebhooks::Webhook>, Arrivals);
+type Receiving = (Arc<standardwebhooks::Webhook>, Arrivals, Instant);
 
 /// The response is the acknowledgement, so the event is recorded before responding.
-async fn receive(State((verifier, arrivals)): State<Receiving>, headers: HeaderMap, body: Bytes) -> StatusCode {
+async fn receive(
+    State((verifier, arrivals, started)): State<Receiving>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> StatusCode {
     if verifier.verify(&body, &headers).is_err() {
         arrivals.add_unreadable();
         return StatusCode::UNAUTHORIZED;
     }
-    arrivals.add_by_id(headers.get("webhook-id").and_then(|id| id.to_str().ok()));
+
+    let id = headers.get("webhook-id").and_then(|id| id.to_str().ok());
+    if started.elapsed() < BUG_LASTS && id.is_some_and(|id| id.ends_with(UNLUCKY)) {
+        return StatusCode::INTERNAL_SERVER_ERROR;
+    }
+
+    arrivals.add_by_id(id);
     StatusCode::NO_CONTENT
 }
 

@@ -13,7 +13,7 @@ use tokio::task::block_in_place;
 use crate::fixtures::database::{Database, authority};
 use crate::fixtures::deadline::{is_full, until};
 use crate::fixtures::destination::{Destination, KafkaTopic, Proxyable as _, RabbitMqQueue};
-use crate::fixtures::load::{self, Background};
+use crate::fixtures::load::{self, Background, FirstStep, Load};
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 const NAMES: [&str; 2] = ["old", "new"];
@@ -123,7 +123,8 @@ async fn rabbitmq_and_kafka_receive_everything_in_order_when_each_is_cut_off_in_
     ];
 
     let relay = config.start_with(&[]).await;
-    let writers = Background::start(&db.url(), 4);
+    let load = Load { writers: 4, pause_ms: 0..6, first_step: FirstStep::Insert, ..Load::ordinary(usize::MAX) };
+    let writers = Background::with_load(&db.url(), &load);
     wait_healthy(&db, &relay).await;
     for mode in (0..rounds).flat_map(|_| [Mode::Refuse, Mode::Refuse, Mode::Blackhole, Mode::Blackhole]) {
         let [down, healthy] = &mut sides;

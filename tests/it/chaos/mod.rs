@@ -1,16 +1,18 @@
 //! Runs producers, three relays, a database and a broker through a seeded schedule of faults. The history checker then
 //! verifies the delivery guarantees.
 //!
+//! Order rests on the defaults: the producers insert before they lock, and some events fail until they are repaired.
+//!
 //! `cargo xtask chaos` runs the test for longer, with other seeds and brokers.
 
 mod broken_replicas;
+mod failing_events;
 mod fan_out;
 mod schedule;
 
 use std::path::PathBuf;
 use std::time::Duration;
 
-use outbox_pg::{SchemaName, migrate};
 use outbox_testkit::kafka_gateway::Gateway;
 use outbox_testkit::proxy::{FaultProxy, Mode};
 use outbox_testkit::services::nats::Version;
@@ -20,6 +22,7 @@ use tokio::task::{JoinSet, block_in_place};
 use tokio::time::Instant;
 use uuid::Uuid;
 
+use self::failing_events::FailingEvents;
 use self::schedule::{Fault, Schedule, Side};
 use crate::fixtures::database::{Database, authority, run as run_sql};
 use crate::fixtures::deadline::{is_full, pass, seconds, until};
@@ -67,31 +70,25 @@ impl Params {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn delivery_guarantees_hold_under_random_faults_on_nats() {
-    Box::pin(run(NatsStream::own(Version::New).await.batching(), FirstStep::Lock)).await;
+    Box::pin(run(NatsStream::own(Version::New).await.batching())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn delivery_guarantees_hold_under_random_faults_on_rabbitmq() {
-    Box::pin(run(RabbitMqQueue::own().await, FirstStep::Lock)).await;
+    Box::pin(run(RabbitMqQueue::own().await)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn delivery_guarantees_hold_under_random_faults_on_kafka() {
-    Box::pin(run(KafkaTopic::own(), FirstStep::Lock)).await;
+    Box::pin(run(KafkaTopic::own())).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "runs with --full"]
 async fn delivery_guarantees_hold_under_random_faults_on_pubsub() {
-    Box::pin(run(PubSubTopic::own(), FirstStep::Lock)).await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "runs with --full"]
-async fn order_at_commit_holds_for_writers_that_insert_first_under_random_faults_on_nats() {
-    Box::pin(run(NatsStream::own(Version::New).await.batching(), FirstStep::Insert)).await;
+    Box::pin(run(PubSubTopic::own())).await;
 }
 
 /// A relay with its own fault proxies for the database and the broker.
@@ -109,6 +106,14 @@ struct Member {
 
 impl Member {
     async fn new<D: Proxyable>(database: &str, destination: &D, binary: PathBuf, lease: &str) -> Self {
+        Self::with(database, destination, |config| config.with_binary(binary).with("relay.lease", lease)).await
+    }
+
+    async fn with<D: Proxyable>(
+        database: &str,
+        destination: &D,
+        adjust: impl FnOnce(RelayConfig) -> RelayConfig,
+    ) -> Self {
         let to_database = FaultProxy::start(authority(database)).await.unwrap();
         let to_broker = FaultProxy::start(authority(&destination.url())).await.unwrap();
         let config = destination.configure(RelayConfig::new(&to_database.url_for(database)));
@@ -121,7 +126,7 @@ impl Member {
             let key = format!("route.0.{}.{}", destination.kind(), D::URL_KEY);
             (config.with(&key, &to_broker.url_for(&destination.url())), None)
         };
-        let config = config.with_binary(binary).with("relay.lease", lease).with("relay.window", &WINDOW.to_string());
+        let config = adjust(config).with("relay.window", &WINDOW.to_string());
         let relay = Some(config.start().await);
         Self { config, to_database, to_broker, _gateway: gateway, relay, lost_leases: 0 }
     }
@@ -159,23 +164,31 @@ struct Scenario<D> {
     members: Vec<Member>,
 }
 
-/// Writers that insert first get an outbox with order at commit.
-async fn run<D: Proxyable>(destination: D, first_step: FirstStep) {
+async fn run<D: Proxyable>(destination: D) {
     let Params { seed, length, is_heavy } = Params::from_env();
     let broker = destination.kind();
     let schedule = Schedule::new(seed, length, RELAYS);
     println!("seed {seed}, {length:?}, {broker}, {RELAYS} relays:\n{schedule}");
     let db = Database::own_with(postgres::Options::default().durable()).await;
-    if first_step == FirstStep::Insert {
-        migrate::enable_order_at_commit(&mut db.connect().await, &SchemaName::default()).await.unwrap();
-    }
     let start_pooler =
         |_| block_in_place(|| postgres::Pooler::start(&db.authority(), &|line| println!("{line}"))).unwrap();
     let pooler = std::env::var_os("OUTBOX_CHAOS_PGBOUNCER").map(start_pooler);
     let relay_url = |url| pooler.as_ref().map_or(url, |pooler| pooler.url_of("postgres"));
-    let mut scenario = Scenario::new(db, destination, relay_url).await;
-    scenario.play(&schedule, is_heavy, first_step).await;
-    scenario.judge(&schedule).await;
+
+    // Another release may give up a failing event, or never try it again.
+    let other_release = std::env::var_os("OUTBOX_CHAOS_SECOND_RELAY").map(PathBuf::from);
+    let failing = if other_release.is_none() { Some(FailingEvents::plant(&db).await) } else { None };
+    let mut scenario = Scenario::new(db, destination, relay_url, other_release, failing.as_ref()).await;
+
+    let playing = Box::pin(scenario.play(&schedule, is_heavy, failing.as_ref()));
+    match &failing {
+        Some(failing) => tokio::select! {
+            () = playing => {}
+            never = failing.keep_repairing() => match never {},
+        },
+        None => playing.await,
+    }
+    scenario.judge(&schedule, failing.as_ref()).await;
 }
 
 /// The checker must detect a relay that misses late commits. Its lease outlasts the test, because a relay that acquires
@@ -214,7 +227,8 @@ async fn checker_detects_relays_that_miss_late_commits() {
 struct Loads([Background; 2]);
 
 impl Loads {
-    fn start(db: &Database, is_heavy: bool, first_step: FirstStep) -> Self {
+    fn start(db: &Database, is_heavy: bool) -> Self {
+        let first_step = FirstStep::Insert;
         let small = Load { events: usize::MAX, writers: 2, aggregates: 20, batch: 1, pause_ms: 0..120, first_step };
         let (writers, pause_ms) = if is_heavy { (10, 0..25) } else { (4, 0..100) };
         let big = Load { events: usize::MAX, writers, aggregates: 40, batch: 2, pause_ms, first_step };
@@ -230,20 +244,33 @@ impl Loads {
 
 impl<D: Proxyable> Scenario<D> {
     /// Starts the relays. `as_role` rewrites the database URL that they use.
-    async fn new(db: Database, mut destination: D, as_role: impl Fn(String) -> String) -> Self {
+    async fn new(
+        db: Database,
+        mut destination: D,
+        as_role: impl Fn(String) -> String,
+        other_release: Option<PathBuf>,
+        failing: Option<&FailingEvents>,
+    ) -> Self {
         load::prepare(&db).await;
         destination.provision().await;
         let mut members = Vec::new();
         for index in 0..RELAYS {
-            let other_release = std::env::var_os("OUTBOX_CHAOS_SECOND_RELAY").filter(|_| index == 1);
-            let binary = other_release.map_or_else(binary, PathBuf::from);
-            members.push(Member::new(&as_role(db.url()), &destination, binary, LEASE).await);
+            let url = as_role(db.url());
+            members.push(match (failing, &other_release) {
+                (Some(failing), _) => {
+                    Member::with(&url, &destination, |config| failing.configure(config).with("relay.lease", LEASE))
+                        .await
+                }
+                (None, Some(other)) if index == 1 => Member::new(&url, &destination, other.clone(), LEASE).await,
+                (None, _) => Member::new(&url, &destination, binary(), LEASE).await,
+            });
         }
         Self { db, destination, members }
     }
 
-    async fn play(&mut self, schedule: &Schedule, is_heavy: bool, first_step: FirstStep) {
-        let (mut loads, begun) = (Loads::start(&self.db, is_heavy, first_step), Instant::now());
+    /// Injects the faults under load, and waits until the outbox is empty.
+    async fn play(&mut self, schedule: &Schedule, is_heavy: bool, failing: Option<&FailingEvents>) {
+        let (mut loads, begun) = (Loads::start(&self.db, is_heavy), Instant::now());
         for (number, (pause, fault)) in schedule.steps().iter().enumerate() {
             pass(*pause).await;
             let waiting = self.db.count("events").await;
@@ -251,12 +278,20 @@ impl<D: Proxyable> Scenario<D> {
             if matches!(fault, Fault::Quiet(_)) {
                 loads.stop().await;
                 self.inject(*fault).await;
-                loads = Loads::start(&self.db, is_heavy, first_step);
+                loads = Loads::start(&self.db, is_heavy);
             } else {
                 self.inject(*fault).await;
             }
         }
+
+        if let Some(failing) = failing {
+            failing.wait_for_both_kinds().await;
+        }
         loads.stop().await;
+
+        let stopped = Instant::now();
+        self.all_delivered("the outbox is empty").await;
+        println!("everything was delivered {:?} after the last write", stopped.elapsed());
     }
 
     async fn all_delivered(&self, what: &str) {
@@ -362,10 +397,8 @@ impl<D: Proxyable> Scenario<D> {
         waiting.join_next().await.expect("the task was spawned").unwrap();
     }
 
-    async fn judge(mut self, schedule: &Schedule) {
-        let (db, healed) = (&self.db, Instant::now());
-        self.all_delivered("the outbox is empty").await;
-        println!("everything was delivered {:?} after the last fault", healed.elapsed());
+    async fn judge(mut self, schedule: &Schedule, failing: Option<&FailingEvents>) {
+        let db = &self.db;
         let failures = (db.count("retries").await, db.count("dead_letters").await);
         for member in &mut self.members {
             let relay = member.take_relay();
@@ -373,13 +406,18 @@ impl<D: Proxyable> Scenario<D> {
             assert_eq!(relay.logged("only the full sweep found this event"), 0);
             assert_eq!(relay.stop().await, Some(0));
         }
-        let verdict = load::history(db).await.judge(self.destination.arrived().await);
+
+        // An aggregate's events all go to one of the two, so their relative order does not matter.
+        let mut arrived = self.destination.arrived().await;
+        arrived.extend(failing.map(FailingEvents::finish).unwrap_or_default());
+        let verdict = load::history(db).await.judge(arrived);
+
         // On a slow machine, relays also lose their short leases without a fault.
         let lost_leases: usize = self.members.iter().map(|member| member.lost_leases).sum();
         let max_duplicates = (schedule.duplicate_windows(RELAYS) + lost_leases) * WINDOW;
         println!("{verdict} (at most {max_duplicates} duplicates by {} faults)", schedule.steps().len());
         assert!(verdict.committed > 100, "{verdict}");
         assert!(verdict.holds_with(max_duplicates), "{verdict}");
-        assert_eq!(failures, (0, 0), "these faults must use no attempts");
+        assert_eq!(failures, (0, 0), "no retry or dead letter may be left");
     }
 }

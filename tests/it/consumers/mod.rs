@@ -5,6 +5,7 @@ mod conformance;
 mod deploys;
 mod failover;
 mod handlers;
+mod ledger;
 mod moving;
 mod positions;
 mod redis;

@@ -20,7 +20,7 @@ use tokio::sync::Mutex;
 use crate::relay::Relay;
 
 /// The number of times that the endpoint rejects a faulty event, enough to exhaust the event's attempts. The next
-/// delivery, after a manual retry or redrive, succeeds.
+/// delivery succeeds, whether an operator asks for it or the relay makes it five minutes later.
 const ATTEMPTS: u32 = 3;
 
 /// The events of one purchase, and the error with which the endpoint sometimes refuses each.
@@ -57,7 +57,6 @@ pub(crate) async fn run(database: &str, seed: u64) -> Result<Infallible, Failure
          [[route]]
          name = 'orders'
          match.aggregate_type = ['order']
-         on_dead = 'block'
          {webhook}
          [[route]]
          name = 'payments'

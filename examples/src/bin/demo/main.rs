@@ -4,6 +4,7 @@ mod args;
 mod broker;
 #[cfg(feature = "webhook")]
 mod console;
+mod malformed;
 mod relay;
 mod report;
 
@@ -155,15 +156,16 @@ async fn watch(
         .connect(database)
         .await?;
     create_table(&mut *pool.acquire().await?).await?;
+    malformed::plant(&pool).await?;
     let events = usize::try_from(args.events)?;
     let load = Load { events, writers: WRITERS, orders: ORDERS, seed: args.seed };
     let committed = Arc::new(AtomicUsize::new(0));
     print_progress(started, &format!("{WRITERS} writers over {ORDERS} orders, {events} events"));
     let table = if args.capture { Table::Legacy } else { Table::Events };
     let writers = tokio::spawn(writers::run_on(table, pool.clone(), load, Arc::clone(&committed)));
-    let mut workload = Workload { writers, committed, arrivals, relay, consumer, kills: 0 };
+    let mut workload = Workload { writers, committed, arrivals, relay, consumer, pool: &pool, kills: 0, repaired: 0 };
     let journal = workload.until_all_arrived(events, usize::from(args.kill), started).await?;
-    let (kills, consumer) = (workload.kills, workload.consumer.take());
+    let (kills, repaired, consumer) = (workload.kills, workload.repaired, workload.consumer.take());
     drop(workload);
     relay.stop().await?;
     if let (Some(destination), Some(consumer)) = (destination, consumer) {
@@ -180,6 +182,7 @@ async fn watch(
         arrivals: arrivals.to_vec(),
         unreadable: arrivals.unreadable(),
         left,
+        repaired,
         // Each kill can truncate one line of the relay's standard output, but never a broker message.
         unreadable_allowed: if destination.is_none() { kills } else { 0 },
         kills,
@@ -194,11 +197,13 @@ struct Workload<'a> {
     arrivals: &'a Arrivals,
     relay: &'a mut Relay,
     consumer: Option<JoinHandle<Result<(), Failure>>>,
+    pool: &'a PgPool,
     kills: usize,
+    repaired: u64,
 }
 
 impl Workload<'_> {
-    /// Monitors progress and performs the scheduled kills until all committed events arrive.
+    /// Monitors progress, repairs malformed events and performs the scheduled kills until all committed events arrive.
     async fn until_all_arrived(&mut self, events: usize, kills: usize, started: Instant) -> Result<Journal, Failure> {
         let mut journal: Option<Journal> = None;
         let (mut last, mut progressed_at, mut printed_at) = ((0, 0), Instant::now(), Instant::now());
@@ -222,6 +227,7 @@ impl Workload<'_> {
             if printed_at.elapsed() >= Duration::from_secs(1) {
                 print_progress(started, &format!("{} committed, {} delivered", now.0, now.1));
                 printed_at = Instant::now();
+                self.repaired += malformed::repair(self.pool, self.relay).await?;
             }
             if self.kills < kills && now.1 >= events * (self.kills + 1) / (kills + 1) {
                 self.kills += 1;

@@ -99,6 +99,11 @@ impl Relay {
         call(&config, &["wal", "init"]).await.map(drop)
     }
 
+    /// Runs an operator's command, and returns its standard output.
+    pub(crate) async fn call(&self, arguments: &[&str]) -> Result<String, Failure> {
+        call(&self.dir.join(CONFIG_FILE), arguments).await
+    }
+
     /// Starts the process.
     pub(crate) fn start(&mut self) -> Result<(), Failure> {
         let Launch { program, arguments, reads_stdout } = &self.launch;
@@ -195,7 +200,8 @@ fn configuration(database: &str, target: &Target, kills: usize) -> Result<String
     // The full sweep is disabled because it would mask events that normal reads missed.
     Ok(format!(
         "[database]\nurl = {}\n\n\
-         [relay]\nname = \"demo\"\nwindow = {WINDOW}\nlease = \"{lease}\"\nfull_sweep_interval = \"1h\"\n\n\
+         [relay]\nname = \"demo\"\nwindow = {WINDOW}\nlease = \"{lease}\"\nfull_sweep_interval = \"1h\"\n\
+         retry_initial = \"10ms\"\nretry_max = \"100ms\"\n\n\
          [admin]\nlisten = \"off\"\n\n\
          [[route]]\nname = \"orders\"\n\n{table}",
         quoted(database)?

@@ -8,6 +8,8 @@ use outbox_examples::consumer::Arrival;
 use outbox_examples::writers::Journal;
 use outbox_testkit::history::{History, Verdict};
 
+use crate::malformed::ENOUGH_EVENTS;
+
 /// The results of a run.
 pub(crate) struct Results {
     pub(crate) journal: Journal,
@@ -17,6 +19,8 @@ pub(crate) struct Results {
     pub(crate) unreadable_allowed: usize,
     /// Events still in the outbox after the relay had stopped, dead letters included.
     pub(crate) left: i64,
+    /// Malformed events that held their orders until they were repaired.
+    pub(crate) repaired: u64,
     pub(crate) kills: usize,
     /// The number of duplicates allowed because of kills.
     pub(crate) duplicates_allowed: usize,
@@ -33,6 +37,7 @@ pub(crate) fn report(results: &Results) -> bool {
     row("lost", &verdict.lost);
     row("rolled back", &rolled_back);
     row("delivered but not committed", &verdict.invented);
+    row("failed until repaired", &results.repaired);
     row("order violations", &verdict.order_violations);
     row("left in the outbox", &results.left);
     if results.kills > 0 {
@@ -48,7 +53,8 @@ pub(crate) fn report(results: &Results) -> bool {
     row("latency p50 / p99, from commit", &percentiles(since_commit));
     row("latency p50 / p99, from transaction start", &percentiles(since_begin));
     println!("\n  Latency ends when the consumer receives the event. Transactions stay open for 0 to 20 ms, and 1%");
-    println!("  for 1 to 2 s. That time is part of the second latency, and limits the throughput.\n");
+    println!("  for 1 to 2 s. That time is part of the second latency, and limits the throughput. Both latencies");
+    println!("  include the waits for a restart or a repair.\n");
     let problems = problems(results, &verdict);
     if problems.is_empty() {
         println!("All checks passed.");
@@ -79,6 +85,9 @@ fn problems(results: &Results, verdict: &Verdict) -> Vec<String> {
     }
     if results.unreadable > results.unreadable_allowed {
         problems.push(format!("{} messages could not be read", results.unreadable));
+    }
+    if results.repaired == 0 && verdict.committed >= ENOUGH_EVENTS {
+        problems.push("no malformed event waited for its repair".to_owned());
     }
     if results.left != 0 {
         problems.push(format!("{} events are left in the outbox or dead", results.left));

@@ -1,0 +1,196 @@
+//! The consumer, which books postings in its own database with a Rust handler or an HTTP one.
+
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
+use std::time::Duration;
+
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::routing::post;
+use axum::{Json, Router};
+use outbox_consumer::{Consumer, ConsumerHealth, Context, HandlerResult, PgConfig};
+use outbox_fixtures::subscription::Subscription;
+use outbox_fixtures::wait::guard;
+use sqlx::postgres::PgPoolOptions;
+use sqlx::{PgConnection, PgPool};
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+use uuid::Uuid;
+
+use super::bank::Posting;
+use crate::fixtures::commands::{call, expect};
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::{guarded, until};
+use crate::fixtures::relay::{Relay, RelayConfig};
+
+/// The amount on which the handler's bug strikes.
+pub(super) const UNLUCKY_AMOUNT: i64 = 13;
+
+const RETRY_INITIAL: Duration = Duration::from_millis(10);
+const RETRY_MAX: Duration = Duration::from_millis(200);
+
+const TABLES: &str = "
+    CREATE TABLE balances (account text PRIMARY KEY, last_balance bigint, total bigint, postings bigint);
+    CREATE TABLE processed_events (event_id uuid PRIMARY KEY)";
+
+const BOOK: &str = "
+    INSERT INTO balances VALUES ($1, $2, $3, 1)
+    ON CONFLICT (account) DO UPDATE
+    SET last_balance = $2, total = balances.total + $3, postings = balances.postings + 1";
+
+const DEDUPLICATE: &str = "INSERT INTO processed_events VALUES ($1) ON CONFLICT DO NOTHING";
+
+#[derive(Clone, Copy)]
+pub(super) enum Handler {
+    /// A typed handler, in a consumer inside the test's process.
+    Rust,
+    /// An endpoint that the binary's `[[consumer]]` calls.
+    Http,
+}
+
+/// The handler reports both as an ordinary error, or with status 500, so both use attempts.
+#[derive(Default)]
+pub(super) struct Faults {
+    /// Fails the postings of [`UNLUCKY_AMOUNT`].
+    pub(super) has_bug: AtomicBool,
+    /// Fails every posting.
+    pub(super) is_down: AtomicBool,
+}
+
+pub(super) struct Bookkeeper {
+    replica: Option<Replica>,
+    handler: Handler,
+    subscription: Subscription,
+    pub(super) faults: Arc<Faults>,
+    pub(super) db: Database,
+}
+
+enum Replica {
+    Rust { health: ConsumerHealth, shutdown: CancellationToken, task: AbortOnDropHandle<()> },
+    Http { relay: Box<Relay>, _endpoint: AbortOnDropHandle<()> },
+}
+
+impl Bookkeeper {
+    pub(super) async fn start(handler: Handler, subscription: Subscription) -> Self {
+        let db = Database::shared("ledger_books");
+        db.psql(TABLES);
+
+        let mut bookkeeper = Self { replica: None, handler, subscription, faults: Arc::default(), db };
+        bookkeeper.start_replica().await;
+        bookkeeper
+    }
+
+    /// Replaces the replica with one that lacks the bug.
+    pub(super) async fn deploy_fix(&mut self) {
+        match self.replica.take().expect("a replica is running") {
+            Replica::Rust { shutdown, task, .. } => {
+                shutdown.cancel();
+                guarded("the consumer stops", task).await.unwrap();
+            }
+            Replica::Http { relay, _endpoint } => assert_eq!(relay.stop().await, Some(0)),
+        }
+
+        self.faults.has_bug.store(false, SeqCst);
+        self.start_replica().await;
+    }
+
+    /// Returns an account's last balance and the sum of its postings, as `psql` prints them.
+    pub(super) fn balance_and_sum(&self, account: &str) -> String {
+        self.db.psql(&format!("SELECT last_balance, total FROM balances WHERE account = '{account}'")).trim().to_owned()
+    }
+
+    /// Returns why the replica is not ready.
+    pub(super) async fn not_ready(&self) -> Option<String> {
+        match self.replica.as_ref().expect("a replica is running") {
+            Replica::Rust { health, .. } => (!health.is_ready()).then(|| health.problem().unwrap_or_default()),
+            Replica::Http { relay, .. } => {
+                let (status, body) = relay.probe("/readyz").await;
+                (status != 200).then(|| body.to_string())
+            }
+        }
+    }
+
+    async fn start_replica(&mut self) {
+        self.replica = Some(match self.handler {
+            Handler::Rust => self.start_rust_consumer(),
+            Handler::Http => self.start_http_consumer().await,
+        });
+        until("the consumer is ready", async || self.not_ready().await.is_none()).await;
+    }
+
+    fn start_rust_consumer(&self) -> Replica {
+        let database = PgConfig::new(self.db.url());
+        let subscriber = self.subscription.subscriber();
+        let consumer = Consumer::builder_with_state("ledger", database, subscriber, Arc::clone(&self.faults))
+            .with_route(|route| route.with_retry_initial(RETRY_INITIAL).with_retry_max(RETRY_MAX))
+            .handle(handle_event)
+            .build()
+            .unwrap();
+
+        let health = consumer.health();
+        let shutdown = CancellationToken::new();
+        let running = consumer.run(shutdown.clone().cancelled_owned());
+        let task = AbortOnDropHandle::new(tokio::spawn(async { running.await.unwrap() }));
+        Replica::Rust { health, shutdown, task }
+    }
+
+    async fn start_http_consumer(&self) -> Replica {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let url = format!("http://{}/events#signing=none", listener.local_addr().unwrap());
+        let pool = PgPoolOptions::new().acquire_timeout(guard()).connect_lazy(&self.db.url()).unwrap();
+        let router = Router::new().route("/events", post(handle_request)).with_state((pool, Arc::clone(&self.faults)));
+        let endpoint = AbortOnDropHandle::new(tokio::spawn(async { axum::serve(listener, router).await.unwrap() }));
+
+        let [_, source] = self.subscription.urls();
+        let config = RelayConfig::new(&self.db.url())
+            .with("consumer.0.name", "ledger")
+            .with("consumer.0.source.0.url", &source)
+            .with("consumer.0.route.0.url", &url)
+            .with("relay.retry_initial", &format!("{}ms", RETRY_INITIAL.as_millis()))
+            .with("relay.retry_max", &format!("{}ms", RETRY_MAX.as_millis()));
+        expect(call(&config, "migrate up"), 0, &[]);
+        Replica::Http { relay: Box::new(config.start_with(&[]).await), _endpoint: endpoint }
+    }
+}
+
+async fn handle_event(posting: Posting, cx: &mut Context<Arc<Faults>>) -> HandlerResult {
+    let (db, faults) = cx.db_and_state();
+    book(db, faults, &posting).await
+}
+
+/// Answers 500 to every error, as most frameworks do.
+async fn handle_request(
+    State((pool, faults)): State<(PgPool, Arc<Faults>)>,
+    headers: HeaderMap,
+    Json(posting): Json<Posting>,
+) -> StatusCode {
+    let event: Uuid = headers["event-id"].to_str().unwrap().parse().unwrap();
+    match book_once(&pool, &faults, event, &posting).await {
+        Ok(()) => StatusCode::NO_CONTENT,
+        Err(_) => StatusCode::INTERNAL_SERVER_ERROR,
+    }
+}
+
+/// An HTTP handler can get an event twice, so it drops duplicates itself.
+async fn book_once(pool: &PgPool, faults: &Faults, event: Uuid, posting: &Posting) -> HandlerResult {
+    let mut tx = pool.begin().await?;
+    let recorded = sqlx::query(DEDUPLICATE).bind(event).execute(&mut *tx).await?;
+    if recorded.rows_affected() == 1 {
+        book(&mut tx, faults, posting).await?;
+    }
+    Ok(tx.commit().await?)
+}
+
+async fn book(db: &mut PgConnection, faults: &Faults, posting: &Posting) -> HandlerResult {
+    if faults.is_down.load(SeqCst) {
+        return Err("a service that the handler needs is down".into());
+    }
+    if faults.has_bug.load(SeqCst) && posting.amount == UNLUCKY_AMOUNT {
+        return Err("a bug".into());
+    }
+
+    sqlx::query(BOOK).bind(&posting.account).bind(posting.balance).bind(posting.amount).execute(db).await?;
+    Ok(())
+}

@@ -1,0 +1,132 @@
+//! A ledger keeps each account's last balance and the sum of its postings, and both must stay exact through failures.
+//!
+//! A posting carries its amount and the resulting balance. A lost or repeated posting therefore makes the sum wrong,
+//! and a reordered one the last balance. All settings are the defaults, except for shorter retry delays.
+//!
+//! Each failure is a function that leaves the system healthy, so that the next one can follow it.
+
+mod bank;
+mod bookkeeper;
+
+use std::sync::atomic::Ordering::SeqCst;
+
+use outbox_fixtures::subscription::Subscription;
+
+use self::bank::Bank;
+use self::bookkeeper::{Bookkeeper, Handler, UNLUCKY_AMOUNT};
+use crate::fixtures::database::Database;
+use crate::fixtures::deadline::until;
+
+/// They add up to 143. If the second arrives last, the last balance is 113.
+const AMOUNTS: [i64; 4] = [100, UNLUCKY_AMOUNT, 50, -20];
+
+/// Twice the size that NATS and its publisher accept by default.
+const OVERSIZED_BYTES: usize = 2 * 1024 * 1024;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rust_handler_keeps_exact_balances_on_nats() {
+    Box::pin(keeps_exact_balances(Handler::Rust)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn http_handler_keeps_exact_balances_on_nats() {
+    Box::pin(keeps_exact_balances(Handler::Http)).await;
+}
+
+async fn keeps_exact_balances(handler: Handler) {
+    let subscription = Subscription::provision("nats").await;
+    let bank = Bank::start(&subscription).await;
+    let bookkeeper = Bookkeeper::start(handler, subscription).await;
+    let mut system = System { bank, bookkeeper };
+
+    bug_fails_one_posting_until_a_fix_is_deployed(&mut system).await;
+    outage_uses_up_all_attempts(&system).await;
+    posting_is_too_large_for_the_broker(&system).await;
+}
+
+async fn bug_fails_one_posting_until_a_fix_is_deployed(system: &mut System) {
+    system.bookkeeper.faults.has_bug.store(true, SeqCst);
+    system.bank.post("bug", &AMOUNTS).await;
+    let blocked = "SELECT count(*) FROM consumer_ledger.retries WHERE blocked AND last_error_kind = 'failed'";
+    system.wait_for(&system.bookkeeper.db, blocked, 1).await;
+
+    system.assert_other_account_goes_on("beside-bug").await;
+    assert_eq!(system.bookkeeper.balance_and_sum("bug"), "100|100");
+
+    system.bookkeeper.deploy_fix().await;
+    system.assert_exact().await;
+    assert_eq!(system.bookkeeper.balance_and_sum("bug"), "143|143");
+}
+
+/// Neither an operator nor a restart helps after the outage.
+async fn outage_uses_up_all_attempts(system: &System) {
+    const ACCOUNTS: i64 = 10;
+
+    system.bookkeeper.faults.is_down.store(true, SeqCst);
+    for number in 0..ACCOUNTS {
+        system.bank.post(&format!("outage-{number}"), &AMOUNTS).await;
+    }
+    let exhausted = "SELECT count(*) FROM consumer_ledger.retries WHERE blocked AND attempts >= 10";
+    system.wait_for(&system.bookkeeper.db, exhausted, ACCOUNTS).await;
+
+    system.bookkeeper.faults.is_down.store(false, SeqCst);
+    system.assert_exact().await;
+    assert_eq!(system.bookkeeper.balance_and_sum("outage-0"), "143|143");
+}
+
+async fn posting_is_too_large_for_the_broker(system: &System) {
+    let mut postings = system.bank.prepare("large", &AMOUNTS).await;
+    postings[1].memo = "x".repeat(OVERSIZED_BYTES);
+    system.bank.commit(&postings).await;
+    let blocked = "SELECT count(*) FROM outbox.retries WHERE blocked AND last_error_kind = 'rejected'";
+    system.wait_for(&system.bank.db, blocked, 1).await;
+
+    system.assert_other_account_goes_on("beside-large").await;
+    system.wait_for(&system.bookkeeper.db, "SELECT count(*) FROM balances WHERE account = 'large'", 1).await;
+    assert_eq!(system.bookkeeper.balance_and_sum("large"), "100|100");
+
+    system.bank.db.psql(
+        r#"UPDATE outbox.events SET payload = (payload::jsonb || '{"memo": ""}')::json
+            WHERE id IN (SELECT id FROM outbox.retries WHERE blocked)"#,
+    );
+    system.bank.operate("blocked retry --kind rejected");
+    system.assert_exact().await;
+    assert_eq!(system.bookkeeper.balance_and_sum("large"), "143|143");
+}
+
+/// The producer and the consumer, with a broker between them.
+struct System {
+    bank: Bank,
+    bookkeeper: Bookkeeper,
+}
+
+impl System {
+    /// Waits until a query returns at least `expected`. Both replicas must stay ready meanwhile.
+    async fn wait_for(&self, db: &Database, query: &str, expected: i64) {
+        until(&format!("{query} reaches {expected}"), async || {
+            let is_reached = db.number(query).await >= expected;
+            assert_eq!(self.bank.relay.reason().await, "", "the relay is not ready");
+            assert_eq!(self.bookkeeper.not_ready().await, None, "the consumer is not ready");
+            is_reached
+        })
+        .await;
+    }
+
+    async fn assert_other_account_goes_on(&self, account: &str) {
+        self.bank.post(account, &[7, 20, -2]).await;
+        let booked = format!("SELECT coalesce(max(postings), 0) FROM balances WHERE account = '{account}'");
+        self.wait_for(&self.bookkeeper.db, &booked, 3).await;
+        assert_eq!(self.bookkeeper.balance_and_sum(account), "25|25");
+    }
+
+    /// Waits until every posting is booked, and compares each account with the bank's.
+    async fn assert_exact(&self) {
+        let committed = self.bank.db.number("SELECT sum(postings)::bigint FROM accounts").await;
+        self.wait_for(&self.bookkeeper.db, "SELECT sum(postings)::bigint FROM balances", committed).await;
+
+        assert_eq!(
+            self.bookkeeper.db.psql("SELECT account, last_balance, total, postings FROM balances ORDER BY account"),
+            self.bank.db.psql("SELECT account, balance, balance, postings FROM accounts ORDER BY account"),
+        );
+    }
+}
