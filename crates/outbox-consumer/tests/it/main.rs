@@ -7,7 +7,6 @@ mod groups;
 mod guide;
 mod handlers;
 mod own_parts;
-mod released;
 mod service;
 mod slow;
 mod traces;

@@ -1,6 +1,4 @@
-//! Compatibility with earlier releases: their data and, with `cargo xtask compat`, their relays.
-
-mod adopt;
+//! The relay of the last release runs on the new schema, and beside the current version.
 
 use std::collections::BTreeSet;
 
@@ -11,35 +9,6 @@ use serde_json::Value;
 use crate::cli::binary::relay;
 use crate::cli::database::migrated;
 use crate::cli::running::{Running, released};
-
-#[test]
-fn database_of_an_earlier_release_migrates_and_delivers_events_in_every_state() {
-    let db = require_database("released_data");
-    let directory = tempfile::tempdir().unwrap();
-    let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
-    let run = |command: &str| {
-        let finished = relay(directory.path(), &command.split(' ').collect::<Vec<_>>(), &env, "");
-        assert_eq!(finished.code, Some(0), "{command}: {finished:?}");
-    };
-    db.psql(include_str!("../../../../released/database.sql")).unwrap();
-    let rows = || db.psql("SELECT * FROM outbox.all_events ORDER BY state").unwrap();
-    let before = rows();
-    run("migrate up");
-    assert_eq!(rows(), before);
-    // Reset the stored timestamps, so that the test does not depend on today's date.
-    db.psql("UPDATE outbox.retries SET next_attempt_at = now(), updated_at = now(); UPDATE outbox.scheduled SET due_at = now();
-             UPDATE outbox.dead_letters SET died_at = now(); UPDATE outbox.history SET published_at = now()").unwrap();
-    for command in ["blocked retry", "dead-letters redrive", "replay"] {
-        run(&format!("{command} --aggregate-type order"));
-    }
-    let running = Running::start(directory.path(), &env);
-    let delivered: Vec<String> = (0..6).map(|_| running.stdout.recv_timeout(guard()).unwrap()).collect();
-    assert!(delivered.iter().all(|line| line.contains(r#"{"total": 1.10}"#) && line.contains('ü')), "{delivered:?}");
-    let position =
-        |state| delivered.iter().position(|line| line.contains(&format!(r#""event_type":"{state}""#))).unwrap();
-    let [blocked, pending, ..] = ["blocked", "pending", "retrying", "dead", "published", "scheduled"].map(position);
-    assert!(blocked < pending);
-}
 
 #[test]
 #[ignore = "needs the released binary; run `cargo xtask compat`"]

@@ -1,0 +1,1180 @@
+-- pg_dump of an outbox of 0.1.2, with one event in each state and a cut-over.
+SET statement_timeout = 0;
+SET lock_timeout = 0;
+SET idle_in_transaction_session_timeout = 0;
+SET client_encoding = 'UTF8';
+SET standard_conforming_strings = on;
+SELECT pg_catalog.set_config('search_path', '', false);
+SET check_function_bodies = false;
+SET xmloption = content;
+SET client_min_messages = warning;
+SET row_security = off;
+CREATE SCHEMA cutover_legacy;
+CREATE SCHEMA outbox;
+CREATE TYPE cutover_legacy.resolved AS (
+	value text,
+	kind text,
+	unit integer,
+	problem text
+);
+CREATE FUNCTION cutover_legacy.assignments(marker jsonb) RETURNS text
+    LANGUAGE sql STABLE
+    RETURN (SELECT string_agg(format('%I = %L'::text, jsonb_each_text.key, jsonb_each_text.value), ', '::text) AS string_agg FROM jsonb_each_text(assignments.marker) jsonb_each_text(key, value));
+CREATE FUNCTION cutover_legacy.cells(r anyelement) RETURNS text[]
+    LANGUAGE plpgsql STABLE
+    SET search_path TO 'pg_catalog', 'cutover_legacy', 'pg_temp'
+    SET "DateStyle" TO 'ISO'
+    SET "TimeZone" TO 'UTC'
+    SET bytea_output TO 'hex'
+    SET "IntervalStyle" TO 'postgres'
+    SET extra_float_digits TO '1'
+    AS $$
+BEGIN
+  RETURN column_texts(r);
+END $$;
+CREATE FUNCTION cutover_legacy.checked(field text, input cutover_legacy.resolved) RETURNS text
+    LANGUAGE plpgsql STABLE
+    AS $$
+BEGIN
+  IF input.problem = 'unreadable' THEN
+    RAISE data_exception USING MESSAGE = field || ': the column is not JSON';
+  ELSIF input.problem = 'missing' AND field IN ('event_id', 'aggregate_type', 'aggregate_id', 'event_type', 'payload') THEN
+    RAISE data_exception USING MESSAGE = field || ': the JSON member is missing';
+  END IF;
+  RETURN input.value;
+END $$;
+
+
+SET default_tablespace = '';
+
+SET default_table_access_method = heap;
+CREATE TABLE public.legacy (
+    id text NOT NULL,
+    aggregatetype text DEFAULT 'legacy'::text,
+    aggregateid text DEFAULT '7'::text,
+    type text,
+    payload json DEFAULT '{}'::json,
+    processed_at timestamp with time zone
+);
+CREATE FUNCTION cutover_legacy.column_texts(r public.legacy) RETURNS text[]
+    LANGUAGE sql STABLE
+    RETURN ARRAY[CASE WHEN (num_nulls((r).id) = 0) THEN format('%s'::text, (r).id) ELSE NULL::text END, CASE WHEN (num_nulls((r).aggregatetype) = 0) THEN format('%s'::text, (r).aggregatetype) ELSE NULL::text END, CASE WHEN (num_nulls((r).aggregateid) = 0) THEN format('%s'::text, (r).aggregateid) ELSE NULL::text END, CASE WHEN (num_nulls((r).type) = 0) THEN format('%s'::text, (r).type) ELSE NULL::text END, CASE WHEN (num_nulls((r).payload) = 0) THEN format('%s'::text, (r).payload) ELSE NULL::text END];
+CREATE FUNCTION cutover_legacy.mapping() RETURNS jsonb
+    LANGUAGE sql IMMUTABLE
+    RETURN '{"name": "public.legacy", "columns": [{"name": "id", "field": "event_id", "not_null": true}, {"name": "aggregatetype", "field": "aggregate_type", "not_null": false}, {"name": "aggregateid", "field": "aggregate_id", "not_null": false}, {"name": "type", "field": "event_type", "not_null": false}, {"kind": "json", "name": "payload", "field": "payload", "not_null": false}], "payload": [{"cell": 5, "kind": "json", "column": "payload"}], "event_id": [{"cell": 1, "column": "id"}], "event_type": [{"cell": 4, "column": "type"}], "aggregate_id": [{"cell": 3, "column": "aggregateid"}], "aggregate_type": [{"cell": 2, "column": "aggregatetype"}], "header_columns": {}, "tombstone_on_null": false, "tombstone_on_empty": false}'::jsonb;
+CREATE FUNCTION cutover_legacy.defect(headers json) RETURNS text
+    LANGUAGE sql STABLE
+    RETURN CASE WHEN (strpos((headers)::text, '"outbox-defect"'::text) = 0) THEN NULL::text WHEN starts_with((headers #>> '{outbox-defect,reason}'::text[]), format('row of %s: '::text, (cutover_legacy.mapping() ->> 'name'::text))) THEN (headers #>> '{outbox-defect,reason}'::text[]) ELSE NULL::text END;
+CREATE FUNCTION cutover_legacy.defect_cells(payload bytea) RETURNS text[]
+    LANGUAGE sql STABLE
+    RETURN ARRAY(SELECT ((convert_from(defect_cells.payload, 'UTF8'::name))::json ->> (jsonb_array_elements.value ->> 'name'::text)) FROM jsonb_array_elements((cutover_legacy.mapping() -> 'columns'::text)) WITH ORDINALITY jsonb_array_elements(value, ordinality) ORDER BY jsonb_array_elements.ordinality);
+CREATE FUNCTION cutover_legacy.is_pending(r public.legacy) RETURNS boolean
+    LANGUAGE sql STABLE
+    RETURN ((r).processed_at IS NULL);
+CREATE FUNCTION cutover_legacy.is_published(r public.legacy) RETURNS boolean
+    LANGUAGE sql STABLE
+    RETURN ((r).processed_at IS NOT NULL);
+CREATE FUNCTION cutover_legacy.is_selected(r anyelement) RETURNS boolean
+    LANGUAGE plpgsql STABLE
+    SET search_path TO 'pg_catalog', 'cutover_legacy', 'pg_temp'
+    AS $$
+DECLARE
+  input resolved;
+BEGIN
+  IF NOT mapping() ? 'filter' THEN
+    RETURN true;
+  END IF;
+  input := resolve(mapping() -> 'filter', cells(r));
+  RETURN coalesce(mapping() -> 'equals' ? spelled(input.value, input.kind), false);
+END $$;
+CREATE FUNCTION cutover_legacy.drain(OUT drained boolean, OUT waiting bigint) RETURNS record
+    LANGUAGE sql
+    BEGIN ATOMIC
+ SELECT (count(*) = 0),
+     count(*) AS count
+    FROM public.legacy t
+   WHERE ((cutover_legacy.is_pending(t.*) OR (cutover_legacy.is_published(t.*) IS NOT TRUE)) AND cutover_legacy.is_selected(t.*));
+END;
+CREATE FUNCTION cutover_legacy.dry_run(events regclass, scheduled regclass) RETURNS void
+    LANGUAGE plpgsql
+    AS $_$
+DECLARE
+  col jsonb;
+  kind text;
+  targets text;
+  sample record;
+  e cutover_pending;
+  total integer := 0;
+  defects integer := 0;
+  reason text;
+BEGIN
+  IF EXISTS (SELECT FROM pg_trigger
+              WHERE (tgrelid = old_table() OR tgrelid IN (SELECT relid FROM pg_partition_tree(old_table())))
+                AND (tgname IN ('to_outbox', 'outbox_forward') OR tgfoid::regproc::text = 'cutover.on_insert')) THEN
+    RAISE '% already has a trigger that forwards to the outbox; roll that cut-over back first', old_table();
+  ELSIF row_security_active(old_table()) THEN
+    RAISE 'row security hides rows of % from %; run this as a role that bypasses it', old_table(), current_user;
+  ELSIF EXISTS (SELECT FROM pg_inherits JOIN pg_class ON oid = inhrelid
+                 WHERE inhparent = old_table() AND NOT relispartition) THEN
+    RAISE '% has child tables, which would not inherit the trigger', old_table();
+  END IF;
+  FOR col IN SELECT jsonb_array_elements(mapping() -> 'columns') LOOP
+    EXECUTE format('SELECT typname FROM pg_type WHERE oid = pg_typeof(coalesce((NULL::%s).%I, NULL)) AND oid = ANY ($1)',
+                   old_table(), col ->> 'name') INTO kind USING '{bool,bytea,json,jsonb}'::regtype[];
+    IF kind IS DISTINCT FROM col ->> 'kind' THEN
+      RAISE 'the type of column % has changed; generate this script again', col -> 'name';
+    ELSIF EXISTS (SELECT FROM pg_attribute WHERE attrelid = old_table() AND attname = col ->> 'name' AND attgenerated = 'v') THEN
+      RAISE 'column % is a virtual generated column, which a trigger cannot read', col -> 'name';
+    END IF;
+  END LOOP;
+
+  e := ROW(NULL, gen_random_uuid(), 'test', 'test', 'test', 'null', NULL, NULL, NULL, NULL, NULL);
+  BEGIN
+    PERFORM store(e);
+    IF mapping() ? 'due_at' THEN
+      e.due_at := clock_timestamp() + interval '1 day';
+      PERFORM store(e);
+    END IF;
+    SELECT string_agg(target::text, ', ') INTO targets
+      FROM unnest(ARRAY[events, CASE WHEN mapping() ? 'due_at' THEN scheduled END]) AS target
+     WHERE mapping() ? 'created_at' AND NOT has_column_privilege(target, 'created_at', 'INSERT');
+    IF targets IS NOT NULL THEN
+      RAISE insufficient_privilege USING MESSAGE = format(
+        'permission denied for created_at; remove it from the mapping, or run: GRANT INSERT (created_at) ON %s TO %I;',
+        targets, current_user);
+    END IF;
+    -- The inner limit bounds the scan if the filter matches few rows.
+    FOR sample IN EXECUTE format('SELECT cells(r) FROM (SELECT t.*::%1$s AS r FROM %1$s AS t LIMIT 10000) AS head '
+                                 'WHERE is_selected(r) LIMIT 100', old_table()) LOOP
+      e := to_event(sample.cells);
+      PERFORM store(e);
+      total := total + 1;
+      IF defect(e.headers) IS NOT NULL THEN
+        defects := defects + 1;
+        reason := defect(e.headers);
+      END IF;
+    END LOOP;
+    RAISE SQLSTATE 'UNDO0';
+  EXCEPTION WHEN SQLSTATE 'UNDO0' THEN -- discards the test events
+  END;
+  IF defects > 0 AND defects = total THEN
+    RAISE 'none of the % sampled rows fits the mapping: %', total, reason;
+  ELSIF defects > 0 THEN
+    RAISE WARNING '% of % sampled rows do not fit the mapping, and such rows will become dead letters: %',
+                  defects, total, reason;
+  END IF;
+END $_$;
+CREATE FUNCTION cutover_legacy.hand_back() RETURNS bigint
+    LANGUAGE plpgsql
+    AS $_$
+DECLARE
+  source constant jsonb := mapping() -> 'event_id';
+  ids constant text[] := ARRAY(
+    SELECT CASE WHEN defect(headers) IS NULL THEN coalesce(headers ->> 'outbox-id', event_id::text)
+                ELSE (resolve(source, defect_cells(payload_bytes))).value END FROM cutover_pending);
+  -- A plain ID column is compared in its own type, so that its index is used.
+  candidate constant text := CASE
+    WHEN jsonb_array_length(source) = 1 AND NOT source -> 0 ? 'path'
+    THEN format('t.%2$I = ANY (ARRAY(SELECT parse(id, coalesce((NULL::%1$s).%2$I, NULL)) FROM unnest($1) AS id))',
+                old_table(), source -> 0 ->> 'column')
+    ELSE '(resolve($2, cells(t.*))).value IN (SELECT unnest($1))' END;
+  restored constant text := concat_ws(', ', assignments(pending()),
+    (SELECT string_agg(format('%I = DEFAULT', key), ', ') FROM jsonb_object_keys(published()) AS key WHERE NOT pending() ? key));
+  total bigint;
+  remaining bigint;
+BEGIN
+  EXECUTE format($query$
+    WITH candidates AS MATERIALIZED (
+      SELECT t.tableoid AS part, t.ctid AS place, to_event(cells(t.*)) AS e FROM %1$s AS t WHERE %2$s AND is_selected(t.*)
+    ), ordinary AS (
+      DELETE FROM cutover_events WHERE (event_id, aggregate_type) IN (SELECT (e).event_id, (e).aggregate_type FROM candidates)
+      RETURNING event_id, aggregate_type
+    ), later AS (
+      DELETE FROM cutover_scheduled WHERE (event_id, aggregate_type) IN (SELECT (e).event_id, (e).aggregate_type FROM candidates)
+      RETURNING event_id, aggregate_type
+    )
+    UPDATE %1$s AS t SET %3$s FROM candidates AS c
+     WHERE t.tableoid = c.part AND t.ctid = c.place
+       AND ((c.e).event_id, (c.e).aggregate_type) IN (TABLE ordinary UNION ALL TABLE later)
+  $query$, old_table(), candidate, restored) USING ids, source;
+  GET DIAGNOSTICS total = ROW_COUNT;
+  remaining := (SELECT count(*) FROM cutover_pending);
+  IF remaining > 0 THEN
+    RAISE WARNING '% events have no row in % and stay in the outbox', remaining, old_table();
+  END IF;
+  RETURN total;
+END $_$;
+CREATE FUNCTION cutover_legacy.is_json(value text) RETURNS boolean
+    LANGUAGE plpgsql STABLE
+    AS $$
+BEGIN
+  RETURN value::json IS NOT NULL;
+EXCEPTION WHEN data_exception THEN
+  RETURN false;
+END $$;
+CREATE FUNCTION cutover_legacy.json_member(document text, kind text, path jsonb, OUT value text, OUT problem text) RETURNS record
+    LANGUAGE plpgsql STABLE
+    AS $_$
+DECLARE
+  node json;
+  step text;
+  is_masked boolean;
+BEGIN
+  IF kind = 'bytea' THEN
+    document := convert_from(document::bytea, 'UTF8');
+  END IF;
+  -- The JSON operators reject an escaped NUL anywhere in the document, so it is masked during the lookup.
+  is_masked := strpos(document, E'\\u0000') > 0 AND strpos(document, E'\\u0001') = 0;
+  node := CASE WHEN is_masked THEN replace(document, E'\\u0000', E'\\u0001') ELSE document END;
+  FOR place IN 0 .. jsonb_array_length(path) - 1 LOOP
+    step := path ->> place;
+    node := CASE WHEN json_typeof(node) = 'object' OR step ~ '^[0-9]+$' THEN node #> ARRAY[step] END;
+  END LOOP;
+  IF is_masked THEN
+    node := replace(node::text, E'\\u0001', E'\\u0000');
+  END IF;
+  IF node IS NULL THEN
+    problem := 'missing';
+  ELSE
+    value := CASE WHEN json_typeof(node) IN ('string', 'null') THEN node #>> '{}' ELSE node::text END;
+  END IF;
+EXCEPTION WHEN data_exception OR program_limit_exceeded THEN
+  problem := 'unreadable';
+END $_$;
+CREATE FUNCTION cutover_legacy.old_table() RETURNS regclass
+    LANGUAGE sql STABLE
+    RETURN 'public.legacy'::regclass;
+CREATE FUNCTION cutover_legacy.on_insert() RETURNS trigger
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'pg_catalog', 'cutover_legacy', 'pg_temp'
+    SET "DateStyle" TO 'ISO, MDY'
+    AS $$
+BEGIN
+  IF NOT is_selected(NEW) THEN
+    RETURN NEW;
+  ELSIF TG_WHEN = 'BEFORE' THEN
+    RETURN jsonb_populate_record(NEW, published());
+  END IF;
+  PERFORM store(to_event(cells(NEW)));
+  RETURN NULL;
+END $$;
+CREATE FUNCTION cutover_legacy.parse(value text, target anyelement) RETURNS anyelement
+    LANGUAGE plpgsql STABLE
+    AS $$
+BEGIN
+  target := value;
+  RETURN target;
+EXCEPTION WHEN data_exception OR integrity_constraint_violation THEN
+  RETURN NULL;
+END $$;
+CREATE FUNCTION cutover_legacy.pending() RETURNS jsonb
+    LANGUAGE sql IMMUTABLE
+    RETURN '{"processed_at": null}'::jsonb;
+CREATE FUNCTION cutover_legacy.published() RETURNS jsonb
+    LANGUAGE sql IMMUTABLE
+    RETURN '{"processed_at": "now"}'::jsonb;
+CREATE FUNCTION cutover_legacy.requeue(ordering text DEFAULT '(r)."id"'::text) RETURNS bigint
+    LANGUAGE plpgsql
+    AS $_$
+DECLARE
+  failed record;
+  total bigint := 0;
+BEGIN
+  FOR failed IN EXECUTE format(
+    'WITH marked AS (UPDATE %1$s AS t SET %2$s WHERE (is_pending(t.*) OR is_published(t.*) IS NOT TRUE) AND is_selected(t.*) '
+    'RETURNING t.*::%1$s AS r) SELECT cells(r) FROM marked %3$s', old_table(), assignments(published()), 'ORDER BY ' || ordering)
+  LOOP
+    PERFORM store(to_event(failed.cells));
+    total := total + 1;
+  END LOOP;
+  RETURN total;
+END $_$;
+CREATE FUNCTION cutover_legacy.resolve(source jsonb, cells text[]) RETURNS cutover_legacy.resolved
+    LANGUAGE plpgsql STABLE
+    AS $$
+DECLARE
+  link jsonb;
+  member record;
+  result resolved;
+BEGIN
+  FOR place IN 0 .. coalesce(jsonb_array_length(source), 0) - 1 LOOP
+    link := source -> place;
+    result := ROW(coalesce(link ->> 'value', cells[(link ->> 'cell')::integer]), link ->> 'kind',
+                  (link ->> 'unit')::integer, NULL::text);
+    IF link ? 'path' AND result.value IS NOT NULL THEN
+      member := json_member(result.value, result.kind, link -> 'path');
+      result := ROW(member.value, NULL::text, result.unit, member.problem);
+    END IF;
+    EXIT WHEN result.value <> '';
+  END LOOP;
+  RETURN result;
+END $$;
+CREATE FUNCTION cutover_legacy.spelled(value text, kind text) RETURNS text
+    LANGUAGE sql IMMUTABLE
+    RETURN CASE WHEN ((kind = 'bool'::text) AND (value = 't'::text)) THEN 'true'::text WHEN ((kind = 'bool'::text) AND (value = 'f'::text)) THEN 'false'::text ELSE value END;
+CREATE TABLE outbox.events (
+    id bigint NOT NULL,
+    event_id uuid DEFAULT gen_random_uuid() NOT NULL,
+    aggregate_type text NOT NULL,
+    aggregate_id text NOT NULL,
+    event_type text NOT NULL,
+    payload json,
+    payload_bytes bytea,
+    content_type text,
+    headers json,
+    created_at timestamp with time zone DEFAULT now() NOT NULL,
+    bucket smallint GENERATED ALWAYS AS (((hashtext(aggregate_id) & 63))::smallint) STORED NOT NULL,
+    CONSTRAINT events_aggregate_id CHECK (((octet_length(aggregate_id) >= 1) AND (octet_length(aggregate_id) <= 255))),
+    CONSTRAINT events_aggregate_type CHECK (((octet_length(aggregate_type) >= 1) AND (octet_length(aggregate_type) <= 255))),
+    CONSTRAINT events_content_type CHECK ((octet_length(content_type) <= 255)),
+    CONSTRAINT events_created_at CHECK (isfinite(created_at)),
+    CONSTRAINT events_event_type CHECK (((octet_length(event_type) >= 1) AND (octet_length(event_type) <= 255))),
+    CONSTRAINT events_id CHECK ((id > 0)),
+    CONSTRAINT events_one_payload CHECK ((num_nonnulls(payload, payload_bytes) = 1))
+);
+COMMENT ON TABLE outbox.events IS 'Events that are committed and not yet confirmed by a broker. Insert here, in your transaction.';
+COMMENT ON COLUMN outbox.events.id IS 'The order in which events are delivered. Never written by hand.';
+COMMENT ON COLUMN outbox.events.payload IS 'One JSON value, delivered byte for byte. Exactly one of payload and payload_bytes is set.';
+COMMENT ON COLUMN outbox.events.headers IS 'A flat JSON object of strings.';
+CREATE VIEW cutover_legacy.cutover_events AS
+ SELECT events.id,
+    events.event_id,
+    events.aggregate_type,
+    events.aggregate_id,
+    events.event_type,
+    events.payload,
+    events.payload_bytes,
+    events.content_type,
+    events.headers,
+    events.created_at
+   FROM outbox.events;
+CREATE TABLE outbox.scheduled (
+    id bigint NOT NULL,
+    event_id uuid DEFAULT gen_random_uuid() NOT NULL,
+    aggregate_type text NOT NULL,
+    aggregate_id text NOT NULL,
+    event_type text NOT NULL,
+    payload json,
+    payload_bytes bytea,
+    content_type text,
+    headers json,
+    created_at timestamp with time zone DEFAULT now() NOT NULL,
+    due_at timestamp with time zone NOT NULL,
+    CONSTRAINT scheduled_aggregate_id CHECK (((octet_length(aggregate_id) >= 1) AND (octet_length(aggregate_id) <= 255))),
+    CONSTRAINT scheduled_aggregate_type CHECK (((octet_length(aggregate_type) >= 1) AND (octet_length(aggregate_type) <= 255))),
+    CONSTRAINT scheduled_content_type CHECK ((octet_length(content_type) <= 255)),
+    CONSTRAINT scheduled_created_at CHECK (isfinite(created_at)),
+    CONSTRAINT scheduled_due_at CHECK (isfinite(due_at)),
+    CONSTRAINT scheduled_event_type CHECK (((octet_length(event_type) >= 1) AND (octet_length(event_type) <= 255))),
+    CONSTRAINT scheduled_one_payload CHECK ((num_nonnulls(payload, payload_bytes) = 1))
+);
+CREATE VIEW cutover_legacy.cutover_scheduled AS
+ SELECT scheduled.id,
+    scheduled.event_id,
+    scheduled.aggregate_type,
+    scheduled.aggregate_id,
+    scheduled.event_type,
+    scheduled.payload,
+    scheduled.payload_bytes,
+    scheduled.content_type,
+    scheduled.headers,
+    scheduled.created_at,
+    scheduled.due_at
+   FROM outbox.scheduled;
+CREATE VIEW cutover_legacy.cutover_pending AS
+ SELECT cutover_events.id,
+    cutover_events.event_id,
+    cutover_events.aggregate_type,
+    cutover_events.aggregate_id,
+    cutover_events.event_type,
+    cutover_events.payload,
+    cutover_events.payload_bytes,
+    cutover_events.content_type,
+    cutover_events.headers,
+    cutover_events.created_at,
+    NULL::timestamp with time zone AS due_at
+   FROM cutover_legacy.cutover_events
+UNION ALL
+ SELECT cutover_scheduled.id,
+    cutover_scheduled.event_id,
+    cutover_scheduled.aggregate_type,
+    cutover_scheduled.aggregate_id,
+    cutover_scheduled.event_type,
+    cutover_scheduled.payload,
+    cutover_scheduled.payload_bytes,
+    cutover_scheduled.content_type,
+    cutover_scheduled.headers,
+    cutover_scheduled.created_at,
+    cutover_scheduled.due_at
+   FROM cutover_legacy.cutover_scheduled;
+CREATE FUNCTION cutover_legacy.store(e cutover_legacy.cutover_pending) RETURNS void
+    LANGUAGE plpgsql
+    AS $$
+DECLARE
+  is_later constant boolean := e.due_at > greatest(e.created_at, clock_timestamp());
+BEGIN
+  IF is_later AND e.created_at IS NULL THEN
+    INSERT INTO cutover_scheduled (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes,
+                                   content_type, headers, due_at)
+    VALUES (e.event_id, e.aggregate_type, e.aggregate_id, e.event_type, e.payload, e.payload_bytes,
+            e.content_type, e.headers, e.due_at) ON CONFLICT DO NOTHING;
+  ELSIF is_later THEN
+    INSERT INTO cutover_scheduled (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes,
+                                   content_type, headers, due_at, created_at)
+    VALUES (e.event_id, e.aggregate_type, e.aggregate_id, e.event_type, e.payload, e.payload_bytes,
+            e.content_type, e.headers, e.due_at, e.created_at) ON CONFLICT DO NOTHING;
+  ELSIF e.created_at IS NULL THEN
+    INSERT INTO cutover_events (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes,
+                                content_type, headers)
+    VALUES (e.event_id, e.aggregate_type, e.aggregate_id, e.event_type, e.payload, e.payload_bytes,
+            e.content_type, e.headers);
+  ELSE
+    INSERT INTO cutover_events (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes,
+                                content_type, headers, created_at)
+    VALUES (e.event_id, e.aggregate_type, e.aggregate_id, e.event_type, e.payload, e.payload_bytes,
+            e.content_type, e.headers, e.created_at);
+  END IF;
+END $$;
+CREATE FUNCTION cutover_legacy.to_event(cells text[]) RETURNS cutover_legacy.cutover_pending
+    LANGUAGE plpgsql
+    SET search_path TO 'pg_catalog', 'cutover_legacy', 'pg_temp'
+    SET "DateStyle" TO 'ISO, MDY'
+    SET "TimeZone" TO 'UTC'
+    AS $_$
+DECLARE
+  fields constant text[] := '{aggregate_type,aggregate_id,event_type}';
+  id constant resolved := resolve(mapping() -> 'event_id', cells);
+  names constant resolved[] := ARRAY[resolve(mapping() -> 'aggregate_type', cells),
+                                     resolve(mapping() -> 'aggregate_id', cells),
+                                     resolve(mapping() -> 'event_type', cells)];
+  body constant resolved := resolve(mapping() -> 'payload', cells);
+  extra jsonb;
+  e cutover_pending;
+BEGIN
+  e.event_id := coalesce(to_event_id(id.value, names[1].value, names[2].value), gen_random_uuid());
+  e.aggregate_type := CASE WHEN octet_length(names[1].value) BETWEEN 1 AND 255 THEN names[1].value ELSE 'invalid' END;
+  e.aggregate_id := CASE WHEN octet_length(names[2].value) BETWEEN 1 AND 255 THEN names[2].value ELSE 'invalid' END;
+  e.event_type := CASE WHEN octet_length(names[3].value) BETWEEN 1 AND 255 THEN names[3].value ELSE 'invalid' END;
+  BEGIN
+    IF checked('event_id', id) IS NULL THEN
+      RAISE data_exception USING MESSAGE = 'event_id is NULL';
+    END IF;
+    FOR place IN 1 .. 3 LOOP
+      IF coalesce(octet_length(checked(fields[place], names[place])), 0) NOT BETWEEN 1 AND 255 THEN
+        RAISE data_exception USING MESSAGE = fields[place] || ' must be text of 1 to 255 bytes';
+      END IF;
+    END LOOP;
+    e.content_type := nullif(checked('content_type', resolve(mapping() -> 'content_type', cells)), '');
+    IF octet_length(e.content_type) > 255 THEN
+      RAISE data_exception USING MESSAGE = 'content_type must be text of at most 255 bytes';
+    END IF;
+    e.created_at := to_time('created_at', cells);
+    e.due_at := to_time('due_at', cells);
+
+    IF checked('payload', body) IS NULL THEN
+      e.payload := 'null';
+    ELSIF body.kind = 'bytea' THEN
+      e.payload_bytes := body.value::bytea;
+    ELSIF coalesce(e.content_type, 'application/json') = 'application/json'
+          AND (body.kind IN ('json', 'jsonb') OR is_json(body.value)) THEN
+      e.payload := body.value::json;
+    ELSE
+      e.payload_bytes := convert_to(body.value, 'UTF8');
+      e.content_type := coalesce(e.content_type, 'text/plain; charset=utf-8');
+    END IF;
+
+    extra := to_headers(cells);
+    IF id.value <> e.event_id::text THEN
+      extra := extra || jsonb_build_object('outbox-id', id.value);
+    END IF;
+    IF (mapping() -> 'tombstone_on_null' = 'true' AND body.value IS NULL)
+       OR (mapping() -> 'tombstone_on_empty' = 'true' AND coalesce(body.value, '') ~ E'^[\x01- ]*$') THEN
+      extra := extra || '{"outbox-null-payload": "true"}';
+    END IF;
+    IF extra <> '{}' THEN
+      e.headers := (SELECT '{' || string_agg(to_json(key)::text || ':' || to_json(value)::text, ',' ORDER BY key COLLATE "C") || '}'
+                      FROM jsonb_each_text(extra));
+    END IF;
+  EXCEPTION WHEN data_exception OR program_limit_exceeded THEN
+    e.payload := NULL;
+    e.content_type := NULL;
+    e.created_at := NULL;
+    e.due_at := NULL;
+    e.payload_bytes := (SELECT convert_to(json_object_agg(value ->> 'name', cells[ordinality])::text, 'UTF8')
+                          FROM jsonb_array_elements(mapping() -> 'columns') WITH ORDINALITY);
+    e.headers := json_build_object('outbox-defect',
+                                   json_build_object('reason', format('row of %s: %s', mapping() ->> 'name', SQLERRM)));
+  END;
+  RETURN e;
+END $_$;
+CREATE FUNCTION cutover_legacy.to_event_id(id text, aggregate_type text, aggregate_id text) RETURNS uuid
+    LANGUAGE plpgsql STABLE
+    AS $$
+DECLARE
+  bare constant text := CASE WHEN length(id) = 38 AND id LIKE '{%}' THEN substr(id, 2, 36)
+                             WHEN length(id) = 45 AND lower(left(id, 9) COLLATE "C") = 'urn:uuid:' THEN substr(id, 10)
+                             ELSE id END;
+  nul constant bytea := decode('00', 'hex');
+  hash bytea;
+BEGIN
+  IF (length(bare) = 32 OR bare LIKE '________-____-____-____-____________')
+     AND length(replace(bare, '-', '')) = 32 AND bare !~ '[^0-9A-Fa-f-]' THEN
+    RETURN bare::uuid;
+  END IF;
+  hash := sha256(convert_to(mapping() ->> 'name', 'UTF8') || nul || convert_to(coalesce(aggregate_type, ''), 'UTF8')
+                 || nul || convert_to(coalesce(aggregate_id, ''), 'UTF8') || nul || convert_to(id, 'UTF8'));
+  hash := set_byte(set_byte(hash, 6, (get_byte(hash, 6) & 15) | 128), 8, (get_byte(hash, 8) & 63) | 128);
+  RETURN encode(substr(hash, 1, 16), 'hex')::uuid;
+END $$;
+CREATE FUNCTION cutover_legacy.to_headers(cells text[]) RETURNS jsonb
+    LANGUAGE plpgsql STABLE
+    AS $_$
+DECLARE
+  stored text := checked('headers', resolve(mapping() -> 'headers', cells));
+  trace constant text := checked('trace_context', resolve(mapping() -> 'trace_context', cells));
+  result jsonb := '{}';
+  total bigint;
+  header record;
+  input resolved;
+BEGIN
+  IF stored !~ E'^[ \t\n\f\r]*$' AND stored !~ E'^[ \t\n\r]*(null|\\[[ \t\n\r]*\\])[ \t\n\r]*$' THEN
+    BEGIN
+      SELECT coalesce(jsonb_object_agg(key, value ORDER BY ordinality), '{}'), count(*) INTO result, total
+        FROM json_each_text(stored::json) WITH ORDINALITY WHERE value IS NOT NULL;
+    EXCEPTION WHEN data_exception OR program_limit_exceeded THEN -- reported below
+    END;
+    IF total IS NULL OR total > 65536 THEN
+      RAISE data_exception USING MESSAGE = 'headers must be a JSON object';
+    END IF;
+  END IF;
+  IF trace IS NOT NULL THEN
+    SELECT result || coalesce(jsonb_object_agg(part[1], regexp_replace(part[2], E'\\\\(.)', E'\\1', 'g') ORDER BY place), '{}')
+      INTO result
+      FROM string_to_table(trace, E'\n') WITH ORDINALITY AS lines (line, place),
+           regexp_match(regexp_replace(line, E'\r$', ''), '^([A-Za-z0-9_.-]+)=(.*)$') AS part
+     WHERE part IS NOT NULL;
+  END IF;
+  IF mapping() -> 'header_columns' <> '{}' THEN
+    FOR header IN SELECT * FROM jsonb_each(mapping() -> 'header_columns') LOOP
+      input := resolve(header.value, cells);
+      IF checked('header_columns.' || header.key, input) IS NOT NULL THEN
+        result := result || jsonb_build_object(header.key, spelled(input.value, input.kind));
+      END IF;
+    END LOOP;
+  END IF;
+  RETURN result;
+END $_$;
+CREATE FUNCTION cutover_legacy.to_time(field text, cells text[]) RETURNS timestamp with time zone
+    LANGUAGE plpgsql STABLE
+    AS $_$
+DECLARE
+  input constant resolved := resolve(mapping() -> field, cells);
+  value constant text := checked(field, input);
+  micros numeric;
+  result timestamptz;
+BEGIN
+  IF value IS NULL THEN
+    RETURN NULL;
+  END IF;
+  BEGIN
+    IF input.unit IS NULL THEN
+      result := value::timestamptz;
+    ELSIF value ~ '^[0-9]+([.][0-9]+)?$' THEN
+      micros := trunc(value::numeric * input.unit);
+      IF micros < 253402300800000000 THEN -- the year 10000
+        result := to_timestamp(div(micros, 1000000)) + mod(micros, 1000000) * interval '1 microsecond';
+      END IF;
+    END IF;
+  EXCEPTION WHEN data_exception THEN -- reported below
+  END;
+  IF isfinite(result) OR (field = 'due_at' AND result = '-infinity') THEN
+    RETURN result;
+  END IF;
+  RAISE data_exception USING MESSAGE = field || ' is not a valid time';
+END $_$;
+CREATE FUNCTION outbox.cancel(event_id uuid) RETURNS boolean
+    LANGUAGE sql SECURITY DEFINER
+    BEGIN ATOMIC
+ WITH cancelled AS (
+          DELETE FROM outbox.scheduled s
+           WHERE (s.event_id = cancel.event_id)
+           RETURNING s.id
+         )
+  SELECT (count(*) > 0)
+    FROM cancelled;
+END;
+CREATE FUNCTION outbox.enqueue(aggregate_type text, aggregate_id text, event_type text, payload json DEFAULT NULL::json, headers json DEFAULT NULL::json, event_id uuid DEFAULT NULL::uuid, payload_bytes bytea DEFAULT NULL::bytea, content_type text DEFAULT NULL::text) RETURNS uuid
+    LANGUAGE sql
+    BEGIN ATOMIC
+ WITH chosen AS MATERIALIZED (
+          SELECT COALESCE(enqueue.event_id, gen_random_uuid()) AS event_id
+         ), written AS (
+          INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers)  SELECT chosen_1.event_id,
+                     enqueue.aggregate_type AS aggregate_type,
+                     enqueue.aggregate_id AS aggregate_id,
+                     enqueue.event_type AS event_type,
+                     enqueue.payload AS payload,
+                     enqueue.payload_bytes AS payload_bytes,
+                     enqueue.content_type AS content_type,
+                     enqueue.headers AS headers
+                    FROM chosen chosen_1
+         )
+  SELECT chosen.event_id
+    FROM chosen;
+END;
+CREATE FUNCTION outbox.enqueue_jsonb(aggregate_type text, aggregate_id text, event_type text, payload jsonb, headers jsonb DEFAULT NULL::jsonb, event_id uuid DEFAULT NULL::uuid) RETURNS uuid
+    LANGUAGE sql
+    RETURN outbox.enqueue(aggregate_type, aggregate_id, event_type, (payload)::json, (headers)::json, event_id);
+CREATE FUNCTION outbox.extend_history(by_month boolean) RETURNS boolean
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'outbox', 'pg_temp'
+    SET "TimeZone" TO 'UTC'
+    SET "DateStyle" TO 'ISO'
+    SET lock_timeout TO '100ms'
+    AS $_$
+DECLARE
+  little constant boolean := pg_table_size('history_default') < 8 * 1024 * 1024;
+  unit constant text := CASE WHEN by_month THEN 'month' ELSE 'day' END;
+  begins timestamptz := CASE WHEN little THEN date_trunc('day', now())
+                             ELSE date_trunc('day', now() + interval '1 hour') + interval '1 day' END;
+  ends timestamptz;
+  child text;
+  proof text;
+  proved boolean;
+BEGIN
+  LOOP
+    ends := (SELECT p.ends_at FROM history_partitions() AS p WHERE p.begins_at <= begins AND begins < p.ends_at);
+    EXIT WHEN ends IS NULL;
+    begins := ends;
+  END LOOP;
+  IF begins > now() + interval '3 days' THEN
+    RETURN false;
+  END IF;
+  ends := least(date_trunc(unit, begins) + ('1 ' || unit)::interval,
+                (SELECT min(p.begins_at) FROM history_partitions() AS p WHERE p.begins_at > begins));
+  child := 'history_' || to_char(begins, 'YYYYMMDD');
+
+  FOR proof IN SELECT c.conname FROM pg_constraint AS c
+                WHERE c.conrelid = 'history_default'::regclass AND c.conname ~ '^history_[0-9]{8}$' AND c.conname <> child
+  LOOP
+    EXECUTE format('ALTER TABLE history_default DROP CONSTRAINT %I', proof);
+  END LOOP;
+  SELECT c.convalidated INTO proved FROM pg_constraint AS c
+   WHERE c.conrelid = 'history_default'::regclass AND c.conname = child;
+  IF NOT little AND proved IS NULL THEN
+    EXECUTE format('ALTER TABLE history_default ADD CONSTRAINT %I CHECK (published_at < %L OR published_at >= %L) NOT VALID',
+                   child, begins, ends);
+    RETURN true;
+  ELSIF NOT little AND NOT proved THEN
+    EXECUTE format('ALTER TABLE history_default VALIDATE CONSTRAINT %I', child);
+    RETURN true;
+  END IF;
+
+  EXECUTE format('CREATE TABLE %I (LIKE history INCLUDING CONSTRAINTS)', child);
+  EXECUTE format('ALTER TABLE %I REPLICA IDENTITY FULL', child);
+  IF little THEN
+    LOCK TABLE history_default IN ACCESS EXCLUSIVE MODE;
+    EXECUTE format('WITH moved AS (DELETE FROM history_default WHERE published_at >= %L AND published_at < %L RETURNING *) '
+                   'INSERT INTO %I SELECT * FROM moved', begins, ends, child);
+  END IF;
+  EXECUTE format('ALTER TABLE history ATTACH PARTITION %I FOR VALUES FROM (%L) TO (%L)', child, begins, ends);
+  IF proved IS NOT NULL THEN
+    EXECUTE format('ALTER TABLE history_default DROP CONSTRAINT %I', child);
+  END IF;
+  RETURN true;
+END
+$_$;
+CREATE TABLE outbox.history (
+    id bigint NOT NULL,
+    event_id uuid NOT NULL,
+    aggregate_type text NOT NULL,
+    aggregate_id text NOT NULL,
+    event_type text NOT NULL,
+    payload json,
+    payload_bytes bytea,
+    content_type text,
+    headers json,
+    created_at timestamp with time zone NOT NULL,
+    attempts integer NOT NULL,
+    published_at timestamp with time zone DEFAULT now() NOT NULL
+)
+PARTITION BY RANGE (published_at);
+
+ALTER TABLE ONLY outbox.history REPLICA IDENTITY FULL;
+CREATE FUNCTION outbox.history_partitions() RETURNS TABLE(partition regclass, begins_at timestamp with time zone, ends_at timestamp with time zone)
+    LANGUAGE sql STABLE
+    SET "TimeZone" TO 'UTC'
+    SET "DateStyle" TO 'ISO'
+    BEGIN ATOMIC
+ SELECT (c.oid)::regclass AS oid,
+     (b.bounds[1])::timestamp with time zone AS bounds,
+     (b.bounds[2])::timestamp with time zone AS bounds
+    FROM ((pg_inherits i
+      JOIN pg_class c ON ((c.oid = i.inhrelid)))
+      CROSS JOIN LATERAL regexp_match(pg_get_expr(c.relpartbound, c.oid), 'FROM \(''([^'']+)''\) TO \(''([^'']+)''\)'::text) b(bounds))
+   WHERE ((i.inhparent = ('outbox.history'::regclass)::oid) AND (b.bounds IS NOT NULL));
+END;
+CREATE FUNCTION outbox.purge_history(before timestamp with time zone, page bigint, OUT partition text, OUT events bigint, OUT next bigint) RETURNS record
+    LANGUAGE plpgsql SECURITY DEFINER
+    SET search_path TO 'outbox', 'pg_temp'
+    SET lock_timeout TO '100ms'
+    AS $$
+DECLARE
+  pages constant bigint := 1000;
+  past constant timestamptz := least(before, now());
+BEGIN
+  IF page * current_setting('block_size')::bigint < pg_relation_size('history_default') THEN
+    DELETE FROM history_default AS h
+     WHERE h.ctid >= format('(%s,0)', page)::tid AND h.ctid < format('(%s,0)', page + pages)::tid
+       AND h.published_at < past;
+    GET DIAGNOSTICS events = ROW_COUNT;
+    next := page + pages;
+    RETURN;
+  END IF;
+  events := 0;
+  partition := (SELECT p.partition FROM history_partitions() AS p WHERE p.ends_at <= past ORDER BY p.ends_at LIMIT 1);
+  IF partition IS NULL THEN
+    RETURN;
+  END IF;
+  -- Dropping it locks the whole history. Whoever reads this partition is asked before that, and not waited for.
+  EXECUTE format('LOCK TABLE %s IN ACCESS EXCLUSIVE MODE NOWAIT', partition);
+  EXECUTE format('SELECT count(*) FROM (SELECT FROM %s LIMIT 10001) AS counted', partition) INTO events;
+  IF events > 10000 THEN
+    events := greatest(events, (SELECT c.reltuples::bigint FROM pg_class AS c WHERE c.oid = partition::regclass));
+  END IF;
+  EXECUTE format('DROP TABLE %s', partition);
+  next := page;
+END
+$$;
+CREATE TABLE outbox.dead_letters (
+    id bigint NOT NULL,
+    event_id uuid NOT NULL,
+    aggregate_type text NOT NULL,
+    aggregate_id text NOT NULL,
+    event_type text NOT NULL,
+    payload json,
+    payload_bytes bytea,
+    content_type text,
+    headers json,
+    created_at timestamp with time zone NOT NULL,
+    attempts integer NOT NULL,
+    reason_kind text NOT NULL,
+    reason text NOT NULL,
+    died_at timestamp with time zone DEFAULT now() NOT NULL,
+    CONSTRAINT dead_letters_reason CHECK ((octet_length(reason) <= 4096))
+);
+CREATE FUNCTION outbox.redrive(event_id uuid) RETURNS boolean
+    LANGUAGE sql
+    BEGIN ATOMIC
+ WITH moved AS (
+          DELETE FROM outbox.dead_letters d
+           WHERE (d.event_id = redrive.event_id)
+           RETURNING d.id,
+             d.event_id,
+             d.aggregate_type,
+             d.aggregate_id,
+             d.event_type,
+             d.payload,
+             d.payload_bytes,
+             d.content_type,
+             d.headers,
+             d.created_at,
+             d.attempts,
+             d.reason_kind,
+             d.reason,
+             d.died_at
+         ), written AS (
+          INSERT INTO outbox.events (event_id, aggregate_type, aggregate_id, event_type, payload, payload_bytes, content_type, headers, created_at)  SELECT m.event_id,
+                     m.aggregate_type,
+                     m.aggregate_id,
+                     m.event_type,
+                     m.payload,
+                     m.payload_bytes,
+                     m.content_type,
+                     m.headers,
+                     m.created_at
+                    FROM moved m
+                   ORDER BY m.id
+         )
+  SELECT (count(*) > 0)
+    FROM moved;
+END;
+CREATE FUNCTION outbox.ring_doorbell() RETURNS trigger
+    LANGUAGE plpgsql
+    AS $$
+BEGIN
+  PERFORM pg_catalog.pg_notify('outbox_' || TG_RELID, '');
+  RETURN NULL;
+END
+$$;
+COMMENT ON FUNCTION outbox.ring_doorbell() IS 'Wakes a sleeping relay when this transaction commits.';
+CREATE TABLE outbox._sqlx_migrations (
+    version bigint NOT NULL,
+    description text NOT NULL,
+    installed_on timestamp with time zone DEFAULT now() NOT NULL,
+    success boolean NOT NULL,
+    checksum bytea NOT NULL,
+    execution_time bigint NOT NULL
+);
+CREATE TABLE outbox.retries (
+    id bigint NOT NULL,
+    event_id uuid NOT NULL,
+    bucket smallint NOT NULL,
+    aggregate_type text NOT NULL,
+    aggregate_id text NOT NULL,
+    attempts integer DEFAULT 0 NOT NULL,
+    crashes integer DEFAULT 0 NOT NULL,
+    next_attempt_at timestamp with time zone DEFAULT now() NOT NULL,
+    blocked boolean DEFAULT false NOT NULL,
+    last_error_kind text,
+    last_error text,
+    updated_at timestamp with time zone DEFAULT now() NOT NULL,
+    CONSTRAINT retries_attempts CHECK (((attempts >= 0) AND (crashes >= 0))),
+    CONSTRAINT retries_bucket CHECK (((bucket >= 0) AND (bucket <= 63))),
+    CONSTRAINT retries_last_error CHECK ((octet_length(last_error) <= 4096))
+);
+CREATE VIEW outbox.all_events AS
+ SELECT e.id,
+    e.event_id,
+    e.aggregate_type,
+    e.aggregate_id,
+    e.event_type,
+    e.payload,
+    e.payload_bytes,
+    e.content_type,
+    e.headers,
+    e.created_at,
+        CASE
+            WHEN (r.id IS NULL) THEN 'pending'::text
+            WHEN r.blocked THEN 'blocked'::text
+            ELSE 'retrying'::text
+        END AS state,
+    COALESCE(r.attempts, 0) AS attempts
+   FROM (outbox.events e
+     LEFT JOIN outbox.retries r ON (((r.id = e.id) AND (r.event_id = e.event_id))))
+UNION ALL
+ SELECT scheduled.id,
+    scheduled.event_id,
+    scheduled.aggregate_type,
+    scheduled.aggregate_id,
+    scheduled.event_type,
+    scheduled.payload,
+    scheduled.payload_bytes,
+    scheduled.content_type,
+    scheduled.headers,
+    scheduled.created_at,
+    'scheduled'::text AS state,
+    0 AS attempts
+   FROM outbox.scheduled
+UNION ALL
+ SELECT history.id,
+    history.event_id,
+    history.aggregate_type,
+    history.aggregate_id,
+    history.event_type,
+    history.payload,
+    history.payload_bytes,
+    history.content_type,
+    history.headers,
+    history.created_at,
+    'published'::text AS state,
+    history.attempts
+   FROM outbox.history
+UNION ALL
+ SELECT dead_letters.id,
+    dead_letters.event_id,
+    dead_letters.aggregate_type,
+    dead_letters.aggregate_id,
+    dead_letters.event_type,
+    dead_letters.payload,
+    dead_letters.payload_bytes,
+    dead_letters.content_type,
+    dead_letters.headers,
+    dead_letters.created_at,
+    'dead'::text AS state,
+    dead_letters.attempts
+   FROM outbox.dead_letters;
+CREATE TABLE outbox.audit (
+    id bigint NOT NULL,
+    done_at timestamp with time zone DEFAULT now() NOT NULL,
+    who text DEFAULT SESSION_USER NOT NULL,
+    action text NOT NULL,
+    filter json,
+    affected bigint NOT NULL,
+    reason text,
+    os_user text
+);
+COMMENT ON COLUMN outbox.audit.who IS 'The user who was logged in to the database.';
+COMMENT ON COLUMN outbox.audit.os_user IS 'The user of the operating system, as their program told it: a hint, no proof.';
+ALTER TABLE outbox.audit ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME outbox.audit_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+CREATE TABLE outbox.buckets (
+    route text NOT NULL,
+    bucket smallint NOT NULL,
+    owner uuid,
+    token bigint DEFAULT 0 NOT NULL,
+    deaths integer DEFAULT 0 NOT NULL,
+    CONSTRAINT buckets_bucket CHECK (((bucket >= 0) AND (bucket <= 63))),
+    CONSTRAINT buckets_deaths CHECK ((deaths >= 0)),
+    CONSTRAINT buckets_route CHECK (((octet_length(route) >= 1) AND (octet_length(route) <= 63)))
+);
+CREATE TABLE outbox.capture_position (
+    lsn pg_lsn DEFAULT '0/0'::pg_lsn NOT NULL,
+    done bigint DEFAULT 0 NOT NULL,
+    state text DEFAULT 'off'::text NOT NULL,
+    slot text,
+    prefix text,
+    system_identifier text,
+    fingerprint text,
+    gap_reason text,
+    CONSTRAINT capture_position_state CHECK ((state = ANY (ARRAY['off'::text, 'on'::text, 'gap'::text])))
+);
+COMMENT ON TABLE outbox.capture_position IS 'Copied into events: all transactions that commit below lsn, and the first done items of the transaction at lsn.';
+CREATE TABLE outbox.config_in_force (
+    one_row boolean DEFAULT true NOT NULL,
+    fingerprint text,
+    routes json,
+    changed_at timestamp with time zone DEFAULT now() NOT NULL,
+    paused_routes jsonb DEFAULT '{}'::jsonb NOT NULL,
+    CONSTRAINT config_in_force_one_row CHECK (one_row)
+);
+COMMENT ON COLUMN outbox.config_in_force.paused_routes IS 'Routes that an operator has paused, keyed by name.';
+ALTER TABLE outbox.events ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME outbox.events_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+CREATE TABLE outbox.history_20270105 (
+    id bigint NOT NULL,
+    event_id uuid NOT NULL,
+    aggregate_type text NOT NULL,
+    aggregate_id text NOT NULL,
+    event_type text NOT NULL,
+    payload json,
+    payload_bytes bytea,
+    content_type text,
+    headers json,
+    created_at timestamp with time zone NOT NULL,
+    attempts integer NOT NULL,
+    published_at timestamp with time zone DEFAULT NULL NOT NULL
+);
+
+ALTER TABLE ONLY outbox.history_20270105 REPLICA IDENTITY FULL;
+CREATE TABLE outbox.history_20270106 (
+    id bigint NOT NULL,
+    event_id uuid NOT NULL,
+    aggregate_type text NOT NULL,
+    aggregate_id text NOT NULL,
+    event_type text NOT NULL,
+    payload json,
+    payload_bytes bytea,
+    content_type text,
+    headers json,
+    created_at timestamp with time zone NOT NULL,
+    attempts integer NOT NULL,
+    published_at timestamp with time zone DEFAULT NULL NOT NULL
+);
+
+ALTER TABLE ONLY outbox.history_20270106 REPLICA IDENTITY FULL;
+CREATE TABLE outbox.history_20270107 (
+    id bigint NOT NULL,
+    event_id uuid NOT NULL,
+    aggregate_type text NOT NULL,
+    aggregate_id text NOT NULL,
+    event_type text NOT NULL,
+    payload json,
+    payload_bytes bytea,
+    content_type text,
+    headers json,
+    created_at timestamp with time zone NOT NULL,
+    attempts integer NOT NULL,
+    published_at timestamp with time zone DEFAULT NULL NOT NULL
+);
+
+ALTER TABLE ONLY outbox.history_20270107 REPLICA IDENTITY FULL;
+CREATE TABLE outbox.history_20270108 (
+    id bigint NOT NULL,
+    event_id uuid NOT NULL,
+    aggregate_type text NOT NULL,
+    aggregate_id text NOT NULL,
+    event_type text NOT NULL,
+    payload json,
+    payload_bytes bytea,
+    content_type text,
+    headers json,
+    created_at timestamp with time zone NOT NULL,
+    attempts integer NOT NULL,
+    published_at timestamp with time zone DEFAULT NULL NOT NULL
+);
+
+ALTER TABLE ONLY outbox.history_20270108 REPLICA IDENTITY FULL;
+CREATE TABLE outbox.history_default (
+    id bigint NOT NULL,
+    event_id uuid NOT NULL,
+    aggregate_type text NOT NULL,
+    aggregate_id text NOT NULL,
+    event_type text NOT NULL,
+    payload json,
+    payload_bytes bytea,
+    content_type text,
+    headers json,
+    created_at timestamp with time zone NOT NULL,
+    attempts integer NOT NULL,
+    published_at timestamp with time zone DEFAULT now() NOT NULL
+);
+
+ALTER TABLE ONLY outbox.history_default REPLICA IDENTITY FULL;
+CREATE TABLE outbox.relays (
+    id uuid NOT NULL,
+    route text NOT NULL,
+    name text NOT NULL,
+    lease_end timestamp with time zone NOT NULL,
+    config_fingerprint text NOT NULL,
+    version text NOT NULL,
+    started_at timestamp with time zone DEFAULT now() NOT NULL,
+    shares_until timestamp with time zone,
+    condition json,
+    renewed_at timestamp with time zone,
+    supports_pause boolean DEFAULT false NOT NULL
+);
+COMMENT ON COLUMN outbox.relays.shares_until IS 'Until then it counts among those that share the route; null while it is new. Its lease, and what it owns, last longer.';
+COMMENT ON COLUMN outbox.relays.condition IS 'How the route stood with this relay at renewed_at; `outbox-relay status` shows it.';
+COMMENT ON COLUMN outbox.relays.supports_pause IS 'False for older relays, which keep publishing on a paused route.';
+ALTER TABLE outbox.scheduled ALTER COLUMN id ADD GENERATED ALWAYS AS IDENTITY (
+    SEQUENCE NAME outbox.scheduled_id_seq
+    START WITH 1
+    INCREMENT BY 1
+    NO MINVALUE
+    NO MAXVALUE
+    CACHE 1
+);
+ALTER TABLE ONLY outbox.history ATTACH PARTITION outbox.history_20270105 FOR VALUES FROM ('2027-01-05 00:00:00+00') TO ('2027-01-06 00:00:00+00');
+ALTER TABLE ONLY outbox.history ATTACH PARTITION outbox.history_20270106 FOR VALUES FROM ('2027-01-06 00:00:00+00') TO ('2027-01-07 00:00:00+00');
+ALTER TABLE ONLY outbox.history ATTACH PARTITION outbox.history_20270107 FOR VALUES FROM ('2027-01-07 00:00:00+00') TO ('2027-01-08 00:00:00+00');
+ALTER TABLE ONLY outbox.history ATTACH PARTITION outbox.history_20270108 FOR VALUES FROM ('2027-01-08 00:00:00+00') TO ('2027-01-09 00:00:00+00');
+ALTER TABLE ONLY outbox.history ATTACH PARTITION outbox.history_default DEFAULT;
+INSERT INTO outbox._sqlx_migrations VALUES
+	(20261130000001, 'outbox', '2027-01-05 11:14:49.526493+00', true, '\x750d54b8f7b3af722555148dddf35c0842810b991a207c3062bcc542ca3d4c8b3691d9749de574289f8b9a5f6cd419df', -1),
+	(20261201000001, 'doorbell', '2027-01-05 11:14:49.526493+00', true, '\x5faeef7865a7058709acfd0b7d8ae7b68ae86e56a70bec80dac1dbb05ff7504e97d898f89a9fe136cdadf90b29db1812', -1),
+	(20261217000001, 'sharing', '2027-01-05 11:14:49.526493+00', true, '\x6f3bca85aa2a5001cd2ebac9ad25b0c22825ead8f02c41b810538bfe3a736043fde3fdb9ae2314922e0da58ab819a3fa', -1),
+	(20261217000002, 'audit', '2027-01-05 11:14:49.526493+00', true, '\xac25ee14bf2e94b884e48f00c6fa856b7917362d7febbd0760918fffdad3536088c85cdc5eda1f73b59f07a3d5729490', -1),
+	(20261217000003, 'condition', '2027-01-05 11:14:49.526493+00', true, '\xb846ac55b5247544c36620b40fe7d6f97bdd51df6d59cc9bea4637433b29f3e3fcadd89be39660a097d85dda20ec9916', -1),
+	(20261217000005, 'history', '2027-01-05 11:14:49.526493+00', true, '\x29e80b0a8f6090e7cab5002202f0f966978f8378915271832d7ef03148e8832c9dbe88b7e80bc1e2c5680f48ad555210', -1),
+	(20261218000001, 'cancel', '2027-01-05 11:14:49.526493+00', true, '\x2cb9345e36aa33216961b02a2a02197eab82a7378a3cfe7a623a6fc70bd3d88befcc6dda19257e9ef9307f9ae70fa0c4', -1),
+	(20261223000001, 'doorbell_condition', '2027-01-05 11:14:49.526493+00', true, '\xfab56eda30bb638b6ad161365a37f5d7740243eb80273f26dc1d493661a1fe6118911e8c344cedb2785ba94816207d50', -1),
+	(20261225000001, 'replica_identity', '2027-01-05 11:14:49.526493+00', true, '\xd3a9e6988360c1cdd155070b6da651fd8b70ac94b53c5f4229dc46dada607d1c2201f2b9d092bfa6096f8c955e793e0a', -1),
+	(20261225000002, 'enqueue_jsonb', '2027-01-05 11:14:49.526493+00', true, '\x2b0f5cb30da07ea178588c912688b1d5cf8d81aedf6d935d3500d8da51d656c2a18376537e38673e0314fc50481004b1', -1),
+	(20261225000003, 'route_pause', '2027-01-05 11:14:49.526493+00', true, '\x7fce472e006f2a81feb2e28243ee45ef92b70f30a25698582d22b15320a402e5ac22aa302327a6e0691d859b141006b4', -1),
+	(20261225000004, 'capture', '2027-01-05 11:14:49.526493+00', true, '\x4b6aed6b55e57b1ad6e21ed1e4599ae4031f250193853046145669d05b175fb4ed36d139e1d79a278998ba6d438eddcd', -1);
+INSERT INTO outbox.buckets VALUES
+	('default', 0, NULL, 2, 0), ('default', 1, NULL, 2, 0), ('default', 2, NULL, 2, 0), ('default', 3, NULL, 2, 0),
+	('default', 4, NULL, 2, 0), ('default', 5, NULL, 2, 0), ('default', 6, NULL, 2, 0), ('default', 7, NULL, 2, 0),
+	('default', 8, NULL, 2, 0), ('default', 9, NULL, 2, 0), ('default', 10, NULL, 2, 0), ('default', 11, NULL, 2, 0),
+	('default', 12, NULL, 2, 0), ('default', 13, NULL, 2, 0), ('default', 14, NULL, 2, 0), ('default', 15, NULL, 2, 0),
+	('default', 16, NULL, 2, 0), ('default', 17, NULL, 2, 0), ('default', 18, NULL, 2, 0), ('default', 19, NULL, 2, 0),
+	('default', 20, NULL, 2, 0), ('default', 21, NULL, 2, 0), ('default', 22, NULL, 2, 0), ('default', 23, NULL, 2, 0),
+	('default', 24, NULL, 2, 0), ('default', 25, NULL, 2, 0), ('default', 26, NULL, 2, 0), ('default', 27, NULL, 2, 0),
+	('default', 28, NULL, 2, 0), ('default', 29, NULL, 2, 0), ('default', 30, NULL, 2, 0), ('default', 31, NULL, 2, 0),
+	('default', 32, NULL, 2, 0), ('default', 33, NULL, 2, 0), ('default', 34, NULL, 2, 0), ('default', 35, NULL, 2, 0),
+	('default', 36, NULL, 2, 0), ('default', 37, NULL, 2, 0), ('default', 38, NULL, 2, 0), ('default', 39, NULL, 2, 0),
+	('default', 40, NULL, 2, 0), ('default', 41, NULL, 2, 0), ('default', 42, NULL, 2, 0), ('default', 43, NULL, 2, 0),
+	('default', 44, NULL, 2, 0), ('default', 45, NULL, 2, 0), ('default', 46, NULL, 2, 0), ('default', 47, NULL, 2, 0),
+	('default', 48, NULL, 2, 0), ('default', 49, NULL, 2, 0), ('default', 50, NULL, 2, 0), ('default', 51, NULL, 2, 0),
+	('default', 52, NULL, 2, 0), ('default', 53, NULL, 2, 0), ('default', 54, NULL, 2, 0), ('default', 55, NULL, 2, 0),
+	('default', 56, NULL, 2, 0), ('default', 57, NULL, 2, 0), ('default', 58, NULL, 2, 0), ('default', 59, NULL, 2, 0),
+	('default', 60, NULL, 2, 0), ('default', 61, NULL, 2, 0), ('default', 62, NULL, 2, 0), ('default', 63, NULL, 2, 0);
+INSERT INTO outbox.capture_position VALUES
+	('0/0', 0, 'off', NULL, NULL, NULL, NULL, NULL);
+INSERT INTO outbox.config_in_force VALUES
+	(true, 'dd53e02b105f56d1d990472288fb0695bc0db1915b3d3e9e1f42e2cc55574f85', '[{"name":"default","match":{}}]', '2027-01-05 11:14:49.826851+00', '{}');
+INSERT INTO outbox.dead_letters VALUES
+	(2, '57bdf4a3-51b7-49b6-8474-5b69d41a6d81', 'order', 'dead', 'dead', '{"total": 1.10}', NULL, NULL, '{"tenant":"ü"}', '2027-01-05 11:14:49.735664+00', 0, 'rejected', 'http://127.0.0.1:44665 returned 413 Payload Too Large (the body has 15 bytes, the headers 282)', '2027-01-05 11:14:49.969343+00');
+INSERT INTO outbox.events OVERRIDING SYSTEM VALUE VALUES
+	(3, 'a4091de5-af3b-41ba-806d-22d7b2fea099', 'order', 'blocked', 'blocked', '{"total": 1.10}', NULL, NULL, '{"tenant":"ü"}', '2027-01-05 11:14:50.103269+00', DEFAULT),
+	(4, '0046a0b9-5dbf-48ff-bae8-590bf8683982', 'order', 'blocked', 'pending', '{"total": 1.10}', NULL, NULL, '{"tenant":"ü"}', '2027-01-05 11:14:50.103269+00', DEFAULT),
+	(5, '70d1959f-573e-42f3-aadb-0612273f1cdf', 'order', 'retrying', 'retrying', '{"total": 1.10}', NULL, NULL, '{"tenant":"ü"}', '2027-01-05 11:14:50.127594+00', DEFAULT),
+	(7, '84b6b8c3-605f-83b9-b8ff-8f76023ebf7f', 'legacy', '7', 'hashed', '{}', NULL, NULL, '{"outbox-id":"17"}', '2027-01-05 11:14:50.786975+00', DEFAULT),
+	(8, '00000000-0000-4000-8000-000000000001', 'legacy', '7', 'kept', '{}', NULL, NULL, NULL, '2027-01-05 11:14:50.786975+00', DEFAULT);
+INSERT INTO outbox.history_20270105 VALUES
+	(1, '81a2605a-7875-4e26-aa38-f1920f5ce63f', 'order', 'published', 'published', '{"total": 1.10}', NULL, NULL, '{"tenant":"ü"}', '2027-01-05 11:14:49.735664+00', 0, '2027-01-05 11:14:49.942884+00');
+INSERT INTO outbox.retries VALUES
+	(5, '70d1959f-573e-42f3-aadb-0612273f1cdf', 23, 'order', 'retrying', 1, 0, '2027-01-05 11:15:22.332174+00', false, 'failed', 'http://127.0.0.1:44665 returned 400 Bad Request', '2027-01-05 11:14:50.338066+00'),
+	(3, 'a4091de5-af3b-41ba-806d-22d7b2fea099', 4, 'order', 'blocked', 0, 0, '2027-01-05 11:14:50.371898+00', true, 'rejected', 'http://127.0.0.1:44665 returned 413 Payload Too Large (the body has 15 bytes, the headers 288)', '2027-01-05 11:14:50.366407+00');
+INSERT INTO outbox.scheduled OVERRIDING SYSTEM VALUE VALUES
+	(1, 'a531ad2c-9a7c-42e4-9683-4ddbae71ec99', 'order', 'scheduled', 'scheduled', '{"total": 1.10}', NULL, NULL, '{"tenant":"ü"}', '2027-01-05 11:14:50.523639+00', '2027-01-06 11:14:50.523639+00');
+INSERT INTO public.legacy VALUES
+	('17', 'legacy', '7', 'hashed', '{}', '2027-01-05 11:14:50.786975+00'),
+	('00000000-0000-4000-8000-000000000001', 'legacy', '7', 'kept', '{}', '2027-01-05 11:14:50.786975+00');
+SELECT pg_catalog.setval('outbox.audit_id_seq', 1, false);
+SELECT pg_catalog.setval('outbox.events_id_seq', 8, true);
+SELECT pg_catalog.setval('outbox.scheduled_id_seq', 1, true);
+ALTER TABLE ONLY outbox._sqlx_migrations
+    ADD CONSTRAINT _sqlx_migrations_pkey PRIMARY KEY (version);
+ALTER TABLE ONLY outbox.audit
+    ADD CONSTRAINT audit_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY outbox.buckets
+    ADD CONSTRAINT buckets_pkey PRIMARY KEY (route, bucket);
+ALTER TABLE ONLY outbox.capture_position
+    ADD CONSTRAINT capture_position_pkey PRIMARY KEY (lsn, done);
+ALTER TABLE ONLY outbox.config_in_force
+    ADD CONSTRAINT config_in_force_pkey PRIMARY KEY (one_row);
+ALTER TABLE ONLY outbox.dead_letters
+    ADD CONSTRAINT dead_letters_pkey PRIMARY KEY (id, event_id, died_at);
+ALTER TABLE ONLY outbox.events
+    ADD CONSTRAINT events_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY outbox.relays
+    ADD CONSTRAINT relays_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY outbox.retries
+    ADD CONSTRAINT retries_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY outbox.scheduled
+    ADD CONSTRAINT scheduled_event_id UNIQUE (event_id);
+ALTER TABLE ONLY outbox.scheduled
+    ADD CONSTRAINT scheduled_pkey PRIMARY KEY (id);
+ALTER TABLE ONLY public.legacy
+    ADD CONSTRAINT legacy_pkey PRIMARY KEY (id);
+CREATE INDEX dead_letters_event_id ON outbox.dead_letters USING btree (event_id);
+CREATE INDEX retries_next_attempt_at ON outbox.retries USING btree (next_attempt_at);
+CREATE INDEX scheduled_due_at ON outbox.scheduled USING btree (due_at, id);
+CREATE TRIGGER outbox_doorbell AFTER INSERT ON outbox.events FOR EACH STATEMENT WHEN ((NOT pg_try_advisory_xact_lock_shared(1869968482, ('outbox.events'::regclass)::integer))) EXECUTE FUNCTION outbox.ring_doorbell();
+CREATE TRIGGER outbox_forward AFTER INSERT ON public.legacy FOR EACH ROW EXECUTE FUNCTION cutover_legacy.on_insert();
+CREATE TRIGGER zz_outbox_mark BEFORE INSERT ON public.legacy FOR EACH ROW EXECUTE FUNCTION cutover_legacy.on_insert();
+REVOKE ALL ON FUNCTION cutover_legacy.assignments(marker jsonb) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.cells(r anyelement) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.checked(field text, input cutover_legacy.resolved) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.column_texts(r public.legacy) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.mapping() FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.defect(headers json) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.defect_cells(payload bytea) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.is_pending(r public.legacy) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.is_published(r public.legacy) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.is_selected(r anyelement) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.drain(OUT drained boolean, OUT waiting bigint) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.dry_run(events regclass, scheduled regclass) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.hand_back() FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.is_json(value text) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.json_member(document text, kind text, path jsonb, OUT value text, OUT problem text) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.old_table() FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.on_insert() FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.parse(value text, target anyelement) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.pending() FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.published() FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.requeue(ordering text) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.resolve(source jsonb, cells text[]) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.spelled(value text, kind text) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.store(e cutover_legacy.cutover_pending) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.to_event(cells text[]) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.to_event_id(id text, aggregate_type text, aggregate_id text) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.to_headers(cells text[]) FROM PUBLIC;
+REVOKE ALL ON FUNCTION cutover_legacy.to_time(field text, cells text[]) FROM PUBLIC;
+REVOKE ALL ON FUNCTION outbox.cancel(event_id uuid) FROM PUBLIC;
+REVOKE ALL ON FUNCTION outbox.extend_history(by_month boolean) FROM PUBLIC;
+REVOKE ALL ON FUNCTION outbox.purge_history(before timestamp with time zone, page bigint, OUT partition text, OUT events bigint, OUT next bigint) FROM PUBLIC;
