@@ -16,6 +16,7 @@ public final class OrderWriter {
 
     private static void change(EntityManager entityManager, long orderId, String status) {
         var order = entityManager.find(Order.class, orderId);
+        if (status.equals(order.status)) return;
         order.status = status;
 
         var event = new OutboxEvent();

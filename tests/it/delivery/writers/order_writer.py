@@ -34,8 +34,10 @@ engine = create_engine(make_url(sys.argv[1]).set(drivername="postgresql+psycopg"
 def change(order_id: int, status: str) -> None:
     with Session(engine) as session, session.begin():
         order = session.get_one(Order, order_id)
-        order.status = status
-        session.add(Event(aggregate_type="order", aggregate_id=str(order.id), event_type=f"order.{status}", payload={}))
+        if order.status != status:
+            order.status = status
+            event_type = f"order.{status}"
+            session.add(Event(aggregate_type="order", aggregate_id=str(order.id), event_type=event_type, payload={}))
 
 
 for line in sys.stdin:
