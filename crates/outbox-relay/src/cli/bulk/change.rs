@@ -17,6 +17,8 @@ use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Change, Filter, Job};
 use crate::cli::print::output::{Output, print};
+use crate::cli::print::state_notes::ensure_not_blocked_elsewhere;
+use crate::cli::selection::Selection;
 
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -89,6 +91,25 @@ pub(crate) async fn run_and_print(
     announce_recipients(&mut admin, action, &bulk.change, None, output).await?;
 
     let outcome = run_to_end(admin, action, bulk, ResumeHint::Print).await?;
+    outcome.print(output)
+}
+
+/// Like [`run_and_print`], for blocked events or dead letters. It fails if it has changed nothing because the events that
+/// it names are blocked in another outbox.
+pub(crate) async fn run_on_failed_events(
+    mut admin: AdminService,
+    selection: &Selection<'_>,
+    action: Action,
+    bulk: BulkChange,
+    output: Output,
+) -> Result<(), CommandError> {
+    let ids = bulk.change.filter.event_ids.clone();
+    announce_recipients(&mut admin, action, &bulk.change, None, output).await?;
+
+    let outcome = run_to_end(admin, action, bulk, ResumeHint::Print).await?;
+    if outcome.affected == 0 && !ids.is_empty() {
+        ensure_not_blocked_elsewhere(selection, &ids).await?;
+    }
     outcome.print(output)
 }
 

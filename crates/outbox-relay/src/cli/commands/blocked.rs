@@ -5,7 +5,7 @@ use clap::Subcommand;
 use crate::admin::failure::CommandError;
 use crate::admin::response::BlockedEvent;
 use crate::admin::{Action, AdminService};
-use crate::cli::bulk::change::{ChangeArgs, run_and_print};
+use crate::cli::bulk::change::{ChangeArgs, run_on_failed_events};
 use crate::cli::bulk::filter::ListArgs;
 use crate::cli::print::list::{Row, event_count, failure, print_page};
 use crate::cli::print::output::Output;
@@ -60,11 +60,11 @@ pub(crate) async fn run(
             note_events_after_list(selection, EventState::Blocked, output).await;
         }
         BlockedCommand::Retry(args) => {
-            run_and_print(admin, Action::RetryBlocked, args.into(), output).await?;
+            run_on_failed_events(admin, selection, Action::RetryBlocked, args.into(), output).await?;
             note_events_after_change(selection, EventState::Blocked, output).await;
         }
         BlockedCommand::Skip(args) => {
-            run_and_print(admin, Action::SkipBlocked, args.into(), output).await?;
+            run_on_failed_events(admin, selection, Action::SkipBlocked, args.into(), output).await?;
             note_events_after_change(selection, EventState::Blocked, output).await;
         }
     }

@@ -8,7 +8,7 @@ use crate::admin::escape::{multiline, one_line};
 use crate::admin::failure::CommandError;
 use crate::admin::response::{Count, DeadLetter, Reason, WholeDeadLetter, undecodable_text};
 use crate::admin::{Action, AdminService, Grouping};
-use crate::cli::bulk::change::{ChangeArgs, RepublishArgs, run_and_print};
+use crate::cli::bulk::change::{ChangeArgs, RepublishArgs, run_on_failed_events};
 use crate::cli::bulk::filter::{FilterWithErrorArgs, ListArgs};
 use crate::cli::print::columns::Columns;
 use crate::cli::print::list::{Row, failure, print_page, print_warning};
@@ -98,11 +98,11 @@ pub(crate) async fn run(
             show(admin, selection, EventId::from_uuid(event_id), output).await?;
         }
         DeadLettersCommand::Redrive(args) => {
-            run_and_print(admin, Action::Redrive, args.into(), output).await?;
+            run_on_failed_events(admin, selection, Action::Redrive, args.into(), output).await?;
             note_events_after_change(selection, EventState::Dead, output).await;
         }
         DeadLettersCommand::Discard(args) => {
-            run_and_print(admin, Action::Discard, args.into(), output).await?;
+            run_on_failed_events(admin, selection, Action::Discard, args.into(), output).await?;
             note_copies_after_deletion(selection, output).await;
         }
     }

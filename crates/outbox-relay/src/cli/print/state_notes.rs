@@ -7,12 +7,14 @@
 //! - The recorded consumers in the same database. They may be this service's, such as a consumer written in Rust, or
 //!   another's.
 
+use outbox_core::EventId;
 use outbox_pg::status::{Count, Status};
 
 use super::notes::{command_for, note, outbox_label};
 use super::output::Output;
 use super::program;
-use crate::admin::AdminError;
+use crate::admin::failure::CommandError;
+use crate::admin::{AdminError, Filter, Page};
 use crate::cli::discover;
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, for_admin};
@@ -25,6 +27,29 @@ pub(crate) async fn note_events_after_list(selection: &Selection<'_>, state: Eve
 /// After a change to the events in one state, names the other outboxes that have such events.
 pub(crate) async fn note_events_after_change(selection: &Selection<'_>, state: EventState, output: Output) {
     note_events_elsewhere(selection, state, state.list_command(), output).await;
+}
+
+/// Fails if one of the `ids` is that of a blocked event in another outbox, with the command that shows it.
+pub(crate) async fn ensure_not_blocked_elsewhere(
+    selection: &Selection<'_>,
+    ids: &[EventId],
+) -> Result<(), CommandError> {
+    let own_outboxes = selection.discover().await;
+    let recorded = recorded_consumers(selection).await;
+
+    for outbox in own_outboxes.others().iter().chain(&recorded) {
+        let filter = Filter { event_ids: ids.to_vec(), ..Filter::default() };
+        let mut admin = for_admin::admin_for_operator(outbox);
+        let Ok(found) = Box::pin(admin.list_blocked(filter, Page { after: 0, limit: 1 })).await else { continue };
+
+        if let Some(blocked) = found.items.first() {
+            let id = blocked.event.event_id;
+            let command = command_for(outbox, &format!("events show {id}"));
+            let text = format!("nothing was changed: event {id} is blocked in {}; see {command}", outbox_label(outbox));
+            return Err(CommandError::Failed(text));
+        }
+    }
+    Ok(())
 }
 
 /// Names the other outboxes that have events in this state. `arguments` are those of the command that shows them.

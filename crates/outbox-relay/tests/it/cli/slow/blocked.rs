@@ -135,6 +135,29 @@ fn count_covers_only_an_ordered_route_and_becomes_a_lower_bound_in_a_large_backl
 }
 
 #[test]
+fn change_by_id_fails_if_the_event_is_blocked_in_another_outbox() {
+    let outbox = Outbox::new("cli_blocked_elsewhere");
+    let queued = "{ name = 'partner', queue = true, webhook = { url = 'http://127.0.0.1:1', signing = 'none' } }";
+    let config = format!("database.url = '{}'\nroute = [{{ destination = [{queued}] }}]", outbox.db.url);
+    std::fs::write(outbox.directory.path().join("outbox.toml"), config).unwrap();
+    assert_eq!(outbox.run("migrate up").code, Some(0));
+    let block = "
+        SET search_path = outbox_queue_partner;
+        INSERT INTO events (event_id, aggregate_type, aggregate_id, event_type, payload)
+        VALUES ('00000000-0000-7000-8000-000000000001', 'order', '1', 'placed', '1');
+        INSERT INTO retries (id, event_id, bucket, aggregate_type, aggregate_id, blocked)
+        SELECT id, event_id, bucket, aggregate_type, aggregate_id, true FROM events";
+    outbox.db.psql(block).unwrap();
+    let by_id = "--event-id 00000000-0000-7000-8000-000000000001 --reason test --output json";
+
+    for command in ["dead-letters redrive", "dead-letters discard", "blocked retry", "blocked skip"] {
+        let refused = outbox.run(&format!("{command} {by_id}"));
+        assert!(refused.code == Some(1) && refused.stderr.contains("--outbox partner"), "{refused:?}");
+    }
+    assert_eq!(outbox.run(&format!("blocked retry {by_id} --outbox partner")).json()["affected"], 1);
+}
+
+#[test]
 fn search_for_a_dead_letter_leads_to_the_blocked_event() {
     let outbox = Outbox::new("cli_blocked_lead");
     let id = &outbox.rejected;
