@@ -24,7 +24,7 @@ impl Unreadable {
     }
 
     /// Marks a payload that a later version of the type may accept, such as one with an unknown enum value. A consumer
-    /// then waits for that version before it dead-letters the event.
+    /// then keeps trying the event until that version is deployed.
     #[must_use]
     pub const fn possibly_newer(mut self) -> Self {
         self.is_possibly_newer = true;

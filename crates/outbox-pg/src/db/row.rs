@@ -1,7 +1,7 @@
 //! Decodes rows of `events` into [`Claimed`]: an event, with the state that the relay needs to deliver it.
 //!
 //! Any client can insert a row, so it may be invalid. An error would fail the whole read and block the other rows. An
-//! invalid row is instead returned with a defect, and the relay dead-letters it.
+//! invalid row is instead returned with a defect, and fails permanently.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
