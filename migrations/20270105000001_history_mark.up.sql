@@ -21,13 +21,17 @@ BEGIN
 END
 $$;
 
--- Returns the history's events in a range of row IDs. It relies on the search_path of its caller, order_at_commit.
+-- Returns the history's events in a range of row IDs that were taken after this transaction began. They were also
+-- published after that, so a plan for this call leaves out the older partitions. The hour allows for changes of the clock.
+-- It relies on the search_path of its caller, order_at_commit.
 CREATE OR REPLACE FUNCTION history_between(first_id bigint, last_id bigint)
 RETURNS TABLE (id bigint, aggregate_type text, aggregate_id text) LANGUAGE plpgsql STABLE
-SET max_parallel_workers_per_gather = 0 AS $$
+SET plan_cache_mode = force_custom_plan SET max_parallel_workers_per_gather = 0 AS $$
+DECLARE
+  since constant timestamptz := now() - interval '1 hour';
 BEGIN
   RETURN QUERY SELECT h.id, h.aggregate_type, h.aggregate_id FROM history AS h
-                WHERE h.id BETWEEN (SELECT first_id) AND (SELECT last_id);
+                WHERE h.id BETWEEN (SELECT first_id) AND (SELECT last_id) AND h.published_at >= since;
 END
 $$;
 REVOKE ALL ON FUNCTION mark_history() FROM PUBLIC;
@@ -41,7 +45,7 @@ BEGIN
     EXECUTE pg_catalog.format('GRANT USAGE ON SCHEMA %s TO %s', home, owner);
   END IF;
   IF NOT pg_catalog.has_table_privilege(owner, 'history', 'SELECT') THEN
-    EXECUTE pg_catalog.format('GRANT SELECT (id, aggregate_type, aggregate_id) ON history TO %s', owner);
+    EXECUTE pg_catalog.format('GRANT SELECT (id, aggregate_type, aggregate_id, published_at) ON history TO %s', owner);
   END IF;
   EXECUTE pg_catalog.format('ALTER SEQUENCE history_mark OWNER TO %s', owner);
   EXECUTE pg_catalog.format('ALTER FUNCTION mark_history() OWNER TO %s', owner);

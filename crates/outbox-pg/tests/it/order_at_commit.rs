@@ -8,7 +8,7 @@ use outbox_pg::{PgConfig, PgStore, SchemaName, check, history, migrate};
 use sqlx::PgConnection;
 
 use crate::database::{Database, code, event_types, number, run};
-use crate::lane::Reader;
+use crate::lane::{Reader, wait_until};
 
 const ISOLATION_LEVELS: [&str; 3] = ["READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"];
 const LAST_ID: &str = "SELECT last_value FROM outbox.events_id_seq";
@@ -120,6 +120,30 @@ async fn new_owner_of_the_table_fails_commits_until_the_roles_are_applied() {
     run(&mut admin, &migrate::roles_sql(&SchemaName::default())).await.unwrap();
     assert_eq!(objections(&mut admin).await, 0);
     assert_eq!(race(&database).await, ["fast", "slow"]);
+}
+
+/// The script waits for an open producer, whose commit then reads the history mark.
+#[tokio::test]
+async fn applying_the_roles_does_not_deadlock_with_a_commit() {
+    let database = Database::migrated("order_roles");
+    let (mut admin, mut slow) = (database.connect().await, database.connect().await);
+    let mut observer = database.connect().await;
+    let is_waiting = "SELECT count(*) > 0 FROM pg_locks WHERE NOT granted AND relation = 'outbox.events'::regclass
+                         AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+    let history_locks = "SELECT count(*) FROM pg_locks JOIN pg_class ON oid = relation
+                          WHERE relname LIKE 'history%' AND mode = 'AccessExclusiveLock'
+                            AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+    run(&mut slow, &format!("BEGIN; {}", insert("slow"))).await.unwrap();
+    run(&mut admin, &insert_for("2", "other")).await.unwrap();
+
+    let script = migrate::roles_sql(&SchemaName::default()).replace("'2s'", "'0'");
+    let committing = async {
+        wait_until(&mut observer, is_waiting).await;
+        assert_eq!(number(&mut observer, history_locks).await, 0);
+        run(&mut slow, "COMMIT").await.unwrap();
+    };
+    let (applied, ()) = tokio::join!(run(&mut admin, &script), committing);
+    applied.unwrap();
 }
 
 #[tokio::test]
@@ -291,11 +315,19 @@ async fn replay_keeps_the_order_although_the_later_event_was_delivered_before_th
     let store = PgStore::new(&PgConfig::new(database.url()), "test").unwrap().with_history();
     let mut reader = Reader::with_store(store).await;
 
+    let past =
+        "CREATE TABLE outbox.history_past PARTITION OF outbox.history FOR VALUES FROM ('2020-01-01') TO ('2020-01-02')";
+    run(&mut owner, past).await.unwrap();
+
     run(&mut slow, &format!("BEGIN; {}", insert("slow"))).await.unwrap();
     run(&mut owner, &insert("fast")).await.unwrap();
     let fast = reader.read(10).await.events;
     reader.settle(&fast).await;
+
+    // The commit reads the history, but none of its past partitions.
+    run(&mut owner, "BEGIN; LOCK outbox.history_past").await.unwrap();
     run(&mut slow, "COMMIT").await.unwrap();
+    run(&mut owner, "COMMIT").await.unwrap();
     let late = reader.read(10).await.events;
     reader.settle(&late).await;
 

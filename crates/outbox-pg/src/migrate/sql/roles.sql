@@ -113,7 +113,8 @@ BEGIN
                                                            'history_between', 'renumber_moved', 'purge_history')
     ) AS ours
      WHERE owner <> (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = migrator)
-     ORDER BY name = 'events' -- last, so that producers wait for this table alone
+     -- Producers wait from events on. Only the history comes later, because their commits take its locks last.
+     ORDER BY kind = 'TABLE' AND name LIKE 'history%', name = 'events'
   LOOP
     IF NOT (SELECT rolsuper FROM pg_catalog.pg_roles WHERE oid = owned.owner) THEN
       EXECUTE pg_catalog.format('GRANT %I TO %s', migrator, owned.owner::regrole);
