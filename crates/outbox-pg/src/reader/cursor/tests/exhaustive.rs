@@ -335,7 +335,8 @@ fn all_interleavings_of_writers_that_insert_first_keep_order_only_if_they_are_re
 #[test]
 fn all_interleavings_replay_in_commit_order_only_if_the_trigger_considers_the_history() {
     let is_in_order = |first, second| {
-        let transactions = [inserts_first(&[0, 1, 0], first), inserts_first(&[0, 0], second)];
+        let (many, few): (&[u64], &[u64]) = if is_full() { (&[0, 1, 0], &[0, 0]) } else { (&[0, 0], &[0]) };
+        let transactions = [inserts_first(many, first), inserts_first(few, second)];
         final_states_with_history(&transactions).iter().all(replays_in_order)
     };
 
