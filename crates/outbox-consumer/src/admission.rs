@@ -13,13 +13,14 @@ use outbox_relay::source::{Admission, Counts};
 use sqlx::PgConnection;
 
 use crate::health::ConsumerCounters;
+use crate::ignored::IgnoredTypes;
 use crate::skipped::SkippedTypes;
 
 /// This replica's event types, and the table in which all versions of the consumer record theirs.
 #[derive(Debug)]
 pub(crate) struct TypeRecord {
     handled: Vec<TypeNames>,
-    retired: Vec<TypeNames>,
+    ignored: IgnoredTypes,
     table: HandledTypes,
     handler_wait: Duration,
     /// Whether this replica's types have been recorded. Until then, it relies on them alone.
@@ -31,23 +32,19 @@ pub(crate) struct TypeRecord {
 impl TypeRecord {
     pub(crate) fn new(
         handled: Vec<TypeNames>,
-        retired: Vec<TypeNames>,
+        ignored: IgnoredTypes,
         schema: SchemaName,
         handler_wait: Duration,
     ) -> Self {
         Self {
             handled,
-            retired,
+            ignored,
             table: HandledTypes::new(schema, handler_wait),
             handler_wait,
             is_recorded: AtomicBool::new(false),
             skipped: SkippedTypes::default(),
             counters: Arc::default(),
         }
-    }
-
-    pub(crate) fn is_retired(&self, names: (&str, &str)) -> bool {
-        self.retired.contains(&names)
     }
 }
 
@@ -57,12 +54,16 @@ impl Admission for TypeRecord {
         &self.handled
     }
 
+    fn ignores(&self, aggregate_type: &str, event_type: &str, recorded: &[HandledType]) -> bool {
+        self.ignored.covers(aggregate_type, event_type, recorded)
+    }
+
     async fn recorded(&self, conn: &mut PgConnection) -> Result<Vec<HandledType>, StoreError> {
         if self.is_recorded.load(Relaxed) { self.table.list(conn).await } else { Ok(Vec::new()) }
     }
 
     async fn announce(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
-        let is_recorded = self.table.record(conn, &self.handled, &self.retired).await?;
+        let is_recorded = self.table.record(conn, &self.handled, &self.ignored.removed(&self.handled)).await?;
         if is_recorded {
             self.is_recorded.store(true, Relaxed);
         } else {

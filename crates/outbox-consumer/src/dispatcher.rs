@@ -30,7 +30,7 @@ use crate::chain::Chain;
 use crate::failure::unavailable;
 use crate::group::{Group, GroupOutcome, GroupPolicy, GroupTransaction, Handled};
 use crate::handler_database::HandlerDatabase;
-use crate::missing_handler::missing_handler_error;
+use crate::missing_handler::outcome_without_handler;
 use crate::registry::Chains;
 use crate::span;
 
@@ -45,8 +45,6 @@ pub(crate) struct Dispatcher<S> {
     /// The event types that this and other versions of the consumer handle.
     pub(crate) type_record: Arc<TypeRecord>,
     pub(crate) concurrency: usize,
-    /// The route's limit on attempts.
-    pub(crate) max_attempts: u32,
 }
 
 impl<S: Send + Sync + 'static> Dispatcher<S> {
@@ -111,17 +109,17 @@ impl<S: Send + Sync + 'static> Dispatcher<S> {
     async fn handle_alone(&self, event: &Envelope) -> Outcome {
         match self.chains.of(event) {
             Some(chain) => Attempt { event, chain, state: &self.state, database: &self.database }.run().await,
-            None => Box::pin(self.fail_without_handler(event)).await,
+            None => Box::pin(self.conclude_without_handler(event)).await,
         }
     }
 
-    /// Fails an event that has no handler in this version. The error depends on whether another version has one.
-    async fn fail_without_handler(&self, event: &Envelope) -> Outcome {
+    /// Fails or ignores an event that has no handler in this version. That depends on whether another version has one.
+    async fn conclude_without_handler(&self, event: &Envelope) -> Outcome {
         let mut conn = self.database.transactions.pool.acquire().await.map_err(unavailable)?;
         let types_of_all_versions = self.type_record.recorded(&mut conn).await.map_err(unavailable)?;
 
-        let error = missing_handler_error(event, &self.type_record, &types_of_all_versions, self.max_attempts);
-        Err(error.with_topic(self.topic(event)))
+        outcome_without_handler(event, &self.type_record, &types_of_all_versions)
+            .map_err(|error| error.with_topic(self.topic(event)))
     }
 
     /// Handles events in one transaction. `chains` has one entry per event.

@@ -89,7 +89,7 @@ pub struct ConsumerCounters {
     pub received: AtomicU64,
     /// Events that were dropped because they had been received before.
     pub duplicates: AtomicU64,
-    /// Events that were skipped because no handler has their type.
+    /// Events that were skipped on receipt because their type is ignored.
     pub unhandled: AtomicU64,
 }
 

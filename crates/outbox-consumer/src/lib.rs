@@ -9,6 +9,7 @@
 //! - A failing event is retried, and its aggregate's later events wait. Once it has used up its attempts it is
 //!   *blocked*, and is tried again every [`retry_max`](RouteConfig::retry_max). A deployed fix therefore drains the
 //!   aggregate in order. A rejected event waits for an operator.
+//! - An event without a handler becomes a dead letter, unless its type is [ignored](ConsumerBuilder::ignore).
 //! - The local queue is an outbox schema, so `outbox-relay`'s commands and console work on it.
 //!
 //! # Example
@@ -60,6 +61,7 @@ mod group;
 mod handler;
 mod handler_database;
 mod health;
+mod ignored;
 mod message;
 mod missing_handler;
 mod options;

@@ -1,43 +1,46 @@
-//! Chooses the error for an event that this version of the consumer has no handler for.
+//! Chooses the outcome of a queued event that this version of the consumer has no handler for.
 //!
 //! During a rolling deploy, another version may have one. The `TypeRecord` lists the event types of all versions.
 //!
-//! Otherwise the event becomes a dead letter. No handler may ever come, so it must not block its aggregate by default.
+//! Otherwise the event becomes a dead letter, unless it is ignored. No handler may ever come, so it must not block its
+//! aggregate by default.
 
-use outbox_core::{Envelope, ErrorKind, PublishError};
+use outbox_core::{Envelope, ErrorKind, Outcome, PublishError, Receipt};
 use outbox_pg::inbox::HandledType;
 use outbox_relay::WAITING_FOR_HANDLER;
+use outbox_relay::source::Admission as _;
 
 use crate::admission::TypeRecord;
+use crate::ignored::find_recorded;
+use crate::skipped::nearest;
 
-const NO_HANDLER: &str = "this version of the consumer has no handler for the event";
+/// Returns the outcome that makes the relay delete the event, wait for another version or dead-letter the event.
+/// `recorded` has the types of all versions.
+pub(crate) fn outcome_without_handler(event: &Envelope, type_record: &TypeRecord, recorded: &[HandledType]) -> Outcome {
+    let Envelope { aggregate_type, event_type, .. } = event;
 
-/// Returns the error that makes the relay wait for another version, dead-letter the event or retry it. `max_attempts`
-/// is that of the route.
-pub(crate) fn missing_handler_error(
-    event: &Envelope,
-    type_record: &TypeRecord,
-    types_of_all_versions: &[HandledType],
-    max_attempts: u32,
-) -> PublishError {
-    if type_record.is_retired((&event.aggregate_type, &event.event_type)) {
-        return PublishError::dead_letter("the event's handler is retired");
+    // The event was queued before its type was ignored, or has been redriven since.
+    if type_record.ignores(aggregate_type, event_type, recorded) {
+        type_record.skipped.add(aggregate_type, event_type, type_record.handled());
+        return Ok(Receipt::dropped());
     }
 
-    let known = types_of_all_versions
-        .iter()
-        .find(|known| known.aggregate_type == event.aggregate_type && known.event_type == event.event_type);
-    match known {
+    let ignore = format!("`ignore({aggregate_type:?}, {event_type:?})`");
+    Err(match find_recorded(recorded, aggregate_type, event_type) {
         // Another version that is still running has the handler, so pause this type until that takes the event.
         Some(known) if known.is_live => {
             PublishError::new(ErrorKind::Misconfigured, WAITING_FOR_HANDLER).awaiting_handler()
         }
         // The last version with the handler has stopped, and the wait for it is over.
-        Some(_) => PublishError::dead_letter(
-            "no running version of the consumer has the handler; restore it and redrive, or `retire` the type",
-        ),
-        // Nothing is known about other versions, so the event is retried while it has attempts left.
-        None if event.attempt < max_attempts => PublishError::new(ErrorKind::Failed, NO_HANDLER),
-        None => PublishError::dead_letter(NO_HANDLER),
-    }
+        Some(_) => PublishError::dead_letter(format!(
+            "no running version of the consumer has the handler; restore it and redrive, or call {ignore}"
+        )),
+        None => {
+            let similar = nearest(type_record.handled(), aggregate_type, event_type);
+            PublishError::dead_letter(format!(
+                "the consumer has no handler for this type; add one and redrive, or call {ignore}; \
+                 the most similar handler is for {similar:?}"
+            ))
+        }
+    })
 }

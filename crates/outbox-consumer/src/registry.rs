@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use outbox_core::unstable::ANY_AGGREGATE;
 use outbox_core::wire::Unreadable;
 use outbox_core::{ConfigError, Decode, Envelope, TypeNames};
 use outbox_relay::metrics::handlers::{Calls, Fallback};
@@ -15,6 +16,7 @@ use outbox_relay::metrics::handlers::{Calls, Fallback};
 use crate::chain::{BatchHandlerId, Chain, Next, Wrapper, WrapperScope};
 use crate::context::Context;
 use crate::handler::{ErasedHandler, HandlerResult};
+use crate::ignored::is_of_type;
 use crate::options::{HandlerOptions, timeout_problem};
 use crate::sharing::{Mode, Sharing};
 
@@ -241,7 +243,7 @@ fn decode_slice<E: Decode>(
 ) -> Result<Vec<E>, Unreadable> {
     let mut decoded = Vec::with_capacity(events.len());
     for event in events {
-        let own_kind = kinds.iter().find(|kind| **kind == (&*event.aggregate_type, &*event.event_type));
+        let own_kind = kinds.iter().find(|kind| is_of_type(&event.aggregate_type, &event.event_type, **kind));
         decoded.push(E::decode_event(own_kind.copied().unwrap_or(fallback), event)?);
     }
     Ok(decoded)
@@ -263,7 +265,17 @@ pub(crate) struct Chains<S>(BTreeMap<&'static str, ByEventType<S>>);
 impl<S> Chains<S> {
     /// Returns the chain of the event's kind, or `None` if that has no handler.
     pub(crate) fn of(&self, event: &Envelope) -> Option<&Arc<Chain<S>>> {
-        self.0.get(&*event.aggregate_type)?.get(&*event.event_type)
+        let exact = self.0.get(&*event.aggregate_type).and_then(|chains| chains.get(&*event.event_type));
+        if exact.is_some() || event.aggregate_type != ANY_AGGREGATE {
+            return exact;
+        }
+
+        // The message named no aggregate type, and was stored before a handler could supply one.
+        let mut candidates = self.0.values().filter_map(|chains| chains.get(&*event.event_type));
+        match (candidates.next(), candidates.next()) {
+            (Some(only), None) => Some(only),
+            _ => None,
+        }
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (TypeNames, &Arc<Chain<S>>)> {

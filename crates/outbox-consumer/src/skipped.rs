@@ -8,7 +8,7 @@ use outbox_core::{MAX_NAME_BYTES, TypeNames};
 /// The most skipped types that are logged and listed. Producers choose the names, so there can be any number.
 const MAX_SKIPPED_TYPES: usize = 1_000;
 
-/// A type of events that a replica has skipped because no version of the consumer handles it.
+/// A type of events that a replica has skipped because the consumer [ignores](crate::ConsumerBuilder::ignore) it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SkippedType {
@@ -46,7 +46,7 @@ impl SkippedTypes {
 
         let (aggregate_type, event_type) = key.clone();
         let nearest_handler = nearest(handled, &aggregate_type, &event_type);
-        tracing::warn!(aggregate_type, event_type, ?nearest_handler, "skipping events that have no handler");
+        tracing::info!(aggregate_type, event_type, ?nearest_handler, "skipping events of an ignored type");
         skipped.insert(key, SkippedType { aggregate_type, event_type, events: 1, nearest_handler });
     }
 
@@ -61,7 +61,7 @@ fn truncated(name: &str) -> String {
 }
 
 /// Returns the handled type whose names have the smallest edit distance from these.
-fn nearest(handled: &[TypeNames], aggregate_type: &str, event_type: &str) -> TypeNames {
+pub(crate) fn nearest(handled: &[TypeNames], aggregate_type: &str, event_type: &str) -> TypeNames {
     let nearest = handled.iter().copied().min_by_key(|(handled_aggregate, handled_event)| {
         strsim::levenshtein(handled_aggregate, aggregate_type) + strsim::levenshtein(handled_event, event_type)
     });

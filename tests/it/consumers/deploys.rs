@@ -51,6 +51,7 @@ async fn every_event_is_handled_in_order(broker: &str, has_groups: bool) {
     db.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
     let start = |is_new: bool| {
         let builder = Consumer::builder("ledger", PgConfig::new(db.url()), subscription.subscriber()).on(old);
+        let builder = builder.ignore("*", "*");
         let builder = builder.with_route(|route| route.with_lease(RouteConfig::MIN_LEASE).with_max_attempts(1));
         let consumer = match is_new {
             true if has_groups => builder.handle_batch(all_new).with_group_size(20),

@@ -94,13 +94,13 @@ impl Case {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn duplicates_and_unhandled_types_are_skipped_and_new_events_continue_the_trace() {
+async fn duplicates_and_ignored_types_are_skipped_and_new_events_continue_the_trace() {
     let case = Case::new("consumer_once");
     let traced = NewEvent::copy_of(&changed(1, "emit")).unwrap().with_header("traceparent", "00-ab-cd-01");
     let first = case.queue.send(&traced);
     case.queue.send_envelope(&first);
     case.queue.send(&NewEvent::new("order", "1", "unknown", Payload::raw_json("{}")));
-    let (health, _running) = case.start(&case.db.url(), |builder| builder);
+    let (health, _running) = case.start(&case.db.url(), |builder| builder.ignore("order", "unknown"));
     case.wait_ledger(1).await;
     case.queue.send_envelope(&first);
     case.queue.send(&changed(1, "last"));

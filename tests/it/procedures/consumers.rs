@@ -106,7 +106,7 @@ async fn recipes_work_for_a_rust_consumer_of_another_service_on_rabbitmq() {
     let config = RelayConfig::new(&db.url());
     let consumer = |name| {
         let builder = Consumer::builder(name, PgConfig::new(db.url()), subscription.subscriber());
-        builder.handle(bill).with_history(Duration::from_hours(24)).build().unwrap()
+        builder.handle(bill).ignore("order", "order.viewed").with_history(Duration::from_hours(24)).build().unwrap()
     };
     let url = db.url();
     let until_billed = |expected: &'static str| until_rows(&url, BILLED, expected);

@@ -5,12 +5,12 @@
 //! 3. A `Dispatcher` is that route's publisher. It runs each event's chain.
 //!
 //! The source and the dispatcher share a `TypeRecord`, which lists the event types that any deployed version of the
-//! consumer handles. The source skips all other events.
+//! consumer handles, and those that this version ignores.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{ConfigError, TypeNames};
+use outbox_core::ConfigError;
 use outbox_pg::inbox::{HandlerPool, LocalQueue};
 use outbox_pg::{Outbox, Partition, PgConfig, SchemaName, ServerFence};
 use outbox_relay::source::{IntakeHealth, Source, SourceConfig};
@@ -23,6 +23,7 @@ use crate::dispatcher::Dispatcher;
 use crate::group::GroupPolicy;
 use crate::handler_database::{HandlerDatabase, Tables};
 use crate::health::HandlerMetrics;
+use crate::ignored::IgnoredTypes;
 use crate::registry::{ChainSettings, Chains, Registry};
 use crate::sharing::Mode;
 use crate::transactions::server_timeout_for;
@@ -51,7 +52,7 @@ pub(super) fn assemble<S: Send + Sync + 'static>(
 
     let group_size = handlers.group_size;
     let tables = Tables { queue, outbox };
-    let dispatcher = handlers.into_dispatcher(&source.name, &queue_database, tables, relay.route.max_attempts)?;
+    let dispatcher = handlers.into_dispatcher(&source.name, &queue_database, tables)?;
     let type_record = Arc::clone(&dispatcher.type_record);
 
     let source = build_source(source, &queue_database, &type_record)?;
@@ -72,7 +73,7 @@ pub(super) struct Parts {
 pub(super) struct HandlerSettings<S> {
     pub(super) registry: Registry<S>,
     pub(super) state: S,
-    pub(super) retired: Vec<TypeNames>,
+    pub(super) ignored: IgnoredTypes,
     pub(super) wait: Duration,
     pub(super) pool: Option<PgPool>,
     pub(super) concurrency: Option<u32>,
@@ -86,11 +87,10 @@ impl<S: Send + Sync + 'static> HandlerSettings<S> {
         name: &str,
         queue_database: &PgConfig,
         tables: Tables,
-        max_attempts: u32,
     ) -> Result<Dispatcher<S>, ConfigError> {
         let chain_settings = self.chain_settings();
         let handled_types = self.registry.handled_types();
-        let type_record = TypeRecord::new(handled_types, self.retired, queue_database.schema.clone(), self.wait);
+        let type_record = TypeRecord::new(handled_types, self.ignored, queue_database.schema.clone(), self.wait);
         let chains = self.registry.into_chains(name, chain_settings);
 
         let concurrency = self.concurrency.unwrap_or_else(|| default_concurrency(&chains));
@@ -104,7 +104,6 @@ impl<S: Send + Sync + 'static> HandlerSettings<S> {
             group_policy: GroupPolicy::default(),
             type_record: Arc::new(type_record),
             concurrency: concurrency as usize,
-            max_attempts,
         })
     }
 
@@ -160,7 +159,7 @@ fn local_queue(source: &SourceConfig, queue_database: &PgConfig, relay: &RelaySe
     if relay.history.is_some() { queue.with_history() } else { queue }
 }
 
-/// Creates a source that stores only the event types in `type_record`.
+/// Creates a source that skips the event types which `type_record` ignores.
 fn build_source(
     mut config: SourceConfig,
     queue_database: &PgConfig,

@@ -20,6 +20,7 @@ use crate::chain::{Next, WrapperScope};
 use crate::context::Context;
 use crate::handler::{Handler, HandlerFn};
 use crate::health::ConsumerHealth;
+use crate::ignored::IgnoredTypes;
 use crate::message::{MappingResult, Message};
 use crate::options::{CONCURRENCY_RANGE, DEFAULT_TIMEOUT, HandlerOptions, timeout_problem};
 use crate::registry::Registry;
@@ -48,7 +49,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let handlers = HandlerSettings {
             registry: Registry::new(),
             state,
-            retired: Vec::new(),
+            ignored: IgnoredTypes::default(),
             wait: DEFAULT_HANDLER_WAIT,
             pool: None,
             concurrency: None,
@@ -73,8 +74,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// Registers an async function or closure for the aggregate and event types of `E`. Its error can be
     /// `anyhow::Error` or any type that implements `Error`; see [`Context`] for the effects.
     ///
-    /// Several handlers for one type run in the order of their registration, in one transaction. Events that no version
-    /// of the consumer has a handler for are acknowledged and [skipped](ConsumerHealth::skipped_types).
+    /// Several handlers for one type run in the order of their registration, in one transaction. An event without a
+    /// handler becomes a dead letter, unless its type is [ignored](Self::ignore).
     ///
     /// A closure is cloned for each event, so put large captures in an `Arc`. It must name its result type:
     ///
@@ -272,15 +273,22 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         self
     }
 
-    /// Declares that an earlier version's handler is gone for good.
+    /// Deletes the events of these types, unless they have a handler. `*` matches any text, so `ignore("*", "*")`
+    /// ignores every type without a handler. Without this call, such an event becomes a dead letter, and its aggregate
+    /// continues.
     ///
-    /// After the last replica with the handler has stopped:
-    /// 1. For 5 minutes, or the [handler wait](Self::with_handler_wait), events of that type are dead-lettered. Their
-    ///    aggregates continue.
-    /// 2. From then on, they are skipped.
+    /// The handler of another version wins too, so a rolling deploy can add one. That ends when no replica has had it
+    /// for the [handler wait](Self::with_handler_wait). Its events are then deleted if a call names their type without
+    /// `*`, which is how to remove a handler. Otherwise they become dead letters, so a rollback keeps them.
+    ///
+    /// ```
+    /// # fn example(billing: outbox_consumer::ConsumerBuilder) -> outbox_consumer::ConsumerBuilder {
+    /// billing.ignore("order", "order.viewed").ignore("user", "*")
+    /// # }
+    /// ```
     #[must_use]
-    pub fn retire(mut self, aggregate_type: &'static str, event_type: &'static str) -> Self {
-        self.handlers.retired.push((aggregate_type, event_type));
+    pub fn ignore(mut self, aggregate_type: &'static str, event_type: &'static str) -> Self {
+        self.handlers.ignored.add(aggregate_type, event_type);
         self
     }
 
@@ -429,9 +437,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
             problems.push(ConfigError::new("group_size", "must be 1 to 1,000"));
         }
         problems.extend(timeout_problem(self.handlers.timeout));
-        if self.handlers.retired.iter().any(|names| handled.contains(names)) {
-            problems.push(ConfigError::new("retire", "a retired type must have no handler"));
-        }
+        problems.extend_from_slice(self.handlers.ignored.problems());
         if !HANDLER_WAIT_RANGE_SECONDS.contains(&self.handlers.wait.as_secs()) {
             problems.push(ConfigError::new("handler_wait", "must be 1s to 30 days"));
         }

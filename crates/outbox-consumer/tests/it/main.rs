@@ -10,3 +10,4 @@ mod own_parts;
 mod service;
 mod slow;
 mod traces;
+mod unhandled;

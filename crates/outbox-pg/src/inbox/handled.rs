@@ -45,7 +45,7 @@ impl HandledTypes {
         Ok(())
     }
 
-    /// Durably marks the `handled` types as live, and forgets the `retired` ones that are not. Returns `false` if the
+    /// Durably marks the `handled` types as live, and forgets the `removed` ones that are not. Returns `false` if the
     /// table is missing or the role may not use it.
     ///
     /// # Errors
@@ -54,15 +54,15 @@ impl HandledTypes {
         &self,
         conn: &mut PgConnection,
         handled: &[TypeNames],
-        retired: &[TypeNames],
+        removed: &[TypeNames],
     ) -> Result<bool, StoreError> {
         let (handled_aggregate_types, handled_event_types): (Vec<&str>, Vec<&str>) = handled.iter().copied().unzip();
-        let (retired_aggregate_types, retired_event_types): (Vec<&str>, Vec<&str>) = retired.iter().copied().unzip();
+        let (removed_aggregate_types, removed_event_types): (Vec<&str>, Vec<&str>) = removed.iter().copied().unzip();
         let query = statement::query(AssertSqlSafe(self.schema.sql(include_str!("sql/handled_record.sql"))))
             .bind(handled_aggregate_types)
             .bind(handled_event_types)
-            .bind(retired_aggregate_types)
-            .bind(retired_event_types)
+            .bind(removed_aggregate_types)
+            .bind(removed_event_types)
             .bind(self.wait.as_secs_f64());
 
         let record = async {

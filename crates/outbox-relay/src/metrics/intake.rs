@@ -8,7 +8,7 @@ pub(crate) const RECEIVED: Family =
 pub(crate) const DUPLICATES: Family =
     family("outbox_consumer_duplicates_total", Counter, "Events dropped as duplicates.");
 pub(crate) const UNHANDLED: Family =
-    family("outbox_consumer_unhandled_total", Counter, "Events skipped because no handler has their type.");
+    family("outbox_consumer_unhandled_total", Counter, "Events skipped because the consumer ignores their type.");
 pub(crate) const RECEIVING: Family =
     family("outbox_consumer_receiving", Gauge, "1 while the consumer can receive and store events.");
 pub(crate) const LAG: Family =

@@ -1,7 +1,7 @@
 //! Decides which received messages are stored in the consumer's local queue, and which are skipped.
 //!
-//! During a rolling deploy, replicas have handlers for different event types. An event may be skipped only if no
-//! version handles it, so each replica records its types in the database. Here, the *handled* types are this replica's
+//! An event is skipped only if the consumer was told to ignore its type. During a rolling deploy, another version may
+//! handle that type, so each replica records its types in the database. Here, the *handled* types are this replica's
 //! own, and the *recorded* types are those of all versions.
 
 use std::fmt::Debug;
@@ -16,7 +16,7 @@ use sqlx::PgConnection;
 
 use super::decoder::{Decoded, Decoder};
 
-/// Limits a source to the event types that any version of a consumer handles.
+/// Keeps the event types that a consumer ignores out of its local queue.
 ///
 /// A replica announces its types before it receives. Another replica skips an event only if the record, read after it
 /// received the event, lacks the type.
@@ -24,6 +24,9 @@ use super::decoder::{Decoded, Decoder};
 pub trait Admission: Debug + Send + Sync + 'static {
     /// Returns the types that this replica handles.
     fn handled(&self) -> &[TypeNames];
+
+    /// Whether to skip an event that this replica has no handler for.
+    fn ignores(&self, aggregate_type: &str, event_type: &str, recorded: &[HandledType]) -> bool;
 
     /// Returns the types of all versions.
     async fn recorded(&self, conn: &mut PgConnection) -> Result<Vec<HandledType>, StoreError>;
@@ -34,7 +37,7 @@ pub trait Admission: Debug + Send + Sync + 'static {
     /// Returns how often to announce at least.
     fn announce_interval(&self) -> Duration;
 
-    /// Called for an event whose type no version handles.
+    /// Called for an event that is skipped.
     fn on_skipped(&self, event: &Received);
 
     /// Called after a batch has been stored.
@@ -100,7 +103,7 @@ impl Gate {
         if let Some(admission) = &self.admission
             && let Delivery::Event(event) = &decoded.delivery
             && !is_handled(handled, event)
-            && !is_recorded(recorded, event)
+            && admission.ignores(&event.aggregate_type, &event.event_type, recorded)
         {
             admission.on_skipped(event);
             return None;
@@ -123,10 +126,6 @@ impl Gate {
 
 fn is_handled(handled: &[TypeNames], event: &Received) -> bool {
     handled.contains(&(&event.aggregate_type, &event.event_type))
-}
-
-fn is_recorded(recorded: &[HandledType], event: &Received) -> bool {
-    recorded.iter().any(|known| known.aggregate_type == event.aggregate_type && known.event_type == event.event_type)
 }
 
 /// Returns the aggregate types under which this replica handles an event type, or if there is none, those under which

@@ -1,4 +1,4 @@
-//! Turns received messages into the batch to store, without the events that no handler wants.
+//! Turns received messages into the batch to store, without the events that the consumer ignores.
 //!
 //! An event may be skipped only if no deployed version of the consumer handles it: see `admission.rs`.
 

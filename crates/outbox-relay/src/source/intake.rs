@@ -43,7 +43,7 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct Intake {
     /// The subscriber, the database and their health.
     endpoints: Endpoints,
-    /// Decodes messages, and skips those that no handler wants.
+    /// Decodes messages, and skips those that the consumer ignores.
     gate: Arc<Gate>,
     /// Estimates how many more events fit into the local queue.
     room: Room,

@@ -20,7 +20,7 @@ use super::tracker::SubscriptionNames;
 #[derive(Debug)]
 pub(super) struct Intakes {
     intakes: Exclusive<Vec<Intake>>,
-    /// Each decodes the messages of one intake, and skips those that no handler wants.
+    /// Each decodes the messages of one intake, and skips those that the consumer ignores.
     pub(super) gates: Vec<Arc<Gate>>,
     pub(super) subscription_healths: Vec<Arc<SubscriptionHealth>>,
     /// Leaves out the subscriptions that have no name.

@@ -244,7 +244,7 @@ fn tables_to_create(database: &PgConfig, config: &SourceConfig) -> Option<Tables
 }
 
 fn has_handler_for(types: TypeNames, config: &SourceConfig) -> bool {
-    // Only a consumer with Rust handlers has an admission, which is the filter for the event types that they handle.
+    // Only a consumer with Rust handlers has an admission, which knows the event types that they handle.
     let Some(admission) = &config.admission else { return false };
     admission.handled().contains(&types)
 }

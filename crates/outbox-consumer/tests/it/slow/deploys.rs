@@ -37,7 +37,7 @@ fn is_waiting(replica: &Replica) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn older_replica_keeps_events_in_order_for_the_version_that_handles_them() {
     let case = Case::new();
-    let old = Replica::start(case.builder().on(placed)).ready();
+    let old = Replica::start(case.builder().on(placed).ignore("*", "*")).ready();
     record_newer(&case).await;
     case.queue.send(&event("paid", 1));
     case.queue.send(&event("placed", 2));
@@ -55,7 +55,7 @@ async fn older_replica_keeps_events_in_order_for_the_version_that_handles_them()
 async fn rollback_turns_waiting_events_into_redrivable_dead_letters() {
     let case = Case::new();
     record_newer(&case).await;
-    let old = Replica::start(case.builder().on(placed));
+    let old = Replica::start(case.builder().on(placed).ignore("*", "*"));
     let waiting: u32 = workload(30, 30, 300);
     (1..=waiting).for_each(|number| drop(case.queue.send(&event("paid", number))));
     case.queue.send(&event("placed", 0));
@@ -70,20 +70,24 @@ async fn rollback_turns_waiting_events_into_redrivable_dead_letters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn retired_type_is_skipped_only_after_its_handler_has_been_gone_for_the_wait() {
+async fn removed_handlers_type_is_ignored_only_after_the_wait() {
     let case = Case::new();
     record_newer(&case).await;
-    let retiring = || case.builder().on(placed).retire("order", "paid");
-    let first = Replica::start(retiring());
+    let removing = || Replica::start(case.builder().on(placed).ignore("order", "paid"));
+    let replica = removing();
     case.queue.send(&event("paid", 1));
-    case.wait_for(DEAD, "1");
-    let _second = Replica::start(retiring().with_handler_wait(Duration::from_secs(2)));
+    case.queue.send(&event("placed", 2));
+    block_until("the replica waits for the handler", || is_waiting(&replica));
+
+    case.query(AGE_RECORD);
+    case.wait_for(ENTRIES, "2");
+    replica.stop().await;
+
+    let _replica = removing();
     case.wait_for(TYPES, "1");
-    first.stop().await;
-    case.queue.send(&event("paid", 2));
-    case.queue.send(&event("placed", 3));
-    case.wait_for(ENTRIES, "3");
-    case.wait_for(DEAD, "1");
+    case.queue.send(&event("paid", 3));
+    case.wait_until_drained();
+    assert_eq!(case.query(DEAD), "0");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -125,7 +129,7 @@ async fn consumer_without_migrations_runs_without_the_table_and_uses_the_manuals
 async fn skipped_type_is_listed_with_the_nearest_handler() {
     let case = Case::new();
     (0..2).for_each(|_| drop(case.queue.send(&NewEvent::new("Order", "a", "paid", Payload::raw_json("1")))));
-    let replica = newer(&case);
+    let replica = Replica::start(case.builder().on(placed).on(paid).ignore("*", "*"));
     block_until("every message is acknowledged", || case.queue.unacknowledged() == 0);
     let [skipped] = replica.health.skipped_types().try_into().unwrap();
     assert_eq!((&*skipped.aggregate_type, skipped.events, skipped.nearest_handler), ("Order", 2, ("order", "paid")));

@@ -1,7 +1,7 @@
 -- Called by: HandledTypes::record, after queue_lock.sql. Marks the types in $1 and $2 as handled now, and forgets those
 -- in $3 and $4 that no replica has handled for $5 seconds.
 -- Index: the primary key. Locks: those rows.
-WITH retired AS (
+WITH removed AS (
   DELETE FROM {schema}.handled_types
    WHERE (aggregate_type, event_type) IN (SELECT * FROM unnest($3::text[], $4::text[]))
      AND seen_at < now() - make_interval(secs => $5)

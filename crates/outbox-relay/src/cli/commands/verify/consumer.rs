@@ -78,7 +78,7 @@ impl<'a> Consumer<'a> {
         Ok(Self { outbox, kind, admin, receipts, subscriptions })
     }
 
-    /// Whether the consumer does not want events of this type: it has no handler for it, or its route discards it.
+    /// Whether the consumer may have dropped events of this type: it has no handler for it, or its route discards it.
     pub(super) fn skips(&self, aggregate_type: &str, event_type: &str) -> bool {
         if let Kind::Rust { handled } = &self.kind {
             return !has_handler(handled, aggregate_type, event_type);
@@ -147,8 +147,8 @@ impl<'a> Consumer<'a> {
             Kind::Configured { sources } => {
                 mappings(sources).any(|mapping| mapping.event_type.is_some() || mapping.aggregate_type.is_some())
             }
-            // A Rust consumer stores only events that it has a handler for. So if an event has arrived whose original
-            // type has none, a mapping must have changed the type.
+            // If an event has arrived whose original type has no handler, it is a dead letter, or a mapping has changed
+            // the type.
             Kind::Rust { handled } => {
                 arrived.iter().any(|names| !has_handler(handled, &names.aggregate_type, &names.event_type))
             }
