@@ -347,7 +347,7 @@ fn kafka_versions() -> outbox_services::Result<Vec<ServerVersion>> {
 fn start_redis() -> Outcome<Started> {
     install_redis()?;
     println!("Redis: starting Valkey");
-    let server = Redis::start_shared().map_err(error_text)?;
+    let server = Redis::start().map_err(error_text)?;
     let environment = vec![(redis::URL_VARIABLE, server.url())];
     Ok(Started::new(environment, move || server.detach().map(Entry::from)))
 }

@@ -12,6 +12,7 @@ use outbox_core::{Envelope, ErrorKind, PublishError, PublishReport, Receipt, Top
 
 use crate::config::RedisConfig;
 use crate::connection::Connection;
+use crate::durability::wait_until_durable;
 use crate::encode::Entry;
 use crate::error::concerns_destination;
 use crate::script::{self, Appended};
@@ -78,7 +79,7 @@ impl<'a> Batch<'a> {
         // Stored events are confirmed only once they are as durable as configured.
         if results.iter().any(|result| result.stored > 0) {
             let kind_on_failure = ErrorKind::Unconfirmed;
-            script::wait_until_durable(connection, config, kind_on_failure).await?;
+            wait_until_durable(connection, config, kind_on_failure).await?;
         }
         for (group, result) in self.groups.iter().zip(&results) {
             group.report_stored(result, report);

@@ -54,7 +54,8 @@ pub struct RedisConfig {
     /// Trims each stream to approximately this many entries, **including unread ones**. Default none: never trim.
     pub max_len: Option<u64>,
     /// Acknowledges an event only after the server has synced it to its append-only file. Needs Redis 7.2 and
-    /// `appendonly yes`. Default `false`.
+    /// `appendonly yes`; events wait while the server lacks either. With `false`, **a crash of the server loses
+    /// acknowledged events**. Default `true`.
     pub wait_aof: bool,
     /// Acknowledges an event only after this many replicas have received it. Default 0.
     pub wait_replicas: u32,
@@ -85,7 +86,7 @@ impl Default for RedisConfig {
             format: Format::default(),
             dedup_window: DEFAULT_DEDUP_WINDOW,
             max_len: None,
-            wait_aof: false,
+            wait_aof: true,
             wait_replicas: 0,
             allow_eviction: false,
             timeout: DEFAULT_TIMEOUT,

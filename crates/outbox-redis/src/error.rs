@@ -87,7 +87,7 @@ fn unsupported_server(code: &str, reply: &str) -> Option<&'static str> {
         Some("this cluster has only database 0; remove the number from url")
     } else if reply.contains("unexpected symbol near '#'") {
         // A server before Redis 7 cannot parse the `#!lua` line with which the scripts start.
-        Some("the server is too old; upgrade to Redis 7.0 or later, or Valkey")
+        Some("the server is too old; upgrade to Redis 7.2 or later, or Valkey")
     } else if matches!(unknown_command, Some("EVAL" | "EVALSHA" | "SELECT")) {
         Some("the server is a Sentinel or has this command disabled; set url to a primary that allows it")
     } else {
@@ -154,7 +154,7 @@ mod tests {
             ("MOVED 3999 127.0.0.1:6381", "one shard"),
             ("ASK 3999 127.0.0.1:6381", "one shard"),
             ("ERR SELECT is not allowed in cluster mode", "database 0"),
-            ("ERR Error compiling script (new function): user_script:1: unexpected symbol near '#'", "Redis 7.0"),
+            ("ERR Error compiling script (new function): user_script:1: unexpected symbol near '#'", "Redis 7.2"),
             ("ERR unknown command 'EVALSHA', with args beginning with: 'a'", "Sentinel"),
             ("ERR unknown command `EVAL`, with args beginning with: `a`", "Sentinel"),
         ] {

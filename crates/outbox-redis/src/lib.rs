@@ -4,6 +4,7 @@ mod batch;
 mod config;
 mod connection;
 mod decode;
+mod durability;
 mod encode;
 mod error;
 mod eviction;

@@ -10,6 +10,7 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::config::RedisConfig;
 use crate::connection::{Connection, Endpoint};
+use crate::durability::require_aof;
 use crate::error::{concerns_destination, timed_out};
 use crate::eviction;
 
@@ -27,8 +28,8 @@ impl Pool {
         Self { endpoint, idle: Mutex::default(), eviction_warning: OnceLock::new() }
     }
 
-    /// Returns an idle connection, or opens one and checks the server's eviction policy.
-    pub(crate) async fn take(&self, config: &RedisConfig) -> Result<Connection, PublishError> {
+    /// Returns an idle connection, or opens one and checks that the server would keep what is appended.
+    pub(crate) async fn take_for_appending(&self, config: &RedisConfig) -> Result<Connection, PublishError> {
         if let Some(connection) = self.take_idle() {
             return Ok(connection);
         }
@@ -36,15 +37,34 @@ impl Pool {
         let deadline = Instant::now() + config.timeout;
         let connection = self.endpoint.connect(config.timeout).await?;
 
-        if !config.allow_eviction {
-            let Ok(verdict) = timeout_at(deadline, eviction::check(&connection)).await else {
-                return Err(timed_out(ErrorKind::Unavailable, config.timeout));
-            };
-            if let Some(warning) = verdict? {
-                self.eviction_warning.get_or_init(|| warning);
-            }
-        }
+        let checks = async {
+            self.check_eviction(&connection, config).await?;
+            if config.wait_aof { require_aof(&connection).await } else { Ok(()) }
+        };
+        timeout_at(deadline, checks).await.map_err(|_| timed_out(ErrorKind::Unavailable, config.timeout))??;
         Ok(connection)
+    }
+
+    /// Returns an idle connection, or opens one. A new one may be released only after it has passed the health check.
+    pub(crate) async fn take_for_checking(&self, config: &RedisConfig) -> Result<Connection, PublishError> {
+        match self.take_idle() {
+            Some(connection) => Ok(connection),
+            None => self.endpoint.connect(config.timeout).await,
+        }
+    }
+
+    /// Fails if the server can evict streams, unless the configuration allows that.
+    pub(crate) async fn check_eviction(
+        &self,
+        connection: &Connection,
+        config: &RedisConfig,
+    ) -> Result<(), PublishError> {
+        if !config.allow_eviction
+            && let Some(warning) = eviction::check(connection).await?
+        {
+            self.eviction_warning.get_or_init(|| warning);
+        }
+        Ok(())
     }
 
     /// The first warning about the eviction policy that any connection has returned.

@@ -13,6 +13,7 @@ use tokio::time::timeout;
 use crate::batch::{Batch, Order, stream_of};
 use crate::config::RedisConfig;
 use crate::connection::Connection;
+use crate::durability::sync_warning;
 use crate::error::{closed, timed_out};
 use crate::pool::Pool;
 use crate::script;
@@ -37,19 +38,22 @@ impl RedisPublisher {
         Ok(Self { config, template, pool: Pool::new(endpoint), is_closed: RwLock::new(false) })
     }
 
-    /// Lists risks that [`Publisher::check`] tolerates: an eviction policy that this user cannot read, and a cluster
-    /// with several shards, if the user may run `CLUSTER INFO`.
+    /// Lists risks that [`Publisher::check`] tolerates: an eviction policy that this user cannot read and, if the user
+    /// may look, `appendfsync no` and a cluster with several shards.
     ///
     /// # Errors
     /// Returns the same errors as [`Publisher::check`].
     pub async fn warnings(&self) -> Result<Vec<String>, PublishError> {
         self.check().await?;
-        let connection = self.pool.take(&self.config).await?;
+        let connection = self.pool.take_for_checking(&self.config).await?;
         let shards = self.cluster_size(&connection).await;
 
         let mut warnings = Vec::new();
         if let Some(warning) = self.pool.eviction_warning() {
             warnings.push(warning.to_owned());
+        }
+        if self.config.wait_aof {
+            warnings.extend(timeout(self.config.timeout, sync_warning(&connection)).await.unwrap_or_default());
         }
         if let Some(shards) = shards
             && shards != "1"
@@ -87,7 +91,7 @@ impl RedisPublisher {
             return Err(closed());
         }
 
-        let connection = self.pool.take(&self.config).await?;
+        let connection = self.pool.take_for_appending(&self.config).await?;
         let result = timeout(self.config.timeout, batch.send(&connection, &self.config, report))
             .await
             .unwrap_or_else(|_| Err(timed_out(ErrorKind::Unconfirmed, self.config.timeout)));
@@ -137,8 +141,13 @@ impl Publisher for RedisPublisher {
             return Err(closed());
         }
 
-        let connection = self.pool.take(&self.config).await?;
-        let result = timeout(self.config.timeout, script::check(&connection, &self.config, &self.template))
+        let connection = self.pool.take_for_checking(&self.config).await?;
+        let checks = async {
+            // The policy can change while a connection is open.
+            self.pool.check_eviction(&connection, &self.config).await?;
+            script::check(&connection, &self.config, &self.template).await
+        };
+        let result = timeout(self.config.timeout, checks)
             .await
             .unwrap_or_else(|_| Err(timed_out(ErrorKind::Unavailable, self.config.timeout)));
         self.pool.release(connection, &result);

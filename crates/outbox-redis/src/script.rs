@@ -1,4 +1,4 @@
-//! Calls the Lua scripts, and waits for their writes to become durable.
+//! Calls the Lua scripts.
 //!
 //! To append many entries quickly, [`append`] divides them among several script calls, and sends each call without
 //! waiting for the one before. If one call fails, the later ones must store nothing, or the stream would have a gap.
@@ -17,6 +17,7 @@ use uuid::Uuid;
 
 use crate::config::RedisConfig;
 use crate::connection::Connection;
+use crate::durability::wait_until_durable;
 use crate::encode::{Entry, write_entries};
 use crate::error::{command_error, reply_error};
 
@@ -255,41 +256,4 @@ pub(crate) async fn check(
     connection.query::<()>(&command).await.map_err(|error| command_error(&error, stream, ErrorKind::Unavailable))?;
 
     wait_until_durable(connection, config, ErrorKind::Unavailable).await
-}
-
-/// Waits until the connection's writes are as durable as configured: synced to disk, received by replicas, or both.
-///
-/// Fails with `error_kind` if that takes too long or the connection fails.
-pub(crate) async fn wait_until_durable(
-    connection: &Connection,
-    config: &RedisConfig,
-    error_kind: ErrorKind,
-) -> Result<(), PublishError> {
-    // The caller gives up after `timeout`. Let the server give up sooner, so that the error can name the cause.
-    let limit = (config.timeout / 2).as_millis().to_string();
-
-    if config.wait_aof {
-        let local_syncs = 1;
-        let replica_syncs = 0;
-        let command = redis::cmd("WAITAOF").arg(local_syncs).arg(replica_syncs).arg(&limit).take();
-        let (synced, _replicas): (u32, u32) =
-            connection.query(&command).await.map_err(|error| command_error(&error, None, error_kind))?;
-        if synced == 0 {
-            let detail = format!(
-                "Redis did not sync its append-only file within {limit}ms (wait_aof); `appendfsync` must not be `no`"
-            );
-            return Err(PublishError::new(error_kind, detail));
-        }
-    }
-
-    let required = config.wait_replicas;
-    if required > 0 {
-        let command = redis::cmd("WAIT").arg(required).arg(&limit).take();
-        let reached: u32 = connection.query(&command).await.map_err(|error| command_error(&error, None, error_kind))?;
-        if reached < required {
-            let detail = format!("{reached} of {required} replicas acknowledged within {limit}ms (wait_replicas)");
-            return Err(PublishError::new(error_kind, detail));
-        }
-    }
-    Ok(())
 }

@@ -82,7 +82,7 @@ impl Servers {
     pub(crate) fn redis(&self) -> Outcome<&Redis> {
         get_or_start(&self.redis, || {
             redis::download(&progress)?;
-            Redis::start_shared()
+            Redis::start()
         })
     }
 

@@ -20,7 +20,7 @@ async fn documented_permissions_suffice_and_missing_ones_are_misconfigured() {
     let admin = format!("{}/2", server.url());
     run(&admin, &format!("ACL SETUSER relay on >p@ss {RULES}")).await;
     let url = admin.replace("://", "://relay:p%40ss@");
-    let publisher = connect(new_config(&url, "events:orders").with_wait_aof(true).with_max_len(10));
+    let publisher = connect(new_config(&url, "events:orders").with_max_len(10));
     let sent = events(2);
     publisher.check().await.unwrap();
     assert_eq!(duplicates(&publisher, &sent[..1]).await, [false]);

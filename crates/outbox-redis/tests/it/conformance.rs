@@ -27,7 +27,7 @@ const STREAM: &str = "events";
 
 async fn server_behind_a_proxy() -> Option<Harness> {
     // Use a dedicated server with a password, so that the suite can check redaction.
-    let server = private_server_with(&["--requirepass", PASSWORD, "--appendonly", "no"]);
+    let server = private_server_with(&["--requirepass", PASSWORD]);
     let url = server.url().replace("://", &format!("://:{PASSWORD}@"));
     let proxy = FaultProxy::start(format!("127.0.0.1:{}", server.port())).await.unwrap();
     Some(Harness { _server: server, url, proxy })
@@ -60,7 +60,7 @@ fn message(mut entry: Entry) -> Arrived {
 #[async_trait]
 impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.deduplicating().pipelining_batches().with_max_event_bytes(MAX_MESSAGE_BYTES)
+        Capabilities::CAUTIOUS.deduplicating().with_max_event_bytes(MAX_MESSAGE_BYTES)
     }
 
     async fn publisher(&self) -> Arc<dyn Publisher> {

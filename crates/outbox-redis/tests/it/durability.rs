@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use outbox_core::{Envelope, ErrorKind};
+use outbox_core::{Envelope, ErrorKind, Publisher as _};
 use outbox_fixtures::publishing::until;
 use outbox_fixtures::redis::{command, private_server_with};
 use outbox_redis::RedisConfig;
@@ -16,7 +16,7 @@ const SHORT: Duration = Duration::from_secs(1);
 
 /// Stores events without waiting, then asserts that resending them on another connection is not acknowledged.
 async fn assert_resend_is_unconfirmed(config: &RedisConfig, sent: &[Envelope]) {
-    assert_eq!(duplicates(&connect(new_config(&config.url, "orders")), sent).await, [false]);
+    assert_eq!(duplicates(&connect(new_config(&config.url, "orders").with_wait_aof(false)), sent).await, [false]);
     let publisher = connect(config.clone().with_timeout(SHORT));
     // On a busy machine, the call may time out before it has connected.
     until(|| async {
@@ -36,17 +36,44 @@ async fn assert_resend_is_unconfirmed(config: &RedisConfig, sent: &[Envelope]) {
 async fn wait_aof_acknowledges_only_synced_events() {
     let server = private_server_with(&["--appendfsync", "no"]);
     let (url, sent) = (server.url(), events(1));
-    let config = new_config(&url, "orders").with_wait_aof(true);
+    let config = new_config(&url, "orders");
+    assert!(connect(config.clone()).warnings().await.unwrap()[0].contains("`appendfsync no`"));
     assert_resend_is_unconfirmed(&config, &sent).await;
     run(&url, "CONFIG SET appendfsync always").await;
     assert_eq!(duplicates(&connect(config), &sent).await, [true]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn wait_aof_requires_an_append_only_file() {
+async fn nothing_is_appended_until_the_server_has_an_append_only_file() {
     let server = private_server_with(&["--appendonly", "no"]);
-    let publisher = connect(new_config(server.url(), "orders").with_wait_aof(true));
-    assert_refused(&publisher, ErrorKind::Misconfigured, None, "appendonly").await;
+    let (url, sent) = (server.url(), events(2));
+    // Without deduplication, any entry that a refused call had appended would show twice.
+    let publisher = connect(new_config(&url, "orders").with_dedup_window(Duration::ZERO));
+    for remedy in ["`appendonly yes`", "wait_aof = false"] {
+        assert_refused(&publisher, ErrorKind::Misconfigured, None, remedy).await;
+    }
+
+    run(&url, "CONFIG SET appendonly yes").await;
+    until(|| async { publish(&publisher, &sent).await.iter().all(Result::is_ok) }).await;
+    assert_eq!(stored_ids(&url, "orders").await, ids(&sent));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn server_that_lacks_or_denies_waitaof_is_refused_unless_the_loss_is_accepted() {
+    let lacking = private_server_with(&["--rename-command", "WAITAOF", ""]);
+    let denying = private_server_with(&[]);
+    run(&denying.url(), "ACL SETUSER default -waitaof").await;
+
+    for (url, remedy) in [(lacking.url(), "Redis 7.2 or later"), (denying.url(), "grant +waitaof")] {
+        let config = new_config(&url, "orders");
+        for remedy in [remedy, "wait_aof = false"] {
+            assert_refused(&connect(config.clone()), ErrorKind::Misconfigured, None, remedy).await;
+        }
+
+        let sent = events(1);
+        assert_eq!(duplicates(&connect(config.with_wait_aof(false)), &sent).await, [false]);
+        assert_eq!(stored_ids(&url, "orders").await, ids(&sent));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -77,6 +104,11 @@ async fn server_that_can_evict_streams_is_refused_unless_allowed() {
     run(&server.url(), "CONFIG SET maxmemory-policy volatile-lru").await;
     assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
     assert!(publisher.warnings().await.unwrap()[0].contains("deduplication keys"));
+
+    assert_eq!(duplicates(&publisher, &events(1)).await, [false]);
+    run(&server.url(), "CONFIG SET maxmemory-policy allkeys-lfu").await;
+    assert_error(&publisher.check().await.unwrap_err(), ErrorKind::Misconfigured, None, "allkeys-lfu");
+    assert_refused(&publisher, ErrorKind::Misconfigured, None, "allkeys-lfu").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -27,7 +27,7 @@ const PIPELINES: usize = 2;
 
 const DETAILS: &str = "\
 The relay deduplicates by event ID, which the baseline does not.
-The server is Valkey, and syncs its append-only file once a second.";
+The server is Valkey, and syncs its append-only file before each reply.";
 
 const CONTESTANTS: [Contestant; 4] = [
     Contestant::new("relay_10000", "this relay, 10,000 aggregates").against(&["client_10000"]),

@@ -13,5 +13,6 @@ pub use shared::{shared, shared_or_skip};
 
 pub use crate::process::Detached;
 
-/// Holds the URL of an existing Redis or Valkey server, such as `redis://127.0.0.1:6379`. It must be 7.2 or newer.
+/// Holds the URL of an existing Redis or Valkey server, such as `redis://127.0.0.1:6379`. It must be 7.2 or newer,
+/// with `appendonly yes` and `appendfsync always`.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_REDIS_URL";

@@ -53,14 +53,6 @@ impl Redis {
         Self::start_with(Options::default())
     }
 
-    /// Starts a server for a whole test run. It is never killed, so it syncs only once a second.
-    ///
-    /// # Errors
-    /// As [`Redis::start`].
-    pub fn start_shared() -> Result<Self> {
-        Self::start_with(Options { tls: None, arguments: vec!["--appendfsync".to_owned(), "everysec".to_owned()] })
-    }
-
     /// Starts a server with options and waits until it accepts commands.
     ///
     /// # Errors

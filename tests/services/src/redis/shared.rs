@@ -22,5 +22,5 @@ pub fn shared_or_skip() -> Option<String> {
 /// Starts the server on first use. Statics are never dropped, so the watchdog kills it when this process exits.
 fn local() -> &'static Result<Redis> {
     static SERVER: OnceLock<Result<Redis>> = OnceLock::new();
-    SERVER.get_or_init(Redis::start_shared)
+    SERVER.get_or_init(Redis::start)
 }

@@ -27,7 +27,7 @@ const TEMPLATE: &str = r#"[route.redis]
 url = "redis://localhost:6379"
 # The stream's key, such as events:order. Redis creates a missing stream.
 stream = "events:{aggregate_type}"
-# By default, a crash of the server can lose acknowledged events. This needs Redis 7.2 and "appendonly yes".
+# Events wait until the server has Redis 7.2 or later and "appendonly yes". With false, a crash of the server loses events.
 # wait_aof = true
 "#;
 
@@ -73,8 +73,8 @@ const KEYS: &[Key] = &[
         REDIS,
         "wait_aof",
         Kind::Switch,
-        KeyDefault::Literal("false"),
-        "Acknowledge an event only after the server has synced it to its append-only file. Requires Redis 7.2 and `appendonly yes`.",
+        KeyDefault::Literal("true"),
+        "Acknowledge an event only after the server has synced it to its append-only file. Requires Redis 7.2 and `appendonly yes`. With `false`, a crash of the server loses acknowledged events.",
     ),
     key(
         REDIS,

@@ -1,0 +1,92 @@
+//! Waits for a connection's writes to reach the server's disk and replicas, and refuses a server that cannot confirm
+//! that.
+
+use outbox_core::{ErrorKind, PublishError};
+use redis::RedisError;
+
+use crate::config::RedisConfig;
+use crate::connection::Connection;
+use crate::error::command_error;
+
+const ACCEPT_LOSS: &str = "set wait_aof = false to accept that a crash of Redis loses events";
+
+const SYNC_REMEDY: &str = "set `appendfsync` to `always` or `everysec`";
+
+/// The shortest wait, in milliseconds. Zero would wait for ever.
+const NO_WAIT: &str = "1";
+
+/// Fails if the server cannot confirm that writes are on disk. Call it before a connection's first write. Otherwise each
+/// retry would append entries that are never acknowledged.
+pub(crate) async fn require_aof(connection: &Connection) -> Result<(), PublishError> {
+    if wait_for_sync(connection, NO_WAIT, ErrorKind::Unavailable).await? {
+        return Ok(());
+    }
+
+    // The connection has written nothing, so only the creation of the file can be outstanding.
+    Err(PublishError::new(ErrorKind::Unavailable, "Redis is still creating its append-only file"))
+}
+
+/// Returns a warning if the server never syncs its append-only file. Only a write would reveal that otherwise.
+pub(crate) async fn sync_warning(connection: &Connection) -> Option<String> {
+    let command = redis::cmd("CONFIG").arg("GET").arg("appendfsync").take();
+    let (_name, policy): (String, String) = connection.query(&command).await.ok()?;
+    (policy == "no")
+        .then(|| format!("events wait, because Redis has `appendfsync no`; {SYNC_REMEDY}, or {ACCEPT_LOSS}"))
+}
+
+/// Waits until the connection's writes are as durable as configured: synced to disk, received by replicas, or both.
+///
+/// Fails with `error_kind` if that takes too long or the connection fails.
+pub(crate) async fn wait_until_durable(
+    connection: &Connection,
+    config: &RedisConfig,
+    error_kind: ErrorKind,
+) -> Result<(), PublishError> {
+    // The caller gives up after `timeout`. Let the server give up sooner, so that the error can name the cause.
+    let limit = (config.timeout / 2).as_millis().to_string();
+
+    if config.wait_aof && !wait_for_sync(connection, &limit, error_kind).await? {
+        let detail =
+            format!("Redis did not sync its append-only file within {limit}ms; {SYNC_REMEDY}, or {ACCEPT_LOSS}");
+        return Err(PublishError::new(error_kind, detail));
+    }
+
+    let required = config.wait_replicas;
+    if required > 0 {
+        let command = redis::cmd("WAIT").arg(required).arg(&limit).take();
+        let reached: u32 = connection.query(&command).await.map_err(|error| command_error(&error, None, error_kind))?;
+        if reached < required {
+            let detail = format!("{reached} of {required} replicas acknowledged within {limit}ms (wait_replicas)");
+            return Err(PublishError::new(error_kind, detail));
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether the server has synced the connection's writes within `limit_ms`.
+async fn wait_for_sync(
+    connection: &Connection,
+    limit_ms: &str,
+    no_reply_kind: ErrorKind,
+) -> Result<bool, PublishError> {
+    let local_syncs = 1;
+    let replica_syncs = 0;
+    let command = redis::cmd("WAITAOF").arg(local_syncs).arg(replica_syncs).arg(limit_ms).take();
+
+    let (synced, _replicas): (u32, u32) =
+        connection.query(&command).await.map_err(|error| sync_error(&error, no_reply_kind))?;
+    Ok(synced > 0)
+}
+
+/// Classifies a failure of `WAITAOF`, and adds the remedies if the server refuses the command itself.
+fn sync_error(cause: &RedisError, no_reply_kind: ErrorKind) -> PublishError {
+    let error = command_error(cause, None, no_reply_kind);
+    let remedy = match (error.kind(), cause.code()) {
+        (ErrorKind::Misconfigured, Some("NOPERM")) => "grant +waitaof",
+        (ErrorKind::Misconfigured, Some("ERR")) => "set `appendonly yes` on Redis 7.2 or later",
+        _ => return error,
+    };
+
+    let detail = format!("Redis cannot confirm that events are on disk; {remedy}, or {ACCEPT_LOSS}");
+    PublishError::new(ErrorKind::Misconfigured, format!("{detail} ({})", error.report()))
+}
