@@ -69,7 +69,7 @@ impl<S: Send + Sync + 'static> Attempt<'_, S> {
 
             let is_out_of_retries = retries == CONFLICT_RETRIES || started.elapsed() > CONFLICT_WINDOW;
             if !is_conflict(&error) || is_out_of_retries {
-                return Err(classify(error, &self.chain.topic));
+                return Err(classify(&error, &self.chain.topic));
             }
 
             retries += 1;

@@ -20,7 +20,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 use tracing::Instrument as _;
 
 use crate::context::Context;
-use crate::failure::decode_error;
+use crate::failure::{classify, decode_error};
 use crate::handler::{ErasedHandler, HandlerResult};
 use crate::options::HandlerOptions;
 use crate::sharing::{Mode, Sharing};
@@ -64,15 +64,12 @@ impl<S: Send + Sync + 'static> Chain<S> {
         let result = self.catch_panic_and_timeout(deadline + WRAPPER_GRACE, first.call_wrapper_or_handlers(cx)).await;
         self.update_sharing(started.elapsed());
 
+        let result = result.and_then(|()| cx.runs.ensure_success());
         if result.is_err() && Instant::now() >= deadline {
             self.wait_for_running_statement(cx).await;
         }
 
-        result?;
-
-        // A wrapper may turn the failure of a single event into `Ok`. For a slice, that would skip all its events
-        // because of one bad event, so `Next::run` has set this flag, and the slice fails anyway.
-        if cx.has_failed_slice { Err(IgnoredFailure.into()) } else { Ok(()) }
+        result
     }
 
     /// Waits for the statement of a handler that has timed out, which may still be running on the server.
@@ -174,11 +171,6 @@ type WrapperFn<S> = dyn for<'a> Fn(Next<S>, &'a mut Context<S>) -> BoxFuture<'a,
 
 type HaveEqualKeys = dyn Fn(&Envelope, &Envelope) -> bool + Send + Sync;
 
-/// Why a slice must roll back although its wrappers have succeeded.
-#[derive(Debug, thiserror::Error)]
-#[error("a wrapper ignored the failure of a whole slice")]
-pub(crate) struct IgnoredFailure;
-
 /// The handlers of an event, as a [wrapper](crate::ConsumerBuilder::wrap) receives them.
 #[must_use = "the event is skipped unless the wrapper calls `run`"]
 pub struct Next<S = ()> {
@@ -193,15 +185,16 @@ impl<S: Send + Sync + 'static> Next<S> {
     /// Runs the remaining wrappers and the handlers.
     ///
     /// # Errors
-    /// Fails if a handler fails, panics or times out, or if the payload does not match its type.
+    /// Fails if a handler fails, panics or times out, or if the payload does not match its type. The transaction then
+    /// rolls back, whatever the wrapper returns. So it does if this future is dropped halfway.
     pub fn run(self, cx: &mut Context<S>) -> BoxFuture<'_, Result<(), HandlerFailure>> {
         Box::pin(async move {
-            let result = self.call_wrapper_or_handlers(cx).await;
+            let chain = Arc::clone(&self.chain);
 
-            // Remember that a slice has failed, in case the calling wrapper ignores the error.
-            if result.is_err() && cx.events.len() > 1 {
-                cx.has_failed_slice = true;
-            }
+            cx.runs.start();
+            let result = self.call_wrapper_or_handlers(cx).await;
+            cx.runs.end(result.as_ref().err().map(|error| classify(error, &chain.topic)));
+
             result.map_err(HandlerFailure)
         })
     }

@@ -9,6 +9,7 @@ use outbox_relay::HandlerError;
 use sqlx::{PgConnection, PgTransaction};
 
 use crate::outbox::HandlerOutbox;
+use crate::runs::Runs;
 
 /// An event's metadata, the open transaction that handles it, and the application's state.
 ///
@@ -32,9 +33,8 @@ pub struct Context<S = ()> {
     pub(crate) events: Vec<Envelope>,
     pub(crate) outbox: Arc<Outbox>,
     pub(crate) state: Arc<S>,
-    /// A call for several events has failed, so the transaction must roll back whatever the wrappers return. It
-    /// is never reset, because the context ends with its transaction.
-    pub(crate) has_failed_slice: bool,
+    /// Never reset, because the context ends with its transaction.
+    pub(crate) runs: Runs,
 }
 
 impl<S> Context<S> {
@@ -44,7 +44,7 @@ impl<S> Context<S> {
             events: vec![event.clone()],
             outbox: Arc::clone(outbox),
             state: Arc::clone(state),
-            has_failed_slice: false,
+            runs: Runs::default(),
         }
     }
 

@@ -38,24 +38,23 @@ const DECODE_RETRIES: u32 = 10;
 /// - A terminated session is ambiguous: the relay blames the event only if that recurs while other events succeed.
 /// - An outage of the database pauses all handlers.
 /// - Any other error uses an attempt.
-pub(crate) fn classify(error: HandlerError, topic: &str) -> PublishError {
-    let error = match error.downcast::<PublishError>() {
-        Ok(classified) => return limit_to_topic(*classified, topic),
-        Err(error) => error,
-    };
+pub(crate) fn classify(error: &HandlerError, topic: &str) -> PublishError {
+    if let Some(classified) = error.downcast_ref::<PublishError>() {
+        return limit_to_topic(classified.clone(), topic);
+    }
 
     // A `PublishError` may also be among the causes, for example behind `anyhow`.
-    let detail = with_causes("the handler failed", &error);
-    if let Some(classified) = PublishError::find_in(&*error) {
+    let detail = with_causes("the handler failed", error);
+    if let Some(classified) = PublishError::find_in(&**error) {
         return limit_to_topic(classified.with_detail(detail), topic);
     }
 
     // After a shutdown, the next transaction cannot begin, which pauses all handlers.
-    if causes(&error).any(|cause| has_state(cause, &[ADMIN_SHUTDOWN])) {
+    if causes(error).any(|cause| has_state(cause, &[ADMIN_SHUTDOWN])) {
         return PublishError::new(ErrorKind::Failed, detail).ambiguous();
     }
 
-    match outage_cause(&error) {
+    match outage_cause(error) {
         Some(cause) => unavailable(cause),
         None => PublishError::new(ErrorKind::Failed, detail),
     }
@@ -186,9 +185,9 @@ mod tests {
     #[test]
     fn only_a_database_outage_pauses_other_types() {
         let down = || PublishError::new(ErrorKind::Unavailable, "the mail API is down").with_topic("other");
-        assert_eq!(classify(down().into(), "paid").topic(), Some("paid"));
-        assert_eq!(classify(anyhow::Error::new(down()).into(), "paid").topic(), Some("paid"));
-        assert_eq!(classify(sqlx::Error::PoolTimedOut.into(), "paid").topic(), None);
+        assert_eq!(classify(&down().into(), "paid").topic(), Some("paid"));
+        assert_eq!(classify(&anyhow::Error::new(down()).into(), "paid").topic(), Some("paid"));
+        assert_eq!(classify(&sqlx::Error::PoolTimedOut.into(), "paid").topic(), None);
     }
 
     #[test]
@@ -201,10 +200,10 @@ mod tests {
         ];
         let reset = || std::io::Error::from(std::io::ErrorKind::ConnectionReset);
         for wrap in wrappers {
-            assert_eq!(classify(wrap(sqlx::Error::Io(reset())), "paid").kind(), ErrorKind::Unavailable);
-            assert_eq!(classify(wrap(sqlx::Error::PoolTimedOut), "paid").kind(), ErrorKind::Unavailable);
-            assert_eq!(classify(wrap(sqlx::Error::RowNotFound), "paid").kind(), ErrorKind::Failed);
+            assert_eq!(classify(&wrap(sqlx::Error::Io(reset())), "paid").kind(), ErrorKind::Unavailable);
+            assert_eq!(classify(&wrap(sqlx::Error::PoolTimedOut), "paid").kind(), ErrorKind::Unavailable);
+            assert_eq!(classify(&wrap(sqlx::Error::RowNotFound), "paid").kind(), ErrorKind::Failed);
         }
-        assert_eq!(classify(reset().into(), "paid").kind(), ErrorKind::Failed, "only the driver's I/O errors count");
+        assert_eq!(classify(&reset().into(), "paid").kind(), ErrorKind::Failed, "only the driver's I/O errors count");
     }
 }

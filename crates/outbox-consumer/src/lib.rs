@@ -67,6 +67,7 @@ mod missing_handler;
 mod options;
 mod outbox;
 mod registry;
+mod runs;
 mod sharing;
 mod skipped;
 mod span;

@@ -211,7 +211,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// Runs an async function around the handlers of every event, in their transaction and within their timeout. The
     /// first wrapper is the outermost. Handlers may be registered before or after it.
     ///
-    /// The wrapper's result replaces the handlers'. `Ok` commits, even if they failed halfway or did not run.
+    /// If the handlers fail, the transaction rolls back, even if the wrapper returns `Ok`. The wrapper's own error replaces
+    /// theirs. A wrapper that returns `Ok` without running them skips the event.
     ///
     /// Each event then has its own transaction, so that the wrapper's settings reach no other.
     /// [`wrap_by_key`](Self::wrap_by_key) allows slices and groups.
@@ -248,8 +249,7 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// everything that the wrapper reads from [`Context::event`]. If it reads nothing, pass `|_| ()`. `key` runs
     /// several times per event, so keep it cheap.
     ///
-    /// One call covers a [batch handler's](Self::handle_batch) whole slice. A slice that fails is split, even if the
-    /// wrapper returns `Ok`.
+    /// One call covers a [batch handler's](Self::handle_batch) whole slice.
     ///
     /// ```
     /// # use outbox_consumer::{ConsumerBuilder, Context, Next};

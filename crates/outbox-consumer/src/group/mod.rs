@@ -22,7 +22,7 @@ use outbox_relay::metrics::handlers::Fallback;
 
 pub(crate) use self::policy::GroupPolicy;
 pub(crate) use self::transaction::{GroupOutcome, GroupTransaction};
-use crate::chain::{Chain, IgnoredFailure};
+use crate::chain::Chain;
 use crate::failure::{describe, is_contention};
 
 /// The index of a group's first event.
@@ -65,14 +65,7 @@ impl<'a, S> Group<'a, S> {
 
     /// Counts and logs a rollback. Operators see it as a fallback to smaller transactions.
     pub(crate) fn record_rollback(&self, failure: &GroupFailure) {
-        // `IgnoredFailure` means that a wrapper returned `Ok` although a call for several events had failed.
-        let reason = if failure.error.is::<IgnoredFailure>() {
-            Fallback::Wrapper
-        } else if is_contention(&failure.error) {
-            Fallback::Contention
-        } else {
-            Fallback::Error
-        };
+        let reason = if is_contention(&failure.error) { Fallback::Contention } else { Fallback::Error };
 
         // The suspects can have several event types, but the rollback counts once, under that of the last suspect.
         let suspect_index = failure.suspect_indexes.last().copied().unwrap_or(FIRST_EVENT);

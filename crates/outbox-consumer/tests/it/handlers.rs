@@ -8,6 +8,7 @@ use anyhow::Context as _;
 use outbox_consumer::{Consumer, Context, EnqueueError, ErrorKind, Next, PublishError};
 use outbox_fixtures::wait::block_until;
 use sqlx::{Executor as _, PgConnection};
+use tokio::sync::Notify;
 
 use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, event, event_of, placed};
 
@@ -147,4 +148,42 @@ async fn wrappers_share_the_transaction_and_see_failures() {
     case.wait_for(DEAD, "2");
     let reported = REPORTED.lock().unwrap();
     assert!(reported.contains("no tenant") && reported.contains("a defect"), "{reported}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrapper_cannot_commit_the_work_of_a_handler_that_failed_or_did_not_end() {
+    let abandon = Arc::new(Notify::new());
+    let abandoned = Arc::clone(&abandon);
+    let half_done = async move |event: Placed, cx: &mut Context| -> anyhow::Result<()> {
+        write(cx.db(), &event.0.to_string()).await?;
+        if event.0 == 3 {
+            abandon.notify_one();
+            std::future::pending::<()>().await;
+        }
+        anyhow::ensure!(event.0 != 1, "a defect");
+        Ok(())
+    };
+    let forgiving = async move |next: Next, cx: &mut Context| -> anyhow::Result<()> {
+        tokio::select! {
+            _ = next.run(cx) => {}
+            () = abandoned.notified() => {}
+        }
+        Ok(())
+    };
+
+    for group_size in [1, 10] {
+        let case = Case::new();
+        for number in 0..5 {
+            case.queue.send(&event("placed", number));
+        }
+
+        let builder = case.builder().handle(half_done.clone()).wrap_by_key(|_| (), forgiving.clone());
+        let replica = Replica::dead_lettering(builder.with_group_size(group_size));
+        case.wait_until_drained();
+        replica.stop().await;
+
+        assert_eq!(case.query(ENTRIES), "0 2 4");
+        let reasons = case.query("SELECT reason FROM consumer_test.dead_letters");
+        assert!(reasons.contains("a defect") && reasons.contains("before the handler had ended"), "{reasons}");
+    }
 }
