@@ -1,5 +1,5 @@
 // Bills each order once. The relay's `[[consumer]]` calls it on PORT (8080). DATABASE_URL names the database.
-// On any path, it takes single events, and the batches of a route with max_batch_events and confirm_batches.
+// On any path, it takes single events, and the batches of a route with max_batch_events.
 const http = require("node:http");
 const { text } = require("node:stream/consumers");
 const { DatabaseError, Pool } = require("pg");
@@ -62,7 +62,7 @@ async function handle(request, response) {
 
   try {
     await bill(orders);
-    response.setHeader("events-handled", events.length); // for confirm_batches, including the ignored types
+    response.setHeader("events-handled", events.length); // confirms a batch, including the ignored types
     return 204;
   } catch (error) {
     console.error(error);

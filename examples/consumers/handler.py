@@ -1,6 +1,6 @@
 """Bills each order once. The relay's `[[consumer]]` calls it on PORT (8080). DATABASE_URL names the database.
 
-On any path, it takes single events, and the batches of a route with max_batch_events and confirm_batches.
+On any path, it takes single events, and the batches of a route with max_batch_events.
 """
 
 import json
@@ -64,7 +64,7 @@ class Handler(BaseHTTPRequestHandler):
     def respond(self, status: int, events: int = 0) -> None:
         self.send_response_only(status)
         if status == 204:
-            self.send_header("events-handled", str(events))  # for confirm_batches, including the ignored types
+            self.send_header("events-handled", str(events))  # confirms a batch, including the ignored types
         self.send_header("content-length", "0")
         self.end_headers()
 

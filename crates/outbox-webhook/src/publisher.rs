@@ -321,7 +321,8 @@ impl WebhookPublisher {
             return Err(self.failure_error(result, classification, size, topic));
         }
 
-        if self.config.confirm_batches == Some(true) && result.events_handled != Some(size.events) {
+        let needs_confirmation = self.config.max_batch_events.is_some() && self.config.confirm_batches;
+        if needs_confirmation && result.events_handled != Some(size.events) {
             let error = result.into_confirmation_error(size.events, &self.encoding.endpoint.origin());
             return Err(error.with_topic(topic));
         }

@@ -115,8 +115,8 @@ impl RequestResult {
             None => "without a number in `events-handled`".to_owned(),
         };
         let detail = format!(
-            "{} {header}; with confirm_batches, it must send that header with the number of events in the request, \
-             here {events}",
+            "{} {header}; it must send that header with the number of events in the request, here {events}; or set \
+             confirm_batches = false to accept any 2xx",
             self.describe(origin, None)
         );
         PublishError::new(ErrorKind::Misconfigured, detail)

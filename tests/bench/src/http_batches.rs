@@ -79,7 +79,8 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
         let mut route = vec![("WEBHOOK__URL", endpoint), ("WEBHOOK__SIGNING", "none".to_owned())];
         route.push(("WEBHOOK__MAX_IN_FLIGHT", "8".to_owned()));
         route.extend(is_batching.then(|| ("WEBHOOK__MAX_BATCH_EVENTS", "100".to_owned())));
-        route.extend((is_batching && !is_remote).then(|| ("WEBHOOK__CONFIRM_BATCHES", "true".to_owned())));
+        // The remote receiver only delays its response, and does not parse the body.
+        route.extend(is_remote.then(|| ("WEBHOOK__CONFIRM_BATCHES", "false".to_owned())));
 
         let relay = RelayProcess::start(&url, &route)?;
         let mut figures = if events == 0 {

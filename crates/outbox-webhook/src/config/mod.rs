@@ -83,10 +83,10 @@ pub struct WebhookConfig {
     /// Sends batches: every request's body is a JSON array of up to this many events, 1 to 1000. Order holds if the
     /// endpoint applies a request in order and stops at its first failure. Default none: one event is the body.
     pub max_batch_events: Option<usize>,
-    /// If `true`, a 2xx response acknowledges a batch only if its header `events-handled` is the number of events in
-    /// the request. Otherwise the events wait, so an endpoint that ignores arrays loses none. Needs `max_batch_events`.
-    /// Default none, which confirms nothing.
-    pub confirm_batches: Option<bool>,
+    /// With `max_batch_events`, a 2xx response acknowledges a batch only if its header `events-handled` is the number of
+    /// events in the request. Otherwise the events wait. With `false`, **an endpoint that ignores arrays loses
+    /// events**. Default `true`.
+    pub confirm_batches: bool,
     /// Maximum body size; a larger event is rejected before sending. Default [`DEFAULT_MAX_MESSAGE_BYTES`].
     #[serde(deserialize_with = "units::bytes")]
     pub max_message_bytes: usize,
@@ -123,7 +123,7 @@ impl Default for WebhookConfig {
             connect_timeout: DEFAULT_CONNECT_TIMEOUT,
             max_in_flight: DEFAULT_MAX_IN_FLIGHT,
             max_batch_events: None,
-            confirm_batches: None,
+            confirm_batches: true,
             max_message_bytes: DEFAULT_MAX_MESSAGE_BYTES,
             private_addresses: PrivateAddresses::Allow,
             plain_http: PlainHttp::Loopback,
@@ -254,7 +254,7 @@ impl WebhookConfig {
     /// Sets [`confirm_batches`](Self::confirm_batches).
     #[must_use]
     pub const fn with_confirm_batches(mut self, confirm: bool) -> Self {
-        self.confirm_batches = Some(confirm);
+        self.confirm_batches = confirm;
         self
     }
 

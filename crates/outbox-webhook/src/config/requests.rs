@@ -34,9 +34,6 @@ pub(super) fn parse(config: &WebhookConfig) -> Result<RequestSettings, Vec<Confi
     let authorization = problems.ok_or_add("authorization", authorization(config));
     let headers = problems.ok_or_add("headers", custom_headers(&config.headers));
     let format = problems.ok_or_add("max_batch_events", format(config));
-    if config.confirm_batches == Some(true) && config.max_batch_events.is_none() {
-        problems.add("confirm_batches", "needs max_batch_events; set both, or remove both");
-    }
     check_limits(config, &mut problems);
 
     // Each value is `None` if its setting is invalid. `keys` and `authorization` are optional settings, so each has a

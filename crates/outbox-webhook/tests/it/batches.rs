@@ -67,7 +67,7 @@ async fn response_that_may_blame_an_event_splits_the_request_until_that_event_is
         let receiver = Receiver::start().await;
         receiver.respond_with(move |request| {
             let has_poison = elements(request).iter().any(|element| element["payload"]["number"] == 6);
-            Reply::status(if has_poison { status } else { 204 })
+            if has_poison { Reply::status(status) } else { request.accept() }
         });
         let mut events = events(16);
         events[6].aggregate_id = events[5].aggregate_id.clone();
@@ -93,7 +93,7 @@ async fn refusal_covers_the_whole_request_without_splitting_it() {
 #[tokio::test]
 async fn confirmed_batch_needs_the_number_of_its_events_in_the_response() {
     let receiver = Receiver::start().await;
-    let config = config(receiver.url("/")).with_max_batch_events(100).with_confirm_batches(true);
+    let config = config(receiver.url("/")).with_max_batch_events(100);
     let publisher = WebhookPublisher::connect(config).unwrap();
     let events = events(3);
 
@@ -104,7 +104,12 @@ async fn confirmed_batch_needs_the_number_of_its_events_in_the_response() {
             let error = outcome.unwrap_err();
             assert_eq!((error.kind(), error.is_ambiguous()), (ErrorKind::Misconfigured, false), "{reply:?}");
             assert_eq!(error.topic(), Some(&*publisher.topic(&events[0])));
-            assert!(error.report().contains("events-handled") && error.report().ends_with("here 3"), "{error}");
+            assert!(
+                ["events-handled", "here 3;", "confirm_batches = false"]
+                    .iter()
+                    .all(|text| error.report().contains(text)),
+                "{error}"
+            );
         }
     }
 
@@ -176,11 +181,12 @@ async fn response_shows_no_payload_or_header_value_of_any_event_in_the_batch() {
     }
 }
 
-#[test]
-fn confirmation_without_batches_is_refused() {
-    let connect = |confirm| WebhookPublisher::connect(config("https://h/").with_confirm_batches(confirm));
-    assert!(connect(true).unwrap_err().to_string().contains("confirm_batches: needs max_batch_events"));
-    assert!(connect(false).is_ok());
+#[tokio::test]
+async fn any_success_acknowledges_a_batch_if_confirmation_is_turned_off() {
+    let receiver = Receiver::start().await;
+    receiver.respond_to_all(Reply::status(204));
+    let config = config(receiver.url("/")).with_max_batch_events(100).with_confirm_batches(false);
+    assert_eq!(kinds(&publish(&WebhookPublisher::connect(config).unwrap(), &events(3)).await), [Ok(()); 3]);
 }
 
 #[test]

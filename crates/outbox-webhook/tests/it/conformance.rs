@@ -95,7 +95,7 @@ impl Harness {
 /// Accepts requests for the secret path. Other paths get a 404 that echoes the whole request, as debug servers do.
 fn default_reply(received: &crate::fixture::receiver::Received) -> Reply {
     if received.path.starts_with(&format!("/{SECRET_PATH}")) {
-        return Reply::status(204);
+        return received.accept();
     }
     let body = String::from_utf8_lossy(&received.body);
     Reply::text(404, format!("no such path: {} {:?} {body}", received.path, received.headers))
@@ -149,7 +149,9 @@ impl PublisherHarness for Harness {
     }
 
     async fn with_full_topic(&self) -> Option<Arc<dyn Publisher>> {
-        self.receiver.respond_with(|request| Reply::status(if request.path.starts_with("/full") { 429 } else { 204 }));
+        self.receiver.respond_with(|request| {
+            if request.path.starts_with("/full") { Reply::status(429) } else { request.accept() }
+        });
         let mut config = self.config.clone();
         config.url = config.url.replacen(SECRET_PATH, "{event_type}", 1);
         Some(connect(config))

@@ -105,8 +105,7 @@ impl Deployment {
         let single = config.clone().with("route.0.webhook.url", &format!("{origin}/events"));
         let batching = config
             .with("route.0.webhook.url", &format!("{origin}/batches"))
-            .with("route.0.webhook.max_batch_events", "100")
-            .with("route.0.webhook.confirm_batches", "true");
+            .with("route.0.webhook.max_batch_events", "100");
         Self { subscription, db, service, single, batching, published: 0, _server: server }
     }
 

@@ -24,7 +24,7 @@ const MISPLACED: &str = "SELECT count(*) FROM (
     WHERE previous >= order_id";
 
 fn batching(config: RelayConfig) -> RelayConfig {
-    config.with("route.0.webhook.max_batch_events", "100").with("route.0.webhook.confirm_batches", "true")
+    config.with("route.0.webhook.max_batch_events", "100")
 }
 
 fn order(number: u32) -> outbox_core::Envelope {

@@ -159,8 +159,8 @@ const KEYS: &[Key] = &[
         WEBHOOK,
         "confirm_batches",
         Kind::Switch,
-        KeyDefault::Described("off"),
-        "A 2xx response acknowledges a batch only if its header `events-handled` is the number of events in the request. Otherwise they wait. Needs `max_batch_events`.",
+        KeyDefault::Literal("true"),
+        "A 2xx response acknowledges a batch only if its header `events-handled` is the number of events in the request. Otherwise they wait. With `false`, an endpoint that ignores arrays loses events.",
     ),
     key(
         WEBHOOK,

@@ -22,7 +22,6 @@ fn of_routes(routes: &[RouteSettings]) -> Vec<String> {
         warnings.extend(of_overlap(route, &routes[..index]));
         for destination in &route.destinations {
             warnings.extend(of_literal_keys(&destination.broker));
-            warnings.extend(of_unconfirmed_batches(&destination.broker));
         }
     }
     warnings
@@ -54,20 +53,6 @@ fn of_literal_keys(table: &Table) -> Vec<String> {
         }
     }
     warnings
-}
-
-/// Warns if a handler gets batches, and nobody has decided whether it must confirm them.
-fn of_unconfirmed_batches(table: &Table) -> Option<String> {
-    let calls_handler = table.read_text("responses").as_deref() == Some("handler");
-    if !calls_handler || !table.has("max_batch_events") || table.has("confirm_batches") {
-        return None;
-    }
-
-    Some(format!(
-        "{}.confirm_batches is not set, so a handler that ignores an array and answers 2xx loses its events; make the \
-         handler send the header `events-handled` and set it to true, or set it to false",
-        table.path()
-    ))
 }
 
 /// Returns one warning that lists all connection strings whose TLS verification is weaker than it would be with libpq.

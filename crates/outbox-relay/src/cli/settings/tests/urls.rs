@@ -109,21 +109,6 @@ fn warnings_of(url: &str, keys: &str) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn handler_with_batches_gets_one_warning_until_confirm_batches_is_set() {
-    for (options, expected) in [
-        ("responses=handler&max_batch_events=9", 1),
-        ("responses=handler&max_batch_events=9&confirm_batches=true", 0),
-        ("responses=handler&max_batch_events=9&confirm_batches=false", 0),
-        ("responses=handler", 0),
-        ("max_batch_events=9", 0),
-    ] {
-        let warnings = warnings_of(&format!("{WEBHOOK}&{options}"), "");
-        assert_eq!(warnings.len(), expected, "{options}: {warnings:?}");
-        assert!(warnings.iter().all(|warning| warning.starts_with("route[0].webhook.confirm_batches is not set")));
-    }
-}
-
-#[tokio::test]
 async fn text_that_is_not_sent_as_meant_gets_a_warning_without_its_value() {
     for (url, keys, expected) in [
         (WEBHOOK, "webhook.headers.x-type = 'geheim {event_type}'", "use placeholders in `route[0].headers`"),
