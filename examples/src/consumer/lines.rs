@@ -25,6 +25,8 @@ pub async fn read_lines(output: impl AsyncRead + Unpin, arrivals: Arrivals) -> i
         match serde_json::from_slice::<Line>(&line) {
             // A line without a newline was truncated by a killed relay, even if it parses.
             Ok(event) if line.ends_with(b"\n") => arrivals.add(event.event_id),
+            // A relay starts with a line break, in case its predecessor was killed in the middle of a line.
+            Err(_) if line == b"\n" => {}
             _ => arrivals.add_unreadable(),
         }
         line.clear();
@@ -48,6 +50,7 @@ mod tests {
         check(format!("{line}\n{line}\n"), 2, 0).await;
         check(format!("{line}\n{line}"), 1, 1).await;
         check(format!("{line}\n{}\n{line}\n", &line[..20]), 2, 1).await;
+        check(format!("\n{line}\n"), 1, 0).await;
         check(String::new(), 0, 0).await;
     }
 }

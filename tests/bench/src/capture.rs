@@ -148,11 +148,14 @@ impl Lines {
     async fn skip(&mut self, count: i64) -> Outcome {
         let read = async {
             let mut line = Vec::new();
-            for done in 0..count {
+            let mut done = 0;
+            while done < count {
                 line.clear();
                 if self.0.read_until(b'\n', &mut line).await? == 0 {
                     return Err(format!("the output ended after {done} of {count} events").into());
                 }
+                // The output starts with an empty line.
+                done += i64::from(line != b"\n");
             }
             Ok(())
         };

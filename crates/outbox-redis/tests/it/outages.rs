@@ -21,7 +21,7 @@ async fn refused_writes_are_outages_and_store_nothing() {
     for (begin, code, end) in [
         ("CONFIG SET maxmemory 1", "OOM", "CONFIG SET maxmemory 0"),
         ("CONFIG SET min-replicas-to-write 1", "NOREPLICAS", "CONFIG SET min-replicas-to-write 0"),
-        (follow.as_str(), "replica", "REPLICAOF NO ONE"),
+        (follow.as_str(), "READONLY", "REPLICAOF NO ONE"),
     ] {
         run(&url, begin).await;
         assert_refused(&publisher, ErrorKind::Unavailable, None, code).await;

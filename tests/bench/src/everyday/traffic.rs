@@ -155,7 +155,9 @@ impl Sink {
         let (mut lines, timeline) = (BufReader::new(output).lines(), Arc::clone(&self.timeline));
         self.tasks.spawn(async move {
             while let Ok(Some(line)) = lines.next_line().await {
-                record(&timeline, &line);
+                if !line.is_empty() {
+                    record(&timeline, &line);
+                }
             }
         });
     }

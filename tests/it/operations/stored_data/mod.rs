@@ -58,5 +58,5 @@ fn reset_times(db: &Database, schema: &str) {
 
 /// Returns one field of each event that a relay has printed.
 fn field(printed: &str, name: &str) -> Vec<String> {
-    printed.lines().map(|line| line.parse::<Value>().unwrap()[name].as_str().unwrap().to_owned()).collect()
+    printed.trim_start().lines().map(|line| line.parse::<Value>().unwrap()[name].as_str().unwrap().to_owned()).collect()
 }

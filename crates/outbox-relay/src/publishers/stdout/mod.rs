@@ -6,7 +6,8 @@ mod output;
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
-use std::io::{self, Read, Seek, Write};
+use std::fs::File;
+use std::io::{self, IsTerminal as _, Read, Seek, Write};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -45,9 +46,9 @@ const LINE_BY_LINE: usize = 0;
 /// A partial line is terminated with a line break and later written again in full. Readers should skip lines they
 /// cannot parse.
 ///
-/// With [`with_written`](Self::with_written), this also applies to a partial line that an earlier process left in a
-/// file after a crash or a full disk. A pipe cannot be inspected, so a reader that outlives a killed process may see a
-/// partial line joined to the next event.
+/// An earlier process may have left a partial line too. A pipe cannot be inspected, so [`new`](Self::new) writes a line
+/// break before the first event. It does the same in a file that is not empty, unless
+/// [`with_written`](Self::with_written) shows that the last line is complete.
 ///
 /// # Order
 /// Lines are written in slice order, stopping at the first failed write. After a `Rejected` event, later events of its
@@ -76,15 +77,25 @@ impl StdoutPublisher {
         #[cfg(unix)]
         let file = {
             use std::os::fd::AsFd;
-            std::fs::File::from(io::stdout().as_fd().try_clone_to_owned()?)
+            File::from(io::stdout().as_fd().try_clone_to_owned()?)
         };
         #[cfg(windows)]
         let file = {
             use std::os::windows::io::AsHandle;
-            std::fs::File::from(io::stdout().as_handle().try_clone_to_owned()?)
+            File::from(io::stdout().as_handle().try_clone_to_owned()?)
         };
 
-        Ok(Self::chunked(file, ATOMIC_WRITE_BYTES))
+        Ok(Self::continuing(file))
+    }
+
+    /// Writes to a pipe or file that a killed process may have left in the middle of a line.
+    fn continuing(file: File) -> Self {
+        let is_empty_file = file.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0);
+        let may_have_partial_line = !is_empty_file && !file.is_terminal();
+
+        let mut out = Output::new(Box::new(file), ATOMIC_WRITE_BYTES);
+        out.has_partial_line = may_have_partial_line;
+        Self::from_output(out)
     }
 
     /// Writes to any writer. It may block; it is flushed before anything is confirmed.
@@ -95,7 +106,10 @@ impl StdoutPublisher {
 
     /// Combines whole lines into writes of up to `chunk_bytes`.
     fn chunked(writer: impl Write + Send + 'static, chunk_bytes: usize) -> Self {
-        let out = Output::new(Box::new(writer), chunk_bytes);
+        Self::from_output(Output::new(Box::new(writer), chunk_bytes))
+    }
+
+    fn from_output(out: Output) -> Self {
         Self { out: Arc::new(AsyncMutex::new(out)), closed: AtomicBool::new(false), timeout: Self::DEFAULT_TIMEOUT }
     }
 

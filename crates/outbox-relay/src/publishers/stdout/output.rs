@@ -16,8 +16,8 @@ pub(super) struct Output {
     /// Whole lines are combined into writes of at most this size. Zero, which writes each line separately, unless the
     /// writer is known to be unbuffered.
     chunk_bytes: usize,
-    /// The last line is incomplete, so the next write must start with a line break.
-    has_partial_line: bool,
+    /// The last line may be incomplete, so the next write must start with a line break.
+    pub(super) has_partial_line: bool,
     /// A read handle to the output, if the output is a file.
     pub(super) read_handle: Option<Box<dyn ReadHandle>>,
 }

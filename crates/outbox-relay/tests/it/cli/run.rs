@@ -244,7 +244,7 @@ mod slow {
         );
         db.psql(&sql).unwrap();
         let mut stdout = child.stdout.take().unwrap();
-        let mut first = [0; 1];
+        let mut first = [0; 2];
         stdout.read_exact(&mut first).unwrap(); // wait until the relay is writing
         let mut running = Running { child, stdout: channel().1, stderr };
         running.signal("-TERM");

@@ -86,11 +86,12 @@ pub(crate) fn released(directory: &Path, args: &str, env: &[(&str, &str)]) -> Co
     command
 }
 
+/// Returns the lines that are not empty. The relay starts its output to a pipe with a line break.
 pub(crate) fn lines(from: impl std::io::Read + Send + 'static) -> Receiver<String> {
     let (sender, receiver) = channel();
     std::thread::spawn(move || {
         for line in BufReader::new(from).lines().map_while(Result::ok) {
-            if sender.send(line).is_err() {
+            if !line.is_empty() && sender.send(line).is_err() {
                 break;
             }
         }

@@ -55,6 +55,24 @@ fn kinds(report: PublishReport, events: usize) -> Vec<&'static str> {
     report.into_outcomes(events).into_iter().map(name).collect()
 }
 
+#[cfg(unix)]
+#[tokio::test(start_paused = true)]
+async fn first_event_does_not_join_a_partial_line_in_a_pipe() {
+    let (mut reader, mut writer) = io::pipe().unwrap();
+    writer.write_all(b"{\"event_id\":\"01").unwrap();
+
+    let publisher = StdoutPublisher::continuing(File::from(std::os::fd::OwnedFd::from(writer)));
+    for aggregate_id in ["1", "2"] {
+        assert_eq!(kinds(publisher.publish(&[json(aggregate_id)]).await, 1), ["ok"]);
+    }
+    drop(publisher);
+
+    let mut text = String::new();
+    reader.read_to_string(&mut text).unwrap();
+    let events: Vec<serde_json::Value> = text.lines().skip(1).map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert_eq!(events.iter().map(|event| &event["aggregate_id"]).collect::<Vec<_>>(), ["1", "2"]);
+}
+
 #[tokio::test(start_paused = true)]
 async fn events_are_encoded_as_json_lines() {
     let check = async |payload: Payload, tail: &str| {

@@ -72,7 +72,7 @@ impl Outbox {
         let done = self.call("run --until-idle", if reason.is_some() { 3 } else { 0 });
         assert!(done.stderr.lines().last().unwrap().contains(reason.unwrap_or("nothing is due")), "{done:?}");
         let event_type = |line: &str| line.parse::<Value>().unwrap()["event_type"].as_str().unwrap().to_owned();
-        done.stdout.lines().map(event_type).collect::<Vec<_>>().join(" ")
+        done.stdout.trim_start().lines().map(event_type).collect::<Vec<_>>().join(" ")
     }
 }
 
