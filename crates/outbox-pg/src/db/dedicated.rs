@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use outbox_core::StoreError;
-use sqlx::postgres::{PgConnectOptions, PgConnection, PgListener, PgPool, PgPoolOptions};
+use sqlx::postgres::{PgConnectOptions, PgConnection, PgListener, PgPoolOptions};
 use sqlx::{Connection as _, Executor as _, Row as _};
 
 use crate::db::connect::Connector;
@@ -47,18 +47,12 @@ async fn disable_idle_timeout(connection: &mut PgConnection, connector: &Connect
 
 /// Opens a dedicated connection as a `PgListener` that reports a lost connection instead of silently reconnecting.
 pub(crate) async fn connect(host: PgConnectOptions) -> Result<PgListener, sqlx::Error> {
-    connect_closable(host).await.map(|(listener, _)| listener)
-}
-
-/// Like [`connect`], and also returns the one-connection pool that a `PgListener` needs. Dropping the listener closes
-/// its connection in the background. To wait for that, close the pool.
-pub(crate) async fn connect_closable(host: PgConnectOptions) -> Result<(PgListener, PgPool), sqlx::Error> {
     let pool = PgPoolOptions::new().max_connections(1).max_lifetime(None).idle_timeout(None).connect_with(host).await?;
 
     let mut listener = PgListener::connect_with(&pool).await?;
     listener.ignore_pool_close_event(true);
     listener.eager_reconnect(false);
-    Ok((listener, pool))
+    Ok(listener)
 }
 
 /// Enables keepalives and disables the idle timeout. The session must not be pooled.

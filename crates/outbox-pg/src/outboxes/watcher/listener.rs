@@ -10,9 +10,10 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
-use sqlx::postgres::{PgListener, PgPool, PgRow};
+use sqlx::postgres::PgRow;
 use sqlx::{Acquire as _, AssertSqlSafe, Executor as _, FromRow, PgConnection, Row as _};
 
+use super::closed_on_drop::ClosedOnDrop;
 use super::sleepers::{Holder, Notification};
 use crate::db::error::store_error;
 use crate::db::primary::ServerId;
@@ -29,15 +30,10 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// shorter `QUICK_CONNECT_TIMEOUT` applies.
 const PATIENT_CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// The timeout for closing the session.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The listening session of one database.
+/// The listening session of one database. Dropping it closes the connection, which releases all locks.
 #[derive(Debug)]
 pub(super) struct Listener {
-    session: PgListener,
-    /// Owns the session's connection. It is kept so that [`close`](Self::close) can wait for that connection to close.
-    pool: PgPool,
+    session: ClosedOnDrop,
     pub(super) server: ServerId,
     /// The channels that the session listens to.
     channels: HashSet<Channel>,
@@ -45,7 +41,7 @@ pub(super) struct Listener {
     last_transaction: Option<Transaction>,
     /// How many doorbell locks the server's lock table has room for.
     pub(super) max_locks: usize,
-    /// The connection's place in the process's connection budget.
+    /// The connection's place in the process's connection budget. It must be dropped after `session`.
     _reservation: Reservation,
 }
 
@@ -73,12 +69,10 @@ impl Listener {
     async fn connect(database: &Database, reservation: Reservation) -> Result<Opened, StoreError> {
         let connector = database.config.listen_connector().with_purpose("doorbell");
         let (second_connection, host) = connector.select_host().await?;
-        let (mut session, pool) = dedicated::connect_closable(host).await.map_err(listen_error)?;
+        let mut session = ClosedOnDrop::new(dedicated::connect(host).await.map_err(listen_error)?);
 
         // A pooler is revealed if the two connections share a server process, or one of them changes its process.
         if dedicated::is_pooled(&mut session, second_connection).await.map_err(listen_error)? {
-            drop(session);
-            pool.close().await;
             return Ok(Opened::BehindPooler);
         }
 
@@ -90,7 +84,7 @@ impl Listener {
 
         let max_locks: i64 = statement::query_scalar(include_str!("../sql/doorbell_max_locks.sql"))
             .persistent(true)
-            .fetch_one(&mut session)
+            .fetch_one(&mut *session)
             .await
             .map_err(listen_error)?;
 
@@ -101,7 +95,6 @@ impl Listener {
 
         Ok(Opened::Listening(Box::new(Self {
             session,
-            pool,
             server,
             channels: HashSet::new(),
             last_transaction: None,
@@ -135,7 +128,7 @@ impl Listener {
             statement::query_as(include_str!("../sql/doorbell_lock_many.sql"))
                 .persistent(true)
                 .bind(table_oids(channels))
-                .fetch_all(&mut self.session)
+                .fetch_all(&mut *self.session)
                 .await
         };
         let attempts: Vec<LockAttempt> = await_response(listen_and_lock).await?;
@@ -149,7 +142,7 @@ impl Listener {
             .persistent(true)
             .bind(table_oids(channels))
             .bind(RELEASE_PAYLOAD);
-        await_response(query.execute(&mut self.session)).await?;
+        await_response(query.execute(&mut *self.session)).await?;
         Ok(())
     }
 
@@ -159,7 +152,7 @@ impl Listener {
             .persistent(true)
             .bind(table_oids(&self.channels))
             .bind(RELEASE_PAYLOAD);
-        await_response(query.execute(&mut self.session)).await?;
+        await_response(query.execute(&mut *self.session)).await?;
         Ok(())
     }
 
@@ -167,7 +160,7 @@ impl Listener {
     pub(super) async fn has_notify_contention(&mut self) -> Result<bool, StoreError> {
         let query =
             statement::query_scalar(include_str!("../../doorbell/sql/doorbell_contention.sql")).persistent(true);
-        await_response(query.fetch_one(&mut self.session)).await
+        await_response(query.fetch_one(&mut *self.session)).await
     }
 
     pub(super) async fn unlisten(&mut self, channel: Channel) -> Result<(), StoreError> {
@@ -204,13 +197,6 @@ impl Listener {
                 return Ok((channel, Notification::Commit));
             }
         }
-    }
-
-    /// Closes the connection, which releases all locks. The reservation is dropped only afterwards.
-    pub(super) async fn close(self) {
-        drop(self.session);
-        // A connection that does not respond is left to the operating system's timeout.
-        let _ = tokio::time::timeout(CLOSE_TIMEOUT, self.pool.close()).await;
     }
 }
 

@@ -7,6 +7,7 @@
 //! `bell` passes notifications on to a running relay.
 
 mod bell;
+mod closed_on_drop;
 mod listener;
 mod sleepers;
 mod task;

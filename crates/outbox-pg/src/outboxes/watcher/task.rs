@@ -10,7 +10,6 @@
 
 use std::convert::Infallible;
 use std::future::pending;
-use std::mem;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -279,11 +278,7 @@ impl Task {
 
     /// Falls back to polling, after the listening session has failed.
     fn stop_listening(&mut self, error: &StoreError) {
-        // Only an open session can fail, so this always matches.
-        let Session::Open(listener) = mem::replace(&mut self.session, Session::after_failure()) else { return };
-
-        // Close it in the background, because a frozen server would delay the probes that must take over.
-        tokio::spawn(listener.close());
+        self.session = Session::after_failure();
         warn_of_listen_failure(error);
 
         self.scheduler.on_session_closed(Instant::now());
@@ -291,12 +286,13 @@ impl Task {
 
     /// Hands the locks over to other processes, and closes the connections.
     async fn shut_down(&mut self) {
-        if let Session::Open(mut listener) = mem::replace(&mut self.session, Session::Disabled) {
-            if let Err(error) = listener.hand_over().await {
-                tracing::debug!(%error, "other processes will take over at their next probe");
-            }
-            listener.close().await;
+        if let Some(listener) = self.session.listener()
+            && let Err(error) = listener.hand_over().await
+        {
+            tracing::debug!(%error, "other processes will take over at their next probe");
         }
+
+        self.session = Session::Disabled;
         self.database.close().await;
     }
 }
