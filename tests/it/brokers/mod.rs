@@ -1,5 +1,6 @@
 //! Delivery to each broker: message formats, rejected events and destination setup.
 
+mod as_installed;
 mod aws_profile;
 mod bad_events;
 mod formats;

@@ -96,6 +96,11 @@ impl Redis {
         self.server.process()
     }
 
+    /// Replaces [`Options::arguments`] for the next start.
+    pub fn set_arguments(&mut self, arguments: &[&str]) {
+        self.options.arguments = arguments.iter().map(|&argument| argument.to_owned()).collect();
+    }
+
     /// Kills the server with `SIGKILL`. The append-only file survives.
     ///
     /// # Errors
