@@ -184,7 +184,7 @@ impl fmt::Debug for Parts {
 #[derive(Debug, Clone)]
 pub struct Overrides {
     /// SDK retries are disabled. After a lost response, they would create duplicates that the relay cannot count and
-    /// delays that it cannot bound. The relay retries instead, with the same event ID.
+    /// delays that it cannot bound. The relay retries instead, with the same send key.
     pub retries: RetryConfig,
     /// Limits only the time to connect. The caller applies the timeout of the whole request.
     pub timeouts: TimeoutConfig,

@@ -3,7 +3,8 @@
 use std::time::SystemTime;
 
 use crate::headers::find_header;
-use crate::{EventId, Headers, NewEvent, Payload};
+use crate::send_key::{Parts, SendScope};
+use crate::{EventId, Headers, NewEvent, Payload, SendKey};
 
 /// An estimate of the memory that a header takes in addition to its name and value.
 const HEADER_OVERHEAD_BYTES: usize = 64;
@@ -43,6 +44,7 @@ pub struct Envelope {
     pub attempt: u32,
     /// The names of the headers that a message template has set. Empty in a stored event.
     pub(crate) route_headers: Vec<String>,
+    send_scope: SendScope,
 }
 
 impl Envelope {
@@ -63,6 +65,7 @@ impl Envelope {
             created_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
             route_headers: Vec::new(),
+            send_scope: SendScope::default(),
         }
     }
 
@@ -85,6 +88,27 @@ impl Envelope {
     pub const fn with_created_at(mut self, time: SystemTime) -> Self {
         self.created_at = time;
         self
+    }
+
+    /// Returns the key by which a broker may deduplicate this event. `topic` is the subject, stream, queue or topic that
+    /// it is sent to.
+    #[must_use]
+    pub fn send_key(&self, topic: &str) -> SendKey {
+        SendKey::new(&Parts {
+            scope: self.send_scope,
+            row_id: self.id,
+            event_id: self.event_id.as_uuid(),
+            created_at: self.created_at,
+            names: [&self.aggregate_type, &self.aggregate_id, &self.event_type, topic],
+        })
+    }
+
+    /// Makes the event's [send keys](Self::send_key) depend on `name` too, which must be the same in every attempt.
+    ///
+    /// A store adds the name of its outbox. A publisher that sends one event several times, as a fan-out does, adds a
+    /// different name to each copy.
+    pub fn add_send_scope(&mut self, name: &str) {
+        self.send_scope = self.send_scope.with(name);
     }
 
     /// Looks up a header case-insensitively, preferring an exact match.
@@ -132,6 +156,7 @@ impl PartialEq for Envelope {
             created_at,
             attempt: _,
             route_headers: _,
+            send_scope: _,
         } = self;
 
         *id == other.id
@@ -147,9 +172,47 @@ impl PartialEq for Envelope {
 
 #[cfg(test)]
 mod tests {
-    use std::time::SystemTime;
+    use std::collections::HashSet;
+    use std::time::{Duration, SystemTime};
 
     use super::*;
+
+    /// Returns the key of an event after a change.
+    fn key_after(change: impl FnOnce(&mut Envelope)) -> SendKey {
+        let placed = NewEvent::new("order", "42", "placed", Payload::raw_json("1"));
+        let mut event = Envelope::new(7, uuid::Uuid::nil().into(), placed);
+        event.add_send_scope("outbox");
+        change(&mut event);
+        event.send_key("orders")
+    }
+
+    #[test]
+    fn send_key_is_the_same_in_every_attempt_and_version() {
+        let retried = key_after(|event| {
+            event.attempt = 2;
+            event.payload = Payload::raw_json("2");
+            event.headers.insert("traceparent".to_owned(), "new".to_owned());
+        });
+        assert_eq!(retried, key_after(|_| ()));
+        assert_eq!(retried.to_string(), "ff139527-d5c8-8878-952c-44a168af15b2");
+    }
+
+    #[test]
+    fn send_key_differs_for_any_other_send() {
+        let keys = [
+            key_after(|_| ()),
+            key_after(|event| event.id += 1),
+            key_after(|event| event.event_id = uuid::Uuid::max().into()),
+            key_after(|event| event.created_at += Duration::from_micros(1)),
+            key_after(|event| event.created_at -= Duration::from_micros(1)),
+            key_after(|event| event.aggregate_type.push('4')),
+            key_after(|event| event.aggregate_id.insert(0, '4')),
+            key_after(|event| event.event_type.push('s')),
+            key_after(|event| event.add_send_scope("a")),
+            key_after(|event| event.add_send_scope("b")),
+        ];
+        assert_eq!(HashSet::from(keys).len(), keys.len());
+    }
 
     #[test]
     fn size_counts_every_variable_length_field() {
@@ -164,6 +227,7 @@ mod tests {
             created_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
             route_headers: Vec::new(),
+            send_scope: SendScope::default(),
         };
         let empty = envelope("", Payload::bytes("", "")).bytes();
         assert_eq!(envelope("x", Payload::bytes("y", "z")).bytes(), empty + 7);

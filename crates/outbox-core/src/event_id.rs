@@ -1,4 +1,4 @@
-//! The ID by which brokers and consumers recognize a duplicate event.
+//! The ID by which consumers recognize a duplicate event.
 
 use std::fmt;
 use std::ops::Deref;

@@ -57,7 +57,7 @@
 //!
 //! | Task | Items |
 //! |---|---|
-//! | Publish | [`Publisher`], [`Capabilities`], [`PublishReport`], [`Receipt`] |
+//! | Publish | [`Publisher`], [`Capabilities`], [`PublishReport`], [`Receipt`], [`SendKey`] |
 //! | Classify errors | [`PublishError`], [`ErrorKind`] |
 //! | Render topics and messages | [`TopicTemplate`], [`MessageTemplate`], [`wire`] |
 //! | Subscribe | [`Subscriber`], [`Delivery`], [`Decoding`], [`SubscribeError`] |
@@ -104,6 +104,7 @@ mod publisher;
 mod route_report;
 mod routes;
 mod secret;
+mod send_key;
 mod start;
 mod store;
 mod store_error;
@@ -144,6 +145,7 @@ pub use publisher::{Capabilities, IntoPublisher, Outcome, PublishReport, Publish
 pub use route_report::{DestinationReport, RefusedEvent, ReportedProblem, RouteReport, SourceReport};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};
 pub use secret::{Redactor, SecretSource};
+pub use send_key::SendKey;
 pub use start::Start;
 pub use store::{Change, Confirmed, Promotion, RetryState, Store, WriteBack, WriteBackStatus};
 pub use store_error::{StoreError, StoreErrorKind};

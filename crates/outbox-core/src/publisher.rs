@@ -17,6 +17,8 @@ use crate::{BrokerObject, DestinationStats, Envelope, ErrorKind, Provision, Prov
 ///   [`ErrorKind::Unconfirmed`], never success or `Unavailable`.
 /// - The publisher splits batches to fit the broker's count and byte limits, and validates names, headers and sizes
 ///   before sending.
+/// - If the broker deduplicates, it does so by the [send key](Envelope::send_key), never by the event ID. The event ID
+///   travels in every message.
 /// - It bounds every wait, reconnects automatically and supports concurrent calls.
 /// - An empty batch does no I/O.
 /// - Errors, logs and `Debug` output never contain secrets or payloads.
@@ -255,7 +257,7 @@ pub type Outcome = Result<Receipt, PublishError>;
 #[non_exhaustive]
 #[doc(alias = "acknowledgement")]
 pub struct Receipt {
-    /// The broker reported this event ID as a duplicate.
+    /// The broker reported this send as a duplicate.
     pub duplicate: bool,
     /// The event had no recipient and was not stored, which the publisher's configuration explicitly allows.
     pub dropped: bool,
@@ -290,7 +292,7 @@ pub struct Capabilities {
     /// fails. Default `false`: the relay then publishes an aggregate's next event only after the previous one is
     /// confirmed, or with [`Publisher::publish_in_order`].
     pub keeps_order_in_batch: bool,
-    /// The broker deduplicates by event ID within its deduplication window. Default `false`.
+    /// The broker deduplicates by [send key](Envelope::send_key) within its deduplication window. Default `false`.
     pub deduplicates: bool,
     /// The broker says which events it has deduplicated ([`Receipt::duplicate`]). Default `false`: they are confirmed
     /// like new messages.

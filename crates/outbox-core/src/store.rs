@@ -21,6 +21,8 @@ use crate::{
 ///
 /// # Contract
 /// - A [`Lane`] returns only committed events, in the order of their row IDs.
+/// - Every read of a row returns the same row ID and creation time, and an event that an operator sends again gets a
+///   new row ID. The [send key](crate::SendKey) depends on both.
 /// - [`settle`](Self::settle) is valid whichever relay owns the event's bucket. [`write_back`](Self::write_back) is
 ///   fenced.
 /// - Once a route's lane has read past the events of other routes, it does not scan them again.

@@ -47,7 +47,7 @@ pub struct RedisConfig {
     /// The message format. Not deserialized, because the route sets it. Default [`Format::Plain`].
     #[serde(skip)]
     pub format: Format,
-    /// The minimum time for which a stream drops a repeated event ID, up to 7 days. Zero turns deduplication off.
+    /// The minimum time for which a stream drops a repeated send key, up to 7 days. Zero turns deduplication off.
     /// Default [`DEFAULT_DEDUP_WINDOW`].
     #[serde(deserialize_with = "units::duration")]
     pub dedup_window: Duration,

@@ -1,7 +1,7 @@
 //! Maps an event to the fields of a stream entry.
 
 use outbox_core::wire::Message;
-use outbox_core::{Envelope, ErrorKind, EventId, PublishError};
+use outbox_core::{Envelope, ErrorKind, PublishError, SendKey};
 use redis::Cmd;
 
 use crate::config::RedisConfig;
@@ -23,7 +23,7 @@ const CHANGED: u8 = b'1';
 
 /// An event that is valid as a stream entry.
 pub(crate) struct Entry<'a> {
-    pub(crate) event_id: EventId,
+    pub(crate) send_key: SendKey,
     message: Message<'a>,
     bytes: usize,
 }
@@ -34,7 +34,8 @@ impl<'a> Entry<'a> {
         let mut message = config.format.render(event, ATTRIBUTE_PREFIX);
         message.own.retain(|(name, _)| !name.eq_ignore_ascii_case(PAYLOAD_FIELD));
 
-        let mut entry = Self { event_id: event.event_id, message, bytes: 0 };
+        // Each stream has its own sets of keys, so the key need not include the stream's name.
+        let mut entry = Self { send_key: event.send_key(""), message, bytes: 0 };
         entry.bytes = entry.fields().map(|(name, value)| name.len() + value.len()).sum();
 
         check_limit(entry.message.body.len(), config.max_message_bytes, "body bytes")?;

@@ -100,7 +100,7 @@ impl Appended {
 
 /// Divides entries, of which there must be at least one, into a chain of calls.
 ///
-/// The script keeps tokens in the sets of event IDs that it uses for deduplication. Without deduplication there is no
+/// The script keeps tokens in the sets of send keys that it uses for deduplication. Without deduplication there is no
 /// place for them, so all entries go into one call.
 fn chain<'a>(config: &'a RedisConfig, stream: &'a str, entries: &'a [Entry<'a>]) -> Vec<Call<'a>> {
     let entries_per_call = if config.deduplicates() { CHAINED_ENTRIES } else { entries.len() };
@@ -192,11 +192,11 @@ impl Call<'_> {
         let max_len = config.max_len.unwrap_or(UNLIMITED_LEN);
         command.arg(window_ms).arg(max_len).arg(entries.len());
 
-        // The tokens surround the event IDs, so that the script can look up the previous token together with the IDs
-        // in one command, and can add the IDs together with its own token in another.
+        // The tokens surround the send keys, so that the script can look up the previous token together with the keys
+        // in one command, and can add the keys together with its own token in another.
         command.arg(token_bytes(previous_token.as_ref()));
         for entry in *entries {
-            command.arg(entry.event_id.as_uuid().as_bytes().as_slice());
+            command.arg(entry.send_key.as_bytes().as_slice());
         }
         command.arg(token_bytes(token.as_ref()));
 
@@ -213,7 +213,7 @@ impl Call<'_> {
         const OTHER_BYTES_PER_CALL: usize = 128;
 
         let args = ARGS_PER_CALL + ARGS_PER_ENTRY * self.entries.len();
-        let entry_bytes: usize = self.entries.iter().map(|entry| size_of_val(&entry.event_id) + entry.bytes()).sum();
+        let entry_bytes: usize = self.entries.iter().map(|entry| size_of_val(&entry.send_key) + entry.bytes()).sum();
         let key_bytes = KEYS_PER_CALL * self.stream.len();
         Cmd::with_capacity(args, entry_bytes + script_bytes + key_bytes + OTHER_BYTES_PER_CALL)
     }
@@ -227,7 +227,7 @@ fn token_bytes(token: Option<&Uuid>) -> &[u8] {
     }
 }
 
-/// Returns the keys that the script uses: the stream, and its sets of recent and older event IDs.
+/// Returns the keys that the script uses: the stream, and its sets of recent and older send keys.
 ///
 /// In cluster mode, all keys of a script must be in one hash slot. The braces put the sets in the stream's slot.
 fn script_keys(config: &RedisConfig, stream: &str) -> Vec<String> {

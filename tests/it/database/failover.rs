@@ -176,7 +176,7 @@ async fn fail_over_from_frozen_primary(outboxes: usize) -> Duration {
     let standby = scenario.standby(&upstream);
     let relay = scenario.relay().await;
     // Most outboxes sleep, so only their watcher can notice the failover.
-    load::write(&mut scenario.db.connect().await, "before").await.unwrap();
+    load::commit(&mut scenario.db.connect().await, "before").await;
     scenario.consumer.wait_for(1).await;
 
     primary.set_mode(Mode::Blackhole);

@@ -29,7 +29,7 @@ async fn assert_recovers(
     let relay = config.with("route.0.stdout", "{}").with("relay.lease", "15s").start().await;
     relay.wait_owner().await;
     let delivers = async || {
-        load::write(&mut db.connect().await, "one").await.unwrap();
+        load::commit(&mut db.connect().await, "one").await;
         until("an event is delivered", || async { db.count("events").await == 0 }).await;
     };
     delivers().await;

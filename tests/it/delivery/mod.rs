@@ -12,3 +12,4 @@ mod retries;
 mod routes;
 mod run_until_idle;
 mod scheduled;
+mod sends;

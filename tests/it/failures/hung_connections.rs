@@ -105,7 +105,7 @@ async fn half_open_listener_connection_is_replaced() {
     let begun = Instant::now();
     let mut conn = db.connect().await;
     while listener_proxy.accepted() == connections || begun.elapsed() < seconds(length) {
-        load::write(&mut conn, "one").await.unwrap();
+        load::commit(&mut conn, "one").await;
         until("the event is delivered", || async { db.count("events").await == 0 }).await;
         pass(Duration::from_millis(fastrand::u64(0..1_000))).await;
     }

@@ -112,7 +112,7 @@ async fn clock_skew_does_not_affect_retry_delay() {
         let config = config.with("relay.blame_after", "0s");
         let relay = config.start_with(&fake(&library, &file)).await;
         relay.wait_owner().await;
-        load::write(&mut db.connect().await, "one").await.unwrap();
+        load::commit(&mut db.connect().await, "one").await;
         until("the event is delivered", || async { db.count("events").await == 0 }).await;
         let left = db.number("SELECT due_ms - written_ms FROM recorded_retries").await;
         assert!(left <= 1_000, "{offset}: the retry was scheduled {left} ms ahead");

@@ -103,7 +103,7 @@ async fn idle_relays_spread_out_polls_and_reconnects() {
     .await;
 
     let (log, written) = (Log::from_now(&mut db), Instant::now());
-    load::write(&mut db.connect().await, "one").await.unwrap();
+    load::commit(&mut db.connect().await, "one").await;
     until("the event is delivered", || async { db.count("events").await == 0 }).await;
     pass(Duration::from_millis(500)).await;
     let (wakeup_reads, took) = (log.times(READ).len(), written.elapsed());

@@ -62,7 +62,7 @@ pub fn encode(event: &Envelope, encoding: &Encoding<'_>) -> Result<Message, Publ
     }
 
     let group_id = group_key(event, encoding).map(group_id);
-    let deduplication_id = encoding.is_fifo.then(|| event.event_id.to_string());
+    let deduplication_id = encoding.is_fifo.then(|| event.send_key(encoding.destination).to_string());
     Ok(Message { body, attributes, group_id, deduplication_id, bytes })
 }
 
@@ -79,6 +79,8 @@ pub fn attributes_of(event: &Envelope, format: &Format, is_filtered: bool) -> Ve
 pub struct Encoding<'a> {
     /// The service that receives the messages.
     pub service: &'a Service,
+    /// The queue or topic, for the send key. SNS passes a message's deduplication ID on to the queues that subscribe.
+    pub destination: &'a str,
     /// The message format.
     pub format: &'a Format,
     /// The maximum size of a message.
@@ -100,7 +102,7 @@ pub struct Message {
     pub attributes: Vec<Attribute>,
     /// The `MessageGroupId`: the aggregate in a FIFO destination, and the tenant, if any, in a standard one.
     pub group_id: Option<String>,
-    /// The `MessageDeduplicationId`. Set only for a FIFO destination.
+    /// The `MessageDeduplicationId`, which is the send key. Set only for a FIFO destination.
     pub deduplication_id: Option<String>,
     /// The size that counts toward the service's limit: the body plus the names, types and values of the attributes.
     pub bytes: usize,

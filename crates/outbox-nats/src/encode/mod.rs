@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
 use outbox_core::wire::{self, Format, PLAIN_HEADERS, encode_header, is_plain_in_http, percent_encode};
-use outbox_core::{Envelope, PublishError, TopicTemplate};
+use outbox_core::{Envelope, PublishError, SendKey, TopicTemplate};
 
 use crate::config::NatsConfig;
 use crate::error::rejected;
@@ -16,7 +16,7 @@ pub(crate) const ATTRIBUTE_PREFIX: &str = "ce-";
 /// The content type header of the CloudEvents binding. It is sent in addition to `content-type`, which other consumers
 /// read.
 const DATA_CONTENT_TYPE: &str = "ce-datacontenttype";
-/// The header that a stream uses for deduplication.
+/// The header that a stream uses for deduplication. It holds the send key.
 const MESSAGE_ID: &str = "Nats-Msg-Id";
 /// The header that names the only stream allowed to store the message.
 const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
@@ -72,7 +72,7 @@ impl Encoder {
             return Err(rejected(format!("the body has {body_bytes} bytes, max_message_bytes allows {allowed}")));
         }
 
-        let headers = self.headers(event, &rendered)?;
+        let headers = self.headers(event.send_key(&subject), &rendered)?;
         if headers.encoded_len > MAX_HEADER_BYTES {
             return Err(rejected(format!(
                 "the headers take {} bytes (body: {body_bytes}), JetStream allows {MAX_HEADER_BYTES}",
@@ -96,7 +96,7 @@ impl Encoder {
 
     /// Encodes the event's custom headers, those of the format, and those that control JetStream. Drops a custom header
     /// whose name is reserved for the server.
-    fn headers(&self, event: &Envelope, rendered: &wire::Message<'_>) -> Result<Headers, PublishError> {
+    fn headers(&self, send_key: SendKey, rendered: &wire::Message<'_>) -> Result<Headers, PublishError> {
         let wire::Message { own: custom_headers, system: format_headers, .. } = rendered;
 
         let mut headers = Headers::default();
@@ -122,7 +122,7 @@ impl Encoder {
             headers.add_attribute(DATA_CONTENT_TYPE, &rendered.content_type)?;
         }
 
-        headers.add(MESSAGE_ID, &event.event_id.to_string())?;
+        headers.add(MESSAGE_ID, &send_key.to_string())?;
         if let Some(stream) = &self.expected_stream {
             headers.add(EXPECTED_STREAM, stream)?;
         }

@@ -96,7 +96,7 @@ fn event_headers_cannot_override_system_or_control_headers() {
     let headers = headers(&message);
     assert!(headers.iter().all(|(_, value)| value != "forged"), "{headers:?}");
     let value = |name: &str| headers.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str());
-    assert_eq!(value("Nats-Msg-Id"), Some("0190a6e4-0000-7000-8000-00000000002a"));
+    assert_eq!(value("Nats-Msg-Id"), Some(forged.send_key(&message.subject).to_string().as_str()));
     assert_eq!(value("Nats-Expected-Stream"), Some("ORDERS"));
     assert_eq!((value("message-id"), value("x-death")), (Some("own"), Some("own")));
     assert_eq!(headers.len(), 10);

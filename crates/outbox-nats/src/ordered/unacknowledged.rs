@@ -6,22 +6,23 @@
 use std::collections::HashSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use outbox_core::{Envelope, EventId};
+use outbox_core::{Envelope, SendKey};
 
 /// The set is cleared at this size, which is twice the relay's largest window. Only events that never return, because
 /// they were deleted or another relay took them over, accumulate.
 const MAX_EVENTS: usize = 200_000;
 
 #[derive(Debug, Default)]
-pub(crate) struct UnacknowledgedEvents(Mutex<HashSet<EventId>>);
+pub(crate) struct UnacknowledgedEvents(Mutex<HashSet<SendKey>>);
 
 impl UnacknowledgedEvents {
-    fn ids(&self) -> MutexGuard<'_, HashSet<EventId>> {
+    fn ids(&self) -> MutexGuard<'_, HashSet<SendKey>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub(crate) fn contains(&self, event: &Envelope) -> bool {
-        self.ids().contains(&event.event_id)
+        let ids = self.ids();
+        !ids.is_empty() && ids.contains(&key(event))
     }
 
     /// Call this before sending, so that the events are remembered if the call is cancelled.
@@ -30,7 +31,7 @@ impl UnacknowledgedEvents {
         if ids.len() >= MAX_EVENTS {
             ids.clear();
         }
-        ids.extend(events.map(|event| event.event_id));
+        ids.extend(events.map(key));
     }
 
     pub(crate) fn remove<'a>(&self, events: impl Iterator<Item = &'a Envelope>) {
@@ -40,7 +41,12 @@ impl UnacknowledgedEvents {
         }
 
         for event in events {
-            ids.remove(&event.event_id);
+            ids.remove(&key(event));
         }
     }
+}
+
+/// Identifies a send, which an event ID does not. The subject is left out, because it follows from the event.
+fn key(event: &Envelope) -> SendKey {
+    event.send_key("")
 }

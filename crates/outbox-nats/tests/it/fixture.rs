@@ -105,8 +105,8 @@ impl Namespace {
                 (name.to_string(), values[0].to_string())
             };
             let mut headers: BTreeMap<_, _> = message.headers.iter().map(single).collect();
-            let event_id = headers.remove("Nats-Msg-Id").unwrap();
-            assert_eq!(headers.get("event-id"), Some(&event_id), "event-id must equal Nats-Msg-Id");
+            headers.remove("Nats-Msg-Id").unwrap();
+            let event_id = headers["event-id"].clone();
             arrived.push(Arrived { event_id, headers, body: message.payload });
         }
     }

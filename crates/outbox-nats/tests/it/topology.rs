@@ -1,4 +1,4 @@
-//! Missing, full, sealed and unexpected streams, and deduplication by event ID.
+//! Missing, full, sealed and unexpected streams, and deduplication.
 
 use futures_util::StreamExt;
 use outbox_core::{ErrorKind, Publisher, Receipt};
@@ -108,6 +108,17 @@ async fn resent_event_is_reported_as_duplicate_even_if_the_original_was_deleted(
     let again = publish(&publisher, &batch).await;
     assert!(again.iter().all(|outcome| *outcome.as_ref().unwrap() == Receipt::duplicate()), "{again:?}");
     assert_eq!(namespace.stream().await.info().await.unwrap().state.messages, 2);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn event_is_stored_for_each_subject_of_a_stream() {
+    let namespace = Namespace::with_stream(&shared_url(Version::New)).await;
+    let batch = events(3);
+    for name in ["billing", "shipping"] {
+        let config = namespace.config().with_topic(format!("{}.{name}", namespace.prefix));
+        assert_all_ok(&publish(&NatsPublisher::connect(config).unwrap(), &batch).await);
+    }
+    assert_eq!(namespace.arrived().await.len(), 2 * batch.len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -16,6 +16,7 @@ mod tracker;
 
 pub use self::handover::Queues;
 pub use self::leftover::Leftover;
+pub(crate) use self::queue::FIRST_LIVE_ID;
 pub use self::queue::{Contents, Queue, RecordedQueue, backfill_end, recorded};
 pub use self::record::Configured;
 pub use self::switch::Switch;

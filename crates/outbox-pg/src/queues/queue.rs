@@ -19,7 +19,7 @@ use crate::{Role, SchemaName, migrate};
 
 /// The row ID of a queue's first live copy. Backfilled events keep their row IDs from the history, which are lower, so
 /// they are delivered first. Existing queues depend on the value, and it is small enough to be exact in a JSON number.
-const FIRST_LIVE_ID: i64 = 1_000_000_000_000_000;
+pub(crate) const FIRST_LIVE_ID: i64 = 1_000_000_000_000_000;
 
 /// The queue of one destination.
 #[derive(Debug, Clone, PartialEq, Eq)]

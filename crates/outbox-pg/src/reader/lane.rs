@@ -22,6 +22,7 @@ use crate::reader::matching::Matching;
 use crate::reader::planner::{Plan, ReadInputs};
 use crate::reader::quick::{self, Quick};
 use crate::reader::refill::{self, Refill};
+use crate::reader::scope::SendScope;
 use crate::reader::source::{Source, bigint};
 use crate::reader::state::ReadState;
 use crate::reader::statements::ReadSql;
@@ -31,6 +32,7 @@ use crate::reader::{sampled, sweep};
 pub(crate) struct PgLane {
     source: Source,
     state: ReadState,
+    send_scope: SendScope,
 }
 
 impl PgLane {
@@ -42,10 +44,12 @@ impl PgLane {
         matching: Matching,
         buckets: Buckets,
         fence: Option<ServerFence>,
+        send_scope: SendScope,
     ) -> Self {
         Self {
             source: Source { sessions, sql, matching, buckets, max_payload: i64::MAX },
             state: ReadState::new(fence, Instant::now()),
+            send_scope,
         }
     }
 
@@ -57,7 +61,7 @@ impl PgLane {
         max_bytes: usize,
         unwanted: &Unwanted,
     ) -> Result<ReadBatch, StoreError> {
-        let Self { source, state } = self;
+        let Self { source, state, .. } = self;
         let inputs = ReadInputs {
             max_events,
             max_bytes,
@@ -86,13 +90,18 @@ impl Lane for PgLane {
         self.state.cursor.mark_spilled(&request.dropped);
 
         let ReadRequest { max_events, max_bytes, .. } = request;
-        match request.scope {
-            ReadScope::Forward => self.read_new_events(max_events, max_bytes, &request.unwanted).await,
+        let mut batch = match request.scope {
+            ReadScope::Forward => self.read_new_events(max_events, max_bytes, &request.unwanted).await?,
             ReadScope::Keys { keys, after, through } => {
                 let requested = Refill { keys: &keys, after, through, max_events, max_bytes };
-                refill::read(&self.source, &mut self.state, requested).await
+                refill::read(&self.source, &mut self.state, requested).await?
             }
+        };
+
+        for event in &mut batch.events {
+            self.send_scope.apply(&mut event.envelope);
         }
+        Ok(batch)
     }
 
     async fn sweep(&mut self, after: i64) -> Result<SweepPage, StoreError> {

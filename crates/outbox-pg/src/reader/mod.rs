@@ -116,6 +116,7 @@ mod quick;
 mod refill;
 mod rows;
 mod sampled;
+pub(crate) mod scope;
 mod sizing;
 mod source;
 mod state;

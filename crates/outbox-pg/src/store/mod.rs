@@ -63,9 +63,10 @@ use self::write_back::WriteBackSql;
 use crate::db::config::PgConfig;
 use crate::db::fence::ServerFence;
 use crate::db::session::{Pool, Sessions};
-use crate::queues::{Configured, Queues};
+use crate::queues::{Configured, FIRST_LIVE_ID, Queues};
 use crate::reader::lane::PgLane;
 use crate::reader::matching::Matching;
+use crate::reader::scope::SendScope;
 use crate::reader::statements::ReadSql;
 
 /// The PostgreSQL [`Store`] of one relay.
@@ -84,6 +85,8 @@ pub struct PgStore {
     /// The destinations' queues. `None` until `set_destinations`. Such a relay cannot take the routes over from one
     /// that uses queues.
     queues: Option<Arc<Queues>>,
+    /// Whether this outbox is itself a destination's queue.
+    is_queue: bool,
     /// The routes that may delete an event only on the database server from which they have read it.
     server_fences: HashMap<String, ServerFence>,
     history: History,
@@ -128,6 +131,7 @@ impl PgStore {
             pool,
 
             queues: None,
+            is_queue: false,
             server_fences: HashMap::new(),
             history: History::Off,
             settler: Settler::new(&config.schema, lock_wait),
@@ -203,6 +207,12 @@ impl PgStore {
         self
     }
 
+    /// Declares that this outbox is a destination's queue, which an operator can backfill.
+    #[doc(hidden)]
+    pub const fn mark_as_queue(&mut self) {
+        self.is_queue = true;
+    }
+
     /// Enables queues, and returns the object that manages them. `all` must list every destination of the relay, with
     /// or without a queue, so that the store can keep events in order when a queue is turned on or off.
     ///
@@ -271,7 +281,9 @@ impl PgStore {
         fence: Option<ServerFence>,
     ) -> Result<Box<dyn Lane>, StoreError> {
         self.lane_check.run(&sessions).await?;
-        Ok(Box::new(PgLane::new(sessions, Arc::clone(&self.sql.reads), matching, buckets, fence)))
+
+        let send_scope = SendScope::new(self.config.schema.clone(), self.is_queue.then_some(FIRST_LIVE_ID));
+        Ok(Box::new(PgLane::new(sessions, Arc::clone(&self.sql.reads), matching, buckets, fence, send_scope)))
     }
 }
 

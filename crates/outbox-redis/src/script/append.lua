@@ -2,7 +2,7 @@
 -- Appends entries to one stream, in order, and stops at the first error. Because of the first line, a server that is
 -- out of memory or read-only refuses the whole script.
 --
--- KEYS: the stream and, unless the window is 0, its sets of recent and older event IDs.
+-- KEYS: the stream and, unless the window is 0, its sets of recent and older IDs. An ID is a send key.
 -- ARGV: the window in milliseconds, the maximum length or 0, the number of entries, the previous call's token, one ID
 -- per entry, this call's token, then the entries as `encode::write_entries` describes.
 -- Returns the length of the stored prefix, the zero-based positions of the duplicates in it, and the error or ''.

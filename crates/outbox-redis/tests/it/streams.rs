@@ -23,7 +23,7 @@ async fn duplicates_are_dropped_across_publishers_and_within_a_batch() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn event_id_is_remembered_for_one_rotation_but_not_two() {
+async fn send_key_is_remembered_for_one_rotation_but_not_two() {
     let server = private_server_with(&[]);
     let (url, sent) = (server.url(), events(2));
     let publisher = connect(new_config(&url, "orders"));

@@ -226,10 +226,12 @@ pub(super) struct Tenant {
 }
 
 impl Tenant {
-    /// Sets the event's [`NAME_HEADER`], replacing any that its producer has set.
+    /// Sets the event's [`NAME_HEADER`], replacing any that its producer has set. Also adds the name to its send keys,
+    /// because outboxes in different databases can have the same schema name.
     fn label(&self, event: &mut Envelope) {
         event.headers.retain(|name, _| !name.trim().eq_ignore_ascii_case(NAME_HEADER));
         event.headers.insert(NAME_HEADER.to_owned(), self.name.to_string());
+        event.add_send_scope(&self.name);
     }
 }
 

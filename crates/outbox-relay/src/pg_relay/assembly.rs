@@ -39,6 +39,8 @@ pub(super) struct Settings {
     /// Where the events come from. A consumer's own relay has a `source()`. Both that relay and the relays of its
     /// queues `belongs_to_consumer()`, and get the safeguards against failovers.
     pub(super) role: Role,
+    /// Whether the outbox is a destination's queue.
+    pub(super) is_queue: bool,
     /// Where the events go. A consumer can have either kind of recipient.
     pub(super) recipient: Recipient,
     /// Route names, each with the user's description of where the route publishes to.
@@ -59,6 +61,7 @@ impl Settings {
             database,
             inherited,
             role,
+            is_queue: false,
             recipient: Recipient::Publishers,
             route_descriptions: Vec::new(),
             history: None,
@@ -117,6 +120,9 @@ impl Settings {
     ) -> Result<Parts, ConfigError> {
         let mut store = self.build_store(routes)?;
         let queues = register_destinations(&mut store, routes)?;
+        if self.is_queue {
+            store.mark_as_queue();
+        }
 
         #[cfg(feature = "source")]
         if let Some(source) = self.role.source() {

@@ -312,8 +312,9 @@ struct QueueRelaySettings {
 impl QueueRelaySettings {
     fn builder(&self) -> PgRelayBuilder {
         let role = Role::of_queue_relay(self.consumer_claim.clone());
-        PgRelayBuilder::inheriting(self.database.clone(), self.inherited.clone(), role)
-            .publish(self.route.clone(), Arc::clone(&self.publisher))
+        let mut builder = PgRelayBuilder::inheriting(self.database.clone(), self.inherited.clone(), role);
+        builder.settings.is_queue = true;
+        builder.publish(self.route.clone(), Arc::clone(&self.publisher))
     }
 
     /// Creates a drain that runs until `stop` is cancelled.

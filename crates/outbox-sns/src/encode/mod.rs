@@ -14,6 +14,8 @@ use crate::error::SNS;
 pub(crate) fn encode(event: &Envelope, config: &SnsConfig) -> Result<Message, PublishError> {
     let encoding = Encoding {
         service: &SNS,
+        // A template will do, because it gives an event the same topic each time.
+        destination: &config.topic_arn,
         format: &config.format,
         max_message_bytes: config.max_message_bytes,
         is_fifo: config.is_fifo(),

@@ -14,6 +14,7 @@ use crate::error::SQS;
 pub(crate) fn encode(event: &Envelope, config: &SqsConfig) -> Result<Message, PublishError> {
     let encoding = Encoding {
         service: &SQS,
+        destination: config.queue_name(),
         format: &config.format,
         max_message_bytes: config.max_message_bytes,
         is_fifo: config.is_fifo(),

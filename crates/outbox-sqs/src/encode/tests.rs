@@ -77,7 +77,7 @@ fn only_fifo_messages_have_group_and_deduplication_ids() {
         (message.group_id, message.deduplication_id)
     };
     assert_eq!(ids(standard()), (None, None));
-    assert_eq!(ids(fifo()), (Some("42".to_owned()), Some(ID.to_owned())));
+    assert_eq!(ids(fifo()), (Some("42".to_owned()), Some(event().send_key("orders.fifo").to_string())));
 }
 
 #[test]

@@ -81,10 +81,12 @@ async fn fifo_group_and_deduplication_ids_come_from_the_event() {
             let ids = (system.get(&MessageGroupId), system.get(&MessageDeduplicationId));
             let event_id = read(message).event_id;
             let hashed = "sha256-c8687a08aa5d6ed2044328fa6a697ab8e96dc34291e8c2034ae8c38e6fcc6d65".to_owned();
-            let group = if event_id == batch[0].event_id.to_string() { "aggregate-1".to_owned() } else { hashed };
+            let is_first = event_id == batch[0].event_id.to_string();
+            let (sent, group) = if is_first { (&batch[0], "aggregate-1".to_owned()) } else { (&batch[1], hashed) };
+            let send_key = sent.send_key(queue.url.rsplit('/').next().unwrap()).to_string();
             match kind {
                 Kind::Standard => assert_eq!(ids, (None, None)),
-                Kind::Fifo => assert_eq!(ids, (Some(&group), Some(&event_id))),
+                Kind::Fifo => assert_eq!(ids, (Some(&group), Some(&send_key))),
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use bytes::Bytes;
-use outbox_core::{ErrorKind, EventId, Headers, PublishError};
+use outbox_core::{ErrorKind, EventId, Headers, PublishError, SendKey};
 
 /// A delivered event.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +30,7 @@ pub struct Delivered {
 pub(super) struct State {
     pub(super) delivered: Vec<Delivered>,
     pub(super) seen: HashSet<EventId>,
+    pub(super) send_keys: HashSet<SendKey>,
     pub(super) times: HashMap<EventId, usize>,
     pub(super) in_flight: HashMap<(String, String), usize>,
     pub(super) events_in_flight: usize,

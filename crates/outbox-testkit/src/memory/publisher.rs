@@ -22,7 +22,7 @@ type Topic = Box<dyn Fn(&Envelope) -> String + Send + Sync>;
 ///
 /// By default, it confirms every event immediately and declares [`Capabilities::CAUTIOUS`]. It honours declared
 /// capabilities: `keeps_order_in_batch` stops an aggregate at its first failure in a call, `deduplicates` drops
-/// repeated event IDs, and a body above `max_event_bytes` is rejected.
+/// repeated send keys, and a body above `max_event_bytes` is rejected.
 ///
 /// ```
 /// # tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap().block_on(async {
@@ -182,6 +182,7 @@ impl MemoryPublisher {
         let topic = self.topic(event).into_owned();
         let mut state = lock(&self.state);
         state.seen.insert(event.event_id);
+        state.send_keys.insert(event.send_key(&topic));
         state.delivered.push(Delivered {
             id: event.id,
             event_id: event.event_id,
@@ -198,12 +199,13 @@ impl MemoryPublisher {
 
     /// Applies the script to one event. `None` leaves its outcome unset in the report.
     async fn send(&self, event: &Envelope) -> Option<Outcome> {
-        let (refusal, nth_time, seen) = {
+        let send_key = self.capabilities.deduplicates.then(|| event.send_key(&self.topic(event)));
+        let (refusal, nth_time, is_duplicate) = {
             let mut state = lock(&self.state);
             let times = state.times.entry(event.event_id).or_default();
             *times += 1;
             let nth_time = *times;
-            (state.refusal(), nth_time, state.seen.contains(&event.event_id))
+            (state.refusal(), nth_time, send_key.is_some_and(|key| state.send_keys.contains(&key)))
         };
         if let Some(error) = refusal {
             return Some(Err(error));
@@ -219,7 +221,6 @@ impl MemoryPublisher {
             hold.pass().await;
             scripted = *then;
         }
-        let is_duplicate = seen && self.capabilities.deduplicates;
         let deliver = || {
             if !is_duplicate {
                 self.deliver(event);

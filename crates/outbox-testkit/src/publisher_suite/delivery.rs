@@ -129,7 +129,7 @@ pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness)
     assert!(!arrived.contains(&batch[2].event_id.to_string()), "event sent after its predecessor failed");
 }
 
-/// If the publisher declares `deduplicates`, a repeated event ID is dropped; otherwise it is delivered. The receipt
+/// If the publisher declares `deduplicates`, a repeated send is dropped; otherwise it is delivered. The receipt
 /// marks it as a duplicate only if the publisher declares `reports_duplicates`.
 #[doc(alias = "deduplication_matches_declared_capability")]
 pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness) {

@@ -6,6 +6,7 @@
 //! Results are recorded by package and calling module, for the manual's conformance page.
 
 pub mod delivery;
+pub mod duplicates;
 pub mod faults;
 pub mod lifecycle;
 mod record;
@@ -183,6 +184,12 @@ macro_rules! publisher_suite {
                 ordered_batch_stores_prefix_of_each_aggregate => an_ordered_batch_stores_a_prefix,
                 deduplication_matches_declared_capability => a_second_copy_is_treated_as_declared,
                 concurrent_publishes_deliver_every_event => calls_run_side_by_side,
+            }
+            duplicates {
+                retry_with_other_headers_is_the_same_send => retry_with_other_headers_is_the_same_send,
+                replayed_event_is_delivered_again => replayed_event_is_delivered_again,
+                events_that_share_an_id_are_all_delivered => events_that_share_an_id_are_all_delivered,
+                each_outbox_and_destination_delivers_its_copy => each_outbox_and_destination_delivers_its_copy,
             }
             refusals {
                 oversized_event_is_rejected_without_failing_batch

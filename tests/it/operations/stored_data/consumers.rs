@@ -135,14 +135,15 @@ async fn source_keeps_its_position_gap_and_mapped_ids_on_redis() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stream_keeps_its_entries_and_deduplication_on_redis() {
+async fn stream_keeps_its_entries_and_the_inbox_drops_a_resend_on_redis() {
     let server = private_server_with(&[]);
     let redis = server.url();
     command::<()>(&redis, &["EVAL", &read_dump("redis-0.1.2.lua"), "0"]).await;
 
-    // The first event is published again, as after a lost acknowledgement.
+    // The first event is published again, as after a lost acknowledgement. The dump has only its event ID, and not its
+    // send key, so the stream stores it again.
     let db = Database::shared("stored_redis");
-    for (number, event_type) in [(1, "duplicate"), (2, "second")] {
+    for (number, event_type) in [(1, "first"), (2, "second")] {
         db.psql(&format!(
             "SELECT outbox.enqueue('order', '7', '{event_type}', '1', event_id => '{}')",
             event_id(number)
@@ -151,7 +152,7 @@ async fn stream_keeps_its_entries_and_deduplication_on_redis() {
     let publisher =
         RelayConfig::new(&db.url()).with("route.0.redis.url", &redis).with("route.0.redis.stream", "orders");
     succeed(&publisher, &["run", "--until-idle"]);
-    assert_eq!(read_stream(&redis, "orders").await.len(), 2);
+    assert_eq!(read_stream(&redis, "orders").await.len(), 3);
 
     let consumer = RelayConfig::new(&db.url())
         .with("consumer.0.name", "billing")

@@ -60,7 +60,7 @@ const KEYS: &[Key] = &[
         "dedup_window",
         Kind::Duration,
         KeyDefault::Literal("2m"),
-        "Minimum time for which a stream drops a repeated event ID: up to 7d. `0s` turns deduplication off.",
+        "Minimum time for which a stream drops a retry of a stored event: up to 7d. `0s` turns deduplication off.",
     ),
     key(
         REDIS,

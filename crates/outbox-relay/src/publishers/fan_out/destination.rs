@@ -1,5 +1,6 @@
 //! Calls one destination of a fan-out, with a time limit, and counts the results.
 
+use std::borrow::Cow;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,12 +72,28 @@ impl Destination {
     }
 
     async fn call(&self, events: &[Envelope], method: Method) -> PublishReport {
+        let events = self.with_own_send_keys(events);
+
         // A publisher that keeps the order of every batch needs no ordered call.
         if method == Method::PublishInOrder && !self.publisher.capabilities().keeps_order_in_batch {
-            self.publisher.publish_in_order(events).await
+            self.publisher.publish_in_order(&events).await
         } else {
-            self.publisher.publish(events).await
+            self.publisher.publish(&events).await
         }
+    }
+
+    /// Adds the destination's name to the events' send keys, because two destinations can share a topic. That takes a
+    /// copy, so it is skipped if the broker has no use for the keys.
+    fn with_own_send_keys<'a>(&self, events: &'a [Envelope]) -> Cow<'a, [Envelope]> {
+        if !self.publisher.capabilities().deduplicates {
+            return Cow::Borrowed(events);
+        }
+
+        let mut copies = events.to_vec();
+        for event in &mut copies {
+            event.add_send_scope(self.name());
+        }
+        Cow::Owned(copies)
     }
 
     /// Runs the health check. Its error names the destination.

@@ -21,7 +21,7 @@ const CLAIMS: Capabilities =
 struct Broker {
     fault: Mutex<Fault>,
     /// The published envelopes, for the fields that the memory publisher does not record.
-    sent: Mutex<HashMap<EventId, Envelope>>,
+    sent: Mutex<HashMap<(i64, EventId), Envelope>>,
     publishers: Mutex<Vec<Arc<MemoryPublisher>>>,
 }
 
@@ -63,7 +63,7 @@ impl Publisher for Faulty {
     }
 
     async fn publish(&self, events: &[Envelope]) -> PublishReport {
-        self.broker.sent.lock().unwrap().extend(events.iter().map(|event| (event.event_id, event.clone())));
+        self.broker.sent.lock().unwrap().extend(events.iter().map(|event| ((event.id, event.event_id), event.clone())));
         let fault = match self.reach().await {
             Ok(fault) => fault,
             Err(error) => return PublishReport::all_failed(events.len(), &error),
@@ -151,7 +151,7 @@ impl PublisherHarness for Harness {
     async fn arrived(&self, _count: usize) -> Vec<Arrived> {
         let (publishers, sent) = (self.broker.publishers.lock().unwrap(), self.broker.sent.lock().unwrap());
         let delivered = publishers.iter().flat_map(|publisher| publisher.delivered());
-        delivered.map(|message| arrived(&sent[&message.event_id])).collect()
+        delivered.map(|message| arrived(&sent[&(message.id, message.event_id)])).collect()
     }
 
     async fn set_fault(&self, fault: Fault) -> bool {
