@@ -90,10 +90,9 @@ pub struct Body {
 /// The policy for the event id of a redriven or replayed event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Redriven {
-    /// Keeps the id. Consumers that have already seen it drop the event, as do NATS and SQS FIFO within their
-    /// deduplication window.
+    /// Keeps the id. Consumers that have already seen it drop the event.
     SameId,
-    /// Assigns a new id, which bypasses deduplication.
+    /// Assigns a new id, which bypasses the consumers' deduplication.
     NewId,
 }
 

@@ -44,7 +44,7 @@ pub(crate) struct RepublishArgs {
     /// Maximum events per second
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     rate: Option<u32>,
-    /// Assign new event ids to bypass deduplication by NATS, Redis, SQS and SNS FIFO, and by every consumer
+    /// Assign new event ids to bypass deduplication by every consumer
     #[arg(long)]
     new_id: bool,
 }

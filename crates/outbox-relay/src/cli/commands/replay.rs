@@ -81,10 +81,6 @@ fn explain_deduplication(outbox: &Outbox) {
     if outbox.is_local_queue() {
         eprintln!("note: to get them past a handler that records event ids, use --new-id");
     } else {
-        eprintln!(
-            "note: NATS, Redis and FIFO queues and topics drop a known event id within their deduplication window; \
-             if the events are missing and were published within that window, replay them again after it"
-        );
         eprintln!("note: to have one consumer handle events that it did get again, use --outbox CONSUMER --new-id");
     }
 }

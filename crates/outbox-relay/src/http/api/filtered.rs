@@ -199,7 +199,7 @@ with_filter_fields! {
         /// Name to record in the `audit` table. More than 500 characters cause a warning.
         #[schema(nullable = false)]
         actor: Option<String>,
-        /// Assign new event ids to bypass deduplication by brokers and consumers.
+        /// Assign new event ids to bypass deduplication by consumers.
         #[serde(default)]
         new_id: bool,
         /// Select the events that are due before this date or timestamp, or within a duration such as `14d`.

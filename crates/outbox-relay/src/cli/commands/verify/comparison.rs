@@ -83,7 +83,7 @@ impl<'a> Comparison<'a> {
             max_overdue_events: self.limit.max(resend::MAX_IDS),
         };
         let history_problem = producer.why_history_is_incomplete(&selector).await?;
-        Ok(Session { producer, consumer, selector, history_problem, bounds, now })
+        Ok(Session { producer, consumer, selector, history_problem, bounds })
     }
 
     /// Looks up each selected event of the history in the inbox, and counts the outcomes. Events of
@@ -260,7 +260,7 @@ impl<'a> Comparison<'a> {
         let resend_filter = resend::narrowed(&self.filter.in_database, tally);
 
         let first_receipt = session.consumer.receipts.first_at;
-        report.notes.extend(resend_notes::about_timing(self.producer_config, period, first_receipt, session.now));
+        report.notes.extend(resend_notes::about_timing(period, first_receipt));
         report.notes.extend(resend_notes::about_selection(self.producer_config, &resend_filter, tally));
 
         // The command reaches every destination of the events' routes, not only this consumer.
@@ -286,8 +286,6 @@ struct Session<'a> {
     /// Why the history may lack some of the selected events.
     history_problem: Option<String>,
     bounds: Bounds,
-    /// When the comparison began, by the producer's database clock.
-    now: SystemTime,
 }
 
 /// Whether the events of one type should be in the consumer's inbox.

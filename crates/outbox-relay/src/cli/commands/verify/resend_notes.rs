@@ -1,19 +1,12 @@
 //! What an operator should know before running the `replay` command that `inbox verify` suggests for missing events.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
-use super::producer::is_broker;
 use super::resend;
 use super::tally::{Period, Tally, TypeNames};
 use crate::admin::Filter;
 use crate::cli::settings::Outbox;
 use crate::command_line;
-
-/// The longest of the brokers' default deduplication windows.
-const DEDUPLICATION_WINDOW: Duration = Duration::from_mins(10);
-
-const DEDUPLICATED: &str = "some brokers drop an event that is sent again too soon: by default, Redis for 2 minutes, \
-                            SQS and SNS FIFO for 5, and NATS for 10";
 
 const BEFORE_FIRST: &str = "some were published before this consumer received its first event; if it handled them \
                             under another name or schema, do not send them again, because that repeats their effects";
@@ -21,27 +14,12 @@ const BEFORE_FIRST: &str = "some were published before this consumer received it
 const WHOLE_PERIOD: &str =
     "the command sends every event of their period and types again, also those that have arrived";
 
-/// Warns if the missing events are older than the consumer, or so recent that a broker would drop them as duplicates.
+/// Warns if the missing events are older than the consumer.
 ///
 /// The missing events were published in `period`. `first_receipt` is when the consumer received its first event.
-pub(super) fn about_timing(
-    producer: &Outbox,
-    period: Period,
-    first_receipt: Option<SystemTime>,
-    now: SystemTime,
-) -> Vec<String> {
-    let mut notes = Vec::new();
-    if first_receipt.is_none_or(|first_receipt| period.first < first_receipt) {
-        notes.push(BEFORE_FIRST.to_owned());
-    }
-
-    // RabbitMQ does not deduplicate.
-    let brokers: Vec<_> = producer.destinations().filter(|destination| is_broker(destination)).collect();
-    let is_only_rabbitmq = !brokers.is_empty() && brokers.iter().all(|each| each.broker.name() == "rabbitmq");
-    if now < period.last + DEDUPLICATION_WINDOW && !is_only_rabbitmq {
-        notes.push(DEDUPLICATED.to_owned());
-    }
-    notes
+pub(super) fn about_timing(period: Period, first_receipt: Option<SystemTime>) -> Option<String> {
+    let is_older = first_receipt.is_none_or(|first_receipt| period.first < first_receipt);
+    is_older.then(|| BEFORE_FIRST.to_owned())
 }
 
 /// Warns if the command sends more events than the consumer is missing. It names a few events by ID, but selects many
