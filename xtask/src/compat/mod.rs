@@ -15,7 +15,7 @@ use crate::cargo::{cargo, execute};
 const BINARY_VARIABLE: &str = "OUTBOX_RELEASED_BIN";
 
 /// The brokers with which the tests run the released relay.
-const FEATURES: &str = "--features=cli,nats,webhook";
+const FEATURES: &str = "--features=cli,nats,redis,webhook";
 
 const TESTS: &str = "test(/released::released_/)";
 
