@@ -1,10 +1,11 @@
 //! A consumer with the application's own pool and inbox.
 
-use outbox_consumer::{Context, HandlerResult, SchemaName};
+use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, SchemaName};
 use outbox_pg::inbox::Inbox;
-use sqlx::postgres::{PgConnectOptions, PgPool};
+use sqlx::Executor as _;
+use sqlx::postgres::{PgConnectOptions, PgPool, PgPoolOptions};
 
-use crate::fixture::{Case, ENTRIES, Placed, Replica, event, write};
+use crate::fixture::{Case, ENTRIES, Placed, Replica, event, placed, write};
 
 async fn write_application_name(_: Placed, cx: &mut Context) -> HandlerResult {
     let name: String = sqlx::query_scalar("SHOW application_name").fetch_one(cx.db()).await?;
@@ -22,4 +23,24 @@ async fn handlers_use_the_given_pool_and_inbox() {
     case.wait_for(ENTRIES, "own");
     case.wait_for("SELECT count(*), to_regnamespace('inbox') FROM received.processed_events", "1|");
     replica.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn handlers_get_the_settings_of_a_copied_pool_but_not_its_limit() {
+    let case = Case::new();
+    case.query("CREATE SCHEMA shop; CREATE TABLE shop.ledger (entry text)");
+
+    // Like the pool of a `#[sqlx::test]`, this one has a parent.
+    let single = PgPoolOptions::new().max_connections(1);
+    let parent = single.clone().connect_lazy(&case.db.url).unwrap();
+    let in_shop = single
+        .parent(parent)
+        .after_connect(|conn, _| Box::pin(async move { conn.execute("SET search_path = shop").await.map(drop) }));
+    let pool = in_shop.connect_lazy(&case.db.url).unwrap();
+    let _only_connection = pool.acquire().await.unwrap();
+
+    let builder = Consumer::builder("test", PgConfig::from_pool(&pool), case.queue.subscriber());
+    let _replica = Replica::start(builder.handle(placed));
+    case.queue.send(&event("placed", 1));
+    case.wait_for("SELECT entry FROM shop.ledger", "1");
 }

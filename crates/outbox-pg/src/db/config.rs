@@ -2,10 +2,12 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
+use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use outbox_core::{ConfigError, Routes, SecretSource, StoreError};
-use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgSslMode};
+use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgPoolOptions, PgSslMode};
 
 use crate::SchemaName;
 use crate::db::connect::Connector;
@@ -55,6 +57,9 @@ pub struct PgConfig {
     /// PEM file of trusted CA certificates. Also enables verification for loopback hosts. The replication connection
     /// trusts only this file; sqlx adds it to the system's CA certificates. Default: the system's CA certificates.
     pub ca_file: Option<PathBuf>,
+    /// The options of the pool that [`from_pool`](Self::from_pool) was given, for the sake of their hooks.
+    #[serde(skip)]
+    pub(crate) pool_options: Option<Arc<AssertUnwindSafe<PgPoolOptions>>>,
 }
 
 impl PgConfig {
@@ -66,14 +71,14 @@ impl PgConfig {
     /// Uses the server and login of the application's pool. The relay still opens its own connections, under the
     /// [encryption](Self#encryption) rules above.
     ///
-    /// The pool's `after_connect` hook is not copied. To keep it in handlers, also pass the pool to the consumer's
-    /// `with_pool`.
+    /// A consumer's handlers also get the pool's hooks, so a `search_path` that `after_connect` sets applies to them.
     #[must_use]
     pub fn from_pool(pool: &PgPool) -> Self {
-        Self::from_options(&pool.connect_options())
+        let pool_options = Some(Arc::new(AssertUnwindSafe(pool.options().clone())));
+        Self { pool_options, ..Self::from_options(&pool.connect_options()) }
     }
 
-    /// Like [`from_pool`](Self::from_pool), for the options of a pool.
+    /// Like [`from_pool`](Self::from_pool), for the connect options of a pool, which have no hooks.
     #[must_use]
     pub fn from_options(options: &PgConnectOptions) -> Self {
         Self::new(connection_string(options))

@@ -7,13 +7,14 @@
 //! After a failover, the old server can keep its connections open. A periodic address check notices that (see
 //! `db::primary`).
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::pool::PoolConnection;
-use sqlx::postgres::PgPoolOptions;
+use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
 use sqlx::{Connection as _, PgPool, PgTransaction, Postgres};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, timeout};
@@ -173,17 +174,23 @@ impl HostSelector {
     }
 
     async fn open_host(&self, connector: &Arc<Connector>) -> Result<HandlerHost, StoreError> {
-        let size = match &self.source {
+        let (size, inherited) = match &self.source {
             PoolSource::Application(pool) => return HandlerHost::open(pool.clone()).await,
-            PoolSource::Own { size } => *size,
+            PoolSource::Own { size, inherited } => (*size, inherited),
         };
 
         // This connection only shows which server works. The pool opens its own.
         let (connection, options) = connector.select_host().await?;
         connection.close().await.map_err(begin_failed)?;
 
+        let pool_options = match inherited {
+            Some(inherited) => without_parent(&inherited.0, size, &options),
+            None => PgPoolOptions::new(),
+        };
+
         // A closed connection fails at BEGIN, before the handler runs, so a ping for each event is not needed.
-        let pool = PgPoolOptions::new()
+        let pool = pool_options
+            .min_connections(0)
             .max_connections(size)
             .test_before_acquire(false)
             .acquire_timeout(ACQUIRE_TIMEOUT)
@@ -193,6 +200,15 @@ impl HostSelector {
         let host = HandlerHost::open(pool).await?;
         Ok(host.with_failover_watch(connector))
     }
+}
+
+/// Copies a pool's options, which is the only way to get its hooks.
+///
+/// The pool of a `#[sqlx::test]` has a parent, whose limit on connections a copy would share with all running tests. A
+/// parent cannot be removed, so this replaces it with one that never connects.
+fn without_parent(inherited: &PgPoolOptions, size: u32, options: &PgConnectOptions) -> PgPoolOptions {
+    let unused = PgPoolOptions::new().max_connections(size).connect_lazy_with(options.clone());
+    inherited.clone().parent(unused)
 }
 
 /// A point in time that tasks can update without a lock. It is precise to a second.
@@ -219,8 +235,9 @@ impl AtomicInstant {
 /// Where the hosts get their pools.
 #[derive(Debug)]
 pub(super) enum PoolSource {
-    /// Each host has a new pool with up to `size` connections.
-    Own { size: u32 },
+    /// Each host has a new pool with up to `size` connections. It has the hooks of `inherited`, such as
+    /// `after_connect`.
+    Own { size: u32, inherited: Option<Arc<AssertUnwindSafe<PgPoolOptions>>> },
     /// Every host uses the application's pool. The application decides where that connects, and when it closes
     /// connections.
     Application(PgPool),

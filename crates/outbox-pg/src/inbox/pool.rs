@@ -52,7 +52,7 @@ impl HandlerPool {
         let connector = database.validated_connector()?.with_purpose("handler");
         let source = match application_pool {
             Some(pool) => PoolSource::Application(pool),
-            None => PoolSource::Own { size },
+            None => PoolSource::Own { size, inherited: database.pool_options.clone() },
         };
         Ok(Self::from_parts(connector, source, statement_timeout))
     }
@@ -64,7 +64,7 @@ impl HandlerPool {
     #[doc(hidden)]
     pub fn for_intake(database: &PgConfig) -> Result<Self, ConfigError> {
         let connector = database.validated_connector()?.with_purpose("intake");
-        Ok(Self::from_parts(connector, PoolSource::Own { size: 1 }, INTAKE_STATEMENT_TIMEOUT))
+        Ok(Self::from_parts(connector, PoolSource::Own { size: 1, inherited: None }, INTAKE_STATEMENT_TIMEOUT))
     }
 
     fn from_parts(connector: Connector, source: PoolSource, statement_timeout: Duration) -> Self {
