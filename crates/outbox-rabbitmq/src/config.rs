@@ -61,7 +61,8 @@ pub struct RabbitMqConfig {
     /// Default `""`.
     pub exchange: String,
     /// The queues that `provision` creates and binds to the exchange, each as `QUEUE=KEY`, such as `billing=order.*`. A
-    /// queue without a key receives every event. Default none.
+    /// queue without a key receives every event. Events wait while one of their queues is missing, and the publisher
+    /// restores a missing binding if its login may. Default none.
     pub bindings: Vec<String>,
     /// The type with which `provision` creates the exchange. Default [`ExchangeType::Topic`].
     pub exchange_type: ExchangeType,

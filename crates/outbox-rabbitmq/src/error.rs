@@ -11,6 +11,8 @@ use outbox_core::ErrorKind;
 pub(crate) const REPLY_SUCCESS: ReplyCode = 200;
 pub(crate) const NOT_FOUND: ReplyCode = 404;
 pub(crate) const ACCESS_REFUSED: ReplyCode = 403;
+/// Another connection has the queue to itself.
+pub(crate) const RESOURCE_LOCKED: ReplyCode = 405;
 pub(crate) const PRECONDITION_FAILED: ReplyCode = 406;
 const CONTENT_TOO_LARGE: ReplyCode = 311;
 

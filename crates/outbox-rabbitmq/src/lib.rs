@@ -1,6 +1,7 @@
 #![doc = include_str!("docs.md")]
 
 mod binding;
+mod binding_watch;
 mod config;
 mod connection;
 mod declare;

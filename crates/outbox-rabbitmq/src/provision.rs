@@ -73,7 +73,7 @@ impl<'a> Provisioner<'a> {
             }
         }
 
-        // The broker confirms an event as soon as one queue is bound, so a queue that is bound later misses events.
+        // The broker confirms an event as soon as one queue is bound, so a queue that is bound later can miss events.
         // Adding all bindings at the end keeps the time between the first and the last short.
         let mut binding_objects = Vec::new();
         for exchange in &exchanges {

@@ -19,6 +19,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::binding::Binding;
+use crate::binding_watch::BindingWatch;
 use crate::config::RabbitMqConfig;
 use crate::connection::{CallerUnsentMessages, ConnectionManager, blocked, unavailable};
 use crate::encode::{self, Message, properties};
@@ -79,7 +80,13 @@ impl RabbitMqPublisher {
             .map_err(|error| vec![ConfigError::new("exchange", error.to_string())])?;
 
         Ok(Self {
-            shared: Arc::new(Shared { config, exchange, connections, queue: JobQueue::default() }),
+            shared: Arc::new(Shared {
+                config,
+                exchange,
+                connections,
+                bindings: BindingWatch::default(),
+                queue: JobQueue::default(),
+            }),
             topic,
             drop_log: DropLog::default(),
         })

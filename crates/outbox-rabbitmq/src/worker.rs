@@ -8,6 +8,7 @@ use lapin::types::ShortString;
 use outbox_core::{ErrorKind, Outcome, PublishError};
 use tokio::sync::oneshot;
 
+use crate::binding_watch::BindingWatch;
 use crate::config::RabbitMqConfig;
 use crate::connection::{ConnectionManager, blocked};
 use crate::encode::{Message, rejected};
@@ -70,30 +71,33 @@ impl Worker<'_> {
 
     /// Returns one outcome for each message, in order. An error means that nothing was sent.
     async fn send(&self, messages: Vec<Message>) -> Result<Vec<Outcome>, PublishError> {
-        let Shared { config, exchange, connections, .. } = self.shared;
+        let Shared { config, exchange, connections, bindings, .. } = self.shared;
 
         let session = connections.session(config).await?;
         if session.is_blocked() {
             return Err(blocked());
         }
 
+        let missing_queues = bindings.missing_queues(&session, config).await?;
+
         // A message's headers must fit into one frame. The broker sets the frame size for each connection, so encoding
         // could not check it.
         let frame_max = session.frame_max();
-        let mut size_checks = Vec::with_capacity(messages.len());
-        let mut fitting = Vec::with_capacity(messages.len());
+        let mut checks = Vec::with_capacity(messages.len());
+        let mut sendable = Vec::with_capacity(messages.len());
         for message in messages {
-            let size_check = check_header_frame(&message, frame_max);
-            if size_check.is_ok() {
-                fitting.push(message);
+            let check = check_header_frame(&message, frame_max)
+                .and_then(|()| missing_queues.check(config.exchange_type, message.routing_key.as_str()));
+            if check.is_ok() {
+                sendable.push(message);
             }
-            size_checks.push(size_check);
+            checks.push(check);
         }
 
         let channel = session.acquire_channel(config).await?;
-        let sent = transmit(&session, channel, exchange, &fitting, config).await;
+        let sent = transmit(&session, channel, exchange, &sendable, config).await;
 
-        Ok(merge_outcomes(size_checks, sent))
+        Ok(merge_outcomes(checks, sent))
     }
 }
 
@@ -110,6 +114,7 @@ pub(crate) struct Shared {
     pub(crate) config: RabbitMqConfig,
     pub(crate) exchange: ShortString,
     pub(crate) connections: ConnectionManager,
+    pub(crate) bindings: BindingWatch,
     pub(crate) queue: JobQueue,
 }
 
@@ -128,14 +133,14 @@ fn check_header_frame(message: &Message, frame_max: usize) -> Result<(), Publish
     Ok(())
 }
 
-/// Puts the outcomes back in the order of the messages. `size_checks` has an entry for every message, and `sent` has
+/// Puts the outcomes back in the order of the messages. `checks` has an entry for every message, and `sent` has
 /// one for each message that passed its check.
-fn merge_outcomes(size_checks: Vec<Result<(), PublishError>>, sent: Vec<Outcome>) -> Vec<Outcome> {
+fn merge_outcomes(checks: Vec<Result<(), PublishError>>, sent: Vec<Outcome>) -> Vec<Outcome> {
     let mut sent = sent.into_iter();
-    let mut outcomes = Vec::with_capacity(size_checks.len());
+    let mut outcomes = Vec::with_capacity(checks.len());
 
-    for size_check in size_checks {
-        match size_check {
+    for check in checks {
+        match check {
             Ok(()) => outcomes.push(sent.next().unwrap_or_else(missing_outcome)),
             Err(error) => outcomes.push(Err(error)),
         }

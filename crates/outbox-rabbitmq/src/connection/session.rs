@@ -70,7 +70,7 @@ impl Session {
         self.connection.status().blocked()
     }
 
-    pub(super) fn is_alive(&self) -> bool {
+    pub(crate) fn is_alive(&self) -> bool {
         self.connection.status().connected() && !self.needs_replacement.load(Ordering::Relaxed)
     }
 
@@ -100,19 +100,17 @@ impl Session {
 
     async fn open_channel(&self, timing: RequestTiming) -> Result<Channel, PublishError> {
         let open = async {
-            let channel = match self.connection.create_channel().await {
-                Ok(channel) => channel,
-                Err(error) => {
-                    self.retire_after_channel_error(&error);
-                    return Err(error);
-                }
-            };
-
+            let channel = self.create_channel().await?;
             channel.confirm_select(ConfirmSelectOptions::default()).await?;
             Ok(channel)
         };
 
         self.await_request(open, timing, Request::OpenChannel).await
+    }
+
+    /// Opens a channel that is not in confirm mode, and must stay out of the pool. The caller sets the timeout.
+    pub(crate) async fn create_channel(&self) -> lapin::Result<Channel> {
+        self.connection.create_channel().await.inspect_err(|error| self.retire_after_channel_error(error))
     }
 
     /// Retires the connection after a channel could not be opened, because further attempts could fail too. Reaching

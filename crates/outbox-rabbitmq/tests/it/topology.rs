@@ -1,10 +1,10 @@
-//! Missing and deleted exchanges, and the broker's channel limit.
+//! Missing and deleted exchanges, queues and bindings, and the broker's channel limit.
 
 use outbox_core::{ErrorKind, Publisher};
 use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 
-use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, new_config, publish, shared_url};
+use crate::fixture::{Broker, Kind, arrived_ids, error, events, ids, new_config, publish, shared_url, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn missing_exchange_is_reported_as_misconfigured_until_declared() {
@@ -33,6 +33,40 @@ async fn missing_exchange_is_reported_as_misconfigured_until_declared() {
     broker.delete_exchange().await;
     missing().await;
     assert_eq!(broker.take().await, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_wait_for_a_listed_queue_although_another_would_confirm_them() {
+    let url = shared_url();
+    let billing = Broker::bound(&url, Kind::Classic).await;
+    let shipping = Broker::bare(&url).await;
+    let with_shipping = |key: &str| {
+        let config = billing.config().with_binding(&billing.queue, "#").with_binding(&shipping.queue, key);
+        RabbitMqPublisher::connect(config).unwrap()
+    };
+    let publisher = with_shipping(&format!("{AGGREGATE_TYPE}.*"));
+
+    let batch = events(3);
+    for outcome in publish(&publisher, &batch).await {
+        let error = error(&outcome);
+        assert_eq!((error.kind(), error.topic().is_some()), (ErrorKind::Misconfigured, true), "{}", error.report());
+        assert!(error.report().contains(&shipping.queue) && error.report().contains("provision --apply"));
+    }
+    assert_eq!(billing.take().await, []);
+
+    // Other routing keys are not held.
+    publisher.check().await.unwrap();
+    assert!(publish(&with_shipping("refund.*"), &events(1)).await[0].is_ok());
+    assert_eq!(billing.take().await.len(), 1);
+
+    // Only the publisher binds the new queue.
+    shipping.declare_queue(Kind::Classic, &[]).await;
+    until(|| async { publish(&publisher, &batch).await.iter().all(Result::is_ok) }).await;
+    assert_eq!(arrived_ids(&billing.take().await), ids(&batch));
+    assert_eq!(arrived_ids(&shipping.take().await), ids(&batch));
+
+    shipping.channel.queue_delete(shipping.queue.as_str().into(), Default::default()).await.unwrap();
+    until(|| async { publish(&publisher, &events(1)).await[0].is_err() }).await;
 }
 
 /// Each failed check closes a channel. Unless their IDs are reused, the connection's 2047 run out in about an hour.

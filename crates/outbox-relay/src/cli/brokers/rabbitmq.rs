@@ -80,7 +80,7 @@ const KEYS: &[Key] = &[
         "bindings",
         Kind::List,
         KeyDefault::Described("none"),
-        "Queues that [`provision`](../guides/provisioning.md) creates and binds to the exchange, each `QUEUE=KEY`. A queue without a key receives every event.",
+        "Queues that [`provision`](../guides/provisioning.md) creates and binds to the exchange, each `QUEUE=KEY`. A queue without a key receives every event. Events wait while one of their queues is missing.",
     ),
     key(
         RABBITMQ,
