@@ -11,6 +11,8 @@ use crate::binding::Binding;
 use crate::config::{RabbitMqConfig, TIMEOUT_RANGE};
 use crate::encode::MAX_SHORT_STRING_BYTES;
 
+const NEEDS_KEYS: &str = "is required with several exchanges; `#`, or `%23` in a URL, matches every event";
+
 /// RabbitMQ subscriber settings. `Debug` omits the URL, which contains the password.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -22,6 +24,7 @@ pub struct RabbitMqSubscriberConfig {
     pub queue: String,
     /// The keys with which `provision` binds the queue. Default: those that the connection's `bindings` have for this
     /// queue. Without any, the key is `#`, which matches every event, but a queue that is in use keeps its bindings.
+    /// Required with several exchanges.
     pub binding_keys: Vec<String>,
     /// The message format. Default [`Format::Plain`].
     pub format: Format,
@@ -111,6 +114,10 @@ impl RabbitMqSubscriberConfig {
 
         if !self.binding_keys.is_empty() && self.connection.exchange.is_empty() {
             return Err(ConfigError::new("binding_keys", "needs an `exchange`"));
+        }
+        // Without keys, `provision` leaves a queue that is in use as it is, and so would never bind an added exchange.
+        if self.connection.exchange.contains(',') && self.bindings().is_empty() {
+            return Err(ConfigError::new("binding_keys", NEEDS_KEYS));
         }
         if self.binding_keys.iter().any(|key| !(1..=MAX_SHORT_STRING_BYTES).contains(&key.len())) {
             return Err(ConfigError::new("binding_keys", "must each be 1 to 255 bytes"));

@@ -68,6 +68,13 @@ async fn provisioning_without_keys_does_not_widen_the_bindings_of_a_queue_with_m
     assert_eq!(receive_raw(&mut subscriber, 2).await[1].body, "wanted");
 }
 
+#[test]
+fn second_exchange_needs_binding_keys() {
+    let config = subscriber_config("amqp://localhost", "billing").with_binding("orders,refunds", [""; 0]);
+    let error = RabbitMqSubscriber::connect(config).unwrap_err().to_string();
+    assert!(error.contains("binding_keys") && error.contains("several exchanges"), "{error}");
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn each_listed_exchange_is_checked_and_bound() {
     let broker = Broker::bound(&shared_url(), Kind::Classic).await;
