@@ -186,15 +186,16 @@ impl LocalQueue {
         self.inserter().insert_all_or_none(conn, &rows, Intent::Received { advance }).await.map_err(store_failed)
     }
 
-    /// Runs the statement of [`store`](Self::store) without messages, to find out whether this connection can store.
+    /// Stores a row as [`store`](Self::store) does and rolls it back, to find out whether this connection can store.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
     pub async fn probe(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
         let intent = Intent::Received { advance: None };
-        self.inserter().insert_in_one_statement(conn, &[], intent).await.map_err(store_failed)?;
-        Ok(())
+        let mut tx = begin_locked(conn, &self.schema).await.map_err(store_failed)?;
+        self.inserter().insert_in_one_statement(&mut tx, &[Row::probe()], intent).await.map_err(store_failed)?;
+        tx.rollback().await.map_err(store_failed)
     }
 
     /// Returns the record of how far the consumer has stored each partition at the broker.

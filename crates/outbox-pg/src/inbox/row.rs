@@ -53,6 +53,11 @@ impl<'a> Row<'a> {
         rows
     }
 
+    /// Returns a row that stands for no message, and must be rolled back.
+    pub(super) fn probe() -> Self {
+        Self::defect(Uuid::max(), "probe", &Headers::new(), &[])
+    }
+
     fn of(delivery: &'a Delivery) -> Self {
         match delivery {
             Delivery::Event(event) => Self::of_event(event),

@@ -2,6 +2,9 @@
 //!
 //! A replica that cannot reach its database for some time *withdraws*: it leaves the subscription, so that the broker
 //! delivers to the other replicas. It rejoins by receiving again.
+//!
+//! A replica also starts withdrawn. A broker may limit how often it delivers a message, and each start of a replica
+//! that cannot store would use up one delivery.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +36,10 @@ impl Endpoints {
         database: Box<dyn Database>,
         health: Arc<SubscriptionHealth>,
     ) -> Self {
-        Self { subscriber, database, health, failing_since: None, has_withdrawn: false }
+        Self { subscriber, database, health, failing_since: None, has_withdrawn: true }
     }
 
-    /// Whether this replica has left the subscription. That discards any batch that was not acknowledged.
+    /// Whether this replica has left the subscription, or has yet to join it. Leaving discards an unacknowledged batch.
     pub(super) const fn has_withdrawn(&self) -> bool {
         self.has_withdrawn
     }

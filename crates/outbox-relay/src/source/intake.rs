@@ -133,7 +133,7 @@ impl Intake {
             return Err(IntakeError::Conflict(conflict));
         }
 
-        // A replica withdraws from the subscription during a long database outage. Receiving would rejoin it.
+        // Receiving joins the subscription, so a new or withdrawn replica must first show that it can store.
         if self.endpoints.has_withdrawn() {
             self.endpoints.probe_database_to_rejoin().await?;
         }

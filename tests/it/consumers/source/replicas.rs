@@ -177,6 +177,26 @@ async fn replica_without_a_database_gives_up_its_share(broker: &str) {
     assert_eq!(service.db.psql(JUMPS), "");
 }
 
+/// A quorum queue counts each delivery against its limit, so restarting such a replica would drop the messages.
+#[tokio::test(flavor = "multi_thread")]
+async fn replica_subscribes_only_once_it_can_store_a_row_on_rabbitmq() {
+    let mut service = Service::new("rabbitmq", "").await;
+    service.db.psql(
+        "CREATE FUNCTION disk_full() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE disk_full; END $$;
+         CREATE TRIGGER disk_full BEFORE INSERT ON consumer_billing.events FOR EACH ROW EXECUTE FUNCTION disk_full()",
+    );
+    service.send(5).await;
+
+    let replica = service.config.start_with(&[]).await;
+    until("it reports the failure", async || replica.logged("not receiving events; retrying") > 0).await;
+    assert_eq!(replica.logged("consuming from rabbitmq"), 0);
+    let mut observer = outbox_relay::url::subscriber(&service.url).unwrap();
+    assert_eq!(observer.progress().await.unwrap().lag, Some(5), "no message has been delivered");
+
+    service.db.psql("DROP TRIGGER disk_full ON consumer_billing.events");
+    service.expect_all().await;
+}
+
 macro_rules! long_tests {
     ($($name:ident: $scenario:expr;)*) => {$(
         #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,7 @@
 use outbox_core::{ErrorKind, Publisher};
 use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
+use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require;
 
@@ -49,6 +50,17 @@ async fn publisher_needs_only_write_permission_on_the_exchange() {
     let batch = events(100);
     assert!(publish(&publisher, &batch).await.iter().all(Result::is_ok));
     assert_eq!(arrived_ids(&broker.take().await), ids(&batch));
+
+    // A login that may not bind still publishes. With the rights to bind, it restores a missing binding.
+    let with_binding = || {
+        let url = node.url().replace("guest:guest@", "relay:hunter2@");
+        RabbitMqPublisher::connect(new_config(url, &broker.exchange).with_binding(&broker.queue, "#")).unwrap()
+    };
+    assert!(publish(&with_binding(), &events(1)).await[0].is_ok());
+    let (write, read) = (format!("^({}|{})$", broker.exchange, broker.queue), format!("^{}$", broker.exchange));
+    tokio::task::block_in_place(|| node.ctl(&["set_permissions", "-p", "/", "relay", "^$", &write, &read]).unwrap());
+    broker.unbind(&format!("{AGGREGATE_TYPE}.{EVENT_TYPE}")).await;
+    assert!(publish(&with_binding(), &events(1)).await[0].is_ok());
 
     let refusal = connect("missing").provision(outbox_core::Provision::Create).await.unwrap_err().to_string();
     assert!(refusal.contains("exchange `missing`: the user needs `configure` permission"), "{refusal}");
