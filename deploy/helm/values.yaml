@@ -39,6 +39,8 @@ migrate:
 # queues, streams and topics that are missing. The release fails if the broker is unreachable.
 provision:
   enabled: false
+  # Lets the release continue although a setting at the broker can lose or reorder events.
+  allowUnsafe: false
   # Name of a Secret whose entries replace those of `secret`, such as an amqp_url with the right to create queues.
   secret: ""
   # `provision.env` replaces variables of `env` in the same way.

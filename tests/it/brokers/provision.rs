@@ -179,7 +179,7 @@ async fn rabbitmq_queues_are_compared_and_left_unchanged() {
         let topology = Topology::connect(&url, &name, &name).await;
         topology.declare_durable_queue(&arguments).await;
         let config = offline().with_rabbitmq(&url, &name).with("route.0.rabbitmq.bindings", &format!("{name}=order.*"));
-        let text = call(&config, &["provision", "--apply"], 0);
+        let text = call(&config, &["provision", "--apply"], i32::from(!expected.starts_with("differs")));
         assert!(text.contains(expected) && text.contains("key `order.*`"), "{expected}: {text}");
         // This fails if an argument has changed.
         topology.declare_durable_queue(&arguments).await;
@@ -213,7 +213,7 @@ async fn nats_account_with_limits_names_each_key_to_set() {
         assert!(text.contains(advice), "{advice}: {text}");
         config = config.with(&format!("route.0.nats.{key}"), value);
     }
-    let text = call(&config, &["provision", "--apply"], 0);
+    let text = call(&config, &["provision", "--apply", "--allow-unsafe"], 0);
     assert!(text.contains("created") && text.contains("max_age 1h, max_bytes 16MiB"), "{text}");
     assert!(
         text.contains("unsafe: max_age deletes unread events after only 1h") && !text.contains("differs"),
@@ -266,7 +266,7 @@ async fn unsafe_nats_stream_and_uncaptured_sample_are_reported() {
     assert!(call(&listed, &["provision", "--apply"], 0).contains("created  stream `ORDER`"));
     let text = call(&listed, &["provision", "--apply"], 0);
     assert!(text.contains("exists   stream `ORDER`") && text.contains("no max_age or max_bytes"), "{text}");
-    assert!(call(&config, &["provision"], 0).contains("manual   subject `events.>`"));
+    assert!(call(&config, &["provision", "--allow-unsafe"], 0).contains("manual   subject `events.>`"));
     let more = listed.with("route.0.nats.stream_subjects", "order.>,refund.>");
     assert!(call(&more, &["provision", "--apply"], 1).contains("`ORDER` exists, but does not capture `refund.>`"));
     let wrong = topic("shop.order").with("route.0.nats.stream_subjects", "shops.>");
@@ -308,7 +308,7 @@ async fn listing_nats_streams_is_enough_to_report_that_the_expected_one_discards
     nats::set_stream(&jetstream, "CREATE", &json!({ "name": "events", "retention": "interest" })).await;
     let config = offline().with("route.0.nats.url", &server.url().replace("://", "://relay:hunter2@"));
     let config = config.with("route.0.nats.topic", "events").with("route.0.nats.expected_stream", "events");
-    assert!(call(&config, &["provision"], 0).contains("unsafe: it has interest retention and no consumer"));
+    assert!(call(&config, &["provision"], 1).contains("unsafe: it has interest retention and no consumer"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -327,7 +327,7 @@ async fn kafka_template_needs_a_list_of_topics_and_compaction_is_reported() {
     let config = config.with("route.0.kafka.partitions", "2");
     let replicated = config.clone().with("route.0.kafka.replicas", "3");
     assert!(call(&replicated, &["provision", "--apply"], 1).contains("lower `replicas`"));
-    let text = call(&config, &["provision", "--apply"], 0);
+    let text = call(&config, &["provision", "--apply"], 1);
     assert!(text.contains(".order`: partitions 2, replicas 1") && text.contains("1 partitions instead of 2"), "{text}");
     let text = call(&config, &["check", "--connect"], 0);
     assert!(
@@ -354,8 +354,8 @@ async fn retention_on_kafka_and_sqs_is_applied_and_reported_if_it_is_unsafe() {
         keys.into_iter().fold(offline(), |config, (key, value)| config.with(&format!("route.0.sqs.{key}"), value));
     for (config, risks) in [(kafka, 2), (sqs, 1)] {
         for state in ["created", "exists"] {
-            let text = call(&config, &["provision", "--apply"], 0);
-            assert!(text.contains(state) && text.contains(" 2h") && text.matches("unsafe").count() == risks, "{text}");
+            let text = call(&config, &["provision", "--apply"], 1);
+            assert!(text.contains(state) && text.contains(" 2h") && text.matches("unsafe:").count() == risks, "{text}");
         }
     }
 }

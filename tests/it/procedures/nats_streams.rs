@@ -42,7 +42,7 @@ async fn source_on_another_teams_nats_stream_gets_only_warnings_about_receiving(
         RelayConfig::new(&db.url())
             .with("route.0.url", &format!("{}?topic=events.{{event_type}}{options}", server.url()))
     };
-    expect(call(&route("&duplicate_window=1m&max_age=1h"), "provision --apply"), 0, &[]);
+    expect(call(&route("&duplicate_window=1m&max_age=1h"), "provision --apply --allow-unsafe"), 0, &[]);
     expect(call(&route(""), "check --connect"), 0, &["its duplicate window is shorter"]);
 
     let source = RelayConfig::new(&db.url())

@@ -128,7 +128,7 @@ pub(crate) enum Command {
     /// Show or create the exchanges, queues, streams and topics that the configuration needs
     ///
     /// Lists what exists, what is missing and what differs. It never deletes anything, and can be repeated or
-    /// run twice at once. Exits 1 if a broker is unreachable or refuses.
+    /// run twice at once. Exits 1 if a broker is unreachable or refuses, or if a setting is unsafe.
     #[command(after_help = super::commands::provision::EXAMPLES)]
     Provision {
         /// Create what is missing
@@ -138,6 +138,9 @@ pub(crate) enum Command {
         /// Raise the max_bytes of existing NATS streams to the configured value
         #[arg(long, conflicts_with = "apply")]
         grow: bool,
+        /// Exit 0 even if a setting can lose or reorder events
+        #[arg(long)]
+        allow_unsafe: bool,
     },
 
     /// Validate the configuration and optionally test connections

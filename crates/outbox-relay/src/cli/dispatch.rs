@@ -205,10 +205,15 @@ async fn run(
         Command::Migrate(Migrate::Sql(args)) => migrate_sql::sql(selection, &args, output),
         Command::Migrate(Migrate::Roles) => migrate_sql::roles(selection, output),
         Command::Check { connect, show } => check::run(selection, check::Options { connect, show }, output).await,
-        // clap refuses `--apply` together with `--grow`.
-        Command::Provision { apply: true, .. } => provision::run(selection, Provision::Create, output).await,
-        Command::Provision { grow: true, .. } => provision::run(selection, Provision::Grow, output).await,
-        Command::Provision { .. } => provision::run(selection, Provision::Inspect, output).await,
+        Command::Provision { apply, grow, allow_unsafe } => {
+            // clap refuses `--apply` together with `--grow`.
+            let mode = match (apply, grow) {
+                (true, _) => Provision::Create,
+                (false, true) => Provision::Grow,
+                (false, false) => Provision::Inspect,
+            };
+            provision::run(selection, mode, allow_unsafe, output).await
+        }
 
         Command::Status { exit_code } => status::run(selection, exit_code, output).await,
         Command::Inbox(command) => inbox::run(selection, command, output).await,

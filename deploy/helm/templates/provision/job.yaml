@@ -18,7 +18,7 @@ spec:
       containers:
         - name: provision
           {{- include "outbox-relay.container" . | nindent 10 }}
-          args: [provision, --apply]
+          args: [provision, --apply{{ if .Values.provision.allowUnsafe }}, --allow-unsafe{{ end }}]
           env:
             {{- $own := include "outbox-relay.variables" .Values.provision.env | fromJsonArray }}
             {{- /* The relay rejects a key that is set together with its `_FILE` form. */}}

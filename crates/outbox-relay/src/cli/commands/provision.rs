@@ -1,5 +1,7 @@
 //! `provision`: shows and creates what the routes and the sources need at their brokers.
 
+use std::collections::BTreeSet;
+
 use outbox_core::{BrokerObject, ObjectState, Provision, ProvisionError};
 use serde::Serialize;
 
@@ -14,7 +16,12 @@ Examples:
   outbox-relay provision
   outbox-relay provision --apply --output json";
 
-pub(crate) async fn run(selection: &Selection<'_>, mode: Provision, output: Output) -> Result<(), CommandError> {
+pub(crate) async fn run(
+    selection: &Selection<'_>,
+    mode: Provision,
+    accepts_risks: bool,
+    output: Output,
+) -> Result<(), CommandError> {
     // The order matters. The main outbox is listed before the consumers, and its publishers know the subjects of a NATS
     // stream that a consumer only reads, so they should be the ones to create it.
     let mut report = Report::default();
@@ -23,7 +30,8 @@ pub(crate) async fn run(selection: &Selection<'_>, mode: Provision, output: Outp
     }
 
     print_report(output, &report.text(), &report)?;
-    report.ensure_success()
+    report.ensure_success()?;
+    if accepts_risks { Ok(()) } else { report.ensure_safe() }
 }
 
 /// Provisions the sources of an outbox, and then its destinations.
@@ -75,6 +83,23 @@ impl Report {
             return Ok(());
         }
         Err(CommandError::Failed(format!("provisioning failed for {}", failed.join("; "))))
+    }
+
+    /// Fails if any object has a setting that can lose or reorder events.
+    fn ensure_safe(&self) -> Result<(), CommandError> {
+        let objects = self.targets.iter().flat_map(|target| &target.objects);
+        let at_risk: BTreeSet<String> = objects
+            .filter(|object| !object.risks.is_empty())
+            .map(|object| format!("{} `{}`", object.kind, object.name))
+            .collect();
+        if at_risk.is_empty() {
+            return Ok(());
+        }
+
+        Err(CommandError::Failed(format!(
+            "{} can lose or reorder events; change the settings, or accept them with --allow-unsafe",
+            Vec::from_iter(at_risk).join(", ")
+        )))
     }
 }
 
