@@ -163,7 +163,7 @@ impl Fixture {
         let saved = file(&format!("{route}\n[capture]\nslot = 'relay'\nidle_checkpoint = '200ms'\n{mapping}"));
         let config = self.relay.clone().with_config_file(saved.path());
         self.apply(&call(&config, &["wal", "sql"]));
-        call(&config, &["wal", "init"]);
+        call(&config, &["wal", "init", "--skip-existing"]);
         let _relay = config.start_with(&[]).await;
         self.apply(inserts);
         call(&config, &["wal", "wait", "--timeout", &format!("{}s", guard().as_secs())]);

@@ -170,7 +170,7 @@ impl CaptureAdmin {
     ///
     /// # Errors
     /// Fails if a setup check fails, if capture is halted because events may be missing, or if the slot exists and was
-    /// not created for this outbox.
+    /// not created for this outbox. With [`Start::Now`], also fails if a table has rows.
     pub async fn init(
         &self,
         start: &Start,

@@ -7,7 +7,8 @@
 use super::backfill::Backfill;
 use super::checks::Purpose;
 use super::cleanup::{self, Caller, Role};
-use super::error::{CALL_TIMEOUT, CaptureError, Result};
+use super::error::{CALL_TIMEOUT, CaptureError, CaptureErrorKind, Result, with_timeout};
+use super::existing_rows;
 use super::locked::{Change, Locked};
 use super::position::{Lsn, Position};
 use super::source::SlotSnapshot;
@@ -34,6 +35,11 @@ pub(super) async fn run(
 
     match start {
         Start::Now => {
+            let slot_start = create_slot_on_empty_tables(locked, progress).await?;
+            turn_on_at(locked, slot_start, operator).await?;
+            Ok(0)
+        }
+        Start::SkipExisting => {
             let slot_start = reuse_or_create_slot(locked, progress).await?;
             turn_on_at(locked, slot_start, operator).await?;
             Ok(0)
@@ -80,6 +86,27 @@ async fn check_setup(locked: &mut Locked<'_>, progress: &mut impl FnMut(InitProg
         progress(InitProgress::Warning(Finding { severity: Severity::Warning, text: problem.to_string() }));
     }
     Ok(())
+}
+
+/// Like [`reuse_or_create_slot`], but fails if a table has rows, which the slot's stream would lack.
+async fn create_slot_on_empty_tables(locked: &mut Locked<'_>, progress: &mut impl FnMut(InitProgress)) -> Result<Lsn> {
+    require_empty_tables(locked).await?;
+    let slot_start = reuse_or_create_slot(locked, progress).await?;
+
+    // The slot starts after the transactions that were open meanwhile, so look for their rows too.
+    if let Err(error) = require_empty_tables(locked).await {
+        // The operator may not come back, and an unused slot retains WAL.
+        if error.kind() == CaptureErrorKind::Refused {
+            locked.replication.drop_slot(&locked.config.slot).await?;
+            locked.save_without_audit(&Stored::default()).await?;
+        }
+        return Err(error);
+    }
+    Ok(slot_start)
+}
+
+async fn require_empty_tables(locked: &mut Locked<'_>) -> Result<()> {
+    with_timeout(CALL_TIMEOUT, existing_rows::require_none(&mut locked.conn, locked.schema, locked.config)).await
 }
 
 /// Reuses the slot of an interrupted `init`, or else creates one. Returns the WAL position at which the slot starts.

@@ -47,6 +47,7 @@ mod diagnosis;
 mod endpoints;
 mod error;
 mod event;
+mod existing_rows;
 mod extract;
 mod field;
 #[doc(hidden)]

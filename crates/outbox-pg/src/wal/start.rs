@@ -22,9 +22,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Start {
-    /// Begins with the next commit. Existing rows are skipped.
+    /// Begins with the next commit, and fails if a table already has rows.
     #[default]
     Now,
+    /// Begins with the next commit. Existing rows are skipped.
+    SkipExisting,
     /// Begins by copying the existing rows, in one transaction. The replication role must be able to read them.
     Backfill {
         /// The column that orders the rows of each table.

@@ -72,7 +72,7 @@ impl Fixture {
 
     pub(crate) async fn init(&self) {
         self.publish().await;
-        assert_eq!(self.admin().init(&Start::Now, &Operator::default(), drop).await, Ok(Some(0)));
+        assert_eq!(self.admin().init(&Start::SkipExisting, &Operator::default(), drop).await, Ok(Some(0)));
     }
 
     pub(crate) async fn accept(&self) {

@@ -24,6 +24,7 @@ Examples:
 const INIT_EXAMPLES: &str = "\
 Examples:
   outbox-relay wal init --backfill --order-by created_at --since 2026-12-01
+  outbox-relay wal init --skip-existing
   outbox-relay wal init --after-slot debezium";
 
 /// Minimum time between backfill progress lines.
@@ -86,6 +87,9 @@ pub(crate) struct InitArgs {
     /// Take over from the consumer of this slot, such as Debezium; keep it running until asked to stop it
     #[arg(long, value_name = "NAME", conflicts_with_all = ["backfill", "order_by", "since"])]
     after_slot: Option<String>,
+    /// Leave out the existing rows; they are never published
+    #[arg(long, conflicts_with_all = ["backfill", "order_by", "since", "after_slot"])]
+    skip_existing: bool,
 }
 
 #[derive(Debug, Args)]
@@ -143,6 +147,7 @@ async fn init(service: &CaptureService, args: InitArgs, output: Output) -> Resul
     let start = match (args.order_by, &args.after_slot) {
         (Some(order_by), _) => Start::Backfill { order_by, since: args.since },
         (None, Some(slot)) => Start::AfterSlot(slot.clone()),
+        (None, None) if args.skip_existing => Start::SkipExisting,
         (None, None) => Start::Now,
     };
 
@@ -159,7 +164,8 @@ async fn init(service: &CaptureService, args: InitArgs, output: Output) -> Resul
         Start::AfterSlot(slot) => {
             format!("capture is on; slot {slot:?} retains WAL until you drop it with pg_drop_replication_slot\n")
         }
-        _ => "capture is on; existing rows were not copied\n".to_owned(),
+        Start::SkipExisting => "capture is on; existing rows were not copied\n".to_owned(),
+        _ => "capture is on\n".to_owned(),
     };
     print(output, &text, &json!({ "state": "on", "changed": true, "backfilled": rows }))
 }

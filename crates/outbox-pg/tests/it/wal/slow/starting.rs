@@ -61,7 +61,7 @@ async fn interrupted_slot_handover_resumes_where_the_previous_consumer_stopped()
     config.slot = "previous".to_owned();
     let admin = CaptureAdmin::new(&database, &config).unwrap();
     pg.sql(&admin.setup_sql().unwrap()).await;
-    admin.init(&Start::Now, &operator, drop).await.unwrap();
+    admin.init(&Start::SkipExisting, &operator, drop).await.unwrap();
 
     pg.sql(&insert("a")).await;
     interrupt(&pg, &start, |step| matches!(step, InitProgress::AwaitingPosition(_))).await;
@@ -92,10 +92,30 @@ async fn removing_capture_stops_it_and_init_works_after_the_position_table_is_tr
     assert_eq!(pg.sql("SELECT count(*) FROM pg_replication_slots").await, "0");
 
     pg.sql("TRUNCATE outbox.capture_position").await;
-    assert_eq!(admin.init(&Start::Now, &operator, drop).await, Ok(Some(0)));
+    assert_eq!(admin.init(&Start::SkipExisting, &operator, drop).await, Ok(Some(0)));
     pg.config.idle_checkpoint = NEVER;
     let _capture = pg.capture();
     pg.sql(&insert("b")).await;
     pg.expect("a b").await;
     assert_eq!(pg.sql("SELECT action FROM outbox.audit ORDER BY id").await, "wal init\nwal drop\nwal init");
+}
+
+#[tokio::test]
+async fn row_that_commits_while_the_slot_is_created_is_not_skipped_silently() {
+    let ddl = format!("{TABLE} PARTITION BY LIST (type); CREATE TABLE rest PARTITION OF outboxevent DEFAULT");
+    let pg = Fixture::with(logical(), &ddl).await;
+    pg.publish().await;
+
+    let mut writer = pg.session(&format!("BEGIN; {}", insert("early"))).await;
+    let commit = async {
+        pg.until("pg_locks WHERE locktype = 'transactionid' AND NOT granted").await;
+        sqlx::raw_sql("COMMIT").execute(&mut writer).await.unwrap();
+    };
+    let (admin, operator) = (pg.admin(), Operator::default());
+    let (result, ()) = tokio::join!(admin.init(&Start::Now, &operator, drop), commit);
+    assert!(result.unwrap_err().to_string().contains("public.outboxevent has rows"));
+    assert_eq!(pg.sql("SELECT count(*) FROM pg_replication_slots").await, "0");
+
+    pg.sql("DELETE FROM outboxevent").await;
+    assert_eq!(admin.init(&Start::Now, &operator, drop).await, Ok(Some(0)));
 }

@@ -75,6 +75,8 @@ fn capture_is_set_up_halted_resumed_and_dropped() {
     let (server, directory) = prepared("header_columns = { tenant = 'aggregateid' }\n[relay]\non_dead = 'continue'");
     insert(&server, "(7, 'existing')");
     assert!(call(&directory, "check --connect", 1).stdout.contains("wal init"));
+    let refused = call(&directory, "wal init", 1).stderr;
+    assert!(["public.outboxevent has rows", "--backfill", "--skip-existing"].iter().all(|part| refused.contains(part)));
     assert_eq!(call(&directory, "wal init --backfill --order-by id --output json", 0).json()["backfilled"], 1);
     call(&directory, "check --connect", 0);
     assert!(call(&directory, "wal drop --timeout 100ms", 1).stderr.contains("nothing was dropped"));
@@ -104,6 +106,7 @@ fn capture_is_set_up_halted_resumed_and_dropped() {
     call(&directory, "wal drop", 0);
     published(&running, "last");
     assert_eq!(call(&directory, "wal status", 0).stdout, "state: off\n");
+    assert!(call(&directory, "wal init --skip-existing", 0).stdout.contains("existing rows were not copied"));
 }
 
 #[test]
