@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Envelope, NewEvent, Payload};
+use outbox_fixtures::committed;
 use outbox_fixtures::wait::{block_until, guarded};
 use outbox_pg::{Outbox, Partition, PgConfig, migrate};
 use outbox_relay::{HandlerPublisher, PgRelay, PgRelayBuilder, RouteConfig};
@@ -31,7 +32,7 @@ async fn builder_enables_notifications_scheduling_history_and_health() {
     assert!(health.is_live());
 
     let event = NewEvent::new("order", "17", "order.expired", Payload::raw_json("{}"));
-    let id = Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event).await.unwrap();
+    let id = committed!(&mut conn, |tx| Outbox::default().enqueue_in(tx, Duration::ZERO, &event)).await.unwrap();
     assert_eq!(guarded("the event is delivered", running).await.unwrap().unwrap(), Some(id));
     assert!(health.is_live() && !health.is_ready());
     assert_eq!(db.psql("SELECT event_id FROM outbox.history").unwrap().trim(), id.to_string());

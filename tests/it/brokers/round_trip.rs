@@ -3,6 +3,7 @@
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{Event, NewEvent, Payload};
+use outbox_fixtures::committed;
 use outbox_pg::Outbox;
 
 use crate::fixtures::database::Database;
@@ -31,7 +32,7 @@ async fn assert_round_trip<D: Destination>(name: &str, fresh: impl AsyncFn() -> 
         let config = RelayConfig::new(&db.url());
         destination.provision().await;
         let (mut conn, events) = (db.connect().await, sent());
-        let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+        let ids = committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &events)).await.unwrap();
         let created = "SELECT (extract(epoch FROM created_at) * 1000000)::bigint FROM outbox.events LIMIT 1";
         let created = SystemTime::UNIX_EPOCH + Duration::from_micros(db.number(created).await.unsigned_abs());
         let relay = destination.configure(config).with("route.0.format", format).start().await;

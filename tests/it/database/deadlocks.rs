@@ -10,6 +10,7 @@ use outbox_core::{
     Capabilities, Confirmed, Envelope, ErrorKind, EventId, PublishError, PublishReport, Publisher, Store as _,
     StoreErrorKind,
 };
+use outbox_fixtures::committed;
 use outbox_pg::dead_letters::{self, Redriven};
 use outbox_pg::operator::{Operator, Selector};
 use outbox_pg::{
@@ -137,7 +138,9 @@ async fn operate(url: String, end: CancellationToken, done: Arc<AtomicU64>) {
             5 => {
                 let delay = Duration::from_millis(fastrand::u64(0..50));
                 for _ in 0..20 {
-                    outbox.enqueue_in(&mut conn, delay, &event(Uuid::now_v7(), "later", 1)).await.unwrap();
+                    committed!(&mut conn, |tx| outbox.enqueue_in(tx, delay, &event(Uuid::now_v7(), "later", 1)))
+                        .await
+                        .unwrap();
                 }
                 20
             }

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use outbox_core::{EventId, NewEvent, Payload};
+use outbox_fixtures::committed;
 use outbox_pg::Outbox;
 
 use crate::fixtures::database::Database;
@@ -31,9 +32,9 @@ async fn large_events_arrive_intact_with_bounded_memory() {
         fastrand::Rng::with_seed(u64::from(number)).fill(&mut bytes);
         let payload = Payload::bytes(bytes.clone(), "application/octet-stream");
         let scan = NewEvent::new("scan", (number % 5).to_string(), "scan.made", payload);
-        large.insert(outbox.enqueue(&mut conn, &scan).await.unwrap(), bytes);
+        large.insert(committed!(&mut conn, |tx| outbox.enqueue(tx, &scan)).await.unwrap(), bytes);
         for _ in 0..20 {
-            outbox.enqueue(&mut conn, &event(uuid::Uuid::now_v7(), "small", 1)).await.unwrap();
+            committed!(&mut conn, |tx| outbox.enqueue(tx, &event(uuid::Uuid::now_v7(), "small", 1))).await.unwrap();
         }
     }
     // A timeout or a lost lease would duplicate events.

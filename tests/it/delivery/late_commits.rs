@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use outbox_core::EventId;
+use outbox_fixtures::committed;
 use outbox_pg::Outbox;
 use sqlx::{Connection as _, PgConnection};
 use uuid::Uuid;
@@ -38,7 +39,11 @@ impl Scenario {
 
     /// Commits an event for another aggregate and waits for its delivery.
     async fn successor(&self) -> EventId {
-        let committed = self.enqueue(&mut self.db.connect().await, "other").await;
+        let mut conn = self.db.connect().await;
+        let mut tx = conn.begin().await.unwrap();
+        let committed = self.enqueue(&mut tx, "other").await;
+        tx.commit().await.unwrap();
+
         self.recorder.wait_for(committed).await;
         committed
     }
@@ -101,7 +106,7 @@ async fn late_commit_is_delivered_after_thousands_of_later_events() {
     let mut other = scenario.db.connect().await;
     for _ in 0..30 {
         let events: Vec<_> = (0..100).map(|number| event(Uuid::now_v7(), &format!("a{number}"), 1)).collect();
-        let ids = scenario.outbox.enqueue_many(&mut other, &events).await.unwrap();
+        let ids = committed!(&mut other, |tx| scenario.outbox.enqueue_many(tx, &events)).await.unwrap();
         scenario.recorder.wait_for(ids[99]).await;
     }
     tx.commit().await.unwrap();
@@ -125,7 +130,8 @@ async fn event_whose_insert_is_paused_in_a_before_insert_trigger_is_delivered() 
     let mut gate = scenario.db.connect().await;
     run(&mut gate, "SELECT pg_advisory_lock(1)").await;
     let (mut conn, outbox, id) = (scenario.db.connect().await, Outbox::default(), Uuid::now_v7());
-    let inserting = tokio::spawn(async move { outbox.enqueue(&mut conn, &event(id, "late", 1)).await.unwrap() });
+    let insert = async move { committed!(&mut conn, |tx| outbox.enqueue(tx, &event(id, "late", 1))).await.unwrap() };
+    let inserting = tokio::spawn(insert);
     let waiting = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND NOT granted";
     until("the producer pauses", || async { scenario.db.number(waiting).await == 1 }).await;
     scenario.successor().await;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, NewEvent, Payload};
+use outbox_fixtures::committed;
 use outbox_pg::blocked::{retry, skip};
 use outbox_pg::operator::{Operator, Selector};
 use outbox_pg::{Outbox, SchemaName};
@@ -21,7 +22,7 @@ async fn redriven_dead_letter_is_delivered_after_events_enqueued_before_the_redr
     let db = Database::shared("redriven");
     let new = |name: &str| NewEvent::new("order", "a", name, Payload::raw_json("1"));
     let mut conn = db.connect().await;
-    Outbox::default().enqueue_many(&mut conn, &[new("a1"), new("a2"), new("a3")]).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &[new("a1"), new("a2"), new("a3")])).await.unwrap();
     let script = |event: &outbox_core::Envelope, nth: usize| match nth {
         1 if event.event_type == "a1" => Scripted::fail(ErrorKind::Rejected),
         _ => Scripted::Confirm,
@@ -54,7 +55,7 @@ async fn blocked_aggregate_resumes_in_order_after_retry_or_skip() {
     let new = |aggregate: &str, name: &str| NewEvent::new("order", aggregate, name, Payload::raw_json("1"));
     let events = [new("a", "a1"), new("a", "a2"), new("b", "b1"), new("c", "c1"), new("c", "c2")];
     let mut conn = db.connect().await;
-    Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &events)).await.unwrap();
     let script = |event: &outbox_core::Envelope, _| match event.event_type.as_str() {
         "a1" | "c1" => Scripted::fail(ErrorKind::Rejected),
         _ => Scripted::Confirm,
@@ -72,7 +73,7 @@ async fn blocked_aggregate_resumes_in_order_after_retry_or_skip() {
     let publisher = Arc::new(MemoryPublisher::new());
     let relay = Embedded::start(&db.url(), config, &publisher).await;
     let names = || publisher.delivered().into_iter().map(|event| event.event_type).collect::<Vec<_>>();
-    Outbox::default().enqueue_many(&mut conn, &[new("a", "a3"), new("d", "d1")]).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &[new("a", "a3"), new("d", "d1")])).await.unwrap();
     until("another aggregate is delivered", || std::future::ready(names() == ["d1"])).await;
     let (schema, operator) = (SchemaName::default(), Operator::default());
     let of = |id: &str| Selector::default().with_aggregate_id(id);
@@ -96,7 +97,7 @@ async fn blocked_event_that_only_used_up_its_attempts_drains_without_an_operator
     let kinds = ["rejected", "undecodable", "crash", "failed", "unconfirmed"];
     for name in ["first", "second"] {
         let events = kinds.map(|kind| NewEvent::new("order", kind, name, Payload::raw_json("1")));
-        Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+        committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &events)).await.unwrap();
     }
     let block = "INSERT INTO outbox.retries
                         (id, event_id, bucket, aggregate_type, aggregate_id, attempts, blocked, last_error_kind, updated_at)

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use outbox_core::{EventId, NewEvent, Payload};
+use outbox_fixtures::committed;
 use outbox_pg::{Cancellation, Outbox, SchemaName, migrate};
 use sqlx::{Connection as _, PgConnection};
 use tokio::task::block_in_place;
@@ -36,22 +37,22 @@ async fn missing_privilege_on_the_scheduled_table_delays_scheduled_events_but_no
     let config = config.with("relay.poll_interval", "500ms").with("relay.lease", "15s");
     let mut conn = PgConnection::connect(&url(producer)).await.unwrap();
     let outbox = Outbox::default();
-    let cancelled = outbox.enqueue_in(&mut conn, seconds(1), &event()).await.unwrap();
-    assert_eq!(outbox.cancel(&mut conn, cancelled).await.unwrap(), Cancellation::Cancelled);
+    let cancelled = committed!(&mut conn, |tx| outbox.enqueue_in(tx, seconds(1), &event())).await.unwrap();
+    assert_eq!(committed!(&mut conn, |tx| outbox.cancel(tx, cancelled)).await.unwrap(), Cancellation::Cancelled);
     let relay = config.with("route.0.stdout", "{}").start().await;
     relay.wait_owner().await;
     let now_ms = "SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint";
     let due = number(&mut admin, now_ms).await + 2_000;
-    let later = outbox.enqueue_in(&mut conn, seconds(2), &event()).await.unwrap();
+    let later = committed!(&mut conn, |tx| outbox.enqueue_in(tx, seconds(2), &event())).await.unwrap();
     is_printed(&relay, later).await;
     let arrived = number(&mut admin, now_ms).await;
     assert!(arrived >= due, "delivered {} ms early", due - arrived);
-    assert_eq!(outbox.cancel(&mut conn, later).await.unwrap(), Cancellation::NotScheduled);
+    assert_eq!(committed!(&mut conn, |tx| outbox.cancel(tx, later)).await.unwrap(), Cancellation::NotScheduled);
 
     run(&mut admin, "REVOKE UPDATE (id) ON outbox.scheduled FROM outbox_relay").await;
-    let held_up = outbox.enqueue_in(&mut conn, Duration::ZERO, &event()).await.unwrap();
+    let held_up = committed!(&mut conn, |tx| outbox.enqueue_in(tx, Duration::ZERO, &event())).await.unwrap();
     until("the relay logs the missing privilege", async || relay.logged("check --connect") > 0).await;
-    let other = outbox.enqueue(&mut conn, &event()).await.unwrap();
+    let other = committed!(&mut conn, |tx| outbox.enqueue(tx, &event())).await.unwrap();
     is_printed(&relay, other).await;
     assert!(relay.reason().await.is_empty() && !relay.output().contains(&held_up.to_string()));
     run(&mut admin, "GRANT UPDATE (id) ON outbox.scheduled TO outbox_relay").await;
@@ -153,9 +154,10 @@ async fn cancel_racing_with_promotion_has_one_winner() {
     let rounds = if is_full() { 50 } else { 20 };
     guarded("each side has won a race", async {
         while cancelled.len() + sent.len() < rounds || cancelled.is_empty() || sent.is_empty() {
-            let id = outbox.enqueue_in(&mut conn, Duration::from_millis(10), &event()).await.unwrap();
+            let id =
+                committed!(&mut conn, |tx| outbox.enqueue_in(tx, Duration::from_millis(10), &event())).await.unwrap();
             pass(pause).await;
-            match outbox.cancel(&mut conn, id).await.unwrap() {
+            match committed!(&mut conn, |tx| outbox.cancel(tx, id)).await.unwrap() {
                 Cancellation::Cancelled => {
                     cancelled.push(id.to_string());
                     pause = pause.mul_f64(1.3);

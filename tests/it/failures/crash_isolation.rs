@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
 use outbox_core::{EventId, NewEvent, Payload};
+use outbox_fixtures::committed;
 use outbox_pg::Outbox;
 use outbox_testkit::services::process::{Guard, Identity, private_dir};
 use uuid::Uuid;
@@ -56,7 +57,7 @@ async fn event_that_crashes_relay_is_dead_lettered_and_others_keep_order() {
     let mut conn = db.connect().await;
     let names = (0..120).map(|n| if n == 60 { "killer".to_owned() } else { format!("a{}", n % 15) });
     let events: Vec<NewEvent> = names.map(|name| NewEvent::new("order", name, "e", Payload::raw_json("1"))).collect();
-    let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+    let ids = committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &events)).await.unwrap();
     let mut crashes = 0;
     let (mut child, process) = loop {
         let (mut child, process) = killable.start();

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use outbox_core::{EventId, NewEvent, Payload};
+use outbox_fixtures::committed;
 use outbox_pg::Outbox;
 use outbox_testkit::services::postgres::Binaries;
 use outbox_testkit::services::{drivers, require};
@@ -75,9 +76,9 @@ async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str)) {
     let outbox = Outbox::default();
     let paid = Payload::raw_json(r#"{"order":17,"customer":"Zoë"}"#);
     let paid = NewEvent::new("order", "17", "order.paid", paid).with_header("tenant", "acme");
-    let ours = outbox.enqueue(&mut conn, &paid).await.unwrap();
+    let ours = committed!(&mut conn, |tx| outbox.enqueue(tx, &paid)).await.unwrap();
     let review = NewEvent::new("order", "17", "order.review", Payload::raw_json(r#"{"order":17}"#));
-    outbox.enqueue_in(&mut conn, seconds(7 * 86_400), &review).await.unwrap();
+    committed!(&mut conn, |tx| outbox.enqueue_in(tx, seconds(7 * 86_400), &review)).await.unwrap();
     assert_identical_rows(&mut conn, EVENTS).await;
     assert_identical_rows(&mut conn, SCHEDULED).await;
 

@@ -7,6 +7,7 @@ use outbox_consumer::{
     Consumer, ConsumerBuilder, Context, ErrorKind, Outbox, PgRelay, PublishError, RouteConfig, Service, url,
 };
 use outbox_core::Filter;
+use outbox_fixtures::committed;
 use outbox_fixtures::wait::block_until;
 use outbox_relay::PgRelayBuilder;
 use outbox_testkit::scheduled;
@@ -30,7 +31,7 @@ async fn migrated(relay: PgRelayBuilder, consumer: ConsumerBuilder) -> Service {
 
 async fn enqueue(case: &Case, number: u32) {
     let mut connection = case.database().connect().await.unwrap();
-    Outbox::default().enqueue(&mut connection, &event("placed", number)).await.unwrap();
+    committed!(&mut connection, |tx| Outbox::default().enqueue(tx, &event("placed", number))).await.unwrap();
 }
 
 #[tokio::test]

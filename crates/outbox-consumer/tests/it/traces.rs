@@ -7,6 +7,7 @@ use opentelemetry::trace::{SpanId, TracerProvider as _};
 use opentelemetry_sdk::error::OTelSdkResult;
 use opentelemetry_sdk::trace::{SdkTracerProvider, SpanData, SpanExporter};
 use outbox_consumer::{Consumer, Context, Outbox, PgRelay, Service, url};
+use outbox_fixtures::committed;
 use outbox_fixtures::wait::guarded;
 use tracing::Instrument as _;
 use tracing_subscriber::filter::LevelFilter;
@@ -57,10 +58,10 @@ async fn two_requests_are_two_complete_traces() {
     service.migrate().await.unwrap();
     let mut connection = case.database().connect().await.unwrap();
     for _ in 0..2 {
-        let request = async { Outbox::default().enqueue(&mut connection, &event("placed", 0)).await };
+        let request = committed!(&mut connection, |tx| Outbox::default().enqueue(tx, &event("placed", 0)));
         request.instrument(tracing::info_span!("request")).await.unwrap();
     }
-    Outbox::default().enqueue(&mut connection, &event("placed", 1)).await.unwrap();
+    committed!(&mut connection, |tx| Outbox::default().enqueue(tx, &event("placed", 1))).await.unwrap();
     service.run_until_idle().await.unwrap();
 
     let spans = exported.0.lock().unwrap().clone();

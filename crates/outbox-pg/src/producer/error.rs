@@ -26,6 +26,9 @@ pub enum EnqueueError {
     /// The due time is out of range. No SQL was sent, and the transaction remains usable.
     #[error("an event cannot be scheduled more than 3,000 years ahead")]
     TooLate,
+    /// The connection has no open transaction. Nothing was written.
+    #[error("the connection is not in a transaction; call `begin` first, so that the event commits with your data")]
+    NotInTransaction,
     /// PostgreSQL rejected a value, for example text that the database encoding cannot represent.
     #[error("the database rejected the event: {message}")]
     Refused {
@@ -65,6 +68,7 @@ impl fmt::Debug for EnqueueError {
                 f.debug_struct("Invalid").field("index", index).field("source", source).finish()
             }
             Self::TooLate => f.write_str("TooLate"),
+            Self::NotInTransaction => f.write_str("NotInTransaction"),
             Self::Refused { message, .. } => {
                 f.debug_struct("Refused").field("message", message).finish_non_exhaustive()
             }

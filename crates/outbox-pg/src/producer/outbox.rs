@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use outbox_core::{Envelope, Event, EventId};
 use outbox_producer::Producer;
-use sqlx::{AssertSqlSafe, PgConnection, Postgres, Transaction};
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, Postgres, Row as _, Transaction};
 
 use super::driver::Sqlx;
 use super::error::EnqueueError;
@@ -51,7 +51,7 @@ impl Outbox {
     }
 
     /// Disables named prepared statements, at the cost of one round trip per statement. Use this with transaction-mode
-    /// poolers that do not track them, such as PgBouncer before 1.21. All calls must then run inside a transaction.
+    /// poolers that do not track them, such as PgBouncer before 1.21.
     #[must_use]
     pub const fn without_named_statements(mut self) -> Self {
         self.uses_named_statements = false;
@@ -85,63 +85,77 @@ impl Outbox {
         }
     }
 
-    /// Like [`Writer::enqueue`], on any connection. Outside a transaction, each statement **autocommits**.
+    /// Returns a writer if `conn` is in a transaction. Otherwise each statement would commit at once.
+    async fn checked_writer<'a>(&'a self, conn: &'a mut PgConnection) -> Result<Writer<'a>, EnqueueError> {
+        // sqlx knows only the transactions that it has begun.
+        if !conn.is_in_transaction() {
+            let row = conn.fetch_one(include_str!("sql/in_transaction.sql")).await?;
+            let is_in_transaction: bool = row.try_get(0)?;
+            if !is_in_transaction {
+                return Err(EnqueueError::NotInTransaction);
+            }
+        }
+        Ok(self.writer(conn))
+    }
+
+    /// Like [`Writer::enqueue`], on a connection in a transaction.
+    ///
+    /// If the transaction was begun with a raw `BEGIN`, this and the following methods take one more round trip.
     ///
     /// # Errors
-    /// See [`Writer::enqueue`].
+    /// [`EnqueueError::NotInTransaction`], and those of [`Writer::enqueue`].
     pub async fn enqueue<E: Event + ?Sized>(
         &self,
         conn: &mut PgConnection,
         event: &E,
     ) -> Result<EventId, EnqueueError> {
-        self.writer(conn).enqueue(event).await
+        self.checked_writer(conn).await?.enqueue(event).await
     }
 
-    /// Like [`Writer::enqueue_many`], on any connection. Outside a transaction, each statement **autocommits**.
+    /// Like [`Writer::enqueue_many`], on a connection in a transaction.
     ///
     /// # Errors
-    /// See [`Writer::enqueue_many`].
+    /// [`EnqueueError::NotInTransaction`], and those of [`Writer::enqueue_many`].
     pub async fn enqueue_many<'e, E: Event + ?Sized + 'e>(
         &self,
         conn: &mut PgConnection,
         events: impl IntoIterator<Item = &'e E>,
     ) -> Result<Vec<EventId>, EnqueueError> {
-        self.writer(conn).enqueue_many(events).await
+        self.checked_writer(conn).await?.enqueue_many(events).await
     }
 
-    /// Like [`Writer::enqueue_at`], on any connection. Outside a transaction, each statement **autocommits**.
+    /// Like [`Writer::enqueue_at`], on a connection in a transaction.
     ///
     /// # Errors
-    /// See [`Writer::enqueue_at`].
+    /// [`EnqueueError::NotInTransaction`], and those of [`Writer::enqueue_at`].
     pub async fn enqueue_at<E: Event + ?Sized>(
         &self,
         conn: &mut PgConnection,
         due: SystemTime,
         event: &E,
     ) -> Result<EventId, EnqueueError> {
-        self.writer(conn).enqueue_at(due, event).await
+        self.checked_writer(conn).await?.enqueue_at(due, event).await
     }
 
-    /// Like [`Writer::enqueue_in`], which schedules an event after a delay, on any connection. Outside a transaction,
-    /// each statement **autocommits**.
+    /// Like [`Writer::enqueue_in`], which schedules an event after a delay, on a connection in a transaction.
     ///
     /// # Errors
-    /// See [`Writer::enqueue_in`].
+    /// [`EnqueueError::NotInTransaction`], and those of [`Writer::enqueue_in`].
     pub async fn enqueue_in<E: Event + ?Sized>(
         &self,
         conn: &mut PgConnection,
         delay: Duration,
         event: &E,
     ) -> Result<EventId, EnqueueError> {
-        self.writer(conn).enqueue_in(delay, event).await
+        self.checked_writer(conn).await?.enqueue_in(delay, event).await
     }
 
-    /// Like [`Writer::cancel`], on any connection. Outside a transaction, each statement **autocommits**.
+    /// Like [`Writer::cancel`], on a connection in a transaction.
     ///
     /// # Errors
-    /// See [`Writer::cancel`].
+    /// [`EnqueueError::NotInTransaction`], and those of [`Writer::cancel`].
     pub async fn cancel(&self, conn: &mut PgConnection, event_id: EventId) -> Result<Cancellation, EnqueueError> {
-        self.writer(conn).cancel(event_id).await
+        self.checked_writer(conn).await?.cancel(event_id).await
     }
 
     /// Returns up to [`MAX_ENQUEUED`] events enqueued by the current transaction, in order, excluding scheduled events.

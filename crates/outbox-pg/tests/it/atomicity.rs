@@ -1,7 +1,9 @@
 //! Tests that an event is stored if and only if its business transaction commits.
 
+use std::time::{Duration, SystemTime};
+
 use outbox_fixtures::wait::guard;
-use outbox_pg::Outbox;
+use outbox_pg::{Cancellation, EnqueueError, Outbox};
 use sqlx::{Connection, PgPool};
 
 use crate::database::{Database, event, event_types, number, run};
@@ -28,6 +30,38 @@ async fn event_is_visible_only_after_commit() {
         sqlx::query_scalar("SELECT event_id FROM outbox.events").fetch_all(&mut other).await.unwrap();
     assert_eq!(stored, [id.as_uuid()]);
     assert_eq!(id.as_uuid().get_version_num(), 7);
+}
+
+#[tokio::test]
+async fn connection_is_accepted_only_inside_a_transaction() {
+    let database = Database::migrated("no_transaction");
+    let pool = PgPool::connect(database.url()).await.unwrap();
+    let mut conn = pool.acquire().await.unwrap();
+    let outbox = Outbox::default();
+    let day = Duration::from_secs(86_400);
+
+    run(&mut conn, "BEGIN").await.unwrap();
+    let scheduled = outbox.enqueue_in(&mut conn, day, &event("scheduled")).await.unwrap();
+    run(&mut conn, "COMMIT; BEGIN").await.unwrap();
+    outbox.enqueue(&mut conn, &event("rolled back")).await.unwrap();
+    assert_eq!(outbox.cancel(&mut conn, scheduled).await.unwrap(), Cancellation::Cancelled);
+    run(&mut conn, "ROLLBACK").await.unwrap();
+
+    // The rollback of a dropped transaction is sent only with the next statement.
+    drop(conn.begin().await.unwrap());
+
+    let bare = event("bare");
+    for result in [
+        outbox.enqueue(&mut conn, &bare).await.map(drop),
+        outbox.enqueue_many(&mut conn, [&bare]).await.map(drop),
+        outbox.enqueue_in(&mut conn, day, &bare).await.map(drop),
+        outbox.enqueue_at(&mut conn, SystemTime::now(), &bare).await.map(drop),
+        outbox.cancel(&mut conn, scheduled).await.map(drop),
+    ] {
+        assert!(matches!(result, Err(EnqueueError::NotInTransaction)), "{result:?}");
+    }
+    assert_eq!(event_types(&mut conn).await, Vec::<String>::new());
+    assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.scheduled").await, 1);
 }
 
 #[tokio::test]

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use outbox_core::EventId;
+use outbox_fixtures::committed;
 use outbox_fixtures::tier::workload;
 use outbox_pg::blocked::{list, retry, skip};
 use outbox_pg::operator::{Changed, Operator, Selector};
@@ -18,7 +19,7 @@ async fn prepared(name: &str) -> (Database, Vec<EventId>) {
     let database = Database::migrated(name);
     let mut conn = database.connect().await;
     let events = ["a", "b", "c", "d", "e", "f"].map(event);
-    let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+    let ids = committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &events)).await.unwrap();
     run(
         &mut conn,
         "INSERT INTO outbox.retries (id, event_id, bucket, aggregate_type, aggregate_id, attempts, crashes, blocked, \

@@ -1,6 +1,7 @@
 //! Tests of `Outbox::enqueue_many`.
 
 use outbox_core::{EventId, InvalidEvent, NewEvent, Payload};
+use outbox_fixtures::committed;
 use outbox_fixtures::tier::workload;
 use outbox_pg::{EnqueueError, Outbox};
 use sqlx::Connection;
@@ -64,7 +65,7 @@ async fn enqueue_many_accepts_mixed_payload_types_and_headers() {
         NewEvent::new("order", "1", "untyped", Payload::Bytes { data: bytes::Bytes::new(), content_type: None }),
     ];
     let mut conn = database.connect().await;
-    let ids = Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+    let ids = committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &events)).await.unwrap();
     assert_eq!(ids[0], chosen);
     type Shape = (Option<String>, Option<Vec<u8>>, Option<String>, Option<String>);
     let stored: Vec<Shape> = sqlx::query_as(
@@ -93,7 +94,7 @@ mod slow {
         let large = |n: u32| NewEvent::new("file", n.to_string(), "stored", Payload::bytes(vec![7; 9 << 20], "a/b"));
         let events: Vec<NewEvent> = (0..3).map(large).chain(numbered(3)).collect();
         let mut conn = database.connect().await;
-        Outbox::default().enqueue_many(&mut conn, &events).await.unwrap();
+        committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &events)).await.unwrap();
         let bytes = "SELECT sum(octet_length(payload_bytes))::bigint FROM outbox.events";
         assert_eq!(number(&mut conn, bytes).await, 3 * (9 << 20));
         assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 6);

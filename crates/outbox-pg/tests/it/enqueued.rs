@@ -1,6 +1,7 @@
 //! Tests of `Outbox::enqueued` and `Outbox::pending`, which let an application's tests inspect the events it wrote.
 
 use outbox_core::{Envelope, Event as _, NewEvent, Payload};
+use outbox_fixtures::committed;
 use outbox_pg::{Outbox, SchemaName, migrate};
 use outbox_testkit::expected::Expected;
 use serde_json::json;
@@ -17,11 +18,11 @@ async fn enqueued_method_returns_only_events_of_the_current_transaction_includin
     let database = Database::migrated("enqueued");
     let (mut ours, mut other) = (database.connect().await, database.connect().await);
     let outbox = Outbox::default();
-    outbox.enqueue(&mut other, &event("before")).await.unwrap();
+    committed!(&mut other, |tx| outbox.enqueue(tx, &event("before"))).await.unwrap();
     let mut tx = ours.begin().await.unwrap();
     assert_eq!(types(&outbox.enqueued(&mut tx).await.unwrap()), [""; 0], "nothing is written yet");
     outbox.enqueue(&mut tx, &event("first")).await.unwrap();
-    outbox.enqueue(&mut other, &event("beside")).await.unwrap();
+    committed!(&mut other, |tx| outbox.enqueue(tx, &event("beside"))).await.unwrap();
     let mut savepoint = tx.begin().await.unwrap();
     outbox.enqueue(&mut savepoint, &event("kept")).await.unwrap();
     savepoint.commit().await.unwrap();
@@ -68,7 +69,7 @@ async fn enqueued_method_excludes_events_of_earlier_transactions_after_many_tran
         run(&mut conn, "SELECT pg_current_xact_id()").await.unwrap();
     }
     let outbox = Outbox::default();
-    outbox.enqueue(&mut conn, &event("before")).await.unwrap();
+    committed!(&mut conn, |tx| outbox.enqueue(tx, &event("before"))).await.unwrap();
     let mut tx = conn.begin().await.unwrap();
     outbox.enqueue(&mut tx, &event("now")).await.unwrap();
     assert_eq!(types(&outbox.enqueued(&mut tx).await.unwrap()), ["now"]);

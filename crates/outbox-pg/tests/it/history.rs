@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use outbox_core::{Confirmed, Event as _, EventId, Store as _};
+use outbox_fixtures::committed;
 use outbox_pg::dead_letters::Redriven;
 use outbox_pg::inbox::{Arrival, Inbox};
 use outbox_pg::operator::{Operator, Selector};
@@ -86,7 +87,7 @@ async fn event_id_reused_a_month_later_is_republished_and_deduplicated_by_the_in
     let mut reader = Reader::with_store(history_store(&database)).await;
     let written = event("paid").with_event_id(EventId::from_uuid(Uuid::now_v7()));
     for expected in [Arrival::First, Arrival::Duplicate] {
-        Outbox::default().enqueue(&mut conn, &written).await.unwrap();
+        committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &written)).await.unwrap();
         let events = reader.read(10).await.events;
         assert_eq!(
             events.iter().map(|claimed| Some(claimed.envelope.event_id)).collect::<Vec<_>>(),

@@ -1,5 +1,6 @@
 //! Tests of applying, reverting and repeating migrations, including concurrent runs.
 
+use outbox_fixtures::committed;
 use outbox_pg::migrate::{self, MigrateError};
 use outbox_pg::{EnqueueError, Outbox, SchemaName};
 use sqlx::Connection;
@@ -27,18 +28,18 @@ async fn up_is_idempotent_and_down_removes_all_objects() {
     assert!(status.is_current() && status.unknown.is_empty());
     assert_eq!(status.applied, done);
 
-    Outbox::default().enqueue(&mut conn, &event("one")).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event("one"))).await.unwrap();
     let undone = migrate::down(&mut conn, &schema, 0).await.unwrap();
     assert!(undone.iter().rev().eq(&done));
     assert_eq!(number(&mut conn, OBJECTS).await, 0);
     assert_eq!(number(&mut conn, "SELECT count(*) FROM pg_proc WHERE pronamespace = 'outbox'::regnamespace").await, 0);
     let mut fresh = database.connect().await;
-    let error = Outbox::default().enqueue(&mut fresh, &event("none")).await.unwrap_err();
+    let error = committed!(&mut fresh, |tx| Outbox::default().enqueue(tx, &event("none"))).await.unwrap_err();
     assert!(matches!(error, EnqueueError::Missing { .. }), "{error:?}");
 
     assert_eq!(migrate::up(&mut conn, &schema).await.unwrap(), done);
     assert_eq!(number(&mut conn, OBJECTS).await, objects);
-    Outbox::default().enqueue(&mut conn, &event("two")).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event("two"))).await.unwrap();
     // Migrating must not change the session's settings.
     let path: String = sqlx::query_scalar("SHOW search_path").fetch_one(&mut conn).await.unwrap();
     assert_eq!(path, "\"$user\", public");
@@ -74,7 +75,7 @@ async fn sql_script_is_equivalent_to_migrate_up() {
     let mut conn = database.connect().await;
     run(&mut conn, &migrate::sql(&schema)).await.unwrap();
     assert_eq!(migrate::up(&mut conn, &schema).await.unwrap(), [0_i64; 0]);
-    Outbox::new(schema.clone()).enqueue(&mut conn, &event("one")).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::new(schema.clone()).enqueue(tx, &event("one"))).await.unwrap();
     let again = run(&mut database.connect().await, &migrate::sql(&schema)).await.unwrap_err();
     assert_eq!(code(&again), "42P07");
     migrate::down(&mut conn, &schema, 0).await.unwrap();

@@ -1,6 +1,7 @@
 //! Tests that unusual payloads and names are either stored unchanged or rejected with a specific error.
 
 use outbox_core::{Event as _, InvalidEvent, NewEvent, Payload};
+use outbox_fixtures::committed;
 use outbox_pg::{EnqueueError, Outbox};
 
 use crate::database::{Database, code, number, run};
@@ -27,7 +28,9 @@ async fn json_payload_is_stored_byte_for_byte() {
     ];
     for text in texts {
         let event = NewEvent::new("a", "b", "c", Payload::raw_json(text.to_owned()));
-        Outbox::default().enqueue(&mut conn, &event).await.unwrap_or_else(|error| panic!("{text}: {error:?}"));
+        committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event))
+            .await
+            .unwrap_or_else(|error| panic!("{text}: {error:?}"));
     }
     let stored: Vec<String> =
         sqlx::query_scalar("SELECT payload::text FROM outbox.events ORDER BY id").fetch_all(&mut conn).await.unwrap();
@@ -40,7 +43,7 @@ async fn binary_payload_is_stored_unchanged() {
     let mut conn = database.connect().await;
     for data in [vec![], vec![0], (0..=255).collect::<Vec<u8>>()] {
         let event = NewEvent::new("a", "b", "c", Payload::bytes(data.clone(), "application/x-protobuf"));
-        let id = Outbox::default().enqueue(&mut conn, &event).await.unwrap();
+        let id = committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event)).await.unwrap();
         let stored: Vec<u8> = sqlx::query_scalar("SELECT payload_bytes FROM outbox.events WHERE event_id = $1")
             .bind(id.as_uuid())
             .fetch_one(&mut conn)
@@ -59,7 +62,7 @@ async fn valid_names_are_stored_and_invalid_events_are_rejected() {
     let long = "é".repeat(127) + "x";
     let kept = ["é", "e\u{301}", "🦀", "שלום", " a ", "a\nb", long.as_str()];
     for id in kept {
-        Outbox::default().enqueue(&mut conn, &named(id)).await.unwrap();
+        committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &named(id))).await.unwrap();
     }
     let stored: Vec<String> =
         sqlx::query_scalar("SELECT aggregate_id FROM outbox.events ORDER BY id").fetch_all(&mut conn).await.unwrap();
@@ -70,23 +73,24 @@ async fn valid_names_are_stored_and_invalid_events_are_rejected() {
         source
     };
     for id in ["", " ", "\t\n"] {
-        let error = refused(Outbox::default().enqueue(&mut conn, &named(id)).await.unwrap_err());
+        let error = refused(committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &named(id))).await.unwrap_err());
         assert!(matches!(error, InvalidEvent::EmptyName { field: "aggregate_id" }), "{error:?}");
     }
-    let error = refused(Outbox::default().enqueue(&mut conn, &named(&"é".repeat(128))).await.unwrap_err());
+    let error =
+        refused(committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &named(&"é".repeat(128)))).await.unwrap_err());
     assert!(matches!(error, InvalidEvent::LongName { field: "aggregate_id", bytes: 256 }), "{error:?}");
-    let error = refused(Outbox::default().enqueue(&mut conn, &named("a\0b")).await.unwrap_err());
+    let error = refused(committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &named("a\0b"))).await.unwrap_err());
     assert!(matches!(error, InvalidEvent::Nul { .. }), "{error:?}");
     for (bytes, valid) in [(255, true), (256, false)] {
         let event = NewEvent::new("a", "b", "c", Payload::bytes("x", "t".repeat(bytes)));
-        match Outbox::default().enqueue(&mut conn, &event).await {
+        match committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event)).await {
             Ok(_) => assert!(valid, "{bytes}"),
             Err(error) => assert!(matches!(refused(error), InvalidEvent::LongContentType { bytes: 256 }), "{bytes}"),
         }
     }
     for json in ["", "{", "{}{}", "nul", "\"\u{1}\""] {
         let event = NewEvent::new("a", "b", "c", Payload::raw_json(json.to_owned()));
-        let error = refused(Outbox::default().enqueue(&mut conn, &event).await.unwrap_err());
+        let error = refused(committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event)).await.unwrap_err());
         assert!(matches!(error, InvalidEvent::Json(_)), "{json}: {error:?}");
     }
 }
@@ -131,7 +135,7 @@ async fn constraint_violation_names_constraint_without_leaking_payload() {
     run(&mut conn, check).await.unwrap();
     let event = NewEvent::new("secret", "b", "c", Payload::raw_json("{\"token\":\"hunter2\"}"));
     assert_eq!(event.aggregate_type(), "secret");
-    let error = Outbox::default().enqueue(&mut conn, &event).await.unwrap_err();
+    let error = committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event)).await.unwrap_err();
     let EnqueueError::Refused { message, .. } = &error else { panic!("{error:?}") };
     assert!(message.contains("house_rule"), "{error}");
     assert!(!format!("{error} {error:?} {error:#?}").contains("hunter2"), "{error:?}");

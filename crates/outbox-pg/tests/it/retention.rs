@@ -3,6 +3,7 @@
 
 use std::time::Duration;
 
+use outbox_fixtures::committed;
 use outbox_fixtures::wait::until;
 use outbox_pg::{Outbox, Partition, PgConfig, PgStore, Retention};
 use outbox_testkit::proxy::FaultProxy;
@@ -85,7 +86,7 @@ async fn retention_task_retries_while_another_session_holds_the_maintenance_lock
 /// Enqueues, reads and settles the given number of events, one at a time.
 async fn publish(conn: &mut PgConnection, reader: &mut Reader, events: i64) {
     for _ in 0..events {
-        Outbox::default().enqueue(conn, &event("written")).await.unwrap();
+        committed!(conn, |tx| Outbox::default().enqueue(tx, &event("written"))).await.unwrap();
         let events = reader.read(10).await.events;
         assert_eq!(events.len(), 1);
         reader.settle(&events).await;

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use outbox_fixtures::committed;
 use outbox_pg::operator::{Operator, Selector};
 use outbox_pg::{Cancellation, EnqueueError, Outbox, Role, SchemaName, migrate, retention, scheduled};
 use sqlx::PgConnection;
@@ -34,14 +35,16 @@ async fn assert_denied(conn: &mut PgConnection, sql: &str) {
 async fn producer_role_can_only_enqueue_and_cancel_events() {
     let database = prepared("roles_producer").await;
     let mut conn = session(&database, "outbox_producer").await;
-    Outbox::default().enqueue(&mut conn, &event("one")).await.unwrap();
-    Outbox::default().enqueue_many(&mut conn, &[event("two"), event("three")]).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event("one"))).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &[event("two"), event("three")])).await.unwrap();
     run(&mut conn, "SELECT outbox.enqueue('a', 'b', 'c', '1')").await.unwrap();
     let insert = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) \
                   VALUES ('a', 'b', 'c', '1')";
     run(&mut conn, insert).await.unwrap();
-    let id = Outbox::default().enqueue_in(&mut conn, Duration::from_secs(60), &event("later")).await.unwrap();
-    assert_eq!(Outbox::default().cancel(&mut conn, id).await.unwrap(), Cancellation::Cancelled);
+    let id = committed!(&mut conn, |tx| Outbox::default().enqueue_in(tx, Duration::from_secs(60), &event("later")))
+        .await
+        .unwrap();
+    assert_eq!(committed!(&mut conn, |tx| Outbox::default().cancel(tx, id)).await.unwrap(), Cancellation::Cancelled);
     let scheduled = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
                      VALUES ('a', 'b', 'c', '1', now())";
     run(&mut conn, scheduled).await.unwrap();
@@ -80,7 +83,8 @@ async fn producer_role_can_only_enqueue_and_cancel_events() {
 #[tokio::test]
 async fn relay_role_can_move_events_but_not_modify_them() {
     let database = prepared("roles_relay").await;
-    Outbox::default().enqueue(&mut database.connect().await, &event("one")).await.unwrap();
+    let mut producer = database.connect().await;
+    committed!(&mut producer, |tx| Outbox::default().enqueue(tx, &event("one"))).await.unwrap();
     let mut conn = session(&database, "outbox_relay").await;
     let allowed = [
         "SELECT last_value FROM outbox.events_id_seq",
@@ -128,7 +132,9 @@ async fn operator_and_relay_roles_can_cancel_scheduled_events() {
     let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
     for role in ["outbox_operator", "outbox_relay"] {
         let mut producer = database.connect().await;
-        Outbox::default().enqueue_in(&mut producer, Duration::from_secs(60), &event("later")).await.unwrap();
+        committed!(&mut producer, |tx| Outbox::default().enqueue_in(tx, Duration::from_secs(60), &event("later")))
+            .await
+            .unwrap();
         let mut conn = session(&database, role).await;
         assert_eq!(scheduled::list(&mut conn, &schema, &all, 0, 9).await.unwrap().len(), 1);
         assert_eq!(scheduled::cancel(&mut conn, &schema, &all, &anonymous, 0).await.unwrap().affected, 1, "{role}");
@@ -147,7 +153,7 @@ async fn reader_role_can_read_all_tables_but_not_write() {
         run(&mut conn, &format!("SELECT * FROM outbox.{table}")).await.unwrap();
         assert_denied(&mut conn, &format!("TRUNCATE outbox.{table}")).await;
     }
-    let error = Outbox::default().enqueue(&mut conn, &event("one")).await.unwrap_err();
+    let error = committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event("one"))).await.unwrap_err();
     assert!(matches!(error, EnqueueError::Denied { .. }), "{error:?}");
     assert!(error.to_string().contains("GRANT outbox_producer"), "{error}");
 }
@@ -173,7 +179,7 @@ async fn roles_of_one_outbox_cannot_access_another() {
         assert_denied(&mut session(&database, &role).await, &format!("SELECT FROM {schema}.events")).await;
     }
     let mut producer = session(&database, &Role::Producer.of(&other)).await;
-    Outbox::new(other.clone()).enqueue(&mut producer, &event("one")).await.unwrap();
+    committed!(&mut producer, |tx| Outbox::new(other.clone()).enqueue(tx, &event("one"))).await.unwrap();
     let mut original_owner = session(&database, &owner).await;
     assert_eq!(number(&mut original_owner, &format!("SELECT count(*) FROM {other}.events")).await, 1);
 

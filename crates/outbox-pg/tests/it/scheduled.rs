@@ -4,6 +4,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use outbox_core::{EventId, NewEvent, Payload, Promotion, Store as _, StoreErrorKind};
+use outbox_fixtures::committed;
 use outbox_fixtures::tier::is_full;
 use outbox_fixtures::wait::until;
 use outbox_pg::inbox::{Arrival, Inbox};
@@ -62,7 +63,7 @@ async fn schedule_named(conn: &mut PgConnection, names: &[&str]) -> Vec<EventId>
     let mut ids = Vec::new();
     for name in names {
         let event = NewEvent::new("order", &name[..1], *name, Payload::raw_json(r#"{"card": "secret"}"#));
-        ids.push(Outbox::default().enqueue_in(&mut *conn, Duration::ZERO, &event).await.unwrap());
+        ids.push(committed!(&mut *conn, |tx| Outbox::default().enqueue_in(tx, Duration::ZERO, &event)).await.unwrap());
     }
     ids
 }
@@ -106,11 +107,11 @@ async fn uncommitted_cancellation_delays_only_the_later_events_of_its_aggregate(
     cancelling.rollback().await.unwrap();
     assert_eq!(promote(&store).await, 2);
     assert_eq!(event_types(&mut conn).await, ["a1", "b1", "a2", "a3"]);
-    assert_eq!(outbox.cancel(&mut conn, ids[0]).await.unwrap(), Cancellation::NotScheduled);
+    assert_eq!(committed!(&mut conn, |tx| outbox.cancel(tx, ids[0])).await.unwrap(), Cancellation::NotScheduled);
 
-    let fourth = outbox.enqueue_in(&mut conn, Duration::ZERO, &event("fourth")).await.unwrap();
-    assert_eq!(outbox.cancel(&mut conn, fourth).await.unwrap(), Cancellation::Cancelled);
-    assert_eq!(outbox.cancel(&mut conn, fourth).await.unwrap(), Cancellation::NotScheduled);
+    let fourth = committed!(&mut conn, |tx| outbox.enqueue_in(tx, Duration::ZERO, &event("fourth"))).await.unwrap();
+    assert_eq!(committed!(&mut conn, |tx| outbox.cancel(tx, fourth)).await.unwrap(), Cancellation::Cancelled);
+    assert_eq!(committed!(&mut conn, |tx| outbox.cancel(tx, fourth)).await.unwrap(), Cancellation::NotScheduled);
     assert_eq!(promote(&store).await, 0);
 }
 
@@ -139,7 +140,7 @@ async fn timer_moved_after_its_release_is_handled_only_under_a_new_id() {
     let mut conn = database.connect().await;
     let outbox = Outbox::default();
     let store = store(&database);
-    let old = outbox.enqueue_in(&mut conn, Duration::ZERO, &event("old")).await.unwrap();
+    let old = committed!(&mut conn, |tx| outbox.enqueue_in(tx, Duration::ZERO, &event("old"))).await.unwrap();
     assert_eq!(promote(&store).await, 1);
 
     let mut tx = conn.begin().await.unwrap();
@@ -210,7 +211,10 @@ async fn rejected_scheduled_event_holds_only_its_aggregate_until_it_is_repaired(
     promote(&store(&database)).await;
     assert_eq!(event_types(&mut conn).await[4..], ["a2", "a3", "a4"]);
 
-    assert_eq!(Outbox::default().cancel(&mut conn, ids[2]).await.unwrap(), Cancellation::Cancelled);
+    assert_eq!(
+        committed!(&mut conn, |tx| Outbox::default().cancel(tx, ids[2])).await.unwrap(),
+        Cancellation::Cancelled
+    );
     promote(&store(&database)).await;
     assert_eq!(event_types(&mut conn).await[7..], ["b2"]);
 
@@ -364,7 +368,7 @@ async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
     let bad = "INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at) \
                SELECT 'scan', i, 'bad', '{}', now() - interval '1 minute' FROM generate_series(1, 250) AS i";
     run(&mut conn, bad).await.unwrap();
-    Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("good")).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue_in(tx, Duration::ZERO, &event("good"))).await.unwrap();
     let store = store(&database);
 
     let started = Instant::now();
@@ -378,8 +382,8 @@ async fn scheduled_event_behind_many_rejected_ones_is_promoted() {
 
     // A later event needs only one call, which resumes after the rejected events and still holds their aggregates.
     let follower = NewEvent::new("scan", "240", "follower", Payload::raw_json("{}"));
-    Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &follower).await.unwrap();
-    Outbox::default().enqueue_in(&mut conn, Duration::ZERO, &event("later")).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue_in(tx, Duration::ZERO, &follower)).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue_in(tx, Duration::ZERO, &event("later"))).await.unwrap();
     let later = finish_promotion(&store, Instant::now()).await;
     assert_eq!((later.events, later.refusal.is_some()), (1, true));
     assert_eq!(event_types(&mut conn).await, ["good", "later"]);

@@ -1,6 +1,7 @@
 //! Tests that the status query reports the contents of the tables and estimates large counts.
 
 use outbox_core::BreakerState;
+use outbox_fixtures::committed;
 use outbox_pg::status::{COUNT_LIMIT, Count, StatusError, pending, status};
 use outbox_pg::{Outbox, SchemaName};
 
@@ -19,7 +20,9 @@ async fn status_reports_backlog_retries_and_owners() {
     assert_eq!((empty.pending.count, empty.pending.oldest_age), (exactly(0), None));
     assert!(empty.migrations.is_current() && empty.owners.is_empty());
 
-    Outbox::default().enqueue_many(&mut conn, &[event("a"), event("b"), event("c")]).await.unwrap();
+    committed!(&mut conn, |tx| Outbox::default().enqueue_many(tx, &[event("a"), event("b"), event("c")]))
+        .await
+        .unwrap();
     run(
         &mut conn,
         "UPDATE outbox.events SET created_at = now() - interval '1 hour' WHERE event_type = 'a'; \

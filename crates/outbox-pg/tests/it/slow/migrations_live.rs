@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use outbox_fixtures::committed;
 use outbox_fixtures::tier::is_full;
 use outbox_fixtures::wait::{guarded, until};
 use outbox_pg::migrate::{self, MigrateError};
@@ -109,7 +110,7 @@ impl Services {
                 ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
                 while !end.load(Relaxed) {
                     ticks.tick().await;
-                    Outbox::default().enqueue(&mut conn, &event("written")).await.unwrap();
+                    committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event("written"))).await.unwrap();
                 }
             });
         }
@@ -248,7 +249,9 @@ async fn unresponsive_migration_runner_blocks_writers_only_until_timeout() {
     network.apply(Mode::Blackhole).await;
     run(&mut open, "COMMIT").await.unwrap();
     // The proxy never closes the connection, so only the server's idle timeout can release the locks.
-    guarded("the locks are released", Outbox::default().enqueue(&mut conn, &event("written"))).await.unwrap();
+    guarded("the locks are released", committed!(&mut conn, |tx| Outbox::default().enqueue(tx, &event("written"))))
+        .await
+        .unwrap();
     assert!(!runs.is_finished(), "the runner was not cut off");
     runs.abort();
     assert_eq!(migrate::up(&mut conn, &SchemaName::default()).await.unwrap()[0], ORDER_AT_COMMIT);

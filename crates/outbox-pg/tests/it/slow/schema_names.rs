@@ -1,6 +1,7 @@
 //! Tests that any valid schema name works and that invalid names are rejected.
 
 use outbox_core::Store as _;
+use outbox_fixtures::committed;
 use outbox_fixtures::tier::is_full;
 use outbox_pg::{Outbox, PgConfig, PgStore, Role, SchemaName, migrate};
 
@@ -37,8 +38,8 @@ async fn unusual_schema_names_work_without_sql_injection() {
         migrate::up(&mut conn, &schema).await.unwrap();
         run(&mut conn, &migrate::roles_sql(&schema)).await.unwrap();
         let outbox = Outbox::new(schema.clone());
-        outbox.enqueue(&mut conn, &event("one")).await.unwrap();
-        outbox.enqueue_many(&mut conn, &[event("two"), event("three")]).await.unwrap();
+        committed!(&mut conn, |tx| outbox.enqueue(tx, &event("one"))).await.unwrap();
+        committed!(&mut conn, |tx| outbox.enqueue_many(tx, &[event("two"), event("three")])).await.unwrap();
         let count = format!("SELECT count(*) FROM {}.events", schema.quoted());
         assert_eq!(number(&mut conn, &count).await, 3, "{name}");
         let exact: i64 = sqlx::query_scalar("SELECT count(*) FROM pg_namespace WHERE nspname = $1")
