@@ -29,7 +29,7 @@ use crate::auth::{Token, TokenSource};
 use crate::batch::{Batch, BatchSizes, Sent};
 use crate::config::{ConnectionSettings, RequestSettings, Responses, WebhookConfig};
 use crate::connection::Connector;
-use crate::encode::{EncodeSettings, Outgoing, encode, header_bytes};
+use crate::encode::{EncodeSettings, HEADERS_IN_BODY, Outgoing, encode, header_bytes};
 use crate::error::{Classification, RequestEnd, classify_failure, classify_handler_failure, connect_error_kind};
 use crate::probe::verify_http;
 use crate::request_result::RequestResult;
@@ -340,8 +340,7 @@ impl WebhookPublisher {
         let Classification { kind, only_url, is_ambiguous } = classification;
         let delay = result.delay();
 
-        let is_too_large = kind == ErrorKind::Rejected && result.end.is_too_large();
-        let sizes = is_too_large.then(|| format!("the body has {} bytes, the headers {}", size.body, size.headers));
+        let sizes = size.as_cause(result.end, kind);
         let mut error = result.into_error_with_sizes(kind, &self.encoding.endpoint.origin(), sizes.as_deref());
         if let Some(delay) = delay {
             error = error.with_retry_delay(delay.min(MAX_DELAY));
@@ -465,6 +464,30 @@ struct RequestSize {
     events: usize,
     body: usize,
     headers: usize,
+}
+
+impl RequestSize {
+    /// nginx answers 400 to a longer header line by default.
+    const USUAL_HEADER_LIMIT: usize = 8 * 1024;
+
+    /// Describes the size, if it may be why the request has failed.
+    fn as_cause(self, end: RequestEnd, kind: ErrorKind) -> Option<String> {
+        let blames_headers = match end {
+            RequestEnd::Responded { status: 431, .. } => true,
+            RequestEnd::Responded { status: 400, .. } => self.headers > Self::USUAL_HEADER_LIMIT,
+            _ => false,
+        };
+        let is_too_large = kind == ErrorKind::Rejected && end.is_too_large();
+        if !blames_headers && !is_too_large {
+            return None;
+        }
+
+        let mut text = format!("the body has {} bytes, the headers {}", self.body, self.headers);
+        if blames_headers {
+            text = format!("{text}; raise the server's limit for headers; {HEADERS_IN_BODY}");
+        }
+        Some(text)
+    }
 }
 
 /// State shared by the events of one publish call.

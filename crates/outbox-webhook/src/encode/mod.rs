@@ -25,6 +25,12 @@ use crate::topic::Endpoint;
 pub(crate) const MAX_HEADER_BYTES: usize = 16 * 1024;
 /// The maximum number of headers. Apache (`LimitRequestFields`) and many libraries accept 100 by default.
 pub(crate) const MAX_HEADERS: usize = 100;
+/// The size limit for a handler, whose owner can raise its server's limit. Go accepts this much by default.
+const MAX_HANDLER_HEADER_BYTES: usize = 1024 * 1024;
+/// The number of headers for a handler. Node.js silently ignores those beyond 1,000 (`maxHeadersCount`).
+const MAX_HANDLER_HEADERS: usize = 1_000;
+/// The remedy for headers that a request cannot carry.
+pub(crate) const HEADERS_IN_BODY: &str = "max_batch_events with the plain format sends an event's headers in the body";
 /// Bytes reserved for the parts added at send time: the method and version, `host`, `content-length`,
 /// `webhook-timestamp`, and a 48-byte signature for each of up to 8 keys.
 const ADDED_BYTES: usize = 1024;
@@ -105,10 +111,10 @@ fn request_for(event: &Envelope, message: Message<'_>, settings: &EncodeSettings
     for (name, value) in &settings.fixed {
         headers.entry(name).or_insert_with(|| value.clone());
     }
-    let own = select_own_headers(&message, settings, &uri, &headers)?;
+    let own = select_own_headers(&message, settings)?;
     add_own_headers(&mut headers, &own)?;
 
-    check_limits(&uri, &headers)?;
+    check_limits(&uri, &headers, settings)?;
     Ok(Outgoing { uri, id, headers, body: message.body })
 }
 
@@ -128,9 +134,19 @@ pub(crate) struct EncodeSettings {
     pub(crate) max_message_bytes: usize,
     /// The headers from the configuration, including `authorization`.
     pub(crate) fixed: HeaderMap,
-    /// Whether to encode invalid header names and omit excess headers, instead of rejecting the event. This is set for
-    /// the user's own handler, whose events may come from a broker, with headers that were never meant for HTTP.
+    /// Whether to encode invalid header names and allow more and larger headers. This is set for the user's own handler,
+    /// whose events may come from a broker, with headers that were never meant for HTTP.
     pub(crate) lenient_headers: bool,
+}
+
+impl EncodeSettings {
+    const fn max_headers(&self) -> usize {
+        if self.lenient_headers { MAX_HANDLER_HEADERS } else { MAX_HEADERS }
+    }
+
+    const fn max_header_bytes(&self) -> usize {
+        if self.lenient_headers { MAX_HANDLER_HEADER_BYTES } else { MAX_HEADER_BYTES }
+    }
 }
 
 /// One of the event's own headers, before its value is encoded.
@@ -175,27 +191,23 @@ const fn is_printable_ascii(c: char) -> bool {
     matches!(c, ' '..='~')
 }
 
-/// Returns the event's own headers. With `lenient_headers`, returns only as many as the limits leave room for, after
-/// `uri` and the `headers` that the request already has.
+/// Returns the event's own headers. With `lenient_headers`, their names are valid in HTTP.
 fn select_own_headers<'a>(
     message: &Message<'a>,
     settings: &EncodeSettings,
-    uri: &Uri,
-    headers: &HeaderMap,
 ) -> Result<Vec<OwnHeader<'a>>, PublishError> {
-    let own = if settings.lenient_headers {
-        let max_count = MAX_HEADERS.saturating_sub(headers.len() + ADDED_HEADERS);
-        let max_bytes = MAX_HEADER_BYTES.saturating_sub(request_head_bytes(uri, headers));
-        received::encode_names_and_truncate(&message.own, max_count, max_bytes)
-    } else {
-        message.own.iter().map(|&(name, value)| OwnHeader { name: Cow::Borrowed(name), value }).collect()
-    };
-
     // Reject a huge number of headers before any is processed. `check_limits` later counts those of the whole request.
-    if own.len() > MAX_HEADERS {
-        return Err(rejected(format!("the event has {} headers, {MAX_HEADERS} are allowed", own.len())));
+    let count = message.own.len();
+    let allowed = settings.max_headers();
+    if count > allowed {
+        return Err(rejected(format!("the event has {count} headers, {allowed} are allowed; {HEADERS_IN_BODY}")));
     }
-    Ok(own)
+
+    let own = message.own.iter().map(|&(name, value)| {
+        let name = if settings.lenient_headers { received::name_in_http(name, value) } else { Cow::Borrowed(name) };
+        OwnHeader { name, value }
+    });
+    Ok(own.collect())
 }
 
 /// Adds the event's own headers, except those that are reserved or already set.
@@ -220,15 +232,17 @@ fn add_own_headers(headers: &mut HeaderMap, own: &[OwnHeader<'_>]) -> Result<(),
     Ok(())
 }
 
-fn check_limits(uri: &Uri, headers: &HeaderMap) -> Result<(), PublishError> {
+fn check_limits(uri: &Uri, headers: &HeaderMap, settings: &EncodeSettings) -> Result<(), PublishError> {
     let count = headers.len() + ADDED_HEADERS;
-    if count > MAX_HEADERS {
-        return Err(rejected(format!("the request has {count} headers, {MAX_HEADERS} are allowed")));
+    let allowed = settings.max_headers();
+    if count > allowed {
+        return Err(rejected(format!("the request has {count} headers, {allowed} are allowed; {HEADERS_IN_BODY}")));
     }
 
     let bytes = request_head_bytes(uri, headers);
-    if bytes > MAX_HEADER_BYTES {
-        return Err(rejected(format!("url and headers have {bytes} bytes, {MAX_HEADER_BYTES} are allowed")));
+    let allowed = settings.max_header_bytes();
+    if bytes > allowed {
+        return Err(rejected(format!("url and headers have {bytes} bytes, {allowed} are allowed; {HEADERS_IN_BODY}")));
     }
     Ok(())
 }

@@ -157,13 +157,13 @@ fn unsendable_events_are_rejected_with_details() {
         &|event| {
             event.headers = (0..90).map(|number| (format!("h{number}"), "v".into())).collect();
         },
-        "the request has 104 headers, 100 are allowed",
+        &format!("the request has 104 headers, 100 are allowed; {HEADERS_IN_BODY}"),
     );
     check(
         &|event| {
             event.headers.insert("long".into(), "v".repeat(16_000));
         },
-        "url and headers have 17348 bytes, 16384 are allowed",
+        &format!("url and headers have 17348 bytes, 16384 are allowed; {HEADERS_IN_BODY}"),
     );
     check(
         &|event| event.aggregate_type = "..".into(),
@@ -172,7 +172,7 @@ fn unsendable_events_are_rejected_with_details() {
 }
 
 #[test]
-fn no_received_header_fails_a_handlers_request_or_adds_another() {
+fn handler_gets_every_received_header_and_no_other() {
     let rules = EncodeSettings { lenient_headers: true, ..rules() };
     let mut event = with("app:version", "2");
     event.event_type = "a\r\nx-added: 1".to_owned();
@@ -183,8 +183,24 @@ fn no_received_header_fails_a_handlers_request_or_adds_another() {
     let outgoing = encode(&event, &rules).unwrap();
     assert!(headers(&outgoing).contains(&("app%3aversion", "2")));
     assert!(headers(&outgoing).contains(&("a%0d%0ax-added", "1%0D%0Ax-added:%201")));
-    for absent in ["x-added", "trace", "content-encoding"] {
+    assert!(headers(&outgoing).contains(&("content%2dencoding", "UTF-8")));
+    assert_eq!(outgoing.headers["trace"].len(), MAX_HEADER_BYTES);
+    assert!((0..200).all(|number| outgoing.headers.contains_key(format!("h{number}"))));
+    for absent in ["x-added", "content-encoding"] {
         assert!(!outgoing.headers.contains_key(absent), "{absent}");
     }
     assert_eq!(encode(&with("content-encoding", "gzip"), &rules).unwrap().headers["content-encoding"], "gzip");
+}
+
+#[test]
+fn headers_beyond_a_handlers_limits_fail_the_event() {
+    let rules = EncodeSettings { lenient_headers: true, ..rules() };
+    let many =
+        event().with_headers((0..MAX_HANDLER_HEADERS).map(|number| (format!("h{number}"), "v".into())).collect());
+
+    for event in [many, with("large", &"x".repeat(MAX_HANDLER_HEADER_BYTES))] {
+        let error = encode(&event, &rules).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Rejected);
+        assert!(error.report().contains("max_batch_events"), "{}", error.report());
+    }
 }

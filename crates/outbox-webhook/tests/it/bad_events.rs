@@ -1,9 +1,10 @@
 //! Invalid events and forged headers must not affect other events or the request's own headers.
 
 use outbox_core::{ErrorKind, Payload};
+use outbox_webhook::{Responses, WebhookPublisher};
 
 use crate::fixture::receiver::{Receiver, Reply, SECRET};
-use crate::fixture::{events, id, kinds, publish, publisher};
+use crate::fixture::{config, events, id, kinds, publish, publisher};
 
 /// Covers invalid headers and webhook-specific failures. Each error states its cause, all other events arrive, and no
 /// event can inject a header.
@@ -49,6 +50,23 @@ async fn invalid_events_do_not_affect_the_rest_of_the_batch() {
         let request = received.iter().find(|request| request.id() == id(&batch[at])).unwrap();
         assert!(!request.headers.contains_key("transfer-encoding"));
         assert_eq!(request.headers["content-length"], request.body.len().to_string().as_str());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn large_header_reaches_a_handler_or_the_error_has_a_remedy() {
+    let receiver = Receiver::start().await;
+    let publisher = WebhookPublisher::connect(config(receiver.url("/")).with_responses(Responses::Handler)).unwrap();
+    let mut batch = events(1);
+    batch[0].headers.insert("data".into(), "v".repeat(20_000));
+
+    publish(&publisher, &batch).await.remove(0).unwrap();
+    assert_eq!(receiver.received()[0].headers["data"].len(), 20_000);
+
+    for status in [400, 431] {
+        receiver.respond_to_all(Reply::status(status));
+        let report = publish(&publisher, &batch).await.remove(0).unwrap_err().report();
+        assert!(report.contains("raise the server's limit for headers"), "{report}");
     }
 }
 
