@@ -19,7 +19,10 @@ use crate::encode::attributes::{BASE64, CONTENT_ENCODING, PACKED_ATTRIBUTE};
 /// Returns [`Unreadable`], naming the invalid attribute or other part.
 pub fn decode(format: &Format, attributes: BTreeMap<&str, &str>, body: &str) -> Result<Received, Unreadable> {
     let decoded = decode_parts(attributes, body)?;
-    format.read(decoded.headers, decoded.body.into(), CLOUDEVENTS_PREFIX)
+
+    // A header that is both packed and an attribute of its own is not a repeated one.
+    let headers = BTreeMap::from_iter(decoded.headers);
+    format.read(headers, decoded.body.into(), CLOUDEVENTS_PREFIX)
 }
 
 /// Returns the headers and body that [`decode`] reads. An attribute that the relay cannot have encoded is unchanged,

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use outbox_core::unstable::add_headers;
 use outbox_core::{EventId, Headers, NewEvent, Origin, Undecodable};
 use outbox_relay::HandlerError;
 
@@ -21,8 +22,11 @@ pub struct Message {
 
 impl Message {
     pub(crate) fn new(message: &Undecodable) -> Self {
+        let mut headers = message.headers.clone();
+        add_headers(&mut headers, message.extra_headers.iter().cloned());
+
         Self {
-            headers: message.headers.clone(),
+            headers,
             binary_headers: message.binary_headers.clone(),
             body: message.body.clone(),
             origin: message.origin.clone(),
@@ -35,7 +39,8 @@ impl Message {
         &self.body
     }
 
-    /// Returns the headers whose values are text.
+    /// Returns the headers whose values are text. A repeated name has its last value, and the earlier ones are `name-1`,
+    /// `name-2` and so on.
     #[must_use]
     pub const fn headers(&self) -> &Headers {
         &self.headers

@@ -10,7 +10,8 @@ use std::fmt;
 use bytes::Bytes;
 
 use crate::Headers;
-use crate::wire::{Received, Unreadable};
+use crate::headers::add_headers;
+use crate::wire::{Received, Unreadable, text_or_hex};
 
 /// One message from a broker.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,16 +39,14 @@ impl Delivery {
     pub fn keeping(
         keeps_original: bool,
         decoded: Result<Received, Unreadable>,
-        original: impl FnOnce() -> (Headers, Bytes),
+        original: impl FnOnce() -> Undecodable,
     ) -> Self {
         match decoded {
             Ok(event) if keeps_original => {
-                let (headers, body) = original();
-                let mut message = Undecodable::new("", headers, body);
-                message.event = Some(Box::new(event));
-                Self::Undecodable(message)
+                Self::Undecodable(Undecodable { event: Some(Box::new(event)), ..original() })
             }
-            decoded => Self::new(decoded, original),
+            Ok(event) => Self::Event(event),
+            Err(error) => Self::Undecodable(Undecodable { reason: error.to_string(), ..original() }),
         }
     }
 
@@ -81,6 +80,9 @@ pub struct Undecodable {
     pub headers: Headers,
     /// The headers whose values are not UTF-8.
     pub binary_headers: BTreeMap<String, Bytes>,
+    /// The values that the other two have no place for, as names and text in the message's order: the earlier values of
+    /// a repeated name, and structured values as JSON. The event gets them as headers, but no ID is derived from them.
+    pub extra_headers: Vec<(String, String)>,
     /// The body. A null body is empty, and is marked by [`NULL_BODY_HEADER`](crate::wire::NULL_BODY_HEADER).
     pub body: Bytes,
     /// Where the broker held the message.
@@ -97,10 +99,42 @@ impl Undecodable {
             reason: reason.into(),
             headers,
             binary_headers: BTreeMap::new(),
+            extra_headers: Vec::new(),
             body,
             origin: Origin::default(),
             event: None,
         }
+    }
+
+    /// Creates a message without a reason or origin, from headers that may be binary or repeat a name.
+    pub fn from_raw<N: Into<String>, V: AsRef<[u8]>>(headers: impl IntoIterator<Item = (N, V)>, body: Bytes) -> Self {
+        let mut message = Self::new("", Headers::new(), body);
+        for (name, value) in headers {
+            let name: String = name.into();
+            let replaced = match str::from_utf8(value.as_ref()) {
+                Ok(text) => message.headers.insert(name.clone(), text.to_owned()),
+                Err(_) => {
+                    let replaced = message.binary_headers.insert(name.clone(), Bytes::copy_from_slice(value.as_ref()));
+                    replaced.map(|bytes| text_or_hex(&bytes).into_owned())
+                }
+            };
+
+            if let Some(earlier) = replaced {
+                message.extra_headers.push((name, earlier));
+            }
+        }
+        message
+    }
+
+    /// Returns every header as text. Binary values are in hexadecimal, and the earlier values of a repeated name are
+    /// `name-1`, `name-2` and so on.
+    #[must_use]
+    pub fn all_headers(&self) -> Headers {
+        let binary = self.binary_headers.iter().map(|(name, value)| (name.clone(), text_or_hex(value).into_owned()));
+
+        let mut headers = self.headers.clone();
+        add_headers(&mut headers, binary.chain(self.extra_headers.iter().cloned()));
+        headers
     }
 }
 

@@ -1,6 +1,7 @@
 //! An event's headers, and how they are read from the JSON that producers write.
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt;
 
 use serde::de::{Deserializer as _, Error as _, MapAccess, SeqAccess, Visitor};
@@ -22,6 +23,39 @@ pub(crate) fn find_header<'h, V>(headers: &'h BTreeMap<String, V>, name: &str) -
     }
 
     headers.iter().find(|(stored, _)| stored.eq_ignore_ascii_case(name))
+}
+
+/// Adds headers without replacing any. One whose name is taken gets the first free name of `name-1`, `name-2` and so on.
+pub fn add_headers<V>(headers: &mut BTreeMap<String, V>, more: impl IntoIterator<Item = (String, V)>) {
+    // Remembering each name's last number avoids a search from 1 for every repetition.
+    let mut last_numbers = BTreeMap::<String, usize>::new();
+
+    for (name, value) in more {
+        let mut free_name = name.clone();
+        while headers.contains_key(&free_name) {
+            let number = last_numbers.entry(name.clone()).or_default();
+            *number += 1;
+            free_name = format!("{name}-{number}");
+        }
+        headers.insert(free_name, value);
+    }
+}
+
+/// Collects a message's headers. A repeated name keeps its last value, and the earlier values get numbered names.
+pub(crate) fn collect_headers<V>(pairs: impl IntoIterator<Item = (String, V)>) -> BTreeMap<String, V> {
+    let mut headers = BTreeMap::new();
+    let mut earlier = Vec::new();
+    for (name, value) in pairs {
+        match headers.entry(name) {
+            Entry::Vacant(entry) => {
+                entry.insert(value);
+            }
+            Entry::Occupied(mut entry) => earlier.push((entry.key().clone(), entry.insert(value))),
+        }
+    }
+
+    add_headers(&mut headers, earlier);
+    headers
 }
 
 /// Returns the members of a JSON object as headers, in their written order.
@@ -97,7 +131,15 @@ impl<'de> Visitor<'de> for HeadersVisitor {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_headers;
+    use super::{collect_headers, parse_headers};
+
+    #[test]
+    fn repeated_name_keeps_its_last_value_and_numbers_the_others() {
+        let pairs = [("tag", "a"), ("tag", "b"), ("tag-2", "other"), ("tag", "b"), ("tag", "c")];
+        let headers = collect_headers(pairs.map(|(name, value)| (name.to_owned(), value)));
+        let found: Vec<_> = headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
+        assert_eq!(found, ["tag=c", "tag-1=a", "tag-2=other", "tag-3=b", "tag-4=b"]);
+    }
 
     #[test]
     fn non_string_header_values_keep_their_exact_json_text() {

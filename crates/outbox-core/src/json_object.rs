@@ -2,6 +2,7 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
@@ -24,6 +25,21 @@ struct Head<'a> {
 /// # Errors
 /// Returns `Rejected` if a JSON payload is not a single value. `out` then ends with a part of the object.
 pub fn write_json_object(event: &Envelope, out: &mut Vec<u8>) -> Result<(), PublishError> {
+    write_object(event, &event.payload, out)
+}
+
+/// Like [`write_json_object`], but JSON is in `payload` even if it is stored as bytes.
+///
+/// # Errors
+/// As for [`write_json_object`].
+pub fn write_batch_element(event: &Envelope, out: &mut Vec<u8>) -> Result<(), PublishError> {
+    match json_in_bytes(&event.payload) {
+        Some(json) => write_object(event, &Payload::Json(json), out),
+        None => write_json_object(event, out),
+    }
+}
+
+fn write_object(event: &Envelope, payload: &Payload, out: &mut Vec<u8>) -> Result<(), PublishError> {
     let head = Head {
         event_id: event.event_id,
         event_type: &event.event_type,
@@ -37,7 +53,7 @@ pub fn write_json_object(event: &Envelope, out: &mut Vec<u8>) -> Result<(), Publ
         .map_err(|error| rejected("the event can't be written as JSON").with_source(error))?;
 
     out.pop(); // remove the closing brace to append the payload
-    write_payload(&event.payload, out)?;
+    write_payload(payload, out)?;
     out.push(b'}');
     Ok(())
 }
@@ -62,14 +78,16 @@ fn write_payload(payload: &Payload, out: &mut Vec<u8>) -> Result<(), PublishErro
 }
 
 /// Returns the text of a payload that is stored as bytes, if its content type says JSON and it is one valid value.
-#[must_use]
-pub fn json_in_bytes(payload: &Payload) -> Option<&str> {
+fn json_in_bytes(payload: &Payload) -> Option<Bytes> {
     let Payload::Bytes { data, .. } = payload else { return None };
     if !is_json_type(payload.content_type()) {
         return None;
     }
 
-    serde_json::from_slice(data).ok().map(RawValue::get)
+    // Some .NET serializers start with a byte order mark.
+    let text = data.strip_prefix("\u{feff}".as_bytes()).unwrap_or(data);
+    let value: &RawValue = serde_json::from_slice(text).ok()?;
+    Some(data.slice_ref(value.get().as_bytes()))
 }
 
 pub(crate) fn is_json_type(content_type: &str) -> bool {

@@ -29,6 +29,8 @@ pub const MAX_RECEIVE_BYTES: usize = 4 * 1024 * 1024;
 ///   Duplicates are allowed.
 /// - The subscriber connects on first use, reconnects after errors, bounds every wait and bounds what it prefetches.
 /// - A batch ends at about [`MAX_RECEIVE_BYTES`]. A larger message is still returned.
+/// - **Whole messages.** Every message is returned, even if it repeats an event ID, and with every value of every
+///   header. [`Format::read`] and [`Undecodable::from_raw`](crate::Undecodable::from_raw) keep them all.
 /// - A message that cannot be decoded is returned as [`Delivery::Undecodable`], and acknowledged like any other.
 /// - Errors, logs and `Debug` output never contain secrets or payloads.
 ///

@@ -1,7 +1,8 @@
 //! What the other `outbox-*` crates need of this one. Any release may change these items.
 
 pub use crate::causes::{causes, join_causes};
-pub use crate::json_object::{json_in_bytes, write_json_object};
+pub use crate::headers::add_headers;
+pub use crate::json_object::{write_batch_element, write_json_object};
 pub use crate::lease_state::LeaseState;
 pub use crate::percent::has_slash_in_login;
 pub use crate::publisher::publish_first_of_each_aggregate;

@@ -21,8 +21,12 @@ use crate::encode::ATTRIBUTE_PREFIX;
 /// # Errors
 /// Returns [`Unreadable`], naming the invalid header or other part.
 pub fn receive(format: &Format, record: &ConsumerRecord) -> Result<Received, Unreadable> {
-    let headers = record.headers.iter().map(|(name, value)| (name.as_str(), value.as_deref().unwrap_or_default()));
-    format.read(headers, record.value.clone().unwrap_or_default(), ATTRIBUTE_PREFIX)
+    format.read(headers(record), record.value.clone().unwrap_or_default(), ATTRIBUTE_PREFIX)
+}
+
+/// Returns a record's headers in order. A null value counts as empty.
+pub(crate) fn headers(record: &ConsumerRecord) -> impl Iterator<Item = (&str, &[u8])> {
+    record.headers.iter().map(|(name, value)| (name.as_str(), value.as_deref().unwrap_or_default()))
 }
 
 #[cfg(test)]

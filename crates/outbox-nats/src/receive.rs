@@ -4,7 +4,9 @@ use async_nats::Message;
 use async_nats::header::HeaderMap;
 use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 
-use crate::encode::{ATTRIBUTE_PREFIX, CONTROL_HEADER_MARKER};
+use crate::encode::ATTRIBUTE_PREFIX;
+
+const SERVER_PREFIX: &str = "Nats-";
 
 /// Decodes a message that a relay published in this format. Accepts JetStream messages directly.
 ///
@@ -21,21 +23,23 @@ use crate::encode::{ATTRIBUTE_PREFIX, CONTROL_HEADER_MARKER};
 /// # Errors
 /// Returns [`Unreadable`], naming the invalid header or other part. Redelivery will not fix it.
 pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadable> {
-    let headers = message.headers.iter().flat_map(HeaderMap::iter).filter_map(|(name, values)| {
-        let name = name.to_string();
-        let value = values.last()?;
-        if is_server_header(&name) {
-            return None;
-        }
-
-        let decoded = decode_header(&name, value.as_str().as_bytes());
-        Some((name, decoded))
-    });
-    format.read(headers, message.payload.clone(), ATTRIBUTE_PREFIX)
+    let decoded = headers(message)
+        .filter(|(name, _)| !is_server_header(name))
+        .map(|(name, value)| (name, decode_header(name, value.as_bytes())));
+    format.read(decoded, message.payload.clone(), ATTRIBUTE_PREFIX)
 }
 
+/// Returns every value of every header as it arrived. The values of one name are in order.
+pub(crate) fn headers(message: &Message) -> impl Iterator<Item = (&str, &str)> {
+    message.headers.iter().flat_map(HeaderMap::iter).flat_map(|(name, values)| {
+        let name: &str = name.as_ref();
+        values.iter().map(move |value| (name, value.as_str()))
+    })
+}
+
+/// Whether the header is an instruction to the server or a note from it, and so no part of the event.
 pub(crate) fn is_server_header(name: &str) -> bool {
-    name.to_ascii_lowercase().contains(CONTROL_HEADER_MARKER)
+    name.get(..SERVER_PREFIX.len()).is_some_and(|start| start.eq_ignore_ascii_case(SERVER_PREFIX))
 }
 
 #[cfg(test)]

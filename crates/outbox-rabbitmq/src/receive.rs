@@ -10,7 +10,9 @@ use bytes::Bytes;
 use lapin::message::Delivery;
 use lapin::types::{AMQPValue, ShortString};
 use outbox_core::rfc3339_micros;
-use outbox_core::wire::{Format, Received, Unreadable};
+use outbox_core::unstable::add_headers;
+use outbox_core::wire::{Format, Received, Unreadable, text_or_hex};
+use serde_json::Value;
 
 use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
 
@@ -22,8 +24,9 @@ const DELIVERY_COUNTERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
 
 /// Decodes a message that a relay published in the given format.
 ///
-/// Numbers, booleans and timestamps in headers become text. Tables and arrays, such as `x-death`, are omitted. The
-/// properties `content_encoding`, `correlation_id`, `reply_to`, `app_id` and `user_id` become headers with `-` for `_`.
+/// Numbers, booleans and timestamps in headers become text. Tables and arrays, such as `x-death`, become JSON. The
+/// properties `content_encoding`, `correlation_id`, `reply_to`, `app_id`, `user_id`, `priority` and `expiration` become
+/// headers with `-` for `_`.
 ///
 /// ```no_run
 /// # async fn shows(delivery: lapin::message::Delivery) -> Result<(), Box<dyn std::error::Error>> {
@@ -36,33 +39,99 @@ const DELIVERY_COUNTERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
 /// # Errors
 /// Returns [`Unreadable`], naming the invalid header or other part. Redelivery will not fix it.
 pub fn receive(format: &Format, delivery: &Delivery) -> Result<Received, Unreadable> {
-    let mut all: Vec<(&str, Vec<u8>)> = headers_and_content_type(delivery).collect();
+    let mut all = headers_and_content_type(delivery);
+    let mut extra = extra_headers(delivery);
 
     for (name, value) in metadata_properties(delivery) {
         // `properties_from_headers` copies a header such as `reply_to` to its property. Do not return it twice.
-        let is_duplicate = has_header(delivery, name) || has_header(delivery, &name.replace('-', "_"));
-        if !is_duplicate {
-            all.push((name, value.as_str().into()));
+        if !has_header_with_value(delivery, &name.replace('-', "_"), value.as_str()) {
+            add_property(delivery, name, value.to_string(), &mut all, &mut extra);
         }
     }
 
-    format.read(all, Bytes::copy_from_slice(&delivery.data), attribute_prefix(delivery))
+    let mut event = format.read(all, Bytes::copy_from_slice(&delivery.data), attribute_prefix(delivery))?;
+    add_headers(&mut event.headers, extra);
+    Ok(event)
 }
 
-/// Returns the headers of a message that the subscriber passes on undecoded. It may come from another producer, so the
-/// list also has the properties that identify it, and its exchange. If a header and a property have the same name, only
-/// the header is returned.
+/// Returns a message that the subscriber passes on undecoded. It may come from another producer, so its headers also
+/// have the properties that identify it, and its exchange.
 #[cfg(feature = "subscriber")]
-pub(crate) fn headers_and_properties(delivery: &Delivery) -> Vec<(&str, Vec<u8>)> {
-    let mut all: Vec<(&str, Vec<u8>)> = headers_and_content_type(delivery).collect();
+pub(crate) fn original(delivery: &Delivery) -> outbox_core::Undecodable {
+    let mut all = headers_and_content_type(delivery);
+    let mut extra = extra_headers(delivery);
 
     let metadata = metadata_properties(delivery).map(|(name, value)| (name, value.to_string()));
     for (name, value) in metadata.chain(identifying_properties(delivery)) {
-        if !value.is_empty() && !has_header(delivery, name) {
-            all.push((name, value.into_bytes()));
+        if !value.is_empty() {
+            add_property(delivery, name, value, &mut all, &mut extra);
         }
     }
-    all
+
+    let mut message = outbox_core::Undecodable::from_raw(all, Bytes::copy_from_slice(&delivery.data));
+    message.extra_headers.extend(extra);
+    message
+}
+
+/// Adds a property to `headers`. If a header has the same name and another value, it is added to `extra` instead.
+fn add_property<'a>(
+    delivery: &Delivery,
+    name: &'a str,
+    value: String,
+    headers: &mut Vec<(&'a str, Vec<u8>)>,
+    extra: &mut Vec<(String, String)>,
+) {
+    if header_values(delivery, name).next().is_none() {
+        headers.push((name, value.into_bytes()));
+    } else if !has_header_with_value(delivery, name, &value) {
+        extra.push((name.to_owned(), value));
+    }
+}
+
+/// Returns the headers that [`header_value`] leaves out, and the properties that instruct the broker. The event gets
+/// them, but a mapping does not read them: `x-death`, for example, differs between the deliveries of one message.
+fn extra_headers(delivery: &Delivery) -> Vec<(String, String)> {
+    let mut extra = Vec::new();
+    for (name, value) in header_table(delivery) {
+        let name = name.as_str();
+        if header_value(name, value).is_none() && !DELIVERY_COUNTERS.contains(&name) {
+            let text = match to_json(value) {
+                Value::Null => String::new(),
+                Value::String(text) => text,
+                structured => structured.to_string(),
+            };
+            extra.push((name.to_owned(), text));
+        }
+    }
+
+    let priority = delivery.properties.priority().map(|priority| priority.to_string());
+    let expiration = delivery.properties.expiration().as_ref().map(ShortString::to_string);
+    for (name, value) in [("priority", priority), ("expiration", expiration)] {
+        if let Some(value) = value
+            && !has_header_with_value(delivery, name, &value)
+        {
+            extra.push((name.to_owned(), value));
+        }
+    }
+    extra
+}
+
+/// Converts an AMQP value to JSON. A number that JSON cannot hold, such as NaN, becomes a string.
+fn to_json(value: &AMQPValue) -> Value {
+    match value {
+        AMQPValue::FieldArray(items) => items.as_slice().iter().map(to_json).collect(),
+        AMQPValue::FieldTable(table) => {
+            Value::Object(table.inner().iter().map(|(name, value)| (name.to_string(), to_json(value))).collect())
+        }
+        AMQPValue::LongString(text) => text_or_hex(text.as_bytes()).into(),
+        AMQPValue::ShortString(text) => text.as_str().into(),
+        AMQPValue::ByteArray(bytes) => text_or_hex(bytes.as_slice()).into(),
+        AMQPValue::Timestamp(seconds) => timestamp(*seconds).into(),
+        _ => match scalar(value) {
+            Some(text) => serde_json::from_str(&text).unwrap_or(Value::String(text)),
+            None => Value::Null,
+        },
+    }
 }
 
 /// Returns the message's ID, type, time and exchange, with their header names.
@@ -113,26 +182,37 @@ fn attribute_prefix(delivery: &Delivery) -> &'static str {
         .unwrap_or(ATTRIBUTE_PREFIX)
 }
 
-/// Whether the message has a header with this name, ignoring case. One that [`header_value`] omits does not count.
-fn has_header(delivery: &Delivery, name: &str) -> bool {
+/// Returns the values of the headers with this name, ignoring case. One that [`header_value`] leaves out does not count.
+fn header_values<'a>(delivery: &'a Delivery, name: &'a str) -> impl Iterator<Item = Vec<u8>> {
     header_table(delivery)
-        .any(|(other, value)| other.as_str().eq_ignore_ascii_case(name) && header_value(name, value).is_some())
+        .filter(move |(other, _)| other.as_str().eq_ignore_ascii_case(name))
+        .filter_map(move |(_, value)| header_value(name, value))
 }
 
-/// Returns the headers that [`header_value`] can convert, followed by the content type.
-fn headers_and_content_type(delivery: &Delivery) -> impl Iterator<Item = (&str, Vec<u8>)> {
-    let headers =
-        header_table(delivery).filter_map(|(name, value)| Some((name.as_str(), header_value(name.as_str(), value)?)));
-    let content_type = delivery.properties.content_type().as_ref().map(|value| ("content-type", value.as_str().into()));
+fn has_header_with_value(delivery: &Delivery, name: &str, value: &str) -> bool {
+    header_values(delivery, name).any(|found| found == value.as_bytes())
+}
 
-    headers.chain(content_type)
+/// Returns the headers that [`header_value`] can convert, followed by the content type unless it is among them.
+fn headers_and_content_type(delivery: &Delivery) -> Vec<(&str, Vec<u8>)> {
+    let mut headers: Vec<_> = header_table(delivery)
+        .filter_map(|(name, value)| Some((name.as_str(), header_value(name.as_str(), value)?)))
+        .collect();
+
+    if let Some(content_type) = delivery.properties.content_type() {
+        let header = ("content-type", content_type.as_str().as_bytes().to_vec());
+        if !headers.contains(&header) {
+            headers.push(header);
+        }
+    }
+    headers
 }
 
 fn header_table(delivery: &Delivery) -> impl Iterator<Item = (&ShortString, &AMQPValue)> {
     delivery.properties.headers().iter().flat_map(|table| table.inner())
 }
 
-/// Converts an AMQP value to a header's value. Returns `None` to omit the header, for example a table or an array.
+/// Converts an AMQP value to a header's value. Returns `None` for one that is not a single value, such as a table.
 fn header_value(name: &str, value: &AMQPValue) -> Option<Vec<u8>> {
     match value {
         AMQPValue::LongString(text) => Some(text.as_bytes().to_vec()),
@@ -234,7 +314,7 @@ mod tests {
             delivery(BasicProperties::default().with_headers(table).with_content_type("text/xml".into()), b"");
         let expected =
             [("cloudEvents_time", b"1970-01-01T00:01:00.000000Z".to_vec()), ("content-type", b"text/xml".to_vec())];
-        assert_eq!(headers_and_content_type(&message).collect::<Vec<_>>(), expected);
+        assert_eq!(headers_and_content_type(&message), expected);
     }
 
     #[test]
@@ -245,7 +325,7 @@ mod tests {
         table.insert("x-delivery-count".into(), AMQPValue::LongLongInt(2));
         let message = delivery(BasicProperties::default().with_headers(table), b"");
         let expected = [("cloudEvents_sampled", b"true".to_vec()), ("cloudEvents_sequence", b"-7".to_vec())];
-        assert_eq!(headers_and_content_type(&message).collect::<Vec<_>>(), expected);
+        assert_eq!(headers_and_content_type(&message), expected);
     }
 
     #[test]
@@ -258,6 +338,44 @@ mod tests {
         let received = receive(&Format::Plain, &delivery(properties, b"")).unwrap();
         let found = ["content-encoding", "reply-to", "message-id", "type"].map(|name| received.header(name));
         assert_eq!(found, [Some("gzip"), None, None, None]);
+    }
+
+    #[test]
+    fn structured_headers_and_hidden_properties_arrive() {
+        let event = outbox_fixtures::publishing::events(1).remove(0);
+        let topic = TopicTemplate::parse("t", TopicSyntax::new(255)).unwrap();
+        let sent = encode(&event, &topic, &Format::Plain, ATTRIBUTE_PREFIX, 10_000).unwrap();
+
+        let mut death = FieldTable::default();
+        death.insert("count".into(), AMQPValue::LongLongInt(2));
+        death.insert("keys".into(), AMQPValue::FieldArray(vec![AMQPValue::LongString("a".into())].into()));
+        let mut table = sent.properties.headers().clone().unwrap();
+        table.insert("x-death".into(), AMQPValue::FieldArray(vec![AMQPValue::FieldTable(death)].into()));
+        table.insert("eta".into(), AMQPValue::Void);
+        table.insert("app-id".into(), AMQPValue::LongString("header".into()));
+        let properties = sent.properties.with_headers(table).with_app_id("property".into()).with_priority(3);
+        let message = delivery(properties, b"");
+
+        let expected = [
+            ("x-death", r#"[{"count":2,"keys":["a"]}]"#),
+            ("eta", ""),
+            ("app-id", "header"),
+            ("app-id-1", "property"),
+            ("priority", "3"),
+        ];
+        let received = receive(&Format::Plain, &message).unwrap();
+        for (name, value) in expected {
+            assert_eq!(received.header(name), Some(value), "{name}");
+        }
+
+        #[cfg(feature = "subscriber")]
+        {
+            let kept = original(&message);
+            for (name, value) in expected {
+                assert_eq!(kept.all_headers()[name], value, "{name}");
+            }
+            assert!(!kept.headers.contains_key("x-death"), "a dead letter's ID is derived from these");
+        }
     }
 
     #[test]

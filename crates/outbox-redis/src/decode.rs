@@ -1,6 +1,6 @@
 //! Decodes a stream entry into an event, for consumers.
 
-use outbox_core::wire::{Format, Received, Unreadable};
+use outbox_core::wire::{Format, Received, Unreadable, text_or_hex};
 
 use crate::encode::{ATTRIBUTE_PREFIX, PAYLOAD_FIELD};
 
@@ -21,12 +21,13 @@ pub fn decode<N: AsRef<[u8]>, V: Into<Vec<u8>>>(
     format: &Format,
 ) -> Result<Received, Unreadable> {
     let mut payload: Option<Vec<u8>> = None;
-    let mut headers: Vec<(String, V)> = Vec::new();
+    let mut headers: Vec<(String, Vec<u8>)> = Vec::new();
     for (name, value) in fields {
-        match str::from_utf8(name.as_ref()) {
-            Ok(PAYLOAD_FIELD) => payload = Some(value.into()),
-            Ok(name) => headers.push((name.to_owned(), value)),
-            Err(_) => {}
+        let name = text_or_hex(name.as_ref());
+        if name != PAYLOAD_FIELD {
+            headers.push((name.into_owned(), value.into()));
+        } else if let Some(earlier) = payload.replace(value.into()) {
+            headers.push((name.into_owned(), earlier));
         }
     }
 

@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
 use serde::Deserialize;
 
 /// The fields of an envelope that decoding needs. The signature is not verified: the queue's policy controls who sends.
@@ -41,7 +43,6 @@ impl Notification {
     }
 
     /// Returns the attributes that a raw delivery would have as bytes. Invalid base64 is left as it is.
-    #[cfg(feature = "subscriber")]
     pub(crate) fn binary_attributes(&self) -> Vec<(String, Vec<u8>)> {
         self.message_attributes
             .iter()
@@ -78,11 +79,7 @@ impl Attribute {
         self.kind.starts_with("Binary")
     }
 
-    #[cfg(feature = "subscriber")]
     fn to_bytes(&self) -> Vec<u8> {
-        use base64::Engine as _;
-        use base64::engine::general_purpose::STANDARD;
-
         STANDARD.decode(&self.value).unwrap_or_else(|_| self.value.as_bytes().to_vec())
     }
 }

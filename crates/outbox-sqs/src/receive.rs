@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 use aws_sdk_sqs::types::Message;
 use outbox_aws::decode::decode;
-use outbox_core::wire::{Format, Received, Unreadable};
+use outbox_core::unstable::add_headers;
+use outbox_core::wire::{Format, Received, Unreadable, text_or_hex};
 
 use crate::notification::Notification;
 
@@ -27,9 +28,25 @@ use crate::notification::Notification;
 /// # Errors
 /// Returns [`Unreadable`], naming the invalid attribute or other part. Redelivery will not fix it.
 pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadable> {
-    let attributes = string_attributes(message).collect();
+    let attributes: BTreeMap<&str, &str> = string_attributes(message).collect();
     let body = message.body().unwrap_or_default();
-    without_envelope(attributes, body, |attributes, body| decode(format, attributes, body))
+
+    let mut binary = binary_attributes(message);
+    let mut event = match envelope(&attributes, body) {
+        Some(notification) => {
+            binary.extend(notification.binary_attributes());
+            decode(format, notification.attributes(), &notification.message)?
+        }
+        None => decode(format, attributes, body)?,
+    };
+
+    add_headers(&mut event.headers, binary.into_iter().map(|(name, value)| (name, text_or_hex(&value).into_owned())));
+    Ok(event)
+}
+
+pub(crate) fn binary_attributes(message: &Message) -> Vec<(String, Vec<u8>)> {
+    let attributes = message.message_attributes().into_iter().flatten();
+    attributes.filter_map(|(name, value)| Some((name.clone(), value.binary_value()?.clone().into_inner()))).collect()
 }
 
 /// Returns the name and value of each attribute that is not binary.
@@ -38,20 +55,11 @@ pub(crate) fn string_attributes(message: &Message) -> impl Iterator<Item = (&str
     attributes.filter_map(|(name, value)| Some((name.as_str(), value.string_value()?)))
 }
 
-/// Calls `read` with the attributes and body inside the SNS envelope, or with the given ones if there is no envelope.
-pub(crate) fn without_envelope<T>(
-    attributes: BTreeMap<&str, &str>,
-    body: &str,
-    read: impl FnOnce(BTreeMap<&str, &str>, &str) -> T,
-) -> T {
+/// Returns the SNS envelope of a message with these string attributes and this body, if it has one.
+pub(crate) fn envelope(attributes: &BTreeMap<&str, &str>, body: &str) -> Option<Notification> {
     // Every message from a relay has attributes, unless SNS has moved them into an envelope. A payload that is itself
     // an SNS notification is therefore left intact.
-    if attributes.is_empty()
-        && let Some(notification) = Notification::parse(body)
-    {
-        return read(notification.attributes(), &notification.message);
-    }
-    read(attributes, body)
+    if attributes.is_empty() { Notification::parse(body) } else { None }
 }
 
 #[cfg(test)]

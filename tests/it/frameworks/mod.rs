@@ -104,9 +104,10 @@ async fn assert_handled_after(first: First, route: &str, address: &str, command:
     }
 }
 
-async fn assert_handled_on_rabbitmq(heading: &str, command: impl Fn() -> Command) {
+/// Runs the route that is the last of `BLOCKS` TOML blocks below `heading`.
+async fn assert_handled_on_rabbitmq<const BLOCKS: usize>(heading: &str, command: impl Fn() -> Command) {
     let guide = page(GUIDE);
-    let [_mapping, route] = below(&guide, heading, "toml");
+    let route = below::<BLOCKS>(&guide, heading, "toml")[BLOCKS - 1];
     let url = rabbitmq::shared_url();
     assert_handled(&readdressed(route, "amqp://localhost", &url), &url, command).await;
 }
@@ -143,20 +144,20 @@ fn spring(class: &str, classes: &Path) -> Command {
 #[ignore = "downloads NestJS"]
 async fn nestjs_handles_events_on_rabbitmq() {
     let command = || script(require("nestjs", frameworks::nestjs(&|_| {})), "nestjs.cjs");
-    assert_handled_on_rabbitmq("### NestJS", command).await;
+    assert_handled_on_rabbitmq::<2>("### NestJS", command).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads Celery"]
 async fn celery_handles_events_on_rabbitmq() {
     let command = || script(require("celery", frameworks::celery(&|_| {})), "celery_worker.py");
-    assert_handled_on_rabbitmq("### Celery", command).await;
+    assert_handled_on_rabbitmq::<1>("### Celery", command).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "downloads and builds Watermill"]
 async fn watermill_handles_events_on_rabbitmq() {
-    assert_handled_on_rabbitmq("### Watermill", || require("watermill", frameworks::watermill(&|_| {}))).await;
+    assert_handled_on_rabbitmq::<2>("### Watermill", || require("watermill", frameworks::watermill(&|_| {}))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

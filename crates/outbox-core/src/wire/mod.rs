@@ -26,6 +26,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use thiserror::Error;
 
+use crate::headers::collect_headers;
 use crate::{Envelope, rfc3339_micros};
 
 pub use cloudevents::{CloudEvents, CloudEventsMode, STRUCTURED_CONTENT_TYPE};
@@ -129,8 +130,9 @@ impl Format {
     /// imitate another format and override the event ID.
     ///
     /// `headers` must already be decoded ([`percent_decode`]) and include the content type as `content-type`. Names are
-    /// case-insensitive. A value that is not UTF-8 is an error in one of the format's headers; any other such header is
-    /// omitted. For `attribute_prefix`, see [`render`](Self::render).
+    /// case-insensitive. A repeated name keeps its last value, and the earlier ones become `name-1`, `name-2` and so on.
+    /// A value that is not UTF-8 is an error in one of the format's headers, and becomes [hexadecimal](text_or_hex) in
+    /// any other. For `attribute_prefix`, see [`render`](Self::render).
     ///
     /// ```
     /// use outbox_core::wire::Format;
@@ -159,7 +161,7 @@ impl Format {
         body: Bytes,
         attribute_prefix: &str,
     ) -> Result<Received, Unreadable> {
-        let headers = headers.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let headers = collect_headers(headers.into_iter().map(|(name, value)| (name.into(), value.into())));
         read::read_message(self, headers, body, attribute_prefix)
     }
 }

@@ -15,14 +15,31 @@ use serde_json::value::RawValue;
 use super::cloudevents::is_structured;
 use super::{
     AGGREGATE_ID_HEADER, AGGREGATE_TYPE_HEADER, CREATED_AT_HEADER, EVENT_ID_HEADER, EVENT_TYPE_HEADER, Format,
-    Received, Unreadable,
+    Received, Unreadable, text_or_hex,
 };
-use crate::headers::find_header;
+use crate::headers::{add_headers, find_header};
 use crate::timestamp::parse_rfc3339;
 use crate::{EventId, Headers};
 
 /// The content type prefix of a CloudEvents batch, which is not one message.
 const BATCH_CONTENT_TYPE: &str = "application/cloudevents-batch";
+
+/// The members that the relay writes in a structured-mode CloudEvent.
+const OWN_MEMBERS: [&str; 13] = [
+    "specversion",
+    "id",
+    "source",
+    "type",
+    "subject",
+    "time",
+    "partitionkey",
+    "aggregatetype",
+    "traceparent",
+    "tracestate",
+    "datacontenttype",
+    "data",
+    "data_base64",
+];
 
 /// Decodes the headers and body of a message into an event. This is the implementation of [`Format::read`].
 pub(super) fn read_message(
@@ -42,7 +59,7 @@ pub(super) fn read_message(
             Some(text) if is_batch(text) => {
                 Err(Unreadable::new("the body", "is a batch of CloudEvents; expected one event per message"))
             }
-            Some(text) if is_structured(text) => read_structured(headers, &body),
+            Some(text) if is_structured(text) => read_structured(headers, &body, attribute_prefix),
             _ => read_binary(headers, content_type, body, attribute_prefix),
         },
         // The error tells the caller how to read this format instead.
@@ -75,13 +92,32 @@ fn read_plain(
 }
 
 /// Reads a CloudEvent whose body holds both the attributes and the payload.
-fn read_structured(headers: RemainingHeaders, body: &Bytes) -> Result<Received, Unreadable> {
-    let attributes: Attributes<'_> = serde_json::from_slice(body)
-        .map_err(|error| Unreadable::new("the body", "is not a JSON CloudEvent").with_source(error))?;
+fn read_structured(mut headers: RemainingHeaders, body: &Bytes, prefix: &str) -> Result<Received, Unreadable> {
+    let attributes: Attributes<'_> = serde_json::from_slice(body).map_err(not_a_cloudevent)?;
+    add_headers(&mut headers.0, other_attributes(body, prefix)?);
 
     let content_type = attributes.structured_content_type();
     let payload = attributes.structured_payload(body)?;
     attributes.into_event(Location::Body, headers, content_type, payload)
+}
+
+/// Returns the attributes in a structured-mode body that the relay does not write, as the headers of binary mode.
+fn other_attributes(body: &[u8], prefix: &str) -> Result<Vec<(String, Vec<u8>)>, Unreadable> {
+    let members: BTreeMap<String, &RawValue> = serde_json::from_slice(body).map_err(not_a_cloudevent)?;
+
+    let mut others = Vec::new();
+    for (name, value) in members {
+        let json = value.get();
+        if json != "null" && !OWN_MEMBERS.contains(&name.as_str()) {
+            let text: String = serde_json::from_str(json).unwrap_or_else(|_| json.to_owned());
+            others.push((format!("{prefix}{name}"), text.into_bytes()));
+        }
+    }
+    Ok(others)
+}
+
+fn not_a_cloudevent(error: serde_json::Error) -> Unreadable {
+    Unreadable::new("the body", "is not a JSON CloudEvent").with_source(error)
 }
 
 /// Reads a CloudEvent whose headers hold the attributes, and whose body is the payload.
@@ -120,14 +156,13 @@ impl RemainingHeaders {
         Ok(NamedValue { description: describe_header(name), value })
     }
 
-    /// Returns the remaining headers as the event's own, omitting values that are not UTF-8.
+    /// Returns the remaining headers as the event's own. A value that is not UTF-8 becomes hexadecimal.
     fn into_event_headers(self) -> Headers {
-        self.0.into_iter().filter_map(|(name, value)| Some((name, String::from_utf8(value).ok()?))).collect()
+        self.0.into_iter().map(|(name, value)| (name, utf8_or_hex(value))).collect()
     }
 }
 
-/// The attributes that the relay writes, taken from the headers or the body, and the structured-mode payload. Other
-/// extension attributes are ignored.
+/// The attributes that the relay writes, taken from the headers or the body, and the structured-mode payload.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Attributes<'a> {
@@ -289,6 +324,10 @@ impl NamedValue {
         }
         self.require_time().map(Some)
     }
+}
+
+fn utf8_or_hex(value: Vec<u8>) -> String {
+    String::from_utf8(value).unwrap_or_else(|error| text_or_hex(error.as_bytes()).into_owned())
 }
 
 fn describe_header(name: &str) -> String {

@@ -93,7 +93,11 @@ fn structured_event_is_decoded_from_body() {
         data(r#""data_base64":"AP8=","datacontenttype":"a/b""#),
         ("a/b".to_owned(), Bytes::from_static(&[0, 0xff]))
     );
-    assert_eq!(data(r#""time":null,"source":null,"count":5,"other":{"a":[]}"#).1, "");
+    assert_eq!(data(r#""time":null,"source":null"#).1, "");
+
+    let extended = with(r#""aggregatetype":"c","source":"/s","count":5,"none":null,"tenant":"blue""#).unwrap();
+    let headers: Vec<_> = extended.headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    assert_eq!(headers, ["ce-count=5", "ce-tenant=blue"]);
 
     let check = |read: Result<Received, Unreadable>, problem: &str| assert_eq!(read.unwrap_err().to_string(), problem);
     check(with(r#""data":1"#), "the attribute `aggregatetype` in the body is missing");
@@ -123,13 +127,13 @@ fn custom_headers_named_like_those_of_another_format_do_not_change_the_decoded_e
 }
 
 #[test]
-fn header_lookup_ignores_case_and_skips_non_utf8_values() {
+fn header_lookup_ignores_case_and_a_binary_value_is_hexadecimal() {
     let mut headers: Vec<(String, &[u8])> =
         PLAIN.iter().map(|(name, value)| (name.to_ascii_uppercase(), value.as_bytes())).collect();
     headers.extend([("TraceParent".to_owned(), &b"00-1"[..]), ("binary".to_owned(), &[0xff])]);
     let event = Format::Plain.read(headers, r#"{"total":110}"#.into(), "").unwrap();
     assert_eq!(event.header("traceparent"), Some("00-1"));
-    assert_eq!((event.headers.len(), event.header("binary")), (1, None));
+    assert_eq!((event.headers.len(), event.header("binary")), (2, Some("0xff")));
     assert_eq!(event.json::<BTreeMap<&str, u32>>().unwrap()["total"], 110);
     assert_eq!(event.json::<u32>().unwrap_err().to_string(), "the payload is not the expected JSON");
     assert!(!format!("{event:?}").contains("110"));

@@ -12,7 +12,6 @@ mod member;
 mod offsets;
 mod positions;
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use async_trait::async_trait;
@@ -21,8 +20,8 @@ use krafka::ConsumerRecord;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
 use outbox_core::wire::{Format, NULL_BODY_HEADER};
 use outbox_core::{
-    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Headers, Origin, Position, Progress, Provision,
-    ProvisionError, Start, SubscribeError, Subscriber,
+    BrokerObject, ConfigError, Coverage, Decoding, Delivery, Origin, Position, Progress, Provision, ProvisionError,
+    Start, SubscribeError, Subscriber, Undecodable,
 };
 
 pub use self::config::{DEFAULT_SESSION_TIMEOUT, KafkaSubscriberConfig};
@@ -234,38 +233,16 @@ impl fmt::Debug for KafkaSubscriber {
 fn to_delivery(format: &Format, mut record: ConsumerRecord, keeps_original: bool) -> Delivery {
     // An event's body cannot be null, so a header keeps a tombstone distinct from an empty value.
     if record.value.is_none() {
-        record.headers.push((NULL_BODY_HEADER.to_owned(), Some("true".into())));
+        let null_marker = (NULL_BODY_HEADER.to_owned(), Some(Bytes::from("true")));
+
+        // A tombstone that a relay has forwarded has the header already.
+        record.headers.retain(|header| *header != null_marker);
+        record.headers.push(null_marker);
     }
 
     let decoded = receive::receive(format, &record);
-    let raw_contents = || (text_headers(&record), record.value.clone().unwrap_or_default());
-    Delivery::keeping(keeps_original, decoded, raw_contents)
-        .with_binary_headers(|| binary_headers(&record))
-        .with_origin(|| origin(&record))
-}
-
-/// Returns the headers whose values are UTF-8. A null value counts as empty.
-fn text_headers(record: &ConsumerRecord) -> Headers {
-    let mut headers = Headers::new();
-    for (name, value) in &record.headers {
-        if let Ok(text) = std::str::from_utf8(value.as_deref().unwrap_or_default()) {
-            headers.insert(name.clone(), text.to_owned());
-        }
-    }
-    headers
-}
-
-/// Returns the headers whose values are not UTF-8.
-fn binary_headers(record: &ConsumerRecord) -> BTreeMap<String, Bytes> {
-    let mut headers = BTreeMap::new();
-    for (name, value) in &record.headers {
-        if let Some(value) = value
-            && std::str::from_utf8(value).is_err()
-        {
-            headers.insert(name.clone(), value.clone());
-        }
-    }
-    headers
+    let original = || Undecodable::from_raw(receive::headers(&record), record.value.clone().unwrap_or_default());
+    Delivery::keeping(keeps_original, decoded, original).with_origin(|| origin(&record))
 }
 
 fn origin(record: &ConsumerRecord) -> Origin {

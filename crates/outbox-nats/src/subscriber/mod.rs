@@ -38,13 +38,12 @@ mod stream_lookup;
 use std::fmt;
 use std::sync::Arc;
 
-use async_nats::{HeaderMap, Message};
 use async_trait::async_trait;
 use bytes::Bytes;
 use outbox_core::wire::{Format, Unreadable, decode_header};
 use outbox_core::{
     BrokerObject, ConfigError, Coverage, Decoding, Delivery, Headers, Origin, Position, Progress, Provision,
-    ProvisionError, Start, SubscribeError, Subscriber,
+    ProvisionError, Start, SubscribeError, Subscriber, Undecodable,
 };
 
 use self::api::Subscription;
@@ -55,8 +54,9 @@ use self::pull::Pulled;
 use self::reader::Reader;
 use self::standby::{Rival, Standby};
 use crate::connection::{ConnectionManager, Session};
+use crate::encode::decode_name;
 use crate::provision::{Provisioner, Side};
-use crate::receive::{is_server_header, receive};
+use crate::receive::{headers, is_server_header, receive};
 use crate::stream_selection::StreamSelection;
 
 /// Receives events from a JetStream durable pull consumer, which several processes may share. Needs nats-server 2.9.
@@ -329,20 +329,9 @@ fn to_delivery(format: &Format, pulled: &Pulled, keeps_original: bool) -> Delive
     };
 
     // The delivery keeps a copy of the original if decoding has failed, or if `keeps_original` is set.
-    let copy_original = || (original_headers(message), message.payload.clone());
+    let copy_original = || Undecodable::from_raw(headers(message), message.payload.clone());
     Delivery::keeping(keeps_original, decoded, copy_original)
         .with_origin(|| Origin::new(message.subject.as_str(), pulled.stream_seq.to_string()))
-}
-
-/// Returns the last value of each header, as it arrived.
-fn original_headers(message: &Message) -> Headers {
-    let mut headers = Headers::new();
-    for (name, values) in message.headers.iter().flat_map(HeaderMap::iter) {
-        if let Some(value) = values.last() {
-            headers.insert(name.to_string(), value.as_str().to_owned());
-        }
-    }
-    headers
 }
 
 /// Prepares a message that was kept as it arrived for decoding.
@@ -356,7 +345,7 @@ fn unpack(headers: Headers, body: Bytes) -> Result<(Headers, Bytes), Unreadable>
             unpacked.insert(name, value);
         } else if !is_server_header(&name) {
             let decoded = decode_header(&name, value.as_bytes());
-            unpacked.insert(name, String::from_utf8(decoded).unwrap_or(value));
+            unpacked.insert(decode_name(&name).into_owned(), String::from_utf8(decoded).unwrap_or(value));
         }
     }
     Ok((unpacked, body))

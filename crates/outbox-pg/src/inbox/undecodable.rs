@@ -26,6 +26,8 @@ struct Original {
     subscription: Option<String>,
     #[serde(default)]
     binary_headers: BTreeMap<String, Vec<u8>>,
+    #[serde(default)]
+    extra_headers: Vec<(String, String)>,
 }
 
 impl Original {
@@ -38,6 +40,7 @@ impl Original {
             position: origin.position,
             subscription: origin.subscription,
             binary_headers: message.binary_headers.iter().map(|(name, value)| (name.clone(), value.to_vec())).collect(),
+            extra_headers: message.extra_headers.clone(),
         }
     }
 }
@@ -82,11 +85,7 @@ fn hash_text(hasher: &mut SipHasher13, text: &str) {
 pub(super) fn headers(message: &Undecodable) -> Headers {
     let original = Original::of(message);
 
-    let mut headers = message.headers.clone();
-    for (name, value) in &original.binary_headers {
-        headers.insert(name.clone(), to_ascii(value));
-    }
-
+    let mut headers = message.all_headers();
     if let Some(topic) = &original.topic {
         headers.insert("outbox-topic".to_owned(), to_ascii(topic.as_bytes()));
     }
@@ -113,6 +112,7 @@ pub(super) fn restore(headers: Headers, body: Bytes) -> Undecodable {
 
     let mut message = Undecodable::new("", original.headers, body);
     message.binary_headers = original.binary_headers.into_iter().map(|(name, value)| (name, value.into())).collect();
+    message.extra_headers = original.extra_headers;
     message.origin.topic = original.topic;
     message.origin.key = original.key.map(Bytes::from);
     message.origin.position = original.position;
@@ -136,8 +136,9 @@ mod tests {
     }
 
     #[test]
-    fn id_is_the_released_one_whatever_the_subscription() {
+    fn id_is_the_released_one_whatever_the_subscription_and_extra_headers() {
         let mut message = message();
+        message.extra_headers.push(("x-death".to_owned(), "[]".to_owned()));
         message.origin.subscription = Some("a queue at a server".to_owned());
         assert_eq!(id(&message).simple().to_string(), "337e1a2ddc204b13ddeed153cba44e15");
     }
@@ -155,6 +156,8 @@ mod tests {
         placed.origin = Origin::new("zażółć", "3").with_key(Some(vec![0, 255].into()));
         placed.origin.subscription = Some("a queue at a server".to_owned());
         placed.binary_headers.insert("count".to_owned(), vec![255].into());
+        placed.extra_headers.push(("count".to_owned(), "7".to_owned()));
+        assert_eq!(headers(&placed)["count-1"], "7");
         assert_eq!([&headers(&placed)["outbox-key"], &headers(&placed)["count"]], ["0x00ff", "0xff"]);
         assert_ne!(id(&placed), id(&message()));
         let stored = headers(&placed).into_iter().filter(|(_, value)| value.is_ascii()).collect();

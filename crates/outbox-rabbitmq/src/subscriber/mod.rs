@@ -9,17 +9,15 @@ mod config;
 mod exchanges;
 mod session;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use bytes::Bytes;
 use lapin::types::ShortString;
 use lapin::uri::AMQPUri;
 use outbox_core::wire::Format;
 use outbox_core::{
-    BrokerObject, ConfigError, Decoding, Delivery, Headers, KnownUse, Origin, Progress, Provision, ProvisionError,
+    BrokerObject, ConfigError, Decoding, Delivery, KnownUse, Origin, Progress, Provision, ProvisionError,
     SubscribeError, Subscriber,
 };
 use tokio::time::timeout;
@@ -30,7 +28,7 @@ use self::session::{IDLE_WAIT, Session, SessionError};
 use crate::connection::nodes::Nodes;
 use crate::error::REPLY_SUCCESS;
 use crate::provision::Provisioner;
-use crate::receive::{self, headers_and_properties};
+use crate::receive;
 
 /// A [`Subscriber`] for an existing classic or quorum queue. Streams are not supported.
 ///
@@ -263,39 +261,7 @@ async fn with_timeout<T>(
 /// Decodes a message. With `keeps_original`, or if decoding fails, the delivery also holds the raw headers and body.
 fn to_delivery(format: &Format, message: &lapin::message::Delivery, keeps_original: bool) -> Delivery {
     let decoded = receive::receive(format, message);
-    if !keeps_original && let Ok(event) = decoded {
-        return Delivery::Event(event);
-    }
-
-    // `Delivery` takes closures, so that it can skip a copy that it does not need. Here it needs every part.
-    let raw = RawMessage::of(message);
-    Delivery::keeping(keeps_original, decoded, || (raw.text_headers, raw.body))
-        .with_binary_headers(|| raw.binary_headers)
-        .with_origin(|| origin(message))
-}
-
-/// A copy of a message as it arrived. Its headers include the AMQP properties that identify it.
-struct RawMessage {
-    text_headers: Headers,
-    /// The headers whose values are not UTF-8.
-    binary_headers: BTreeMap<String, Bytes>,
-    body: Bytes,
-}
-
-impl RawMessage {
-    fn of(message: &lapin::message::Delivery) -> Self {
-        let mut text_headers = Headers::new();
-        let mut binary_headers = BTreeMap::new();
-        for (name, value) in headers_and_properties(message) {
-            if let Ok(text) = str::from_utf8(&value) {
-                text_headers.insert(name.to_owned(), text.to_owned());
-            } else {
-                binary_headers.insert(name.to_owned(), Bytes::from(value));
-            }
-        }
-
-        Self { text_headers, binary_headers, body: Bytes::copy_from_slice(&message.data) }
-    }
+    Delivery::keeping(keeps_original, decoded, || receive::original(message)).with_origin(|| origin(message))
 }
 
 /// Identifies a raw message by its routing key and message ID, so that a consumer can recognize a redelivery.

@@ -1,10 +1,8 @@
 //! Parses the entries in a response to `XREADGROUP`, and converts them to deliveries.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
-use outbox_core::wire::{Format, Unreadable};
-use outbox_core::{Delivery, Headers};
+use outbox_core::wire::{Format, Unreadable, text_or_hex};
+use outbox_core::{Delivery, Headers, Undecodable};
 use redis::{FromRedisValue, Value};
 
 use super::id::EntryId;
@@ -58,42 +56,37 @@ impl Entry {
             return Delivery::new(Err(error), || (headers, Bytes::new()));
         };
 
-        // The first closure runs only if the delivery keeps the entry as it arrived. It cannot return binary headers,
-        // so it leaves them in this variable for the second.
-        let mut binary_headers = BTreeMap::new();
-        let delivery = Delivery::keeping(keeps_original, decode(pairs(fields), format), || {
-            let original = Original::of(fields);
-            binary_headers = original.binary_headers;
-            (original.headers, original.body)
-        });
-        delivery.with_binary_headers(|| binary_headers)
+        Delivery::keeping(keeps_original, decode(pairs(fields), format), || original(fields))
     }
 }
 
-/// An entry's fields as they arrived, sorted into the parts of a message.
-#[derive(Default)]
-struct Original {
-    headers: Headers,
-    /// The fields whose values are not UTF-8.
-    binary_headers: BTreeMap<String, Bytes>,
-    body: Bytes,
-}
-
-impl Original {
-    fn of(fields: &[Vec<u8>]) -> Self {
-        let mut original = Self::default();
-        for (name, value) in pairs(fields) {
-            let name = String::from_utf8_lossy(name).into_owned();
-            if name == PAYLOAD_FIELD {
-                original.body = Bytes::copy_from_slice(value);
-            } else if let Ok(text) = str::from_utf8(value) {
-                original.headers.insert(name, text.to_owned());
-            } else {
-                original.binary_headers.insert(name, Bytes::copy_from_slice(value));
+/// Sorts an entry's fields, as they arrived, into the parts of a message.
+fn original(fields: &[Vec<u8>]) -> Undecodable {
+    let mut body: Option<&[u8]> = None;
+    let mut headers = Vec::new();
+    let mut extra_headers = Vec::new();
+    for (name, value) in pairs(fields) {
+        if name == PAYLOAD_FIELD.as_bytes() {
+            if let Some(earlier) = body.replace(value) {
+                extra_headers.push(as_text(name, earlier));
             }
+            continue;
         }
-        original
+
+        // Stored IDs are derived from the name with replacement characters, so the exact name comes in addition.
+        headers.push((String::from_utf8_lossy(name), value));
+        if str::from_utf8(name).is_err() {
+            extra_headers.push(as_text(name, value));
+        }
     }
+
+    let mut message = Undecodable::from_raw(headers, Bytes::copy_from_slice(body.unwrap_or_default()));
+    message.extra_headers.extend(extra_headers);
+    message
+}
+
+fn as_text(name: &[u8], value: &[u8]) -> (String, String) {
+    (text_or_hex(name).into_owned(), text_or_hex(value).into_owned())
 }
 
 /// Pairs alternating names and values.

@@ -61,6 +61,7 @@ async fn foreign_entry_keeps_every_field() {
     assert_eq!(message.headers["data"], "{}");
     assert_eq!(message.headers["caf\u{fffd}"], "x");
     assert_eq!(message.binary_headers["metadata"], b"\x81\0".as_slice());
+    assert_eq!(message.all_headers()["0x636166e9"], "x");
     assert!(message.body.is_empty());
     assert_eq!(message.origin, Origin::new(stream, "7-1"));
 }

@@ -8,11 +8,12 @@
 
 use aws_sdk_sqs::types::{Message, MessageSystemAttributeName};
 use bytes::Bytes;
+use outbox_core::unstable::add_headers;
 use outbox_core::wire::Unreadable;
 use outbox_core::{Headers, Origin, Undecodable};
 
 use crate::notification::Notification;
-use crate::receive::{string_attributes, without_envelope};
+use crate::receive::{binary_attributes, envelope, string_attributes};
 
 /// A received message, and the SNS envelope in its body if it has one.
 pub(super) struct Original<'a> {
@@ -61,10 +62,10 @@ impl<'a> Original<'a> {
 }
 
 /// Copies the string attributes and the body without decoding them.
-pub(super) fn headers_and_body(message: &Message) -> (Headers, Bytes) {
+pub(super) fn headers_and_body(message: &Message) -> Undecodable {
     let headers = string_attributes(message).map(|(name, value)| (name.to_owned(), value.to_owned())).collect();
     let body = Bytes::copy_from_slice(message.body().unwrap_or_default().as_bytes());
-    (headers, body)
+    Undecodable::new("", headers, body)
 }
 
 /// Removes the SNS envelope and the publisher's encoding of the attributes and body.
@@ -72,20 +73,17 @@ pub(super) fn unpack(headers: Headers, body: Bytes) -> Result<(Headers, Bytes), 
     let Ok(text) = str::from_utf8(&body) else { return Ok((headers, body)) };
 
     let attributes = headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    let (mut unpacked, payload) =
-        without_envelope(attributes, text, |attributes, body| outbox_aws::decode::unpack(&attributes, body))?;
+    let Some(envelope) = envelope(&attributes, text) else {
+        let (unpacked, payload) = outbox_aws::decode::unpack(&attributes, text)?;
+        return Ok((unpacked, payload.into()));
+    };
 
-    // So far, only the envelope's string attributes have become headers.
-    if headers.is_empty()
-        && let Some(envelope) = Notification::parse(text)
-    {
-        add_envelope_headers(&mut unpacked, envelope);
-    }
-
+    let (mut unpacked, payload) = outbox_aws::decode::unpack(&envelope.attributes(), &envelope.message)?;
+    add_envelope_headers(&mut unpacked, envelope);
     Ok((unpacked, payload.into()))
 }
 
-/// Adds the envelope's binary attributes that are UTF-8, and its own fields. An existing header takes precedence.
+/// Adds the envelope's binary attributes that are UTF-8, and its own fields. An existing header keeps its name.
 fn add_envelope_headers(headers: &mut Headers, envelope: Notification) {
     for (name, value) in envelope.binary_attributes() {
         if let Ok(text) = String::from_utf8(value) {
@@ -93,12 +91,5 @@ fn add_envelope_headers(headers: &mut Headers, envelope: Notification) {
         }
     }
 
-    for (name, value) in envelope.fields() {
-        headers.entry(name).or_insert(value);
-    }
-}
-
-fn binary_attributes(message: &Message) -> Vec<(String, Vec<u8>)> {
-    let attributes = message.message_attributes().into_iter().flatten();
-    attributes.filter_map(|(name, value)| Some((name.clone(), value.binary_value()?.clone().into_inner()))).collect()
+    add_headers(headers, envelope.fields());
 }

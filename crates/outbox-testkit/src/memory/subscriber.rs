@@ -9,7 +9,7 @@ use bytes::Bytes;
 use outbox_core::wire::Format;
 use outbox_core::{
     Decoding, Delivery, Envelope, Event, EventId, Headers, MAX_RECEIVE_BYTES, NewEvent, Origin, SubscribeError,
-    Subscriber,
+    Subscriber, Undecodable,
 };
 use tokio::sync::Notify;
 
@@ -104,7 +104,7 @@ impl MemorySubscriber {
 
     fn decode(&self, (headers, body, origin): (Headers, Bytes, Origin)) -> Delivery {
         let decoded = self.format.read(headers.clone(), body.clone(), "ce-");
-        Delivery::keeping(self.keeps_originals, decoded, || (headers, body)).with_origin(|| origin)
+        Delivery::keeping(self.keeps_originals, decoded, || Undecodable::new("", headers, body)).with_origin(|| origin)
     }
 
     fn end_batch(&mut self, acknowledges: bool) -> Result<(), SubscribeError> {

@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use hyper::header::HeaderValue;
-use outbox_core::unstable::{json_in_bytes, write_json_object};
+use outbox_core::unstable::write_batch_element;
 use outbox_core::wire::{Format, Message};
 use outbox_core::{Envelope, PublishError};
 use ring::digest;
@@ -52,30 +52,15 @@ pub(crate) fn encode_element<'a>(event: &'a Envelope, settings: &EncodeSettings)
         message.own.retain(|(name, _)| !TRACE_HEADERS.iter().any(|trace| name.eq_ignore_ascii_case(trace)));
         message
     } else {
-        Message::new(plain_element(event, settings)?, "application/json")
+        let mut object = Vec::new();
+        write_batch_element(event, &mut object)?;
+        Message::new(object, "application/json")
     };
     check_body_size(message.body.len() + "[]".len(), settings)?;
 
     let mut request = request_for(event, message, settings)?;
     request.headers.remove(WEBHOOK_ID);
     Ok(Element { event, request })
-}
-
-/// Returns the event's JSON object. If its `payload_base64` holds JSON, the object gets that as `payload` too, unless
-/// the event would then be too large to send.
-fn plain_element(event: &Envelope, settings: &EncodeSettings) -> Result<Vec<u8>, PublishError> {
-    let mut object = Vec::new();
-    write_json_object(event, &mut object)?;
-
-    if let Some(json) = json_in_bytes(&event.payload) {
-        let member = format!(",\"payload\":{json}");
-        if object.len() + member.len() + "[]".len() <= settings.max_message_bytes {
-            object.pop(); // the closing brace
-            object.extend_from_slice(member.as_bytes());
-            object.push(b'}');
-        }
-    }
-    Ok(object)
 }
 
 /// Joins elements that [can share a request](Element::can_share_request). There must be at least one.

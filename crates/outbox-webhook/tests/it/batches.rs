@@ -120,7 +120,7 @@ async fn confirmed_batch_needs_the_number_of_its_events_in_the_response() {
 }
 
 #[tokio::test]
-async fn json_that_is_stored_as_bytes_is_also_in_payload_if_it_fits() {
+async fn json_that_is_stored_as_bytes_is_in_payload_and_only_there() {
     let receiver = Receiver::start().await;
     let config = config(receiver.url("/")).with_max_batch_events(100).with_max_message_bytes(1_000);
     let publisher = WebhookPublisher::connect(config).unwrap();
@@ -130,7 +130,8 @@ async fn json_that_is_stored_as_bytes_is_also_in_payload_if_it_fits() {
         ("application/json;charset=utf-8", "{\"order\":\n7}\n", Some(json!({"order": 7}))),
         ("application/Problem+JSON", "7", Some(json!(7))),
         ("application/json;charset=utf-8", "1,\"event_id\":2", None),
-        ("application/json;charset=utf-8", &large, None),
+        ("application/json;charset=utf-8", &large, Some(json!("x".repeat(500)))),
+        ("application/json", "\u{feff}[7]", Some(json!([7]))),
         ("text/plain", "7", None),
     ] {
         let mut event = event(1);
@@ -139,7 +140,8 @@ async fn json_that_is_stored_as_bytes_is_also_in_payload_if_it_fits() {
 
         let element = elements(receiver.received().last().unwrap()).remove(0);
         assert_eq!(element.get("payload"), expected.as_ref(), "{data}");
-        assert!(element["payload_base64"].is_string());
+        assert_eq!(element.get("payload_base64").is_some(), expected.is_none(), "{data}");
+        assert_eq!(element["content_type"], content_type);
     }
 }
 

@@ -39,7 +39,7 @@ pub(super) struct MappedReader<'a> {
     pub(super) default_aggregate_type: Option<&'a str>,
 }
 
-impl<'a> MappedReader<'a> {
+impl MappedReader<'_> {
     /// Builds the event. `aggregate_types_for` returns the aggregate types for which an event type has a handler.
     pub(super) fn read(&self, aggregate_types_for: AggregateTypesFor<'_, '_>) -> Result<Decoded, Reason> {
         let identity = Identity::read(self.mapping, self.message, self.cloudevent)?;
@@ -149,20 +149,10 @@ impl<'a> MappedReader<'a> {
         };
         headers.retain(|name, _| !name.eq_ignore_ascii_case("content-type"));
 
-        if let Some(payload_header) = self.payload_header() {
+        if let Some(payload_header) = payload::whole_header(self.mapping, self.message) {
             headers.retain(|name, _| !name.eq_ignore_ascii_case(payload_header));
         }
         headers
-    }
-
-    /// Returns the name of the header whose whole value is the payload, if the mapping selects one.
-    fn payload_header(&self) -> Option<&'a str> {
-        let found = lookup::find(self.mapping.payload.as_ref()?, self.message)?;
-        match found.part() {
-            // A JSON value is only a member of the header.
-            Part::Header(name) if !found.is_json() => Some(name),
-            _ => None,
-        }
     }
 }
 

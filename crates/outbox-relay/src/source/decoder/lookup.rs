@@ -141,11 +141,19 @@ fn why_missing(field: &Field, message: &RawMessage) -> String {
     };
 
     match part(&field.part, message) {
+        None if is_extra_header(&field.part, message) => format!("{place} is passed on, but a mapping cannot read it"),
         None => format!("{place} is missing"),
         Some([]) => format!("{place} is empty"),
+        // Every gzip stream starts with these bytes.
+        Some([0x1f, 0x8b, ..]) => format!("{place} is compressed with gzip, which a mapping cannot search"),
         Some(bytes) if json::parse(bytes).is_none() => format!("{place} is not JSON"),
         Some(_) => format!("{place} has no `{}`", dotted(&field.path)),
     }
+}
+
+fn is_extra_header(part: &Part, message: &RawMessage) -> bool {
+    let Part::Header(name) = part else { return false };
+    message.extra_headers.iter().any(|(other, _)| other.eq_ignore_ascii_case(name))
 }
 
 /// Formats a path as `items.0.id`.

@@ -44,3 +44,8 @@ pub(super) fn is_tombstone(message: &RawMessage) -> bool {
 pub(super) fn is_lost_entry(message: &RawMessage) -> bool {
     message.body.is_empty() && message.headers.len() == 1 && message.headers.contains_key("entry-id")
 }
+
+/// Whether the RabbitMQ subscriber has had to replace the message's headers and properties with an excerpt.
+pub(super) fn has_lost_properties(message: &RawMessage) -> bool {
+    message.headers.contains_key("outbox-invalid-properties")
+}

@@ -15,6 +15,7 @@ mod decoded;
 mod fields;
 mod foreign;
 pub(super) mod function;
+mod headers;
 pub(super) mod id;
 mod identity;
 mod json;
@@ -36,7 +37,7 @@ use outbox_core::{Decoding, Delivery, InvalidEvent, Payload};
 use self::aggregate_type::AggregateTypesFor;
 pub(super) use self::decoded::{Decoded, EventField, Variant};
 use self::function::{FallbackFunction, call_fallback};
-use self::message::{RawMessage, is_lost_entry, is_tombstone};
+use self::message::{RawMessage, has_lost_properties, is_lost_entry, is_tombstone};
 use self::own::OwnMessages;
 use self::reason::Reason;
 use self::settings::Settings;
@@ -74,7 +75,12 @@ impl Decoder {
     pub(super) fn decode(&self, delivery: Delivery, aggregate_types_for: AggregateTypesFor<'_, '_>) -> Option<Decoded> {
         let original = match triage(delivery, self.settings.as_ref()) {
             // The subscriber has already decoded an own message.
-            Triage::Done(decoded) => return Some(decoded),
+            Triage::Done(mut decoded) => {
+                if let Delivery::Event(event) = &mut decoded.delivery {
+                    headers::rename_unstorable(&mut event.headers);
+                }
+                return Some(decoded);
+            }
             Triage::Unread(original) => original,
         };
 
@@ -103,6 +109,7 @@ impl Decoder {
 
         let decoded = match self.settings_for(&message) {
             Ok(settings) => self.unpack_and_read(settings, message, aggregate_types_for)?,
+            Err(reason @ Reason::LostProperties) => self.fall_back(&message, reason)?,
             // If the subscriber has said why it could not decode the message, that reason is preferred.
             Err(reason) => self.fall_back(&message, Reason::from_subscriber(&message).unwrap_or(reason))?,
         };
@@ -117,6 +124,9 @@ impl Decoder {
         if is_lost_entry(message) {
             return Err(Reason::LostEntry);
         }
+        if has_lost_properties(message) {
+            return Err(Reason::LostProperties);
+        }
         Ok(settings)
     }
 
@@ -126,10 +136,12 @@ impl Decoder {
         message: RawMessage,
         aggregate_types_for: AggregateTypesFor<'_, '_>,
     ) -> Result<Decoded, NoEvent> {
+        let as_sent = headers::with_percent_sign(&message);
+
         // The fallback function expects an unpacked message too, so it gets no chance if this fails.
         let unpacked = settings.unpack(message).map_err(|error| NoEvent::Undecodable(error.into()))?;
 
-        match settings.read(&unpacked, aggregate_types_for) {
+        match settings.read(&unpacked, as_sent, aggregate_types_for) {
             Ok(decoded) => Ok(decoded),
             Err(reason) => self.fall_back(&unpacked, reason),
         }
@@ -159,13 +171,12 @@ enum NoEvent {
     Undecodable(Reason),
 }
 
-/// Drops or escapes the headers that the consumer's database cannot store. Fails if the database would still reject the
+/// Renames or escapes the headers that the consumer's database cannot store. Fails if the database would still reject the
 /// event, so that the dead letter keeps the original message.
 fn make_storable(mut decoded: Decoded) -> Result<Decoded, Reason> {
     let Delivery::Event(event) = &mut decoded.delivery else { return Ok(decoded) };
 
-    // The header `outbox-defect` is reserved: it marks a row as unpublishable.
-    event.headers.retain(|name, _| !name.is_empty() && !name.contains('\0') && name != "outbox-defect");
+    headers::rename_unstorable(&mut event.headers);
     for value in event.headers.values_mut().filter(|value| value.contains('\0')) {
         *value = text_or_hex(value.as_bytes()).into_owned();
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use outbox_core::Payload;
-use outbox_core::mapping::{Field, MessageMapping};
+use outbox_core::mapping::{Field, MessageMapping, Part};
 use outbox_core::wire::Received;
 
 use super::json;
@@ -38,6 +38,16 @@ pub(super) fn read(
         _ => guess_content_type(&data),
     };
     Ok(Payload::bytes(data, content_type))
+}
+
+/// Returns the name of the header whose whole value is the payload, if the mapping selects one.
+pub(super) fn whole_header<'a>(mapping: &'a MessageMapping, message: &'a RawMessage) -> Option<&'a str> {
+    let found = lookup::find(mapping.payload.as_ref()?, message)?;
+    match found.part() {
+        // A JSON value is only a member of the header.
+        Part::Header(name) if !found.is_json() => Some(name),
+        _ => None,
+    }
 }
 
 /// Reads `mapping.payload`. Its value may be empty, but must exist.

@@ -21,6 +21,9 @@ pub(super) enum Reason {
     #[error("the entry was trimmed or deleted while pending")]
     LostEntry,
 
+    #[error("the message's AMQP properties cannot be parsed; its producer must send them and header names as UTF-8")]
+    LostProperties,
+
     /// The message is in the relay's own format, but the mapping must read it.
     #[error("`mapping.always` is set")]
     MapsAlways,

@@ -1,18 +1,18 @@
 //! Reads a message with a subscription's configured format and mapping.
 
 use outbox_core::mapping::MessageMapping;
-use outbox_core::wire::{Format, Unreadable, text_or_hex};
-use outbox_core::{Decoding, Delivery, Unpack};
+use outbox_core::wire::{Format, Unreadable};
+use outbox_core::{Decoding, Delivery, Headers, Unpack};
 
 use super::aggregate_type::AggregateTypesFor;
 use super::cloudevent::Parsing;
-use super::debezium;
 use super::decoded::Decoded;
 use super::foreign::ForeignReader;
 use super::function::FallbackFunction;
 use super::message::RawMessage;
 use super::own::{self, OwnMessages};
 use super::reason::Reason;
+use super::{debezium, headers, payload};
 
 /// How one subscription's messages are read.
 #[derive(Debug)]
@@ -49,20 +49,35 @@ impl Settings {
         Ok(message)
     }
 
-    /// Reads a message as an own one, or else as a foreign one.
+    /// Reads a message as an own one, or else as a foreign one. `as_sent` has the headers that unpacking may have
+    /// percent-decoded.
     pub(super) fn read(
         &self,
         unpacked: &RawMessage,
+        as_sent: Headers,
         aggregate_types_for: AggregateTypesFor<'_, '_>,
     ) -> Result<Decoded, Reason> {
-        match (own::read(&self.format, unpacked), &self.own_messages) {
-            (Ok(event), OwnMessages::Keep) => Ok(own::keep(event)),
-            (Ok(event), OwnMessages::KeepWithMappedId(field)) => Ok(own::keep_with_mapped_id(event, field, unpacked)),
-            (Ok(_), OwnMessages::Remap) => self.read_foreign(unpacked, Reason::MapsAlways, aggregate_types_for),
-            (Err(error), _) => {
+        let mut event = match own::read(&self.format, unpacked) {
+            Ok(event) => event,
+            Err(error) => {
                 let why_foreign = Reason::from_subscriber(unpacked).unwrap_or(Reason::Unreadable(error));
-                self.read_foreign(unpacked, why_foreign, aggregate_types_for)
+                let mut decoded = self.read_foreign(unpacked, why_foreign, aggregate_types_for)?;
+
+                // Only a relay percent-encodes headers. In the other formats, a foreign message can come from one too.
+                if self.format == Format::Plain
+                    && let Delivery::Event(event) = &mut decoded.delivery
+                {
+                    headers::restore_values(&mut event.headers, unpacked, as_sent);
+                }
+                return Ok(decoded);
             }
+        };
+
+        headers::add_remaining(&mut event.headers, unpacked, None);
+        match &self.own_messages {
+            OwnMessages::Keep => Ok(own::keep(event)),
+            OwnMessages::KeepWithMappedId(field) => Ok(own::keep_with_mapped_id(event, field, unpacked)),
+            OwnMessages::Remap => self.read_foreign(unpacked, Reason::MapsAlways, aggregate_types_for),
         }
     }
 
@@ -78,8 +93,13 @@ impl Settings {
             cloudevent_parsing: self.cloudevent_parsing,
             aggregate_types_for,
         };
-        let decoded = reader.read(unpacked, why_foreign)?;
-        Ok(with_binary_headers(decoded, unpacked))
+        let mut decoded = reader.read(unpacked, why_foreign)?;
+
+        if let Delivery::Event(event) = &mut decoded.delivery {
+            let payload_header = self.mapping.as_deref().and_then(|mapping| payload::whole_header(mapping, unpacked));
+            headers::add_remaining(&mut event.headers, unpacked, payload_header);
+        }
+        Ok(decoded)
     }
 }
 
@@ -100,14 +120,4 @@ fn effective_mapping(configured: Option<Box<MessageMapping>>, format: &Format) -
 
 fn only_skips_tombstones(mapping: &MessageMapping) -> bool {
     *mapping == MessageMapping::default().with_skip_tombstones(true)
-}
-
-/// Adds the message's binary headers to its event, as text or in hexadecimal.
-fn with_binary_headers(mut decoded: Decoded, message: &RawMessage) -> Decoded {
-    if let Delivery::Event(event) = &mut decoded.delivery {
-        for (name, value) in &message.binary_headers {
-            event.headers.entry(name.clone()).or_insert_with(|| text_or_hex(value).into_owned());
-        }
-    }
-    decoded
 }

@@ -202,3 +202,70 @@ fn field_that_becomes_the_payload_is_not_also_a_header() {
     let event = decode(&mapped("plain", r#"{"payload": {"header": "data"}}"#), message).unwrap();
     assert_eq!((&event.payload[..], event.header("data"), event.header("tenant")), (&b"[1]"[..], None, Some("a")));
 }
+
+#[test]
+fn binary_field_that_becomes_the_payload_is_not_also_a_header() {
+    let mut message = keyed(b"7", &[], "");
+    message.binary_headers.insert("data".to_owned(), vec![0xff].into());
+    let event = decode(&mapped("plain", r#"{"payload": {"header": "data"}}"#), message).unwrap();
+    assert_eq!((&event.payload[..], event.header("data")), (&[0xff][..], None));
+}
+
+#[test]
+fn every_header_value_arrives_and_the_last_one_is_mapped() {
+    let headers: [(&str, &[u8]); 8] = [
+        ("id", b"first"),
+        ("id", b"inv-58"),
+        ("digest", b"\xfe"),
+        ("digest", b"\xff"),
+        ("digest", b"text"),
+        ("", b"a"),
+        ("n\0", b"b"),
+        ("outbox-defect", b"c"),
+    ];
+    let message = Undecodable::from_raw(headers, "{}".into());
+    let mapping = r#"{"event_id": {"header": "id"}, "id_scope": "/shop", "event_type": {"value": "paid"},
+                      "unordered": true}"#;
+
+    let event = decode(&mapped("plain", mapping), message).unwrap();
+    assert_eq!(event.event_id.to_string(), "fb973bbe-f945-8248-84e5-51cefe769836");
+    let found: Vec<_> = event.headers.iter().map(|(name, value)| format!("{name}={value}")).collect();
+    let expected = [
+        "digest=text",
+        "digest-1=0xff",
+        "digest-2=0xfe",
+        "id=inv-58",
+        "id-1=first",
+        "n%00=b",
+        "outbox%2Ddefect=c",
+        "outbox-id=inv-58",
+        "outbox-unnamed=a",
+    ];
+    assert_eq!(found, expected);
+}
+
+#[test]
+fn foreign_header_is_not_percent_decoded_but_its_derived_id_is() {
+    let mut decoding = Decoding::new("plain".parse().unwrap()).with_unpack(|headers, body| {
+        Ok((headers.into_iter().map(|(name, value)| (name, value.replace("%2D", "-"))).collect(), body))
+    });
+    decoding.mapping = Some(serde_json::from_str(r#"{"event_id": {"header": "id"}, "id_scope": "/shop"}"#).unwrap());
+
+    let event = decode(&Decoder::new(None, Some(decoding), None), keyed(b"7", &[("id", "inv%2D58")], "{}")).unwrap();
+    assert_eq!(event.header("id"), Some("inv%2D58"));
+    assert_eq!(event.event_id.to_string(), "fb973bbe-f945-8248-84e5-51cefe769836");
+}
+
+#[test]
+fn message_that_has_lost_its_amqp_properties_is_never_mapped() {
+    let mut message = keyed(b"7", &[("outbox-invalid-properties", "%E9")], "{}");
+    message.reason = "the header `event-id` is missing".to_owned();
+    assert!(decode(&mapped("plain", "{}"), message).unwrap_err().contains("AMQP properties"));
+}
+
+#[test]
+fn reason_names_gzip() {
+    let message = keyed(b"7", &[], [0x1f, 0x8b, 8, 0]);
+    let reason = decode(&mapped("plain", r#"{"event_type": {"path": ["type"]}}"#), message).unwrap_err();
+    assert!(reason.contains("the body is compressed with gzip"), "{reason}");
+}

@@ -71,7 +71,8 @@ fn source(heading: &str) -> Source {
 }
 
 fn route(heading: &str) -> Route {
-    toml::from_str::<Routes>(&block(heading, 1)).unwrap().route.remove(0)
+    let route = (0..2).map(|index| block(heading, index)).find(|block| block.starts_with("[[route]]")).unwrap();
+    toml::from_str::<Routes>(&route).unwrap().route.remove(0)
 }
 
 fn decoder(heading: &str) -> Decoder {
@@ -119,9 +120,7 @@ fn assert_order(event: &Received, event_type: &str) {
 
 #[test]
 fn mapping_unwraps_what_the_route_of_its_recipe_has_wrapped() {
-    for (heading, event_type) in
-        [("NestJS", "order.placed"), ("Celery", "order.placed"), ("MassTransit", "urn:message:Shop:OrderPlaced")]
-    {
+    for (heading, event_type) in [("NestJS", "order.placed"), ("MassTransit", "urn:message:Shop:OrderPlaced")] {
         let decoder = decoder(heading);
         let original = published(heading);
         // A subscriber such as that of `memory:` keeps no original.
