@@ -7,8 +7,8 @@ use std::time::Duration;
 use async_trait::async_trait;
 use outbox_core::wire::Received;
 use outbox_core::{
-    Coverage, Delivery, Envelope, EventId, MAX_RECEIVE_BYTES, NewEvent, Payload, Position, Progress, Subscriber,
-    Undecodable,
+    Coverage, Delivery, Envelope, EventId, Headers, MAX_RECEIVE_BYTES, NewEvent, Payload, Position, Progress,
+    Subscriber, Undecodable,
 };
 use outbox_services::process::HANG_GUARD;
 use tokio::time::{sleep, timeout};
@@ -29,6 +29,19 @@ pub trait Subscription: Send + Sync {
 
     /// Publishes a message without the outbox's headers.
     async fn publish_raw(&self, body: &str);
+
+    /// Publishes a message with exactly these headers, in this order, as another client would.
+    async fn publish_with_headers(&self, headers: &[(&str, &[u8])], body: &str);
+
+    /// Whether a message can have several headers of one name. Default `true`.
+    fn has_repeated_headers(&self) -> bool {
+        true
+    }
+
+    /// Whether a header's value can be any bytes. Default `true`.
+    fn has_binary_headers(&self) -> bool {
+        true
+    }
 
     /// Publishes messages with the body `odd`, each with bytes that another client can send and this one may not expect,
     /// such as a header that is not UTF-8. Returns their number. The default publishes one plain message.
@@ -59,7 +72,20 @@ impl Subscription for MemoryQueue {
     }
 
     async fn publish_raw(&self, body: &str) {
-        self.send_raw(outbox_core::Headers::new(), body.to_owned());
+        self.send_raw(Headers::new(), body.to_owned());
+    }
+
+    async fn publish_with_headers(&self, headers: &[(&str, &[u8])], body: &str) {
+        let text = headers.iter().map(|&(name, value)| (name.to_owned(), String::from_utf8_lossy(value).into_owned()));
+        self.send_raw(text.collect(), body.to_owned());
+    }
+
+    fn has_repeated_headers(&self) -> bool {
+        false
+    }
+
+    fn has_binary_headers(&self) -> bool {
+        false
     }
 
     fn subscriber(&self) -> Box<dyn Subscriber> {
@@ -79,6 +105,10 @@ impl Subscription for MemoryLog {
 
     async fn publish_raw(&self, body: &str) {
         self.append(0, Delivery::Undecodable(Undecodable::new("raw", BTreeMap::new(), body.to_owned().into())));
+    }
+
+    async fn publish_with_headers(&self, headers: &[(&str, &[u8])], body: &str) {
+        self.append(0, Delivery::Undecodable(Undecodable::from_raw(headers.iter().copied(), body.to_owned().into())));
     }
 
     async fn delete_all(&self) -> bool {
@@ -241,6 +271,92 @@ fn assert_unchanged(delivery: Delivery, sent: &[Envelope]) -> Option<EventId> {
     assert_eq!((&event.payload, &event.aggregate_id), (original.payload.data(), &original.aggregate_id));
     assert_eq!((&*event.event_type, event.header("tenant")), ("changed", Some("zoë & co")));
     Some(event.event_id)
+}
+
+/// Returns the headers of the plain format, with a fixed event ID.
+fn plain_headers(aggregate_id: &'static str, event_type: &'static str) -> Vec<(&'static str, &'static [u8])> {
+    let headers = [
+        ("event-id", "0190a6e4-0000-7000-8000-000000000001"),
+        ("event-type", event_type),
+        ("aggregate-type", "order"),
+        ("aggregate-id", aggregate_id),
+        ("created-at", "2024-02-29T23:59:59.999999Z"),
+    ];
+    headers.map(|(name, value)| (name, value.as_bytes())).to_vec()
+}
+
+/// Receives and acknowledges until messages with `count` different bodies have arrived. Returns them by their bodies.
+async fn receive_by_body(subscription: &dyn Subscription, count: usize) -> BTreeMap<Vec<u8>, Delivery> {
+    let receiving = async {
+        let mut subscriber = subscription.subscriber();
+        let mut arrived = BTreeMap::new();
+        while arrived.len() < count {
+            for delivery in next_batch(&mut *subscriber, count).await {
+                let body = match &delivery {
+                    Delivery::Event(event) => event.payload.to_vec(),
+                    Delivery::Undecodable(message) => message.body.to_vec(),
+                };
+                arrived.insert(body, delivery);
+            }
+            acknowledge(&mut *subscriber).await;
+        }
+        arrived
+    };
+    timeout(HANG_GUARD, receiving).await.expect("every message arrives")
+}
+
+/// Messages that share an event ID are all returned. Only the consumer's inbox can tell which are duplicates.
+///
+/// # Panics
+/// If the subscriber breaks the contract.
+pub async fn different_messages_with_one_event_id_all_arrive(subscription: &dyn Subscription) {
+    let sent = [("1", "placed", "a"), ("2", "placed", "b"), ("1", "paid", "c"), ("1", "placed", "d")];
+    for (aggregate_id, event_type, body) in sent {
+        subscription.publish_with_headers(&plain_headers(aggregate_id, event_type), body).await;
+    }
+
+    let arrived = receive_by_body(subscription, sent.len()).await;
+    let mut ids = HashSet::new();
+    for (aggregate_id, event_type, body) in sent {
+        let delivery = &arrived[body.as_bytes()];
+        let Delivery::Event(event) = delivery else { panic!("{delivery:?}") };
+        assert_eq!((&*event.aggregate_id, &*event.event_type), (aggregate_id, event_type));
+        ids.insert(event.event_id);
+    }
+    assert_eq!(ids.len(), 1, "the event ID is unchanged");
+}
+
+/// Every value of awkward, large, repeated and binary headers arrives, in an event and in another producer's message.
+///
+/// # Panics
+/// If the subscriber breaks the contract.
+pub async fn every_header_arrives_whole(subscription: &dyn Subscription) {
+    let large = "x".repeat(20_000);
+    let mut expected = vec![("Origin-nats-cluster", "zoë, \"a b\"; c=d"), ("app.large_one", large.as_str())];
+    let mut headers: Vec<(&str, &[u8])> = expected.iter().map(|&(name, value)| (name, value.as_bytes())).collect();
+    if subscription.has_repeated_headers() {
+        headers.extend(["a", "b", "b", "c"].map(|value| ("tag", value.as_bytes())));
+        expected.extend([("tag-1", "a"), ("tag-2", "b"), ("tag-3", "b"), ("tag", "c")]);
+    }
+    if subscription.has_binary_headers() {
+        headers.push(("digest", b"\xff\0"));
+        expected.push(("digest", "0xff00"));
+    }
+
+    subscription.publish_with_headers(&headers, "foreign").await;
+    headers.extend(plain_headers("1", "placed"));
+    subscription.publish_with_headers(&headers, "event").await;
+
+    for (body, delivery) in receive_by_body(subscription, 2).await {
+        assert_eq!(matches!(delivery, Delivery::Event(_)), body == b"event", "{delivery:?}");
+        let arrived = match delivery {
+            Delivery::Event(event) => event.headers,
+            Delivery::Undecodable(message) => message.all_headers(),
+        };
+        for &(name, value) in &expected {
+            assert!(arrived.get(name).is_some_and(|found| found == value), "{name} among {:?}", arrived.keys());
+        }
+    }
 }
 
 /// Odd messages are returned as undecodable, and the events before and after them arrive in order.

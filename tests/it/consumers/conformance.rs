@@ -16,6 +16,8 @@ macro_rules! conformance {
         mod $module {
             conformance!(@ $subscription, acknowledged_messages_arrive_once_and_unchanged);
             conformance!(@ $subscription, no_message_stops_the_subscriber);
+            conformance!(@ $subscription, different_messages_with_one_event_id_all_arrive);
+            conformance!(@ $subscription, every_header_arrives_whole);
             conformance!(@ $subscription, successor_of_a_crashed_subscriber_leaves_no_gap);
             conformance!(@ $subscription, concurrent_subscribers_keep_each_aggregates_order);
             conformance!(@ $subscription, equal_foreign_messages_have_different_origins);
