@@ -243,6 +243,8 @@ enum ReadAs {
     Json,
     /// As a time that is a number since 1970.
     Epoch,
+    /// As the time of this field, while the mapping has no `time_zone`.
+    TimeWithoutZone(Field),
 }
 
 impl ReadAs {
@@ -252,6 +254,8 @@ impl ReadAs {
             Self::Field(field) => field.name(),
             Self::Json => "path",
             Self::Epoch => "epoch",
+            Self::TimeWithoutZone(Field::DueAt) => "zoneless due_at",
+            Self::TimeWithoutZone(_) => "zoneless created_at",
         }
     }
 }
@@ -267,6 +271,12 @@ fn column_uses(table: &TableMapping) -> Vec<ColumnUse> {
     for field in Field::ALL {
         if let Some(source) = table.source(field) {
             add_uses(&mut uses, &source, ReadAs::Field(field));
+        }
+    }
+
+    if table.time_zone.is_none() {
+        for (field, column) in table.time_columns() {
+            uses.push(ColumnUse { column, read_as: ReadAs::TimeWithoutZone(field) });
         }
     }
 

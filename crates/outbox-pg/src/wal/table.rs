@@ -67,7 +67,8 @@ pub struct TableMapping {
     pub retention: Option<Duration>,
     /// The columns of a unique key, by which rows are deleted after `retention`. Default: the event ID's column.
     pub retention_key: Vec<String>,
-    /// The zone of creation and due times that have none, such as `America/New_York`. Default `None`: UTC.
+    /// The zone of creation and due times that have none, such as `America/New_York`. Required unless each of
+    /// those times is a `timestamptz` or has an epoch. Default `None`.
     pub time_zone: Option<String>,
     /// Text that is hashed with IDs that are not UUIDs, so that same-named tables of two databases give different event
     /// IDs. Changing it changes those IDs. Default `None`.
@@ -337,6 +338,21 @@ impl TableMapping {
         columns.extend(self.retention_key_columns());
 
         without_duplicates(columns)
+    }
+
+    /// Returns each column from which a time is read as a timestamp or as text, with its field. Only the column's type
+    /// shows whether such a time has a zone.
+    pub(crate) fn time_columns(&self) -> Vec<(Field, String)> {
+        let mut columns = Vec::new();
+        for field in [Field::CreatedAt, Field::DueAt] {
+            let Some(source) = self.source(field) else { continue };
+            for alternative in source.with_fallbacks() {
+                if let (Some(column), None) = (&alternative.column, alternative.epoch) {
+                    columns.push((field, column.clone()));
+                }
+            }
+        }
+        columns
     }
 
     /// Returns the name as SQL, in the form `"schema"."table"`.

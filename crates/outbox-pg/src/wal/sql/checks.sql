@@ -3,6 +3,7 @@
 -- $1 outbox schema, $2 publication, $3 application name of the replication connection, $4 whether PUBLIC must be unable
 -- to emit messages. $5 to $7 are arrays with one element per use of a column: $5 table, $6 column name, $7 the field
 -- that the whole column is mapped to, or 'path' or 'epoch' if it is read that way, or empty if any type will do.
+-- 'zoneless FIELD' marks a time in a mapping that has no time_zone.
 -- Catalog columns and tables that PostgreSQL 14 lacks are read through to_jsonb and pg_depend.
 -- Index: catalogs only. Locks: none on source tables.
 WITH RECURSIVE publication AS (
@@ -76,6 +77,13 @@ UNION
 SELECT 'error', format('column %I of %s is mapped to %s but is neither a timestamp nor text%s', col, name, field,
                        CASE category WHEN 'N' THEN '; set epoch to the unit of its numbers' END)
   FROM mapped WHERE field IN ('created_at', 'due_at') AND category NOT IN ('D', 'S')
+UNION
+-- A wrong due time publishes an event early, which cannot be undone, so that also halts a running capture. Its rows
+-- wait in the WAL. Text may well have an offset, so it halts nothing.
+SELECT CASE WHEN field = 'zoneless due_at' AND category = 'D' THEN 'error' ELSE 'setup' END,
+       format('column %I of %s has type %s, which does not give its times a zone; set time_zone in its capture.table to '
+              'the zone in which the service writes them, such as "UTC"', col, name, base_type)
+  FROM mapped WHERE field LIKE 'zoneless %' AND category <> 'N' AND base_type <> 'timestamptz'::regtype
 UNION
 SELECT 'error', format('column %I of %s is mapped with epoch but has type %s; use a number or text', col, name, base_type)
   FROM mapped WHERE field = 'epoch' AND category NOT IN ('N', 'S')

@@ -97,6 +97,7 @@ async fn rows_are_deleted_after_the_retention_and_not_before() {
 async fn rows_from_before_init_filtered_rows_and_defects_are_kept() {
     let mut table = retained(Duration::ZERO).with_filter(RowFilter::new("aggregatetype", ["order"]));
     table.created_at = Some("time".to_owned());
+    table.time_zone = Some("UTC".to_owned());
     let ddl = format!("ALTER TABLE outboxevent ADD time text; {}", insert("before"));
     let pg = keyed(&ddl, table).await;
     pg.init().await;

@@ -50,7 +50,8 @@ async fn captured_values_do_not_depend_on_the_timezone_datestyle_or_bytea_output
         ALTER ROLE postgres SET datestyle = 'SQL, DMY'"#;
     let mut pg = Fixture::with(logical(), ddl).await;
     let odd = TableMapping::new("public.Odd \"T").with_event_id("n").with_aggregate_type("a").with_aggregate_id("k");
-    let odd = odd.with_event_type("t").with_payload("body").with_created_at("at").with_headers("h");
+    let odd =
+        odd.with_event_type("t").with_payload("body").with_created_at("at").with_time_zone("UTC").with_headers("h");
     let odd = odd.with_header_column("tenant", "tenant").with_tombstone_on_null(true);
     pg.config.tables = vec![odd, TableMapping::new("public.blobs").with_content_type("mime")];
     pg.init().await;
@@ -243,7 +244,8 @@ async fn capture_stores_the_same_values_whether_it_writes_with_copy_or_insert() 
     let mut results = Vec::new();
     for batch_size in [1_000, 100] {
         let mut pg = Fixture::with(logical(), ddl).await;
-        pg.config.tables = vec![TableMapping::new("public.source").with_created_at("at").with_headers("h")];
+        pg.config.tables =
+            vec![TableMapping::new("public.source").with_created_at("at").with_time_zone("UTC").with_headers("h")];
         pg.config.batch_size = batch_size;
         pg.init().await;
         pg.sql(
@@ -273,7 +275,8 @@ async fn rows_that_do_not_fit_their_sources_become_defects_that_name_the_field()
         .with_source(Field::AggregateId, FieldSource::member("body", ["key"]).or(FieldSource::column("id")))
         .with_source(Field::Payload, FieldSource::member("body", ["data"]))
         .with_source(Field::CreatedAt, FieldSource::column("at").with_epoch(Epoch::Milliseconds))
-        .with_source(Field::DueAt, FieldSource::column("due"));
+        .with_source(Field::DueAt, FieldSource::column("due"))
+        .with_time_zone("UTC");
     pg.config.tables = vec![table];
     pg.init().await;
     let _capture = pg.capture();
@@ -297,7 +300,7 @@ async fn rows_that_do_not_fit_their_sources_become_defects_that_name_the_field()
 async fn only_rows_due_after_their_creation_and_commit_are_scheduled() {
     let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD at timestamptz, ADD due timestamp");
     let mut pg = Fixture::with(logical(), &ddl).await;
-    let table = TableMapping::new("public.outboxevent").with_created_at("at");
+    let table = TableMapping::new("public.outboxevent").with_created_at("at").with_time_zone("UTC");
     pg.config.tables = vec![table.with_source(Field::DueAt, FieldSource::column("due"))];
     pg.init().await;
     // The first statement makes a batch that is large enough for `COPY`, which cannot schedule.
@@ -333,17 +336,45 @@ async fn filter_skips_rows_in_the_backfill_and_the_stream() {
 
 #[tokio::test]
 async fn init_refuses_a_column_whose_type_does_not_suit_its_source() {
-    let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD n bigint, ADD at timestamptz");
+    let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD n bigint, ADD at timestamptz, ADD local timestamp");
     let mut pg = Fixture::with(logical(), &ddl).await;
     pg.publish().await;
     for (field, source, expected) in [
         (Field::DueAt, FieldSource::column("n"), "mapped to due_at but is neither a timestamp nor text; set epoch"),
         (Field::CreatedAt, FieldSource::column("at").with_epoch(Epoch::Seconds), "with epoch but has type timestamp"),
         (Field::EventType, FieldSource::column("type").or(FieldSource::member("n", ["a"])), "path but has type bigint"),
+        (Field::DueAt, FieldSource::column("local"), "set time_zone"),
+        (Field::CreatedAt, FieldSource::column("at").or(FieldSource::column("local")), "set time_zone"),
+        (Field::CreatedAt, FieldSource::member("payload", ["at"]), "set time_zone"),
         (Field::TraceContext, FieldSource::column("payload"), "mapped to trace_context but has type jsonb"),
     ] {
         pg.config.tables = vec![TableMapping::new("public.outboxevent").with_source(field, source)];
         let error = pg.admin().init(&Start::Now, &Operator::default(), drop).await.unwrap_err().to_string();
         assert!(error.contains(expected), "{error}");
     }
+}
+
+#[tokio::test]
+async fn installed_capture_keeps_its_rows_until_a_due_time_has_a_zone() {
+    let ddl = format!("{TABLE}; ALTER TABLE outboxevent ADD due timestamp");
+    let mut pg = Fixture::with(logical(), &ddl).await;
+    pg.init().await;
+    pg.sql("INSERT INTO outboxevent (type, due) VALUES ('timer', '2999-01-01 09:00'), ('now', NULL)").await;
+
+    let table = TableMapping::new("public.outboxevent");
+    pg.config.tables = vec![table.clone().with_created_at("due")];
+    let findings = pg.admin().check().await.unwrap();
+    assert!(findings.iter().any(|found| found.to_string().starts_with("error") && found.text.contains("time_zone")));
+
+    let table = table.with_source(Field::DueAt, FieldSource::column("due"));
+    pg.config.tables = vec![table.clone()];
+    let capture = pg.capture();
+    capture.halts_with("set time_zone").await;
+    assert!(pg.admin().status().await.unwrap().problem.unwrap().contains("set time_zone"));
+    drop(capture);
+
+    pg.config.tables = vec![table.with_time_zone("America/New_York")];
+    let _capture = pg.capture();
+    pg.expect("now").await;
+    assert_eq!(pg.sql("SELECT due_at = '2999-01-01 14:00+00' FROM outbox.scheduled").await, "t");
 }
