@@ -100,7 +100,6 @@ fn init_writes_a_valid_file_for_each_source_and_impossible_settings_are_refused(
         ("source.inbox_retention", "1d", "at least 14 days"),
         ("outboxes.schemas", "tenant_*", "a source fills one outbox"),
         ("capture.slot", "app", "write `[[consumer]]` instead"),
-        ("route.0.match.event_type", "order.*", "`[route.discard]`"),
     ] {
         let text = call(&config.clone().with(key, value), &["check"], 2);
         assert!(text.contains(reason), "{key}: {text}");

@@ -18,6 +18,7 @@ async fn handler_bills_rejects_and_waits(language: Language, broker: &str) {
     let config = handler.route(source(&db, &subscription)).with("relay.max_attempts", "1");
     let config = config.with("route.0.match.event_type", "order.p*").with("route.1.name", "rest");
     let config = config.with("route.1.discard", "{}").with("relay.on_dead", "continue");
+    let config = config.with("route.1.match.event_type", "order.imported");
     let first = placed(1, 1);
     publish(&subscription, &[first.clone(), first, event(1, "order.imported", "{}"), placed(1, 2)]).await;
     let relay = config.start_with(&[]).await;
@@ -62,6 +63,32 @@ async fn python_on_the_sqs_emulator() {
 #[tokio::test(flavor = "multi_thread")]
 async fn nodejs_on_rabbitmq() {
     Box::pin(handler_bills_rejects_and_waits(Language::Node, "rabbitmq")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn type_that_no_route_matches_is_kept_and_holds_no_aggregate_on_rabbitmq() {
+    let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("source_unmatched"));
+    db.psql(TABLES);
+    let handler = Handler::new(Language::Node);
+    let _process = handler.start(&db.url());
+    let every_type = handler.route(source(&db, &subscription));
+    let config = every_type.clone().with("route.0.match.event_type", "order.placed");
+    call(&config, &["check"], 0);
+
+    publish(&subscription, &[event(1, "order.paid", r#"{"order": 1}"#), placed(1, 2)]).await;
+    let relay = config.start_with(&[]).await;
+    wait_for(&db, INVOICES, "2").await;
+    wait_for(&db, DEAD, "rejected").await;
+    assert!(call(&config, &["dead-letters", "reasons"], 0).contains("no route of the consumer matches"));
+    assert_eq!(relay.stop().await, Some(0));
+
+    let _relay = every_type.start_with(&[]).await;
+    call(&every_type, &["dead-letters", "redrive", "--all"], 0);
+    wait_for(&db, INVOICES, "2 1").await;
+
+    // The handler does not acknowledge a type that it does not know.
+    publish(&subscription, &[event(2, "order.imported", r#"{"order": 3}"#)]).await;
+    wait_for(&db, "SELECT count(*) FROM consumer_billing.retries WHERE blocked", "1").await;
 }
 
 async fn read_only_database_is_an_outage(language: Language) {

@@ -18,7 +18,6 @@ use super::mapping::parse_mapping;
 use super::merged::MergedValues;
 use super::path::KeyPath;
 use super::resolve::{ParsedEntry, ParsedValues};
-use super::route_list::RouteList;
 use super::section::Section;
 use super::source_address::SourceAddress;
 use crate::admin::failure::problem::InvalidInput;
@@ -36,7 +35,6 @@ const EXAMPLE_NAME: &str = "billing";
 pub(super) fn read_consumer_table(
     lookup: &Lookup<'_>,
     index: usize,
-    routes: &RouteList,
     problems: &mut Vec<InvalidInput>,
 ) -> Option<(Consumer, SchemaName)> {
     let path = KeyPath::of_consumer(index);
@@ -51,7 +49,6 @@ pub(super) fn read_consumer_table(
         source_paths.push(KeyPath::of_source(index, 0));
     }
 
-    routes.require_catch_all(problems);
     let consumer = read_consumer(lookup, &path, &source_paths, problems)?;
 
     let section = Section::at(lookup, path);
@@ -62,11 +59,7 @@ pub(super) fn read_consumer_table(
 }
 
 /// Reads the consumer that `[source]` describes. Returns `None` if the section is invalid.
-pub(super) fn read_top_level_consumer(
-    lookup: &Lookup<'_>,
-    routes: &RouteList,
-    problems: &mut Vec<InvalidInput>,
-) -> Option<Consumer> {
+pub(super) fn read_top_level_consumer(lookup: &Lookup<'_>, problems: &mut Vec<InvalidInput>) -> Option<Consumer> {
     for (section, reason) in [
         ("outboxes", "a source fills one outbox; run a separate relay for each source"),
         ("capture", "captured and received events would share the routes; write `[[consumer]]` instead"),
@@ -78,7 +71,6 @@ pub(super) fn read_top_level_consumer(
 
     let database = Section::new(lookup, "database");
     check_schema_prefix(&database, &database.text("schema").unwrap_or_default(), problems);
-    routes.require_catch_all(problems);
 
     // The one table has the keys of both the consumer and its source.
     let path = KeyPath::top_level("source");

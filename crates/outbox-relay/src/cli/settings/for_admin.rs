@@ -61,12 +61,9 @@ pub(crate) fn subject(outbox: &Outbox) -> Subject {
     Subject { outbox: outbox.flag_value().map(str::to_owned), consumer }
 }
 
-/// Whether a consumer's route publishes to another broker, instead of calling a handler or discarding the events.
+/// Whether a consumer's route publishes to another broker, instead of calling a handler or delivering nothing.
 fn is_bridge(route: &RouteSettings) -> bool {
-    route
-        .destinations
-        .iter()
-        .any(|destination| destination.broker.name() != "webhook" && !destination.broker.discards())
+    route.destinations.iter().any(|destination| destination.broker.name() != "webhook" && destination.broker.delivers())
 }
 
 /// Returns the outbox's admin service, which logs in as the relay does.

@@ -69,6 +69,7 @@ mod source_address;
 mod source_url;
 mod template;
 pub(crate) mod traces;
+mod unmatched;
 
 // Using and displaying the finished settings.
 mod consumer_settings;

@@ -87,7 +87,7 @@ pub(super) fn read_top_level_kind(
         return OutboxKind::Main;
     }
 
-    match consumer::read_top_level_consumer(lookup, routes, problems) {
+    match consumer::read_top_level_consumer(lookup, problems) {
         Some(consumer) => OutboxKind::Consumer(consumer),
         // The errors of `[source]` have been reported. Validate the rest as if the section were not there.
         None => OutboxKind::Main,
@@ -113,7 +113,7 @@ fn read_consumer_outbox(
         problems.push(Section::new(lookup, "database").invalid_field(error));
     }
 
-    let (consumer, schema) = consumer::read_consumer_table(lookup, index, &routes, problems)?;
+    let (consumer, schema) = consumer::read_consumer_table(lookup, index, problems)?;
     Some(Outbox {
         name: schema.as_str().to_owned(),
         kind: OutboxKind::Consumer(consumer),

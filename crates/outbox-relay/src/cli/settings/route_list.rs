@@ -4,9 +4,9 @@ use outbox_core::Routes;
 
 use super::layout::Layout;
 use super::lookup::Lookup;
-use super::path::KeyPath;
-use super::table::DISCARD;
-use super::{Needs, RouteSettings, routes};
+use super::path::{KeyPath, Scope};
+use super::table::UNMATCHED;
+use super::{Needs, RouteSettings, routes, unmatched};
 use crate::admin::failure::problem::InvalidInput;
 
 pub(super) struct RouteList {
@@ -44,20 +44,26 @@ impl RouteList {
         }
 
         let filters = routes::combine_filters(lookup, consumer, &valid, problems);
-        Self { consumer, valid, filters }
+        let mut list = Self { consumer, valid, filters };
+
+        let delivers_received_events = consumer.is_some() || lookup.merged.has_section("source");
+        if delivers_received_events && list.filters.as_ref().is_some_and(|filters| !filters.match_all()) {
+            list.add_unmatched_route(lookup, problems);
+        }
+        list
     }
 
-    /// For routes that deliver received events: reports it if an event can match none of them.
-    pub(super) fn require_catch_all(&self, problems: &mut Vec<InvalidInput>) {
-        let Some(filters) = &self.filters else { return };
-        if filters.match_all() {
-            return;
-        }
+    fn add_unmatched_route(&mut self, lookup: &Lookup<'_>, problems: &mut Vec<InvalidInput>) {
+        let scope = Scope::of_route(self.consumer, self.valid.len());
+        self.valid.push(unmatched::route(lookup, scope, problems));
 
-        let header = if self.consumer.is_some() { "consumer.route" } else { "route" };
-        let problem = "received events that match no route would fill the outbox and stop receiving";
-        let remedy = format!("add a last `[[{header}]]` without `match`; with `[{header}.{DISCARD}]`, it drops them");
-        problems.push(InvalidInput::new(KeyPath::of_route_list(self.consumer).to_string(), problem).remedy(remedy));
+        match Routes::new(self.valid.iter().map(|route| (&route.config.name, route.config.filter.clone()))) {
+            Ok(filters) => self.filters = Some(filters),
+            Err(errors) => {
+                let problem = format!("cannot add the route `{UNMATCHED}`, for events that match no other: {errors}");
+                problems.push(InvalidInput::new(KeyPath::of_route_list(self.consumer).to_string(), problem));
+            }
+        }
     }
 
     /// For routes that publish the service's own events: reports each `[route.discard]`.

@@ -39,7 +39,7 @@ pub(crate) async fn run(selection: &Selection<'_>, options: Options, output: Out
         findings.extend(Box::pin(database::check(selection)).await?);
         findings.extend(check_sources(selection).await?);
         for (destination, publisher) in destinations.iter().zip(&publishers) {
-            if !destination.broker.discards() {
+            if destination.broker.delivers() {
                 findings.extend(broker::check(destination, publisher.as_ref()).await);
             }
         }
@@ -94,8 +94,8 @@ fn check_config(selection: &Selection<'_>) -> Vec<Finding> {
 
 /// Warns about routes that may split an aggregate's events between them, because order is not preserved across routes.
 fn split_warnings(outbox: &Outbox) -> Vec<String> {
-    // Discarded events have no order to keep.
-    let delivering = outbox.routes.iter().filter(|route| !discards_all(route));
+    // Events that are not delivered have no order to keep.
+    let delivering = outbox.routes.iter().filter(|route| delivers(route));
     let Ok(routes) = Routes::new(delivering.map(|route| (&route.config.name, route.config.filter.clone()))) else {
         // Configuration loading reports this error.
         return Vec::new();
@@ -113,8 +113,8 @@ fn split_warnings(outbox: &Outbox) -> Vec<String> {
     warnings
 }
 
-fn discards_all(route: &RouteSettings) -> bool {
-    route.destinations.iter().all(|destination| destination.broker.discards())
+fn delivers(route: &RouteSettings) -> bool {
+    route.destinations.iter().any(|destination| destination.broker.delivers())
 }
 
 fn split_warning(route: &str, others: &[&str]) -> String {

@@ -41,6 +41,17 @@ fn each_consumer_has_its_own_schema_sources_and_routes() {
 }
 
 #[test]
+fn consumer_gets_a_last_route_only_if_an_event_can_match_none() {
+    let routes = |flags: &[&str]| {
+        let settings = load(&consumer("a", ""), &[], flags).unwrap();
+        settings.destinations().map(|destination| destination.broker.name()).collect::<Vec<_>>()
+    };
+
+    assert_eq!(routes(&[]), ["webhook"]);
+    assert_eq!(routes(&["consumer.0.route.0.match.event_type=a"]), ["webhook", "unmatched"]);
+}
+
+#[test]
 fn mistake_is_refused_with_its_key_and_reason() {
     let one = consumer("a", "");
     for (text, flag, key, reason) in [
@@ -57,7 +68,12 @@ fn mistake_is_refused_with_its_key_and_reason() {
         (one.clone(), "consumer.2.name=b", "consumer[2]", "there is no consumer[1]"),
         (one.clone(), "consumer.0.source.0.max_backlog=1", "consumer[0].source[0].max_backlog", "per source"),
         (one.clone(), "consumer.0.route.0.windw=1", "consumer[0].route[0].windw", "`consumer[0].route[0].window`"),
-        (one.clone(), "consumer.0.route.0.match.event_type=a", "consumer[0].route", "`[consumer.route.discard]`"),
+        (
+            one.clone(),
+            "consumer.0.route.0.match.event_type=a consumer.0.route.0.name=unmatched",
+            "consumer[0].route",
+            "cannot add",
+        ),
         (format!("schema = 'consumer_old'\n{one}"), "", "database.schema", "set `schema` in the `[[consumer]]`"),
         (one.clone(), "outboxes.schemas=tenant_*", "outboxes.schemas", "cannot be combined"),
         (one.clone() + &consumer("c", ""), "source.name=b", "source.name", "cannot be combined"),
