@@ -437,12 +437,14 @@ BEGIN
   END LOOP;
   IF mapping() ? 'time_zone' THEN
     PERFORM ('2000-01-01 00:00 ' || (mapping() ->> 'time_zone'))::timestamptz;
-  ELSIF extract(timezone FROM now()) <> 0 THEN
-    FOR kind IN SELECT attname FROM pg_attribute
-                 WHERE attrelid = old_table() AND atttypid = 'timestamp'::regtype
-                   AND attname IN (mapping() #>> '{created_at,0,column}', mapping() #>> '{due_at,0,column}') LOOP
-      RAISE WARNING 'column % is read as UTC, but this session uses %; set time_zone if the services do too',
-                    kind, current_setting('TimeZone');
+  ELSE
+    FOR kind IN SELECT source ->> 'column'
+                  FROM jsonb_array_elements(coalesce(mapping() -> 'created_at', '[]') || coalesce(mapping() -> 'due_at', '[]')) AS source
+                 WHERE source ? 'column' AND NOT source ? 'unit' LOOP
+      EXECUTE format('SELECT pg_typeof(coalesce((NULL::%s).%I, NULL))::text', old_table(), kind) INTO targets;
+      IF targets <> 'timestamp with time zone' THEN
+        RAISE 'column % does not give its times a zone; set time_zone in the mapping, and generate this script again', kind;
+      END IF;
     END LOOP;
   END IF;
   -- A large object belongs to the role that created it.

@@ -193,6 +193,9 @@ async fn scope_and_zone_are_proposed_and_apply_to_capture_and_the_trigger() {
     capture.apply(&create);
     trigger.apply(&create);
     let mapping = trigger.adopt("t", "", &[]);
+    let without_zone = mapping.replace("\ntime_zone", "\n# time_zone");
+    let refused = trigger.try_apply(&trigger.adopt("t", &without_zone, &[&["--sql"], DELETES].concat())).unwrap_err();
+    assert!(refused.contains("set time_zone in the mapping"), "{refused}");
     trigger.apply(&trigger.adopt("t", &mapping, &[&["--sql"], DELETES].concat()));
     let insert = "INSERT INTO t (id, payload, created_at) VALUES (1, '[]', '2024-01-02 03:04:05')";
     trigger.apply(insert);

@@ -20,7 +20,7 @@ pub(super) fn of(table: &Table, mapping: &TableMapping) -> Vec<String> {
     notes.extend(unindexed_id(table, mapping));
     notes.extend(unscoped_ids(table, mapping));
     notes.extend(unsalted_ids(table, mapping));
-    notes.extend(assumed_zone(table, mapping));
+    notes.extend(missing_zone(table, mapping));
     notes.extend(large_object(table, mapping));
 
     for column in mapping.columns().into_iter().filter_map(|name| table.column(name)) {
@@ -101,15 +101,14 @@ fn unsalted_ids(table: &Table, mapping: &TableMapping) -> Option<String> {
     ))
 }
 
-fn assumed_zone(table: &Table, mapping: &TableMapping) -> Option<String> {
+fn missing_zone(table: &Table, mapping: &TableMapping) -> Option<String> {
     if mapping.time_zone.is_some() {
         return None;
     }
 
     let times = table.zoneless_time_columns(mapping);
     let name = &times.first()?.name;
-    let zone = &table.time_zone;
-    Some(format!("Column {name:?} is read as UTC unless you set time_zone. The database uses {zone}."))
+    Some(format!("Column {name:?} has no zone, so capture and the cut-over need time_zone."))
 }
 
 fn large_object(table: &Table, mapping: &TableMapping) -> Option<String> {

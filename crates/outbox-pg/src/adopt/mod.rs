@@ -40,6 +40,7 @@ mod source;
 mod table;
 #[cfg(test)]
 mod tests;
+mod time_zone;
 
 pub use cutover::{Cutover, ForwardAt, OldRelay};
 pub use error::AdoptError;

@@ -14,12 +14,16 @@
 use super::guess::Evidence;
 use super::infer::Inferred;
 use super::shapes::Shape;
-use super::table::{Column, Table};
+use super::table::Table;
+use super::time_zone::{self, Zone};
 use super::{caveats, infer, marker, render};
-use crate::wal::{Field, FieldSource, RowFilter, TableMapping, is_zone};
+use crate::wal::{Field, FieldSource, RowFilter, TableMapping};
 
 /// The key in [`Proposal::unresolved`] of a row filter that the table needs.
 const FILTER: &str = "filter";
+
+/// The key in [`Proposal::unresolved`] of a time zone that the table does not show.
+const TIME_ZONE: &str = "time_zone";
 
 /// A mapping for a table, with what a person should know before using it. The texts can contain names and values from
 /// the database, so escape them for a terminal.
@@ -90,6 +94,17 @@ impl Proposal {
         }
 
         reasons.extend(set_inferred_options(table, &mut mapping));
+        match time_zone::infer(table, &mapping) {
+            Zone::NotNeeded => {}
+            Zone::Found { name, evidence } => {
+                mapping.time_zone = Some(name);
+                reasons.push((TIME_ZONE, evidence));
+            }
+            Zone::Unknown(question) => {
+                unresolved.push(TIME_ZONE);
+                notes.push(question);
+            }
+        }
         let evidence = reasons.into_iter().map(|(key, reason)| (key, reason.to_string())).collect();
 
         let Self { shape, mapping, notes: review_notes, unused, old_relays, .. } = Self::review(table, mapping);
@@ -213,25 +228,5 @@ fn set_inferred_options(table: &Table, mapping: &mut TableMapping) -> Vec<(&'sta
         evidence.push(("id_salt", Evidence::strong(reason)));
     }
 
-    // A timestamp without a zone is read as UTC. That is wrong if a default such as `now()` fills it with local time.
-    if looks_like_local_zone(&table.time_zone)
-        && let Some(column) =
-            table.zoneless_time_columns(mapping).into_iter().find(|column| may_default_to_local_time(column))
-    {
-        mapping.time_zone = Some(table.time_zone.clone());
-        let reason = format!("the database's zone, which {}'s default uses; an ORM may write UTC", column.name);
-        evidence.push(("time_zone", Evidence::weak(reason)));
-    }
-
     evidence
-}
-
-/// Guesses from its name whether `zone` is a time zone other than UTC.
-fn looks_like_local_zone(zone: &str) -> bool {
-    is_zone(zone) && !zone.contains("UTC") && zone != "GMT"
-}
-
-/// Guesses whether the server fills the column with local time: it has a default, and that does not mention UTC.
-fn may_default_to_local_time(column: &Column) -> bool {
-    column.default.as_ref().is_some_and(|sql| !sql.to_lowercase().contains("utc"))
 }

@@ -20,6 +20,7 @@ pub(super) fn entry(mapping: &TableMapping, unresolved: &[&str]) -> String {
     for &key in unresolved {
         lines.push(match key {
             "filter" => "# filter = { column = \"COLUMN\", equals = \"VALUE\" }".to_owned(),
+            "time_zone" => "# time_zone = \"ZONE\"".to_owned(),
             _ => format!("# {key} = \"COLUMN\""),
         });
     }

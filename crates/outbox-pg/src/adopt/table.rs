@@ -81,13 +81,13 @@ impl Table {
         self.column_of(mapping, Field::EventId).is_some_and(|column| !column.holds_only_uuids())
     }
 
-    /// Returns the mapped time columns whose zone is unknown: they are of type `timestamp`, and are not named like
-    /// `created_utc`.
+    /// Returns the columns of the mapped times that need a `time_zone`, because their type gives them none.
     pub(crate) fn zoneless_time_columns(&self, mapping: &TableMapping) -> Vec<&Column> {
-        [Field::CreatedAt, Field::DueAt]
+        mapping
+            .time_columns()
             .into_iter()
-            .filter_map(|field| self.column_of(mapping, field))
-            .filter(|column| column.base_type == "timestamp" && !column.name.to_lowercase().ends_with("utc"))
+            .filter_map(|(_, name)| self.column(&name))
+            .filter(|column| column.base_type != "timestamptz" && !column.is_number())
             .collect()
     }
 }

@@ -57,7 +57,7 @@ fn has_note(proposal: &Proposal, text: &str) -> bool {
 #[test]
 fn known_shapes_get_complete_mappings() {
     let check_shape = |shape: &str, columns: &str, line: &str| {
-        let table = table(columns);
+        let table = Table { time_zone: "Etc/UTC".to_owned(), ..table(columns) };
         let proposal = Proposal::infer(&table, &["listener".to_owned()]);
         assert!(proposal.shape.unwrap().contains(shape), "{shape}: {proposal:?}");
         assert!(proposal.unresolved.is_empty() && !proposal.mapping.unordered, "{proposal:?}");
@@ -197,11 +197,33 @@ fn topic_is_not_the_aggregate_type_if_that_would_split_an_aggregate() {
 #[test]
 fn scope_zone_and_large_object_follow_from_the_columns() {
     let mut table = table("id:int8 type payload:oid created_at:timestamp");
-    assert_eq!(Proposal::infer(&table, &[]).mapping.time_zone, None, "the service supplies the time");
+    assert_eq!(Proposal::infer(&table, &[]).unresolved, ["time_zone"], "the service supplies the time");
     table.columns[3].default = Some("now()".to_owned());
     let expected = [r#"id_scope = "shop""#, r#"time_zone = "America/New_York""#, "large_object = true"];
     assert_lines(&Proposal::infer(&table, &[]), &expected);
     assert_eq!(infer("id:uuid type payload").mapping.id_scope, None);
+}
+
+#[test]
+fn zone_of_a_due_time_is_asked_for_unless_everything_points_to_utc() {
+    let infer_in = |zone: &str, sent_at: &str| {
+        let times = "created_at:timestamp=2026-01-01T09:00 available_at:timestamp=2026-01-01T14:00";
+        let mut table = table(&format!("id:uuid=1 type=a payload={{}} {times} sent_at:timestamp?={sent_at}"));
+        table.columns[3].default = Some("now()".to_owned());
+        table.time_zone = zone.to_owned();
+        Proposal::infer(&table, &[])
+    };
+
+    for zone in ["America/New_York", "UTC"] {
+        let proposal = infer_in(zone, "2026-01-01T09:01");
+        assert!(proposal.unresolved == ["time_zone"] && has_note(&proposal, "before they were due"), "{proposal:?}");
+        assert!(proposal.to_toml().contains("\n# time_zone = ") && proposal.mapping.time_zone.is_none());
+    }
+    for sent_at in ["-", "2026-01-01T14:01"] {
+        assert_eq!(infer_in("America/New_York", sent_at).unresolved, ["time_zone"]);
+        assert_lines(&infer_in("UTC", sent_at), &[r#"time_zone = "UTC""#]);
+    }
+    assert_lines(&infer("id:uuid type payload created_utc:timestamp"), &[r#"time_zone = "UTC""#]);
 }
 
 #[test]
