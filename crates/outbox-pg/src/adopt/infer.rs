@@ -65,16 +65,18 @@ pub(super) fn fields(table: &Table, excluded: &[&Column]) -> Inferred {
         }
     }
 
-    // The remaining three fields always get a guess, if only a constant. First reserve the columns that are named like
-    // the aggregate's type and ID, so that the event type cannot take them.
+    // Reserve the columns that are named like the aggregate's type and ID, so that the event type cannot take them.
     let reserved = aggregate::claim_named_columns(&mut search);
 
     // Each guess helps with the next. The event type `OrderPaid` suggests the aggregate ID `order_id`, which in turn
     // suggests the aggregate type `order`.
-    let event_types = event_type::guess(&mut search);
-    guesses.insert(Field::EventType, event_types.guess);
+    let mut event_types = Vec::new();
+    if let Some(found) = event_type::guess(&mut search) {
+        guesses.insert(Field::EventType, found.guess);
+        event_types = found.values;
+    }
 
-    let id_guess = aggregate_id::guess(&mut search, reserved.aggregate_id, &event_types.values);
+    let id_guess = aggregate_id::guess(&mut search, reserved.aggregate_id, &event_types);
     let type_guess = aggregate_type::guess(&mut search, reserved.aggregate_type, &id_guess.source);
     guesses.insert(Field::AggregateId, id_guess);
     guesses.insert(Field::AggregateType, type_guess);

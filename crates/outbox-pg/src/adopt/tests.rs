@@ -183,9 +183,26 @@ fn aggregate_comes_from_what_the_event_types_mention_or_is_a_marked_constant() {
 
 #[test]
 fn event_type_that_two_columns_could_hold_is_the_one_that_varies() {
-    let proposal = infer("id:uuid=1,2 message_type=event,event message_name=placed,paid payload={},{}");
+    let proposal = infer("id:uuid=1,2 message_type=shop,shop message_name=placed,paid payload={},{}");
     assert_eq!(proposal.mapping.event_type, "message_name");
     assert!(proposal.evidence.iter().any(|(_, why)| why.starts_with("CHECK") && why.contains("message_type")));
+}
+
+#[test]
+fn column_that_cannot_be_the_event_type_gives_way_to_the_topic_or_a_question() {
+    for columns in [
+        "messageid:uuid=1,2 topic=placed,paid messagetype=MT_EVENT,MT_EVENT headerbag={},{} body={},{}",
+        "messageid:uuid topic messagetype headerbag body",
+        "id:uuid=1,2 topic=placed,placed type=event,command payload={},{}",
+        "id:uuid=1,2 topic=placed,paid event_type?=-,- payload={},{}",
+    ] {
+        let proposal = infer(columns);
+        assert_lines(&proposal, &[r#"event_type = "topic""#]);
+        assert!(has_note(&proposal, "is not the event type"), "{proposal:?}");
+    }
+    for columns in ["message_type=DomainEvent,DomainEvent", "topic=placed,paid type=Shop.Envelope,Shop.Envelope"] {
+        assert_eq!(infer(&format!("id:uuid=1,2 payload={{}},{{}} {columns}")).unresolved, ["event_type"], "{columns}");
+    }
 }
 
 #[test]

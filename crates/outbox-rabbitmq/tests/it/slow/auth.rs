@@ -3,7 +3,6 @@
 use outbox_core::{ErrorKind, Publisher};
 use outbox_rabbitmq::RabbitMqPublisher;
 use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
-use outbox_testkit::publisher_suite::{AGGREGATE_TYPE, EVENT_TYPE};
 use outbox_testkit::services::rabbitmq::RabbitMq;
 use outbox_testkit::services::require;
 
