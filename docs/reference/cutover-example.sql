@@ -311,6 +311,7 @@ BEGIN
     END IF;
     IF checked('payload', body) IS NULL THEN
       e.payload := 'null';
+      e.content_type := NULL;
     ELSIF body.kind = 'bytea' THEN
       e.payload_bytes := body.value::bytea;
     ELSIF coalesce(e.content_type, 'application/json') = 'application/json'

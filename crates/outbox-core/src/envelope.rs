@@ -44,7 +44,7 @@ pub struct Envelope {
     pub attempt: u32,
     /// The names of the headers that a message template has set. Empty in a stored event.
     pub(crate) route_headers: Vec<String>,
-    send_scope: SendScope,
+    pub(crate) send_scope: SendScope,
 }
 
 impl Envelope {
@@ -131,7 +131,9 @@ impl Envelope {
     pub fn bytes(&self) -> usize {
         let names = self.aggregate_type.len() + self.aggregate_id.len() + self.event_type.len();
         let content_type = match &self.payload {
-            Payload::Bytes { content_type: Some(text), .. } => text.len(),
+            Payload::Bytes { content_type: Some(text), .. } | Payload::TypedJson { content_type: text, .. } => {
+                text.len()
+            }
             _ => 0,
         };
         let headers: usize =

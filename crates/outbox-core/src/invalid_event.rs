@@ -102,6 +102,10 @@ fn check_payload(payload: &Payload) -> Result<(), InvalidEvent> {
             serde_json::from_slice::<&RawValue>(json).map_err(InvalidEvent::Json)?;
             Ok(())
         }
+        Payload::TypedJson { data, content_type } => {
+            serde_json::from_slice::<&RawValue>(data).map_err(InvalidEvent::Json)?;
+            check_content_type(content_type)
+        }
         Payload::Bytes { content_type: Some(content_type), .. } => check_content_type(content_type),
         Payload::Bytes { content_type: None, .. } => Ok(()),
     }

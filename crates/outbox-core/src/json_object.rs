@@ -6,6 +6,7 @@ use bytes::Bytes;
 use serde::Serialize;
 use serde_json::value::RawValue;
 
+use crate::payload::is_json_type;
 use crate::{Envelope, ErrorKind, EventId, Headers, Payload, PublishError, rfc3339_micros};
 
 /// The fields that precede the payload.
@@ -60,7 +61,7 @@ fn write_object(event: &Envelope, payload: &Payload, out: &mut Vec<u8>) -> Resul
 
 fn write_payload(payload: &Payload, out: &mut Vec<u8>) -> Result<(), PublishError> {
     match payload {
-        Payload::Json(json) => {
+        Payload::Json(json) | Payload::TypedJson { data: json, .. } => {
             let value: &RawValue =
                 serde_json::from_slice(json).map_err(|_| rejected("the payload is not a single JSON value"))?;
 
@@ -88,12 +89,6 @@ fn json_in_bytes(payload: &Payload) -> Option<Bytes> {
     let text = data.strip_prefix("\u{feff}".as_bytes()).unwrap_or(data);
     let value: &RawValue = serde_json::from_slice(text).ok()?;
     Some(data.slice_ref(value.get().as_bytes()))
-}
-
-pub(crate) fn is_json_type(content_type: &str) -> bool {
-    let without_parameters = content_type.split(';').next().unwrap_or_default();
-    let media_type = without_parameters.trim().to_ascii_lowercase();
-    media_type.ends_with("/json") || media_type.ends_with("+json")
 }
 
 fn rejected(detail: &str) -> PublishError {

@@ -9,11 +9,22 @@ use serde::Serialize;
 /// The maximum content type length in UTF-8 bytes, which is the limit of an AMQP short string.
 pub const MAX_CONTENT_TYPE_BYTES: usize = 255;
 
+const JSON_TYPE: &str = "application/json";
+
 /// The body of an event. It passes through to the broker byte for byte and is never parsed into a tree.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Payload {
     /// The text of one JSON value, in UTF-8.
     Json(Bytes),
+    /// Like [`Json`](Self::Json), with a JSON media type other than `application/json`. Create it with
+    /// [`typed_json`](Self::typed_json).
+    #[non_exhaustive]
+    TypedJson {
+        /// The text of one JSON value, in UTF-8.
+        data: Bytes,
+        /// Media type, for example `application/vnd.api+json`, at most [`MAX_CONTENT_TYPE_BYTES`].
+        content_type: String,
+    },
     /// Opaque bytes with the content type that describes them.
     Bytes {
         /// The bytes as they will be on the wire. May be empty.
@@ -40,6 +51,22 @@ impl Payload {
         Self::Json(json.into())
     }
 
+    /// Wraps serialized JSON and its content type. An empty type means `application/json`.
+    ///
+    /// If the type is not a JSON type, the text counts as opaque bytes. A format must not embed it as a JSON value then,
+    /// because CloudEvents consumers would read the payload `"a"` as the text `a`.
+    #[must_use]
+    pub fn typed_json(json: impl Into<Bytes>, content_type: impl Into<String>) -> Self {
+        let content_type: String = content_type.into();
+        if content_type.is_empty() || content_type == JSON_TYPE {
+            Self::Json(json.into())
+        } else if is_json_type(&content_type) {
+            Self::TypedJson { data: json.into(), content_type }
+        } else {
+            Self::bytes(json, content_type)
+        }
+    }
+
     /// Wraps opaque bytes and their content type.
     #[must_use]
     pub fn bytes(data: impl Into<Bytes>, content_type: impl Into<String>) -> Self {
@@ -50,7 +77,7 @@ impl Payload {
     #[must_use]
     pub const fn data(&self) -> &Bytes {
         match self {
-            Self::Json(data) | Self::Bytes { data, .. } => data,
+            Self::Json(data) | Self::TypedJson { data, .. } | Self::Bytes { data, .. } => data,
         }
     }
 
@@ -58,7 +85,8 @@ impl Payload {
     #[must_use]
     pub fn content_type(&self) -> &str {
         match self {
-            Self::Json(_) => "application/json",
+            Self::Json(_) => JSON_TYPE,
+            Self::TypedJson { content_type, .. } => content_type,
             Self::Bytes { content_type, .. } => content_type.as_deref().unwrap_or("application/octet-stream"),
         }
     }
@@ -69,6 +97,12 @@ impl fmt::Debug for Payload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Payload({}, {} bytes)", self.content_type(), self.data().len())
     }
+}
+
+pub(crate) fn is_json_type(content_type: &str) -> bool {
+    let without_parameters = content_type.split(';').next().unwrap_or_default();
+    let media_type = without_parameters.trim().to_ascii_lowercase();
+    media_type.ends_with("/json") || media_type.ends_with("+json")
 }
 
 /// A value could not be serialized as the payload of an event.

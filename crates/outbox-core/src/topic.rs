@@ -296,6 +296,7 @@ mod tests {
             created_at: SystemTime::UNIX_EPOCH,
             attempt: 1,
             route_headers: Vec::new(),
+            send_scope: crate::send_key::SendScope::default(),
         }
     }
 

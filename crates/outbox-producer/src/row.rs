@@ -109,10 +109,9 @@ struct PayloadColumns {
 impl PayloadColumns {
     fn encode(payload: Payload) -> Result<Self, InvalidEvent> {
         match payload {
-            Payload::Json(json) => {
-                let json = String::from_utf8(json.into())
-                    .map_err(|error| InvalidEvent::Json(serde_json::Error::custom(error)))?;
-                Ok(Self { json, ..Self::default() })
+            Payload::Json(json) => Ok(Self { json: json_text(json)?, ..Self::default() }),
+            Payload::TypedJson { data, content_type, .. } => {
+                Ok(Self { json: json_text(data)?, content_type: format!("={content_type}"), ..Self::default() })
             }
             Payload::Bytes { data, content_type: Some(content_type) } => {
                 // The prefix keeps an empty content type from being stored as `NULL`.
@@ -121,6 +120,10 @@ impl PayloadColumns {
             Payload::Bytes { data, content_type: None } => Ok(Self { bytes: data, ..Self::default() }),
         }
     }
+}
+
+fn json_text(json: Bytes) -> Result<String, InvalidEvent> {
+    String::from_utf8(json.into()).map_err(|error| InvalidEvent::Json(serde_json::Error::custom(error)))
 }
 
 fn encode_headers(headers: &Headers) -> Result<String, InvalidEvent> {

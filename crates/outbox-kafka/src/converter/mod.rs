@@ -41,7 +41,7 @@ impl Converter {
         }
 
         let value = match (payload, std::str::from_utf8(payload.data())) {
-            (Payload::Json(_), Ok(json)) => self.convert(JSON_SCHEMA, json),
+            (Payload::Json(_) | Payload::TypedJson { .. }, Ok(json)) => self.convert(JSON_SCHEMA, json),
             (Payload::Bytes { content_type: Some(media), .. }, Ok(text)) if media.starts_with("text/") => {
                 self.convert(TEXT_SCHEMA, text)
             }

@@ -143,7 +143,7 @@ impl Decoder<'_> {
         let bytes: Option<Vec<u8>> = self.row.try_get(column::PAYLOAD_BYTES)?;
 
         match (json, bytes) {
-            (Some(json), None) => Ok(Payload::Json(json.into())),
+            (Some(json), None) => Ok(Payload::typed_json(json, content_type.unwrap_or_default())),
             (None, Some(data)) => Ok(Payload::Bytes { data: data.into(), content_type }),
             _ => {
                 self.defects.push("exactly one of payload and payload_bytes must be set".to_owned());

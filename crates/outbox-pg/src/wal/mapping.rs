@@ -195,6 +195,10 @@ impl<'c> RowMapper<'c> {
         let payload = Payload::of(values.get(Field::Payload), partial.content_type)?;
 
         let mut event = Event { headers: headers.as_deref(), ..*partial };
+        if values.get(Field::Payload).is_none() {
+            // The payload is JSON's `null`, which the row's content type does not describe.
+            event.content_type = None;
+        }
         match &payload {
             Payload::Json(json) => event.payload = Some(json),
             Payload::Bytes(bytes) => event.payload_bytes = Some(bytes),
@@ -292,7 +296,7 @@ impl<'a> Payload<'a> {
             return Ok(Self::Bytes(bytes));
         }
 
-        // The JSON column is always published as application/json, so it cannot hold any other content type.
+        // The JSON column would refuse text that is not JSON, and a payload of another type need not be.
         if content_type.is_some_and(|content_type| content_type != "application/json") {
             return Ok(Self::Text(text));
         }

@@ -5,6 +5,7 @@ use outbox_fixtures::committed;
 use outbox_pg::{EnqueueError, Outbox};
 
 use crate::database::{Database, code, number, run};
+use crate::lane::Reader;
 
 #[tokio::test]
 async fn json_payload_is_stored_byte_for_byte() {
@@ -35,6 +36,21 @@ async fn json_payload_is_stored_byte_for_byte() {
     let stored: Vec<String> =
         sqlx::query_scalar("SELECT payload::text FROM outbox.events ORDER BY id").fetch_all(&mut conn).await.unwrap();
     assert_eq!(stored, texts);
+}
+
+#[tokio::test]
+async fn json_payload_is_read_with_the_content_type_beside_it() {
+    let database = Database::migrated("payload_type");
+    let mut conn = database.connect().await;
+    let insert = "INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, content_type) \
+                  SELECT 'a', 'b', 'c', '[1]', unnest(ARRAY['application/vnd.a+json', 'text/plain', '', NULL])";
+    run(&mut conn, insert).await.unwrap();
+
+    let events = Reader::open(database.url()).await.read(4).await.events;
+
+    let types: Vec<&str> = events.iter().map(|event| event.envelope.payload.content_type()).collect();
+    assert_eq!(types, ["application/vnd.a+json", "text/plain", "application/json", "application/json"]);
+    assert!(events.iter().all(|event| event.envelope.payload.data() == "[1]"));
 }
 
 #[tokio::test]

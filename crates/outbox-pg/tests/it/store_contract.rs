@@ -51,7 +51,7 @@ fn id(uuid: Uuid) -> EventId {
 
 fn payload(json: Option<String>, data: Option<Vec<u8>>, content_type: Option<String>) -> Payload {
     match (json, data) {
-        (Some(json), _) => Payload::raw_json(json),
+        (Some(json), _) => Payload::typed_json(json, content_type.unwrap_or_default()),
         (None, data) => Payload::Bytes { data: data.unwrap_or_default().into(), content_type },
     }
 }

@@ -23,6 +23,7 @@ pub async fn payloads_come_back_byte_for_byte(harness: &dyn StoreHarness) {
         Payload::raw_json("\"zażółć \u{1f980} \\u0041\\n\""),
         Payload::raw_json("null"),
         Payload::raw_json(" [] "),
+        Payload::typed_json("{\"a\": 1.10}", "application/vnd.order+json; version=2"),
         Payload::bytes("", "application/octet-stream"),
         Payload::bytes(all_bytes, "application/x-protobuf; type=ünï"),
         Payload::Bytes { data: b"\xff\xfe\x00"[..].into(), content_type: None },

@@ -36,7 +36,7 @@ Examples:
       | outbox-relay enqueue --stdin
 
 Each line requires aggregate_type, aggregate_id, event_type and either payload (any JSON) or payload_base64 (bytes).
-Optional fields: content_type (with payload_base64), headers (a JSON object) and event_id (UUID).
+Optional fields: content_type, headers (a JSON object) and event_id (UUID).
 Prints the event ids in input order, one per line.";
 
 /// Size limit for stdin and payload files, because all events of the transaction are held in memory.
@@ -246,8 +246,7 @@ impl Line<'_> {
         let json = self.payload.map(RawValue::get);
 
         match (json, base64) {
-            (Some(json), None) if content_type.is_none() => Ok(Payload::raw_json(json.to_owned())),
-            (Some(_), None) => Err("content_type requires payload_base64".to_owned()),
+            (Some(json), None) => Ok(Payload::typed_json(json.to_owned(), content_type.unwrap_or_default())),
             // Beside `payload_base64`, `"payload": null` means that the field is not used. Alone, it is a payload.
             (None | Some("null"), Some(base64)) => {
                 let data = STANDARD.decode(base64).map_err(|_| "payload_base64 is not valid base64 with padding")?;
@@ -345,7 +344,6 @@ mod tests {
         check(r#"{"aggregate_type":"geheim"}"#, "line 2: aggregate_id is missing");
         check(&with(""), "line 2: needs exactly one of payload and payload_base64");
         check(&with(r#","payload":1,"payload_base64":"""#), "line 2: needs exactly one");
-        check(&with(r#","payload":"geheim","content_type":"x""#), "line 2: content_type requires payload_base64");
         check(&with(r#","payload_base64":"geheim!""#), "line 2: payload_base64 is not valid base64");
         check(&with(r#","payload":1,"paylod":"geheim""#), "line 2: is not an event");
         let twice = r#","payload":1,"headers":{"tenant":"geheim","a":"b","tenant":"geheim"}"#;
