@@ -31,7 +31,8 @@ const HASHED_GROUP: &str = "sha256-";
 /// Encodes one event.
 ///
 /// # Errors
-/// Returns `Rejected` if the payload is empty or the message exceeds `max_message_bytes`.
+/// Returns `Rejected` if the payload is empty, the message exceeds `max_message_bytes`, or a header that SNS filters
+/// may read has no room among the attributes.
 pub fn encode(event: &Envelope, encoding: &Encoding<'_>) -> Result<Message, PublishError> {
     let rendered = encoding.format.render(event, CLOUDEVENTS_PREFIX);
     if rendered.body.is_empty() {

@@ -10,7 +10,8 @@ use crate::error::SNS;
 /// Encodes one event.
 ///
 /// # Errors
-/// Returns `Rejected` if the payload is empty or the message exceeds `max_message_bytes`.
+/// Returns `Rejected` if the payload is empty, the message exceeds `max_message_bytes`, or a header that filters may
+/// read has no room among the attributes.
 pub(crate) fn encode(event: &Envelope, config: &SnsConfig) -> Result<Message, PublishError> {
     let encoding = Encoding {
         service: &SNS,

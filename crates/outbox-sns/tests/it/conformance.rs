@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::wire::{Format, decode_header};
 use outbox_core::{Capabilities, Envelope, Publisher};
 use outbox_fixtures::publishing::collect_until;
 use outbox_fixtures::sns::{KEY, Kind, RAW, SECRET};
@@ -68,16 +67,12 @@ impl Harness {
 
 /// Decodes a raw delivery, keeping the format's headers, which `receive` removes.
 fn read(message: &Message) -> Arrived {
-    let event = outbox_sqs::receive(&Format::Plain, message).unwrap();
-    let mut headers = BTreeMap::new();
+    let mut attributes = BTreeMap::new();
     for (name, value) in message.message_attributes().unwrap() {
-        if name != "headers" && name != "content-encoding" {
-            let value = decode_header(name, value.string_value().unwrap().as_bytes());
-            headers.insert(name.clone(), String::from_utf8(value).unwrap());
-        }
+        attributes.insert(name.as_str(), value.string_value().unwrap());
     }
-    headers.extend(event.headers);
-    Arrived { event_id: event.event_id.to_string(), headers, body: event.payload }
+    let (headers, body) = outbox_aws::decode::unpack(&attributes, message.body().unwrap()).unwrap();
+    Arrived { event_id: headers["event-id"].clone(), headers, body: body.into() }
 }
 
 fn connect(config: SnsConfig) -> Arc<dyn Publisher> {

@@ -9,11 +9,11 @@ use outbox_sqs::{SqsSubscriber, SqsSubscriberConfig};
 
 use crate::fixture::Topic;
 
-/// A plain event, a binary one with more headers than attributes, and one whose payload resembles an envelope.
+/// A plain event, a binary one with more tracing headers than attributes, and one whose payload resembles an envelope.
 fn samples() -> Vec<Envelope> {
     let mut batch = events(3);
     batch[1].payload = Payload::bytes(vec![0_u8, 0xff], "application/octet-stream");
-    batch[1].headers.extend((0..12).map(|n| (format!("h{n}"), "\"100%\" \u{fc}".to_owned())));
+    batch[1].headers.extend((0..12).map(|n| (format!("x-b3-{n}"), "\"100%\" \u{fc}".to_owned())));
     batch[2].payload = Payload::raw_json(r#"{"Type":"Notification","TopicArn":"arn:aws:sns:r:1:t","Message":"m"}"#);
     batch
 }
@@ -66,8 +66,8 @@ async fn filter_policy_matches_event_type_and_custom_header() {
         event_type.clone_into(&mut event.event_type);
         event.headers.insert("tenant".to_owned(), tenant.to_owned());
     }
-    // Headers that do not fit must not take `tenant` with them into the `headers` attribute.
-    batch[1].headers.extend((0..12).map(|n| (format!("x{n}"), "v".to_owned())));
+    // `tenant` is the last of these five by name, but `baggage` gives way.
+    batch[1].headers.extend(["a", "b", "baggage", "c"].map(|name| (name.to_owned(), "k=v".to_owned())));
     assert!(publish(&topic.publisher(), &batch).await.iter().all(Result::is_ok));
     for queue in &queues {
         let received = receive(&topic, queue, &Format::Plain).await;

@@ -3,7 +3,9 @@
 //! <https://docs.aws.amazon.com/sns/latest/dg/sns-message-attributes.html>.
 //!
 //! A header that cannot have an attribute of its own is *packed*: it goes into a JSON object in the attribute
-//! `headers`. An SNS *filter policy*, which selects messages by their attributes, cannot see packed headers.
+//! `headers`. An SNS *filter policy*, which selects messages by their attributes, cannot see packed headers, and
+//! SNS discards a message that no filter matches. So on SNS, an event is rejected if a header that a filter may read
+//! finds no room. A route that sets headers has chosen those that filters read, and its events are not rejected.
 //!
 //! A message has four kinds of header:
 //! - *Content* headers give the body's type and encoding. They are never packed.
@@ -12,14 +14,14 @@
 //!   these, including those that have an attribute.
 //! - *Event* headers are added by the producer.
 //!
-//! Route and event headers together are the *custom* headers, which are in the field `Message::own`.
+//! Route and event headers together are the *custom* headers.
 //!
 //! The emulators do not enforce the rules of AWS, so the unit tests of this module cover them.
 
 use std::collections::BTreeMap;
 
 use outbox_core::PublishError;
-use outbox_core::wire::{Message, encode_header};
+use outbox_core::wire::{Message, RENAMED_PREFIX, encode_header};
 
 use super::body::{escape_json, is_valid_xml_char};
 use crate::error::rejected;
@@ -40,6 +42,25 @@ pub(crate) const CONTENT_ENCODING: &str = "content-encoding";
 pub(crate) const BASE64: &str = "base64";
 /// The headers that tracing tools expect as attributes.
 const TRACE_CONTEXT: [&str; 2] = ["traceparent", "tracestate"];
+/// How the names of tracing headers start, in lower case: those of W3C, Zipkin, Jaeger and tracing vendors.
+const TRACING_PREFIXES: [&str; 12] = [
+    "traceparent",
+    "tracestate",
+    "ce-traceparent",
+    "ce-tracestate",
+    "baggage",
+    "x-b3-",
+    "uber-trace-id",
+    "x-amzn-trace-id",
+    "x-datadog-",
+    "sentry-trace",
+    "elastic-apm-traceparent",
+    "newrelic",
+];
+/// Zipkin's single tracing header.
+const B3: &str = "b3";
+/// The system headers with the event's time.
+const TIMES: [&str; 2] = ["created-at", "ce-time"];
 /// A system header with the same value as `ce-subject`.
 const PARTITION_KEY: &str = "ce-partitionkey";
 /// The system headers that identify an event, which consumers and filter policies depend on.
@@ -70,7 +91,7 @@ type Header<'a> = (&'a str, &'a str);
 /// If every header can be an attribute, nothing is packed. Otherwise [`Layout`] decides which are.
 ///
 /// # Errors
-/// Returns `Rejected` if the headers cannot be serialized as JSON, which does not happen for strings.
+/// Returns `Rejected` if packing would hide a header from filter policies.
 pub(crate) fn attributes(
     message: &Message<'_>,
     route_header_names: &[String],
@@ -78,7 +99,7 @@ pub(crate) fn attributes(
 ) -> Result<Vec<Attribute>, PublishError> {
     let system = system_headers(message);
     let content = content_headers(message, rules);
-    let custom = message.own.clone();
+    let custom: Vec<Header<'_>> = message.event_headers().collect();
 
     let all_can_be_attributes = custom.iter().all(|header| rules.can_be_attribute(*header));
     if all_can_be_attributes && system.len() + content.len() + custom.len() <= MAX_ATTRIBUTES {
@@ -92,6 +113,9 @@ pub(crate) fn attributes(
     // Reserve one attribute for the `headers` JSON object.
     let room = MAX_ATTRIBUTES - 1 - content.len();
     let layout = Layout::new(system, route_headers, event_headers, room, rules);
+    if rules.must_be_filterable && route_header_names.is_empty() {
+        layout.check_filters_miss_nothing()?;
+    }
 
     let headers = layout.system.into_iter().chain(content).chain(layout.custom);
     let mut attributes: Vec<Attribute> = headers.map(|header| rules.encode(header)).collect();
@@ -134,7 +158,7 @@ impl<'a> Layout<'a> {
     /// Fills `room` in three steps. In each, the headers get attributes in order until the room runs out.
     /// 1. System headers come first.
     /// 2. Route headers follow. They displace system headers that do not identify the event, such as `created-at`.
-    /// 3. Event headers get what is left.
+    /// 3. Event headers get what is left. On SNS, they displace the system headers that [give way](gives_way).
     fn new(
         mut system: Vec<Header<'a>>,
         mut route_headers: Vec<Header<'a>>,
@@ -144,9 +168,10 @@ impl<'a> Layout<'a> {
     ) -> Self {
         // The last headers are the first to be packed, so put those last that a filter policy does not need.
         if rules.must_be_filterable {
+            move_to_end(&mut system, gives_way);
             move_to_end(&mut system, |name| name == PARTITION_KEY);
             move_to_end(&mut route_headers, is_trace_context);
-            move_to_end(&mut event_headers, is_trace_context);
+            move_to_end(&mut event_headers, gives_way);
         }
 
         let mut layout = Self { rules, room, system: Vec::new(), custom: Vec::new(), packed: BTreeMap::new() };
@@ -169,17 +194,17 @@ impl<'a> Layout<'a> {
         self.packed.extend(headers.iter().copied());
         headers.retain(|header| self.rules.can_be_attribute(*header));
 
-        self.make_room_for(headers.len());
+        self.make_room_for(headers.len(), |name| !IDENTIFYING.contains(&name));
         headers.truncate(self.room - self.system.len());
         self.custom = headers;
     }
 
-    /// Packs the system headers that do not identify the event, from the last, until `count` more attributes fit.
-    fn make_room_for(&mut self, count: usize) {
+    /// Packs the system headers that `can_pack` selects, from the last, until `count` more attributes fit.
+    fn make_room_for(&mut self, count: usize, can_pack: impl Fn(&str) -> bool) {
         for index in (0..self.system.len()).rev() {
             let (name, value) = self.system[index];
-            let lacks_room = self.system.len() + count > self.room;
-            if lacks_room && !IDENTIFYING.contains(&name) {
+            let lacks_room = self.system.len() + self.custom.len() + count > self.room;
+            if lacks_room && can_pack(name) {
                 self.system.remove(index);
                 self.packed.insert(name, value);
             }
@@ -190,6 +215,11 @@ impl<'a> Layout<'a> {
     /// be filterable, all of them need one, because a filter policy may read any. Otherwise only the trace context
     /// does.
     fn add_event_headers(&mut self, headers: Vec<Header<'a>>) {
+        if self.rules.must_be_filterable {
+            let count = headers.iter().filter(|header| self.rules.filter_may_read(**header)).count();
+            self.make_room_for(count, gives_way);
+        }
+
         for (name, value) in headers {
             let has_room = self.system.len() + self.custom.len() < self.room;
             let needs_attribute = self.rules.must_be_filterable || is_trace_context(name);
@@ -200,6 +230,16 @@ impl<'a> Layout<'a> {
                 self.packed.insert(name, value);
             }
         }
+    }
+
+    fn check_filters_miss_nothing(&self) -> Result<(), PublishError> {
+        let hidden = self.packed.iter().find(|&(&name, &value)| self.rules.filter_may_read((name, value)));
+        let Some((name, _)) = hidden else { return Ok(()) };
+
+        Err(rejected(format!(
+            "the header `{name}` does not fit into SNS's {MAX_ATTRIBUTES} attributes, so a filter policy could drop the \
+             event; write fewer headers, or list those that filters read in the route's `headers`"
+        )))
     }
 }
 
@@ -236,6 +276,11 @@ impl Rules {
         is_legal_name(name) && !is_reserved && !value.is_empty() && !breaks_filters
     }
 
+    /// Whether a filter policy may depend on the header. None can depend on a header that never is an attribute.
+    fn filter_may_read(self, (name, value): Header<'_>) -> bool {
+        !gives_way(name) && self.can_be_attribute((name, value))
+    }
+
     /// Returns the attribute [`PACKED_ATTRIBUTE`].
     fn pack(self, headers: &BTreeMap<&str, &str>) -> Result<Attribute, PublishError> {
         let json = serde_json::to_string(headers)
@@ -255,6 +300,14 @@ impl Rules {
 fn move_to_end(headers: &mut [Header<'_>], matches: impl Fn(&str) -> bool) {
     // The sort is stable, and `false` sorts first.
     headers.sort_by_key(|(name, _)| matches(name));
+}
+
+/// Whether a header is packed to make room for those that select subscriptions. It then traces the event, gives its
+/// time, repeats another header or is renamed.
+fn gives_way(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let is_tracing = name == B3 || TRACING_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+    is_tracing || TIMES.contains(&name.as_str()) || name == PARTITION_KEY || name.starts_with(RENAMED_PREFIX)
 }
 
 fn is_trace_context(name: &str) -> bool {

@@ -134,8 +134,8 @@ fn filtered_messages_keep_as_many_custom_headers_as_fit() {
     };
     check(&[("a", "1"), ("b", "")], &[("a", "1"), ("headers", "%7B%22b%22:%22%22}")]);
     check(
-        &[("a", "1"), ("b", "2"), ("traceparent", "3"), ("y", "4"), ("z", "5")],
-        &[("a", "1"), ("b", "2"), ("y", "4"), ("headers", "%7B%22traceparent%22:%223%22,%22z%22:%225%22}")],
+        &[("a", "1"), ("b", "2"), ("baggage", "k=v"), ("traceparent", "3"), ("y", "4")],
+        &[("a", "1"), ("b", "2"), ("y", "4"), ("headers", "%7B%22baggage%22:%22k=v%22,%22traceparent%22:%223%22}")],
     );
     check(&[("a", "\"\\\n% \u{fc}")], &[("a", "%22%5C%0A%25 \u{fc}")]);
     check(&[("tracestate", "a=\"")], &[("headers", "%7B%22tracestate%22:%22a=%5C%22%22}")]);
@@ -144,7 +144,9 @@ fn filtered_messages_keep_as_many_custom_headers_as_fit() {
 fn event(headers: &[Header<'_>]) -> Envelope {
     let id = "0190a6e4-0000-7000-8000-000000000001".parse().unwrap();
     let headers = headers.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
-    Envelope::new(1, id, NewEvent::new("order", "7", "placed", Payload::raw_json("1"))).with_headers(headers.collect())
+    Envelope::new(1, id, NewEvent::new("order", "7", "placed", Payload::raw_json("1")))
+        .with_headers(headers.collect())
+        .with_created_at(std::time::UNIX_EPOCH)
 }
 
 fn by_name(attributes: &[Attribute]) -> BTreeMap<&str, &str> {
@@ -154,6 +156,35 @@ fn by_name(attributes: &[Attribute]) -> BTreeMap<&str, &str> {
 fn packed(attributes: &[Attribute]) -> BTreeMap<String, String> {
     let json = by_name(attributes).remove(PACKED_ATTRIBUTE).unwrap_or("{}");
     serde_json::from_slice(&outbox_core::wire::percent_decode(json.as_bytes())).unwrap()
+}
+
+#[test]
+fn header_that_a_filter_may_read_is_an_attribute_or_the_event_is_rejected() {
+    const TRACING: [Header<'_>; 3] = [("baggage", "k=v"), ("traceparent", "00-1"), ("X-B3-SpanId", "1")];
+    let names = ["a", "b", "c", "d", "e", "f", "g", "h"];
+    let rules = Rules { base64: false, must_be_filterable: true };
+
+    for (format, room) in [("plain", 4), ("cloudevents", 2), ("cloudevents-structured", 8)] {
+        let format: Format = format.parse().unwrap();
+        let mut headers = vec![("tenant", "blue")];
+        headers.extend(TRACING);
+        headers.extend(names[..room - 1].iter().map(|name| (*name, "1")));
+
+        let fitting = event(&headers);
+        let message = format.render(&fitting, CLOUDEVENTS_PREFIX);
+        let sent = attributes(&message, &[], rules).unwrap();
+        assert_eq!((sent.len(), by_name(&sent)["tenant"]), (MAX_ATTRIBUTES, "blue"));
+        let received = decode(&format, by_name(&sent), str::from_utf8(&message.body).unwrap()).unwrap();
+        assert_eq!((&received.headers, received.created_at), (&fitting.headers, Some(fitting.created_at)));
+
+        headers.push((names[room - 1], "1"));
+        let too_many = event(&headers);
+        let message = format.render(&too_many, CLOUDEVENTS_PREFIX);
+        let error = attributes(&message, &[], rules).unwrap_err();
+        assert!(error.report().starts_with("the header `tenant` does not fit"), "{error}");
+        assert_eq!(by_name(&attributes(&message, &["tenant".to_owned()], rules).unwrap())["tenant"], "blue");
+        assert!(attributes(&message, &[], Rules { must_be_filterable: false, ..rules }).is_ok());
+    }
 }
 
 #[test]
@@ -188,7 +219,8 @@ fn assert_route_headers_are_attributes(
     let event = event(&[of_route, of_event].concat());
     let message = format.render(&event, CLOUDEVENTS_PREFIX);
     let names: Vec<String> = of_route.iter().map(|&(name, _)| name.to_owned()).collect();
-    let unmarked = attributes(&message, &[], Rules { base64: false, must_be_filterable }).unwrap();
+    let unrelated = ["unrelated".to_owned()];
+    let unmarked = attributes(&message, &unrelated, Rules { base64: false, must_be_filterable }).unwrap();
 
     let sent = attributes(&message, &names, Rules { base64: false, must_be_filterable }).unwrap();
 
