@@ -37,6 +37,20 @@ const KNOWN_NAMES: [&str; 22] = [
     "traceparent",
 ];
 
+/// Header names that a format or a destination reserves. They are in lower case, as HTTP delivers them.
+const RESERVED_NAMES: [&str; 10] = [
+    "event-id",
+    "content-type",
+    "ce-id",
+    "ce_id",
+    "authorization",
+    "headers",
+    "origin-nats-cluster",
+    "payload",
+    "x-delivery-count",
+    "outbox-header-event-id",
+];
+
 /// Header values that get further through a decoder's validation than random bytes do.
 const KNOWN_VALUES: [&str; 12] = [
     "1.0",
@@ -90,7 +104,8 @@ fn payload() -> impl Strategy<Value = Payload> {
 }
 
 fn headers() -> impl Strategy<Value = Headers> {
-    let names = select(vec!["traceparent", "tracestate", "tenant", "x-note", "a.b", "content-encoding"]);
+    let ordinary = select(vec!["traceparent", "tracestate", "tenant", "x-note", "a.b", "content-encoding"]);
+    let names = prop_oneof![2 => ordinary, 1 => select(RESERVED_NAMES.to_vec())];
     let values = prop_oneof![8 => text(0..20), 1 => Just("base64".to_owned())];
     proptest::collection::btree_map(names.prop_map(str::to_owned), values, 0..6)
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use async_nats::jetstream::stream::{Config, DiscardPolicy};
 use async_trait::async_trait;
+use outbox_core::wire::{RENAMED_PREFIX, decode_header, percent_decode};
 use outbox_core::{Capabilities, Publisher};
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::proxy::{FaultProxy, Mode};
@@ -68,6 +69,18 @@ fn connect(config: NatsConfig) -> Arc<dyn Publisher> {
     Arc::new(NatsPublisher::connect(config).unwrap())
 }
 
+/// Reverses the percent-encoding of a message's header names and values.
+fn decoded(message: &Arrived) -> Arrived {
+    let mut headers = outbox_core::Headers::new();
+    for (name, value) in &message.headers {
+        let is_renamed = name.starts_with(RENAMED_PREFIX);
+        let name = if is_renamed { name.clone() } else { String::from_utf8(percent_decode(name.as_bytes())).unwrap() };
+        let value = String::from_utf8(decode_header(&name, value.as_bytes())).unwrap();
+        headers.insert(name, value);
+    }
+    Arrived { headers, ..message.clone() }
+}
+
 #[async_trait]
 impl PublisherHarness for Harness {
     fn claims(&self) -> Capabilities {
@@ -118,7 +131,7 @@ impl PublisherHarness for Harness {
             let (next, so_far) = &mut *arrived;
             self.namespace.read(next, so_far).await;
             if so_far.len() >= count || tokio::time::Instant::now() >= deadline {
-                return so_far.clone();
+                return so_far.iter().map(decoded).collect();
             }
             ticks.tick().await;
         }

@@ -41,6 +41,7 @@ async fn harness(kind: Kind) -> Option<Harness> {
     let host = authority.split('/').next().unwrap().rsplit('@').next().unwrap();
     let proxy = FaultProxy::start(host).await.unwrap();
     let broker = Broker::bound(&url, kind).await;
+    broker.bind("suite.*").await;
     let config = new_config(proxy.url_for(&url), &broker.exchange).with_max_message_bytes(MAX_MESSAGE_BYTES);
     Some(Harness { broker, proxy, config, arrived: Mutex::default() })
 }

@@ -61,7 +61,7 @@ impl MemoryQueue {
     pub fn send_envelope(&self, event: &Envelope) {
         let message = Format::Plain.render(event, "");
         let system = message.system.iter().map(|(name, value)| (&**name, &**value));
-        let headers = system.chain(message.own.iter().copied()).chain([("content-type", &*message.content_type)]);
+        let headers = system.chain(message.event_headers()).chain([("content-type", &*message.content_type)]);
         self.send_raw(headers.map(|(name, value)| (name.to_owned(), value.to_owned())).collect(), message.body.clone());
     }
 

@@ -11,6 +11,7 @@ pub mod faults;
 pub mod lifecycle;
 mod record;
 pub mod refusals;
+pub mod whole;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,8 +19,9 @@ use std::time::{Duration, SystemTime};
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use outbox_core::wire::{original_name, rename};
 use outbox_core::{
-    Capabilities, Envelope, ErrorKind, EventId, NewEvent, Outcome, Payload, PublishError, Publisher, Receipt,
+    Capabilities, Envelope, ErrorKind, EventId, Headers, NewEvent, Outcome, Payload, PublishError, Publisher, Receipt,
 };
 use outbox_services::process::HANG_GUARD;
 use uuid::Uuid;
@@ -32,7 +34,7 @@ use record::{not_claimed, partly_not_claimed};
 
 /// The aggregate type of all events of the suite.
 pub const AGGREGATE_TYPE: &str = "suite";
-/// The event type of all events of the suite.
+/// The event type of most events of the suite.
 pub const EVENT_TYPE: &str = "changed";
 
 /// The event type whose topic is full in [`PublisherHarness::with_full_topic`].
@@ -67,7 +69,7 @@ pub trait PublisherHarness: Send + Sync {
         0
     }
 
-    /// Creates a publisher for the destination, which must accept all events of [`AGGREGATE_TYPE`] and [`EVENT_TYPE`].
+    /// Creates a publisher for the destination, which must accept all events of [`AGGREGATE_TYPE`], of any type.
     async fn publisher(&self) -> Arc<dyn Publisher>;
 
     /// Like [`publisher`](Self::publisher), with timeouts well within [`IMPATIENCE`].
@@ -150,10 +152,34 @@ impl Fault {
 pub struct Arrived {
     /// The event ID, as a consumer reads it from the message.
     pub event_id: String,
-    /// All headers, both those set by the producer and those added by the message format.
+    /// All headers, both those set by the producer and those added by the message format. Values are decoded,
+    /// and [renamed](rename) headers have the names that they were sent with.
     pub headers: BTreeMap<String, String>,
     /// The message body.
     pub body: Bytes,
+}
+
+impl Arrived {
+    /// Describes a message that has the event's `own` headers apart from its fields, such as a JSON object. `fields` has
+    /// the names of the plain format's headers, and `content-type`.
+    ///
+    /// # Panics
+    /// If `fields` lacks `event-id`.
+    pub fn from_fields<N: Into<String>>(
+        fields: impl IntoIterator<Item = (N, String)>,
+        own: Headers,
+        body: Bytes,
+    ) -> Self {
+        let fields: Headers = fields.into_iter().map(|(name, value)| (name.into(), value)).collect();
+        let event_id = fields["event-id"].clone();
+
+        let mut headers = fields.clone();
+        for (name, value) in own {
+            let is_reserved = fields.contains_key(&name.to_ascii_lowercase()) || original_name(&name).is_some();
+            headers.insert(if is_reserved { rename(&name) } else { name }, value);
+        }
+        Self { event_id, headers, body }
+    }
 }
 
 /// Generates one `#[tokio::test]` for each check of the publisher suite.
@@ -197,6 +223,9 @@ macro_rules! publisher_suite {
                 missing_destination_returns_misconfigured => an_unknown_destination_is_misconfigured,
                 full_topic_does_not_affect_other_topics => full_topic_does_not_affect_other_topics,
                 event_headers_cannot_override_system_headers => a_system_header_wins,
+            }
+            whole {
+                event_arrives_whole_or_is_rejected_with_the_cause => event_arrives_whole_or_is_rejected,
             }
             faults {
                 unreachable_broker_returns_unavailable => a_broker_that_is_away_is_unavailable,

@@ -1,6 +1,7 @@
 //! Checks of how unpublishable events are classified.
 
 use outbox_core::ErrorKind;
+use outbox_core::wire::original_name;
 
 use super::{PublisherHarness, arrived_ids, assert_all, event, events, fill, ids, kinds, not_claimed, publish, sorted};
 
@@ -53,7 +54,9 @@ pub async fn a_system_header_wins(harness: &dyn PublisherHarness) {
     assert!(outcomes[0].is_ok(), "{outcomes:?}");
     let message = harness.arrived(1).await.remove(0);
     assert_eq!(message.event_id, forged.event_id.to_string());
-    assert!(message.headers.values().all(|value| value != "forged"), "{:?}", message.headers);
+    for (name, value) in &message.headers {
+        assert!(value != "forged" || original_name(name).is_some(), "{:?}", message.headers);
+    }
 }
 
 /// Backpressure is reported as `Throttled` with the topic, so the relay uses no attempt and pauses only that topic.

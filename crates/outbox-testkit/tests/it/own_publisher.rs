@@ -11,7 +11,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, rfc3339_micros};
+use outbox_core::wire::Format;
+use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PATIENCE, PublisherHarness};
 
 /// The maximum payload size, checked before anything is written.
@@ -112,19 +113,12 @@ fn encode(event: &Envelope, records: &mut Vec<u8>) -> Result<(), PublishError> {
     if body.len() > MAX_EVENT_BYTES {
         return Err(rejected(format!("the payload has {} bytes, {MAX_EVENT_BYTES} are allowed", body.len())));
     }
-    let system = [
-        ("event-id", event.event_id.to_string()),
-        ("event-type", event.event_type.clone()),
-        ("aggregate-type", event.aggregate_type.clone()),
-        ("aggregate-id", event.aggregate_id.clone()),
-        ("created-at", rfc3339_micros(event.created_at)),
-        ("content-type", event.payload.content_type().to_owned()),
-        ("length", body.len().to_string()),
-    ];
-    let is_system = |name: &str| system.iter().any(|(own, _)| own.eq_ignore_ascii_case(name));
-    let own = event.headers.iter().filter(|(name, _)| !is_system(name)); // system headers take precedence
-    let mut headers: BTreeMap<&str, &str> = own.map(|(name, value)| (name.as_str(), value.as_str())).collect();
-    headers.extend(system.iter().map(|(name, value)| (*name, value.as_str())));
+    let mut message = Format::Plain.render(event, "");
+    message.rename_reserved(|name| name == "length"); // the journal uses this name itself
+    let length = body.len().to_string();
+    let mut headers: BTreeMap<&str, &str> = message.event_headers().collect();
+    headers.extend(message.system.iter().map(|(name, value)| (&**name, &**value)));
+    headers.extend([("content-type", &*message.content_type), ("length", length.as_str())]);
     let line =
         serde_json::to_vec(&headers).map_err(|error| rejected("invalid headers".to_owned()).with_source(error))?;
     for part in [line.as_slice(), b"\n", body, b"\n"] {

@@ -1,7 +1,7 @@
 //! Runs the publisher conformance suite against the memory publisher, with three sets of declared capabilities.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -119,19 +119,15 @@ impl PublisherHarness for InMemory {
 }
 
 fn arrived(message: &Delivered, sent: &Envelope) -> Arrived {
-    let event_id = message.event_id.to_string();
     let system = [
-        ("event-id", event_id.clone()),
+        ("event-id", message.event_id.to_string()),
         ("event-type", message.event_type.clone()),
         ("aggregate-type", message.aggregate_type.clone()),
         ("aggregate-id", message.aggregate_id.clone()),
         ("created-at", rfc3339_micros(sent.created_at)),
         ("content-type", sent.payload.content_type().to_owned()),
     ];
-    let own = message.headers.iter().filter(|(name, _)| !system.iter().any(|(own, _)| name.eq_ignore_ascii_case(own)));
-    let mut headers: BTreeMap<_, _> = own.map(|(name, value)| (name.clone(), value.clone())).collect();
-    headers.extend(system.map(|(name, value)| (name.to_owned(), value)));
-    Arrived { event_id, headers, body: message.body.clone() }
+    Arrived::from_fields(system, message.headers.clone(), message.body.clone())
 }
 
 /// Wraps a memory publisher to record complete envelopes and to fail the health check during `Fault::Blackhole`.

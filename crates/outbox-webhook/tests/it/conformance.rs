@@ -105,16 +105,14 @@ fn default_reply(received: &crate::fixture::receiver::Received) -> Reply {
 fn from_element(element: &BTreeMap<String, &RawValue>) -> Arrived {
     let text = |field: &str| serde_json::from_str::<String>(element[field].get()).unwrap();
     let own: BTreeMap<String, String> = serde_json::from_str(element["headers"].get()).unwrap();
-    let mut headers: BTreeMap<_, _> = own.into_iter().map(|(name, value)| (name.to_lowercase(), value)).collect();
-    for field in ["event_id", "event_type", "aggregate_type", "aggregate_id", "created_at", "content_type"] {
-        headers.insert(field.replace('_', "-"), text(field));
-    }
+    let fields = ["event_id", "event_type", "aggregate_type", "aggregate_id", "created_at", "content_type"];
+    let system = fields.map(|field| (field.replace('_', "-"), text(field)));
 
     let body = match element.get("payload") {
         Some(payload) => payload.get().as_bytes().to_vec(),
         None => BASE64_STANDARD.decode(text("payload_base64")).unwrap(),
     };
-    Arrived { event_id: text("event_id"), headers, body: body.into() }
+    Arrived::from_fields(system, own, body.into())
 }
 
 fn connect(config: WebhookConfig) -> Arc<dyn Publisher> {

@@ -1,6 +1,5 @@
 //! Event outcomes for handlers that succeed, fail, panic or hang, with paused time.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use outbox_core::{EventId, NewEvent, Payload, rfc3339_micros};
@@ -106,19 +105,15 @@ impl PublisherHarness for RecordingHarness {
 
 /// Converts envelope fields to the system headers that the suite expects.
 fn arrived(event: Envelope) -> Arrived {
-    let event_id = event.event_id.to_string();
     let system = [
-        ("event-id", event_id.clone()),
+        ("event-id", event.event_id.to_string()),
         ("created-at", rfc3339_micros(event.created_at)),
         ("content-type", event.payload.content_type().to_owned()),
         ("event-type", event.event_type),
         ("aggregate-type", event.aggregate_type),
         ("aggregate-id", event.aggregate_id),
     ];
-    let is_own = |name: &String| !system.iter().any(|(taken, _)| taken.eq_ignore_ascii_case(name));
-    let mut headers: BTreeMap<_, _> = event.headers.into_iter().filter(|(name, _)| is_own(name)).collect();
-    headers.extend(system.map(|(name, value)| (name.to_owned(), value)));
-    Arrived { event_id, headers, body: event.payload.data().clone() }
+    Arrived::from_fields(system, event.headers, event.payload.data().clone())
 }
 
 fn setup() -> std::future::Ready<Option<RecordingHarness>> {

@@ -2,7 +2,7 @@
 //! deliveries are the ones that the checks inspect. The suite runs again with a transform in front of the fan-out.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::HashMap;
 use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -112,11 +112,7 @@ fn arrived(event: &Envelope) -> Arrived {
         ("created-at", rfc3339_micros(event.created_at)),
         ("content-type", event.payload.content_type().to_owned()),
     ];
-    let own =
-        event.headers.iter().filter(|(name, _)| !system.iter().any(|(taken, _)| name.eq_ignore_ascii_case(taken)));
-    let mut headers: BTreeMap<_, _> = own.map(|(name, value)| (name.clone(), value.clone())).collect();
-    headers.extend(system.map(|(name, value)| (name.to_owned(), value)));
-    Arrived { event_id: event.event_id.to_string(), headers, body: event.payload.data().clone() }
+    Arrived::from_fields(system, event.headers.clone(), event.payload.data().clone())
 }
 
 #[async_trait]

@@ -35,18 +35,14 @@ impl Line<'_> {
             _ => panic!("either payload or payload_base64"),
         };
         let system = [
-            ("event-id", self.event_id.clone()),
+            ("event-id", self.event_id),
             ("event-type", self.event_type),
             ("aggregate-type", self.aggregate_type),
             ("aggregate-id", self.aggregate_id),
             ("created-at", self.created_at),
             ("content-type", self.content_type),
         ];
-        // Custom headers are in a separate JSON object, so they cannot override system fields.
-        let is_own = |name: &String| !system.iter().any(|(taken, _)| taken.eq_ignore_ascii_case(name));
-        let mut headers: BTreeMap<_, _> = self.headers.into_iter().filter(|(name, _)| is_own(name)).collect();
-        headers.extend(system.map(|(name, value)| (name.to_owned(), value)));
-        Arrived { event_id: self.event_id, headers, body }
+        Arrived::from_fields(system, self.headers, body)
     }
 }
 
