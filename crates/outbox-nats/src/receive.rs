@@ -4,7 +4,7 @@ use async_nats::Message;
 use async_nats::header::HeaderMap;
 use outbox_core::wire::{Format, Received, Unreadable, decode_header};
 
-use crate::encode::ATTRIBUTE_PREFIX;
+use crate::encode::{ATTRIBUTE_PREFIX, decode_name};
 
 const SERVER_PREFIX: &str = "Nats-";
 
@@ -25,7 +25,7 @@ const SERVER_PREFIX: &str = "Nats-";
 pub fn receive(format: &Format, message: &Message) -> Result<Received, Unreadable> {
     let decoded = headers(message)
         .filter(|(name, _)| !is_server_header(name))
-        .map(|(name, value)| (name, decode_header(name, value.as_bytes())));
+        .map(|(name, value)| (decode_name(name), decode_header(name, value.as_bytes())));
     format.read(decoded, message.payload.clone(), ATTRIBUTE_PREFIX)
 }
 

@@ -181,8 +181,8 @@ mod tests {
         let mut events = events("aaabbbcccdd");
         "other-topic".clone_into(&mut events[1].event_type);
         events[4].payload = Payload::bytes(vec![0; MAX_BYTES], "text/plain");
-        events[7].headers.insert("google".to_owned(), String::new());
-        events[9].headers.insert("google".to_owned(), String::new());
+        events[7].headers.insert(String::new(), String::new());
+        events[9].headers.insert(String::new(), String::new());
 
         assert_eq!(grouped(&events), (vec![vec![0], vec![3], vec![6]], vec![9]));
     }

@@ -24,8 +24,6 @@ const MAX_ORDERING_KEY_BYTES: usize = 1024;
 
 /// The reserved names in which Google's own clients send the trace context.
 const TRACE_ATTRIBUTES: [&str; 2] = ["googclient_traceparent", "googclient_tracestate"];
-/// W3C's lists of `name=value` members. Their specifications allow dropping whole members to meet a limit.
-const TRACE_LISTS: [&str; 4] = ["baggage", "tracestate", "ce-tracestate", "googclient_tracestate"];
 const CLOUDEVENTS_PREFIX: &str = "ce-";
 const CLOUDEVENTS_CONTENT_TYPE: &str = "application/cloudevents";
 
@@ -57,7 +55,8 @@ pub(crate) fn encode(event: &Envelope, format: &Format) -> Result<Message, Publi
         )));
     }
 
-    let rendered = format.render(event, CLOUDEVENTS_PREFIX);
+    let mut rendered = format.render(event, CLOUDEVENTS_PREFIX);
+    rendered.rename_reserved(is_reserved);
     let mut attributes = attributes(&rendered)?;
 
     let attribute_bytes: usize = attributes.iter().map(|(name, value)| name.len() + value.len()).sum();
@@ -79,11 +78,11 @@ pub(crate) fn encode(event: &Envelope, format: &Format) -> Result<Message, Publi
 fn attributes(message: &wire::Message<'_>) -> Result<BTreeMap<String, String>, PublishError> {
     let mut headers = vec![("content-type", &*message.content_type)];
     headers.extend(message.system.iter().map(|(name, value)| (&**name, &**value)));
-    headers.extend(&message.own);
+    headers.extend(message.event_headers());
 
     if headers.len() > MAX_ATTRIBUTES {
         let total = headers.len();
-        let own = message.own.len();
+        let own = message.event_headers().count();
         return Err(rejected(format!(
             "the message has {total} attributes, {own} of them from headers; Pub/Sub allows {MAX_ATTRIBUTES}"
         )));
@@ -91,36 +90,20 @@ fn attributes(message: &wire::Message<'_>) -> Result<BTreeMap<String, String>, P
 
     let mut attributes = BTreeMap::new();
     for (name, value) in headers {
-        let is_trace_list = TRACE_LISTS.iter().any(|list| name.eq_ignore_ascii_case(list));
-        let is_too_long = value.len() > MAX_ATTRIBUTE_VALUE_BYTES;
-        let value = if is_trace_list && is_too_long { members_that_fit(value) } else { value.to_owned() };
-
-        check_attribute(name, &value).map_err(rejected)?;
-        attributes.insert(name.to_owned(), value);
+        check_attribute(name, value).map_err(rejected)?;
+        attributes.insert(name.to_owned(), value.to_owned());
     }
     Ok(attributes)
 }
 
-fn members_that_fit(list: &str) -> String {
-    let mut kept = String::new();
-    for member in list.split(',') {
-        let separator = if kept.is_empty() { "" } else { "," };
-        if kept.len() + separator.len() + member.len() <= MAX_ATTRIBUTE_VALUE_BYTES {
-            kept.push_str(separator);
-            kept.push_str(member);
-        }
-    }
-    kept
+fn is_reserved(name: &str) -> bool {
+    name.to_ascii_lowercase().starts_with(RESERVED_PREFIX) && !TRACE_ATTRIBUTES.contains(&name)
 }
 
 fn check_attribute(name: &str, value: &str) -> Result<(), String> {
     if !(1..=MAX_ATTRIBUTE_NAME_BYTES).contains(&name.len()) {
         let length = name.len();
         return Err(format!("a header's name has {length} bytes; Pub/Sub allows 1 to {MAX_ATTRIBUTE_NAME_BYTES}"));
-    }
-
-    if name.to_ascii_lowercase().starts_with(RESERVED_PREFIX) && !TRACE_ATTRIBUTES.contains(&name) {
-        return Err(format!("header `{name}` starts with `{RESERVED_PREFIX}`, which Pub/Sub reserves"));
     }
 
     if value.len() > MAX_ATTRIBUTE_VALUE_BYTES {
@@ -176,7 +159,7 @@ mod tests {
             (with_header("", "v"), "name has 0 bytes"),
             (with_header(&"n".repeat(257), "v"), "name has 257 bytes"),
             (with_header("note", &"ż".repeat(513)), "`note` has 1026 bytes"),
-            (with_header("Google-Campaign", "v"), "`Google-Campaign` starts with `goog`"),
+            (with_header("baggage", &"a=1,".repeat(257)), "`baggage` has 1028 bytes"),
             (with_key(""), "aggregate ID has 0 bytes"),
             (with_key(&"k".repeat(1025)), "aggregate ID has 1025 bytes"),
         ];
@@ -189,13 +172,11 @@ mod tests {
     }
 
     #[test]
-    fn long_baggage_loses_only_whole_members() {
-        let [large, medium] = [1_100, 1_000].map(|length| format!("note={}", "x".repeat(length)));
-        let baggage =
-            |value: &str| encode(&with_header("Baggage", value), &Format::Plain).unwrap().attributes["Baggage"].clone();
+    fn header_with_the_reserved_prefix_is_renamed() {
+        let attributes = encode(&with_header("Google-Campaign", "v"), &Format::Plain).unwrap().attributes;
 
-        assert_eq!(baggage(&format!("a=1,{large},{medium},{medium},b=2;p")), format!("a=1,{medium},b=2;p"));
-        assert_eq!(baggage(&large), "");
+        assert_eq!(attributes["outbox-header-Google-Campaign"], "v");
+        assert!(!attributes.contains_key("Google-Campaign"));
     }
 
     #[test]

@@ -14,13 +14,10 @@ use outbox_core::unstable::add_headers;
 use outbox_core::wire::{Format, Received, Unreadable, text_or_hex};
 use serde_json::Value;
 
-use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES};
+use crate::encode::{ATTRIBUTE_PREFIX, ATTRIBUTE_PREFIXES, DELIVERY_COUNTERS};
 
 /// The last second of the year 9999, where RFC 3339 ends.
 const MAX_TIMESTAMP: u64 = 253_402_300_799;
-
-/// Headers that a quorum queue adds. They describe one delivery, not the message.
-const DELIVERY_COUNTERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
 
 /// Decodes a message that a relay published in the given format.
 ///

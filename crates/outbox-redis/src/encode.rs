@@ -32,14 +32,14 @@ impl<'a> Entry<'a> {
     /// Renders an event, or rejects one that exceeds a limit.
     pub(crate) fn new(event: &'a Envelope, config: &RedisConfig) -> Result<Self, PublishError> {
         let mut message = config.format.render(event, ATTRIBUTE_PREFIX);
-        message.own.retain(|(name, _)| !name.eq_ignore_ascii_case(PAYLOAD_FIELD));
+        message.rename_reserved(|name| name.eq_ignore_ascii_case(PAYLOAD_FIELD));
 
         // Each stream has its own sets of keys, so the key need not include the stream's name.
         let mut entry = Self { send_key: event.send_key(""), message, bytes: 0 };
         entry.bytes = entry.fields().map(|(name, value)| name.len() + value.len()).sum();
 
         check_limit(entry.message.body.len(), config.max_message_bytes, "body bytes")?;
-        check_limit(entry.message.own.len(), MAX_HEADERS, "headers")?;
+        check_limit(entry.message.event_headers().count(), MAX_HEADERS, "headers")?;
         check_limit(entry.bytes, MAX_ENTRY_BYTES, "bytes")?;
         Ok(entry)
     }
@@ -47,7 +47,7 @@ impl<'a> Entry<'a> {
     /// Returns the names and values of the fields, in order.
     pub(crate) fn fields(&self) -> impl Iterator<Item = (&str, &[u8])> {
         let system = self.message.system.iter().map(|(name, value)| (&**name, value.as_bytes()));
-        let own = self.message.own.iter().map(|(name, value)| (*name, value.as_bytes()));
+        let own = self.message.event_headers().map(|(name, value)| (name, value.as_bytes()));
         system
             .chain([("content-type", self.message.content_type.as_bytes())])
             .chain(own)

@@ -28,7 +28,7 @@ fuzz_target!(|data: &[u8]| {
         if let (Some(one), Some(two)) = (first.created_at.map(rfc3339_micros), second.created_at.map(rfc3339_micros)) {
             assert_eq!(one, two);
         }
-        // The first round trip removes reserved headers, so a second one must not change the headers.
+        // The first round trip can remove the mark of a forwarded event, so a second one must not change the headers.
         assert_eq!(round_trip(&format, &second).headers, second.headers);
     }
 });
@@ -67,10 +67,10 @@ fn round_trip(format: &Format, event: &Received) -> Received {
     .with_headers(event.headers.clone())
     .with_created_at(event.created_at.unwrap_or(SystemTime::UNIX_EPOCH));
     let message = format.render(&event, PREFIX);
-    let own = message.own.iter().map(|(name, value)| ((*name).to_owned(), value.as_bytes().to_vec()));
+    let own = message.event_headers().map(|(name, value)| (name.to_owned(), value.as_bytes().to_vec()));
     let system = message.system.iter().map(|(name, value)| (name.to_string(), value.as_bytes().to_vec()));
     let content_type = [("content-type".to_owned(), message.content_type.as_bytes().to_vec())];
-    let read = format.read(own.chain(system).chain(content_type), message.body, PREFIX);
+    let read = format.read(own.chain(system).chain(content_type), message.body.clone(), PREFIX);
     read.unwrap_or_else(|error| panic!("{event:?} can't be read back: {error}"))
 }
 

@@ -1,7 +1,6 @@
 //! CloudEvents 1.0 encoding: the attributes of an event, in binary and structured content modes.
 //!
 //! *Binary* mode sends the attributes as headers, and *structured* mode sends them in one JSON object with the payload.
-//! A `Message` has two lists of headers: `system` for those that the format adds, and `own` for the event's own.
 //!
 //! A *forwarded* event was itself received as another producer's CloudEvent. Its original attributes are stored as
 //! headers with the prefix `ce-`, and are sent in place of generated ones.
@@ -16,7 +15,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::value::RawValue;
 
 use super::source::{DEFAULT_SOURCE, InvalidSource, check_source};
-use super::{FORWARDED_HEADER, FormatHeader, Message, event_headers, percent_encode};
+use super::{FORWARDED_HEADER, FormatHeader, Message, all_headers, is_reserved, percent_encode};
 use crate::{Envelope, Payload, rfc3339_micros};
 
 /// The content type of the structured mode.
@@ -52,8 +51,8 @@ const USUAL_ATTRIBUTE_BYTES: usize = 512;
 ///
 /// # Event headers
 /// These are sent alongside the attributes, including `traceparent`. A header whose name starts with the protocol's
-/// attribute prefix, in any case and followed by `-`, `_` or `:`, is omitted, because consumers would read it as an
-/// attribute.
+/// attribute prefix, in any case and followed by `-`, `_` or `:`, is [renamed](super::rename), because consumers would
+/// read it as an attribute.
 ///
 /// # Other producers' CloudEvents
 /// An event with [`FORWARDED_HEADER`] keeps the attributes with which it was received, and gets no generated ones. The
@@ -100,23 +99,31 @@ impl CloudEvents {
 
     /// Renders one event. `prefix` is what the protocol puts before an attribute's name in a header.
     pub(super) fn render<'a>(&self, event: &'a Envelope, prefix: &str) -> Message<'a> {
-        if !is_forwarded(event) {
-            return self.message_in_mode(event, self.generated_attributes(event), prefix);
-        }
-
-        let mut message = self.message_in_mode(event, received_attributes(event), prefix);
-        message.own.retain(|(name, _)| !is_forwarding_header(name));
-        message
-    }
-
-    /// Builds a message in the configured mode, or in structured mode if the payload requires that.
-    fn message_in_mode<'a>(&self, event: &'a Envelope, attributes: Vec<Attribute<'a>>, prefix: &str) -> Message<'a> {
-        // In binary mode, consumers would mistake a payload that is itself a CloudEvent for the outer event.
-        if self.mode == CloudEventsMode::Structured || is_structured(event.payload.content_type()) {
-            structured_message(event, &attributes, prefix)
+        let mut own = all_headers(event);
+        let attributes = if is_forwarded(event) {
+            let attributes = received_attributes(event);
+            own.retain(|&(name, value)| name != FORWARDED_HEADER && !repeats_attribute(name, value, &attributes));
+            attributes
         } else {
-            binary_message(event, attributes, prefix)
-        }
+            self.generated_attributes(event)
+        };
+
+        let payload = &event.payload;
+        let mut format_headers: Vec<FormatHeader<'a>> = Vec::new();
+        // In binary mode, consumers would mistake a payload that is itself a CloudEvent for the outer event.
+        let mut message = if self.mode == CloudEventsMode::Structured || is_structured(payload.content_type()) {
+            Message::new(json_envelope(&attributes, payload), STRUCTURED_CONTENT_TYPE)
+        } else {
+            for (name, value) in attributes {
+                format_headers.push((Cow::Owned(format!("{prefix}{name}")), value));
+            }
+            Message::new(payload.data().clone(), payload.content_type())
+        };
+
+        message.own = own;
+        message.rename_reserved(|name| is_reserved(name, &format_headers) || attribute_name(name, prefix).is_some());
+        message.system = format_headers;
+        message
     }
 
     /// Returns all attributes except `datacontenttype`, in a fixed order.
@@ -181,16 +188,22 @@ fn is_forwarded(event: &Envelope) -> bool {
     event.headers.get(FORWARDED_HEADER).is_some_and(|id| *id == event.event_id.to_string())
 }
 
-/// Whether a header of a forwarded event only marks it as such, or holds an attribute with which it was received.
+/// Whether a header of a forwarded event only holds an attribute that is sent anyway.
 ///
 /// The event also keeps the headers of the original message. If that came through AMQP, it has attributes under both
 /// prefixes.
-fn is_forwarding_header(name: &str) -> bool {
-    name == FORWARDED_HEADER || is_attribute(name, STORED_PREFIX) || is_attribute(name, AMQP_PREFIX)
+fn repeats_attribute(header: &str, value: &str, attributes: &[Attribute<'_>]) -> bool {
+    let Some(name) = attribute_name(header, STORED_PREFIX).or(attribute_name(header, AMQP_PREFIX)) else {
+        return false;
+    };
+
+    let value = encode_attribute(value);
+    name.eq_ignore_ascii_case("datacontenttype")
+        || attributes.iter().any(|(sent_name, sent_value)| sent_name.eq_ignore_ascii_case(name) && *sent_value == value)
 }
 
 /// Returns the attributes of another producer's CloudEvent except `datacontenttype`, the required ones first. Names
-/// that would need escaping are not valid attributes, and are omitted.
+/// that would need escaping are not valid attributes, and stay headers.
 fn received_attributes(event: &Envelope) -> Vec<Attribute<'_>> {
     let mut attributes = Vec::new();
     for (header, value) in &event.headers {
@@ -252,51 +265,18 @@ fn is_forbidden(c: char) -> bool {
     c.is_control() || is_noncharacter
 }
 
-/// Builds a message whose headers hold the attributes, and whose body is the payload.
-fn binary_message<'a>(event: &'a Envelope, attributes: Vec<Attribute<'a>>, prefix: &str) -> Message<'a> {
-    let system: Vec<FormatHeader<'a>> =
-        attributes.into_iter().map(|(name, value)| (Cow::Owned(format!("{prefix}{name}")), value)).collect();
-    let own = non_attribute_headers(event, prefix, &system);
-
-    Message {
-        body: event.payload.data().clone(),
-        content_type: Cow::Borrowed(event.payload.content_type()),
-        system,
-        own,
-    }
-}
-
-/// Builds a message whose body holds both the attributes and the payload.
-fn structured_message<'a>(event: &'a Envelope, attributes: &[Attribute<'_>], prefix: &str) -> Message<'a> {
-    Message {
-        body: json_envelope(attributes, &event.payload).into(),
-        content_type: Cow::Borrowed(STRUCTURED_CONTENT_TYPE),
-        system: Vec::new(),
-        own: non_attribute_headers(event, prefix, &[]),
-    }
-}
-
-/// Returns the event's headers, except those that a consumer would read as CloudEvents attributes, and those that have
-/// the same name as one of `format_headers`.
-fn non_attribute_headers<'a>(
-    event: &'a Envelope,
-    prefix: &str,
-    format_headers: &[FormatHeader<'_>],
-) -> Vec<(&'a str, &'a str)> {
-    event_headers(event, format_headers).into_iter().filter(|(name, _)| !is_attribute(name, prefix)).collect()
-}
-
-/// Whether a header starts with the attribute prefix, in any case and with any protocol's separator.
-fn is_attribute(header: &str, prefix: &str) -> bool {
+/// Returns the rest of a header's name if it starts with the attribute prefix, in any case and with any protocol's
+/// separator.
+fn attribute_name<'h>(header: &'h str, prefix: &str) -> Option<&'h str> {
     const SEPARATORS: [char; 3] = ['-', '_', ':'];
 
     let stem = prefix.trim_end_matches(SEPARATORS);
     if stem.is_empty() {
-        return false;
+        return None;
     }
 
-    let Some((start, rest)) = header.split_at_checked(stem.len()) else { return false };
-    start.eq_ignore_ascii_case(stem) && rest.starts_with(SEPARATORS)
+    let (start, rest) = header.split_at_checked(stem.len())?;
+    if start.eq_ignore_ascii_case(stem) { rest.strip_prefix(SEPARATORS) } else { None }
 }
 
 /// Serializes the event in the CloudEvents JSON format.
@@ -304,7 +284,7 @@ fn is_attribute(header: &str, prefix: &str) -> bool {
 fn json_envelope(attributes: &[Attribute<'_>], payload: &Payload) -> Vec<u8> {
     let data = payload.data();
     let json = match payload {
-        Payload::Json(json) => serde_json::from_slice::<&RawValue>(json).ok(),
+        Payload::Json(json) | Payload::TypedJson { data: json, .. } => serde_json::from_slice::<&RawValue>(json).ok(),
         Payload::Bytes { .. } => None,
     };
 

@@ -32,7 +32,7 @@ pub fn percent_decode(value: &[u8]) -> Vec<u8> {
     percent_encoding::percent_decode(value).collect()
 }
 
-/// Whether a character needs no encoding in an HTTP header, per section 3.1.3.2 of the CloudEvents HTTP binding:
+/// Whether a character needs no encoding in a CloudEvents attribute, per section 3.1.3.2 of the HTTP binding:
 /// printable ASCII except space, `"` and `%`.
 #[must_use]
 pub fn is_plain_in_http(c: char) -> bool {
@@ -55,6 +55,15 @@ pub fn encode_header<'v>(name: &str, value: &'v str, carries: impl Fn(char) -> b
 
     // Encode `=` too. `decode_header` decodes a value of these headers only if it contains no `=`.
     percent_encode(value, |c| c != '=' && carries(c))
+}
+
+/// Encodes a header's value for HTTP or NATS, unless it is a CloudEvents attribute. Printable ASCII other than `%` is
+/// unchanged, including inner spaces.
+#[must_use]
+pub fn encode_ascii_header<'v>(name: &str, value: &'v str) -> Cow<'v, str> {
+    // Parsers trim leading and trailing spaces, so a value that has any gets all of its spaces encoded.
+    let has_outer_space = value.starts_with(' ') || value.ends_with(' ');
+    encode_header(name, value, |c| c.is_ascii_graphic() || (c == ' ' && !has_outer_space))
 }
 
 /// Reverses [`encode_header`].

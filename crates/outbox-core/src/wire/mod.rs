@@ -1,7 +1,8 @@
 //! Broker-independent message formats: body, content type and headers.
 //!
 //! An adapter renders an [`Envelope`] with [`Format::render`] and maps each part to a field of its protocol. It encodes
-//! values that the protocol cannot carry with [`percent_encode`].
+//! values that the protocol cannot carry with [`percent_encode`], and renames headers whose names the destination
+//! reserves with [`Message::rename_reserved`]. It drops no header: it rejects an event that it cannot send whole.
 //!
 //! [`Format::read`] decodes a message again, in every format but Debezium's.
 //!
@@ -14,6 +15,7 @@
 
 mod cloudevents;
 mod encoding;
+mod names;
 mod read;
 mod received;
 mod source;
@@ -30,7 +32,11 @@ use crate::headers::collect_headers;
 use crate::{Envelope, rfc3339_micros};
 
 pub use cloudevents::{CloudEvents, CloudEventsMode, STRUCTURED_CONTENT_TYPE};
-pub use encoding::{decode_header, encode_header, is_plain_in_http, percent_decode, percent_encode, text_or_hex};
+pub use encoding::{
+    decode_header, encode_ascii_header, encode_header, is_plain_in_http, percent_decode, percent_encode, text_or_hex,
+};
+use names::is_renamed;
+pub use names::{RENAMED_PREFIX, original_name, rename, restore_names};
 pub use received::Received;
 use source::check_source;
 pub use source::{DEFAULT_SOURCE, InvalidSource, MAX_SOURCE_BYTES};
@@ -202,15 +208,39 @@ pub struct Message<'a> {
     /// The format's headers, in a fixed order. Names consist of the adapter's prefix, ASCII letters, digits and `-`,
     /// and are valid in every protocol. Some contain uppercase letters (`eventType`).
     pub system: Vec<(Cow<'static, str>, Cow<'a, str>)>,
-    /// The event's own headers, ordered by name. Omits those that a format header or `content-type` overrides, ignoring
-    /// case.
+    /// The event's own headers that keep their names, ordered by name.
     pub own: Vec<(&'a str, &'a str)>,
+    /// The event's other headers, whose names are reserved, under the names that [`rename`] gives them.
+    pub renamed: Vec<(String, &'a str)>,
 }
 
 impl<'a> Message<'a> {
     /// Creates a message without headers, for adapter tests. Otherwise use [`Format::render`].
     pub fn new(body: impl Into<Bytes>, content_type: impl Into<Cow<'a, str>>) -> Self {
-        Self { body: body.into(), content_type: content_type.into(), system: Vec::new(), own: Vec::new() }
+        Self {
+            body: body.into(),
+            content_type: content_type.into(),
+            system: Vec::new(),
+            own: Vec::new(),
+            renamed: Vec::new(),
+        }
+    }
+
+    /// Returns all of the event's headers, under the names with which they are sent.
+    pub fn event_headers(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+        let renamed = self.renamed.iter().map(|(name, value)| (name.as_str(), *value));
+        self.own.iter().copied().chain(renamed)
+    }
+
+    /// Moves the headers whose names the destination reserves from [`own`](Self::own) to [`renamed`](Self::renamed).
+    pub fn rename_reserved(&mut self, is_reserved: impl Fn(&str) -> bool) {
+        self.own.retain(|&(name, value)| {
+            let must_move = is_reserved(name);
+            if must_move {
+                self.renamed.push((rename(name), value));
+            }
+            !must_move
+        });
     }
 }
 
@@ -243,25 +273,20 @@ fn render_debezium(event: &Envelope) -> Message<'_> {
 
 /// Builds a message from the event's payload and headers, and the headers that the format adds.
 fn with_payload_as_body<'a>(event: &'a Envelope, format_headers: Vec<FormatHeader<'a>>) -> Message<'a> {
-    Message {
-        body: event.payload.data().clone(),
-        content_type: Cow::Borrowed(event.payload.content_type()),
-        own: event_headers(event, &format_headers),
-        system: format_headers,
-    }
+    let mut message = Message::new(event.payload.data().clone(), event.payload.content_type());
+    message.own = all_headers(event);
+    message.rename_reserved(|name| is_reserved(name, &format_headers));
+    message.system = format_headers;
+    message
 }
 
-/// Returns the event's headers, except those that the format overrides.
-fn event_headers<'a>(event: &'a Envelope, format_headers: &[FormatHeader<'_>]) -> Vec<(&'a str, &'a str)> {
-    event
-        .headers
-        .iter()
-        .filter(|(name, _)| !is_overridden(name, format_headers))
-        .map(|(name, value)| (name.as_str(), value.as_str()))
-        .collect()
+fn all_headers(event: &Envelope) -> Vec<(&str, &str)> {
+    event.headers.iter().map(|(name, value)| (name.as_str(), value.as_str())).collect()
 }
 
-fn is_overridden(name: &str, format_headers: &[FormatHeader<'_>]) -> bool {
+/// Whether a consumer would mistake a header of this name for one of the format's, or for a renamed one.
+fn is_reserved(name: &str, format_headers: &[FormatHeader<'_>]) -> bool {
     name.eq_ignore_ascii_case("content-type")
+        || is_renamed(name)
         || format_headers.iter().any(|(format_name, _)| format_name.eq_ignore_ascii_case(name))
 }

@@ -15,7 +15,7 @@ use serde_json::value::RawValue;
 use super::cloudevents::is_structured;
 use super::{
     AGGREGATE_ID_HEADER, AGGREGATE_TYPE_HEADER, CREATED_AT_HEADER, EVENT_ID_HEADER, EVENT_TYPE_HEADER, Format,
-    Received, Unreadable, text_or_hex,
+    Received, Unreadable, restore_names, text_or_hex,
 };
 use crate::headers::{add_headers, find_header};
 use crate::timestamp::parse_rfc3339;
@@ -53,7 +53,7 @@ pub(super) fn read_message(
     // On Pub/Sub, it also stands under a second spelling.
     headers.0.retain(|name, _| !name.eq_ignore_ascii_case("content-type"));
 
-    match format {
+    let mut event = match format {
         Format::Plain => read_plain(headers, content_type, body),
         Format::CloudEvents(_) => match content_type.as_deref() {
             Some(text) if is_batch(text) => {
@@ -67,7 +67,10 @@ pub(super) fn read_message(
             "the format `debezium`",
             "does not identify the aggregate: read its headers `id` and `eventType`, and the message's key",
         )),
-    }
+    }?;
+
+    restore_names(&mut event.headers);
+    Ok(event)
 }
 
 fn is_batch(content_type: &str) -> bool {

@@ -45,7 +45,7 @@ fn message(format: &Format, protocol: &'static str, prefix: &str, event: &Envelo
         _ => value.to_owned(),
     };
     let system = message.system.iter().map(|(name, value)| (name.to_string(), on_the_wire(value)));
-    let own = message.own.iter().map(|(name, value)| ((*name).to_owned(), on_the_wire(value)));
+    let own = message.event_headers().map(|(name, value)| (name.to_owned(), on_the_wire(value)));
     let headers = own.chain(system).collect();
     Received { protocol, content_type: message.content_type.into_owned(), headers, body: message.body.to_vec() }
 }
@@ -73,7 +73,7 @@ fn expected_result(format: &Format, event: &Envelope) -> Value {
         }
     }
     match &event.payload {
-        Payload::Json(json) => {
+        Payload::Json(json) | Payload::TypedJson { data: json, .. } => {
             json!({ "attributes": attributes, "data": serde_json::from_slice::<Value>(json).unwrap() })
         }
         // In binary mode, the SDK reports an empty body as missing data.

@@ -39,8 +39,7 @@ fn rendered_events_round_trip() {
     round_trip::events_come_back(|format, event| {
         let message = format.render(event, "ce-");
         let system = message.system.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
-        let headers =
-            system.chain(message.own.iter().copied()).chain([("content-type", message.content_type.as_ref())]);
+        let headers = system.chain(message.event_headers()).chain([("content-type", message.content_type.as_ref())]);
         Some(format.read(headers, message.body.clone(), "ce-"))
     });
 }
@@ -117,11 +116,11 @@ fn custom_headers_named_like_those_of_another_format_do_not_change_the_decoded_e
             let format = format(name);
             let message = format.render(&event, "ce-");
             let system = message.system.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
-            let own = message.own.iter().copied();
+            let own = message.event_headers();
             let headers = system.chain(own).chain([("content-type", message.content_type.as_ref())]);
             let received = format.read(headers, message.body.clone(), "ce-").unwrap();
             assert_eq!(received.event_id, event.event_id, "{name}");
-            assert_eq!(received.headers.get("tenant"), event.headers.get("tenant"));
+            assert_eq!(received.headers, event.headers, "{name}");
         }
     }
 }
@@ -177,7 +176,7 @@ fn rendered_messages_match_published_json_schemas() {
     let plain = events.iter().map(|event| {
         let message = Format::Plain.render(event, "");
         let system = message.system.iter().map(|(name, value)| (name.to_string(), json!(value)));
-        let own = message.own.iter().map(|(name, value)| ((*name).to_owned(), json!(value)));
+        let own = message.event_headers().map(|(name, value)| (name.to_owned(), json!(value)));
         Value::Object(own.chain(system).chain([("content-type".to_owned(), json!(message.content_type))]).collect())
     });
     let is_described = check("plain-headers.schema.json", &plain.collect::<Vec<_>>());

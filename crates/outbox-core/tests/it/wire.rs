@@ -39,7 +39,7 @@ fn each_format_matches_its_golden_file() {
             let message = format.render(&event, "ce-");
             let mut parts = vec![("(content type)".to_owned(), message.content_type.to_string())];
             parts.extend(message.system.iter().map(|(name, value)| (name.to_string(), value.to_string())));
-            parts.extend(message.own.iter().map(|(name, value)| (format!("(own) {name}"), (*value).to_owned())));
+            parts.extend(message.event_headers().map(|(name, value)| (format!("(own) {name}"), value.to_owned())));
             text += &golden::section(title, &parts, &message.body);
         }
         golden::check(format!("{}/tests/golden/{name}.txt", env!("CARGO_MANIFEST_DIR")), &text);
@@ -134,21 +134,23 @@ fn attribute_headers_use_protocol_prefix() {
 }
 
 #[test]
-fn custom_header_is_omitted_only_if_the_message_format_reserves_its_name() {
+fn custom_header_is_renamed_only_if_the_message_format_reserves_its_name() {
     let own = |format: &Format, prefix: &str, name: &str| {
         let mut event = event();
         event.headers = [(name.to_owned(), "own".to_owned())].into();
         let message = format.render(&event, prefix);
         assert!(message.system.iter().all(|(system, value)| value != "own" || system.ends_with("traceparent")));
-        message.own == [(name, "own")]
+        let is_kept = message.own == [(name, "own")];
+        assert_eq!(message.renamed == [(outbox_core::wire::rename(name), "own")], !is_kept, "{name}");
+        is_kept
     };
-    let check = |format: &str, prefix: &str, kept: &[&str], omitted: &[&str]| {
+    let check = |format: &str, prefix: &str, kept: &[&str], renamed: &[&str]| {
         let format: Format = format.parse().unwrap();
         for name in kept {
             assert!(own(&format, prefix, name), "{format:?} {prefix} {name} should be kept");
         }
-        for name in omitted {
-            assert!(!own(&format, prefix, name), "{format:?} {prefix} {name} should be omitted");
+        for name in renamed {
+            assert!(!own(&format, prefix, name), "{format:?} {prefix} {name} should be renamed");
         }
     };
     check("plain", "", &["id", "ce-id", "traceparent", "x-event-id"], &["Event-ID", "content-type", "CREATED-AT"]);
@@ -159,6 +161,21 @@ fn custom_header_is_omitted_only_if_the_message_format_reserves_its_name() {
         check(mode, "cloudEvents:", &non_attributes, &["cloudEvents:id", "CLOUDEVENTS_new"]);
     }
     check("cloudevents", "", &["tenant"], &["subject", "ID"]);
+}
+
+#[test]
+fn forwarded_attribute_with_an_invalid_name_is_sent_as_a_header() {
+    let mut event = event();
+    let id = event.event_id.to_string();
+    let headers =
+        [("outbox-cloudevent", id.as_str()), ("ce-id", "1"), ("ce_id", "1"), ("ce-a.b", "2"), ("ce-data", "3")];
+    event.headers = headers.map(|(name, value)| (name.to_owned(), value.to_owned())).into();
+
+    let message = binary().render(&event, "ce-");
+
+    assert_eq!(system(&message, "ce-id"), Some("1"));
+    let sent: Vec<_> = message.event_headers().collect();
+    assert_eq!(sent, [("outbox-header-ce-a.b", "2"), ("outbox-header-ce-data", "3")]);
 }
 
 #[test]
@@ -226,6 +243,9 @@ fn structured_mode_embeds_json_verbatim_and_other_payloads_as_base64() {
     let odd = r#"{"a":1.10,"a":100000000000000000000,"s":"\u00e9\/"}"#;
     check(Payload::raw_json(odd), &format!(r#""datacontenttype":"application/json","data":{odd}}}"#));
     check(Payload::raw_json("null"), r#""data":null}"#);
+    check(Payload::typed_json("1", "a/b+json"), r#""datacontenttype":"a/b+json","data":1}"#);
+    check(Payload::typed_json("1", ""), r#""datacontenttype":"application/json","data":1}"#);
+    check(Payload::typed_json("1", "text/plain"), r#""datacontenttype":"text/plain","data_base64":"MQ=="}"#);
     check(Payload::raw_json(" \"text\"\n"), r#""data":"text"}"#);
     let deep = format!("{}{}", "[".repeat(100), "]".repeat(100));
     check(Payload::raw_json(deep.clone()), &format!(r#""data":{deep}}}"#));

@@ -82,7 +82,7 @@ fn replace_id<'a>(message: &mut Message<'a>, source_id: &'a str) {
 fn record_headers(message: &Message<'_>) -> Result<krafka::Headers, PublishError> {
     let system = message.system.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
     let content_type = [("content-type", message.content_type.as_ref())];
-    let own = message.own.iter().copied();
+    let own = message.event_headers();
     let headers = copy_headers(&system.chain(content_type).chain(own));
 
     if headers.len() > MAX_HEADERS {

@@ -64,7 +64,7 @@ fn binary_payload_key_and_headers_are_not_escaped() {
 }
 
 #[test]
-fn system_headers_override_event_headers_case_insensitively() {
+fn event_headers_named_like_system_headers_are_renamed() {
     let mut event = event();
     event.headers = Headers::from([
         ("Event-ID".into(), "forged".into()),
@@ -72,8 +72,10 @@ fn system_headers_override_event_headers_case_insensitively() {
         ("aggregate-id".into(), "forged".into()),
     ]);
     let record = encoded(&event).unwrap();
-    assert!(record.headers.iter().all(|(_, value)| value.as_deref() != Some(b"forged".as_slice())));
-    assert_eq!(record.headers.len(), 6);
+    let forged = record.headers.iter().filter(|(_, value)| value.as_deref() == Some(b"forged".as_slice()));
+    let names: Vec<&str> = forged.map(|(name, _)| name.as_str()).collect();
+    assert_eq!(names, ["outbox-header-CONTENT-TYPE", "outbox-header-Event-ID", "outbox-header-aggregate-id"]);
+    assert_eq!(record.headers.len(), 9);
 }
 
 /// The expected sizes of single-record batches are derived from the message format in Kafka's documentation.

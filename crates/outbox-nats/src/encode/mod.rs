@@ -4,7 +4,9 @@ use std::borrow::Cow;
 
 use async_nats::header::{HeaderMap, HeaderName, HeaderValue};
 use bytes::Bytes;
-use outbox_core::wire::{self, Format, PLAIN_HEADERS, encode_header, is_plain_in_http, percent_encode};
+use outbox_core::wire::{
+    self, Format, PLAIN_HEADERS, RENAMED_PREFIX, encode_ascii_header, is_plain_in_http, percent_decode, percent_encode,
+};
 use outbox_core::{Envelope, PublishError, SendKey, TopicTemplate};
 
 use crate::config::NatsConfig;
@@ -24,7 +26,7 @@ const EXPECTED_STREAM: &str = "Nats-Expected-Stream";
 const COMMON_HEADERS: &[&str] = &["content-type", MESSAGE_ID, EXPECTED_STREAM];
 /// A header whose name contains this text, in any case, is reserved for the server. Checking only the prefix is not
 /// enough, because older servers matched header names by suffix.
-pub(crate) const CONTROL_HEADER_MARKER: &str = "nats-";
+const CONTROL_HEADER_MARKER: &str = "nats-";
 /// JetStream stores the length of a message's headers in 16 bits, and rejects longer headers with error 10097.
 pub(crate) const MAX_HEADER_BYTES: usize = 65_535;
 /// The size of the `NATS/1.0` version line and the empty line after the headers, each with its CRLF.
@@ -65,7 +67,8 @@ impl Encoder {
     pub(crate) fn encode(&self, event: &Envelope) -> Result<Message, PublishError> {
         let subject = self.subject(event)?;
 
-        let rendered = self.format.render(event, ATTRIBUTE_PREFIX);
+        let mut rendered = self.format.render(event, ATTRIBUTE_PREFIX);
+        rendered.rename_reserved(|name| has_control_marker(name) || decode_name(name) != name);
         let body_bytes = rendered.body.len();
         if body_bytes > self.max_message_bytes {
             let allowed = self.max_message_bytes;
@@ -94,16 +97,16 @@ impl Encoder {
         Ok(subject)
     }
 
-    /// Encodes the event's custom headers, those of the format, and those that control JetStream. Drops a custom header
-    /// whose name is reserved for the server.
+    /// Encodes the event's custom headers, those of the format, and those that control JetStream.
     fn headers(&self, send_key: SendKey, rendered: &wire::Message<'_>) -> Result<Headers, PublishError> {
         let wire::Message { own: custom_headers, system: format_headers, .. } = rendered;
 
         let mut headers = Headers::default();
         for (name, value) in custom_headers {
-            if !name.to_ascii_lowercase().contains(CONTROL_HEADER_MARKER) {
-                headers.add(&encode_name(name), value)?;
-            }
+            headers.add(&encode_name(name), value)?;
+        }
+        for (name, value) in &rendered.renamed {
+            headers.add(&without_control_marker(name), value)?;
         }
 
         let is_cloudevents = matches!(self.format, Format::CloudEvents(_));
@@ -167,7 +170,7 @@ impl Default for Headers {
 
 impl Headers {
     fn add(&mut self, name: &str, value: &str) -> Result<(), PublishError> {
-        self.add_encoded(name, &encode_value(name, value))
+        self.add_encoded(name, &encode_ascii_header(name, value))
     }
 
     /// Adds a CloudEvents attribute, percent-encoded as in the HTTP binding. Other headers keep spaces and quotes.
@@ -192,20 +195,37 @@ impl Headers {
 #[doc(hidden)]
 #[must_use]
 pub fn is_sent_unchanged(name: &str, value: &str) -> bool {
-    encode_name(name) == name && encode_value(name, value) == value
+    encode_name(name) == name && encode_ascii_header(name, value) == value
 }
 
-/// Percent-encodes a value. `name` matters because the W3C tracing headers have an encoding of their own.
-fn encode_value<'v>(name: &str, value: &'v str) -> Cow<'v, str> {
-    // Parsers trim leading and trailing spaces, so a value that has any gets all of its spaces encoded.
-    let has_outer_space = value.starts_with(' ') || value.ends_with(' ');
-    encode_header(name, value, |c| c.is_ascii_graphic() || (c == ' ' && !has_outer_space))
+fn has_control_marker(name: &str) -> bool {
+    name.to_ascii_lowercase().contains(CONTROL_HEADER_MARKER)
+}
+
+/// Percent-encodes the hyphens of a renamed header that the server would still take for its own.
+fn without_control_marker(renamed: &str) -> Cow<'_, str> {
+    match renamed.strip_prefix(RENAMED_PREFIX) {
+        Some(name) if has_control_marker(name) => Cow::Owned(format!("{RENAMED_PREFIX}{}", name.replace('-', "%2D"))),
+        _ => Cow::Borrowed(renamed),
+    }
 }
 
 /// Percent-encodes a name that NATS forbids. Any other is unchanged, even if it contains `%`.
 fn encode_name(name: &str) -> Cow<'_, str> {
     let is_allowed = |c: char| c.is_ascii_graphic() && c != ':';
     if name.chars().all(is_allowed) { Cow::Borrowed(name) } else { percent_encode(name, is_allowed) }
+}
+
+/// Reverses [`encode_name`]. A name that it cannot have encoded is unchanged, and so is a renamed header's.
+pub(crate) fn decode_name(name: &str) -> Cow<'_, str> {
+    if !name.contains('%') || name.starts_with(RENAMED_PREFIX) {
+        return Cow::Borrowed(name);
+    }
+
+    match String::from_utf8(percent_decode(name.as_bytes())) {
+        Ok(decoded) if encode_name(&decoded) == name => Cow::Owned(decoded),
+        _ => Cow::Borrowed(name),
+    }
 }
 
 fn header_name(name: &str) -> Result<HeaderName, PublishError> {

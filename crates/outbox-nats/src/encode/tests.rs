@@ -94,12 +94,17 @@ fn event_headers_cannot_override_system_or_control_headers() {
     forged.headers.insert("x-death".into(), "own".into());
     let message = encoder(NatsConfig::default().with_expected_stream("ORDERS")).encode(&forged).unwrap();
     let headers = headers(&message);
-    assert!(headers.iter().all(|(_, value)| value != "forged"), "{headers:?}");
+    let renamed = headers.iter().filter(|(_, value)| value == "forged").map(|(name, _)| name);
+    assert!(renamed.clone().all(|name| !has_control_marker(name)), "{headers:?}");
+    assert_eq!(
+        renamed.filter_map(|name| wire::original_name(name)).filter(|name| names.contains(&&**name)).count(),
+        10
+    );
     let value = |name: &str| headers.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str());
     assert_eq!(value("Nats-Msg-Id"), Some(forged.send_key(&message.subject).to_string().as_str()));
     assert_eq!(value("Nats-Expected-Stream"), Some("ORDERS"));
     assert_eq!((value("message-id"), value("x-death")), (Some("own"), Some("own")));
-    assert_eq!(headers.len(), 10);
+    assert_eq!(headers.len(), 20);
 }
 
 #[test]
@@ -164,5 +169,6 @@ fn forbidden_header_names_are_percent_encoded() {
     {
         let message = encode(&with_header(name, "v")).unwrap();
         assert!(headers(&message).contains(&(sent.to_owned(), "v".to_owned())), "{sent}");
+        assert_eq!(decode_name(sent), name);
     }
 }

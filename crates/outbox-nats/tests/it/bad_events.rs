@@ -92,6 +92,9 @@ async fn header_values_are_escaped_and_cannot_inject_headers(version: Version) {
         odd.iter().map(|(name, _, as_sent)| ((*name).to_owned(), (*as_sent).to_owned())).collect();
     expected.insert("n".repeat(300), "v".repeat(10_000));
     assert_eq!(custom_headers(0), expected);
-    assert_eq!(custom_headers(1), BTreeMap::new());
+    let mut renamed = custom_headers(1);
+    assert_eq!(renamed["outbox-header-Nats%2DRollup"], "77");
+    outbox_core::wire::restore_names(&mut renamed);
+    assert_eq!(renamed, batch[1].headers);
     assert_eq!(custom_headers(2), BTreeMap::new());
 }

@@ -23,10 +23,12 @@ pub(crate) const ATTRIBUTE_PREFIX: &str = "cloudEvents:";
 
 /// The prefixes that can be configured. The Python SDK's RabbitMQ binding reads only `ce-`.
 pub(crate) const ATTRIBUTE_PREFIXES: [&str; 3] = [ATTRIBUTE_PREFIX, "cloudEvents_", "ce-"];
-/// Headers that events must not set. RabbitMQ also routes the message to each key they list, which would leak data to
-/// other topics, and closes the channel if the value is a string instead of an array. The names are case-sensitive.
+/// Headers that are renamed, because RabbitMQ also routes the message to each key they list, which would leak data
+/// to other topics, and closes the channel if the value is a string instead of an array. The names are case-sensitive.
 /// <https://www.rabbitmq.com/docs/sender-selected>
 const ROUTING_HEADERS: [&str; 2] = ["CC", "BCC"];
+/// Headers that a quorum queue sets. They describe one delivery, not the message.
+pub(crate) const DELIVERY_COUNTERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
 /// The fixed bytes of a header frame: frame header 7, class 2, weight 2, body size 8, property flags 2, frame end 1.
 const HEADER_FRAME_OVERHEAD_BYTES: usize = 22;
 /// The size field of a header table.
@@ -39,8 +41,8 @@ const TIMESTAMP_BYTES: usize = 8;
 /// Encodes one event.
 ///
 /// # Errors
-/// Returns `Rejected` if the routing key cannot be rendered, a name exceeds the short string limit, a header would
-/// change the routing, or the body exceeds `max_message_bytes`. Size errors state the size and the limit.
+/// Returns `Rejected` if the routing key cannot be rendered, a name exceeds the short string limit, or the body
+/// exceeds `max_message_bytes`. Size errors state the size and the limit.
 pub(crate) fn encode(
     event: &Envelope,
     topic: &TopicTemplate,
@@ -54,7 +56,8 @@ pub(crate) fn encode(
         return Err(too_large("payload", payload_bytes, max_message_bytes));
     }
 
-    let rendered = format.render(event, attribute_prefix);
+    let mut rendered = format.render(event, attribute_prefix);
+    rendered.rename_reserved(|name| ROUTING_HEADERS.contains(&name) || DELIVERY_COUNTERS.contains(&name));
     if rendered.body.len() > max_message_bytes {
         let label = format!("payload of {payload_bytes} bytes with its attributes");
         return Err(too_large(&label, rendered.body.len(), max_message_bytes));
@@ -111,12 +114,7 @@ impl HeaderTable {
     fn of(rendered: &wire::Message<'_>, format: &Format) -> Result<Self, PublishError> {
         let mut table = Self { fields: FieldTable::default(), bytes: TABLE_OVERHEAD_BYTES };
 
-        for &(name, value) in &rendered.own {
-            if ROUTING_HEADERS.contains(&name) {
-                return Err(rejected(format!(
-                    "header `{name}` is not allowed: RabbitMQ uses it for additional routing keys"
-                )));
-            }
+        for (name, value) in rendered.event_headers() {
             table.insert(name, value)?;
         }
 

@@ -122,7 +122,7 @@ fn binary_content_type_is_kept_and_pre_epoch_timestamp_is_omitted() {
 }
 
 #[test]
-fn system_headers_override_event_headers_case_insensitively() {
+fn event_headers_named_like_system_headers_are_renamed() {
     let mut event = event();
     event.headers = Headers::from([
         ("Event-ID".into(), "forged".into()),
@@ -130,17 +130,25 @@ fn system_headers_override_event_headers_case_insensitively() {
         ("aggregate-id".into(), "forged".into()),
     ]);
     let message = encode(&event, &topic(), &Format::Plain, ATTRIBUTE_PREFIX, 1000).unwrap();
-    assert!(headers(&message).iter().all(|(_, value)| value != "forged"));
-    assert_eq!(headers(&message).len(), 6);
+    let forged: Vec<_> =
+        headers(&message).into_iter().filter(|(_, value)| value == "forged").map(|(name, _)| name).collect();
+    assert_eq!(forged, ["outbox-header-CONTENT-TYPE", "outbox-header-Event-ID", "outbox-header-aggregate-id"]);
+    assert_eq!(headers(&message).len(), 9);
 }
 
 #[test]
-fn cc_and_bcc_headers_are_allowed_unless_uppercase() {
-    for name in ["cc", "Cc", "bcc", "Bcc"] {
+fn only_headers_that_the_broker_interprets_are_renamed() {
+    for (name, sent) in [
+        ("cc", "cc"),
+        ("Bcc", "Bcc"),
+        ("CC", "outbox-header-CC"),
+        ("BCC", "outbox-header-BCC"),
+        ("x-delivery-count", "outbox-header-x-delivery-count"),
+    ] {
         let mut event = event();
         event.headers.insert(name.into(), "other".into());
         let message = encode(&event, &topic(), &Format::Plain, ATTRIBUTE_PREFIX, 1000).unwrap();
-        assert!(headers(&message).contains(&(name.to_owned(), "other".to_owned())), "{name}");
+        assert!(headers(&message).contains(&(sent.to_owned(), "other".to_owned())), "{name}");
     }
 }
 
@@ -169,12 +177,4 @@ fn unsendable_events_are_rejected_with_details() {
         "the content type `nnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnnn...` has 256 bytes, AMQP allows 255",
     );
     check(&|event| event.aggregate_type = "#".repeat(90), "the topic has 277 bytes, the broker allows 255");
-    for name in ["CC", "BCC"] {
-        check(
-            &|event| {
-                event.headers.insert(name.into(), "other".into());
-            },
-            &format!("header `{name}` is not allowed: RabbitMQ uses it for additional routing keys"),
-        );
-    }
 }

@@ -23,7 +23,7 @@ async fn invalid_event_is_rejected_without_affecting_batch_or_connection() {
     let url = shared_url();
     let broker = Broker::bound(&url, Kind::Classic).await;
     let (proxy, publisher) = proxied_publisher(&broker).await;
-    let kinds: [InvalidCase; 6] = [
+    let kinds: [InvalidCase; 5] = [
         (
             |event| event.payload = Payload::bytes(vec![b'x'; (1 << 20) + 1], "text/plain"),
             "the payload has 1048577 bytes, max_message_bytes allows 1048576",
@@ -32,7 +32,6 @@ async fn invalid_event_is_rejected_without_affecting_batch_or_connection() {
             |event| drop(event.headers.insert("n".repeat(300), "v".into())),
             "the header name `nnnnnnnnnnnnnnnnnnnnnnnnnn",
         ),
-        (|event| drop(event.headers.insert("BCC".into(), "elsewhere".into())), "header `BCC` is not allowed"),
         (|event| drop(event.headers.insert("padding".into(), "p".repeat(200_000))), "headers and names take 2003"),
         (|event| event.event_type = "#".repeat(100), "the topic has 306 bytes, the broker allows 255"),
         (
@@ -116,7 +115,8 @@ async fn event_headers_cannot_override_system_headers() {
         assert_eq!(message.headers["event-id"], message.event_id);
         assert_eq!(message.headers["content-type"], "application/json");
         let forged: Vec<_> = message.headers.iter().filter(|(_, value)| *value == "forged").map(|(n, _)| n).collect();
-        assert!(forged.iter().all(|name| ["message-id", "message_id", "Nats-Msg-Id", "type"].contains(&name.as_str())));
+        let is_free = |name: &str| ["message-id", "message_id", "Nats-Msg-Id", "type"].contains(&name);
+        assert!(forged.iter().all(|name| is_free(name) || name.starts_with("outbox-header-")), "{forged:?}");
     }
     assert_eq!(proxy.accepted(), 1);
 }

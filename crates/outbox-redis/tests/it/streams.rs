@@ -168,7 +168,7 @@ async fn headers_are_limited_and_cannot_replace_the_payload() {
     let server = private_server_with(&[]);
     let url = server.url();
     let mut sent = [event("1", "placed"), event("2", "placed")];
-    sent[0].headers = (0..1000).map(|number| (format!("h{number}"), String::new())).collect();
+    sent[0].headers = (0..999).map(|number| (format!("h{number}"), String::new())).collect();
     sent[0].headers.insert("payload".to_owned(), "forged".to_owned());
     sent[1].headers = (0..1001).map(|number| (format!("h{number}"), String::new())).collect();
     let outcomes = publish(&connect(new_config(&url, "orders")), &sent).await;
@@ -176,4 +176,5 @@ async fn headers_are_limited_and_cannot_replace_the_payload() {
     assert_error(outcomes[1].as_ref().unwrap_err(), ErrorKind::Rejected, None, "1001 headers");
     let fields = read_stream(&url, "orders").await.remove(0).fields;
     assert_eq!((fields.len(), fields["payload"].as_slice()), (1007, b"{}".as_slice()));
+    assert_eq!(fields["outbox-header-payload"], b"forged");
 }

@@ -1,9 +1,10 @@
 //! Encodes an event as an HTTP request. Performs no I/O and does not read the clock.
 //!
-//! A request's headers come from three sources. If two set the same name, the first in this list wins:
+//! A request's headers come from three sources. If two set the same name, the first in this list keeps it:
 //! 1. The message format, whose headers are called *system* headers.
 //! 2. The configuration, whose *fixed* headers are the same for every request.
-//! 3. The event's *own* headers, which its producer chose. They can never set a header that controls the request.
+//! 3. The event's *own* headers, which its producer chose. One whose name is taken, or controls the request, is
+//!    renamed.
 
 mod array;
 mod received;
@@ -13,7 +14,9 @@ use std::borrow::Cow;
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, HeaderValue, USER_AGENT};
 use hyper::{HeaderMap, Uri};
-use outbox_core::wire::{Format, Message, encode_header, is_plain_in_http, percent_encode};
+use outbox_core::wire::{
+    Format, Message, RENAMED_PREFIX, encode_ascii_header, is_plain_in_http, original_name, percent_encode, rename,
+};
 use outbox_core::{Envelope, ErrorKind, PublishError};
 
 pub(crate) use self::array::{Element, encode_array, encode_element};
@@ -54,7 +57,7 @@ pub(crate) const ATTRIBUTE_PREFIX: &str = "ce-";
 const AGENT: &str = concat!("outbox-webhook/", env!("CARGO_PKG_VERSION"));
 
 /// Headers that control the connection, request routing or the sender's identity. Only the publisher and the operator
-/// may set them, so they are dropped from an event's headers.
+/// may set them, so an event's headers of these names are renamed.
 const CONTROL: [&str; 20] = [
     "authorization",
     "connection",
@@ -107,12 +110,12 @@ fn request_for(event: &Envelope, message: Message<'_>, settings: &EncodeSettings
         .map_err(|problem| rejected(format!("cannot build a url for this event: {problem}")))?;
     let id = event.event_id.to_string();
 
-    let mut headers = system_headers(&message, &id)?;
+    let mut headers = system_headers(&message, &settings.format, &id)?;
     for (name, value) in &settings.fixed {
         headers.entry(name).or_insert_with(|| value.clone());
     }
-    let own = select_own_headers(&message, settings)?;
-    add_own_headers(&mut headers, &own)?;
+    let own = select_own_headers(&message, settings, &uri, &headers)?;
+    add_own_headers(&mut headers, &own, &message.renamed)?;
 
     check_limits(&uri, &headers, settings)?;
     Ok(Outgoing { uri, id, headers, body: message.body })
@@ -174,24 +177,24 @@ pub(crate) fn fixed_headers(authorization: Option<HeaderValue>, custom: HeaderMa
 }
 
 /// Builds the content type, the webhook ID and the system headers.
-fn system_headers(message: &Message<'_>, id: &str) -> Result<HeaderMap, PublishError> {
+fn system_headers(message: &Message<'_>, format: &Format, id: &str) -> Result<HeaderMap, PublishError> {
     let mut headers = HeaderMap::with_capacity(TYPICAL_HEADER_COUNT);
 
-    let content_type = percent_encode(&message.content_type, is_printable_ascii);
+    let content_type = encode_ascii_header(CONTENT_TYPE.as_str(), &message.content_type);
     headers.insert(CONTENT_TYPE, header_value(&content_type)?);
     headers.insert(WEBHOOK_ID, header_value(id)?);
 
+    let are_attributes = matches!(format, Format::CloudEvents(_));
     for (name, text) in &message.system {
-        headers.insert(header_name(name)?, header_value(&percent_encode(text, is_plain_in_http))?);
+        let value =
+            if are_attributes { percent_encode(text, is_plain_in_http) } else { encode_ascii_header(name, text) };
+        headers.insert(header_name(name)?, header_value(&value)?);
     }
     Ok(headers)
 }
 
-const fn is_printable_ascii(c: char) -> bool {
-    matches!(c, ' '..='~')
-}
-
-/// Returns the event's own headers. With `lenient_headers`, their names are valid in HTTP.
+/// Returns the event's own headers. With `lenient_headers`, returns only as many as the limits leave room for, after
+/// `uri` and the `headers` that the request already has.
 fn select_own_headers<'a>(
     message: &Message<'a>,
     settings: &EncodeSettings,
@@ -210,29 +213,61 @@ fn select_own_headers<'a>(
     Ok(own.collect())
 }
 
-/// Adds the event's own headers, except those that are reserved or already set.
-fn add_own_headers(headers: &mut HeaderMap, own: &[OwnHeader<'_>]) -> Result<(), PublishError> {
-    // Collect them separately, so that two of them whose names differ only in case are both sent.
+/// Adds the event's own headers, and those that the format has `renamed`. Each gets a name of its own, because a server
+/// keeps only one value of a repeated name, or joins them.
+fn add_own_headers(
+    headers: &mut HeaderMap,
+    own: &[OwnHeader<'_>],
+    renamed: &[(String, &str)],
+) -> Result<(), PublishError> {
+    // Reject a huge number of headers before any is processed.
+    if renamed.len() > MAX_HEADERS {
+        return Err(rejected(format!("the event has {} reserved headers, {MAX_HEADERS} are allowed", renamed.len())));
+    }
+
+    // Of names that differ only in case, the one in lower case sorts last. It comes first here, and keeps its name.
     let mut accepted = HeaderMap::new();
-    for header in own {
-        let name = header_name(&header.name)?;
+    for header in own.iter().rev() {
+        let mut name = header_name(&header.name)?;
 
         // Also check the name with `_` replaced by `-`, because CGI and WSGI gateways treat both spellings as the same
         // header.
         let dashed = name.as_str().replace('_', "-");
-        if is_control(&dashed) || headers.contains_key(&name) || headers.contains_key(&*dashed) {
-            continue;
+        if accepted.contains_key(&name) {
+            name = rename_keeping_case(&header.name)?;
+        } else if is_control(&dashed) || headers.contains_key(&name) || headers.contains_key(&*dashed) {
+            name = free_name(&rename(&header.name), &accepted)?;
         }
 
-        let encoded = encode_header(name.as_str(), header.value, is_plain_in_http);
-        accepted.append(name, header_value(&encoded)?);
+        let value = header_value(&encode_ascii_header(name.as_str(), header.value))?;
+        accepted.append(name, value);
     }
 
-    headers.extend(accepted);
+    for (name, value) in renamed.iter().rev() {
+        let name = free_name(name, &accepted)?;
+        let value = header_value(&encode_ascii_header(name.as_str(), value))?;
+        accepted.append(name, value);
+    }
+
+    for (name, value) in &accepted {
+        headers.append(name, value.clone());
+    }
     Ok(())
 }
 
-fn check_limits(uri: &Uri, headers: &HeaderMap, settings: &EncodeSettings) -> Result<(), PublishError> {
+/// Returns the name for a renamed header, which differs from those that are `taken`.
+fn free_name(renamed: &str, taken: &HeaderMap) -> Result<HeaderName, PublishError> {
+    let name = header_name(renamed)?;
+    if taken.contains_key(&name) { rename_keeping_case(&original_name(renamed).unwrap_or_default()) } else { Ok(name) }
+}
+
+/// Like [`rename`], but also percent-encodes capital letters, which HTTP would not keep.
+fn rename_keeping_case(name: &str) -> Result<HeaderName, PublishError> {
+    let encoded = percent_encode(name, |c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+    header_name(&format!("{RENAMED_PREFIX}{encoded}"))
+}
+
+fn check_limits(uri: &Uri, headers: &HeaderMap) -> Result<(), PublishError> {
     let count = headers.len() + ADDED_HEADERS;
     let allowed = settings.max_headers();
     if count > allowed {

@@ -83,12 +83,40 @@ fn header_value_cannot_inject_headers() {
         assert_eq!(outgoing.headers["note"], expected);
         assert_eq!(outgoing.headers.len(), 11);
     };
-    check("a\r\nwebhook-id: other", "a%0D%0Awebhook-id:%20other");
+    check("a\r\nwebhook-id: other", "a%0D%0Awebhook-id: other");
     check("\r", "%0D");
     check("\0\u{7f}", "%00%7F");
     check("😀", "%F0%9F%98%80");
     check("", "");
     check(&"v".repeat(10_000), &"v".repeat(10_000));
+}
+
+#[test]
+fn only_cloudevents_attributes_encode_inner_spaces() {
+    let mut event = with("note", "a \"b\"");
+    event.event_type = "Order Placed".to_owned();
+    event.aggregate_id = " 4 2".to_owned();
+    let sent =
+        |format: &str| encode(&event, &EncodeSettings { format: format.parse().unwrap(), ..rules() }).unwrap().headers;
+
+    assert_eq!(sent("plain")["event-type"], "Order Placed");
+    assert_eq!(sent("plain")["aggregate-id"], "%204%202");
+    assert_eq!(sent("debezium")["eventtype"], "Order Placed");
+    assert_eq!(sent("cloudevents")["ce-type"], "Order%20Placed");
+    assert_eq!(sent("cloudevents")["note"], "a \"b\"");
+}
+
+#[test]
+fn headers_that_differ_only_in_case_arrive_separately() {
+    let mut event = event();
+    let names = ["tenant", "Tenant", "TENANT", "host", "Host", "event-id", "Event-Id"];
+    event.headers = names.iter().map(|name| ((*name).to_owned(), (*name).to_owned())).collect();
+
+    let outgoing = encode(&event, &rules()).unwrap();
+
+    let mut received = crate::receive(&Format::Plain, &outgoing.headers, outgoing.body).unwrap().headers;
+    received.remove("x-key");
+    assert_eq!(received, event.headers);
 }
 
 #[test]
@@ -132,7 +160,8 @@ fn event_cannot_set_reserved_headers() {
         "X-HTTP-Method-Override",
         "X-Key",
     ] {
-        let outgoing = encode(&with(name, "forged"), &rules()).unwrap();
+        let mut outgoing = encode(&with(name, "forged"), &rules()).unwrap();
+        assert_eq!(outgoing.headers.remove(rename(name)).unwrap(), "forged", "{name}");
         assert_eq!(outgoing.headers, plain.headers, "{name}");
     }
     // Header names that are reserved only for other brokers pass through.
@@ -163,7 +192,7 @@ fn unsendable_events_are_rejected_with_details() {
         &|event| {
             event.headers.insert("long".into(), "v".repeat(16_000));
         },
-        &format!("url and headers have 17348 bytes, 16384 are allowed; {HEADERS_IN_BODY}"),
+        "url and headers have 17346 bytes, 16384 are allowed",
     );
     check(
         &|event| event.aggregate_type = "..".into(),
@@ -182,11 +211,8 @@ fn handler_gets_every_received_header_and_no_other() {
     event.headers.extend((0..200).map(|number| (format!("h{number}"), "x".repeat(60))));
     let outgoing = encode(&event, &rules).unwrap();
     assert!(headers(&outgoing).contains(&("app%3aversion", "2")));
-    assert!(headers(&outgoing).contains(&("a%0d%0ax-added", "1%0D%0Ax-added:%201")));
-    assert!(headers(&outgoing).contains(&("content%2dencoding", "UTF-8")));
-    assert_eq!(outgoing.headers["trace"].len(), MAX_HEADER_BYTES);
-    assert!((0..200).all(|number| outgoing.headers.contains_key(format!("h{number}"))));
-    for absent in ["x-added", "content-encoding"] {
+    assert!(headers(&outgoing).contains(&("a%0d%0ax-added", "1%0D%0Ax-added: 1")));
+    for absent in ["x-added", "trace", "content-encoding"] {
         assert!(!outgoing.headers.contains_key(absent), "{absent}");
     }
     assert_eq!(encode(&with("content-encoding", "gzip"), &rules).unwrap().headers["content-encoding"], "gzip");

@@ -44,7 +44,7 @@ async fn invalid_events_do_not_affect_the_rest_of_the_batch() {
     assert_eq!(arrived, sent);
     assert!(received.iter().all(|request| request.is_signed_by(SECRET)));
     let injected = received.iter().find(|request| request.id() == id(&batch[30])).unwrap();
-    assert_eq!(injected.headers["note"], "a%0D%0Awebhook-id:%20other%0D%0A%0D%0AGET%20/%20HTTP/1.1");
+    assert_eq!(injected.headers["note"], "a%0D%0Awebhook-id: other%0D%0A%0D%0AGET / HTTP/1.1");
     assert_eq!(injected.headers.get_all("webhook-id").iter().count(), 1);
     for at in [70, 80] {
         let request = received.iter().find(|request| request.id() == id(&batch[at])).unwrap();
@@ -72,7 +72,7 @@ async fn large_header_reaches_a_handler_or_the_error_has_a_remedy() {
 
 /// An event cannot override the headers that identify or authenticate a request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn event_headers_that_imitate_signature_id_or_authentication_headers_are_not_sent() {
+async fn event_headers_that_imitate_signature_id_or_authentication_headers_are_renamed() {
     let receiver = Receiver::start().await;
     let mut batch = events(1);
     for name in [
@@ -94,5 +94,7 @@ async fn event_headers_that_imitate_signature_id_or_authentication_headers_are_n
     assert!(request.is_signed_by(SECRET));
     assert_eq!(request.id(), id(&batch[0]));
     assert_eq!(request.headers["x-mine"], "kept");
-    assert!(request.headers.values().all(|value| value != "forged"), "{:?}", request.headers);
+    let forged = request.headers.iter().filter(|(_, value)| *value == "forged");
+    let is_renamed: Vec<bool> = forged.map(|(name, _)| name.as_str().starts_with("outbox-header-")).collect();
+    assert_eq!(is_renamed, [true; 9], "{:?}", request.headers);
 }

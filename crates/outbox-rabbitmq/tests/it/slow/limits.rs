@@ -20,11 +20,11 @@ async fn only_events_with_an_invalid_header_name_or_content_type_are_rejected() 
     let outcomes = publish(&publisher, &batch).await;
     let kinds: Vec<_> = outcomes.iter().map(|outcome| outcome.as_ref().err().map(|error| error.kind())).collect();
     let rejected = Some(ErrorKind::Rejected);
-    assert_eq!(kinds, [None, rejected, None, None, rejected, rejected, None]);
+    assert_eq!(kinds, [None, rejected, None, None, None, rejected, None]);
     assert!(error(&outcomes[1]).report().contains("256 bytes, AMQP allows 255"));
 
     let arrived = broker.take().await;
-    assert_eq!(arrived_ids(&arrived), ids([0, 2, 3, 6].map(|index| &batch[index])));
+    assert_eq!(arrived_ids(&arrived), ids([0, 2, 3, 4, 6].map(|index| &batch[index])));
     let lines: Vec<_> = arrived.iter().filter_map(|message| message.headers.get("line")).collect();
     assert_eq!(lines, ["one\r\ntwo: \u{1}ü"]);
 }

@@ -93,12 +93,12 @@ fn with_content_type(template: MessageTemplate, text: &str, format: &Format) -> 
     template.with_content_type(text)
 }
 
-/// Returns why the publisher would drop or reject a header.
+/// Returns why the publisher would rename or reject a header.
 fn refusal(name: &str, format: &Format, broker: &Table) -> Option<String> {
     if let Some(problem) = refusal_by_broker(name, broker) {
         return Some(problem.to_owned());
     }
-    if is_dropped_by_format(name, format, broker) {
+    if is_renamed_by_format(name, format, broker) {
         return Some(format!("the format `{}` reserves this header", format.as_str()));
     }
     None
@@ -120,8 +120,8 @@ fn refusal_by_broker(name: &str, broker: &Table) -> Option<&'static str> {
     }
 }
 
-/// Renders a sample event with only this header, to see whether the format keeps it.
-fn is_dropped_by_format(name: &str, format: &Format, broker: &Table) -> bool {
+/// Renders a sample event with only this header, to see whether the format keeps its name.
+fn is_renamed_by_format(name: &str, format: &Format, broker: &Table) -> bool {
     let cloudevents_prefix = match broker.name() {
         "kafka" => "ce_".to_owned(),
         _ => broker.read_text("cloudevents_prefix").unwrap_or_else(|| "ce-".to_owned()),

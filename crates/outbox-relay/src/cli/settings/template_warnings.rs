@@ -5,7 +5,7 @@
 
 use outbox_core::MessageTemplate;
 use outbox_core::unstable::{find_placeholder, template_samples};
-use outbox_core::wire::{encode_header, is_plain_in_http};
+use outbox_core::wire::encode_ascii_header;
 
 use super::keys::parse_table;
 use super::{DestinationSettings, Table};
@@ -49,8 +49,8 @@ fn of_template(template: &MessageTemplate, destination: &DestinationSettings) ->
 /// Describes how the broker's encoding changes one of the route's headers.
 fn header_change(destination: &DestinationSettings, name: &str, value: &str) -> Option<&'static str> {
     match destination.broker.name() {
-        "webhook" if encode_header(name, value, is_plain_in_http) != value => Some(
-            "is sent percent-encoded, because it has a space, `\"`, `%` or a character outside printable ASCII; \
+        "webhook" if encode_ascii_header(name, value) != value => Some(
+            "is sent percent-encoded, because it has `%`, an outer space or a character outside printable ASCII; \
              the webhook's own `headers` are sent unchanged",
         ),
         #[cfg(feature = "nats")]

@@ -16,7 +16,7 @@
 use std::time::SystemTime;
 
 use outbox_core::mapping::{Field, MessageMapping, Part};
-use outbox_core::wire::Received;
+use outbox_core::wire::{Received, restore_names};
 use outbox_core::{Delivery, EventId, Headers, NewEvent, parse_rfc3339};
 
 use super::aggregate_type::{self, AggregateTypesFor};
@@ -145,9 +145,13 @@ impl MappedReader<'_> {
     fn headers(&self) -> Headers {
         let mut headers = match self.cloudevent {
             Some(event) => event.headers.clone(),
-            None => self.message.headers.clone(),
+            None => {
+                let mut headers = self.message.headers.clone();
+                headers.retain(|name, _| !name.eq_ignore_ascii_case("content-type"));
+                restore_names(&mut headers);
+                headers
+            }
         };
-        headers.retain(|name, _| !name.eq_ignore_ascii_case("content-type"));
 
         if let Some(payload_header) = payload::whole_header(self.mapping, self.message) {
             headers.retain(|name, _| !name.eq_ignore_ascii_case(payload_header));

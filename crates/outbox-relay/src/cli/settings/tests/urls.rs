@@ -114,7 +114,7 @@ async fn text_that_is_not_sent_as_meant_gets_a_warning_without_its_value() {
         (WEBHOOK, "webhook.headers.x-type = 'geheim {event_type}'", "use placeholders in `route[0].headers`"),
         (WEBHOOK, "webhook.authorization = 'geheim {header:token}'", "webhook.authorization is not a template"),
         (WEBHOOK, "headers.x-key = 'Token geheim'", "the webhook's own `headers` are sent unchanged"),
-        (WEBHOOK, "headers.x-key = 'geheim {header:key}'", "`headers.x-key` is sent percent-encoded"),
+        (WEBHOOK, "headers.x-key = 'geheim%{header:key}'", "`headers.x-key` is sent percent-encoded"),
         (NATS, "headers.share = 'geheim%'", "`headers.share` is sent percent-encoded"),
         (NATS, "headers.'app:version' = 'geheim'", "`headers.app:version` is sent percent-encoded"),
         (SNS, r"headers.type = 'geheim\Order'", "`headers.type` is sent percent-encoded"),
