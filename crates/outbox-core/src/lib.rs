@@ -101,6 +101,7 @@ mod placeholder;
 mod position;
 mod provision;
 mod publisher;
+mod receivers;
 mod route_report;
 mod routes;
 mod secret;

@@ -2,6 +2,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use aws_sdk_sns::Client;
@@ -25,7 +26,7 @@ pub struct SnsPublisher {
     config: SnsConfig,
     topics: Topics,
     transmitter: Transmitter,
-    probe: Probe,
+    probe: Arc<Probe>,
     sender: Sender,
 }
 
@@ -82,8 +83,8 @@ impl SnsPublisher {
     }
 
     fn new(client: Client, config: SnsConfig, topics: Topics) -> Self {
-        let probe = Probe::new(client.clone(), &config);
-        let transmitter = Transmitter::new(client, &config);
+        let probe = Arc::new(Probe::new(client.clone(), &config));
+        let transmitter = Transmitter::new(client, &config, Arc::clone(&probe));
         let sender = Sender::new(SNS, config.limits());
         Self { config, topics, transmitter, probe, sender }
     }

@@ -1,4 +1,6 @@
-//! Sends one batch with `PublishBatch`.
+//! Sends one batch with `PublishBatch`, if its topic has a receiver.
+
+use std::sync::Arc;
 
 use async_trait::async_trait;
 use aws_sdk_sns::Client;
@@ -8,27 +10,34 @@ use aws_sdk_sns::types::{MessageAttributeValue, PublishBatchRequestEntry};
 use outbox_aws::batch::build_entries;
 use outbox_aws::encode::{Message, STRING};
 use outbox_aws::sender::{Reply, Transmit};
+use outbox_core::ErrorKind;
 
 use crate::config::SnsConfig;
 use crate::connection::request_overrides;
 use crate::error::SNS;
+use crate::probe::Probe;
 use crate::response::outcomes;
 
 /// Sends batches to topics.
 pub(crate) struct Transmitter {
     client: Client,
     overrides: Builder,
+    probe: Arc<Probe>,
 }
 
 impl Transmitter {
-    pub(crate) fn new(client: Client, config: &SnsConfig) -> Self {
-        Self { client, overrides: request_overrides(config) }
+    pub(crate) fn new(client: Client, config: &SnsConfig, probe: Arc<Probe>) -> Self {
+        Self { client, overrides: request_overrides(config), probe }
     }
 }
 
 #[async_trait]
 impl Transmit for Transmitter {
     async fn request(&self, target: &str, messages: &[Message]) -> Reply {
+        if let Err(error) = self.probe.require_receiver(target).await {
+            return Reply::PerEntry(vec![Err(error); messages.len()]);
+        }
+
         let entries = match build_entries(messages, entry) {
             Ok(entries) => entries,
             Err(error) => return Reply::unbuildable(&SNS, error),
@@ -37,7 +46,13 @@ impl Transmit for Transmitter {
         let request = self.client.publish_batch().topic_arn(target).set_publish_batch_request_entries(Some(entries));
         match Box::pin(request.customize().config_override(self.overrides.clone()).send()).await {
             Ok(response) => Reply::PerEntry(outcomes(messages.len(), &response)),
-            Err(error) => Reply::failed(&SNS, error),
+            Err(error) => {
+                let reply = Reply::failed(&SNS, error);
+                if matches!(&reply, Reply::BatchFailed(_, error) if error.kind() == ErrorKind::Misconfigured) {
+                    self.probe.forget(target);
+                }
+                reply
+            }
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Missing topics, topic templates and the permissions of the health check.
 
 use outbox_core::{ErrorKind, Publisher as _};
-use outbox_fixtures::publishing::{error, events, publish};
+use outbox_fixtures::publishing::{error, events, publish, until};
 use outbox_fixtures::sns::{Kind, RAW};
 use outbox_sns::SnsPublisher;
 
@@ -10,9 +10,28 @@ use crate::fixture::{Stub, Topic, config, is_publish, refusal, success};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn check_reports_a_missing_topic() {
     let topic = Topic::create(Kind::Standard).await;
+    topic.subscribe(&[RAW]).await;
     topic.publisher().check().await.unwrap();
     let missing = SnsPublisher::connect(config(&topic.endpoint, &format!("{}-missing", topic.arn))).unwrap();
     assert_eq!(missing.check().await.unwrap_err().kind(), ErrorKind::Misconfigured);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn events_wait_until_the_topic_has_a_subscription() {
+    let topic = Topic::create(Kind::Standard).await;
+    let publisher = topic.publisher();
+    let batch = events(1);
+
+    assert!(publisher.check().await.unwrap_err().report().contains("no confirmed subscription"));
+    let outcomes = publish(&publisher, &batch).await;
+    assert_eq!(
+        (error(&outcomes[0]).kind(), error(&outcomes[0]).topic()),
+        (ErrorKind::Misconfigured, Some(&*topic.arn))
+    );
+
+    let queue = topic.subscribe(&[RAW]).await;
+    until(|| async { publish(&publisher, &batch).await[0].is_ok() }).await;
+    assert_eq!(topic.take(&queue).await.len(), 1);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
