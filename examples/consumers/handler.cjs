@@ -55,14 +55,15 @@ async function handle(request, response) {
   let events, orders;
   try {
     events = readEvents(request.headers, body);
-    orders = events.filter((event) => BILLED.includes(event.event_type)).map(readOrder);
+    if (events.some((event) => !BILLED.includes(event.event_type))) return 422; // 2xx would delete the event
+    orders = events.map(readOrder);
   } catch {
     return 422; // reject: the event is blocked until an operator acts
   }
 
   try {
     await bill(orders);
-    response.setHeader("events-handled", events.length); // confirms a batch, including the ignored types
+    response.setHeader("events-handled", events.length); // for confirm_batches
     return 204;
   } catch (error) {
     console.error(error);

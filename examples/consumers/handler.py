@@ -54,8 +54,9 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         try:
             events = self.read_events(body)
-            billed = [event for event in events if event["event_type"] in BILLED]
-            orders = [(event["event_id"], int(event["payload"]["order"])) for event in billed]
+            if any(event["event_type"] not in BILLED for event in events):
+                raise ValueError("unknown event type")  # 2xx would delete the event
+            orders = [(event["event_id"], int(event["payload"]["order"])) for event in events]
         except (KeyError, TypeError, ValueError):
             return self.respond(422)  # reject: the event is blocked until an operator acts
 
@@ -64,7 +65,7 @@ class Handler(BaseHTTPRequestHandler):
     def respond(self, status: int, events: int = 0) -> None:
         self.send_response_only(status)
         if status == 204:
-            self.send_header("events-handled", str(events))  # confirms a batch, including the ignored types
+            self.send_header("events-handled", str(events))  # for confirm_batches
         self.send_header("content-length", "0")
         self.end_headers()
 

@@ -28,7 +28,7 @@ struct Replica {
 
 impl Replica {
     async fn start(db: &Database, subscriber: Box<dyn Subscriber>) -> Self {
-        let builder = Consumer::builder("ledger", PgConfig::new(db.url()), subscriber);
+        let builder = Consumer::builder("ledger", PgConfig::new(db.url()), subscriber).ignore("account", "other");
         let consumer = builder.handle(async |_: Changed, _: &mut Context| HandlerResult::Ok(())).build().unwrap();
         let (health, stop) = (consumer.health(), CancellationToken::new());
         let task = tokio::spawn(consumer.run(stop.clone().cancelled_owned()).map(Result::unwrap));
