@@ -8,6 +8,7 @@ mod encode;
 mod error;
 mod provision;
 mod publisher;
+mod retention;
 mod topic;
 
 pub use config::PubSubConfig;

@@ -19,8 +19,8 @@ const MAX_INSPECTED: usize = 20;
 const BEGINNING: &str = "2000-01-01T00:00:00Z";
 const PUBLISH_PERMISSION: &str = "pubsub.topics.publish";
 
-const NO_SUBSCRIPTION: &str =
-    "it has no subscription, so no consumer receives its events; set `subscriptions`, or create one with ordering";
+const NO_SUBSCRIPTION: &str = "it has no subscription, so its events wait in the outbox, or in the topic if that has \
+                               retention; set `subscriptions`, or create one with ordering";
 const NO_ORDERING: &str = "it has no message ordering, so it can deliver an aggregate's events in any order";
 const NO_REGION: &str = "order holds only while every relay reaches the same region; set `region`";
 

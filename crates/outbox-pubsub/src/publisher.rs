@@ -9,6 +9,7 @@ use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use google_cloud_auth::credentials::Credentials;
+use outbox_core::unstable::Receivers;
 use outbox_core::{
     BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, Provision, ProvisionError,
     PublishError, PublishReport, Publisher, Receipt,
@@ -24,6 +25,7 @@ use crate::credentials::Authentication;
 use crate::encode::{MAX_MESSAGE_BYTES, Message, encode};
 use crate::error::Failure;
 use crate::provision;
+use crate::retention::keeps_messages;
 use crate::topic::Topics;
 
 /// The name that the health check asks for in place of a template. The topic need not exist.
@@ -34,6 +36,7 @@ pub struct PubSubPublisher {
     config: PubSubConfig,
     topics: Topics,
     client: Client,
+    receivers: Receivers,
     /// Limits concurrency: each request in flight holds one permit.
     slots: Semaphore,
     is_closed: AtomicBool,
@@ -65,7 +68,7 @@ impl PubSubPublisher {
         let client = Client::new(&config, authentication).map_err(|error| vec![error])?;
 
         let slots = Semaphore::new(config.max_in_flight);
-        Ok(Self { config, topics, client, slots, is_closed: AtomicBool::new(false) })
+        Ok(Self { config, topics, client, receivers: Receivers::default(), slots, is_closed: AtomicBool::new(false) })
     }
 
     /// Asks Pub/Sub whether the account may publish to the topic, unless that is a template. [`Publisher::check`] does
@@ -132,6 +135,10 @@ impl PubSubPublisher {
             Err(error) => return vec![Err(error); count],
         };
 
+        if let Err(error) = self.require_receiver(api, &batch.topic, start_by).await {
+            return vec![Err(error); count];
+        }
+
         let mut outcomes = Vec::with_capacity(count);
         while outcomes.len() < count {
             let remaining = &batch.messages[outcomes.len()..];
@@ -178,6 +185,29 @@ impl PubSubPublisher {
         }
     }
 
+    /// Fails if the topic would acknowledge a message and drop it. Most calls do no I/O.
+    async fn require_receiver(&self, api: &Api<'_>, topic: &str, start_by: Instant) -> Result<(), PublishError> {
+        let lookup = async {
+            match timeout_at(start_by, keeps_messages(api, &self.client.topic_path(topic))).await {
+                Ok(Ok(keeps)) => Ok(keeps),
+                Ok(Err(failure)) if failure.status() == Some("NOT_FOUND") => Err(self.to_publish_error(failure, topic)),
+                Ok(Err(failure)) => Err(failure.into_check_error()),
+                Err(_) => {
+                    Err(PublishError::new(ErrorKind::Unavailable, "Pub/Sub did not respond within request_timeout"))
+                }
+            }
+        };
+        if self.receivers.has_any(topic, Instant::now().into_std(), lookup).await? {
+            return Ok(());
+        }
+
+        let detail = format!(
+            "topic `{topic}` has no subscription and no retention, so Pub/Sub would drop its events; add either, or \
+             send these events to a discard route"
+        );
+        Err(PublishError::new(ErrorKind::Misconfigured, detail).with_topic(topic))
+    }
+
     async fn acquire_slot(&self, start_by: Instant) -> Result<SemaphorePermit<'_>, PublishError> {
         let Ok(Ok(slot)) = timeout_at(start_by, self.slots.acquire()).await else { return Err(self.too_late_error()) };
 
@@ -188,7 +218,12 @@ impl PubSubPublisher {
     async fn send_request(&self, api: &Api<'_>, topic: &str, messages: &[Message]) -> Outcome {
         match api.publish(topic, messages).await {
             Ok(()) => Ok(Receipt::confirmed()),
-            Err(failure) => Err(self.to_publish_error(failure, topic)),
+            Err(failure) => {
+                if matches!(failure.status(), Some("NOT_FOUND" | "PERMISSION_DENIED")) {
+                    self.receivers.forget(topic);
+                }
+                Err(self.to_publish_error(failure, topic))
+            }
         }
     }
 

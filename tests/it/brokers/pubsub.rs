@@ -86,6 +86,9 @@ fn google(request: &hyper::Request<bytes::Bytes>) -> Reply {
     if request.headers().get("authorization").is_none_or(|value| value != "Bearer secret-token-good") {
         return Reply::text(401, r#"{"error": {"status": "UNAUTHENTICATED", "message": "invalid credentials"}}"#);
     }
+    if request.uri().path().ends_with("/subscriptions") {
+        return Reply::text(200, r#"{"subscriptions": ["billing"]}"#);
+    }
     Reply::text(200, json!({ "messageIds": vec!["1"; body.matches("orderingKey").count()] }).to_string())
 }
 

@@ -65,6 +65,11 @@ impl Stub {
     pub(crate) fn calls(&self) -> Vec<Call> {
         self.calls.lock().unwrap().clone()
     }
+
+    /// The calls that have messages.
+    pub(crate) fn publishes(&self) -> Vec<Call> {
+        self.calls().into_iter().filter(|call| !call.messages().is_empty()).collect()
+    }
 }
 
 pub(crate) fn refusal(code: u16, status: &str) -> Reply {
@@ -73,6 +78,10 @@ pub(crate) fn refusal(code: u16, status: &str) -> Reply {
 
 /// Responds as the service does to a valid request. Unlike the emulator, it refuses several ordering keys.
 pub(crate) fn success(call: &Call) -> Reply {
+    if call.line.ends_with("/subscriptions") {
+        return Reply::text(200, r#"{"subscriptions": ["projects/outbox-tests/subscriptions/billing"]}"#);
+    }
+
     let messages = call.messages();
     if messages.iter().any(|message| message["orderingKey"] != messages[0]["orderingKey"]) {
         return refusal(400, "FAILED_PRECONDITION");

@@ -1,7 +1,7 @@
 //! Creating and inspecting a topic and its subscriptions.
 
 use outbox_core::{BrokerObject, ObjectState, Provision, Publisher as _};
-use outbox_fixtures::publishing::{events, publish};
+use outbox_fixtures::publishing::{events, publish, until};
 use outbox_fixtures::pubsub::{Topic, shared_url};
 use outbox_fixtures::webhook::Reply;
 use outbox_pubsub::PubSubPublisher;
@@ -40,15 +40,20 @@ async fn creates_the_topic_and_an_ordered_subscription_once() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn warns_of_a_topic_without_a_subscription_and_a_subscription_without_ordering() {
+async fn topic_without_a_subscription_waits_and_a_subscription_without_ordering_is_reported() {
     let topic = Topic::named(&shared_url());
     let publisher = PubSubPublisher::connect(config(&topic.endpoint, &topic.name)).unwrap();
 
     topic.create_without_subscription().await;
     let found = risks(&publisher.provision(Provision::Inspect).await.unwrap());
     assert!(matches!(&found[..], [risk] if risk.starts_with("topic: it has no subscription")), "{found:?}");
+    let batch = events(1);
+    let held = publish(&publisher, &batch).await.remove(0).unwrap_err();
+    assert!(held.report().contains("no subscription and no retention"), "{held}");
 
     topic.subscribe(json!({})).await;
+    until(|| async { publish(&publisher, &batch).await[0].is_ok() }).await;
+    assert_eq!(topic.take().await.len(), 1);
     let found = risks(&publisher.provision(Provision::Inspect).await.unwrap());
     assert!(matches!(&found[..], [risk] if risk.starts_with("subscription: it has no message ordering")), "{found:?}");
 }

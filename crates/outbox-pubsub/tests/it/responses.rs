@@ -33,7 +33,7 @@ async fn each_aggregate_gets_its_own_request() {
     let outcomes = stub.publisher("orders").publish_in_order(&events_of("aaabbc")).await.into_outcomes(6);
 
     assert_eq!(summary(&outcomes), ["stored"; 6]);
-    let mut sizes: Vec<usize> = stub.calls().iter().map(|call| call.messages().len()).collect();
+    let mut sizes: Vec<usize> = stub.publishes().iter().map(|call| call.messages().len()).collect();
     sizes.sort_unstable();
     assert_eq!(sizes, [1, 2, 3]);
 }
@@ -45,7 +45,7 @@ async fn unordered_events_of_an_aggregate_share_requests() {
     let outcomes = publish(&stub.publisher("orders"), &events_of(&format!("{}b", "a".repeat(1_300)))).await;
 
     assert_eq!(summary(&outcomes), ["stored"; 1_301]);
-    let mut sizes: Vec<usize> = stub.calls().iter().map(|call| call.messages().len()).collect();
+    let mut sizes: Vec<usize> = stub.publishes().iter().map(|call| call.messages().len()).collect();
     sizes.sort_unstable();
     assert_eq!(sizes, [1, 300, 1_000]);
 }
@@ -89,18 +89,39 @@ async fn missing_topic_or_permission_pauses_its_topic_and_a_quota_the_route() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn topic_that_would_drop_events_gets_none_unless_the_account_may_not_look() {
+    let stub = Stub::start(|call| match call.line.as_str() {
+        "GET topics/app-a/subscriptions" | "GET topics/app-a" | "GET topics/app-b/subscriptions" => {
+            Reply::text(200, "{}")
+        }
+        "GET topics/app-b" => Reply::text(200, r#"{"messageRetentionDuration": "604800s"}"#),
+        "GET topics/app-c/subscriptions" => refusal(403, "PERMISSION_DENIED"),
+        "GET topics/app-d/subscriptions" => refusal(503, "UNAVAILABLE"),
+        _ => success(call),
+    })
+    .await;
+
+    let outcomes = publish(&stub.publisher("app-{aggregate_id}"), &events_of("abcde")).await;
+
+    assert_eq!(summary(&outcomes), ["misconfigured", "stored", "stored", "unavailable", "stored"]);
+    assert_eq!(error(&outcomes[0]).topic(), Some("app-a"));
+    assert_eq!(stub.publishes().len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn success_without_an_id_for_each_message_is_unconfirmed() {
     let stub = Stub::start(|call| match call.line.as_str() {
         "POST topics/app-a:publish" => Reply::text(200, "Ok"),
         "POST topics/app-b:publish" => Reply::text(200, "{}"),
-        _ => Reply::text(200, r#"{"messageIds": []}"#),
+        "POST topics/app-c:publish" => Reply::text(200, r#"{"messageIds": []}"#),
+        _ => success(call),
     })
     .await;
 
     let outcomes = publish(&stub.publisher("app-{aggregate_id}"), &events_of("abc")).await;
 
     assert_eq!(summary(&outcomes), ["unconfirmed"; 3]);
-    assert_eq!(stub.calls().len(), 3, "the publisher must not retry");
+    assert_eq!(stub.publishes().len(), 3, "the publisher must not retry");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,8 +182,8 @@ async fn delivery_resumes_in_order_after_any_documented_error() {
         let events = events_of_one_aggregate(3);
         deliver_in_order(&stub.publisher("orders"), &events).await;
 
-        let calls = stub.calls();
-        let accepted = calls.iter().filter(|call| !call.messages().is_empty()).skip(1).flat_map(|call| call.messages());
+        let calls = stub.publishes();
+        let accepted = calls.iter().skip(1).flat_map(|call| call.messages());
         let ids: Vec<_> = accepted.map(|message| message["attributes"]["event-id"].as_str().unwrap()).collect();
         assert_eq!(ids, events.iter().map(|event| event.event_id.to_string()).collect::<Vec<_>>(), "{status}");
     }

@@ -86,7 +86,7 @@ pub(crate) async fn run(settings: &Settings, servers: &Servers) -> Outcome<Repor
     Ok(report)
 }
 
-/// A topic without a subscription. The emulator numbers its messages and drops them.
+/// A topic without a subscription. It has retention, or the relay would not publish to it.
 struct EmulatedTopic {
     topic: Topic,
     broker: Option<Identity>,
@@ -96,7 +96,7 @@ struct EmulatedTopic {
 impl EmulatedTopic {
     async fn create(emulator: &PubSub) -> Outcome<Self> {
         let topic = Topic::named(&emulator.url());
-        topic.create_without_subscription().await;
+        topic.create_with_retention().await;
 
         let first_id = next_id(&topic).await?;
         Ok(Self { topic, broker: emulator.process(), first_id })
