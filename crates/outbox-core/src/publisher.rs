@@ -202,6 +202,12 @@ impl PublishReport {
         self.slots.into_iter().map(|slot| slot.unwrap_or_else(missing_outcome)).collect()
     }
 
+    /// Returns the errors that have been recorded.
+    #[doc(hidden)]
+    pub fn errors(&self) -> impl Iterator<Item = &PublishError> {
+        self.slots.iter().flatten().filter_map(|outcome| outcome.as_ref().err())
+    }
+
     /// Adds the report of a part of the batch. `indexes` has the slot of each of the part's events.
     #[doc(hidden)]
     pub fn merge(&mut self, indexes: &[usize], mut part: Self) {

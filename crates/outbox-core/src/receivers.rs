@@ -56,8 +56,8 @@ impl Receivers {
         self.answers().remove(topic);
     }
 
-    /// Returns the topic's answer. If a receiver's presence has expired, extends it for other callers, so that only this
-    /// one waits for a lookup.
+    /// Returns the topic's answer. If a receiver's presence has expired, extends it for other callers, so that only
+    /// this one waits for a lookup.
     fn get_and_extend(&self, topic: &str, now: Instant) -> Option<Answer> {
         let mut answers = self.answers();
         let stored = answers.get_mut(topic)?;

@@ -10,6 +10,7 @@ mod failure;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod interest;
 mod lenient;
 mod ordered;
 mod probe;

@@ -33,7 +33,7 @@ const ACCOUNT_INFO: &str = "$JS.API.INFO";
 const ACCOUNT_INFO_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The JetStream error code for an API without a leader.
-const TEMPORARILY_UNAVAILABLE: u64 = 10008;
+pub(crate) const TEMPORARILY_UNAVAILABLE: u64 = 10008;
 
 /// Checks that the server responds and, if every event has the same `fixed_subject`, that a stream captures it.
 /// Abandons the session if the server does not respond, so that the next publish reconnects.

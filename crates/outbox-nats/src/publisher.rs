@@ -5,6 +5,7 @@
 //! them whether an aggregate's next events may be batched.
 
 use std::borrow::Cow;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +13,8 @@ use std::time::Duration;
 use async_nats::Client;
 use async_trait::async_trait;
 use outbox_core::{
-    BrokerObject, Capabilities, ConfigError, Envelope, Errors, Provision, ProvisionError, PublishError, PublishReport,
-    Publisher,
+    BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, Provision, ProvisionError, PublishError,
+    PublishReport, Publisher,
 };
 use tokio::time::Instant;
 
@@ -21,6 +22,7 @@ use crate::config::NatsConfig;
 use crate::connection::{ConnectionManager, Session};
 use crate::encode::Encoder;
 use crate::error::closed_error;
+use crate::interest::{Interest, Survey};
 use crate::ordered::{BatchState, OrderedCall, safety};
 use crate::probe::{self, SubjectCapture};
 use crate::publisher_streams::PublisherStreams;
@@ -36,6 +38,7 @@ pub struct NatsPublisher {
     connection: ConnectionManager,
     transmitter: Transmitter,
     batch_state: BatchState,
+    interest: Interest,
     /// When [`Publisher::shortage`], the check for nearly full streams, last failed to list them. `None` after a
     /// success. The lock is held during the request, so concurrent checks see each other's failure.
     listing_failed_at: tokio::sync::Mutex<Option<Instant>>,
@@ -82,6 +85,7 @@ impl NatsPublisher {
             connection,
             transmitter,
             batch_state: BatchState::default(),
+            interest: Interest::default(),
             listing_failed_at: tokio::sync::Mutex::new(None),
         }
     }
@@ -94,6 +98,17 @@ impl NatsPublisher {
     pub async fn discarding_streams(&self) -> Result<Vec<String>, PublishError> {
         let session = self.session().await?;
         probe::discarding_streams(&session, &self.config).await
+    }
+
+    /// Lists the streams with interest retention whose consumers may not match all of this publisher's subjects. Events
+    /// on the other subjects wait. Empty if the user lacks permission to list streams or consumers.
+    ///
+    /// # Errors
+    /// Returns the same errors as [`Publisher::check`].
+    pub async fn partly_consumed_streams(&self) -> Result<Vec<String>, PublishError> {
+        let session = self.session().await?;
+        let survey = Survey::take(&session, &self.config, Instant::now() + self.config.connect_timeout).await?;
+        Ok(survey.map(Survey::partly_consumed_streams).unwrap_or_default())
     }
 
     /// Lists the streams that may receive this publisher's events and lack `allow_batched`, which limits each aggregate
@@ -144,6 +159,69 @@ impl NatsPublisher {
 
     fn streams<'a>(&'a self, session: &'a Session, mode: Provision) -> PublisherStreams<'a> {
         PublisherStreams::new(session, &self.config, mode)
+    }
+
+    /// Sends the events, except those that their stream would drop.
+    async fn send_unless_held(&self, session: &Session, events: &[Envelope], order: Order) -> PublishReport {
+        // Set the deadline first, so that any lookup counts toward it.
+        let send_by = Instant::now() + self.config.confirm_timeout;
+        let lookup = self.interest.held_events(session, &self.config, self, events, send_by);
+        let held = match lookup.await {
+            Ok(held) => held,
+            Err(error) => return self.report_unsent(events, &error),
+        };
+        if held.is_empty() {
+            return self.send(session, events, order, send_by).await;
+        }
+
+        let mut report = PublishReport::unfilled(events.len());
+        let indexes = report_held(events, held, order, &mut report);
+        let others: Vec<Envelope> = indexes.iter().map(|&index| events[index].clone()).collect();
+        report.merge(&indexes, self.send(session, &others, order, send_by).await);
+        report
+    }
+
+    async fn send(&self, session: &Session, events: &[Envelope], order: Order, send_by: Instant) -> PublishReport {
+        let report = match order {
+            Order::Any => self.send_standalone(session, events, send_by).await,
+            Order::PerAggregate => {
+                let call = OrderedCall {
+                    config: &self.config,
+                    encoder: &self.encoder,
+                    transmitter: &self.transmitter,
+                    state: &self.batch_state,
+                    session,
+                    events,
+                    send_by,
+                    started: Instant::now(),
+                };
+                call.run().await
+            }
+        };
+
+        if report.errors().any(|error| error.kind() == ErrorKind::Misconfigured) {
+            self.interest.expire();
+        }
+        report
+    }
+
+    /// Sends each event as a message of its own.
+    async fn send_standalone(&self, session: &Session, events: &[Envelope], send_by: Instant) -> PublishReport {
+        let started = Instant::now();
+        // Sending consumes a message, so the transmitter encodes an event each time that it sends it.
+        let encode = |index: usize| self.encoder.encode(&events[index]);
+
+        // An aggregate's next events may be batched only once `record_results` has seen that these are stored. Without
+        // `ordered_batches`, nothing is batched anyway, so the aggregates can stay suspended.
+        self.batch_state.suspend_batching(events);
+        let results = self.transmitter.publish_each(session, 0..events.len(), &encode, send_by).await;
+        if self.config.ordered_batches {
+            self.batch_state.record_results(session, events, &results, started);
+        }
+
+        let mut report = PublishReport::unfilled(events.len());
+        self.transmitter.diagnose_and_report(session, results, &mut report).await;
+        report
     }
 
     /// Returns a report that rejects each event that cannot be encoded. The slots of the other events are unfilled.
@@ -202,22 +280,7 @@ impl Publisher for NatsPublisher {
             Err(error) => return self.report_unsent(events, &error),
         };
 
-        let started = Instant::now();
-        let send_by = started + self.config.confirm_timeout;
-        // Sending consumes a message, so the transmitter encodes an event each time that it sends it.
-        let encode = |index: usize| self.encoder.encode(&events[index]);
-
-        // An aggregate's next events may be batched only once `record_results` has seen that these are stored. Without
-        // `ordered_batches`, nothing is batched anyway, so the aggregates can stay suspended.
-        self.batch_state.suspend_batching(events);
-        let results = self.transmitter.publish_each(&session, 0..events.len(), &encode, send_by).await;
-        if self.config.ordered_batches {
-            self.batch_state.record_results(&session, events, &results, started);
-        }
-
-        let mut report = PublishReport::unfilled(events.len());
-        self.transmitter.diagnose_and_report(&session, results, &mut report).await;
-        report
+        self.send_unless_held(&session, events, Order::Any).await
     }
 
     fn can_batch_in_order(&self, event: &Envelope) -> bool {
@@ -231,17 +294,7 @@ impl Publisher for NatsPublisher {
             Err(error) => return PublishReport::all_failed(events.len(), &error),
         };
 
-        let call = OrderedCall {
-            config: &self.config,
-            encoder: &self.encoder,
-            transmitter: &self.transmitter,
-            state: &self.batch_state,
-            session: &session,
-            events,
-            send_by: Instant::now() + self.config.confirm_timeout,
-            started: Instant::now(),
-        };
-        call.run().await
+        self.send_unless_held(&session, events, Order::PerAggregate).await
     }
 
     async fn check(&self) -> Result<(), PublishError> {
@@ -280,6 +333,37 @@ impl Publisher for NatsPublisher {
         self.transmitter.close().await;
         self.connection.close(&self.config).await;
     }
+}
+
+/// Whether the events after a failed one must wait for it.
+#[derive(Clone, Copy)]
+enum Order {
+    Any,
+    PerAggregate,
+}
+
+/// Reports the `held` events, and defers those that must not overtake them. Returns the indexes of the others.
+fn report_held(
+    events: &[Envelope],
+    mut held: HashMap<usize, PublishError>,
+    order: Order,
+    report: &mut PublishReport,
+) -> Vec<usize> {
+    let mut held_aggregates = HashSet::new();
+    let mut others = Vec::new();
+
+    for (index, event) in events.iter().enumerate() {
+        let aggregate = (&event.aggregate_type, &event.aggregate_id);
+        if matches!(order, Order::PerAggregate) && held_aggregates.contains(&aggregate) {
+            report.set(index, Err(PublishError::deferred()));
+        } else if let Some(error) = held.remove(&index) {
+            report.set(index, Err(error));
+            held_aggregates.insert(aggregate);
+        } else {
+            others.push(index);
+        }
+    }
+    others
 }
 
 impl fmt::Debug for NatsPublisher {

@@ -101,7 +101,6 @@ pub(crate) struct StreamConfig {
     pub(crate) mirror: Option<Value>,
     #[cfg(feature = "subscriber")]
     pub(crate) sources: Option<Value>,
-    #[cfg(feature = "subscriber")]
     pub(crate) subject_transform: Option<Value>,
 
     /// All settings as the server sent them, including those that this struct lacks.

@@ -15,8 +15,8 @@ const SYNC_REMEDY: &str = "set `appendfsync` to `always` or `everysec`";
 /// The shortest wait, in milliseconds. Zero would wait for ever.
 const NO_WAIT: &str = "1";
 
-/// Fails if the server cannot confirm that writes are on disk. Call it before a connection's first write. Otherwise each
-/// retry would append entries that are never acknowledged.
+/// Fails if the server cannot confirm that writes are on disk. Call it before a connection's first write. Otherwise
+/// each retry would append entries that are never acknowledged.
 pub(crate) async fn require_aof(connection: &Connection) -> Result<(), PublishError> {
     if wait_for_sync(connection, NO_WAIT, ErrorKind::Unavailable).await? {
         return Ok(());

@@ -53,7 +53,8 @@ impl Probe {
         Ok(())
     }
 
-    /// Fails if the topic would acknowledge an event and drop it. Passes if the role may not look. Most calls do no I/O.
+    /// Fails if the topic would acknowledge an event and drop it. Passes if the role may not look. Most calls do no
+    /// I/O.
     pub(crate) async fn require_receiver(&self, arn: &str) -> Result<(), PublishError> {
         let lookup = async {
             let response = self.attributes(arn, is_denial).await?;

@@ -111,6 +111,11 @@ impl Session {
         self.monitor.is_watching_elections() || !self.is_clustered()
     }
 
+    /// Whether a denied request gets a reply. With an application's client, it times out.
+    pub(crate) fn sees_denials(&self) -> bool {
+        self.monitor.reports_connection_events
+    }
+
     pub(crate) fn is_clustered(&self) -> bool {
         elections::is_clustered(&self.client)
     }

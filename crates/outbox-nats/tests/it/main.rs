@@ -6,6 +6,7 @@ mod bad_events;
 mod conformance;
 mod connecting;
 mod fixture;
+mod interest;
 mod ordered;
 mod slow;
 #[cfg(feature = "subscriber")]

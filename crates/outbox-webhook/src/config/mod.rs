@@ -83,8 +83,8 @@ pub struct WebhookConfig {
     /// Sends batches: every request's body is a JSON array of up to this many events, 1 to 1000. Order holds if the
     /// endpoint applies a request in order and stops at its first failure. Default none: one event is the body.
     pub max_batch_events: Option<usize>,
-    /// With `max_batch_events`, a 2xx response acknowledges a batch only if its header `events-handled` is the number of
-    /// events in the request. Otherwise the events wait. With `false`, **an endpoint that ignores arrays loses
+    /// With `max_batch_events`, a 2xx response acknowledges a batch only if its header `events-handled` is the number
+    /// of events in the request. Otherwise the events wait. With `false`, **an endpoint that ignores arrays loses
     /// events**. Default `true`.
     pub confirm_batches: bool,
     /// Maximum body size; a larger event is rejected before sending. Default [`DEFAULT_MAX_MESSAGE_BYTES`].

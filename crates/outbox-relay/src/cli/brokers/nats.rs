@@ -224,8 +224,8 @@ mod publisher {
         Err(ConfigError::new("confirm_timeout", problem))
     }
 
-    /// For `check --connect`: warns about a missing stream, and about streams that cannot take several events of an
-    /// aggregate in one batch.
+    /// For `check --connect`: warns about a missing stream or consumer, and about streams that cannot take several
+    /// events of an aggregate in one batch.
     pub(super) fn diagnose(table: &Table, _: &DestinationSettings) -> DiagnosticsFuture {
         let built = build_publisher(table);
 
@@ -235,6 +235,12 @@ mod publisher {
 
             let mut warnings = Vec::new();
             warnings.extend(publisher.missing_stream().await?);
+            for name in publisher.partly_consumed_streams().await? {
+                warnings.push(format!(
+                    "stream {name:?} has interest retention, so an event waits if no consumer's filter matches its \
+                     subject; add a durable consumer, or send such events to a discard route"
+                ));
+            }
             warnings.extend(publisher.batching_obstacle().await?);
             for name in publisher.unbatched_streams().await? {
                 warnings.push(format!(

@@ -27,7 +27,7 @@ const TEMPLATE: &str = r#"[route.redis]
 url = "redis://localhost:6379"
 # The stream's key, such as events:order. Redis creates a missing stream.
 stream = "events:{aggregate_type}"
-# Events wait until the server has Redis 7.2 or later and "appendonly yes". With false, a crash of the server loses events.
+# Needs Redis 7.2 or later with "appendonly yes". With false, a crash of the server loses events.
 # wait_aof = true
 "#;
 

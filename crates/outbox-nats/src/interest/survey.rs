@@ -1,0 +1,198 @@
+//! Lists the streams for a publisher's subjects, and which of those subjects each stream keeps.
+
+use outbox_core::PublishError;
+use serde::Deserialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::time::Instant;
+
+use crate::config::NatsConfig;
+use crate::connection::{Reply, Session};
+use crate::lenient::{self, list, or_default, strings};
+use crate::probe::{STREAM_LIST, TEMPORARILY_UNAVAILABLE};
+use crate::request::{RequestOutcome, request};
+use crate::stream_info::{StreamInfo, StreamList};
+use crate::topic::{covers, subject_filter};
+
+/// The filter that matches every subject.
+const EVERYTHING: &str = ">";
+
+pub(crate) enum Survey {
+    /// The user may not list streams, or the account has no JetStream of its own.
+    Hidden,
+    Listed {
+        /// The filter for the publisher's topic.
+        filter: String,
+        streams: Vec<Stream>,
+    },
+}
+
+pub(crate) struct Stream {
+    name: String,
+    subjects: Vec<String>,
+    /// The filters of the subjects whose messages it keeps.
+    kept: Vec<String>,
+}
+
+/// What happens to a message.
+pub(super) enum Fate<'a> {
+    /// It is stored, as far as this user can tell.
+    Kept,
+    /// No listed stream captures its subject.
+    NoStream,
+    /// The stream with this name acknowledges and drops it.
+    DroppedBy(&'a str),
+}
+
+impl Survey {
+    /// Asks the server. Returns `None` if the API has not responded by `deadline`, or has no leader.
+    pub(crate) async fn take(
+        session: &Session,
+        config: &NatsConfig,
+        deadline: Instant,
+    ) -> Result<Option<Self>, PublishError> {
+        let filter = subject_filter(&config.topic);
+        let listed: StreamList = match ask(session, STREAM_LIST, json!({ "subject": filter }), deadline).await? {
+            Answer::Given(listed) => listed,
+            Answer::Refused => return Ok(Some(Self::Hidden)),
+            Answer::Missing => return Ok(None),
+        };
+
+        let mut streams = Vec::new();
+        for stream in listed.streams {
+            let Some(kept) = kept_filters(session, &stream, deadline).await? else { return Ok(None) };
+            streams.push(Stream { name: stream.config.name().to_owned(), subjects: stream.config.subjects, kept });
+        }
+        Ok(Some(Self::Listed { filter, streams }))
+    }
+
+    pub(super) fn fate(&self, subject: &str) -> Fate<'_> {
+        let Self::Listed { streams, .. } = self else { return Fate::Kept };
+
+        match streams.iter().find(|stream| any_covers(&stream.subjects, subject)) {
+            Some(stream) if any_covers(&stream.kept, subject) => Fate::Kept,
+            Some(stream) => Fate::DroppedBy(&stream.name),
+            None => Fate::NoStream,
+        }
+    }
+
+    /// Whether one stream keeps every subject that the topic can render.
+    pub(super) fn keeps_every_subject(&self) -> bool {
+        match self {
+            Self::Hidden => true,
+            Self::Listed { filter, .. } => matches!(self.fate(filter), Fate::Kept),
+        }
+    }
+
+    /// Names the streams that have consumers, but whose consumers may not match all of the topic's subjects.
+    pub(crate) fn partly_consumed_streams(self) -> Vec<String> {
+        let Self::Listed { filter, streams } = self else { return Vec::new() };
+
+        let mut names = Vec::new();
+        for Stream { name, subjects, kept } in streams {
+            let keeps_all = any_covers(&kept, &filter) || subjects.iter().all(|subject| any_covers(&kept, subject));
+            if !kept.is_empty() && !keeps_all {
+                names.push(name);
+            }
+        }
+        names
+    }
+}
+
+fn any_covers(filters: &[String], subject: &str) -> bool {
+    filters.iter().any(|filter| covers(filter, subject))
+}
+
+/// Returns the filters of the subjects that a stream keeps, or `None` if the API does not respond.
+async fn kept_filters(
+    session: &Session,
+    stream: &StreamInfo,
+    deadline: Instant,
+) -> Result<Option<Vec<String>>, PublishError> {
+    if stream.discards_messages() {
+        return Ok(Some(Vec::new()));
+    }
+
+    // After a transform, consumers filter by other subjects than those that are published.
+    let everything = vec![EVERYTHING.to_owned()];
+    if stream.config.retention != "interest" || stream.config.subject_transform.is_some() {
+        return Ok(Some(everything));
+    }
+
+    let api = format!("$JS.API.CONSUMER.LIST.{}", stream.config.name());
+    Ok(match ask::<ConsumerList>(session, &api, json!({}), deadline).await? {
+        Answer::Given(page) if page.total <= page.consumers.len() => {
+            Some(page.consumers.into_iter().flat_map(|consumer| consumer.config.into_filters()).collect())
+        }
+        // A consumer that is hidden or beyond this page may match any subject.
+        Answer::Given(_) | Answer::Refused => Some(everything),
+        Answer::Missing => None,
+    })
+}
+
+enum Answer<T> {
+    Given(T),
+    /// Asking again would not help.
+    Refused,
+    /// The API has no leader, or did not respond in time.
+    Missing,
+}
+
+async fn ask<T: DeserializeOwned + Default>(
+    session: &Session,
+    api: &str,
+    body: Value,
+    deadline: Instant,
+) -> Result<Answer<T>, PublishError> {
+    let payload = match request(session, api, body.to_string().into(), deadline).await? {
+        RequestOutcome::Replied(Reply::Raw { payload, .. }) => payload,
+        RequestOutcome::Replied(Reply::LeaderChanged) | RequestOutcome::TimedOut => return Ok(Answer::Missing),
+        RequestOutcome::Replied(_) => return Ok(Answer::Refused),
+    };
+
+    // Without JetStream, the reply is empty.
+    let Ok(response) = serde_json::from_slice::<Value>(&payload) else { return Ok(Answer::Refused) };
+    Ok(match response.get("error") {
+        None => Answer::Given(lenient::read(&response)),
+        Some(error) if error["err_code"] == TEMPORARILY_UNAVAILABLE => Answer::Missing,
+        Some(_) => Answer::Refused,
+    })
+}
+
+/// The response to `$JS.API.CONSUMER.LIST`.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ConsumerList {
+    #[serde(deserialize_with = "or_default")]
+    total: usize,
+    #[serde(deserialize_with = "list")]
+    consumers: Vec<Consumer>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Consumer {
+    #[serde(deserialize_with = "or_default")]
+    config: ConsumerFilters,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ConsumerFilters {
+    #[serde(deserialize_with = "or_default")]
+    filter_subject: String,
+    #[serde(deserialize_with = "strings")]
+    filter_subjects: Vec<String>,
+}
+
+impl ConsumerFilters {
+    fn into_filters(self) -> Vec<String> {
+        if !self.filter_subject.is_empty() {
+            vec![self.filter_subject]
+        } else if self.filter_subjects.is_empty() {
+            vec![EVERYTHING.to_owned()]
+        } else {
+            self.filter_subjects
+        }
+    }
+}

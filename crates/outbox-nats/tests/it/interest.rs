@@ -1,0 +1,51 @@
+//! Streams with interest retention, which drop a message that no consumer wants.
+
+use async_nats::jetstream::consumer::pull;
+use async_nats::jetstream::stream::RetentionPolicy;
+use outbox_core::{ErrorKind, Publisher as _};
+use outbox_testkit::publisher_suite::AGGREGATE_TYPE;
+use outbox_testkit::services::nats::Version;
+
+use crate::fixture::{
+    Namespace, arrived_ids, assert_all_ok, error, events, ids, publish, shared_url, test_on_each_version,
+};
+
+test_on_each_version!(events_wait_until_a_consumer_matches_their_subject);
+
+async fn add_consumer(namespace: &Namespace, event_type: &str) {
+    let filter_subject = format!("{}.{AGGREGATE_TYPE}.{event_type}", namespace.prefix);
+    let config = pull::Config { durable_name: Some(event_type.to_owned()), filter_subject, ..pull::Config::default() };
+    namespace.stream().await.create_consumer(config).await.unwrap();
+}
+
+async fn events_wait_until_a_consumer_matches_their_subject(version: Version) {
+    let namespace = Namespace::bare(&shared_url(version)).await;
+    let publisher = namespace.publisher();
+    let mut batch = events(3);
+    for (event, event_type) in batch.iter_mut().zip(["placed", "paid", "placed"]) {
+        event_type.clone_into(&mut event.event_type);
+    }
+    batch[2].aggregate_id = batch[1].aggregate_id.clone();
+
+    // The stream appears after the publisher has looked for it.
+    assert!(publish(&publisher, &batch[..1]).await[0].is_err());
+    namespace.create_stream(|config| config.retention = RetentionPolicy::Interest).await;
+    for (event, outcome) in batch.iter().zip(publish(&publisher, &batch[..2]).await) {
+        let error = error(&outcome);
+        assert_eq!((error.kind(), error.topic()), (ErrorKind::Misconfigured, Some(&*publisher.topic(event))));
+        assert!(error.report().contains("add a durable consumer"), "{error}");
+    }
+
+    add_consumer(&namespace, "placed").await;
+    assert_eq!(publisher.partly_consumed_streams().await.unwrap(), [namespace.prefix.as_str()]);
+    let outcomes = publisher.publish_in_order(&batch).await.into_outcomes(3);
+    assert_all_ok(&outcomes[..1]);
+    assert_eq!(error(&outcomes[1]).kind(), ErrorKind::Misconfigured);
+    assert!(error(&outcomes[2]).is_deferred());
+
+    add_consumer(&namespace, "paid").await;
+    for event in batch[1..].chunks(1) {
+        assert_all_ok(&publish(&publisher, event).await);
+    }
+    assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch));
+}
