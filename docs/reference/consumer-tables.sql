@@ -1,4 +1,4 @@
--- The inbox and the optional tables of the consumer `billing`; see consumer.md.
+-- The inbox and the other tables of the consumer `billing`; see consumer.md.
 CREATE SCHEMA IF NOT EXISTS inbox;
 CREATE TABLE IF NOT EXISTS inbox.processed_events (
   consumer     text NOT NULL CHECK (octet_length(consumer) BETWEEN 1 AND 255),
@@ -7,6 +7,7 @@ CREATE TABLE IF NOT EXISTS inbox.processed_events (
   PRIMARY KEY (consumer, event_id)
 );
 CREATE INDEX IF NOT EXISTS processed_events_processed_at ON inbox.processed_events (processed_at);
+ALTER TABLE inbox.processed_events ADD COLUMN IF NOT EXISTS fingerprint bytea;
 
 CREATE TABLE IF NOT EXISTS consumer_billing.handled_types (
   aggregate_type text,

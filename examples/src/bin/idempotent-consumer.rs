@@ -7,8 +7,7 @@ use lapin::message::Delivery;
 use lapin::options::{BasicAckOptions, BasicConsumeOptions, BasicQosOptions, BasicRejectOptions};
 use lapin::types::FieldTable;
 use lapin::{Connection, ConnectionProperties};
-use outbox_core::EventId;
-use outbox_core::wire::{Format, Unreadable};
+use outbox_core::wire::{Format, Received, Unreadable};
 use outbox_pg::inbox::{Arrival, Inbox};
 use sqlx::PgPool;
 
@@ -23,7 +22,7 @@ struct Order {
 }
 
 /// Commits the invoice and the inbox record atomically.
-async fn bill(pool: &PgPool, inbox: &Inbox, event: EventId, order: &Order) -> Result<(), Box<dyn Error>> {
+async fn bill(pool: &PgPool, inbox: &Inbox, event: &Received, order: &Order) -> Result<(), Box<dyn Error>> {
     let mut tx = pool.begin().await?;
 
     if inbox.accept(&mut tx, "billing", event).await? == Arrival::First {
@@ -37,10 +36,11 @@ async fn bill(pool: &PgPool, inbox: &Inbox, event: EventId, order: &Order) -> Re
     Ok(tx.commit().await?)
 }
 
-/// Reads the event's ID and payload from a message that the relay has published.
-fn decode(delivery: &Delivery) -> Result<(EventId, Order), Unreadable> {
+/// Reads the event and its payload from a message that the relay has published.
+fn decode(delivery: &Delivery) -> Result<(Received, Order), Unreadable> {
     let event = outbox_rabbitmq::receive(&Format::Plain, delivery)?;
-    Ok((event.event_id, event.json()?))
+    let order = event.json()?;
+    Ok((event, order))
 }
 
 #[tokio::main]
@@ -65,7 +65,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         match decode(&delivery) {
             // If billing fails, the process exits without acknowledging, and RabbitMQ redelivers the message.
             Ok((event, order)) => {
-                bill(&pool, &inbox, event, &order).await?;
+                bill(&pool, &inbox, &event, &order).await?;
                 delivery.ack(BasicAckOptions::default()).await?;
             }
             // Redelivery cannot fix a malformed message. Reject it to the queue's dead-letter exchange, if any.

@@ -49,7 +49,7 @@ async fn bill(pool: PgPool, inbox: Inbox, event: Envelope) -> Result<(), Handler
         .await
         .map_err(|error| PublishError::new(ErrorKind::Unavailable, "billing has no database").with_source(error))?;
 
-    if inbox.accept(&mut tx, "billing", event.event_id).await? == Arrival::First {
+    if inbox.accept(&mut tx, "billing", &event).await? == Arrival::First {
         let sql = "INSERT INTO invoices (order_id, cents) VALUES ($1, $2)
                    ON CONFLICT (order_id) DO UPDATE SET cents = excluded.cents, changes = invoices.changes + 1";
         sqlx::query(sql).bind(order.order).bind(order.total_cents).execute(&mut *tx).await?;

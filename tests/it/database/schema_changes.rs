@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
+use outbox_core::wire::Received;
 use outbox_pg::Outbox;
 use outbox_pg::inbox::{Arrival, Inbox};
 use serde_json::Value;
@@ -42,8 +43,12 @@ async fn work(url: String, end: Arc<AtomicBool>) -> Vec<String> {
     while !end.load(Relaxed) {
         let mut tx = conn.begin().await.unwrap();
         let id = Uuid::now_v7();
-        let id = Outbox::default().enqueue(&mut tx, &event(id, &id.to_string(), 1)).await.unwrap();
-        assert_eq!(Inbox::default().accept(&mut tx, "billing", id).await.unwrap(), Arrival::First);
+        let event = event(id, &id.to_string(), 1);
+        let id = Outbox::default().enqueue(&mut tx, &event).await.unwrap();
+        assert_eq!(
+            Inbox::default().accept(&mut tx, "billing", &Received::new(id, event)).await.unwrap(),
+            Arrival::First
+        );
         tx.commit().await.unwrap();
         written.push(id.to_string());
         pass(Duration::from_millis(20)).await;

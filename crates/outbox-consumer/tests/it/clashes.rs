@@ -4,7 +4,7 @@ use outbox_consumer::mapping::{Field, MessageMapping};
 use outbox_consumer::{Consumer, Context, Headers, Mapped};
 use outbox_fixtures::wait::block_until;
 
-use crate::fixture::{Case, ENTRIES, Replica, placed, write};
+use crate::fixture::{Case, ENTRIES, Replica, event_of, placed, write};
 
 #[derive(serde::Deserialize, outbox_consumer::Event)]
 #[event(aggregate_type = "order", event_type = "paid")]
@@ -34,4 +34,48 @@ async fn events_of_two_types_are_both_kept_and_their_retries_are_not() {
     send(7, "paid", 4);
     send(8, "paid", 5);
     case.wait_for(ENTRIES, "1 3 5");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn events_with_one_id_are_each_handled_once_after_the_first_has_left_the_queue() {
+    let case = Case::new();
+    let _replica = Replica::start(case.builder().handle(placed));
+
+    // The events with the nil ID even have one aggregate.
+    let request = "00000000-0000-4000-8000-000000000007".parse().unwrap();
+    let nil = "00000000-0000-0000-0000-000000000000".parse().unwrap();
+    let mut events: Vec<_> = (0..5).map(|number| event_of(number, "placed", number).with_event_id(request)).collect();
+    events.extend((5..10).map(|number| event_of(9, "placed", number).with_event_id(nil)));
+
+    let mut sent = Vec::new();
+    for event in &events {
+        sent.push(case.queue.send(event));
+        case.wait_until_drained();
+    }
+    for duplicate in &sent {
+        case.queue.send_envelope(duplicate);
+    }
+    case.wait_until_drained();
+    assert_eq!(case.query(ENTRIES), "0 1 2 3 4 5 6 7 8 9");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn message_is_handled_once_although_its_mapping_changes() {
+    let case = Case::new();
+    for (aggregate, ids) in [("customer", [1].as_slice()), ("order", [1, 2].as_slice())] {
+        let mapping = MessageMapping::default()
+            .with_event_id(Field::path(["id"]))
+            .with_event_type(Field::value("placed"))
+            .with_aggregate_id(Field::path([aggregate]))
+            .with_payload(Field::path(["id"]));
+        let subscriber = Mapped::new(case.queue.subscriber(), mapping).unwrap();
+        let replica = Replica::start(Consumer::builder("test", case.database(), subscriber).handle(placed));
+
+        for id in ids {
+            case.queue.send_raw(Headers::new(), format!(r#"{{"id":{id},"customer":"c","order":"o"}}"#));
+        }
+        case.wait_until_drained();
+        replica.stop().await;
+    }
+    assert_eq!(case.query(ENTRIES), "1 2");
 }

@@ -17,6 +17,7 @@ pub(crate) const TRANSACTION_TIMEOUT: States = States(&["25P04"]);
 pub(crate) const DEADLOCK_OR_SERIALIZATION: States = States(&["40P01", "40001"]);
 /// A deadlock, or an object that another session has just created or dropped.
 pub(crate) const CONCURRENT_DDL: States = States(&["40P01", "42P07", "42704"]);
+pub(crate) const UNIQUE_VIOLATION: States = States(&["23505"]);
 pub(crate) const INSUFFICIENT_PRIVILEGE: States = States(&["42501"]);
 pub(crate) const SYNTAX_OR_ACCESS: States = States(&["42"]);
 /// Undefined table, schema or column.

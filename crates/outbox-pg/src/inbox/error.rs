@@ -27,8 +27,11 @@ pub enum InboxError {
         /// The requested retention.
         given: Duration,
     },
-    /// The table or its schema could not be created.
-    #[error("could not create the inbox in schema \"{schema}\": let an administrator do it, or grant this role CREATE")]
+    /// The table or its schema could not be created or upgraded.
+    #[error(
+        "could not create or upgrade the inbox in schema \"{schema}\": let its owner run the SQL from `outbox-relay \
+         inbox sql` or Inbox::sql, or grant this role CREATE for a new one"
+    )]
     Create {
         /// The schema name.
         schema: String,
@@ -36,8 +39,10 @@ pub enum InboxError {
         #[source]
         source: sqlx::Error,
     },
-    /// The inbox table does not exist.
-    #[error("schema \"{schema}\" has no inbox table: call Inbox::create, or run the SQL from Inbox::sql")]
+    /// The inbox table does not exist, or lacks a migration.
+    #[error(
+        "schema \"{schema}\" has no inbox table, or an outdated one: call Inbox::create, or run the SQL from Inbox::sql"
+    )]
     Missing {
         /// The schema name.
         schema: String,
@@ -47,8 +52,8 @@ pub enum InboxError {
     },
     /// The role lacks a required privilege.
     #[error(
-        "this role lacks a privilege on the inbox: USAGE on schema \"{schema}\" and INSERT on its table \
-         processed_events; purging also needs DELETE and SELECT"
+        "this role lacks a privilege on the inbox: USAGE on schema \"{schema}\" and INSERT and SELECT on its \
+         table processed_events; purging also needs DELETE"
     )]
     Denied {
         /// The schema name.

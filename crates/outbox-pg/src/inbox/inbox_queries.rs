@@ -11,13 +11,29 @@ use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection, Row as _};
 use uuid::Uuid;
 
 use super::access::fetch_bool_if_accessible;
+use super::identity::Entry;
+use super::row::column;
 use crate::SchemaName;
 use crate::db::error::store_error;
 use crate::db::schema::filled;
 use crate::db::statement;
 
-/// The aggregate ID and the event type under which an event is queued.
-pub(super) type AggregateIdAndEventType = (String, String);
+/// An ID that the inbox holds.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct Known {
+    pub entry: Entry,
+    /// The event of an entry without a fingerprint, if it was found in the queue.
+    pub queued: Option<QueuedEvent>,
+}
+
+/// An event that waits for its handlers.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct QueuedEvent {
+    pub aggregate_id: String,
+    pub event_type: String,
+}
 
 /// The statements for one queue and its inbox.
 #[derive(Debug, Clone)]
@@ -39,14 +55,13 @@ impl InboxQueries {
         }
     }
 
-    /// Returns an entry for each of the `ids` that is in the inbox. Its value is `None`, unless `also_search_queue` is
-    /// set and the event is still queued.
+    /// Returns those of the `ids` that are in the inbox.
     pub(super) async fn look_up_known_ids(
         &self,
         tx: &mut PgConnection,
         ids: &[EventId],
         also_search_queue: bool,
-    ) -> Result<HashMap<EventId, Option<AggregateIdAndEventType>>, StoreError> {
+    ) -> Result<HashMap<EventId, Known>, StoreError> {
         if ids.is_empty() {
             return Ok(HashMap::new());
         }
@@ -60,12 +75,18 @@ impl InboxQueries {
             .await
             .map_err(|error| store_error("looking up received IDs", error))?;
 
-        Ok(rows.into_iter().map(|row| (EventId::from_uuid(row.event_id), row.queued_as)).collect())
+        Ok(rows.into_iter().map(|row| (EventId::from_uuid(row.event_id), row.known)).collect())
     }
 
-    pub(super) async fn record_received_ids(&self, tx: &mut PgConnection, ids: &[EventId]) -> Result<(), StoreError> {
-        let ids: Vec<Uuid> = ids.iter().map(EventId::as_uuid).collect();
-        let query = statement::query(AssertSqlSafe(Arc::clone(&self.record_sql))).bind(&*self.consumer).bind(ids);
+    pub(super) async fn record(&self, tx: &mut PgConnection, entries: &[(EventId, Entry)]) -> Result<(), StoreError> {
+        if entries.is_empty() {
+            return Ok(());
+        }
+
+        let query = statement::query(AssertSqlSafe(Arc::clone(&self.record_sql)))
+            .bind(&*self.consumer)
+            .bind(column(entries, |(id, _)| id.as_uuid()))
+            .bind(column(entries, |(_, entry)| entry.fingerprint()));
         tx.execute(query).await.map_err(|error| store_error("recording received IDs", error))?;
         Ok(())
     }
@@ -103,20 +124,15 @@ pub(super) fn with_both_schemas(template: &str, queue: &SchemaName, inbox: &Sche
 /// A row of `queue_known.sql`: an event that is in the inbox.
 struct KnownRow {
     event_id: Uuid,
-    /// `None` unless it was found in the queue.
-    queued_as: Option<AggregateIdAndEventType>,
+    known: Known,
 }
 
 impl FromRow<'_, PgRow> for KnownRow {
     fn from_row(row: &PgRow) -> sqlx::Result<Self> {
-        let event_id = row.try_get(0)?;
-        let aggregate_id: Option<String> = row.try_get(1)?;
-        let event_type: Option<String> = row.try_get(2)?;
-
-        let queued_as = match (aggregate_id, event_type) {
-            (Some(aggregate_id), Some(event_type)) => Some((aggregate_id, event_type)),
+        let queued = match (row.try_get("aggregate_id")?, row.try_get("event_type")?) {
+            (Some(aggregate_id), Some(event_type)) => Some(QueuedEvent { aggregate_id, event_type }),
             _ => None,
         };
-        Ok(Self { event_id, queued_as })
+        Ok(Self { event_id: row.try_get("event_id")?, known: Known { entry: Entry::from_row(row)?, queued } })
     }
 }

@@ -18,17 +18,17 @@
 use std::slice;
 use std::sync::Arc;
 
-use outbox_core::{Delivery, Span};
+use outbox_core::Span;
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
-use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, PgTransaction, Postgres, Row as _};
+use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, Postgres, Row as _};
 
 use super::access::begin_locked;
 use super::advance::{Advance, RowHints};
-use super::row::{COLUMN_PARAMETERS, Row, bind_columns};
+use super::row::{COLUMN_PARAMETERS, Incoming, Row, bind_columns};
 use crate::SchemaName;
 use crate::db::schema::filled;
-use crate::db::{session, sqlstate, statement};
+use crate::db::{sqlstate, statement};
 
 /// Inserts rows into one local queue.
 pub(super) struct Inserter<'q> {
@@ -46,14 +46,14 @@ impl Inserter<'_> {
     pub(super) async fn insert_batch(
         &self,
         conn: &mut PgConnection,
-        deliveries: &[Delivery],
+        messages: &[Incoming<'_>],
         intent: Intent<'_>,
     ) -> sqlx::Result<Outcome> {
-        if deliveries.is_empty() && intent.advance().is_none() {
+        if messages.is_empty() && intent.advance().is_none() {
             return Ok(Outcome::Queued(0));
         }
 
-        let rows = Row::distinct(deliveries);
+        let rows = Row::distinct(messages);
         match self.insert_in_one_statement(conn, &rows, intent).await {
             Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => self.insert_row_by_row(conn, &rows, intent).await,
             result => result,
@@ -114,41 +114,27 @@ impl Inserter<'_> {
         }
 
         // Inside the caller's transaction, this begins a savepoint.
-        let mut tx = self.begin(conn, Mode::LockFirst).await?;
+        let mut tx = begin_locked(conn, self.schema).await?;
         let outcome = self.execute(&mut tx, rows, intent, Mode::LockFirst).await?;
         tx.commit().await?;
         Ok(outcome)
     }
 
-    /// Commits only if every row is queued, and returns whether it did. It rolls back if a row is a duplicate, if the
-    /// table rejects a row, or if a span does not continue its position.
+    /// Queues every row or none, and returns whether it has. It queues none if an ID is taken, if the table rejects a
+    /// row, or if a span does not continue its position.
     pub(super) async fn insert_all_or_none(
         &self,
         conn: &mut PgConnection,
         rows: &[Row<'_>],
-        intent: Intent<'_>,
+        advance: Option<Advance<'_>>,
     ) -> sqlx::Result<bool> {
-        // To be able to roll back, this needs an explicit transaction in either mode.
-        let mut tx = self.begin(conn, self.mode).await?;
-
-        let are_all_queued = match self.execute(&mut tx, rows, intent, self.mode).await {
-            Ok(outcome) => outcome == Outcome::Queued(rows.len() as u64),
-            Err(error) if sqlstate::REJECTED_VALUE.matches(&error) => false,
-            Err(error) => return Err(error),
-        };
-
-        if are_all_queued {
-            tx.commit().await?;
-        } else {
-            tx.rollback().await?;
-        }
-        Ok(are_all_queued)
-    }
-
-    async fn begin<'c>(&self, conn: &'c mut PgConnection, mode: Mode) -> sqlx::Result<PgTransaction<'c>> {
-        match mode {
-            Mode::LockFirst => begin_locked(conn, self.schema).await,
-            Mode::Direct => session::begin_query(conn).await,
+        match self.insert_in_one_statement(conn, rows, Intent::ReceivedIfAllNew { advance }).await {
+            Ok(outcome) => Ok(outcome == Outcome::Queued(rows.len() as u64)),
+            // The key is violated if another replica has taken an ID while the statement waited for the lock.
+            Err(error) if sqlstate::REJECTED_VALUE.matches(&error) || sqlstate::UNIQUE_VIOLATION.matches(&error) => {
+                Ok(false)
+            }
+            Err(error) => Err(error),
         }
     }
 
@@ -202,11 +188,12 @@ impl Inserter<'_> {
     }
 
     /// The number of parameters that `bind_rows` binds.
-    const ROW_PARAMETERS: usize = COLUMN_PARAMETERS + 2;
+    const ROW_PARAMETERS: usize = COLUMN_PARAMETERS + 3;
 
     fn bind_rows(&self, query: InsertQuery, rows: &[Row<'_>], intent: Intent<'_>) -> InsertQuery {
         let is_redriven = matches!(intent, Intent::Redriven);
-        bind_columns(query, rows).bind(is_redriven).bind(self.consumer)
+        let is_all_or_none = matches!(intent, Intent::ReceivedIfAllNew { .. });
+        bind_columns(query, rows).bind(is_redriven).bind(is_all_or_none).bind(self.consumer)
     }
 }
 
@@ -269,6 +256,8 @@ fn render(template: &str, queue: &SchemaName, inbox: &SchemaName, advance: &str)
 pub(super) enum Intent<'a> {
     /// The broker has delivered them. `advance` has their spans, if the consumer tracks its positions.
     Received { advance: Option<Advance<'a>> },
+    /// The same, but nothing is stored unless all their IDs are new.
+    ReceivedIfAllNew { advance: Option<Advance<'a>> },
     /// They were dead-lettered as undecodable, an operator has redriven them, and they have been decoded again.
     Redriven,
 }
@@ -276,7 +265,7 @@ pub(super) enum Intent<'a> {
 impl<'a> Intent<'a> {
     const fn advance(self) -> Option<Advance<'a>> {
         match self {
-            Self::Received { advance } => advance,
+            Self::Received { advance } | Self::ReceivedIfAllNew { advance } => advance,
             Self::Redriven => None,
         }
     }

@@ -15,7 +15,7 @@ use crate::db::{session, statement};
 use crate::{Role, SchemaName};
 
 /// All migrations, in the order in which they run. Append to it, and never change what a released entry does.
-const ALL: [Migration; 5] = [
+const ALL: [Migration; 6] = [
     Migration {
         home: Home::Inbox,
         adds: &[Column { table: "processed_events", name: "event_id" }],
@@ -40,6 +40,11 @@ const ALL: [Migration; 5] = [
         home: Home::Queue,
         adds: &[Column { table: "positions", name: "log" }],
         sql: include_str!("sql/positions_log.sql"),
+    },
+    Migration {
+        home: Home::Inbox,
+        adds: &[Column { table: "processed_events", name: "fingerprint" }],
+        sql: include_str!("sql/inbox_fingerprint.sql"),
     },
 ];
 
@@ -85,7 +90,8 @@ impl ConsumerMigrations {
             tables.extend(self.outdated_tables(conn, migration).await?);
         }
 
-        // Consecutive migrations can concern the same table.
+        // Several migrations can concern the same table.
+        tables.sort_unstable();
         tables.dedup();
         Ok(tables)
     }

@@ -4,13 +4,13 @@
 //! applies its effects, so that both commit atomically:
 //!
 //! ```no_run
-//! use outbox_core::EventId;
+//! use outbox_core::wire::Received;
 //! use outbox_pg::inbox::{Arrival, Inbox};
 //!
-//! # async fn shows(pool: sqlx::PgPool, event_id: EventId) -> Result<(), Box<dyn std::error::Error>> {
+//! # async fn shows(pool: sqlx::PgPool, event: Received) -> Result<(), Box<dyn std::error::Error>> {
 //! let inbox = Inbox::default();
 //! let mut tx = pool.begin().await?;
-//! if inbox.accept(&mut tx, "billing", event_id).await? == Arrival::First {
+//! if inbox.accept(&mut tx, "billing", &event).await? == Arrival::First {
 //!     sqlx::query("UPDATE accounts SET orders = orders + 1").execute(&mut *tx).await?;
 //! }
 //! tx.commit().await?;
@@ -34,6 +34,7 @@ mod handled;
 mod history_start;
 mod host;
 mod host_selector;
+mod identity;
 mod inbox_queries;
 mod insert;
 mod intake;
@@ -66,6 +67,8 @@ pub use self::error::InboxError;
 pub use self::gap::Gap;
 pub use self::handled::{HandledType, HandledTypes};
 pub use self::host::HandlerHost;
+pub use self::identity::{Entry, EventIdentity};
+pub use self::inbox_queries::{Known, QueuedEvent};
 pub use self::lock_monitor::{GroupTransaction, LockMonitor, LockWait};
 pub use self::marks::{Jump, JumpKind, Mark, Marks, Revision, SubscriptionKey};
 pub use self::migrations::ConsumerMigrations;
@@ -73,6 +76,7 @@ pub use self::pool::HandlerPool;
 pub use self::positions::{Positions, has_asynchronous_standby};
 pub use self::queue::LocalQueue;
 pub use self::replicas::{Predecessor, Replicas, SchemaClaim};
+pub use self::row::Incoming;
 use crate::SchemaName;
 pub use crate::db::primary::FailoverWatch;
 use crate::db::{sqlstate, statement};
@@ -86,7 +90,7 @@ use crate::migrate::{self, Presence};
 pub const MIN_RETENTION: Duration = Duration::from_secs(14 * 24 * 60 * 60);
 
 /// The recommended retention: 30 days, which also covers dead letters redriven weeks later. At a million events a day,
-/// the table takes about 4 GB.
+/// the table takes about 5 GB.
 pub const DEFAULT_RETENTION: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// The maximum rows that one statement of [`Inbox::purge`] deletes, which takes tens of milliseconds.
@@ -127,8 +131,8 @@ impl Inbox {
         self
     }
 
-    /// Creates the table and schema if missing. Safe to call concurrently and at every startup: if the table exists,
-    /// this changes nothing and needs no privileges.
+    /// Creates the table and schema if missing, and upgrades the table, which only its owner may do. Safe to call
+    /// concurrently and at every startup: if the table is up to date, this changes nothing and needs no privileges.
     ///
     /// Only on a Citus cluster, it then also sets up two-phase commit if that is missing, as [`migrate::up`] does.
     ///
@@ -150,6 +154,19 @@ impl Inbox {
         }
         if !found.has_table {
             self.create_object(&mut tx, include_str!("sql/inbox_create.sql")).await?;
+        }
+
+        let has_fingerprints: bool = statement::query_scalar(include_str!("sql/migrations_applied.sql"))
+            .bind(self.schema.as_str())
+            .bind("processed_events")
+            .bind("fingerprint")
+            .fetch_one(&mut *tx)
+            .await?;
+        if !has_fingerprints {
+            // This shortens the lock timeout, because running consumers wait behind the request for the table's lock.
+            let lock = statement::query(include_str!("sql/migrations_lock.sql")).bind(self.schema.as_str());
+            lock.execute(&mut *tx).await?;
+            self.create_object(&mut tx, include_str!("sql/inbox_fingerprint.sql")).await?;
         }
         tx.commit().await?;
 
@@ -185,13 +202,15 @@ impl Inbox {
         Ok(())
     }
 
-    /// Returns the SQL that creates the table in an existing schema, for use with your own migration tool.
+    /// Returns the SQL that creates or upgrades the table in an existing schema, for use with your own migration tool.
     #[must_use]
     pub fn sql(&self) -> String {
-        self.schema.sql(include_str!("sql/inbox_create.sql")).as_ref().to_owned()
+        let script = concat!(include_str!("sql/inbox_create.sql"), include_str!("sql/inbox_fingerprint.sql"));
+        self.schema.sql(script).as_ref().to_owned()
     }
 
-    /// Records an event as processed by a consumer, in the transaction that applies its effects.
+    /// Records an event as processed by a consumer, in the transaction that applies its effects. `event` is a
+    /// `&Received` or an `&Envelope`. It is a duplicate only if its ID, aggregate and type [all match](EventIdentity).
     ///
     /// Exactly one concurrent delivery is first. The others wait for its transaction, up to `lock_timeout`: on commit
     /// they are duplicates, and on rollback one becomes first. Each consumer name is tracked independently. To avoid
@@ -200,8 +219,8 @@ impl Inbox {
     /// A transaction is required; otherwise the event would be recorded before its effects commit:
     ///
     /// ```compile_fail,E0308
-    /// # async fn shows(mut conn: sqlx::PgConnection, event_id: outbox_core::EventId) {
-    /// let _ = outbox_pg::inbox::Inbox::default().accept(&mut conn, "billing", event_id).await;
+    /// # async fn shows(mut conn: sqlx::PgConnection, event: outbox_core::wire::Received) {
+    /// let _ = outbox_pg::inbox::Inbox::default().accept(&mut conn, "billing", &event).await;
     /// # }
     /// ```
     ///
@@ -218,20 +237,53 @@ impl Inbox {
         &self,
         tx: &mut Transaction<'_, Postgres>,
         consumer: &str,
-        event_id: EventId,
+        event: impl Into<EventIdentity>,
     ) -> Result<Arrival, InboxError> {
         if !(1..=MAX_NAME_BYTES).contains(&consumer.len()) || consumer.contains('\0') {
             return Err(InboxError::Consumer { bytes: consumer.len() });
         }
 
+        let event = event.into();
+        let is_first = self.record(tx, consumer, &event).await.map_err(|error| self.classify(error))?;
+        Ok(if is_first { Arrival::First } else { Arrival::Duplicate })
+    }
+
+    /// Records an event under its own ID or else its derived ID. Returns `false` if it is already recorded.
+    async fn record(&self, tx: &mut PgConnection, consumer: &str, event: &EventIdentity) -> sqlx::Result<bool> {
+        if !self.insert(tx, consumer, event.id(), event).await? {
+            let entry: Option<Entry> =
+                statement::query_as(AssertSqlSafe(self.schema.sql(include_str!("sql/inbox_entry.sql"))))
+                    .persistent(self.uses_named_statements)
+                    .bind(consumer)
+                    .bind(event.id().as_uuid())
+                    .fetch_optional(&mut *tx)
+                    .await?;
+            if entry.is_some_and(|entry| event.is_recorded_by(&entry)) {
+                return Ok(false);
+            }
+        } else if !event.is_unset() {
+            return Ok(true);
+        }
+
+        self.insert(tx, consumer, event.derived_id(), event).await
+    }
+
+    /// Adds an entry for `event` under `id`. Returns `false` if that ID is taken.
+    async fn insert(
+        &self,
+        tx: &mut PgConnection,
+        consumer: &str,
+        id: EventId,
+        event: &EventIdentity,
+    ) -> sqlx::Result<bool> {
         let inserted = statement::query(AssertSqlSafe(Arc::clone(&self.accept_sql)))
             .persistent(self.uses_named_statements)
             .bind(consumer)
-            .bind(event_id.as_uuid())
-            .execute(&mut **tx)
-            .await
-            .map_err(|error| self.classify(error))?;
-        Ok(if inserted.rows_affected() > 0 { Arrival::First } else { Arrival::Duplicate })
+            .bind(id.as_uuid())
+            .bind(event.fingerprint())
+            .execute(tx)
+            .await?;
+        Ok(inserted.rows_affected() > 0)
     }
 
     /// Deletes entries older than `retention` by the database clock, and returns the count.

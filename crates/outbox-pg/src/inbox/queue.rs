@@ -11,16 +11,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 use std::time::Duration;
 
-use outbox_core::{Delivery, Envelope, EventId, StoreError, Undecodable};
+use outbox_core::{Envelope, EventId, StoreError, Undecodable};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgTransaction, Row as _};
 
 use super::access::begin_locked;
 use super::advance::RowHints;
 use super::completion::Completer;
-use super::inbox_queries::{AggregateIdAndEventType, InboxQueries};
+use super::identity::Entry;
+use super::inbox_queries::{InboxQueries, Known};
 use super::insert::{InsertSql, Inserter, Intent, Mode, Outcome};
 use super::key_ordering::KeyOrdering;
-use super::row::{PLACEHOLDER_TYPE, Row};
+use super::row::{Incoming, PLACEHOLDER_TYPE, Row};
 use super::{Advance, GroupTransaction, Inbox, Positions, redriven};
 use crate::SchemaName;
 use crate::db::error::store_error;
@@ -103,7 +104,7 @@ impl LocalQueue {
 
     /// Sets whether connections go directly to the server, and not through a transaction pooler.
     ///
-    /// If `true`, [`Self::store`] takes one round trip, with a named statement and no explicit transaction. In return,
+    /// If `true`, storing a batch of new events takes one round trip, with a named statement and no explicit transaction. In return,
     /// no timeout applies if it must wait for a lock on a whole table.
     pub const fn set_direct(&mut self, is_direct: bool) {
         self.insert_mode = if is_direct { Mode::Direct } else { Mode::LockFirst };
@@ -128,37 +129,24 @@ impl LocalQueue {
 /// An `Advance` says which range the batch covers. The batch is *discontinuous* if that would leave a gap after a
 /// position, and then nothing is stored.
 ///
-/// | Method | Advances the positions | Given a duplicate |
-/// |---|---|---|
-/// | `store` | No | Stores the other messages |
-/// | `store_at` | Yes | Stores the other messages |
-/// | `store_if_new` | Yes | Stores nothing |
+/// A message whose ID is in the inbox may be a duplicate or a different event. `store_if_new` then stores nothing. The
+/// consumer takes the queue's lock, compares the messages with the `known` entries, and calls `store_at`.
 impl LocalQueue {
-    /// Stores the messages that have not been received before, and returns their number. A message that is undecodable,
-    /// or that the table rejects, is stored so that the relay dead-letters it.
+    /// Stores the messages whose IDs are new, and advances the positions at which they were read. Returns their number,
+    /// or `None` if the batch is discontinuous. A message that is undecodable, or that the table rejects, is stored so
+    /// that the relay dead-letters it.
     ///
     /// # Errors
     /// Returns the database error. A prefix of the messages may have been stored, so call again with the same ones.
-    pub async fn store(&self, conn: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
-        let intent = Intent::Received { advance: None };
-        let outcome = self.inserter().insert_batch(conn, deliveries, intent).await.map_err(store_failed)?;
-        Ok(outcome.queued_count())
-    }
-
-    /// Like [`store`](Self::store), for messages that were read at the positions in `advance`. The same statement
-    /// advances those. Returns the number of new messages, or `None` if the batch is discontinuous.
-    ///
-    /// # Errors
-    /// As for [`store`](Self::store).
     #[doc(hidden)]
     pub async fn store_at(
         &self,
         conn: &mut PgConnection,
-        deliveries: &[Delivery],
+        messages: &[Incoming<'_>],
         advance: Option<Advance<'_>>,
     ) -> Result<Option<u64>, StoreError> {
         let intent = Intent::Received { advance };
-        match self.inserter().insert_batch(conn, deliveries, intent).await.map_err(store_failed)? {
+        match self.inserter().insert_batch(conn, messages, intent).await.map_err(store_failed)? {
             Outcome::Queued(count) => Ok(Some(count)),
             Outcome::Discontinuous => Ok(None),
         }
@@ -166,7 +154,7 @@ impl LocalQueue {
 
     /// Like [`store_at`](Self::store_at), but stores either all messages or none, and returns whether it has.
     ///
-    /// It stores none if one is a duplicate, if the table rejects one, or if the batch is discontinuous.
+    /// It stores none if an ID is taken or unset, if the table rejects one, or if the batch is discontinuous.
     ///
     /// # Errors
     /// Returns the database error.
@@ -174,7 +162,7 @@ impl LocalQueue {
     pub async fn store_if_new(
         &self,
         conn: &mut PgConnection,
-        deliveries: &[Delivery],
+        messages: &[Incoming<'_>],
         advance: Option<Advance<'_>>,
     ) -> Result<bool, StoreError> {
         let rows = Row::distinct(deliveries);
@@ -186,7 +174,7 @@ impl LocalQueue {
         self.inserter().insert_all_or_none(conn, &rows, Intent::Received { advance }).await.map_err(store_failed)
     }
 
-    /// Stores a row as [`store`](Self::store) does and rolls it back, to find out whether this connection can store.
+    /// Stores a row as [`store_at`](Self::store_at) does and rolls it back, to find out whether this connection can store.
     ///
     /// # Errors
     /// Returns the database error.
@@ -239,8 +227,7 @@ impl LocalQueue {
 impl LocalQueue {
     /// Looks up the `ids` in the inbox. The result has a key for each one that has been received before.
     ///
-    /// With `also_search_queue`, the value for an event that is still queued is its aggregate ID and event type. They
-    /// show whether a new message with that ID is a duplicate or a different event. Every other value is `None`.
+    /// With `also_search_queue`, an entry without a fingerprint comes with its event, if that is still queued.
     ///
     /// # Errors
     /// Returns the database error.
@@ -250,7 +237,7 @@ impl LocalQueue {
         tx: &mut PgConnection,
         ids: &[EventId],
         also_search_queue: bool,
-    ) -> Result<HashMap<EventId, Option<AggregateIdAndEventType>>, StoreError> {
+    ) -> Result<HashMap<EventId, Known>, StoreError> {
         self.inbox.look_up_known_ids(tx, ids, also_search_queue).await
     }
 
@@ -276,13 +263,13 @@ impl LocalQueue {
         self.inbox.has_untracked_replica(conn, &self.schema, subscription).await
     }
 
-    /// Records in the inbox that the `ids` have been received, without queueing their events.
+    /// Adds the entries that the inbox lacks, without queueing any event.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
-    pub async fn record(&self, tx: &mut PgConnection, ids: &[EventId]) -> Result<(), StoreError> {
-        self.inbox.record_received_ids(tx, ids).await
+    pub async fn record(&self, tx: &mut PgConnection, entries: &[(EventId, Entry)]) -> Result<(), StoreError> {
+        self.inbox.record(tx, entries).await
     }
 }
 
@@ -299,33 +286,6 @@ impl LocalQueue {
     #[must_use]
     pub fn is_redriven_message(event: &Envelope) -> bool {
         event.aggregate_type == PLACEHOLDER_TYPE && event.event_type == PLACEHOLDER_TYPE
-    }
-
-    /// Takes the oldest redriven messages out of the queue, and stores what `decode` makes of them, in order and in one
-    /// transaction. A message for which `decode` returns `None` is dropped.
-    ///
-    /// `decode` is not told why a message failed before, so `Undecodable::reason` is empty.
-    ///
-    /// `placeholder` is the event that the relay is trying to deliver, and says when to stop: once it has left the
-    /// queue, this takes nothing more and returns `false`. Call this until it does.
-    ///
-    /// # Errors
-    /// Returns the database error, and changes nothing.
-    pub async fn decode_redriven(
-        &self,
-        conn: &mut PgConnection,
-        placeholder: &Envelope,
-        decode: impl Fn(Undecodable) -> Option<Delivery>,
-    ) -> Result<bool, StoreError> {
-        let mut tx = self.begin(conn).await?;
-
-        let messages = self.take_redriven(&mut tx, placeholder).await?;
-        let has_taken_any = !messages.is_empty();
-        let deliveries: Vec<Delivery> = messages.into_iter().filter_map(decode).collect();
-        self.store_redriven(&mut tx, &deliveries).await?;
-
-        tx.commit().await.map_err(|error| store_error("decoding redriven messages", error))?;
-        Ok(has_taken_any)
     }
 
     /// Removes the oldest redriven messages from the queue, and returns them: at most 500, or about
@@ -346,14 +306,14 @@ impl LocalQueue {
             .map_err(|error| store_error("reading redriven messages", error))
     }
 
-    /// Like [`store`](Self::store), for messages that have been decoded again. It skips the duplicate check for a
+    /// Like [`store_at`](Self::store_at), for messages that have been decoded again. It skips the duplicate check for a
     /// message that is still undecodable, because the inbox already has its ID.
     ///
     /// # Errors
     /// Returns the database error.
     #[doc(hidden)]
-    pub async fn store_redriven(&self, tx: &mut PgConnection, deliveries: &[Delivery]) -> Result<u64, StoreError> {
-        let outcome = self.inserter().insert_batch(tx, deliveries, Intent::Redriven).await.map_err(store_failed)?;
+    pub async fn store_redriven(&self, tx: &mut PgConnection, messages: &[Incoming<'_>]) -> Result<u64, StoreError> {
+        let outcome = self.inserter().insert_batch(tx, messages, Intent::Redriven).await.map_err(store_failed)?;
         Ok(outcome.queued_count())
     }
 }

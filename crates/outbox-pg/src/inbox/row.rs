@@ -15,6 +15,7 @@ use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
 use uuid::Uuid;
 
+use super::identity::EventIdentity;
 use super::undecodable;
 use crate::admin::operator::micros;
 use crate::db::row::DEFECT_HEADER;
@@ -22,7 +23,16 @@ use crate::db::row::DEFECT_HEADER;
 /// The aggregate type and event type of a defect, which is a placeholder for the real event.
 pub(super) const PLACEHOLDER_TYPE: &str = outbox_core::unstable::UNDECODABLE;
 
-/// An event as the columns of `events`.
+/// A message to store.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy)]
+pub struct Incoming<'a> {
+    pub delivery: &'a Delivery,
+    /// `None` for an undecodable message, whose ID is a hash of all of it.
+    pub identity: Option<EventIdentity>,
+}
+
+/// An event as the columns of `events`, and its fingerprint for the inbox.
 pub(super) struct Row<'a> {
     event_id: Uuid,
     aggregate_type: &'a str,
@@ -36,15 +46,18 @@ pub(super) struct Row<'a> {
     /// Whether the payload is stored as JSON, and not as bytes.
     is_json: bool,
     payload: &'a [u8],
+    fingerprint: Option<Vec<u8>>,
 }
 
 impl<'a> Row<'a> {
     /// Returns a row for the first message with each event ID, in order.
-    pub(super) fn distinct(deliveries: &'a [Delivery]) -> Vec<Self> {
+    pub(super) fn distinct(messages: &[Incoming<'a>]) -> Vec<Self> {
         let mut seen = HashSet::new();
-        let mut rows = Vec::with_capacity(deliveries.len());
-        for delivery in deliveries {
-            let row = Self::of(delivery);
+        let mut rows = Vec::with_capacity(messages.len());
+        for message in messages {
+            let mut row = Self::of(message.delivery);
+            row.fingerprint = message.identity.as_ref().map(EventIdentity::fingerprint);
+
             let is_first = seen.insert(row.event_id);
             if is_first {
                 rows.push(row);
@@ -81,6 +94,7 @@ impl<'a> Row<'a> {
             created_at: event.created_at.map(micros),
             is_json,
             payload,
+            fingerprint: None,
         }
     }
 
@@ -102,6 +116,7 @@ impl<'a> Row<'a> {
             created_at: None,
             is_json: false,
             payload,
+            fingerprint: None,
         }
     }
 
@@ -120,12 +135,13 @@ impl<'a> Row<'a> {
         }
 
         let cause = error.as_database_error().map_or("", |error| error.message());
-        Self::defect(self.event_id, &format!("the database rejected the event: {cause}"), &columns, self.payload)
+        let reason = format!("the database rejected the event: {cause}");
+        Self { fingerprint: self.fingerprint.clone(), ..Self::defect(self.event_id, &reason, &columns, self.payload) }
     }
 }
 
 /// The number of parameters that [`bind_columns`] adds.
-pub(super) const COLUMN_PARAMETERS: usize = 9;
+pub(super) const COLUMN_PARAMETERS: usize = 10;
 
 /// Binds one array for each column, as `queue_store.sql` expects.
 pub(super) fn bind_columns<'q>(
@@ -142,6 +158,7 @@ pub(super) fn bind_columns<'q>(
         .bind(column(rows, |row| row.created_at))
         .bind(column(rows, |row| row.is_json))
         .bind(column(rows, |row| row.payload))
+        .bind(column(rows, |row| row.fingerprint.as_deref()))
 }
 
 /// Collects one value of each row, for a statement that takes its rows as one array per column.

@@ -95,7 +95,7 @@ async fn event_id_reused_a_month_later_is_republished_and_deduplicated_by_the_in
         );
         reader.settle(&events).await;
         let mut tx = conn.begin().await.unwrap();
-        assert_eq!(inbox.accept(&mut tx, "billing", events[0].envelope.event_id).await.unwrap(), expected);
+        assert_eq!(inbox.accept(&mut tx, "billing", &events[0].envelope).await.unwrap(), expected);
         tx.commit().await.unwrap();
         // Age all rows by a month, which moves the history rows to another partition.
         extend_all(&mut conn, true).await;

@@ -4,10 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
 use std::time::Duration;
 
-use outbox_core::EventId;
+use outbox_core::wire::Received;
+use outbox_core::{Delivery, EventId, NewEvent, Payload};
 use outbox_fixtures::tier::workload;
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{Arrival, DEFAULT_RETENTION, Inbox, InboxError, MIN_RETENTION, Replicas, SchemaClaim};
+use outbox_pg::inbox::{
+    Arrival, DEFAULT_RETENTION, EventIdentity, Inbox, InboxError, Incoming, LocalQueue, MIN_RETENTION, Replicas,
+    SchemaClaim,
+};
 use sqlx::{Connection, PgConnection};
 use tokio::sync::Barrier;
 use tokio::task::JoinSet;
@@ -20,8 +24,15 @@ fn sessions() -> usize {
     workload(8, 8, 20)
 }
 
-fn event() -> EventId {
-    EventId::from_uuid(Uuid::new_v4())
+fn received(id: Uuid, [aggregate_type, aggregate_id, event_type]: [&str; 3], payload: u8) -> Received {
+    let event = NewEvent::new(aggregate_type, aggregate_id, event_type, Payload::raw_json(payload.to_string()));
+    Received::new(EventId::from_uuid(id), event)
+}
+
+const PLACED: [&str; 3] = ["order", "7", "placed"];
+
+fn event() -> EventIdentity {
+    (&received(Uuid::new_v4(), PLACED, 0)).into()
 }
 
 /// Creates a database with an inbox and a table that records side effects, but no outbox.
@@ -33,7 +44,7 @@ async fn prepared(name: &str) -> (Database, PgConnection) {
     (database, conn)
 }
 
-async fn accept(conn: &mut PgConnection, consumer: &str, event: EventId) -> Arrival {
+async fn accept(conn: &mut PgConnection, consumer: &str, event: impl Into<EventIdentity>) -> Arrival {
     let mut tx = conn.begin().await.unwrap();
     let delivery = Inbox::default().accept(&mut tx, consumer, event).await.unwrap();
     tx.commit().await.unwrap();
@@ -45,7 +56,12 @@ async fn concurrent_deliveries_take_effect_once_despite_rollbacks() {
     let (database, mut conn) = prepared("inbox_parallel").await;
     let start = Arc::new(Barrier::new(sessions()));
     for failures in [0, 1, 5] {
-        let event = event();
+        // In one round the ID is another event's, so the deliveries race for the derived ID.
+        let id = Uuid::new_v4();
+        if failures == 1 {
+            assert_eq!(accept(&mut conn, "billing", &received(id, ["order", "8", "placed"], 0)).await, Arrival::First);
+        }
+        let event = EventIdentity::from(&received(id, PLACED, 0));
         let failures = Arc::new(AtomicI32::new(failures));
         let mut deliveries = JoinSet::new();
         for _ in 0..sessions() {
@@ -57,7 +73,7 @@ async fn concurrent_deliveries_take_effect_once_despite_rollbacks() {
                     let mut tx = conn.begin().await.unwrap();
                     let delivery = Inbox::default().accept(&mut tx, "billing", event).await.unwrap();
                     if delivery == Arrival::First {
-                        let effect = sqlx::query("INSERT INTO effects VALUES ($1)").bind(event.to_string());
+                        let effect = sqlx::query("INSERT INTO effects VALUES ($1)").bind(id.to_string());
                         effect.execute(&mut *tx).await.unwrap();
                         if failures.fetch_sub(1, Ordering::SeqCst) > 0 {
                             tx.rollback().await.unwrap();
@@ -71,7 +87,7 @@ async fn concurrent_deliveries_take_effect_once_despite_rollbacks() {
         }
         let delivered = deliveries.join_all().await;
         assert_eq!(delivered.iter().filter(|delivery| **delivery == Arrival::First).count(), 1);
-        let effects = format!("SELECT count(*) FROM effects WHERE event_id = '{event}'");
+        let effects = format!("SELECT count(*) FROM effects WHERE event_id = '{id}'");
         assert_eq!(number(&mut conn, &effects).await, 1);
     }
 }
@@ -127,7 +143,7 @@ async fn concurrent_inbox_creation_succeeds_in_any_schema() {
 }
 
 #[tokio::test]
-async fn inbox_accept_requires_only_insert_privilege() {
+async fn inbox_accept_requires_only_insert_and_select_privileges() {
     let (database, mut conn) = prepared("inbox_rights").await;
     let role = format!("{}_consumer", database.name());
     run(&mut conn, &format!("CREATE ROLE \"{role}\"")).await.unwrap();
@@ -138,8 +154,9 @@ async fn inbox_accept_requires_only_insert_privilege() {
     assert!(matches!(denied, InboxError::Denied { .. }), "{denied:?}");
     tx.rollback().await.unwrap();
 
-    let grant =
-        format!("GRANT USAGE ON SCHEMA inbox TO \"{role}\"; GRANT INSERT ON inbox.processed_events TO \"{role}\"");
+    let grant = format!(
+        "GRANT USAGE ON SCHEMA inbox TO \"{role}\"; GRANT INSERT, SELECT ON inbox.processed_events TO \"{role}\""
+    );
     run(&mut conn, &grant).await.unwrap();
     let one = event();
     assert_eq!(accept(&mut consumer, "billing", one).await, Arrival::First);
@@ -151,9 +168,88 @@ async fn inbox_accept_requires_only_insert_privilege() {
     assert!(matches!(refused, InboxError::Create { .. }), "{refused:?}");
     let denied = Inbox::default().purge(&mut consumer, MIN_RETENTION).await.unwrap_err();
     assert!(matches!(denied, InboxError::Denied { .. }), "{denied:?}");
-    run(&mut conn, &format!("GRANT SELECT, DELETE ON inbox.processed_events TO \"{role}\"")).await.unwrap();
+    run(&mut conn, &format!("GRANT DELETE ON inbox.processed_events TO \"{role}\"")).await.unwrap();
     assert_eq!(Inbox::default().purge(&mut consumer, MIN_RETENTION).await.unwrap(), 0);
     run(&mut conn, &format!("DROP OWNED BY \"{role}\"; DROP ROLE \"{role}\"")).await.unwrap();
+}
+
+#[tokio::test]
+async fn event_is_a_duplicate_only_if_its_aggregate_and_type_match() {
+    let (_database, mut conn) = prepared("inbox_shared_ids").await;
+    let id = Uuid::new_v4();
+    let others = [["invoice", "7", "placed"], ["order", "8", "placed"], ["order", "7", "paid"]];
+    let mut events = vec![received(id, PLACED, 0)];
+    events.extend(others.map(|names| received(id, names, 0)));
+    events.extend((0..5).map(|payload| received(Uuid::nil(), PLACED, payload)));
+
+    for expected in [Arrival::First, Arrival::Duplicate] {
+        for event in &events {
+            assert_eq!(accept(&mut conn, "billing", event).await, expected, "{event:?}");
+        }
+    }
+    // A retried request may write another payload.
+    assert_eq!(accept(&mut conn, "billing", &received(id, PLACED, 1)).await, Arrival::Duplicate);
+}
+
+#[tokio::test]
+async fn released_inbox_is_upgraded_in_place_and_drops_its_duplicates() {
+    const FILE: &str = "SELECT pg_relation_filenode('inbox.processed_events')::bigint";
+    let (_database, mut conn) = prepared("inbox_released").await;
+    let id = Uuid::new_v4();
+    let released = format!(
+        "ALTER TABLE inbox.processed_events DROP fingerprint;
+         INSERT INTO inbox.processed_events VALUES ('billing', '{id}', now()), ('billing', '{}', '2020-01-01')",
+        Uuid::nil()
+    );
+    run(&mut conn, &released).await.unwrap();
+    let file = number(&mut conn, FILE).await;
+
+    Inbox::default().create(&mut conn).await.unwrap();
+    assert_eq!(number(&mut conn, FILE).await, file);
+    assert_eq!(accept(&mut conn, "billing", &received(id, PLACED, 0)).await, Arrival::Duplicate);
+
+    // The entry for the nil ID cannot be that of an event which was created after it.
+    for (year, expected) in [(2019, Arrival::Duplicate), (2021, Arrival::First)] {
+        let mut unset = received(Uuid::nil(), PLACED, 0);
+        unset.created_at = outbox_core::parse_rfc3339(&format!("{year}-01-01T00:00:00Z"));
+        assert_eq!(accept(&mut conn, "billing", &unset).await, expected);
+    }
+}
+
+/// The statement's snapshot is older than its lock, so it cannot see the other replica's entry.
+#[tokio::test]
+async fn id_that_another_replica_takes_meanwhile_stores_nothing() {
+    let database = Database::migrated("inbox_race");
+    let mut conn = database.connect().await;
+    Inbox::default().create(&mut conn).await.unwrap();
+    let mut queue = LocalQueue::new(&Inbox::default(), "billing", SchemaName::default());
+    queue.set_direct(true);
+
+    let id = Uuid::new_v4();
+    let events =
+        [received(id, PLACED, 0), received(id, ["order", "8", "placed"], 0), received(Uuid::new_v4(), PLACED, 0)];
+    let deliveries = events.clone().map(Delivery::Event);
+    let incoming: Vec<Incoming<'_>> = deliveries
+        .iter()
+        .zip(&events)
+        .map(|(delivery, event)| Incoming { delivery, identity: Some(event.into()) })
+        .collect();
+
+    let mut other = database.connect().await;
+    let mut tx = queue.begin(&mut other).await.unwrap();
+    assert_eq!(queue.store_at(&mut tx, &incoming[..1], None).await.unwrap(), Some(1));
+    let commit = async {
+        let waiting =
+            "SELECT count(*) FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))";
+        while number(&mut tx, waiting).await == 0 {}
+        tx.commit().await.unwrap();
+    };
+    let race = async { tokio::join!(queue.store_if_new(&mut conn, &incoming[1..], None), commit) };
+    let (is_stored, ()) = outbox_fixtures::wait::guarded("the statement waits for the lock", Box::pin(race)).await;
+    assert!(!is_stored.unwrap());
+
+    assert!(!queue.store_if_new(&mut conn, &incoming[1..], None).await.unwrap());
+    assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 1);
 }
 
 /// A short retention would purge event IDs before late duplicates arrive.
@@ -206,6 +302,7 @@ async fn schema_is_refused_only_if_name_subscription_and_handler_all_differ() {
     assert_eq!(claim_schema(&mut conn, "shared", shipping).await, None, "the table is optional");
     // A replica of 0.1.4 claims only its subscription.
     let released = Replicas::new(&Inbox::default());
+    run(&mut conn, "CREATE SCHEMA outbox").await.unwrap();
     outbox_pg::inbox::ConsumerMigrations::new(Inbox::default(), Default::default()).apply(&mut conn).await.unwrap();
 
     for kept in 0..3 {

@@ -3,6 +3,7 @@
 
 use std::time::{Duration, Instant, SystemTime};
 
+use outbox_core::wire::Received;
 use outbox_core::{EventId, NewEvent, Payload, Promotion, Store as _, StoreErrorKind};
 use outbox_fixtures::committed;
 use outbox_fixtures::tier::is_full;
@@ -115,7 +116,8 @@ async fn uncommitted_cancellation_delays_only_the_later_events_of_its_aggregate(
     assert_eq!(promote(&store).await, 0);
 }
 
-/// Passes the outbox's events through a consumer's inbox, and returns the types of those that are not duplicates.
+/// Passes the outbox's events through a consumer's inbox as reminders of one type, and returns the names of those that
+/// are not duplicates.
 async fn handled_types(conn: &mut PgConnection) -> Vec<String> {
     let inbox = Inbox::default();
     inbox.create(conn).await.unwrap();
@@ -124,9 +126,10 @@ async fn handled_types(conn: &mut PgConnection) -> Vec<String> {
 
     let mut tx = conn.begin().await.unwrap();
     let mut handled = Vec::new();
-    for (id, event_type) in events {
-        if inbox.accept(&mut tx, "reminders", EventId::from_uuid(id)).await.unwrap() == Arrival::First {
-            handled.push(event_type);
+    for (id, name) in events {
+        let reminder = Received::new(EventId::from_uuid(id), event("reminder"));
+        if inbox.accept(&mut tx, "reminders", &reminder).await.unwrap() == Arrival::First {
+            handled.push(name);
         }
     }
     tx.commit().await.unwrap();

@@ -1,223 +1,310 @@
-//! Keeps different events that have the same ID from being dropped as duplicates.
+//! Removes the duplicates from a batch, and keeps different events that have the same ID.
 //!
-//! An event whose ID is in the inbox is dropped. But other producers sometimes give one ID to different events, which
-//! is a *clash*. Suppose that the ID 7 arrives for order A and for order B. The events then get IDs that are derived
-//! from 7 and A, and from 7 and B. A redelivery derives the same ID, so it is still a duplicate.
-//!
-//! The inbox holds only IDs, so a clash is noticed only if the events meet in one batch, or while one is still queued
-//! for its handlers. Later batches and other replicas must decide in the same way, so the clash is stored as a
-//! *marker*: a derived ID that no event has, whose presence in the inbox means "7 is shared".
-//!
-//! Derived IDs and markers are stored, so their algorithms must not change.
+//! Such events are a *clash*. The first keeps the ID, and each later one gets its derived ID, so that a handler which
+//! deduplicates by ID takes them all. `EventIdentity` compares the events and derives the IDs.
 
 use std::collections::{HashMap, HashSet};
 
 use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, StoreError};
-use outbox_pg::inbox::LocalQueue;
+use outbox_pg::inbox::{Entry, EventIdentity, Known, LocalQueue};
 use sqlx::PgConnection;
 
-use super::decoder::id::{derived_id, replace_id};
-use super::decoder::{Decoded, EventField};
-use super::known_ids::{KnownIds, in_inbox};
+use super::decoder::Decoded;
+use super::decoder::id::{ID_HEADER, replace_id};
+use super::released_ids;
 use super::variants::replace_ids_of_later_variants;
 
-/// Replaces the shared IDs in `batch`. Returns the first clash that an operator should hear of, if any.
+/// Leaves only new events in `batch`, each with an ID of its own, and the undecodable messages. Returns the clash that
+/// an operator should hear of, if any.
 ///
 /// `tx` must hold the queue's lock, and go on to store the batch.
-pub(super) async fn replace_shared_ids(
+pub(super) async fn deduplicate(
     queue: &LocalQueue,
     tx: &mut PgConnection,
-    batch: &mut [Decoded],
+    batch: &mut Vec<Decoded>,
 ) -> Result<Option<Clash>, StoreError> {
-    // Each step derives IDs from those that the earlier steps have left, so their order must not change either.
-    //
-    // The first step is for messages that differ in something other than their event's fields. Of those, only copies
-    // are reported. The others differ in their RabbitMQ exchange, which just stands in for a topic.
+    // Of the variants, only copies are reported. The others differ in their RabbitMQ exchange, which just stands in for
+    // a topic.
     let copies = replace_ids_of_later_variants(queue, tx, batch).await?;
-    let by_aggregate = replace_ids_that_differ_in(EventField::AggregateId, queue, tx, batch).await?;
-    let by_type = replace_ids_that_differ_in(EventField::EventType, queue, tx, batch).await?;
 
-    if copies > 0 { Ok(Some(Clash::CopiedHeaders)) } else { Ok(by_aggregate.or(by_type)) }
+    let also_search_queue = batch.iter().any(|message| !message.compared_fields.is_empty());
+    let known = queue.known(tx, &ids_to_look_up(batch), also_search_queue).await?;
+
+    let mut deduplicator = Deduplicator::new(known);
+    deduplicator.retain_new(batch);
+    queue.record(tx, &deduplicator.new_entries).await?;
+
+    if copies > 0 {
+        return Ok(Some(Clash::CopiedHeaders));
+    }
+    Ok(if deduplicator.shared_ids.is_empty() { None } else { Some(Clash::ReusedId) })
 }
 
 /// Why different events have one ID.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Clash {
-    /// Another producer has given it to each.
+    /// A producer has given it to each, or has left it unset.
     ReusedId,
     /// A stream processor has made several messages from one of the relay's events, and copied its headers to each.
     CopiedHeaders,
 }
 
-/// Gives new IDs to the events that share one, but differ in `field`.
-async fn replace_ids_that_differ_in(
-    field: EventField,
-    queue: &LocalQueue,
-    tx: &mut PgConnection,
-    batch: &mut [Decoded],
-) -> Result<Option<Clash>, StoreError> {
-    let mut events: Vec<&mut Received> = Vec::new();
-    for message in batch.iter_mut().filter(|message| message.compared_fields.contains(&field)) {
-        if let Delivery::Event(event) = &mut message.delivery {
-            events.push(event);
+/// Returns every ID whose entry can decide about an event of the batch.
+fn ids_to_look_up(batch: &[Decoded]) -> Vec<EventId> {
+    let mut ids = HashSet::new();
+    for message in batch {
+        let Some((event, identity)) = message.event_and_identity() else { continue };
+
+        ids.extend([event.event_id, identity.derived_id()]);
+        if !message.compared_fields.is_empty() {
+            ids.extend(released_ids::replacements(event));
+            ids.extend(released_ids::markers(event));
         }
     }
-
-    let ids: Vec<EventId> = events.iter().map(|event| event.event_id).collect();
-    let known = KnownIds::read(queue, tx, &ids).await?;
-
-    let shared = shared_ids(field, queue, tx, &events, &known).await?;
-    if shared.is_empty() {
-        return Ok(None);
-    }
-
-    queue.record(tx, &inbox_records(field, &shared, &known)).await?;
-
-    for event in events.into_iter().filter(|event| shared.contains(&event.event_id)) {
-        replace_id(event, replacement_id(field, event.event_id, &event.aggregate_id, &event.event_type));
-    }
-    Ok(Some(Clash::ReusedId))
+    ids.into_iter().collect()
 }
 
-/// Returns the IDs that events with different values of `field` share, as these events or the markers show.
-async fn shared_ids(
-    field: EventField,
-    queue: &LocalQueue,
-    tx: &mut PgConnection,
-    events: &[&mut Received],
-    known: &KnownIds,
-) -> Result<HashSet<EventId>, StoreError> {
-    let mut possible_markers: Vec<EventId> = known.ids().map(|id| marker_id(field, id)).collect();
-    if field == EventField::AggregateId {
-        possible_markers.extend(known.ids().map(|id| marker_id(EventField::EventType, id)));
-    }
-    let markers = in_inbox(queue, tx, &possible_markers).await?;
-
-    let mut shared = visible_clashes(field, events, known);
-
-    // An ID that is already marked as shared between types is left to the step for types. Its replacement there
-    // includes the aggregate too, and would change if the ID were replaced here first.
-    if field == EventField::AggregateId {
-        shared.retain(|&id| !markers.contains(&marker_id(EventField::EventType, id)));
-    }
-
-    // An ID that was found to be shared stays so, also after its events have left the queue.
-    shared.extend(known.ids().filter(|&id| markers.contains(&marker_id(field, id))));
-    Ok(shared)
+/// Decides about one batch. No I/O.
+struct Deduplicator {
+    /// The stored entries, and those of the batch so far.
+    inbox: HashMap<EventId, Known>,
+    /// The entries to store besides those of the new events.
+    new_entries: Vec<(EventId, Entry)>,
+    /// The IDs that a new event could not keep.
+    shared_ids: HashSet<EventId>,
 }
 
-/// Returns the IDs of the events that differ from an earlier one in the batch, or from the queued one.
-fn visible_clashes(field: EventField, events: &[&mut Received], known: &KnownIds) -> HashSet<EventId> {
-    let mut first_by_id = HashMap::new();
-    let mut shared = HashSet::new();
+impl Deduplicator {
+    fn new(inbox: HashMap<EventId, Known>) -> Self {
+        Self { inbox, new_entries: Vec::new(), shared_ids: HashSet::new() }
+    }
 
-    for event in events {
-        let first = *first_by_id.entry(event.event_id).or_insert(event);
-        let queued = known.queued_event(event.event_id);
+    fn retain_new(&mut self, batch: &mut Vec<Decoded>) {
+        let verdicts: Vec<Verdict> = batch.iter().map(|message| self.judge(message)).collect();
 
-        let differs = match field {
-            EventField::AggregateId => {
-                first.aggregate_id != event.aggregate_id
-                    || queued.is_some_and(|queued| !could_have_aggregate(event, queued.aggregate_id))
+        for (mut message, verdict) in std::mem::take(batch).into_iter().zip(verdicts) {
+            self.record_for_released_replicas(&message);
+
+            match (verdict, &mut message.delivery) {
+                (Verdict::Duplicate, _) => continue,
+                (Verdict::Rename(id), Delivery::Event(event)) => rename(event, id),
+                (Verdict::Keep | Verdict::Rename(_), _) => {}
             }
-            EventField::EventType => {
-                first.event_type != event.event_type
-                    || queued.is_some_and(|queued| queued.event_type != event.event_type)
+            batch.push(message);
+        }
+    }
+
+    fn judge(&mut self, message: &Decoded) -> Verdict {
+        let Some((event, identity)) = message.event_and_identity() else { return Verdict::Keep };
+        let own_id = event.event_id;
+        let derived_id = identity.derived_id();
+
+        let released = released_ids::place(event, message.compared_fields, &self.inbox);
+        for id in released.new_records {
+            self.record(id, None);
+        }
+
+        // An entry without a fingerprint counts only at the ID under which its release would have recorded this event.
+        let has_fingerprint = self.inbox.get(&own_id).is_some_and(|known| known.entry.fingerprint().is_some());
+        let is_duplicate = self.inbox.contains_key(&derived_id)
+            || self.is_recorded_at(released.id, &identity)
+            || (has_fingerprint && self.is_recorded_at(own_id, &identity));
+        if is_duplicate {
+            return Verdict::Duplicate;
+        }
+
+        if !self.inbox.contains_key(&own_id) && !identity.is_unset() {
+            self.remember(own_id, Some(&identity));
+            return Verdict::Keep;
+        }
+
+        // `inbox verify` and replicas of 0.1.9 look for the nil ID itself.
+        self.record(own_id, Some(&identity));
+        self.remember(derived_id, Some(&identity));
+        self.shared_ids.insert(own_id);
+        Verdict::Rename(derived_id)
+    }
+
+    fn is_recorded_at(&self, id: EventId, event: &EventIdentity) -> bool {
+        self.inbox.get(&id).is_some_and(|known| event.is_recorded_by(&known.entry))
+    }
+
+    /// A replica of 0.1.9 that gets the events of a clash again replaces their IDs in its own way. It must find those.
+    fn record_for_released_replicas(&mut self, message: &Decoded) {
+        if !message.compared_fields.is_empty()
+            && let Some((event, identity)) = message.event_and_identity()
+            && self.shared_ids.contains(&event.event_id)
+        {
+            for id in released_ids::replacements(event) {
+                self.record(id, Some(&identity));
             }
-        };
-        if differs {
-            shared.insert(event.event_id);
         }
     }
 
-    shared
-}
-
-/// Returns what to add to the inbox for the `shared` IDs: each ID itself, its marker, and the replacement ID of its
-/// queued event.
-fn inbox_records(field: EventField, shared: &HashSet<EventId>, known: &KnownIds) -> Vec<EventId> {
-    let mut records = Vec::new();
-    for &id in shared {
-        records.extend([id, marker_id(field, id)]);
-
-        // The queued event keeps the shared ID. Its redelivery will get the replacement, and must count as a duplicate.
-        if let Some(queued) = known.queued_event(id) {
-            records.push(replacement_id(field, id, queued.aggregate_id, queued.event_type));
+    /// Adds an entry under which no event is queued, unless the ID is taken.
+    fn record(&mut self, id: EventId, event: Option<&EventIdentity>) {
+        if !self.inbox.contains_key(&id) {
+            self.remember(id, event);
+            self.new_entries.push((id, Entry::of(event)));
         }
     }
-    records
-}
 
-/// Whether a queued event with this aggregate ID may be an earlier delivery of `event`, and so no clash. The same
-/// message can get another aggregate ID the second time.
-fn could_have_aggregate(event: &Received, queued_aggregate_id: &str) -> bool {
-    if queued_aggregate_id == event.aggregate_id {
-        return true;
-    }
-
-    // Earlier releases took the aggregate ID from other CloudEvent attributes.
-    let attributes = ["ce-partitionkey", "ce-subject", "ce-source"];
-    if attributes.iter().any(|name| event.header(name) == Some(queued_aggregate_id)) {
-        return true;
-    }
-
-    // The setting `mapping.unordered` was on for the queued event, and is off now.
-    if is_unordered_form(queued_aggregate_id, event.event_id, &event.aggregate_id) {
-        return true;
-    }
-
-    // It was off, and is on now.
-    is_unordered_form(&event.aggregate_id, event.event_id, queued_aggregate_id)
-}
-
-/// Whether `mapping.unordered` can give the aggregate ID `candidate` to an event that would otherwise have `usual`.
-///
-/// That setting gives each event an aggregate of its own: the event ID, combined with the message's key if it has one.
-/// Without the setting, that key is the usual aggregate ID.
-fn is_unordered_form(candidate: &str, event_id: EventId, usual: &str) -> bool {
-    candidate.parse::<EventId>().is_ok_and(|id| id == event_id || id == aggregate_scoped_id(event_id, usual))
-}
-
-/// Returns the marker which records that events with different values of `field` share `id`. No aggregate ID or event
-/// type is empty, so no event has this ID.
-fn marker_id(field: EventField, id: EventId) -> EventId {
-    replacement_id(field, id, "", "")
-}
-
-/// Returns the ID that replaces the shared `id` of an event.
-fn replacement_id(field: EventField, id: EventId, aggregate_id: &str, event_type: &str) -> EventId {
-    match field {
-        EventField::AggregateId => aggregate_scoped_id(id, aggregate_id),
-        EventField::EventType => derived_id(&format!("{id} type {event_type}"), aggregate_id),
+    fn remember(&mut self, id: EventId, event: Option<&EventIdentity>) {
+        self.inbox.insert(id, Known { entry: Entry::of(event), queued: None });
     }
 }
 
-fn aggregate_scoped_id(id: EventId, aggregate_id: &str) -> EventId {
-    derived_id(&id.to_string(), aggregate_id)
+enum Verdict {
+    Duplicate,
+    Keep,
+    /// The event is new, but must have this ID.
+    Rename(EventId),
+}
+
+/// Gives an event its derived ID, and keeps the producer's in a header.
+fn rename(event: &mut Received, id: EventId) {
+    let original = event.event_id.to_string();
+    event.headers.entry(ID_HEADER.to_owned()).or_insert(original);
+    replace_id(event, id);
 }
 
 #[cfg(test)]
 mod tests {
     use outbox_core::{NewEvent, Payload};
+    use outbox_pg::inbox::QueuedEvent;
+    use uuid::Uuid;
 
     use super::*;
+    use crate::source::decoder::EventField;
+    use crate::source::decoder::id::derived_id;
+
+    const SEVEN: EventId = EventId::from_uuid(Uuid::from_u128(7));
+    const BOTH: &[EventField] = &[EventField::AggregateId, EventField::EventType];
+
+    type Inbox = HashMap<EventId, Known>;
+
+    fn own(id: EventId, aggregate: &str, event_type: &str, payload: u8) -> Decoded {
+        let event = NewEvent::new("order", aggregate, event_type, Payload::raw_json(payload.to_string()));
+        Decoded::from(Delivery::Event(Received::new(id, event)))
+    }
+
+    fn foreign(aggregate: &str, event_type: &str) -> Decoded {
+        Decoded { compared_fields: BOTH, ..own(SEVEN, aggregate, event_type, 0) }
+    }
+
+    /// Stores a batch, and returns its new events. Only the entries that would be looked up are visible.
+    fn store(inbox: &mut Inbox, mut batch: Vec<Decoded>) -> Vec<Received> {
+        let found = ids_to_look_up(&batch).into_iter().filter_map(|id| Some((id, inbox.get(&id)?.clone())));
+        let mut deduplicator = Deduplicator::new(found.collect());
+        deduplicator.retain_new(&mut batch);
+
+        let mut entries = deduplicator.new_entries;
+        let mut events = Vec::new();
+        for (event, identity) in batch.iter().filter_map(Decoded::event_and_identity) {
+            entries.push((event.event_id, Entry::of(Some(&identity))));
+            events.push(event.clone());
+        }
+        for (id, entry) in entries {
+            assert!(inbox.insert(id, Known { entry, queued: None }).is_none(), "{id} was taken");
+        }
+        events
+    }
+
+    fn released(ids: &[EventId]) -> Inbox {
+        ids.iter().map(|&id| (id, Known { entry: Entry::of(None), queued: None })).collect()
+    }
 
     #[test]
-    fn redelivery_is_no_clash_after_unordered_has_changed() {
-        let id = derived_id("/shop", "1");
-        let unordered = |key: &str| derived_id(&id.to_string(), key).to_string();
-        for (one, other, is_same) in [
-            ("7".to_owned(), unordered("7"), true),
-            ("7".to_owned(), id.to_string(), true),
-            ("7".to_owned(), unordered("8"), false),
-            (unordered("7"), unordered("8"), false),
-        ] {
-            for (queued, received) in [(&one, &other), (&other, &one)] {
-                let event =
-                    Received::new(id, NewEvent::new("order", received.as_str(), "placed", Payload::raw_json("1")));
-                assert_eq!(could_have_aggregate(&event, queued), is_same, "{queued} {received}");
+    fn each_event_is_kept_once_under_its_own_id_whatever_the_batches() {
+        for seed in 0..200 {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let compared_fields = if random.bool() { BOTH } else { &[] };
+            let mut inbox = Inbox::new();
+            let mut sent = HashSet::new();
+
+            for _ in 0..30 {
+                let mut batch = Vec::new();
+                let mut expected = Vec::new();
+                for _ in 0..random.u8(..5) {
+                    let id = EventId::from_uuid(Uuid::from_u128(random.u128(..3)));
+                    let aggregate = random.u8(..3).to_string();
+                    let event_type = random.u8(..2).to_string();
+                    let payload = random.u8(..3);
+                    batch.push(Decoded { compared_fields, ..own(id, &aggregate, &event_type, payload) });
+
+                    // The payload tells events apart only if their ID is unset.
+                    if sent.insert((id, aggregate.clone(), event_type.clone(), id.is_nil().then_some(payload))) {
+                        expected.push((aggregate, event_type));
+                    }
+                }
+
+                let stored: Vec<_> =
+                    store(&mut inbox, batch).into_iter().map(|event| (event.aggregate_id, event.event_type)).collect();
+                assert_eq!(stored, expected, "seed {seed}");
             }
+        }
+    }
+
+    #[test]
+    fn later_event_keeps_the_producers_id_in_a_header() {
+        let events = store(&mut Inbox::new(), vec![own(SEVEN, "a", "placed", 1), own(SEVEN, "b", "placed", 2)]);
+        assert_eq!((events[0].event_id, events[0].header(ID_HEADER)), (SEVEN, None));
+        assert_eq!(events[1].header(ID_HEADER), Some(SEVEN.to_string().as_str()));
+    }
+
+    #[test]
+    fn same_message_is_a_duplicate_after_the_mapping_has_changed() {
+        let mapped = |aggregate, hash| Decoded { message_hash: Some(hash), ..foreign(aggregate, "placed") };
+        let mut inbox = Inbox::new();
+        assert_eq!(store(&mut inbox, vec![mapped("by subject", 5 << 120)]).len(), 1);
+        assert_eq!(store(&mut inbox, vec![mapped("by key", 5 << 120)]).len(), 0);
+        assert_eq!(store(&mut inbox, vec![mapped("by key", 6 << 120)]).len(), 1);
+    }
+
+    #[test]
+    fn released_entry_matches_every_event_with_its_id() {
+        let batch = vec![own(SEVEN, "a", "placed", 1), foreign("b", "paid")];
+        assert!(store(&mut released(&[SEVEN]), batch).is_empty());
+    }
+
+    #[test]
+    fn released_markers_lead_to_the_released_replacements() {
+        let by_aggregate = derived_id(&SEVEN.to_string(), "a");
+        let by_type =
+            |id: EventId| [derived_id(&format!("{id} type "), ""), derived_id(&format!("{id} type paid"), "a")];
+        let shared_by_aggregates = [SEVEN, derived_id(&SEVEN.to_string(), ""), by_aggregate];
+
+        for ids in [
+            shared_by_aggregates.to_vec(),
+            [[SEVEN].as_slice(), by_type(SEVEN).as_slice()].concat(),
+            [shared_by_aggregates.as_slice(), by_type(by_aggregate).as_slice()].concat(),
+        ] {
+            let batch = vec![foreign("a", "paid"), foreign("b", "paid"), foreign("b", "paid")];
+            let [kept] = store(&mut released(&ids), batch).try_into().unwrap();
+            assert_eq!(kept.aggregate_id, "b");
+        }
+    }
+
+    #[test]
+    fn queued_event_of_a_released_entry_shows_a_clash_for_good() {
+        let mut inbox = released(&[SEVEN]);
+        let queued = QueuedEvent { aggregate_id: "a".to_owned(), event_type: "placed".to_owned() };
+        inbox.get_mut(&SEVEN).unwrap().queued = Some(queued);
+        assert_eq!(store(&mut inbox, vec![foreign("a", "placed"), foreign("b", "placed")]).len(), 1);
+
+        inbox.get_mut(&SEVEN).unwrap().queued = None;
+        let batch = vec![foreign("a", "placed"), foreign("b", "placed"), foreign("c", "placed")];
+        let [kept] = store(&mut inbox, batch).try_into().unwrap();
+        assert_eq!(kept.aggregate_id, "c");
+    }
+
+    #[test]
+    fn released_replica_finds_both_events_of_a_clash() {
+        let mut inbox = Inbox::new();
+        store(&mut inbox, vec![foreign("a", "placed"), foreign("b", "placed")]);
+        for aggregate in ["a", "b"] {
+            assert!(inbox.contains_key(&derived_id(&SEVEN.to_string(), aggregate)), "{aggregate}");
         }
     }
 }

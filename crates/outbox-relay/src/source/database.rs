@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use async_trait::async_trait;
-use outbox_core::{Coverage, Delivery, StoreError};
+use outbox_core::{Coverage, StoreError};
 use outbox_pg::inbox::{Gap, HandledType};
 
 use super::admission::Gate;
@@ -61,26 +61,17 @@ pub(super) enum DatabaseError {
 
 /// The messages of a batch that are to be stored.
 #[derive(Debug)]
-pub(super) enum Batch {
-    /// The messages can be stored as they are.
-    Final(Vec<Delivery>),
-    /// Some IDs depend on what the queue holds.
-    Provisional(Vec<Decoded>),
+pub(super) struct Batch {
+    pub(super) messages: Vec<Decoded>,
 }
 
 impl Batch {
-    pub(super) fn new(messages: Vec<Decoded>) -> Self {
-        if messages.iter().any(Decoded::is_provisional) {
-            return Self::Provisional(messages);
-        }
-        Self::Final(messages.into_iter().map(|message| message.delivery).collect())
+    pub(super) const fn new(messages: Vec<Decoded>) -> Self {
+        Self { messages }
     }
 
     pub(super) const fn len(&self) -> u64 {
-        match self {
-            Self::Final(messages) => messages.len() as u64,
-            Self::Provisional(messages) => messages.len() as u64,
-        }
+        self.messages.len() as u64
     }
 }
 

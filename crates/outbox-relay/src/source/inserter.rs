@@ -1,9 +1,7 @@
 //! Inserts a received batch into the consumer's local queue.
-//!
-//! A message is *provisional* if it would get a new ID, should a different event have the same one.
 
-use outbox_core::{Delivery, StoreError, StoreErrorKind};
-use outbox_pg::inbox::{Advance, LocalQueue};
+use outbox_core::{StoreError, StoreErrorKind};
+use outbox_pg::inbox::{Advance, Incoming, LocalQueue};
 use sqlx::{PgConnection, PgTransaction};
 
 use super::clash;
@@ -30,10 +28,10 @@ impl Inserter {
         advance: Option<Advance<'_>>,
         mapping_problems: &MappingProblems,
     ) -> Result<Insertion, StoreError> {
-        let messages = match batch {
-            Batch::Final(deliveries) => return insert_as_they_are(queue, connection, deliveries, advance).await,
-            Batch::Provisional(messages) => messages,
-        };
+        let messages = &batch.messages;
+        if messages.is_empty() {
+            return insert_as_they_are(queue, connection, messages, advance).await;
+        }
 
         // A variant, such as the exchange that a message came through, must be recorded even if the ID is new.
         let has_variants = messages.iter().any(|message| message.variant.is_some());
@@ -42,10 +40,10 @@ impl Inserter {
         // A new ID cannot clash with a stored event. So first try an optimistic insert, which stores nothing unless all
         // IDs are new.
         if !needs_lock {
-            let deliveries: Vec<Delivery> = messages.iter().map(|message| message.delivery.clone()).collect();
-            let has_stored_all = queue.store_if_new(connection, &deliveries, advance).await?;
+            let incoming: Vec<Incoming<'_>> = messages.iter().map(Decoded::incoming).collect();
+            let has_stored_all = queue.store_if_new(connection, &incoming, advance).await?;
             if has_stored_all {
-                return Ok(Insertion::Stored { new_events: deliveries.len() as u64 });
+                return Ok(Insertion::Stored { new_events: batch.len() });
             }
         }
 
@@ -53,8 +51,8 @@ impl Inserter {
         self.finalize_under_lock(queue, connection, messages.clone(), advance, mapping_problems).await
     }
 
-    /// Decides the final IDs of the messages, and inserts them. Both happen under the queue's lock, so
-    /// that no other replica stores anything in between.
+    /// Removes the duplicates, decides the final IDs, and inserts the messages. All of that happens under the queue's
+    /// lock, so that no other replica stores anything in between.
     async fn finalize_under_lock(
         &mut self,
         queue: &LocalQueue,
@@ -65,19 +63,19 @@ impl Inserter {
     ) -> Result<Insertion, StoreError> {
         let mut tx = queue.begin(connection).await?;
 
-        let clash = clash::replace_shared_ids(queue, &mut tx, &mut messages).await?;
+        let received = messages.len() as u64;
+        let clash = clash::deduplicate(queue, &mut tx, &mut messages).await?;
         if let Some(clash) = clash {
             mapping_problems.report_clash(clash);
         }
 
-        let deliveries: Vec<Delivery> = messages.into_iter().map(|message| message.delivery).collect();
-        let Insertion::Stored { new_events } = insert_as_they_are(queue, &mut tx, &deliveries, advance).await? else {
+        let Insertion::Stored { new_events } = insert_as_they_are(queue, &mut tx, &messages, advance).await? else {
             // Dropping the transaction rolls it back.
             return Ok(Insertion::Refused);
         };
         commit(tx).await?;
 
-        self.expects_known_ids = clash.is_some() || new_events < deliveries.len() as u64;
+        self.expects_known_ids = clash.is_some() || new_events < received;
         Ok(Insertion::Stored { new_events })
     }
 }
@@ -85,10 +83,11 @@ impl Inserter {
 async fn insert_as_they_are(
     queue: &LocalQueue,
     connection: &mut PgConnection,
-    deliveries: &[Delivery],
+    messages: &[Decoded],
     advance: Option<Advance<'_>>,
 ) -> Result<Insertion, StoreError> {
-    match queue.store_at(connection, deliveries, advance).await? {
+    let incoming: Vec<Incoming<'_>> = messages.iter().map(Decoded::incoming).collect();
+    match queue.store_at(connection, &incoming, advance).await? {
         Some(new_events) => Ok(Insertion::Stored { new_events }),
         None => Ok(Insertion::Refused),
     }

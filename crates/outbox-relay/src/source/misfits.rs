@@ -87,7 +87,10 @@ impl MappingProblems {
 
 const fn describe(clash: Clash) -> &'static str {
     match clash {
-        Clash::ReusedId => "a producer gave one ID to events of different aggregates or types; set `mapping.event_id`",
+        Clash::ReusedId => {
+            "a producer gave different events one ID, so they are handled under derived IDs; give each its own ID, or \
+             set `mapping.event_id`"
+        }
         Clash::CopiedHeaders => "different messages have the headers of one event; set `mapping.always = true`",
     }
 }

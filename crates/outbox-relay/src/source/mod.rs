@@ -28,12 +28,12 @@ mod health;
 mod inserter;
 mod intake;
 mod intakes;
-mod known_ids;
 mod misfits;
 mod pool;
 mod position_table;
 mod queue_connection;
 mod redriven;
+mod released_ids;
 mod retries;
 mod room;
 #[cfg(test)]

@@ -14,7 +14,7 @@ use outbox_core::{
     BrokerObject, Capabilities, Delivery, DestinationStats, Envelope, ErrorKind, Provision, ProvisionError,
     PublishError, PublishReport, Publisher, Receipt, StoreError, Undecodable,
 };
-use outbox_pg::inbox::{HandledType, LocalQueue};
+use outbox_pg::inbox::{HandledType, Incoming, LocalQueue};
 use sqlx::PgConnection;
 use tokio::sync::Mutex;
 
@@ -110,13 +110,13 @@ impl Redecoder {
             messages.into_iter().filter_map(|message| decode_or_skip(&self.gates, message, handled_types)).collect();
 
         // As on receipt, different events that have the same ID get distinct ones. Operators hear of the first case.
-        let first_clash = clash::replace_shared_ids(&self.queue, tx, &mut decoded).await?;
+        let first_clash = clash::deduplicate(&self.queue, tx, &mut decoded).await?;
         if let Some(clash) = first_clash {
             self.health.report_clash_in_redrive(clash);
         }
 
-        let deliveries: Vec<Delivery> = decoded.into_iter().map(|message| message.delivery).collect();
-        self.queue.store_redriven(tx, &deliveries).await?;
+        let incoming: Vec<Incoming<'_>> = decoded.iter().map(Decoded::incoming).collect();
+        self.queue.store_redriven(tx, &incoming).await?;
         Ok(())
     }
 

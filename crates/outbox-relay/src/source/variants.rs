@@ -5,19 +5,20 @@
 //! The message from `b` gets an ID that is derived from 7 and `b`. Otherwise it would be dropped as a duplicate,
 //! because 7 is in the inbox.
 //!
-//! Later batches and other replicas must know which variant was the first, so that is stored in two markers, like those
-//! in `clash.rs`.
+//! Later batches and other replicas must know which variant was the first, so that is stored in two *markers*: inbox
+//! entries under derived IDs that no event has. Replicas of 0.1.9 decide by the same markers.
 //!
 //! Derived IDs and markers are stored, so their algorithms must not change.
 
+use std::collections::HashSet;
+
 use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, StoreError};
-use outbox_pg::inbox::LocalQueue;
+use outbox_pg::inbox::{Entry, LocalQueue};
 use sqlx::PgConnection;
 
 use super::decoder::id::{derived_id, replace_id};
 use super::decoder::{Decoded, Variant};
-use super::known_ids::in_inbox;
 
 /// Gives a new ID to each event whose ID was first seen with another variant.
 ///
@@ -32,7 +33,8 @@ pub(super) async fn replace_ids_of_later_variants(
         .iter()
         .flat_map(|each| [each.event.event_id, each.any_variant_marker_id, each.this_variant_marker_id])
         .collect();
-    let mut inbox = in_inbox(queue, tx, &ids).await?;
+    let also_search_queue = false;
+    let mut inbox: HashSet<EventId> = queue.known(tx, &ids, also_search_queue).await?.into_keys().collect();
 
     let mut new_markers = Vec::new();
     let mut copies = 0;
@@ -60,13 +62,11 @@ pub(super) async fn replace_ids_of_later_variants(
         };
         if becomes_first {
             inbox.extend([any_variant_marker_id, this_variant_marker_id]);
-            new_markers.extend([any_variant_marker_id, this_variant_marker_id]);
+            new_markers.extend([any_variant_marker_id, this_variant_marker_id].map(|id| (id, Entry::of(None))));
         }
     }
 
-    if !new_markers.is_empty() {
-        queue.record(tx, &new_markers).await?;
-    }
+    queue.record(tx, &new_markers).await?;
     Ok(copies)
 }
 

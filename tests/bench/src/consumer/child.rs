@@ -133,7 +133,7 @@ async fn handle_in_turn(database: &str, mut deliveries: mpsc::Receiver<Delivery>
 
     while let Some(Delivery { event, message }) = deliveries.recv().await {
         let mut tx = connection.begin().await?;
-        if inbox.accept(&mut tx, "bench", event.event_id).await? == Arrival::First {
+        if inbox.accept(&mut tx, "bench", &event).await? == Arrival::First {
             sqlx::query(INSERT).bind(event.json::<Placed>()?.order).execute(&mut *tx).await?;
         }
         tx.commit().await?;

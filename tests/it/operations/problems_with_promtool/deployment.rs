@@ -6,7 +6,7 @@ use std::time::Duration;
 use outbox_consumer::Consumer;
 use outbox_core::Publisher;
 use outbox_fixtures::wait::guard;
-use outbox_pg::inbox::Inbox;
+use outbox_pg::inbox::{ConsumerMigrations, Inbox};
 use outbox_pg::operator::Operator;
 use outbox_pg::queues::Queue;
 use outbox_pg::wal::{CaptureAdmin, CaptureConfig, Start, TableMapping};
@@ -419,7 +419,11 @@ async fn create_schemas(kind: Kind, url: String) -> PgConfig {
         _ => vec![schema],
     };
     for schema in schemas {
-        migrate::up(&mut conn, &SchemaName::new(schema).unwrap()).await.unwrap();
+        let schema = SchemaName::new(schema).unwrap();
+        migrate::up(&mut conn, &schema).await.unwrap();
+        if matches!(kind, Kind::Consumer | Kind::Service) && schema.as_str().starts_with("consumer_") {
+            ConsumerMigrations::new(Inbox::default(), schema).apply(&mut conn).await.unwrap();
+        }
     }
     Inbox::default().create(&mut conn).await.unwrap();
     if kind == Kind::Queue {

@@ -118,6 +118,7 @@ impl<'a> CloudEvent<'a> {
             variant: None,
             // The producer may have given one ID to different events, so a duplicate must match in these fields too.
             compared_fields: &[EventField::AggregateId, EventField::EventType],
+            message_hash: None,
         })
     }
 

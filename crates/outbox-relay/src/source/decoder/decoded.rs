@@ -1,6 +1,8 @@
 //! The result of decoding a message, with the facts that decide its final ID when it is stored.
 
 use outbox_core::Delivery;
+use outbox_core::wire::Received;
+use outbox_pg::inbox::{EventIdentity, Incoming};
 
 /// A message that is ready to be stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -8,20 +10,33 @@ pub(in crate::source) struct Decoded {
     pub(in crate::source) delivery: Delivery,
     /// What tells this message apart from others with the same event ID, beyond the event's own fields.
     pub(in crate::source) variant: Option<Variant>,
-    /// The fields that tell events apart if another producer has given them one ID.
+    /// The fields that tell events apart if another producer has given them one ID. It is empty for any other ID. All
+    /// fields are then compared, but only with an inbox entry that has a fingerprint.
     pub(in crate::source) compared_fields: &'static [EventField],
+    /// The hash of the message, unless the subscriber has decoded it.
+    pub(in crate::source) message_hash: Option<u128>,
 }
 
 impl Decoded {
-    /// Whether the event's ID depends on what the queue holds.
-    pub(in crate::source) const fn is_provisional(&self) -> bool {
-        !self.compared_fields.is_empty() || self.variant.is_some()
+    /// Returns the event and what the inbox compares of it, or `None` if the message is undecodable.
+    pub(in crate::source) fn event_and_identity(&self) -> Option<(&Received, EventIdentity)> {
+        let Delivery::Event(event) = &self.delivery else { return None };
+
+        let identity = EventIdentity::from(event).with_message(self.message_hash);
+        match self.compared_fields {
+            [EventField::AggregateId] => Some((event, identity.without_types())),
+            _ => Some((event, identity)),
+        }
+    }
+
+    pub(in crate::source) fn incoming(&self) -> Incoming<'_> {
+        Incoming { delivery: &self.delivery, identity: self.event_and_identity().map(|(_, identity)| identity) }
     }
 }
 
 impl From<Delivery> for Decoded {
     fn from(delivery: Delivery) -> Self {
-        Self { delivery, variant: None, compared_fields: &[] }
+        Self { delivery, variant: None, compared_fields: &[], message_hash: None }
     }
 }
 

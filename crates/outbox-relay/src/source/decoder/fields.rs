@@ -26,9 +26,6 @@ use super::message::{self, RawMessage};
 use super::reason::Reason;
 use super::{Decoded, id, payload};
 
-/// The header that keeps a producer's original ID if that is not a UUID. Change data capture uses the same one.
-const ID_HEADER: &str = "outbox-id";
-
 /// Reads one message with a mapping.
 pub(super) struct MappedReader<'a> {
     pub(super) mapping: &'a MessageMapping,
@@ -53,7 +50,7 @@ impl MappedReader<'_> {
         event.created_at = self.created_at()?;
         event.headers = self.headers();
         if let Some(original_id) = identity.original_id() {
-            event.headers.insert(ID_HEADER.to_owned(), id::hash_if_long_or_blank(original_id));
+            event.headers.insert(id::ID_HEADER.to_owned(), id::hash_if_long_or_blank(original_id));
         }
 
         // Another producer may give one ID to different events. Say what else to compare before this one is dropped as

@@ -2,10 +2,34 @@
 
 use outbox_core::wire::{FORWARDED_HEADER, Received};
 use outbox_core::{EventId, MAX_NAME_BYTES};
+use outbox_pg::inbox::EventIdentity;
 use sha2::{Digest as _, Sha256};
 use uuid::{Builder, Uuid};
 
 use super::message::RawMessage;
+
+/// The header that keeps a producer's ID if the event has another. Change data capture uses the same one.
+pub(in crate::source) const ID_HEADER: &str = "outbox-id";
+
+/// The headers in which RabbitMQ counts a message's deliveries.
+const DELIVERY_HEADERS: [&str; 2] = ["x-delivery-count", "x-acquired-count"];
+
+/// Hashes the topic, key, headers and body. No mapping can tell two messages apart in which all of these are equal.
+pub(super) fn message_hash(message: &RawMessage) -> u128 {
+    let topic = message.origin.topic.as_deref().unwrap_or_default();
+    let key = message.origin.key.as_deref().unwrap_or_default();
+
+    let mut parts: Vec<&[u8]> = vec![topic.as_bytes(), key, &message.body];
+    for (name, value) in &message.headers {
+        if !DELIVERY_HEADERS.contains(&name.as_str()) {
+            parts.extend([name.as_bytes(), value.as_bytes()]);
+        }
+    }
+    for (name, value) in &message.binary_headers {
+        parts.extend([name.as_bytes(), &value[..]]);
+    }
+    EventIdentity::hash_message(parts)
+}
 
 /// Identifies a message by its position. The body is included because a recreated topic repeats positions.
 pub(super) fn derived_from_position(message: &RawMessage) -> EventId {

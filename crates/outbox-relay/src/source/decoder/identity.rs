@@ -1,7 +1,7 @@
 //! Finds the event ID of another producer's message, as the configured mapping says.
 //!
-//! A consumer drops an event as a duplicate if it has seen its ID. But other producers' IDs are not always unique, so
-//! this module also says what else must be compared. That depends on where the ID comes from.
+//! Other producers' IDs are not always unique, so this module also says what else a duplicate must match in. That
+//! depends on where the ID comes from.
 
 use outbox_core::EventId;
 use outbox_core::mapping::{MessageMapping, Part};
@@ -62,10 +62,10 @@ impl Identity {
     }
 
     /// Returns the fields to compare between two events with this ID. They are different events if they differ in at
-    /// least one. With an empty list, they are always duplicates.
+    /// least one.
     pub(super) const fn compared_fields(&self, type_source: TypeSource) -> &'static [EventField] {
         match (&self.id_source, type_source) {
-            // No two events have the same position.
+            // The ID is not the producer's.
             (IdSource::Position, _) => &[],
             (_, TypeSource::Message) => &[EventField::AggregateId, EventField::EventType],
             // One event can arrive through several topics or subscriptions and get a type from each, so another type

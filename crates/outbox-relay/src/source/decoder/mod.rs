@@ -91,7 +91,7 @@ impl Decoder {
 
         // Read a copy, because a dead letter must keep the message as it arrived.
         match self.read(original.clone(), aggregate_types_for) {
-            Ok(decoded) => Some(decoded),
+            Ok(decoded) => Some(Decoded { message_hash: Some(id::message_hash(&original)), ..decoded }),
             Err(NoEvent::Skipped) => None,
             Err(NoEvent::Undecodable(reason)) => Some(keep_undecodable(original, reason)),
         }

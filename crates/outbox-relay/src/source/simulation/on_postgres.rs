@@ -50,9 +50,9 @@ async fn transcript(database: &mut dyn Database) -> Vec<String> {
             results.push(format!("{:?}", proposal.jumps()));
             results.push(format!("{:?} {:?}", tracker.adopt(proposal), tracker.positions()));
         } else {
-            let ids = (0..random.u8(..3)).map(|_| EventId::from_uuid(Uuid::from_u128(random.u128(..200))));
+            let ids = (0..random.u8(..3)).map(|_| EventId::from_uuid(Uuid::from_u128(random.u128(1..201))));
             let events = ids.map(|id| Received::new(id, NewEvent::new("order", "1", "placed", Payload::raw_json("1"))));
-            let batch = Batch::Final(events.map(Delivery::Event).collect());
+            let batch = Batch::new(events.map(|event| Delivery::Event(event).into()).collect());
             let stored = match database.insert(&batch, &progress.coverage, &MappingProblems::default()).await.unwrap() {
                 Insertion::Stored { new_events } => Some(new_events),
                 Insertion::Refused => None,

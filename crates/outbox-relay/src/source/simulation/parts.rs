@@ -221,7 +221,6 @@ impl Database for SimulatedDatabase {
         coverage: &Coverage,
         _: &MappingProblems,
     ) -> Result<Insertion, DatabaseError> {
-        let Batch::Final(messages) = batch else { panic!("{batch:?}") };
         let Coverage { spans, identities, .. } = coverage;
         let continues = |span: &Span, mark: &Mark| {
             let log = identities.get(&span.partition);
@@ -238,8 +237,8 @@ impl Database for SimulatedDatabase {
                 tables.marks[row].stored_until = tables.marks[row].stored_until.max(span.until);
             }
             let before = tables.events.len();
-            for message in messages {
-                if let Delivery::Event(event) = message
+            for message in &batch.messages {
+                if let Delivery::Event(event) = &message.delivery
                     && !tables.events.contains(&event.event_id)
                 {
                     tables.events.push(event.event_id);

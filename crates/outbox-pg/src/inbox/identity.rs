@@ -1,0 +1,195 @@
+//! Decides whether an event is the one that an inbox entry records. No I/O.
+//!
+//! The first event with an ID is recorded under that ID, with a *fingerprint* of its aggregate and type. A later event
+//! with another fingerprint is recorded under its *derived ID*, which a redelivery derives again.
+//!
+//! An entry without a fingerprint, as releases up to 0.1.9 write it, matches every event with its ID.
+//!
+//! Fingerprints and derived IDs are stored, so their algorithms must not change.
+
+use std::hash::Hasher as _;
+use std::time::SystemTime;
+
+use outbox_core::unstable::ANY_AGGREGATE;
+use outbox_core::wire::Received;
+use outbox_core::{Envelope, EventId};
+use siphasher::sip128::{Hasher128 as _, SipHasher13};
+use sqlx::postgres::PgRow;
+use sqlx::{FromRow, Row as _};
+use uuid::Builder;
+
+use crate::admin::operator::micros;
+
+/// The bytes that a fingerprint keeps of each hash. An event is compared only with the first that had its ID, so a
+/// difference goes unnoticed once in four billion times.
+const PART_BYTES: usize = 4;
+
+/// The part of a fingerprint for a value that is not compared.
+const UNKNOWN: [u8; PART_BYTES] = [0; PART_BYTES];
+
+/// What the inbox compares to find a duplicate: an event's ID, aggregate and type. Convert it from `&Received` or
+/// `&Envelope`.
+///
+/// The nil UUID identifies nothing, so with that ID the creation time and the payload must match too.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EventIdentity {
+    id: EventId,
+    /// Microseconds since the Unix epoch.
+    created_at: Option<i64>,
+
+    // The rest are hashes, because an aggregate ID can be personal data. A field that is `None` matches any value.
+    aggregate_type: Option<u128>,
+    aggregate_id: Option<u128>,
+    event_type: Option<u128>,
+    /// The creation time and the payload, if the ID is nil.
+    content: Option<u128>,
+    /// The message from which a mapping has built the event.
+    message: Option<u128>,
+}
+
+impl EventIdentity {
+    fn new(id: EventId, names: [&str; 3], created_at: Option<SystemTime>, payload: &[u8]) -> Self {
+        // With the ID as a salt, the entries of one aggregate have nothing in common.
+        let [aggregate_type, aggregate_id, event_type] =
+            names.map(|name| (name != ANY_AGGREGATE).then(|| hash([id.as_bytes().as_slice(), name.as_bytes()])));
+
+        let created_at = created_at.map(micros);
+        let content = id.is_nil().then(|| hash([created_at.unwrap_or_default().to_be_bytes().as_slice(), payload]));
+
+        Self { id, created_at, aggregate_type, aggregate_id, event_type, content, message: None }
+    }
+
+    /// Leaves out both types, for an event that can get others on another way to the consumer.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn without_types(mut self) -> Self {
+        self.aggregate_type = None;
+        self.event_type = None;
+        self
+    }
+
+    /// Adds the [hash](Self::hash_message) of the event's message. The same message is then a duplicate even if a
+    /// changed mapping gives it another aggregate or type.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn with_message(mut self, hash: Option<u128>) -> Self {
+        self.message = hash;
+        self
+    }
+
+    /// Hashes the parts of a message that a mapping can read.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hash_message<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u128 {
+        hash(parts)
+    }
+
+    /// Whether the event's ID is nil. Such an event always goes by its derived ID.
+    #[doc(hidden)]
+    #[must_use]
+    pub const fn is_unset(&self) -> bool {
+        self.content.is_some()
+    }
+
+    /// Returns the ID under which the event is recorded and handled if another event has its own.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn derived_id(&self) -> EventId {
+        let fields = [self.aggregate_type, self.aggregate_id, self.event_type, self.content]
+            .map(|field| field.unwrap_or_default().to_be_bytes());
+        let digest = hash([self.id.as_bytes().as_slice(), fields.as_flattened()]);
+        EventId::from_uuid(Builder::from_custom_bytes(digest.to_be_bytes()).into_uuid())
+    }
+
+    /// Whether `entry`, which has this event's ID, records this event.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_recorded_by(&self, entry: &Entry) -> bool {
+        // A nil entry without a fingerprint stands for one unknown event, which cannot be younger than the entry.
+        if self.is_unset() {
+            return entry.fingerprint.is_none() && self.created_at.is_some_and(|time| time <= entry.recorded_at);
+        }
+
+        let Some(fingerprint) = &entry.fingerprint else { return true };
+        let mut stored = fingerprint.chunks(PART_BYTES);
+        let [aggregate_type, aggregate_id, event_type, message] = self.parts();
+
+        let mut do_fields_match = true;
+        for (own, other) in [aggregate_type, aggregate_id, event_type].into_iter().zip(&mut stored) {
+            do_fields_match &= own == UNKNOWN || other == UNKNOWN || other == own;
+        }
+        let is_same_message = message != UNKNOWN && stored.next() == Some(message.as_slice());
+        do_fields_match || is_same_message
+    }
+
+    /// Returns the value for the column `fingerprint`.
+    pub(super) fn fingerprint(&self) -> Vec<u8> {
+        self.parts().as_flattened().to_vec()
+    }
+
+    pub(super) const fn id(&self) -> EventId {
+        self.id
+    }
+
+    fn parts(&self) -> [[u8; PART_BYTES]; 4] {
+        [self.aggregate_type, self.aggregate_id, self.event_type, self.message].map(|field| match field {
+            Some(digest) => {
+                let [first, second, third, fourth, ..] = digest.to_be_bytes();
+                u32::from_be_bytes([first, second, third, fourth]).max(1).to_be_bytes()
+            }
+            None => UNKNOWN,
+        })
+    }
+}
+
+impl From<&Received> for EventIdentity {
+    fn from(event: &Received) -> Self {
+        let names = [event.aggregate_type.as_str(), event.aggregate_id.as_str(), event.event_type.as_str()];
+        Self::new(event.event_id, names, event.created_at, &event.payload)
+    }
+}
+
+impl From<&Envelope> for EventIdentity {
+    fn from(event: &Envelope) -> Self {
+        let names = [event.aggregate_type.as_str(), event.aggregate_id.as_str(), event.event_type.as_str()];
+        Self::new(event.event_id, names, Some(event.created_at), event.payload.data())
+    }
+}
+
+/// What the inbox holds for one ID.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Entry {
+    fingerprint: Option<Vec<u8>>,
+    /// Microseconds since the Unix epoch.
+    recorded_at: i64,
+}
+
+impl Entry {
+    /// Returns an entry that is yet to be stored. Without an `event`, it has no fingerprint.
+    #[must_use]
+    pub fn of(event: Option<&EventIdentity>) -> Self {
+        Self { fingerprint: event.map(EventIdentity::fingerprint), recorded_at: 0 }
+    }
+
+    #[must_use]
+    pub fn fingerprint(&self) -> Option<&[u8]> {
+        self.fingerprint.as_deref()
+    }
+}
+
+impl FromRow<'_, PgRow> for Entry {
+    fn from_row(row: &PgRow) -> sqlx::Result<Self> {
+        Ok(Self { fingerprint: row.try_get("fingerprint")?, recorded_at: row.try_get("recorded_at")? })
+    }
+}
+
+fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u128 {
+    let mut hasher = SipHasher13::new();
+    for part in parts {
+        // The length keeps `["ab", "c"]` apart from `["a", "bc"]`.
+        hasher.write(&(part.len() as u64).to_be_bytes());
+        hasher.write(part);
+    }
+    hasher.finish128().as_u128()
+}
