@@ -30,6 +30,7 @@ CREATE TABLE IF NOT EXISTS consumer_billing.positions (
   gap_found_at    timestamptz,
   PRIMARY KEY (subscription_id, partition)
 );
+UPDATE consumer_billing.positions SET server = '' WHERE strict_until > now();
 ALTER TABLE consumer_billing.positions ADD COLUMN IF NOT EXISTS log text;
 CREATE TABLE IF NOT EXISTS inbox.replicas (
   id           uuid PRIMARY KEY,

@@ -1,7 +1,7 @@
 //! The event types that this and other versions of the consumer handle, and the counts of received messages.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -23,8 +23,6 @@ pub(crate) struct TypeRecord {
     ignored: IgnoredTypes,
     table: HandledTypes,
     handler_wait: Duration,
-    /// Whether this replica's types have been recorded. Until then, it relies on them alone.
-    is_recorded: AtomicBool,
     pub(crate) skipped: SkippedTypes,
     pub(crate) counters: Arc<ConsumerCounters>,
 }
@@ -41,7 +39,6 @@ impl TypeRecord {
             ignored,
             table: HandledTypes::new(schema, handler_wait),
             handler_wait,
-            is_recorded: AtomicBool::new(false),
             skipped: SkippedTypes::default(),
             counters: Arc::default(),
         }
@@ -59,20 +56,11 @@ impl Admission for TypeRecord {
     }
 
     async fn recorded(&self, conn: &mut PgConnection) -> Result<Vec<HandledType>, StoreError> {
-        if self.is_recorded.load(Relaxed) { self.table.list(conn).await } else { Ok(Vec::new()) }
+        self.table.list(conn).await
     }
 
     async fn announce(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
-        let is_recorded = self.table.record(conn, &self.handled, &self.ignored.removed(&self.handled)).await?;
-        if is_recorded {
-            self.is_recorded.store(true, Relaxed);
-        } else {
-            tracing::warn!(
-                "the table handled_types is missing from the consumer's schema or not writable, so a rolling deploy \
-                 that adds a handler loses events; create it as docs/reference/consumer-tables.sql shows"
-            );
-        }
-        Ok(())
+        self.table.record(conn, &self.handled, &self.ignored.removed(&self.handled)).await
     }
 
     fn announce_interval(&self) -> Duration {

@@ -10,7 +10,7 @@ use outbox_core::{StoreError, TypeNames};
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
-use super::access::{begin_locked, if_accessible};
+use super::access::begin_locked;
 use crate::SchemaName;
 use crate::db::error::store_error;
 use crate::db::{session, statement};
@@ -31,31 +31,16 @@ impl HandledTypes {
         Self { schema, wait }
     }
 
-    /// Creates the table if it is missing and the role may.
+    /// Durably marks the `handled` types as live, and forgets the `removed` ones that are not.
     ///
     /// # Errors
-    /// Returns any other database error.
-    pub async fn create(&self, conn: &mut PgConnection) -> Result<(), StoreError> {
-        let create = async {
-            let mut tx = begin_locked(conn, &self.schema).await?;
-            tx.execute(sqlx::raw_sql(AssertSqlSafe(self.schema.sql(include_str!("sql/handled_create.sql"))))).await?;
-            tx.commit().await
-        };
-        if_accessible("creating the table handled_types", create.await)?;
-        Ok(())
-    }
-
-    /// Durably marks the `handled` types as live, and forgets the `removed` ones that are not. Returns `false` if the
-    /// table is missing or the role may not use it.
-    ///
-    /// # Errors
-    /// Returns any other database error.
+    /// Returns the database error.
     pub async fn record(
         &self,
         conn: &mut PgConnection,
         handled: &[TypeNames],
         removed: &[TypeNames],
-    ) -> Result<bool, StoreError> {
+    ) -> Result<(), StoreError> {
         let (handled_aggregate_types, handled_event_types): (Vec<&str>, Vec<&str>) = handled.iter().copied().unzip();
         let (removed_aggregate_types, removed_event_types): (Vec<&str>, Vec<&str>) = removed.iter().copied().unzip();
         let query = statement::query(AssertSqlSafe(self.schema.sql(include_str!("sql/handled_record.sql"))))
@@ -70,8 +55,7 @@ impl HandledTypes {
             tx.execute(query).await?;
             tx.commit().await
         };
-        let recorded = if_accessible("recording the handled types", record.await)?;
-        Ok(recorded.is_some())
+        record.await.map_err(|error| store_error("recording the handled types", error))
     }
 
     /// Ends the wait for a type's handler, until a replica records the type again. Returns whether the type is known.

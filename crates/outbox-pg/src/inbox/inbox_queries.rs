@@ -10,13 +10,12 @@ use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, Executor as _, FromRow, PgConnection, Row as _};
 use uuid::Uuid;
 
-use super::access::fetch_bool_if_accessible;
 use super::identity::Entry;
 use super::row::column;
 use crate::SchemaName;
 use crate::db::error::store_error;
 use crate::db::schema::filled;
-use crate::db::statement;
+use crate::db::{session, sqlstate, statement};
 
 /// An ID that the inbox holds.
 #[doc(hidden)]
@@ -100,7 +99,12 @@ impl InboxQueries {
         let sql = self.inbox.sql(include_str!("sql/queue_has_received.sql"));
         let query =
             statement::query(AssertSqlSafe(sql)).bind(&*self.consumer).bind(within.map(|time| time.as_secs_f64()));
-        fetch_bool_if_accessible(conn, "reading the inbox", query).await
+        match session::fetch_one(conn, query).await {
+            Ok((has_received,)) => Ok(has_received),
+            // Provisioning can precede the first migration.
+            Err(error) if sqlstate::MISSING_OBJECT.matches(&error) => Ok(false),
+            Err(error) => Err(store_error("reading the inbox", error)),
+        }
     }
 
     /// Whether a process of this consumer that runs release 0.1.4 has recently received from `subscription`.
@@ -112,7 +116,9 @@ impl InboxQueries {
     ) -> Result<bool, StoreError> {
         let sql = self.inbox.sql(include_str!("sql/replicas_untracked.sql"));
         let query = statement::query(AssertSqlSafe(sql)).bind(&*self.consumer).bind(subscription).bind(queue.as_str());
-        fetch_bool_if_accessible(conn, "reading the replicas", query).await
+        let (is_found,) =
+            session::fetch_one(conn, query).await.map_err(|error| store_error("reading the replicas", error))?;
+        Ok(is_found)
     }
 }
 

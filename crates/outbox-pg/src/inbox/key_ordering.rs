@@ -7,7 +7,7 @@
 use outbox_core::StoreError;
 use sqlx::{AssertSqlSafe, PgConnection};
 
-use super::access::{begin_locked, fetch_bool_if_accessible, if_accessible};
+use super::access::begin_locked;
 use crate::SchemaName;
 use crate::db::error::store_error;
 use crate::db::{session, statement};
@@ -33,9 +33,10 @@ impl KeyOrdering {
     pub(super) async fn record(&self, conn: &mut PgConnection) -> Result<bool, StoreError> {
         let failed = |error| store_error(OPERATION, error);
 
-        let is_recorded = statement::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/by_key_recorded.sql"))))
+        let lookup = statement::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/by_key_recorded.sql"))))
             .bind(self.rows.as_slice());
-        if fetch_bool_if_accessible(conn, OPERATION, is_recorded).await? {
+        let (is_recorded,): (bool,) = session::fetch_one(conn, lookup).await.map_err(failed)?;
+        if is_recorded {
             return Ok(true);
         }
 
@@ -45,10 +46,9 @@ impl KeyOrdering {
         let (has_events_by_subject,): (bool,) = session::fetch_one(&mut tx, search).await.map_err(failed)?;
 
         if !has_events_by_subject {
-            // Without the table, every start repeats the search.
             let record = statement::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/by_key_record.sql"))))
                 .bind(self.rows.as_slice());
-            if_accessible(OPERATION, session::fetch_all::<()>(&mut tx, record).await)?;
+            session::fetch_all::<()>(&mut tx, record).await.map_err(failed)?;
         }
 
         tx.commit().await.map_err(failed)?;

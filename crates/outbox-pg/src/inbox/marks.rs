@@ -26,8 +26,6 @@ pub struct Marks {
     pub rows: Vec<Mark>,
     /// Changes with every restart, failover and restore.
     pub server: String,
-    /// `false` until the table has been migrated to hold [`Mark::log`].
-    pub stores_logs: bool,
 }
 
 /// A range that a position has passed without storing its messages. An empty one stands for the rest of a former log.

@@ -8,14 +8,13 @@ use outbox_core::StoreError;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection};
 
 use super::Inbox;
-use super::access::if_accessible;
 use crate::db::error::store_error;
 use crate::db::schema::filled;
 use crate::db::{session, statement};
 use crate::{Role, SchemaName};
 
 /// All migrations, in the order in which they run. Append to it, and never change what a released entry does.
-const ALL: [Migration; 6] = [
+const ALL: [Migration; 7] = [
     Migration {
         home: Home::Inbox,
         adds: &[Column { table: "processed_events", name: "event_id" }],
@@ -35,6 +34,12 @@ const ALL: [Migration; 6] = [
         home: Home::Queue,
         adds: &[Column { table: "positions", name: "stored_until" }],
         sql: include_str!("sql/positions_create.sql"),
+    },
+    // This adds no column, so it is pending for as long as the next one is.
+    Migration {
+        home: Home::Queue,
+        adds: &[Column { table: "positions", name: "log" }],
+        sql: include_str!("sql/positions_unchecked.sql"),
     },
     Migration {
         home: Home::Queue,
@@ -62,11 +67,10 @@ impl ConsumerMigrations {
         Self { inbox, queue }
     }
 
-    /// Applies the pending migrations, and skips those for which the role lacks a privilege. Only the inbox is
-    /// required: without the other tables, a consumer logs a warning but runs.
+    /// Applies the pending migrations.
     ///
     /// # Errors
-    /// Fails if the inbox cannot be created, or with any other database error than a missing privilege.
+    /// Returns the database error.
     pub async fn apply(&self, conn: &mut PgConnection) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         // This also creates the inbox's schema, and sets up two-phase commit on Citus.
         self.inbox.create(conn).await?;
@@ -74,7 +78,9 @@ impl ConsumerMigrations {
         for migration in &ALL {
             let is_pending = !self.outdated_tables(conn, migration).await?.is_empty();
             if is_pending {
-                if_accessible("migrating the consumer's tables", self.run(conn, migration).await)?;
+                self.run(conn, migration)
+                    .await
+                    .map_err(|error| store_error("migrating the consumer's tables", error))?;
             }
         }
         Ok(())
@@ -94,6 +100,36 @@ impl ConsumerMigrations {
         tables.sort_unstable();
         tables.dedup();
         Ok(tables)
+    }
+
+    /// Returns why this role cannot run the consumer, with the remedy: a migration is pending, or it lacks a privilege.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn problem(&self, conn: &mut PgConnection) -> Result<Option<String>, StoreError> {
+        let pending = self.pending(conn).await?;
+        if !pending.is_empty() {
+            return Ok(Some(format!(
+                "migrations are pending for {}; run `outbox-relay migrate up`",
+                pending.join(", ")
+            )));
+        }
+
+        let query = statement::query(include_str!("sql/migrations_denied.sql"))
+            .bind(self.inbox.schema.as_str())
+            .bind(self.queue.as_str());
+        let rows: Vec<(String,)> = session::fetch_all(conn, query)
+            .await
+            .map_err(|error| store_error("checking the consumer's privileges", error))?;
+        if rows.is_empty() {
+            return Ok(None);
+        }
+
+        let denied: Vec<String> = rows.into_iter().map(|(privilege,)| privilege).collect();
+        Ok(Some(format!(
+            "the consumer's role lacks {}; grant that, or apply the SQL from `outbox-relay migrate roles`",
+            denied.join(" and ")
+        )))
     }
 
     /// Returns a script that applies them all, and is safe to repeat.

@@ -43,18 +43,6 @@ impl Positions {
         Self { schema }
     }
 
-    /// Returns `true` if this table is missing or the role lacks a privilege on it, although the local queue exists.
-    /// During a restore both are missing, which does not count.
-    ///
-    /// # Errors
-    /// Returns the database error.
-    pub async fn is_unusable(&self, conn: &mut PgConnection) -> Result<bool, StoreError> {
-        let query = statement::query(include_str!("sql/positions_unusable.sql")).bind(self.schema.as_str());
-        let (is_unusable,) =
-            session::fetch_one(conn, query).await.map_err(|error| store_error("checking the positions", error))?;
-        Ok(is_unusable)
-    }
-
     /// Reads all marks, passes them to `decide`, and stores the marks and jumps that it returns. No other process of
     /// the consumer can change the marks meanwhile.
     ///
@@ -80,15 +68,11 @@ impl Positions {
         let mut tx = begin_locked(conn, &self.schema).await?;
 
         let current = self.read_marks(&mut tx).await?;
-        let stores_logs = current.stores_logs;
         let revision = decide(current);
 
         if !revision.marks.is_empty() {
             self.write_marks(&mut tx, subscription, &revision.marks).await?;
-            // A table that has not been migrated yet has no column for the logs' identities.
-            if stores_logs {
-                self.write_log_identities(&mut tx, &revision.marks).await?;
-            }
+            self.write_log_identities(&mut tx, &revision.marks).await?;
         }
 
         for jump in &revision.jumps {
@@ -104,7 +88,7 @@ impl Positions {
 
         // `server` identifies the database server, and changes with every restart, failover and restore.
         let row = tx.fetch_one(self.query(include_str!("sql/positions_server.sql")).bind(self.schema.as_str())).await?;
-        Ok(Marks { rows: marks, server: row.try_get(0)?, stores_logs: row.try_get(1)? })
+        Ok(Marks { rows: marks, server: row.try_get(0)? })
     }
 
     /// Upserts the marks by subscription name and partition. A mark can have a former name of `subscription`, because

@@ -165,16 +165,18 @@ impl LocalQueue {
         messages: &[Incoming<'_>],
         advance: Option<Advance<'_>>,
     ) -> Result<bool, StoreError> {
-        let rows = Row::distinct(deliveries);
-        let has_repeated_ids = rows.len() < deliveries.len();
-        if has_repeated_ids {
+        let rows = Row::distinct(messages);
+        let has_repeated_ids = rows.len() < messages.len();
+        let has_unset_ids = messages.iter().any(|message| message.identity.is_some_and(|event| event.is_unset()));
+        if has_repeated_ids || has_unset_ids {
             return Ok(false);
         }
 
-        self.inserter().insert_all_or_none(conn, &rows, Intent::Received { advance }).await.map_err(store_failed)
+        self.inserter().insert_all_or_none(conn, &rows, advance).await.map_err(store_failed)
     }
 
-    /// Stores a row as [`store_at`](Self::store_at) does and rolls it back, to find out whether this connection can store.
+    /// Stores a row as [`store_at`](Self::store_at) does and rolls it back, to find out whether this connection can
+    /// store.
     ///
     /// # Errors
     /// Returns the database error.
@@ -257,7 +259,7 @@ impl LocalQueue {
     /// [`positions`](Self::positions). Such replicas exist during a rolling upgrade.
     ///
     /// # Errors
-    /// Returns the database error. A missing table is not an error.
+    /// Returns the database error.
     #[doc(hidden)]
     pub async fn has_untracked_replica(&self, conn: &mut PgConnection, subscription: &str) -> Result<bool, StoreError> {
         self.inbox.has_untracked_replica(conn, &self.schema, subscription).await

@@ -16,7 +16,7 @@ use sqlx::{AssertSqlSafe, PgConnection};
 use uuid::Uuid;
 
 use super::Inbox;
-use super::access::{begin_locked, if_accessible};
+use super::access::begin_locked;
 use crate::SchemaName;
 use crate::db::error::store_error;
 use crate::db::{session, statement};
@@ -31,7 +31,7 @@ const CLAIM_LIFETIME: Duration = Duration::from_secs(90);
 const WAIT_AFTER_REFUSAL: Duration = Duration::from_secs(3_600);
 
 /// One replica's entry in the table `replicas` beside an [`Inbox`]. It is part of the storage of the `outbox-consumer`
-/// crate. Without the table, or the privileges on it, nothing is recorded or checked.
+/// crate.
 #[doc(hidden)]
 #[derive(Debug, Clone)]
 pub struct Replicas {
@@ -43,16 +43,6 @@ impl Replicas {
     #[must_use]
     pub fn new(inbox: &Inbox) -> Self {
         Self { schema: inbox.schema.clone(), id: Uuid::new_v4() }
-    }
-
-    /// Returns the tables in the inbox's schema that are missing, or on which the role lacks a privilege.
-    ///
-    /// # Errors
-    /// Returns the database error.
-    pub async fn unusable_tables(&self, conn: &mut PgConnection) -> Result<Vec<String>, StoreError> {
-        let query = statement::query(include_str!("sql/replicas_unusable.sql")).bind(self.schema.as_str());
-        let rows = session::fetch_all(conn, query).await.map_err(|error| store_error("checking the inbox", error))?;
-        Ok(rows.into_iter().map(|(table,)| table).collect())
     }
 
     /// Records or renews this replica's claim to `subscription`, and returns `None`. If the claim is refused, returns
@@ -81,7 +71,7 @@ impl Replicas {
             tx.commit().await?;
             Ok(other_consumer)
         };
-        Ok(if_accessible("recording the subscription", attempt.await)?.flatten())
+        attempt.await.map_err(|error| store_error("recording the subscription", error))
     }
 
     /// Records or renews a claim to a schema, and returns `None`. If the claim is refused, returns the name of the
@@ -110,7 +100,7 @@ impl Replicas {
             tx.commit().await?;
             Ok(owner)
         };
-        Ok(if_accessible("claiming the schema", attempt.await)?.flatten())
+        attempt.await.map_err(|error| store_error("claiming the schema", error))
     }
 
     /// Returns what [`claim_schema`](Self::claim_schema) would, without recording anything.
@@ -128,7 +118,7 @@ impl Replicas {
             tx.commit().await?;
             Ok(owner)
         };
-        Ok(if_accessible("reading the claims to the schema", read.await)?.flatten())
+        read.await.map_err(|error| store_error("reading the claims to the schema", error))
     }
 
     async fn read_owner(&self, conn: &mut PgConnection, claim: &SchemaClaim) -> sqlx::Result<Option<String>> {
@@ -156,11 +146,12 @@ impl Replicas {
             .bind(consumer)
             .bind(subscription)
             .bind(CLAIM_LIFETIME.as_secs_f64());
-        let rows: Option<Vec<(String, String, String, bool)>> =
-            if_accessible("looking for a former consumer", session::fetch_all(conn, query).await)?;
+        let rows: Vec<(String, String, String, bool)> = session::fetch_all(conn, query)
+            .await
+            .map_err(|error| store_error("looking for a former consumer", error))?;
 
         let mut predecessors = Vec::new();
-        for (name, schema, queue, is_running) in rows.unwrap_or_default() {
+        for (name, schema, queue, is_running) in rows {
             if let Ok(queue) = SchemaName::new(queue) {
                 predecessors.push(Predecessor { name, schema, queue, is_running });
             }
@@ -177,7 +168,9 @@ impl Replicas {
         let query = statement::query(AssertSqlSafe(self.schema.sql(include_str!("sql/replicas_release.sql"))))
             .bind(self.id)
             .bind(CLAIM_LIFETIME.as_secs_f64());
-        if_accessible("releasing the subscription", session::fetch_all::<()>(conn, query).await)?;
+        session::fetch_all::<()>(conn, query)
+            .await
+            .map_err(|error| store_error("releasing the subscription", error))?;
         Ok(())
     }
 }

@@ -299,7 +299,6 @@ async fn schema_is_refused_only_if_name_subscription_and_handler_all_differ() {
     let (_database, mut conn) = prepared("inbox_schema_claims").await;
     let billing = ["billing", r#"queue "a,{b}""#, "/bill"];
     let shipping = ["shipping", "queue c", "/ship"];
-    assert_eq!(claim_schema(&mut conn, "shared", shipping).await, None, "the table is optional");
     // A replica of 0.1.4 claims only its subscription.
     let released = Replicas::new(&Inbox::default());
     run(&mut conn, "CREATE SCHEMA outbox").await.unwrap();

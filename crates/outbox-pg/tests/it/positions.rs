@@ -99,15 +99,21 @@ async fn position_advances_after_its_row_has_moved() {
 }
 
 #[tokio::test]
-async fn table_of_0_1_5_works_until_it_is_migrated() {
+async fn table_of_0_1_5_is_unusable_until_it_is_migrated() {
     let (_database, mut conn, queue) = prepared("positions_released").await;
-    run(&mut conn, "ALTER TABLE outbox.positions DROP log").await.unwrap();
     revise(&queue, &mut conn, Vec::new()).await;
-    assert!(is_stored(&queue, &mut conn, "a", 3..5).await);
+    let released = "ALTER TABLE outbox.positions DROP log;
+                    UPDATE outbox.positions SET server = 'new', strict_until = now() + interval '1 hour'";
+    run(&mut conn, released).await.unwrap();
+
     let migrations = ConsumerMigrations::new(Inbox::default(), SchemaName::default());
-    assert_eq!(migrations.pending(&mut conn).await.unwrap(), ["outbox.positions"]);
+    let problem = migrations.problem(&mut conn).await.unwrap().unwrap();
+    assert_eq!(problem, "migrations are pending for outbox.positions; run `outbox-relay migrate up`");
+
     migrations.apply(&mut conn).await.unwrap();
-    assert!(migrations.pending(&mut conn).await.unwrap().is_empty());
+    assert_eq!(migrations.problem(&mut conn).await.unwrap(), None);
+    assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.positions WHERE server = ''").await, 1);
+    assert!(is_stored(&queue, &mut conn, "a", 3..5).await);
     assert_eq!(number(&mut conn, STORED).await, 5);
 }
 

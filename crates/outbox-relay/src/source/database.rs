@@ -76,14 +76,11 @@ impl Batch {
 }
 
 /// The result of [`Database::checkpoint`].
-pub(super) enum Checkpoint {
-    Committed {
-        proposal: Proposal,
-        /// The consumer's gaps that no operator has acknowledged.
-        gaps: Vec<Gap>,
-    },
-    /// The table of marks is missing or not writable.
-    TableUnusable,
+pub(super) struct Checkpoint {
+    /// It has been committed.
+    pub(super) proposal: Proposal,
+    /// The consumer's gaps that no operator has acknowledged.
+    pub(super) gaps: Vec<Gap>,
 }
 
 /// The result of [`Database::insert`].

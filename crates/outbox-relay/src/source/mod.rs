@@ -71,7 +71,7 @@ use self::intakes::Intakes;
 use self::pool::{Pool, new_pool};
 use self::redriven::Redecoder;
 #[cfg(feature = "cli")]
-pub(crate) use self::subscription::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE};
+pub(crate) use self::subscription::FAILOVER_CAN_LOSE;
 pub(crate) use self::tables::Tables;
 use self::upkeep::Upkeep;
 
@@ -224,7 +224,7 @@ impl Source {
         let intakes = self.intakes.take();
         let receive = async {
             // After `stop`, the intakes only close their subscribers.
-            stop.run_until_cancelled(self.upkeep.wait_for_key_order(&self.queue)).await;
+            stop.run_until_cancelled(self.upkeep.wait_until_migrated(&self.queue)).await;
             join_all(intakes.into_iter().map(|intake| intake.run(stop))).await;
         };
 

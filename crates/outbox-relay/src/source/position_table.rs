@@ -1,8 +1,8 @@
-//! Keeps one subscription's rows in the table `positions`, and does without them while that table is unusable.
+//! Keeps one subscription's rows in the table `positions`.
 //!
 //! The statement that inserts a batch advances the positions too. A checkpoint corrects them as the tracker proposes.
 
-use outbox_core::{Coverage, StoreError, StoreErrorKind};
+use outbox_core::{Coverage, StoreError};
 use outbox_pg::inbox::{Advance, LocalQueue, Positions, SubscriptionKey};
 use sqlx::PgConnection;
 
@@ -13,8 +13,6 @@ use super::tracker::{Proposal, Tracker};
 #[derive(Debug)]
 pub(super) struct PositionTable {
     subscription: SubscriptionKey,
-    /// `false` while the table is missing or the role may not use it.
-    is_usable: bool,
     /// Whether a replica of an earlier release has received recently. Such a replica is *untracked*: it stores no
     /// positions. This is assumed at first, and each checkpoint asks again until the answer is no.
     has_untracked_replica: bool,
@@ -22,33 +20,17 @@ pub(super) struct PositionTable {
 
 impl PositionTable {
     pub(super) const fn new(subscription: SubscriptionKey) -> Self {
-        Self { subscription, is_usable: true, has_untracked_replica: true }
+        Self { subscription, has_untracked_replica: true }
     }
 
-    /// Returns how a batch advances the positions, or `None` if they cannot be stored or the subscriber reports none.
+    /// Returns how a batch advances the positions, or `None` if the subscriber reports none.
     pub(super) fn advance_over<'a>(&'a self, coverage: &'a Coverage) -> Option<Advance<'a>> {
-        if !self.is_usable || coverage.spans.is_empty() {
+        if coverage.spans.is_empty() {
             return None;
         }
         Some(Advance { subscription: &self.subscription, spans: &coverage.spans, logs: &coverage.identities })
     }
 
-    /// Finds out whether an insert has failed because the table is unusable. If so, later inserts do without it, so
-    /// that a retry can succeed.
-    pub(super) async fn on_failed_insert(
-        &mut self,
-        queue: &LocalQueue,
-        connection: &mut PgConnection,
-        failure: StoreErrorKind,
-    ) -> Result<(), StoreError> {
-        // `Unprepared` means that the database is not set up: it lacks a table, or the role lacks a privilege.
-        if failure == StoreErrorKind::Unprepared && queue.positions().is_unusable(connection).await? {
-            self.is_usable = false;
-        }
-        Ok(())
-    }
-
-    /// Runs a checkpoint, unless the table is unusable.
     pub(super) async fn checkpoint(
         &mut self,
         queue: &LocalQueue,
@@ -56,18 +38,13 @@ impl PositionTable {
         tracker: &Tracker,
     ) -> Result<Checkpoint, StoreError> {
         let positions = queue.positions();
-        self.is_usable = !positions.is_unusable(connection).await?;
-        if !self.is_usable {
-            return Ok(Checkpoint::TableUnusable);
-        }
-
         if self.has_untracked_replica {
             self.has_untracked_replica = queue.has_untracked_replica(connection, &self.subscription.name).await?;
         }
 
         let proposal = self.commit_proposal(&positions, connection, tracker).await?;
         let gaps = positions.gaps(connection).await?;
-        Ok(Checkpoint::Committed { proposal, gaps })
+        Ok(Checkpoint { proposal, gaps })
     }
 
     /// Reads the positions and writes the tracker's corrections, in one transaction. Returns the committed proposal.

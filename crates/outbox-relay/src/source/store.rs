@@ -94,12 +94,7 @@ impl Database for Store {
         let insertion = connection
             .run(async |queue, conn| {
                 let advance = positions.advance_over(coverage);
-                let result = inserter.insert(queue, conn, batch, advance, mapping_problems).await;
-
-                if let Err(error) = &result {
-                    positions.on_failed_insert(queue, conn, error.kind()).await?;
-                }
-                result
+                inserter.insert(queue, conn, batch, advance, mapping_problems).await
             })
             .await?;
 

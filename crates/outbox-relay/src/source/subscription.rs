@@ -7,20 +7,13 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use outbox_core::{Deletion, Position, Progress, SubscribeError};
+use outbox_core::{Position, Progress, SubscribeError};
 use outbox_pg::inbox::{Gap, Jump, JumpKind};
 use tokio::sync::watch;
 
 use super::admission::Counts;
 use super::misfits::MappingProblems;
 use super::tracker::Proposal;
-
-pub(crate) const POSITIONS_UNUSABLE: &str = "the table `positions` of the consumer's schema is missing or not writable \
-                                             for this role; run `outbox-relay migrate up`, and apply the SQL from \
-                                             `outbox-relay migrate roles`";
-
-const POSITIONS_OUTDATED: &str = "the table `positions` lacks a migration, so a recreated stream or topic can go \
-                                  unnoticed; run `outbox-relay migrate up`";
 
 pub(crate) const FAILOVER_CAN_LOSE: &str = "a database failover can lose received events, because the standby is \
                                             asynchronous and this subscription cannot rewind; set \
@@ -190,9 +183,7 @@ impl SubscriptionHealth {
             self.log_gap(new_gap);
         }
 
-        // Without the column for the identity of a stream or topic, a recreated one looks like the original.
-        let problem = if proposal.stores_stream_identities() { None } else { Some(POSITIONS_OUTDATED) };
-        self.set_table_state(problem, open_gaps);
+        lock(&self.tracking_state).gaps = open_gaps;
     }
 
     fn log_gap(&self, gap: &Jump) {
@@ -217,37 +208,6 @@ impl SubscriptionHealth {
                 "messages were lost; receiving continues"
             ),
         }
-    }
-
-    /// Records that the table `positions` is missing or not writable. The ranges that the broker has deleted cannot be
-    /// stored as gaps then, so they are only logged.
-    pub(super) fn on_table_unusable(&self, deletions: &[Deletion]) {
-        for deletion in deletions {
-            if let Some(from) = first_known_unread(deletion) {
-                tracing::error!(
-                    source = self.name,
-                    partition = deletion.partition,
-                    %from,
-                    until = %deletion.until,
-                    "the broker may have deleted unread messages"
-                );
-            }
-        }
-
-        self.set_table_state(Some(POSITIONS_UNUSABLE), Vec::new());
-    }
-
-    /// Records the state of the table `positions`, and logs its problem if that is new.
-    fn set_table_state(&self, table_problem: Option<&'static str>, gaps: Vec<Gap>) {
-        let mut tracking = lock(&self.tracking_state);
-
-        let has_changed = table_problem != tracking.table_problem;
-        if has_changed && let Some(problem) = table_problem {
-            self.warn_of_tracking_problem(problem);
-        }
-
-        tracking.table_problem = table_problem;
-        tracking.gaps = gaps;
     }
 
     fn warn_of_tracking_problem(&self, problem: &str) {
@@ -321,8 +281,6 @@ pub(super) struct TrackingState {
     pub(super) is_standby: bool,
     /// What keeps the subscriber from reporting positions.
     limitation: Option<String>,
-    /// What keeps the database from storing positions in full.
-    table_problem: Option<&'static str>,
     /// The gaps of all the consumer's subscriptions, including former ones.
     pub(super) gaps: Vec<Gap>,
     /// Whether any survey has succeeded.
@@ -333,13 +291,8 @@ pub(super) struct TrackingState {
 impl TrackingState {
     /// Returns what keeps positions from being tracked, so that a failover or a gap could go unnoticed.
     pub(super) fn tracking_problem(&self) -> Option<String> {
-        self.limitation.as_deref().or(self.table_problem).map(str::to_owned)
+        self.limitation.clone()
     }
-}
-
-/// Returns the first deleted position that the subscriber itself knows to be unread, without a stored position.
-fn first_known_unread(deletion: &Deletion) -> Option<Position> {
-    deletion.first_lost(None)
 }
 
 /// Returns the end of a gap. An empty range means that the end is unknown, as after a partition was recreated or

@@ -129,23 +129,13 @@ impl Surveyor {
 
     /// Runs a checkpoint for the survey or batch that the tracker was last told of.
     pub(super) async fn checkpoint(&mut self, endpoints: &mut Endpoints) -> Result<AfterCheckpoint, DatabaseError> {
-        match endpoints.database.checkpoint(&self.tracker).await? {
-            Checkpoint::Committed { proposal, gaps } => {
-                endpoints.health.on_checkpoint(&proposal, gaps);
+        let Checkpoint { proposal, gaps } = endpoints.database.checkpoint(&self.tracker).await?;
+        endpoints.health.on_checkpoint(&proposal, gaps);
 
-                let after_checkpoint = self.tracker.adopt(proposal);
-                let corrected_positions = self.tracker.positions();
-                self.schedule.stalls.record_positions(corrected_positions, Instant::now());
-                Ok(after_checkpoint)
-            }
-            Checkpoint::TableUnusable => {
-                self.tracker.on_table_unusable();
-
-                let unrecorded_deletions = self.tracker.take_unrecorded_deletions();
-                endpoints.health.on_table_unusable(&unrecorded_deletions);
-                Ok(AfterCheckpoint::Continue)
-            }
-        }
+        let after_checkpoint = self.tracker.adopt(proposal);
+        let corrected_positions = self.tracker.positions();
+        self.schedule.stalls.record_positions(corrected_positions, Instant::now());
+        Ok(after_checkpoint)
     }
 }
 

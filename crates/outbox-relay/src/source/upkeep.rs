@@ -1,6 +1,6 @@
 //! The database work of a consumer apart from receiving: at startup, periodically and at shutdown.
 //!
-//! - It creates the consumer's tables, and migrates the order of its CloudEvents.
+//! - It creates and checks the consumer's tables, and migrates the order of its CloudEvents.
 //! - It claims the consumer's schema and subscriptions, so that no other consumer uses them. Claims expire unless they
 //!   are renewed.
 //! - It *announces* the event types that this replica handles, so that other versions do not skip them.
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use outbox_core::unstable::{causes, join_causes};
 use outbox_pg::SchemaName;
-use outbox_pg::inbox::{Inbox, LocalQueue, directory};
+use outbox_pg::inbox::{ConsumerMigrations, Inbox, LocalQueue, directory};
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::{sleep, timeout};
 
@@ -37,8 +37,8 @@ const TIMEOUT: Duration = Duration::from_secs(300);
 /// How long shutdown waits to release the subscription. Otherwise the claim expires.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How often the queue is searched for CloudEvents that an earlier release has ordered by their subject or source.
-const KEY_ORDER_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a consumer that may not receive yet checks its tables, and the order of its queued CloudEvents.
+const MIGRATION_INTERVAL: Duration = Duration::from_secs(1);
 
 const WAITING_FOR_KEY_ORDER: &str = "the local queue holds CloudEvents that an earlier release has ordered by subject or \
                                      source; receiving starts once they are handled; if this lasts, finish the upgrade, \
@@ -55,6 +55,8 @@ pub(super) struct Upkeep {
     pool: Arc<Pool>,
     /// The tables to create. `None` if the user creates them.
     tables: Option<Tables>,
+    /// Shows whether the tables are usable, whoever has created them.
+    migrations: ConsumerMigrations,
     claims: Claims,
     /// Announces the handled event types. `None` if the consumer stores events of every type.
     admission: Option<Arc<dyn Admission>>,
@@ -80,6 +82,7 @@ impl Upkeep {
         Self {
             pool,
             tables,
+            migrations: ConsumerMigrations::new(config.inbox.clone(), schema.clone()),
             claims: Claims::new(config, schema, subscriptions),
             admission: config.admission.clone(),
             inbox: config.inbox.clone(),
@@ -114,20 +117,38 @@ impl Upkeep {
             tables.create(&mut connection).await?;
         }
 
-        let access = self.claims.claim_schema(&mut connection).await?;
-        if matches!(access, SchemaAccess::Granted) {
-            self.announce_types_and_claim_subscriptions(&mut connection).await?;
+        let access = self.claim_and_announce(&mut connection).await;
+        if access.is_err() {
+            // If a table or a privilege is missing, this error names it.
+            self.require_usable_tables(&mut connection).await?;
         }
 
+        let access = access?;
         connection.close().await?;
         Ok(access)
     }
 
-    /// Completes once no queued CloudEvent could be overtaken by one that is ordered by its key. Retries through
-    /// outages.
-    pub(super) async fn wait_for_key_order(&self, queue: &LocalQueue) {
+    async fn claim_and_announce(&self, connection: &mut PgConnection) -> Result<SchemaAccess, UpkeepError> {
+        let access = self.claims.claim_schema(connection).await?;
+        if matches!(access, SchemaAccess::Granted) {
+            self.announce_types_and_claim_subscriptions(connection).await?;
+        }
+        Ok(access)
+    }
+
+    async fn require_usable_tables(&self, connection: &mut PgConnection) -> Result<(), UpkeepError> {
+        match self.migrations.problem(connection).await? {
+            Some(problem) => Err(problem.into()),
+            None => Ok(()),
+        }
+    }
+
+    /// Completes once the consumer may receive: all its tables are usable, and no queued CloudEvent could be overtaken
+    /// by one that is ordered by its key. Retries through outages.
+    pub(super) async fn wait_until_migrated(&self, queue: &LocalQueue) {
         loop {
             let migration = self.pool.briefly(async |connection| -> Result<bool, UpkeepError> {
+                self.require_usable_tables(connection).await?;
                 Ok(queue.migrate_to_key_order(connection).await?)
             });
             let result = with_timeout(migration).await;
@@ -142,7 +163,7 @@ impl Upkeep {
             if result == Ok(true) {
                 return;
             }
-            sleep(KEY_ORDER_INTERVAL).await;
+            sleep(MIGRATION_INTERVAL).await;
         }
     }
 
@@ -197,8 +218,8 @@ impl Upkeep {
     }
 
     async fn renew(&self, connection: &mut PgConnection) -> Result<(), UpkeepError> {
-        match self.claims.claim_schema(connection).await? {
-            SchemaAccess::Granted => self.announce_types_and_claim_subscriptions(connection).await?,
+        match self.claim_and_announce(connection).await? {
+            SchemaAccess::Granted => {}
             // Unlike a replica that is refused at startup, this one has had the schema and is already running. It only
             // stops receiving, until a later renewal is granted.
             SchemaAccess::Refused { conflict } => {

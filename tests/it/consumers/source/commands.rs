@@ -19,7 +19,7 @@ async fn relay_role_receives_from_nats_and_every_interface_says_why_it_cannot() 
     db.psql(&call(&admin, &["migrate", "roles"], 0));
     db.psql("CREATE ROLE billing LOGIN IN ROLE consumer_billing_relay; REVOKE INSERT ON inbox.processed_events FROM consumer_billing_relay");
     let config = admin.clone().with("database.url", &format!("postgres://billing@{}/postgres", db.authority()));
-    assert!(call(&config, &["check", "--connect"], 1).contains("not writable for this role: processed_events;"));
+    assert!(call(&config, &["check", "--connect"], 1).contains("role lacks INSERT ON inbox.processed_events;"));
     db.psql(&call(&admin, &["migrate", "roles"], 0));
     assert!(call(&config, &["check", "--connect"], 0).contains("source: ok: NATS consumer `example`"));
 

@@ -112,7 +112,7 @@ async fn lag_on_redis_is_shown_and_an_operators_skip_is_kept_as_a_possible_gap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn source_on_nats_works_without_the_table_and_says_so() {
+async fn source_on_nats_receives_nothing_without_the_table_and_says_so() {
     let (subscription, db) = (Subscription::provision("nats").await, Database::shared("no_positions"));
     let config = printing(&db, &subscription);
     db.psql("DROP TABLE consumer_billing.positions");
@@ -121,15 +121,17 @@ async fn source_on_nats_works_without_the_table_and_says_so() {
     let unconfigured = RelayConfig::new(&db.url());
     let status = call(&unconfigured, &["migrate", "status", "--outbox", "consumer_billing"], 1);
     assert!(status.contains("pending for consumer_billing.positions"), "{status}");
-    assert!(call(&config, &["check", "--connect"], 0).contains("the table `positions`"));
-    let relay = config.start_with(&[]).await;
+    let remedy = "pending for consumer_billing.positions; run `outbox-relay migrate up";
+    assert!(call(&config, &["check", "--connect"], 1).contains(remedy));
     publish(&subscription, &orders(0..2)).await;
-    wait_for(&db, RECEIVED, "2").await;
-    wait_for_status(&config, "positions_untracked").await;
-    until("the replica is ready", async || relay.probe("/readyz").await.0 == 200).await;
+    let relay = config.start_with(&[]).await;
+    wait_for_status(&config, remedy).await;
+    assert_eq!(relay.probe("/readyz").await.0, 503);
+    assert_eq!(db.psql(RECEIVED), "0");
 
     call(&config, &["migrate", "up"], 0);
     call(&config, &["migrate", "status"], 0);
+    wait_for(&db, RECEIVED, "2").await;
     wait_for(&db, POSITIONS, "t").await;
 }
 

@@ -111,18 +111,22 @@ async fn running_replica_keeps_its_types_live() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn consumer_without_migrations_runs_without_the_table_and_uses_the_manuals() {
+async fn consumer_without_migrations_receives_nothing_until_it_has_the_manuals_tables() {
     let case = Case::new();
     record_newer(&case).await;
     case.query("DROP TABLE consumer_test.handled_types");
-    let _replica =
-        Replica::start(case.builder().on(placed).without_migrations().with_handler_wait(Duration::from_secs(1)));
-    case.queue.send(&event("other", 0));
+    let replica = Replica::start(case.builder().handle(placed).without_migrations());
     case.queue.send(&event("placed", 1));
-    case.wait_for(ENTRIES, "1");
+    block_until("the remedy is named", || {
+        let remedy = "pending for consumer_test.handled_types; run `outbox-relay migrate up`";
+        replica.health.problem().is_some_and(|problem| problem.contains(remedy))
+    });
+    assert_eq!(case.query("SELECT count(*) FROM inbox.processed_events"), "0");
+
     let sql = read_manual("reference/consumer-tables.sql");
     case.db.psql(&sql.replace("billing", "test")).unwrap();
-    case.wait_for(TYPES, "1");
+    case.wait_for(ENTRIES, "1");
+    assert_eq!(case.query(TYPES), "1");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,4 +1,4 @@
--- Called by: ConsumerMigrations and HandledTypes::create, after queue_lock.sql.
+-- Called by: ConsumerMigrations.
 -- Index: none. Locks: none on existing tables.
 CREATE TABLE IF NOT EXISTS {schema}.handled_types (
   aggregate_type text,

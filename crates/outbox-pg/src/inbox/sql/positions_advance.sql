@@ -8,17 +8,16 @@
 -- index there.
 --
 -- The snapshot may be older than the lock, so the updates repeat the condition. If another transaction has moved a row
--- since then, only the update by key finds it. The unqualified `log` is the position's, or the span's own if the table
--- lacks that column.
+-- since then, only the update by key finds it.
 -- Index: positions_pkey, if a hint fails. Locks: the changed rows.
 spans AS MATERIALIZED (
   SELECT s.partition, s.log, s.first::numeric[], s.until::numeric[], s.hint::tid,
          coalesce((SELECT p.stored_until FROM {schema}.positions AS p
                     WHERE p.ctid = s.hint::tid AND (p.subscription_id = {id} AND p.partition = s.partition) IS TRUE
-                      AND (log = s.log) IS NOT FALSE),
+                      AND (p.log = s.log) IS NOT FALSE),
                   (SELECT p.stored_until FROM {schema}.positions AS p
                     WHERE p.subscription_id = {id} AND p.partition = s.partition
-                      AND (log = s.log) IS NOT FALSE)) AS position
+                      AND (p.log = s.log) IS NOT FALSE)) AS position
     FROM locked,
          unnest({partitions}::text[], {logs}::text[], {froms}::text[], {untils}::text[], {hints}::text[])
          AS s (partition, log, first, until, hint)
@@ -31,7 +30,7 @@ spans AS MATERIALIZED (
     FROM ahead AS s
    WHERE p.ctid = s.hint AND (p.subscription_id = {id} AND p.partition = s.partition) IS TRUE
      AND p.stored_until < s.until AND s.first <= p.stored_until
-     AND (SELECT log = s.log FROM (SELECT p.*) AS own) IS NOT FALSE
+     AND (p.log = s.log) IS NOT FALSE
   RETURNING p.partition, p.ctid AS place
 ), missed AS MATERIALIZED (
   SELECT * FROM ahead WHERE partition NOT IN (SELECT partition FROM by_hint)
@@ -40,7 +39,7 @@ spans AS MATERIALIZED (
     FROM missed AS s
    WHERE EXISTS (SELECT FROM missed) AND p.subscription_id = {id} AND p.partition = s.partition
      AND p.stored_until < s.until AND s.first <= p.stored_until
-     AND (SELECT log = s.log FROM (SELECT p.*) AS own) IS NOT FALSE
+     AND (p.log = s.log) IS NOT FALSE
   RETURNING p.partition, p.ctid AS place
 ), advanced AS MATERIALIZED (
   TABLE by_hint UNION ALL TABLE by_key

@@ -5,14 +5,14 @@
 mod reloading;
 
 use outbox_core::{BrokerObject, KnownUse, Mapped, ObjectState, Progress, Provision, ProvisionError, Subscriber};
-use outbox_pg::inbox::{ConsumerMigrations, Inbox, Positions, Replicas, has_asynchronous_standby};
+use outbox_pg::inbox::{ConsumerMigrations, Inbox, has_asynchronous_standby};
 use outbox_pg::{PgConfig, SchemaName};
 
 use self::reloading::ReloadingSubscriber;
 use crate::admin::check::{Finding, Grade};
 use crate::admin::failure::{CommandError, with_causes};
 use crate::cli::settings::{Consumer, Outbox, RouteSettings, Settings, SubscriptionSettings};
-use crate::source::{FAILOVER_CAN_LOSE, POSITIONS_UNUSABLE, SchemaAccess, Source, SourceConfig, derived_id};
+use crate::source::{FAILOVER_CAN_LOSE, SchemaAccess, Source, SourceConfig, derived_id};
 
 /// Builds the `Source` that receives from all of a consumer's subscriptions into `database`.
 pub(super) fn build(
@@ -142,41 +142,20 @@ pub(super) async fn check_database(
     routes: &[RouteSettings],
     database: &PgConfig,
 ) -> Result<Vec<Finding>, CommandError> {
-    let mut findings = Vec::new();
-    findings.extend(check_tables(database).await);
-
     let source = build(consumer, routes, database)?;
-    findings.extend(check_other_consumers(&source).await);
-    Ok(findings)
+
+    // Other consumers are found through those tables.
+    let finding = match table_problem(database).await {
+        Ok(None) => check_other_consumers(&source).await,
+        Ok(Some(problem)) | Err(problem) => Some(Finding::new("database", Grade::Error, problem)),
+    };
+    Ok(finding.into_iter().collect())
 }
 
-/// Returns an error if the consumer's tables are unusable, or else a warning if they need migrations.
-async fn check_tables(database: &PgConfig) -> Option<Finding> {
-    let usable = require_usable_tables(database).await;
-    let pending_migrations = describe_pending_migrations(database).await;
-
-    if let Err(problem) = usable {
-        return Some(Finding::new("database", Grade::Error, problem));
-    }
-    let Ok(Some(pending)) = pending_migrations else { return None };
-    Some(Finding::new("database", Grade::Warning, format!("{pending}; run `outbox-relay migrate up`")))
-}
-
-/// Fails unless this role can write to the inbox, and to the tables through which a consumer's replicas coordinate.
-async fn require_usable_tables(database: &PgConfig) -> Result<(), String> {
+/// Returns why this role cannot use the consumer's tables. Fails if the database cannot be asked.
+async fn table_problem(database: &PgConfig) -> Result<Option<String>, String> {
     let mut connection = database.connect().await.map_err(|error| with_causes(&error))?;
-
-    let unusable =
-        Replicas::new(&Inbox::default()).unusable_tables(&mut connection).await.map_err(|error| with_causes(&error))?;
-    if unusable.is_empty() {
-        return Ok(());
-    }
-
-    Err(format!(
-        "a consumer needs these tables of schema inbox, which are missing or not writable for this role: {}; run \
-         `outbox-relay migrate up`, and apply the SQL from `outbox-relay migrate roles`",
-        unusable.join(", ")
-    ))
+    migrations(&database.schema).problem(&mut connection).await.map_err(|error| with_causes(&error))
 }
 
 /// Returns an error if another consumer owns the schema or has left events to wait for, or if that cannot be read.
@@ -236,14 +215,8 @@ async fn risks(progress: &Progress, database: &PgConfig) -> Vec<String> {
 async fn failover_risk(progress: &Progress, database: &PgConfig) -> Result<Option<&'static str>, CommandError> {
     let mut connection = database.connect().await.map_err(|error| CommandError::failed(&error))?;
 
-    if progress.can_rewind {
-        // The subscription gets the lost events again, provided that the consumer can store its position.
-        let positions = Positions::new(database.schema.clone());
-        let is_unusable = positions.is_unusable(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
-        Ok(is_unusable.then_some(POSITIONS_UNUSABLE))
-    } else {
-        // Only synchronous replication prevents the loss.
-        let can_lose = has_asynchronous_standby(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
-        Ok(can_lose.then_some(FAILOVER_CAN_LOSE))
-    }
+    // A subscription that can rewind gets the lost events again. Otherwise only synchronous replication prevents it.
+    let can_lose = !progress.can_rewind
+        && has_asynchronous_standby(&mut connection).await.map_err(|error| CommandError::failed(&error))?;
+    Ok(can_lose.then_some(FAILOVER_CAN_LOSE))
 }

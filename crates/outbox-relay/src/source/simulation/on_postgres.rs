@@ -44,9 +44,7 @@ async fn transcript(database: &mut dyn Database) -> Vec<String> {
         let progress = random_progress(random);
         if random.u8(..3) == 0 {
             tracker.on_survey(&progress);
-            let Checkpoint::Committed { proposal, .. } = database.checkpoint(&tracker).await.unwrap() else {
-                panic!("the table of positions is unusable");
-            };
+            let Checkpoint { proposal, .. } = database.checkpoint(&tracker).await.unwrap();
             results.push(format!("{:?}", proposal.jumps()));
             results.push(format!("{:?} {:?}", tracker.adopt(proposal), tracker.positions()));
         } else {

@@ -193,7 +193,7 @@ impl Database for SimulatedDatabase {
         let revise = |world: &mut World| {
             let current_log = world.current_log;
             let (tables, server) = world.reached_by(self.replica)?;
-            let marks = Marks { rows: tables.marks.clone(), server: server.to_string(), stores_logs: true };
+            let marks = Marks { rows: tables.marks.clone(), server: server.to_string() };
             let proposal = tracker.propose(marks, false);
             let revision = proposal.revision();
             for mark in revision.marks {
@@ -209,7 +209,7 @@ impl Database for SimulatedDatabase {
                 tables.marks.retain(|old| (&old.subscription, &old.partition) != (&mark.subscription, &mark.partition));
                 tables.marks.push(mark);
             }
-            Ok(Checkpoint::Committed { proposal, gaps: Vec::new() })
+            Ok(Checkpoint { proposal, gaps: Vec::new() })
         };
         self.network.commit(revise).await.flatten().map_err(DatabaseError::Simulated)
     }

@@ -8,7 +8,7 @@
 //! | The process has started | Fails (`Deferred`) |
 //! | A survey that reports bounds | Fails (`Deferred`) |
 //! | A checkpoint that has chosen positions | Creates the subscription there (`At`). The call after it fails again |
-//! | A survey without bounds, or a checkpoint without a table of positions | Creates it as configured (`Configured`) |
+//! | A survey without bounds | Creates it as configured (`Configured`) |
 
 use outbox_core::{Log, Position, Start};
 
@@ -31,10 +31,6 @@ impl Creation {
         if !creation_positions.is_empty() {
             self.0 = Start::At(creation_positions);
         }
-    }
-
-    pub(super) fn on_table_unusable(&mut self) {
-        self.0 = Start::Configured;
     }
 
     pub(super) const fn has_chosen_positions(&self) -> bool {

@@ -94,8 +94,7 @@ impl<'a> UnmarkedPartition<'a, '_> {
     }
 
     fn mark_at(&self, stored_until: Position) -> MarkDraft<'a> {
-        let identity =
-            if self.conditions.stores_stream_identities { lineage::identity(self.logs, self.partition) } else { None };
+        let identity = lineage::identity(self.logs, self.partition);
 
         let mark = Mark {
             subscription: self.subscription.to_owned(),

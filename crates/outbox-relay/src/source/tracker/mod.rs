@@ -32,7 +32,7 @@ mod tests;
 
 use std::collections::BTreeMap;
 
-use outbox_core::{Coverage, Deletion, Log, Position, Progress, Span, Start};
+use outbox_core::{Coverage, Log, Position, Progress, Span, Start};
 use outbox_pg::inbox::{Mark, Marks};
 
 use self::creation::Creation;
@@ -144,12 +144,6 @@ impl Tracker {
         if rewind_positions.is_empty() { AfterCheckpoint::Continue } else { AfterCheckpoint::Rewind(rewind_positions) }
     }
 
-    /// Goes on without marks, because a checkpoint has found their table missing or not writable.
-    pub(super) fn on_table_unusable(&mut self) {
-        self.creation.on_table_unusable();
-        self.cached_marks = Marks::default();
-    }
-
     /// Returns the coverage to store with a batch. Unlike the `reported` one, its spans leave out deleted messages, and
     /// it says which of the surveyed logs they belong to.
     ///
@@ -172,11 +166,6 @@ impl Tracker {
     /// and their loss would then never be recorded.
     pub(super) const fn has_unrecorded_deletions(&self) -> bool {
         !self.pending.deletions.is_empty()
-    }
-
-    /// Removes and returns the deletions that no checkpoint has recorded.
-    pub(super) fn take_unrecorded_deletions(&mut self) -> Vec<Deletion> {
-        std::mem::take(&mut self.pending.deletions)
     }
 
     /// Whether the last survey has found no subscription, and a checkpoint has since chosen where to create it.

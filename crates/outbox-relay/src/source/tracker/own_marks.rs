@@ -28,7 +28,6 @@ impl<'a> OwnMarks<'a> {
 
         let conditions = Conditions {
             current_server: &input.all_marks.server,
-            stores_stream_identities: input.all_marks.stores_logs,
             // A broker that drops acknowledged messages moves the subscription without moving the marks. So does an
             // earlier release of this software.
             expects_subscription_ahead: input.broker.drops_acknowledged || input.is_upgrading,

@@ -73,9 +73,7 @@ impl<'a> MarkDraft<'a> {
     }
 
     fn set_log_identity(&mut self, identity: &str) {
-        if self.conditions.stores_stream_identities {
-            self.mark.log = Some(identity.to_owned());
-        }
+        self.mark.log = Some(identity.to_owned());
     }
 
     fn is_checked(&self) -> bool {
@@ -159,8 +157,6 @@ impl<'a> MarkDraft<'a> {
 pub(super) struct Conditions<'a> {
     /// Identifies the database server. It changes with every restart, failover and restore, and is never empty.
     pub(super) current_server: &'a str,
-    /// Whether the table of marks has been migrated to hold each log's identity.
-    pub(super) stores_stream_identities: bool,
     /// Whether it is normal for the subscription to be ahead of the mark. There are two such cases:
     ///
     /// - The broker drops acknowledged messages. Such a broker also moves the subscription by itself.

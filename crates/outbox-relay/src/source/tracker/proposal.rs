@@ -30,11 +30,6 @@ impl Proposal {
             Err(StaleSurvey) => &[],
         }
     }
-
-    /// Whether the table of marks has been migrated to say which stream or topic each mark is a position in.
-    pub(in crate::source) const fn stores_stream_identities(&self) -> bool {
-        self.marks_as_read.stores_logs
-    }
 }
 
 /// What the caller does after a checkpoint.

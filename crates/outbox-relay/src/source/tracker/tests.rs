@@ -28,7 +28,7 @@ impl Consumer {
         };
         Self {
             tracker: Tracker::new(SubscriptionNames { own: OWN.to_owned(), configured: vec![OWN.to_owned()] }),
-            marks: Marks { rows: vec![mark], server: SERVER.to_owned(), stores_logs: true },
+            marks: Marks { rows: vec![mark], server: SERVER.to_owned() },
             jumps: Vec::new(),
         }
     }
