@@ -1,7 +1,8 @@
 //! Tells a subscriber whether and where to create a subscription that does not exist at the broker.
 //!
-//! A subscription that is configured to start at the end would skip unread messages if it were deleted and created
-//! again. The consumer prevents that with the positions up to which it has stored each partition.
+//! A subscription that is deleted and created again would skip unread messages if it started at the end. At the
+//! beginning, it would repeat messages that the inbox has forgotten. The consumer prevents both with the positions up to
+//! which it has stored each partition.
 
 use crate::position::{Log, Position};
 
@@ -16,10 +17,8 @@ pub enum Start {
     Configured,
     /// It fails, because the caller must first compare the log with its positions.
     Deferred,
-    /// It creates the subscription. Each pair is a partition's log and a position in it.
-    ///
-    /// A subscription that is configured to start at the end starts at these positions instead. One that is configured
-    /// to start at the beginning ignores them.
+    /// It creates the subscription at these positions, wherever it is configured to start. Each pair is a partition's
+    /// log and a position in it.
     At(Vec<(Log, Position)>),
 }
 
@@ -35,7 +34,16 @@ impl Start {
         }
     }
 
-    /// Returns the position in `partition` that overrides a configured start at the end, or `None` if the configuration
+    /// Whether any position lies beyond the start of its log, so that a subscription must not start at the beginning.
+    #[must_use]
+    pub fn is_past_beginning(&self) -> bool {
+        match self {
+            Self::At(positions) => positions.iter().any(|(log, position)| *position > log.start),
+            Self::Configured | Self::Deferred => false,
+        }
+    }
+
+    /// Returns the position in `partition` that overrides the configured start, or `None` if the configuration
     /// applies. `identity` is the partition's current `Log::identity`.
     ///
     /// # Errors

@@ -55,11 +55,11 @@ pub(super) async fn progress(
     Ok(positions::group_progress(&topics, &offsets, new_group_start, &[]))
 }
 
-/// Implements `start_from_now`: commits the end of each partition for a group that has no offsets yet.
+/// Commits the first offsets of a group that has none: the end of each partition, as `start_from_now` requires.
 ///
-/// A group can also have lost its offsets, because Kafka expires those of an empty group. The consumer then passes the
-/// positions that it has stored in `start`, and the group resumes there, so that it skips no unread record. If
-/// `start` is `Deferred`, this fails, because the consumer must first check its stored positions.
+/// A group can also have been renamed, or have lost its offsets, because Kafka expires those of an empty group. The
+/// consumer then passes the positions that it has stored in `start`, and the group resumes there. If `start` is
+/// `Deferred`, this fails, because the consumer must first check its stored positions.
 pub(super) async fn start_new_group(
     admin: &AdminClient,
     config: &KafkaSubscriberConfig,

@@ -73,7 +73,7 @@ impl Member {
     /// Connects and subscribes to the topics. If another member may be dead, subscribing is left to a later
     /// [`next_batch`](Self::next_batch).
     ///
-    /// `start` matters only with `config.start_from_now`, where it decides where a group without offsets begins.
+    /// `start` decides where a group without offsets begins.
     pub(super) async fn join(
         config: &KafkaSubscriberConfig,
         msk_iam: Option<&AuthConfig>,
@@ -81,7 +81,7 @@ impl Member {
     ) -> Result<Self, SubscribeError> {
         let admin = cluster::connect(config, msk_iam).await?.admin();
         let topics = cluster::fetch_topics(&admin, config).await?;
-        if config.start_from_now {
+        if config.start_from_now || *start == Start::Deferred || start.is_past_beginning() {
             cluster::start_new_group(&admin, config, &topics, start).await?;
         }
 

@@ -57,8 +57,8 @@ pub struct KafkaSubscriber {
     closed: bool,
     /// Whether every delivery must hold the raw record, even if it could be decoded.
     keeps_originals: bool,
-    /// What a group without offsets does under [`KafkaSubscriberConfig::start_from_now`]: start at the end, start at
-    /// the positions that the application has stored, or fail until it has checked those. Ignored without that setting.
+    /// What a group without offsets does: start as configured, start at the positions that the application has stored,
+    /// or fail until it has checked those.
     start: Start,
 }
 

@@ -157,7 +157,7 @@ impl Positions {
         assigned: &[TopicPartition],
     ) -> Progress {
         // Joining has already committed the offsets of a group that starts at the end.
-        let mut progress = group_progress(topics, reported, NewGroupStart::Beginning, assigned);
+        let mut progress = group_progress(topics, reported, NewGroupStart::Joined, assigned);
 
         for partition in assigned {
             let Some(&next) = self.resume_offsets.get(partition) else { continue };
@@ -204,6 +204,8 @@ impl ConsumerRebalanceListener for Assignments {
 /// Where a group that has no offsets at all starts to read its partitions.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum NewGroupStart {
+    /// This subscriber has joined the group, and reads from the beginning.
+    Joined,
     Beginning,
     End,
 }
@@ -232,17 +234,17 @@ pub(super) fn group_progress(
 
 /// Returns a `Log` for each partition, with its bounds and where the group stands in it.
 ///
-/// A partition without a committed offset is read from its start. The exception is a new group that starts at the end,
-/// whose offsets have yet to be committed. It is reported as missing, with the position at which it would start.
+/// A partition without a committed offset is read from its start. A group without any offset is reported as missing,
+/// with the position at which it would start, until this subscriber has joined it.
 fn to_logs(topics: &Topics, reported: &HashMap<TopicPartition, Offsets>, new_group_start: NewGroupStart) -> Vec<Log> {
     let is_new_group = reported.values().all(|offsets| offsets.committed.is_none());
-    let starts_at_end = is_new_group && new_group_start == NewGroupStart::End;
 
     let mut logs = Vec::with_capacity(reported.len());
     for (partition, &Offsets { start, end, committed }) in reported {
         let cursor = match committed {
             Some(offset) => Cursor::At(to_position(offset)),
-            None if starts_at_end => Cursor::Missing(to_position(end)),
+            None if is_new_group && new_group_start == NewGroupStart::End => Cursor::Missing(to_position(end)),
+            None if is_new_group && new_group_start == NewGroupStart::Beginning => Cursor::Missing(to_position(start)),
             None => Cursor::At(to_position(start)),
         };
         logs.push(Log {

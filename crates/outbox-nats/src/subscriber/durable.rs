@@ -139,7 +139,7 @@ async fn new_settings(api: &Api<'_>) -> Result<NewDurable, SubscribeError> {
     let mut settings = NewDurable::new(&api.config.consumer, api.config.ack_wait);
     settings.set_filters(api.config.filters());
 
-    if api.config.start_from_now {
+    if api.config.start_from_now || api.start.is_past_beginning() {
         settings.start_at(first_sequence(api).await?);
     }
 
@@ -154,7 +154,7 @@ async fn new_settings(api: &Api<'_>) -> Result<NewDurable, SubscribeError> {
     Ok(settings)
 }
 
-/// Returns the first sequence of a new consumer with `start_from_now`.
+/// Returns the first sequence of a new consumer that has `start_from_now` or a stored position.
 async fn first_sequence(api: &Api<'_>) -> Result<u64, SubscribeError> {
     let response = api.request_json(format!("$JS.API.STREAM.INFO.{}", api.config.stream), Bytes::new()).await?;
     let stream: StreamEnd = api.require_success(response)?;
@@ -171,8 +171,8 @@ async fn first_sequence(api: &Api<'_>) -> Result<u64, SubscribeError> {
         None => Ok(end),
         // Position 0 stands for the beginning. The application's position is then in an earlier stream.
         Some(0) => Ok(FIRST_SEQ),
-        // The application has read this stream through a consumer that has since been deleted. Starting beyond the end
-        // would skip the next messages.
+        // The application has read this stream through a consumer that has since been deleted or renamed. Starting
+        // beyond the end would skip the next messages.
         Some(first_unread) => Ok(first_unread.min(end)),
     }
 }

@@ -222,13 +222,12 @@ impl<'a> Group<'a> {
 
     /// Decides where a new group starts.
     fn choose_start(&self, first_unread: Option<EntryId>, stream_info: Option<StreamInfo>) -> GroupStart {
-        if !self.config.start_from_now {
+        if !self.config.start_from_now && !self.start.is_past_beginning() {
             return GroupStart::After(EntryId::ZERO);
         }
 
         match (first_unread, stream_info) {
-            // The application has read the stream before, through a group that has since been deleted. Starting at the
-            // end would skip the entries that it has not read.
+            // The application has read the stream before, through a group that has since been deleted or renamed.
             (Some(first_unread), _) => GroupStart::After(first_unread.previous()),
             (None, Some(stream_info)) => GroupStart::After(stream_info.last_generated),
             (None, None) => GroupStart::UnknownEnd,

@@ -138,7 +138,8 @@ impl Reader {
             for (index, partition) in state.partitions.iter_mut().enumerate() {
                 let stored = self.start.position(&index.to_string(), Some(&identity)).map_err(SubscribeError::new)?;
                 let configured = self.configured_start(partition);
-                partition.acknowledged = stored.map_or(configured, |stored| number(stored).min(configured));
+                partition.acknowledged =
+                    stored.map_or(configured, |stored| number(stored).min(partition.messages.len()));
             }
             state.is_subscribed = true;
         }

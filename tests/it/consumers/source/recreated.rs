@@ -1,5 +1,7 @@
 //! The broker forgets the subscription or recreates its log, or the subscription changes before a restore.
 
+use std::collections::HashSet;
+
 use outbox_fixtures::subscription::{Connected, Subscription};
 use outbox_testkit::subscriber_suite::Subscription as _;
 
@@ -87,6 +89,50 @@ async fn forgotten_subscription_resumes_at_its_position(broker: &str, state: Sta
     let forget = async |subscription: &Subscription| until("it is deleted", async || subscription.forget().await).await;
     case.survives(state, forget).await;
     assert_eq!(case.db.psql(JUMPS), "");
+}
+
+/// The inbox has forgotten the first events, so it would not drop them if they arrived again.
+async fn deleted_or_renamed_group_repeats_nothing(broker: &str) {
+    let mut case = Case::new(broker).await;
+    let [_, url] = case.subscription.urls();
+    let renamed = match broker {
+        "nats" => url.replace("consumer=", "consumer=renamed-"),
+        _ => url.replace("group=", "group=renamed-"),
+    };
+
+    let mut seen = HashSet::new();
+    for (round, url) in [&url, &url, &renamed].into_iter().enumerate() {
+        if round == 1 {
+            until("it is deleted", async || case.subscription.forget().await).await;
+        }
+        case.config = case.config.with("source.url", url);
+        case.send(3).await;
+
+        let relay = case.start().await;
+        until("the new events arrive", async || case.db.number(RECEIVED).await >= 3).await;
+        wait_for(&case.db, "SELECT count(*) FROM consumer_billing.events", "0").await;
+        assert_eq!(relay.stop().await, Some(0));
+
+        let ids = case.db.psql("WITH purged AS (DELETE FROM inbox.processed_events RETURNING event_id) TABLE purged");
+        assert_eq!(ids.lines().count(), 3, "round {round}");
+        assert!(ids.lines().all(|id| seen.insert(id.to_owned())), "round {round} repeated an event");
+    }
+    assert_eq!(case.db.psql(JUMPS), "");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_or_renamed_group_repeats_nothing_on_kafka() {
+    Box::pin(deleted_or_renamed_group_repeats_nothing("kafka")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_or_renamed_group_repeats_nothing_on_nats() {
+    Box::pin(deleted_or_renamed_group_repeats_nothing("nats")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn deleted_or_renamed_group_repeats_nothing_on_redis() {
+    Box::pin(deleted_or_renamed_group_repeats_nothing("redis")).await;
 }
 
 async fn recreated_log_is_received_and_reported(broker: &str, state: State) {

@@ -6,6 +6,8 @@
 //! before the topics, the *group*.
 //!
 //! A log's identity tells a new spelling of an address from another broker.
+//!
+//! A *renamed* group is a new subscription at the broker, with marks of its own. It starts at those of the former group.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -65,6 +67,37 @@ pub(super) fn furthest_marks<'a>(
     furthest
 }
 
+/// Returns the furthest mark in `log` of a subscription that the consumer is not configured with.
+pub(super) fn mark_of_former_group<'a>(names: &SubscriptionNames, marks: &'a Marks, log: &Log) -> Option<&'a Mark> {
+    let own = NameParts::of(&names.own);
+    let is_in_log = |mark: &Mark| match (&mark.log, &log.identity) {
+        (Some(stored), Some(reported)) => stored == reported,
+        _ => NameParts::of(&mark.subscription).has_source_of(&own),
+    };
+
+    let former = marks.rows.iter().filter(|mark| !names.configured.contains(&mark.subscription));
+    former.filter(|mark| mark.partition == log.partition && is_in_log(mark)).max_by_key(|mark| mark.stored_until)
+}
+
+/// Whether the subscription `current` receives what `former` has left unread. It does if it is the same group on the same
+/// broker, or another group of the same stream or topics.
+pub(in crate::source) fn continues(current: &str, former: &str, marks: &[Mark]) -> bool {
+    let mut has_same_log = false;
+    let mut has_other_log = false;
+    for old in marks.iter().filter(|mark| mark.subscription == former) {
+        let new = marks.iter().find(|mark| mark.subscription == current && mark.partition == old.partition);
+        if let (Some(old_log), Some(new_log)) = (&old.log, new.and_then(|mark| mark.log.as_ref())) {
+            has_same_log |= old_log == new_log;
+            has_other_log |= old_log != new_log;
+        }
+    }
+
+    let current = NameParts::of(current);
+    let former = NameParts::of(former);
+    let is_on_other_broker = has_other_log && current.address != former.address;
+    has_same_log || current.has_source_of(&former) || (current.group == former.group && !is_on_other_broker)
+}
+
 /// Whether the mark is known to be for another log than the one that its partition has now.
 fn is_of_other_log(mark: &Mark, logs: &BTreeMap<String, Log>) -> bool {
     let Some(stored) = &mark.log else { return false };
@@ -80,6 +113,8 @@ pub(super) fn identity<'a>(logs: &'a BTreeMap<String, Log>, partition: &str) -> 
 struct NameParts<'a> {
     /// The name without its topics and address.
     group: &'a str,
+    /// The stream or topics. A queue has none.
+    source: Option<&'a str>,
     address: &'a str,
 }
 
@@ -87,6 +122,12 @@ impl<'a> NameParts<'a> {
     fn of(name: &'a str) -> Self {
         let (subject, address) = name.rsplit_once(" at ").unwrap_or((name, ""));
         let (group, _topics) = subject.split_once(" of topic ").unwrap_or((subject, ""));
-        Self { group, address }
+        let source = subject.split_once(" of ").map(|(_group, source)| source);
+        Self { group, source, address }
+    }
+
+    /// Whether both read the same stream or topics at the same address.
+    fn has_source_of(&self, other: &Self) -> bool {
+        self.source.is_some() && self.source == other.source && self.address == other.address
     }
 }

@@ -37,7 +37,7 @@ use outbox_pg::inbox::{Mark, Marks};
 
 use self::creation::Creation;
 use self::input::Input;
-pub(super) use self::lineage::SubscriptionNames;
+pub(super) use self::lineage::{SubscriptionNames, continues};
 pub(super) use self::partition::StaleSurvey;
 pub(super) use self::proposal::{AfterCheckpoint, Proposal};
 use self::report::{BrokerState, PendingRanges, Report};

@@ -5,13 +5,13 @@
 
 use std::collections::BTreeMap;
 
-use outbox_core::Cursor;
+use outbox_core::{Cursor, Log};
 use outbox_pg::inbox::{Mark, Revision};
 
 use super::first_mark::UnmarkedPartition;
 use super::input::Input;
 use super::lineage;
-use super::log_change::log_identity;
+use super::log_change::{is_subscription_missing, log_identity};
 use super::partition::{Conditions, MarkDraft};
 
 /// The marks of one subscription, as a checkpoint has read them.
@@ -56,6 +56,20 @@ impl<'a> OwnMarks<'a> {
             }
             None => self.first_mark(partition, cursor),
         }
+    }
+
+    /// Returns the first mark of a renamed group, which continues where the former one has stopped. Returns `None` unless
+    /// the subscription is new, both here and at the broker, and a former one has a mark in `log`.
+    pub(super) fn inherited_draft(&self, log: &Log) -> Option<MarkDraft<'a>> {
+        if !self.is_empty() || !is_subscription_missing(log) {
+            return None;
+        }
+        let former = lineage::mark_of_former_group(self.input.names, self.input.all_marks, log)?;
+
+        // Replicas with the former group may have stored more since the survey.
+        let stored_until = former.stored_until.min(log.end);
+        let mark = Mark { subscription: self.input.names.own.clone(), stored_until, ..former.clone() };
+        Some(MarkDraft::new(mark, self.conditions))
     }
 
     fn first_mark(&self, partition: &'a str, cursor: Cursor) -> Option<MarkDraft<'a>> {

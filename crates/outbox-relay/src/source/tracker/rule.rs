@@ -89,14 +89,15 @@ impl<'a> Comparison<'a> {
     }
 
     fn decide_for_surveyed_log(&mut self, log: &'a Log, mark_before_survey: Option<&Mark>) -> Result<(), StaleSurvey> {
-        if self.is_new_with_backlog(log) {
+        let inherited = self.marks.inherited_draft(log);
+        if inherited.is_none() && self.is_new_with_backlog(log) {
             // Store no mark yet. If the oldest messages expired before the first batch, a mark at the log's start would
             // report them as a gap. The first batch creates the mark instead.
             self.decision.creation_positions.push((log.clone(), log.start));
             return Ok(());
         }
 
-        let Some(mut draft) = self.marks.draft(&log.partition, log.cursor) else { return Ok(()) };
+        let Some(mut draft) = inherited.or_else(|| self.marks.draft(&log.partition, log.cursor)) else { return Ok(()) };
         draft.apply_survey(log, mark_before_survey)?;
         let stored_until = self.catch_up_with_subscriber(&log.partition, draft);
 
@@ -128,15 +129,16 @@ impl<'a> Comparison<'a> {
         stored_until
     }
 
-    /// Whether the subscription has no mark in any partition, and will be created at the beginning of a log that has
-    /// messages.
+    /// Whether the subscription has no mark, and will be created at the beginning of its only log, which has messages.
+    ///
+    /// Several partitions must get their marks together, or the later ones would seem to have been added.
     fn is_new_with_backlog(&self, log: &Log) -> bool {
         let has_never_stored = self.marks.is_empty();
         // The cursor of a missing subscription is where its configuration would have it start.
         let would_start_at_beginning = log.cursor == Cursor::Missing(log.start);
         let has_messages = log.start < log.end;
 
-        has_never_stored && would_start_at_beginning && has_messages
+        self.input.broker.logs.len() == 1 && has_never_stored && would_start_at_beginning && has_messages
     }
 
     /// Whether a batch may come from another log than the partition's `mark` is for. Only a survey can settle whether

@@ -94,6 +94,33 @@ fn forgotten_subscription_is_created_only_at_a_position_that_was_just_checked() 
     assert_eq!(consumer.tracker.take_creation_policy(), Start::Deferred);
 }
 
+#[test]
+fn renamed_group_starts_at_the_former_mark_only_in_the_same_log() {
+    for (identity, expected) in [("first", 5), ("second", 0)] {
+        let mut consumer = Consumer::with_mark("group `invoices` of topic `orders` at here", 5);
+
+        let survey = survey_of(identity, 9, Cursor::Missing(Position::new(0)));
+        consumer.survey(&survey);
+
+        let start = Start::At(vec![(survey.logs[0].clone(), Position::new(expected))]);
+        assert_eq!(consumer.tracker.take_creation_policy(), start);
+        assert_eq!(consumer.jump_kinds(), []);
+    }
+}
+
+#[test]
+fn added_group_does_not_start_at_the_mark_of_another_that_is_still_configured() {
+    let other = "group `invoices` of topic `orders` at here";
+    let mut consumer = Consumer::with_mark(other, 5);
+    let configured = vec![other.to_owned(), OWN.to_owned()];
+    consumer.tracker = Tracker::new(SubscriptionNames { own: OWN.to_owned(), configured });
+
+    let survey = survey_of("first", 9, Cursor::Missing(Position::new(0)));
+    consumer.survey(&survey);
+
+    assert_eq!(consumer.tracker.take_creation_policy(), Start::At(vec![(survey.logs[0].clone(), Position::new(0))]));
+}
+
 /// Without that mark, the messages would be skipped unnoticed if the broker forgot the subscription at once.
 #[test]
 fn first_subscription_to_an_empty_log_has_a_mark_before_it_is_created() {
