@@ -1,8 +1,8 @@
 //! Tells a subscriber whether and where to create a subscription that does not exist at the broker.
 //!
 //! A subscription that is deleted and created again would skip unread messages if it started at the end. At the
-//! beginning, it would repeat messages that the inbox has forgotten. The consumer prevents both with the positions up to
-//! which it has stored each partition.
+//! beginning, it would repeat messages that the inbox has forgotten. The consumer prevents both with the positions up
+//! to which it has stored each partition.
 
 use crate::position::{Log, Position};
 

@@ -5,7 +5,10 @@ use std::time::SystemTime;
 
 use outbox_core::Position;
 
-/// The lost range of one partition.
+/// Starts the name in the gap of a subscription that the consumer has left.
+pub(super) const FORMER_PREFIX: &str = "former ";
+
+/// The lost range of one partition, or the unread rest of a former subscription.
 #[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -41,6 +44,10 @@ impl Gap {
 
 impl fmt::Display for Gap {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.subscription.starts_with(FORMER_PREFIX) {
+            return write!(f, "unread messages may remain in the consumer's {}", self.subscription);
+        }
+
         let what = if self.is_certain { "the broker deleted unread" } else { "the consumer may have missed" };
         write!(f, "{what} messages {}", self.range())?;
         if !self.partition.is_empty() {

@@ -19,7 +19,7 @@ use sqlx::query::Query;
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Postgres, Row as _};
 
 use super::access::begin_locked;
-use super::gap::Gap;
+use super::gap::{FORMER_PREFIX, Gap};
 use super::gap_queries;
 use super::marks::{Mark, Marks, Revision, SubscriptionKey};
 use super::position_text::{parse_position, to_array_literal};
@@ -121,6 +121,43 @@ impl Positions {
             .bind(column(marks, |mark| mark.log.as_deref()));
         tx.execute(query).await?;
         Ok(())
+    }
+
+    /// Returns the marks of all subscriptions, including former ones.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn marks(&self, conn: &mut PgConnection) -> Result<Vec<Mark>, StoreError> {
+        let read = async {
+            let mut tx = session::begin_query(conn).await?;
+            let marks = self.read_marks(&mut tx).await?;
+            tx.commit().await?;
+            Ok(marks.rows)
+        };
+        read.await.map_err(|error: sqlx::Error| store_error("reading the positions", error))
+    }
+
+    /// Records a possible gap for a subscription that the consumer has left. Returns `false` if one was recorded after
+    /// `claimed_at`, the time of the last claim in microseconds.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn record_former(
+        &self,
+        conn: &mut PgConnection,
+        former: &SubscriptionKey,
+        claimed_at: i64,
+    ) -> Result<bool, StoreError> {
+        let name = format!("{FORMER_PREFIX}{}", former.name);
+        let query = self.query(include_str!("sql/gaps_former.sql")).bind(former.id).bind(name).bind(claimed_at);
+
+        let record = async {
+            let mut tx = begin_locked(conn, &self.schema).await?;
+            let is_new = query.execute(&mut *tx).await?.rows_affected() > 0;
+            tx.commit().await?;
+            Ok(is_new)
+        };
+        record.await.map_err(|error: sqlx::Error| store_error("recording a former subscription", error))
     }
 
     /// Returns the gaps of all subscriptions that no operator has acknowledged, the oldest first.

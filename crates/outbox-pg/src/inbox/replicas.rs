@@ -7,7 +7,8 @@
 //!
 //! A claim is *refused* while another consumer has a recent claim to the same subscription or schema.
 //!
-//! The latest claim to a schema is kept, and names its subscriptions. It leads a renamed consumer to its former queue.
+//! The latest claim to a schema is kept, and names its subscriptions. It leads a renamed consumer to its former queue,
+//! and shows which subscriptions a deploy has left behind.
 
 use std::time::Duration;
 
@@ -159,6 +160,31 @@ impl Replicas {
         Ok(predecessors)
     }
 
+    /// Returns the subscriptions of each replica that has a claim to `schema`, even if it has stopped lately.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn configurations(
+        &self,
+        conn: &mut PgConnection,
+        schema: &SchemaName,
+    ) -> Result<Vec<Configuration>, StoreError> {
+        let query = statement::query(AssertSqlSafe(self.schema.sql(include_str!("sql/replicas_subscriptions.sql"))))
+            .bind(schema.as_str())
+            .bind(CLAIM_LIFETIME.as_secs_f64());
+        let rows: Vec<(Vec<String>, Vec<String>, i64)> = session::fetch_all(conn, query)
+            .await
+            .map_err(|error| store_error("looking for former subscriptions", error))?;
+
+        let mut configurations = Vec::new();
+        for (mut subscriptions, unclaimed, claimed_at) in rows {
+            // The identity ends with the handler, if there is one, which is a UUID.
+            subscriptions.retain(|part| Uuid::try_parse(part).is_err());
+            configurations.push(Configuration { subscriptions, unclaimed, claimed_at });
+        }
+        Ok(configurations)
+    }
+
     /// Ends this replica's claim to its subscription, by backdating it by `CLAIM_LIFETIME`. A consumer that has been
     /// refused waits longer than that, so it still cannot take the subscription.
     ///
@@ -173,6 +199,17 @@ impl Replicas {
             .map_err(|error| store_error("releasing the subscription", error))?;
         Ok(())
     }
+}
+
+/// The subscriptions of one running or stopped replica.
+#[doc(hidden)]
+#[derive(Debug, Clone)]
+pub struct Configuration {
+    pub subscriptions: Vec<String>,
+    /// Includes each of them from which no replica receives any more.
+    pub unclaimed: Vec<String>,
+    /// When the replica last renewed its claim, in microseconds by the database's clock.
+    pub claimed_at: i64,
 }
 
 /// A queue of another consumer, which has had the same subscription.

@@ -32,7 +32,34 @@ pub(super) async fn create_lease(
     Ok(())
 }
 
-/// Records this relay as a standby, so that operators can see it and how its routes differ from the active ones. Also
+/// What a standby's row says.
+pub(super) struct Standby {
+    fingerprint: String,
+    difference: Option<String>,
+    /// The relay will not take over, so the others must not yield to it.
+    is_barred: bool,
+    paused_routes: StoredPauses,
+}
+
+impl Standby {
+    pub(super) fn for_routes(ownership: &Ownership, conflict: Conflict) -> Self {
+        let Conflict { active_routes, our_fingerprint, paused_routes } = conflict;
+        let difference = active_routes.map(|active| ownership.selection.routes().difference(&active));
+        Self { fingerprint: our_fingerprint, difference, is_barred: false, paused_routes }
+    }
+
+    /// `fingerprint` is the active one. A standby is recognized by a different one, so it gets a suffix.
+    pub(super) fn for_destination(fingerprint: &str, conflict: &OtherDestination, paused_routes: StoredPauses) -> Self {
+        Self {
+            fingerprint: format!("{fingerprint}-elsewhere"),
+            difference: Some(conflict.difference.clone()),
+            is_barred: conflict.is_barred,
+            paused_routes,
+        }
+    }
+}
+
+/// Records this relay as a standby, so that operators can see it and how it differs from the active relays. Also
 /// records whether the route is paused.
 pub(super) async fn register_standby(
     connection: &mut PgConnection,

@@ -1,6 +1,6 @@
 //! Asks the store for a route's lease, until it grants one or the relay shuts down.
 //!
-//! If the active relays have a different route configuration, this one gets no lease and waits on standby.
+//! If the active relays have different routes, or send this route elsewhere, this relay stands by without a lease.
 //!
 //! A rolling deploy stops the active relays as soon as the standby is ready. The standby must therefore not report that
 //! it is ready unless it can reach the destination, so it checks that while it waits.

@@ -21,6 +21,7 @@ mod database;
 mod decoder;
 mod endpoints;
 mod error;
+mod former;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod gate_choice;

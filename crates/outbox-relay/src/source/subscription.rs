@@ -186,6 +186,11 @@ impl SubscriptionHealth {
         lock(&self.tracking_state).gaps = open_gaps;
     }
 
+    /// Records the consumer's gaps that no operator has acknowledged.
+    pub(super) fn set_gaps(&self, gaps: Vec<Gap>) {
+        lock(&self.tracking_state).gaps = gaps;
+    }
+
     fn log_gap(&self, gap: &Jump) {
         let partition = non_empty(&gap.partition);
         let until = known_end(gap).map(|end| end.to_string());

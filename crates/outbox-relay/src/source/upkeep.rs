@@ -5,6 +5,7 @@
 //!   are renewed.
 //! - It *announces* the event types that this replica handles, so that other versions do not skip them.
 //! - It looks for *stranded* events, which a renamed or removed consumer has left behind.
+//! - It reports a possible gap for a subscription that a deploy has left behind.
 //! - It purges old entries from the inbox.
 
 use std::convert::Infallible;
@@ -21,6 +22,7 @@ use tokio::time::{sleep, timeout};
 use super::admission::Admission;
 use super::claims::{Claims, SchemaAccess};
 use super::config::SourceConfig;
+use super::former::FormerSubscriptions;
 use super::pool::Pool;
 use super::stranded::find_stranded;
 use super::subscription::SubscriptionHealth;
@@ -58,6 +60,7 @@ pub(super) struct Upkeep {
     /// Shows whether the tables are usable, whoever has created them.
     migrations: ConsumerMigrations,
     claims: Claims,
+    former_subscriptions: FormerSubscriptions,
     /// Announces the handled event types. `None` if the consumer stores events of every type.
     admission: Option<Arc<dyn Admission>>,
     inbox: Inbox,
@@ -79,11 +82,14 @@ impl Upkeep {
         pool: Arc<Pool>,
         subscriptions: &[Arc<SubscriptionHealth>],
     ) -> Self {
+        let names = subscriptions.iter().filter_map(|subscription| subscription.name.clone()).collect();
+
         Self {
             pool,
             tables,
             migrations: ConsumerMigrations::new(config.inbox.clone(), schema.clone()),
             claims: Claims::new(config, schema, subscriptions),
+            former_subscriptions: FormerSubscriptions::new(&config.inbox, schema, names),
             admission: config.admission.clone(),
             inbox: config.inbox.clone(),
             inbox_name: config.inbox_name.clone(),
@@ -236,8 +242,24 @@ impl Upkeep {
             admission.announce(connection).await?;
         }
 
+        // This comes first, because claiming a subscription deletes the old claims that name the former ones.
+        self.look_for_former_subscriptions(connection).await;
+
         self.claims.claim_subscriptions(connection).await?;
         Ok(())
+    }
+
+    /// Also refreshes the reported gaps, which nothing else does for a broker without positions. After a failure, the
+    /// next renewal tries again.
+    async fn look_for_former_subscriptions(&self, connection: &mut PgConnection) {
+        match Box::pin(self.former_subscriptions.record_gaps(connection)).await {
+            Ok(gaps) => {
+                for subscription in &self.subscriptions {
+                    subscription.set_gaps(gaps.clone());
+                }
+            }
+            Err(error) => tracing::debug!(%error, "failed to look for former subscriptions"),
+        }
     }
 
     /// Looks for events in the schemas that no replica claims. They may be any consumer's, so this only warns, and

@@ -165,3 +165,36 @@ async fn source_stands_by_with_growing_lag_while_rabbitmq_waits_for_another_cons
     wait_for(&db, RECEIVED, "4").await;
     wait_for_status(&config, ": receiving").await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn move_between_nats_and_rabbitmq_names_the_former_subscription_once() {
+    const RECORDED: &str = "SELECT count(*) FROM consumer_billing.audit WHERE action = 'possible-gap'";
+    let db = Database::shared("moved");
+    let nats = printing(&db, &Subscription::provision("nats").await);
+    let rabbitmq = printing(&db, &Subscription::provision("rabbitmq").await);
+    let start = async |config: &RelayConfig| {
+        let relay = config.start_with(&[]).await;
+        until("the relay is ready", async || relay.probe("/readyz").await.0 == 200).await;
+        relay
+    };
+
+    let old = start(&nats).await;
+    let new = start(&rabbitmq).await;
+    assert_eq!(db.number(RECORDED).await, 0, "a replica still receives from NATS");
+    assert_eq!(old.stop().await, Some(0));
+
+    // A replica looks when it starts, and then every 30 s.
+    let another = start(&rabbitmq).await;
+    let status = wait_for_status(&rabbitmq, "possible_gap").await;
+    assert!(status.contains("former NATS consumer `example`"), "{status}");
+    let is_warning = |line: &str| line.contains(r#"code="possible_gap""#) && line.ends_with(" 1");
+    until("the metrics warn", async || another.scrape().await.lines().any(is_warning)).await;
+
+    call(&rabbitmq, &["gaps", "acknowledge", "--reason", "drained"], 0);
+    assert_eq!([new.stop().await, another.stop().await], [Some(0); 2]);
+    assert_eq!(start(&rabbitmq).await.stop().await, Some(0));
+    assert_eq!(db.number(RECORDED).await, 1);
+
+    let _back = start(&nats).await;
+    wait_for_status(&nats, "former RabbitMQ queue").await;
+}

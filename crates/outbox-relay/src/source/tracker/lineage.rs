@@ -7,7 +7,7 @@
 //!
 //! A log's identity tells a new spelling of an address from another broker.
 //!
-//! A *renamed* group is a new subscription at the broker, with marks of its own. It starts at those of the former group.
+//! A *renamed* group is a new subscription at the broker, with marks of its own. It starts at the former group's.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -79,8 +79,8 @@ pub(super) fn mark_of_former_group<'a>(names: &SubscriptionNames, marks: &'a Mar
     former.filter(|mark| mark.partition == log.partition && is_in_log(mark)).max_by_key(|mark| mark.stored_until)
 }
 
-/// Whether the subscription `current` receives what `former` has left unread. It does if it is the same group on the same
-/// broker, or another group of the same stream or topics.
+/// Whether the subscription `current` receives what `former` has left unread. It does if it is the same group on the
+/// same broker, or another group of the same stream or topics.
 pub(in crate::source) fn continues(current: &str, former: &str, marks: &[Mark]) -> bool {
     let mut has_same_log = false;
     let mut has_other_log = false;

@@ -58,8 +58,8 @@ impl<'a> OwnMarks<'a> {
         }
     }
 
-    /// Returns the first mark of a renamed group, which continues where the former one has stopped. Returns `None` unless
-    /// the subscription is new, both here and at the broker, and a former one has a mark in `log`.
+    /// Returns the first mark of a renamed group, which continues where the former one has stopped. Returns `None`
+    /// unless the subscription is new, both here and at the broker, and a former one has a mark in `log`.
     pub(super) fn inherited_draft(&self, log: &Log) -> Option<MarkDraft<'a>> {
         if !self.is_empty() || !is_subscription_missing(log) {
             return None;
