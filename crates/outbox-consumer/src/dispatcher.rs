@@ -143,6 +143,10 @@ impl<S: Send + Sync + 'static> Publisher for Dispatcher<S> {
         "Event handlers".to_owned()
     }
 
+    fn address(&self) -> Option<String> {
+        Some("event handlers".to_owned())
+    }
+
     /// Limits the concurrent calls. The relay passes one event or group per call, so a slow handler delays no other
     /// aggregate. One event type may take three quarters of the connections, or all if it is the only type.
     fn capabilities(&self) -> Capabilities {

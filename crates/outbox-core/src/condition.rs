@@ -17,7 +17,7 @@ const MAX_TEXT_BYTES: usize = 400;
 #[serde(default)]
 #[doc(alias = "health")]
 pub struct Condition {
-    /// How this relay's route configuration differs from that of the active relays, if that keeps it on standby.
+    /// How this relay's routes or destinations differ from those of the active relays, if that keeps it on standby.
     pub difference: Option<String>,
     /// The current database error, if any.
     pub database_error: Option<String>,

@@ -11,12 +11,12 @@ use crate::{Condition, RouteReport};
 
 /// The column `relays.condition`.
 ///
-/// Releases up to 0.1.5 match it as text, so it has no white space and `destination` comes first.
+/// Crash detection matches it as text, so it has no white space.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct LeaseState {
-    /// A digest of the route's destination.
+    /// Where the relay sends the route's events. It is stored from the start of the lease. Release 0.1.9 states none.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub destination: Option<String>,
+    pub address: Option<String>,
     /// The marker that lets other relays detect a crash of this one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub liveness: Option<String>,
@@ -46,7 +46,7 @@ impl LeaseState {
         let json: Value = serde_json::from_str(json).unwrap_or_default();
 
         Self {
-            destination: read_member(&json, "destination"),
+            address: read_member(&json, "address"),
             liveness: read_member(&json, "liveness"),
             report: read_member(&json, "report"),
             rank: read_member(&json, "rank"),
@@ -78,8 +78,8 @@ mod tests {
     );
 
     #[test]
-    fn released_form_is_written_back_byte_for_byte() {
-        assert_eq!(LeaseState::from_json(RELEASED).into_json(), RELEASED);
+    fn released_form_states_no_address_and_is_otherwise_written_back_byte_for_byte() {
+        assert_eq!(LeaseState::from_json(RELEASED).into_json(), RELEASED.replace(r#""destination":"0a1b","#, ""));
         assert_eq!(LeaseState::default().into_json(), Condition::default().to_json());
     }
 

@@ -72,6 +72,7 @@
 //! | Read events | [`Lane`], [`ReadRequest`], [`ReadBatch`], [`Wakeup`] |
 //! | Record outcomes | [`Confirmed`], [`WriteBack`], [`StoreError`] |
 
+mod address;
 mod backoff;
 mod beat;
 mod bisect;

@@ -71,6 +71,12 @@ pub enum Acquisition {
         /// The active routes, or `None` if a newer version wrote them in an unreadable form.
         in_force: Option<Routes>,
     },
+    /// The route's active relays send it to another [address](crate::Publisher::address), so this relay must wait until
+    /// all of them stop.
+    OtherDestination {
+        /// Names both addresses, for operators.
+        difference: String,
+    },
 }
 
 impl Acquisition {
@@ -79,7 +85,7 @@ impl Acquisition {
     pub fn owned(self) -> Option<Ownership> {
         match self {
             Self::Owned(ownership) if !ownership.tokens.is_empty() => Some(ownership),
-            Self::Owned(_) | Self::Lost | Self::OtherRoutes { .. } => None,
+            Self::Owned(_) | Self::Lost | Self::OtherRoutes { .. } | Self::OtherDestination { .. } => None,
         }
     }
 }

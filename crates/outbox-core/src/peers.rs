@@ -6,7 +6,8 @@ use crate::{BreakerState, Condition, RouteReport};
 
 /// Whether other relays could deliver a route's events. A relay that cannot deliver yields its buckets to them.
 ///
-/// A *peer* is another live relay with the same route configuration, that is, the same list of routes.
+/// A *peer* is another live relay with the same route configuration, that is, the same list of routes. One that
+/// sends the route to another address counts as having a different configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Peers {

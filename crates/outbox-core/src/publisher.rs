@@ -60,6 +60,15 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
         without_modules.to_owned()
     }
 
+    /// Identifies where the events go, such as `kafka a:9092,b:9092 orders`. A relay stands by while other relays send
+    /// its route to another address, because each address would get only some of the events.
+    ///
+    /// The text is stored and shown, so it must contain no secret. It must not depend on credentials or tuning options,
+    /// and a wrapper must forward it. Default `None`: the relay shares its route with any other.
+    fn address(&self) -> Option<String> {
+        None
+    }
+
     /// For a fan-out publisher, returns the statistics of each destination. The relay exports them as metrics. The list
     /// must not change, and a wrapper should forward it. Default: empty.
     fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {

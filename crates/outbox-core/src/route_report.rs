@@ -19,6 +19,10 @@ use crate::condition::{ascii_json, shorten};
 pub struct RouteReport {
     /// The publisher's [description](crate::Publisher::describe).
     pub destination: String,
+    /// The route's [address](crate::Publisher::address). It is not part of the JSON, because a store must record it
+    /// as soon as the relay joins.
+    #[serde(skip)]
+    pub address: Option<String>,
     /// Whether the route publishes each aggregate's events in order.
     pub is_ordered: bool,
     /// Whether published events are kept in the history table. The store sets this field, not the relay.

@@ -46,6 +46,9 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// routes must wait until all of their leases are released or expire. A relay remains a member, even without
     /// buckets, until it releases or its lease expires.
     ///
+    /// A store may also make a relay wait while the route's owners have [reported](RouteReport::address) another
+    /// address.
+    ///
     /// # Errors
     /// Fails on a database error. The relay may still have joined, in which case its lease expires normally.
     async fn acquire(&self, selection: &Selection, lease: Duration) -> Result<Acquisition, StoreError>;

@@ -16,6 +16,7 @@ use foldhash::HashMap;
 use krafka::Kafka;
 use krafka::admin::ListTopicsOptions;
 use krafka::auth::{AuthConfig, AwsMskIamCredentials};
+use outbox_core::unstable::broker_address;
 use outbox_core::{
     BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Outcome, Provision,
     ProvisionError, PublishError, PublishReport, Publisher, TopicTemplate,
@@ -40,6 +41,8 @@ const MAX_EXAMINED_TOPICS: usize = 20;
 /// Publishes to topics of one Kafka cluster. See the [crate's documentation](crate) for its guarantees.
 pub struct KafkaPublisher {
     shared: Arc<Shared>,
+    /// `None` for a client of the user's, whose servers are unknown.
+    address: Option<String>,
     template: TopicTemplate,
     /// The calls in progress. Each runs as a separate task, so dropping the caller's future does not interrupt it.
     calls: TaskTracker,
@@ -81,7 +84,8 @@ impl KafkaPublisher {
         match (config.parse_publish_settings(), config.validate_connection_settings()) {
             (Ok(template), Ok(())) => {
                 let connection = ConnectionManager::new(msk_iam);
-                Ok(Self::new(config, template, connection, WorkerChoice::Own(Worker::default())))
+                let address = Some(broker_address("kafka", &config.brokers, &config.topic));
+                Ok(Self { address, ..Self::new(config, template, connection, WorkerChoice::Own(Worker::default())) })
             }
             (publishing, connecting) => {
                 let mut errors = publishing.err().unwrap_or_default();
@@ -107,7 +111,7 @@ impl KafkaPublisher {
 
     fn new(config: KafkaConfig, template: TopicTemplate, connection: ConnectionManager, worker: WorkerChoice) -> Self {
         let shared = Arc::new(Shared { config, connection });
-        Self { shared, template, calls: TaskTracker::new(), worker }
+        Self { shared, address: None, template, calls: TaskTracker::new(), worker }
     }
 
     /// Returns a message with the cause and fix for each topic that cannot use ordered batches, which send several
@@ -220,6 +224,10 @@ impl KafkaPublisher {
 impl Publisher for KafkaPublisher {
     fn describe(&self) -> String {
         format!("Kafka topic `{}`", self.template.as_str())
+    }
+
+    fn address(&self) -> Option<String> {
+        self.address.clone()
     }
 
     fn capabilities(&self) -> Capabilities {

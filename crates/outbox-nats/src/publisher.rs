@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use async_nats::Client;
 use async_trait::async_trait;
+use outbox_core::unstable::broker_address;
 use outbox_core::{
     BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, Provision, ProvisionError, PublishError,
     PublishReport, Publisher,
@@ -34,6 +35,8 @@ const LISTING_BACKOFF: Duration = Duration::from_secs(300);
 /// Publishes to NATS JetStream. See the [crate's documentation](crate) for its guarantees.
 pub struct NatsPublisher {
     config: Arc<NatsConfig>,
+    /// `None` for a client of the user's, whose servers are unknown.
+    address: Option<String>,
     encoder: Encoder,
     connection: ConnectionManager,
     transmitter: Transmitter,
@@ -53,7 +56,8 @@ impl NatsPublisher {
     pub fn connect(config: NatsConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.parse_publish_settings(), config.parse_connection_settings()) {
             (Ok(topic), Ok(params)) => {
-                Ok(Self::new(Encoder::new(topic, &config), config, ConnectionManager::new(params)))
+                let address = Some(broker_address("nats", params.servers.hosts_and_ports(), &config.topic));
+                Ok(Self { address, ..Self::new(Encoder::new(topic, &config), config, ConnectionManager::new(params)) })
             }
             (Err(errors), Ok(_)) | (Ok(_), Err(errors)) => Err(errors.into()),
             (Err(mut errors), Err(connection_errors)) => {
@@ -81,6 +85,7 @@ impl NatsPublisher {
         let transmitter = Transmitter::new(Arc::clone(&config));
         Self {
             config,
+            address: None,
             encoder,
             connection,
             transmitter,
@@ -250,6 +255,10 @@ impl NatsPublisher {
 impl Publisher for NatsPublisher {
     fn describe(&self) -> String {
         format!("NATS JetStream subject `{}`", self.config.topic)
+    }
+
+    fn address(&self) -> Option<String> {
+        self.address.clone()
     }
 
     fn capabilities(&self) -> Capabilities {

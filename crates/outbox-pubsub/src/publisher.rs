@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use google_cloud_auth::credentials::Credentials;
-use outbox_core::unstable::Receivers;
+use outbox_core::unstable::broker_address;
 use outbox_core::{
     BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, Provision, ProvisionError,
     PublishError, PublishReport, Publisher, Receipt,
@@ -262,6 +262,11 @@ impl Publisher for PubSubPublisher {
     fn describe(&self) -> String {
         let server = if self.config.is_emulator() { "Pub/Sub emulator" } else { "Pub/Sub" };
         format!("{server} topic `{}`", self.client.topic_path(&self.config.topic))
+    }
+
+    fn address(&self) -> Option<String> {
+        let topic = self.client.topic_path(&self.config.topic);
+        Some(broker_address("pubsub", self.config.endpoint_url.as_deref(), &topic))
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use lapin::types::ShortString;
+use outbox_core::unstable::broker_address;
 use outbox_core::{
     BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Outcome, Provision,
     ProvisionError, PublishError, PublishReport, Publisher, TopicTemplate,
@@ -34,6 +35,8 @@ const MIN_EVENTS_PER_CHANNEL: usize = 64;
 /// Publishes to one RabbitMQ exchange. See the [crate's documentation](crate) for its guarantees.
 pub struct RabbitMqPublisher {
     shared: Arc<Shared>,
+    /// `None` for a client of the user's, whose servers are unknown.
+    address: Option<String>,
     topic: TopicTemplate,
     drop_log: DropLog,
 }
@@ -46,7 +49,15 @@ impl RabbitMqPublisher {
     /// Returns all validation errors, each naming its field.
     pub fn connect(config: RabbitMqConfig) -> Result<Self, Errors<ConfigError>> {
         match (config.parse_publish_settings(), config.parse_connection_settings()) {
-            (Ok(topic), Ok(uris)) => Self::new(config, topic, ConnectionManager::new(uris)),
+            (Ok(topic), Ok(uris)) => {
+                let nodes = uris.iter().map(|uri| format!("{}:{}", uri.authority.host, uri.authority.port));
+                let vhost = uris.first().map_or("/", |uri| uri.vhost.as_str());
+                // In a mistyped URL, options such as a password can follow the virtual host.
+                let vhost = vhost.split(['&', ';']).next().unwrap_or_default();
+                let target = format!("{vhost} {} {}", config.exchange, config.topic);
+                let address = Some(broker_address("rabbitmq", nodes, &target));
+                Ok(Self { address, ..Self::new(config, topic, ConnectionManager::new(uris))? })
+            }
             (publishing, connecting) => {
                 let mut errors = publishing.err().unwrap_or_default();
                 errors.extend(connecting.err().unwrap_or_default());
@@ -80,13 +91,8 @@ impl RabbitMqPublisher {
             .map_err(|error| vec![ConfigError::new("exchange", error.to_string())])?;
 
         Ok(Self {
-            shared: Arc::new(Shared {
-                config,
-                exchange,
-                connections,
-                bindings: BindingWatch::default(),
-                queue: JobQueue::default(),
-            }),
+            shared: Arc::new(Shared { config, exchange, connections, queue: JobQueue::default() }),
+            address: None,
             topic,
             drop_log: DropLog::default(),
         })
@@ -209,6 +215,10 @@ struct PendingJob {
 impl Publisher for RabbitMqPublisher {
     fn describe(&self) -> String {
         format!("RabbitMQ exchange `{}`, routing key `{}`", self.shared.config.exchange, self.topic.as_str())
+    }
+
+    fn address(&self) -> Option<String> {
+        self.address.clone()
     }
 
     fn capabilities(&self) -> Capabilities {

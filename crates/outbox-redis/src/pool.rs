@@ -28,6 +28,10 @@ impl Pool {
         Self { endpoint, idle: Mutex::default(), eviction_warning: OnceLock::new() }
     }
 
+    pub(crate) const fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
     /// Returns an idle connection, or opens one and checks that the server would keep what is appended.
     pub(crate) async fn take_for_appending(&self, config: &RedisConfig) -> Result<Connection, PublishError> {
         if let Some(connection) = self.take_idle() {

@@ -106,6 +106,10 @@ impl Publisher for RedisPublisher {
         format!("Redis stream `{}`", self.config.stream)
     }
 
+    fn address(&self) -> Option<String> {
+        Some(format!("redis {} {}", self.pool.endpoint().address(), self.config.stream))
+    }
+
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
         if self.config.deduplicates() {

@@ -22,6 +22,9 @@ pub struct RouteConfig {
     pub name: String,
     /// The events that the route matches. An event goes to the first matching route. Default: all.
     pub filter: Filter,
+    /// Names the destination for replicas that reach it at different addresses. Relays compare it in place of the
+    /// publisher's [address](outbox_core::Publisher::address). Default `None`.
+    pub destination_id: Option<String>,
     /// Whether events of one aggregate wait for each other. Default [`Ordering::Aggregate`].
     pub ordering: Ordering,
     /// The policy for permanently failed events. Default [`OnDead::Auto`], which keeps the aggregate in order.
@@ -126,6 +129,7 @@ impl RouteConfig {
             full_sweep_interval: Duration::from_secs(60),
             shutdown_grace: Duration::from_secs(20),
             topic_concurrency: BTreeMap::new(),
+            destination_id: None,
             grouping: None,
             reads_after_failure: false,
         }
@@ -143,6 +147,13 @@ impl RouteConfig {
     #[must_use]
     pub fn with_filter(mut self, filter: Filter) -> Self {
         self.filter = filter;
+        self
+    }
+
+    /// Sets [`destination_id`](Self::destination_id).
+    #[must_use]
+    pub fn with_destination_id(mut self, id: impl Into<String>) -> Self {
+        self.destination_id = Some(id.into());
         self
     }
 

@@ -8,6 +8,7 @@ use async_trait::async_trait;
 use aws_sdk_sns::Client;
 use aws_sdk_sns::config::{ProvideCredentials, SharedCredentialsProvider};
 use outbox_aws::sender::{Encoded, Sender};
+use outbox_core::unstable::broker_address;
 use outbox_core::{
     BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, ObjectState, Provision, ProvisionError,
     PublishError, PublishReport, Publisher,
@@ -115,6 +116,10 @@ impl SnsPublisher {
 impl Publisher for SnsPublisher {
     fn describe(&self) -> String {
         format!("SNS topic `{}`", self.topics.name())
+    }
+
+    fn address(&self) -> Option<String> {
+        Some(broker_address("sns", self.config.endpoint_url.as_deref(), &self.config.topic_arn))
     }
 
     fn capabilities(&self) -> Capabilities {

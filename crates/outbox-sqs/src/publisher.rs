@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::{ProvideCredentials, SharedCredentialsProvider};
 use outbox_aws::sender::{Encoded, Sender};
+use outbox_core::unstable::broker_address;
 use outbox_core::{
     BrokerObject, Capabilities, ConfigError, Envelope, Errors, Provision, ProvisionError, PublishError, PublishReport,
     Publisher,
@@ -93,6 +94,13 @@ impl SqsPublisher {
 impl Publisher for SqsPublisher {
     fn describe(&self) -> String {
         format!("SQS queue `{}`", self.config.queue_name())
+    }
+
+    fn address(&self) -> Option<String> {
+        // The last two parts of the URL are the account and the queue's name.
+        let account = self.config.queue_url.rsplit('/').nth(1).filter(|part| part.bytes().all(|b| b.is_ascii_digit()));
+        let server = self.config.endpoint_url.as_ref().unwrap_or(&self.config.queue_url);
+        Some(broker_address("sqs", [server], &format!("{}/{}", account.unwrap_or_default(), self.config.queue_name())))
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -363,6 +363,10 @@ impl Publisher for WebhookPublisher {
         format!("Webhook at {}", self.encoding.endpoint.origin())
     }
 
+    fn address(&self) -> Option<String> {
+        Some(self.encoding.endpoint.identity())
+    }
+
     fn capabilities(&self) -> Capabilities {
         let requests = self.config.max_in_flight;
         let mut capabilities =

@@ -153,7 +153,7 @@ async fn events_use_no_attempts_while_a_replicated_stream_is_full_on_nats_2_11()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn oversized_event_is_dead_lettered_and_relays_warn_if_their_destinations_for_one_route_differ() {
+async fn oversized_event_is_dead_lettered() {
     let db = Database::shared("oversized_row");
     let config = RelayConfig::new(&db.url());
     let nats = require("nats", Nats::start(Version::New));
@@ -161,15 +161,11 @@ async fn oversized_event_is_dead_lettered_and_relays_warn_if_their_destinations_
     let orders = admin.create_stream(stream("order", -1)).await.unwrap();
     db.psql("SELECT outbox.enqueue('order', '1', 'x', to_json(repeat('x', size))) FROM unnest('{20000000,1}'::int[]) AS size");
     let config = config.with("route.0.nats.url", &nats.url()).with("relay.on_dead", "continue");
-    let relay = config.start_with(&[]).await;
+    let _relay = config.start_with(&[]).await;
     until("the next event is delivered", async || stored(&orders).await == 1).await;
     until("the outbox is empty", async || db.count("events").await == 0).await;
     let reason = db.psql("SELECT reason_kind, length(payload::text), reason FROM outbox.dead_letters");
     assert!(reason.starts_with("rejected|20000002|the event is too large: 20000002 bytes"), "{reason}");
-
-    assert_eq!(relay.logged("not fanned out"), 0);
-    let other = config.with("route.0.nats.topic", "audit").start_with(&[]).await;
-    until("both relays warn", async || [&relay, &other].iter().all(|relay| relay.logged("not fanned out") > 0)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

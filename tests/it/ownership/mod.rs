@@ -2,6 +2,7 @@
 
 mod clock_skew;
 mod crash_detection;
+mod destinations;
 mod rebalancing;
 mod rollouts;
 mod yielding;

@@ -20,7 +20,7 @@ async fn yields_and_returns(db: &Database, config: RelayConfig, webhook: &str, s
     let mut endpoint = WebhookEndpoint::own().await;
     endpoint.provision().await;
     let proxy = FaultProxy::start(authority(&endpoint.url())).await.unwrap();
-    let config = config.with(&format!("{webhook}.signing"), "none");
+    let config = config.with(&format!("{webhook}.signing"), "none").with("route.0.destination_id", "endpoint");
     let replica = |name: &str, url: &str| config.clone().with("relay.name", name).with(&format!("{webhook}.url"), url);
     let healthy = replica("healthy", &endpoint.url());
     expect(call(&healthy, "migrate up"), 0, &[]);

@@ -20,9 +20,11 @@ pub(crate) struct Servers {
 impl Servers {
     /// Formats the hosts and ports for logs and error messages.
     pub(crate) fn describe(&self) -> String {
-        let servers: Vec<String> =
-            self.addresses.iter().map(|address| format!("{}:{}", address.host(), address.port())).collect();
-        servers.join(", ")
+        self.hosts_and_ports().join(", ")
+    }
+
+    pub(crate) fn hosts_and_ports(&self) -> Vec<String> {
+        self.addresses.iter().map(|address| format!("{}:{}", address.host(), address.port())).collect()
     }
 }
 

@@ -84,6 +84,10 @@ impl Publisher for Switch {
         self.direct.describe()
     }
 
+    fn address(&self) -> Option<String> {
+        self.direct.address()
+    }
+
     fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
         self.direct.destination_stats()
     }

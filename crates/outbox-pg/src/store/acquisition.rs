@@ -6,8 +6,8 @@
 //! 1. [`expire_leases`] deletes the expired leases, which frees their buckets.
 //! 2. [`begin_acquisition`] waits for its turn among all relays. The rest of that transaction takes the buckets.
 //!
-//! While relays with another list of routes own buckets, this relay takes none. If it is joining, it then gets no
-//! lease, and waits as a standby.
+//! While relays with another list of routes own buckets, or send this route to another address, this relay takes none.
+//! If it is joining, it then gets no lease, and waits as a standby.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,8 +23,9 @@ use crate::db::statement;
 use crate::queues::Queues;
 use crate::store::active_config::{self, ActiveConfig};
 use crate::store::ownership::{CALL_TIMEOUT, OwnershipSql, ThisRelay};
+use crate::store::relay_row::Standby;
 use crate::store::role_check::check_role;
-use crate::store::{buckets, relay_row};
+use crate::store::{buckets, destination, relay_row};
 
 /// Creates this relay's lease on a route, and takes its part of the buckets.
 ///
@@ -72,14 +73,23 @@ async fn join_inner(
 
     let active = begin_acquisition(&mut session, sql, queues, &ownership).await?;
     let connection = session.connection();
-    let fingerprint = match active {
-        ActiveConfig::Ours { fingerprint } => fingerprint,
+    let (fingerprint, paused_routes) = match active {
+        ActiveConfig::Ours { fingerprint, paused_routes } => (fingerprint, paused_routes),
         ActiveConfig::Others(conflict) => {
-            relay_row::register_standby(connection, sql, relay, &ownership, &conflict).await?;
+            let in_force = conflict.active_routes.clone();
+            let standby = Standby::for_routes(&ownership, conflict);
+            relay_row::register_standby(connection, sql, relay, &ownership, standby).await?;
             session.commit().await?;
-            return Ok(Acquisition::OtherRoutes { in_force: conflict.active_routes });
+            return Ok(Acquisition::OtherRoutes { in_force });
         }
     };
+
+    if let Some(conflict) = destination::find_conflict(connection, sql, relay, ownership.route()).await? {
+        let standby = Standby::for_destination(&fingerprint, &conflict, paused_routes);
+        relay_row::register_standby(connection, sql, relay, &ownership, standby).await?;
+        session.commit().await?;
+        return Ok(Acquisition::OtherDestination { difference: conflict.difference });
+    }
 
     buckets::create_if_missing(connection, sql, ownership.route()).await?;
     relay_row::create_lease(connection, sql, relay, &ownership, &fingerprint).await?;
@@ -99,15 +109,17 @@ pub(crate) async fn take_more(
     sessions: &Sessions,
     sql: &OwnershipSql,
     queues: Option<&Queues>,
+    relay: ThisRelay<'_>,
     ownership: &Ownership,
 ) -> Result<Acquisition, StoreError> {
-    sessions.within("acquiring buckets", CALL_TIMEOUT, take_more_inner(sessions, sql, queues, ownership)).await
+    sessions.within("acquiring buckets", CALL_TIMEOUT, take_more_inner(sessions, sql, queues, relay, ownership)).await
 }
 
 async fn take_more_inner(
     sessions: &Sessions,
     sql: &OwnershipSql,
     queues: Option<&Queues>,
+    relay: ThisRelay<'_>,
     ownership: &Ownership,
 ) -> Result<Acquisition, CallError> {
     // This can wait for another relay's acquisition, so it must not occupy the connection reserved for renewals.
@@ -120,6 +132,11 @@ async fn take_more_inner(
     if let ActiveConfig::Others(conflict) = active {
         session.commit().await?;
         return Ok(Acquisition::OtherRoutes { in_force: conflict.active_routes });
+    }
+
+    if let Some(conflict) = destination::find_conflict(connection, sql, relay, ownership.route()).await? {
+        session.commit().await?;
+        return Ok(Acquisition::OtherDestination { difference: conflict.difference });
     }
 
     let has_lease = relay_row::lock_lease(connection, sql, ownership).await?;

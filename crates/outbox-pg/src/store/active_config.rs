@@ -61,14 +61,15 @@ pub(super) async fn lock_and_activate(
         connection.execute(query).await?;
     }
 
-    Ok(ActiveConfig::Ours { fingerprint: config.our_fingerprint })
+    let paused_routes = serde_json::from_str(&config.pauses_json).unwrap_or_default();
+    Ok(ActiveConfig::Ours { fingerprint: config.our_fingerprint, paused_routes })
 }
 
 /// The result of trying to activate this relay's route configuration.
 pub(super) enum ActiveConfig {
     /// This relay's routes are active. They stay active until the transaction ends, and afterwards as long as a relay
     /// with these routes owns a bucket.
-    Ours { fingerprint: String },
+    Ours { fingerprint: String, paused_routes: StoredPauses },
     /// Relays with different routes still own buckets.
     Others(Conflict),
 }

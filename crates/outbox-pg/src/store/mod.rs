@@ -14,7 +14,7 @@
 mod acquisition;
 mod active_config;
 mod buckets;
-mod destination;
+pub(crate) mod destination;
 mod id_arrays;
 mod lane_check;
 pub(crate) mod liveness;
@@ -49,7 +49,7 @@ use outbox_core::{
 };
 use uuid::Uuid;
 
-use self::destination::DestinationHash;
+use self::destination::BarredRoutes;
 use self::lane_check::LaneCheck;
 use self::liveness::{CrashDetector, Liveness};
 use self::load::Candidate;
@@ -99,8 +99,7 @@ pub struct PgStore {
     sql: Statements,
 
     // Coordination with other relays
-    /// A hash of each route's destination, by route name. Relays compare them, and warn if they differ.
-    destination_hashes: HashMap<String, DestinationHash>,
+    barred_routes: BarredRoutes,
     /// The routes that an operator has paused.
     pauses: Pauses,
     /// What this relay tells the others about its health and load, and what it has learned about theirs.
@@ -143,7 +142,7 @@ impl PgStore {
                 write_back: WriteBackSql::new(&config.schema, lock_wait),
             },
 
-            destination_hashes: HashMap::new(),
+            barred_routes: BarredRoutes::default(),
             pauses: Pauses::default(),
             reports: Reports::default(),
             liveness: Liveness::new(config),
@@ -176,11 +175,11 @@ impl PgStore {
         self
     }
 
-    /// Describes a route's destination, so that a warning is logged if a live relay describes it differently. Only a
-    /// short hash of the description is stored. The description has no effect on delivery.
+    /// Shares the barred routes of a process with many outboxes, whose stores last only while an outbox is awake.
+    #[doc(hidden)]
     #[must_use]
-    pub fn with_destination(mut self, route: impl Into<String>, description: &str) -> Self {
-        self.destination_hashes.insert(route.into(), DestinationHash::new(description));
+    pub fn with_barred_routes(mut self, routes: BarredRoutes) -> Self {
+        self.barred_routes = routes;
         self
     }
 
@@ -239,13 +238,14 @@ impl PgStore {
     }
 
     /// `standby_id` identifies the relay on one route while it has no lease there, because it waits for relays with
-    /// different routes to stop.
+    /// different routes or another address to stop.
     fn this_relay(&self, standby_id: Uuid) -> ThisRelay<'_> {
         ThisRelay {
             name: &self.relay_name,
             standby_id,
             pauses: &self.pauses,
             reports: &self.reports,
+            barred_routes: &self.barred_routes,
             detector: self.crash_detector.as_ref(),
         }
     }
@@ -303,8 +303,9 @@ impl Store for PgStore {
     }
 
     async fn take_more(&self, owned: &Ownership) -> Result<Acquisition, StoreError> {
-        let sessions = self.sessions(owned.route());
-        acquisition::take_more(&sessions, &self.sql.ownership, self.queues.as_deref(), owned).await
+        let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(owned.route());
+        let relay = self.this_relay(standby_id);
+        acquisition::take_more(&sessions, &self.sql.ownership, self.queues.as_deref(), relay, owned).await
     }
 
     /// Gives some buckets back, and keeps the lease.
@@ -315,8 +316,7 @@ impl Store for PgStore {
     async fn renew(&self, owned: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
         let route = owned.route();
         let RouteResources { sessions, standby_id } = self.route_sessions.get_or_create(route);
-        let destination = self.destination_hashes.get(route);
-        renewal::renew(&sessions, &self.sql.ownership, owned, condition, destination, self.this_relay(standby_id)).await
+        renewal::renew(&sessions, &self.sql.ownership, owned, condition, self.this_relay(standby_id)).await
     }
 
     fn peers(&self, route: &str) -> Peers {

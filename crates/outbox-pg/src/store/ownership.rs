@@ -24,6 +24,7 @@ use crate::db::lock_wait::LockWait;
 use crate::db::prepared::Prepared;
 use crate::db::session::{Begin, CallError, Sessions};
 use crate::db::statement;
+use crate::store::destination::BarredRoutes;
 use crate::store::liveness::CrashDetector;
 use crate::store::pauses::Pauses;
 use crate::store::reports::Reports;
@@ -107,6 +108,7 @@ pub(crate) struct OwnershipSql {
     pub(super) lock_config: Arc<str>,
     pub(super) other_config_active: Arc<str>,
     pub(super) activate_config: Arc<str>,
+    pub(super) owner_states: Arc<str>,
     pub(super) has_buckets: Arc<str>,
     pub(super) register_standby: Arc<str>,
     pub(super) create_lease: Arc<str>,
@@ -130,6 +132,7 @@ impl OwnershipSql {
             lock_config: schema.sql(include_str!("sql/lock_config.sql")),
             other_config_active: schema.sql(include_str!("sql/other_config_active.sql")),
             activate_config: schema.sql(include_str!("sql/activate_config.sql")),
+            owner_states: schema.sql(include_str!("sql/owner_states.sql")),
             has_buckets: schema.sql(include_str!("sql/has_buckets.sql")),
             register_standby: schema.sql(include_str!("sql/stand_by.sql")),
             create_lease: schema.sql(include_str!("sql/register_relay.sql")),
@@ -157,6 +160,7 @@ pub(crate) struct ThisRelay<'a> {
     pub(crate) pauses: &'a Pauses,
     /// What this relay stores with its leases, and what it has read from those of the others.
     pub(super) reports: &'a Reports,
+    pub(super) barred_routes: &'a BarredRoutes,
     /// The crash detector, if enabled. It also runs on each attempt to join, because a standby relay has no lease
     /// renewals during which to check for crashed relays.
     pub(super) detector: Option<&'a CrashDetector>,

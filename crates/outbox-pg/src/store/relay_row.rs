@@ -1,14 +1,17 @@
 //! Writes and locks a relay's row in the table `relays`, of which it has one for each route.
 //!
 //! Normally the row is the relay's lease. A standby's row only shows that it waits. Each row has the fingerprint of its
-//! relay's list of routes.
+//! relay's list of routes. That of a standby never equals the active one.
 
+use outbox_core::unstable::LeaseState;
 use outbox_core::{Condition, Ownership};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
 use crate::db::statement;
 use crate::store::active_config::Conflict;
+use crate::store::destination::OtherDestination;
 use crate::store::ownership::{OwnershipSql, ThisRelay};
+use crate::store::pause_transfer::StoredPauses;
 
 /// Creates this relay's lease, and records whether the route is paused.
 pub(super) async fn create_lease(
@@ -18,6 +21,10 @@ pub(super) async fn create_lease(
     ownership: &Ownership,
     fingerprint: &str,
 ) -> sqlx::Result<()> {
+    // The next acquisition of another relay compares the address, and may come before this one's first renewal.
+    let address = relay.reports.address(ownership.route());
+    let state = address.map(|address| LeaseState { address: Some(address), ..LeaseState::default() }.into_json());
+
     let query = statement::query(AssertSqlSafe(&*sql.create_lease))
         .bind(ownership.owner)
         .bind(relay.name)
@@ -25,7 +32,8 @@ pub(super) async fn create_lease(
         .bind(env!("CARGO_PKG_VERSION"))
         .bind(fingerprint)
         .bind(ownership.route())
-        .bind(relay.standby_id); // the statement also deletes the row that the relay had as a standby, if any
+        .bind(relay.standby_id) // the statement also deletes the row that the relay had as a standby, if any
+        .bind(state);
     let is_paused: bool = connection.fetch_one(query).await?.try_get(0)?;
 
     relay.pauses.set(ownership.route(), is_paused);
@@ -48,7 +56,7 @@ impl Standby {
         Self { fingerprint: our_fingerprint, difference, is_barred: false, paused_routes }
     }
 
-    /// `fingerprint` is the active one. A standby is recognized by a different one, so it gets a suffix.
+    /// `fingerprint` is the active one. Relays and operators recognize a standby by a different one, so it gets a suffix.
     pub(super) fn for_destination(fingerprint: &str, conflict: &OtherDestination, paused_routes: StoredPauses) -> Self {
         Self {
             fingerprint: format!("{fingerprint}-elsewhere"),
@@ -66,23 +74,27 @@ pub(super) async fn register_standby(
     sql: &OwnershipSql,
     relay: ThisRelay<'_>,
     ownership: &Ownership,
-    conflict: &Conflict,
+    standby: Standby,
 ) -> sqlx::Result<()> {
     let route = ownership.route();
-    let difference = conflict.active_routes.as_ref().map(|active| ownership.selection.routes().difference(active));
-    let state = relay.reports.build_lease_state(route, Condition { difference, ..Condition::default() });
+    let Standby { fingerprint, difference, is_barred, paused_routes } = standby;
+
+    let mut state = relay.reports.build_lease_state(route, Condition { difference, ..Condition::default() });
+    if is_barred && let Some(report) = &mut state.report {
+        report.can_deliver = Some(false);
+    }
 
     let query = statement::query(AssertSqlSafe(&*sql.register_standby))
         .bind(relay.standby_id)
         .bind(relay.name)
         .bind(ownership.lease.as_secs_f64())
         .bind(env!("CARGO_PKG_VERSION"))
-        .bind(conflict.our_fingerprint.as_str())
+        .bind(fingerprint)
         .bind(route)
         .bind(state.into_json());
     connection.execute(query).await?;
 
-    let is_paused = conflict.paused_routes.iter().any(|(name, pause)| name == route || pause.is_cutover());
+    let is_paused = paused_routes.iter().any(|(name, pause)| name == route || pause.is_cutover());
     relay.pauses.set(route, is_paused);
     Ok(())
 }

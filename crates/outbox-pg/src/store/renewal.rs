@@ -16,7 +16,6 @@ use crate::db::allowance::CallKind;
 use crate::db::prepared::{self, Call, Prepared, Settings};
 use crate::db::schema::text_literal;
 use crate::db::session::{CallError, Sessions};
-use crate::store::destination::DestinationHash;
 use crate::store::liveness::{CrashDetector, Piggybacked};
 use crate::store::ownership::{CALL_TIMEOUT, OwnershipSql, ThisRelay};
 use crate::store::roster::Roster;
@@ -28,13 +27,11 @@ pub(super) async fn renew(
     sql: &OwnershipSql,
     ownership: &Ownership,
     condition: &Condition,
-    destination: Option<&DestinationHash>,
     relay: ThisRelay<'_>,
 ) -> Result<Renewal, StoreError> {
     let route = ownership.route();
 
-    let mut state = relay.reports.build_lease_state(route, condition.clone());
-    state.destination = destination.map(|destination| destination.digest.clone());
+    let state = relay.reports.build_lease_state(route, condition.clone());
     let has_yielded = relay.reports.has_yielded(route);
 
     let request = RenewalRequest { ownership, state, has_yielded, detector: relay.detector };
@@ -53,17 +50,14 @@ pub(super) async fn renew(
         standing.share = 0;
     }
 
-    record_response(relay, route, destination, roster);
+    record_response(relay, route, roster);
     Ok(Renewal::Held(standing))
 }
 
-/// Updates what this relay knows: whether another is less busy or has a different destination, whether the route is
-/// paused, and whether the others can deliver.
-fn record_response(relay: ThisRelay<'_>, route: &str, destination: Option<&DestinationHash>, roster: Roster) {
+/// Updates what this relay knows: whether another is less busy, whether the route is paused, and whether the others
+/// can deliver.
+fn record_response(relay: ThisRelay<'_>, route: &str, roster: Roster) {
     relay.reports.record_rival(route, roster.rival());
-    if let Some(destination) = destination {
-        destination.warn_on_mismatch(route, roster.has_other_destination(&destination.digest));
-    }
     relay.pauses.set(route, roster.is_paused);
     relay.reports.record_peers(route, roster);
 }
@@ -117,7 +111,7 @@ impl RenewalRequest<'_> {
         };
 
         session.keep(); // returns the connection to the pool
-        Ok(Roster::decode(&rows)?)
+        Ok(Roster::decode(&rows, self.state.address.as_deref())?)
     }
 
     /// Returns the arguments of `renew.sql`.

@@ -27,6 +27,11 @@ impl Reports {
         lock(&self.own).insert(route.to_owned(), report);
     }
 
+    /// Returns where this relay sends the route's events, if it has stated that.
+    pub(super) fn address(&self, route: &str) -> Option<String> {
+        lock(&self.own).get(route)?.address.clone()
+    }
+
     /// Returns the state to store with a lease. Its rank lets this relay win the outbox from a busier process. A relay
     /// that cannot deliver stores none, so that the outbox does not move to it.
     pub(super) fn build_lease_state(&self, route: &str, condition: Condition) -> LeaseState {
@@ -36,7 +41,7 @@ impl Reports {
         };
         let report = lock(&self.own).get(route).cloned();
 
-        LeaseState { report, rank, condition, ..LeaseState::default() }
+        LeaseState { address: self.address(route), report, rank, condition, ..LeaseState::default() }
     }
 
     /// Whether this relay leaves the route's buckets to others, because it cannot deliver or its process is busier.

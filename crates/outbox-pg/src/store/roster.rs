@@ -28,14 +28,14 @@ pub(super) struct Roster {
 }
 
 impl Roster {
-    /// Returns `None` if the lease is lost.
-    pub(super) fn decode(rows: &[PgRow]) -> sqlx::Result<Option<Self>> {
+    /// `own_address` is where this relay sends the route's events. Returns `None` if the lease is lost.
+    pub(super) fn decode(rows: &[PgRow], own_address: Option<&str>) -> sqlx::Result<Option<Self>> {
         let mut own = None;
         let mut others = Vec::new();
         for row in rows {
             // This relay's own row has no name.
             match row.try_get("name")? {
-                Some(name) => others.push(OtherRelay::decode(name, row)?),
+                Some(name) => others.push(OtherRelay::decode(name, row, own_address)?),
                 None => own = Some(row),
             }
         }
@@ -62,11 +62,6 @@ impl Roster {
             fair_share(active_peers, None, owned)
         };
         Standing { relays: self.peers().count() + 1, share, free: self.free }
-    }
-
-    /// Whether a peer sends this route to another destination than the one with this hash.
-    pub(super) fn has_other_destination(&self, digest: &str) -> bool {
-        self.peers().filter_map(|peer| peer.state.destination.as_deref()).any(|theirs| theirs != digest)
     }
 
     /// Returns the peer with the lowest rank. On a tie, one that is older than this relay comes first. A peer that has
@@ -117,7 +112,7 @@ impl Roster {
 #[derive(Debug)]
 struct OtherRelay {
     name: String,
-    /// The fingerprint of its route configuration, if that differs. `None` for a peer.
+    /// The fingerprint of its route configuration if that differs, or else its address if that does. `None` for a peer.
     other_routes: Option<String>,
     /// What it stored with its last renewal.
     state: LeaseState,
@@ -132,13 +127,18 @@ struct OtherRelay {
 }
 
 impl OtherRelay {
-    fn decode(name: String, row: &PgRow) -> sqlx::Result<Self> {
+    fn decode(name: String, row: &PgRow, own_address: Option<&str>) -> sqlx::Result<Self> {
         let state: Option<&str> = row.try_get("state")?;
+        let state = LeaseState::from_json(state.unwrap_or_default());
+
+        // A relay without buckets keeps its lease if one with another address then takes them. The two are no peers.
+        let other_fingerprint: Option<String> = row.try_get("other_routes")?;
+        let other_address = state.address.clone().filter(|theirs| own_address.is_some_and(|own| own != theirs));
 
         Ok(Self {
             name,
-            other_routes: row.try_get("other_routes")?,
-            state: LeaseState::from_json(state.unwrap_or_default()),
+            other_routes: other_fingerprint.or(other_address),
+            state,
             is_active: row.try_get("is_active")?,
             is_older: row.try_get("is_older")?,
             is_recent: row.try_get("is_recent")?,

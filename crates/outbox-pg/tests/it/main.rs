@@ -7,6 +7,7 @@ mod bulk;
 mod check;
 mod database;
 mod dead_letters;
+mod destinations;
 mod discard;
 mod drivers;
 mod encodings;

@@ -145,7 +145,7 @@ async fn different_route_configurations_are_never_active_together() {
         // Keep every relay that joined, even without buckets, because it may acquire some later.
         let joined = |(store, won)| match won {
             Acquisition::Owned(ownership) => Some((store, ownership)),
-            Acquisition::Lost | Acquisition::OtherRoutes { .. } => None,
+            Acquisition::Lost | Acquisition::OtherRoutes { .. } | Acquisition::OtherDestination { .. } => None,
         };
         let owned: Vec<(Arc<PgStore>, Ownership)> = claims.join_all().await.into_iter().filter_map(joined).collect();
         let of_first = owned.iter().filter(|(_, owned)| *owned.selection.routes() == lists[0]).count();

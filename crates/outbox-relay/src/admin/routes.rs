@@ -237,8 +237,10 @@ impl Route {
         let ordered = has_reports.then(|| reports.iter().any(|report| report.is_ordered));
         let keeps_history = has_reports.then(|| reports.iter().all(|report| report.keeps_history));
 
-        // A relay that cannot deliver yields its events to the others. Where it would publish to is then left out.
-        let publishing: Vec<&RouteReport> = reports.iter().copied().filter(|report| !report.has_yielded).collect();
+        // A relay that stands by or has yielded leaves its events to the others. Where it would publish to is left out.
+        let active = routing.members.iter().filter(|member| member.route == name && !member.is_standby);
+        let publishing: Vec<&RouteReport> =
+            active.filter_map(|member| member.report.as_ref()).filter(|report| !report.has_yielded).collect();
 
         Self {
             name: name.to_owned(),

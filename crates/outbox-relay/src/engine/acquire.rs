@@ -8,7 +8,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use outbox_core::{Acquisition, Condition, Ownership, PublishError, RouteReport, Routes, Selection};
+use outbox_core::{Acquisition, Condition, Ownership, PublishError, RouteReport, Selection};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -75,9 +75,14 @@ impl Acquirer<'_> {
                     return Some(Acquired { ownership, sent_at });
                 }
                 Ok(Acquisition::OtherRoutes { in_force }) => {
-                    self.report_standby(in_force.as_ref(), &mut standby_log, sent_at);
-                    self.start_health_check_if_due(&mut health_checks);
-                    self.report_standby_health();
+                    let difference = match in_force {
+                        Some(in_force) => self.selection.routes().difference(&in_force),
+                        None => "this version cannot read the active route configuration".to_owned(),
+                    };
+                    self.stand_by(difference, &mut standby_log, &mut health_checks, sent_at);
+                }
+                Ok(Acquisition::OtherDestination { difference }) => {
+                    self.stand_by(difference, &mut standby_log, &mut health_checks, sent_at);
                 }
                 // This relay has no lease that it could lose, so it simply tries again.
                 Ok(Acquisition::Lost) => {}
@@ -121,13 +126,8 @@ impl Acquirer<'_> {
         response
     }
 
-    /// Reports that this relay stands by, because the active relays have the routes `in_force` instead of its own.
-    fn report_standby(&mut self, in_force: Option<&Routes>, log: &mut LogLimit, now: Instant) {
-        let difference = match in_force {
-            Some(in_force) => self.selection.routes().difference(in_force),
-            None => "this version cannot read the active route configuration".to_owned(),
-        };
-
+    /// Reports how this relay differs from the active ones, and whether it could deliver instead.
+    fn stand_by(&mut self, difference: String, log: &mut LogLimit, health_checks: &mut HealthChecks, now: Instant) {
         if log.permit(now) {
             tracing::warn!(
                 target: LOG_TARGET,
@@ -139,6 +139,9 @@ impl Acquirer<'_> {
 
         self.reporter.set_standby(difference);
         self.reporter.replace_paused(self.executor.store.is_paused(&self.executor.config.name));
+
+        self.start_health_check_if_due(health_checks);
+        self.report_standby_health();
     }
 
     fn start_health_check_if_due(&mut self, checks: &mut HealthChecks) {

@@ -178,7 +178,9 @@ impl Lease {
         let ownership = match result {
             Ok(Acquisition::Owned(ownership)) => ownership,
             Ok(Acquisition::Lost) => return Break(Stop::LeaseLost),
-            Ok(Acquisition::OtherRoutes { .. }) => return Break(Stop::OtherRoutesActive),
+            Ok(Acquisition::OtherRoutes { .. } | Acquisition::OtherDestination { .. }) => {
+                return Break(Stop::OtherRoutesActive);
+            }
             Err(error) => {
                 cx.report_and_back_off(StoreCall::Rebalance, &error);
                 return Continue(Buckets::NONE);

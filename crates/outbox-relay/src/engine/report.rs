@@ -16,6 +16,7 @@ use crate::telemetry::{Counters, DestinationFigures};
 #[derive(Debug)]
 pub(super) struct ReportDetails<'a> {
     destination: String,
+    address: Option<String>,
     is_ordered: bool,
     counters: &'a Counters,
     problems: Option<&'a dyn ProblemSource>,
@@ -34,6 +35,10 @@ impl<'a> ReportDetails<'a> {
 
         Self {
             destination: catch_unwind(AssertUnwindSafe(|| publisher.describe())).unwrap_or_default(),
+            address: match &config.destination_id {
+                Some(id) => Some(id.clone()),
+                None => catch_unwind(AssertUnwindSafe(|| publisher.address())).unwrap_or_default(),
+            },
             is_ordered: config.ordering == Ordering::Aggregate,
             counters,
             problems,
@@ -46,6 +51,7 @@ impl<'a> ReportDetails<'a> {
 
     pub(super) fn add_to(&mut self, report: &mut RouteReport, condition: &Condition, now: Instant) {
         report.destination.clone_from(&self.destination);
+        report.address.clone_from(&self.address);
         report.is_ordered = self.is_ordered;
         self.add_rates(report, now);
 

@@ -129,7 +129,7 @@ families! {
         "1 while the relay is listening for commit notifications; otherwise idle routes poll. Omitted when \
          relay.wakeup is poll.";
     STANDBY = "outbox_config_standby", Gauge, ["route"],
-        "1 while this relay is on standby because active relays have a different route configuration.";
+        "1 while this relay is on standby because active relays have different routes or destinations.";
 
     // The health of the database.
     WRITER_AGE = "outbox_oldest_writer_age_seconds", Gauge, ["route"],

@@ -69,7 +69,7 @@ pub(super) fn problem(relay: &RelayHealth) -> Option<String> {
 fn problem_of_route(route: &RouteHealth) -> Option<String> {
     let status = route.status();
     if let Some(difference) = &status.standby {
-        return Some(format!("other relays have different routes: {difference}"));
+        return Some(format!("other relays have different routes or destinations: {difference}"));
     }
 
     let problem = status.first_error()?;

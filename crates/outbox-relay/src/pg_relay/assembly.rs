@@ -43,8 +43,6 @@ pub(super) struct Settings {
     pub(super) is_queue: bool,
     /// Where the events go. A consumer can have either kind of recipient.
     pub(super) recipient: Recipient,
-    /// Route names, each with the user's description of where the route publishes to.
-    pub(super) route_descriptions: Vec<(String, String)>,
     pub(super) history: Option<(Duration, Partition)>,
     /// Set if the relay shares its connections with the other relays of a service.
     pub(super) shared_connections: Option<SharedConnections>,
@@ -63,7 +61,6 @@ impl Settings {
             role,
             is_queue: false,
             recipient: Recipient::Publishers,
-            route_descriptions: Vec::new(),
             history: None,
             shared_connections: None,
             subject: None,
@@ -236,10 +233,6 @@ impl Settings {
             Some(shared) => shared.store(&self.database, &self.inherited.name)?,
             None => PgStore::new(&self.database, &self.inherited.name)?,
         };
-
-        for (route, description) in &self.route_descriptions {
-            store = store.with_destination(route, description);
-        }
 
         // Fence the routes, so that after a failover they delete no event that has come back.
         if self.role.belongs_to_consumer() {

@@ -105,14 +105,6 @@ impl PgRelayBuilder {
         self
     }
 
-    /// Sets the text that tells operators where a route publishes to. It must contain no credentials. See
-    /// [`PgStore::with_destination`](outbox_pg::PgStore::with_destination).
-    #[must_use]
-    pub fn with_destination(mut self, route: impl Into<String>, description: impl Into<String>) -> Self {
-        self.settings.route_descriptions.push((route.into(), description.into()));
-        self
-    }
-
     /// Wakes idle routes with `LISTEN`/`NOTIFY` (the doorbell), and polls for missed and scheduled events every
     /// `fallback`, from 10 ms to 365 days. This is the default, with 2 s.
     #[must_use]

@@ -154,5 +154,6 @@ fn crash_isolation(relay: &str) -> Problem {
 }
 
 fn standby(relay: &str, difference: &str) -> Problem {
-    Problem::new(Code::Standby, format!("other relays have different routes: {difference}")).on_relay(relay)
+    Problem::new(Code::Standby, format!("other relays have different routes or destinations: {difference}"))
+        .on_relay(relay)
 }

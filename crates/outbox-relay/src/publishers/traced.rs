@@ -42,6 +42,10 @@ impl<T: Tracer> Publisher for Traced<T> {
         self.inner.describe()
     }
 
+    fn address(&self) -> Option<String> {
+        self.inner.address()
+    }
+
     fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
         self.inner.destination_stats()
     }

@@ -151,6 +151,10 @@ impl Publisher for Transform {
         self.inner.describe()
     }
 
+    fn address(&self) -> Option<String> {
+        self.inner.address()
+    }
+
     fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
         self.inner.destination_stats()
     }

@@ -184,6 +184,10 @@ impl Publisher for Redecoder {
         self.inner.describe()
     }
 
+    fn address(&self) -> Option<String> {
+        self.inner.address()
+    }
+
     fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
         self.inner.destination_stats()
     }

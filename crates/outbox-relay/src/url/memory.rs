@@ -100,6 +100,10 @@ impl Publisher for MemoryPublisher {
         format!("`memory:{}`", self.channel.name)
     }
 
+    fn address(&self) -> Option<String> {
+        Some(format!("memory {}", self.channel.name))
+    }
+
     fn capabilities(&self) -> Capabilities {
         // It promises nothing, such as deduplication, except that a batch arrives in order.
         Capabilities::CAUTIOUS.keeping_order_in_batch()

@@ -60,6 +60,23 @@ async fn url_selects_the_broker_or_names_its_missing_feature() {
     }
 }
 
+#[tokio::test]
+async fn address_has_no_secret_and_changes_only_with_the_destination() {
+    for (_, _, url, _) in URLS.into_iter().filter(|(_, is_enabled, ..)| *is_enabled) {
+        let address_of = |url: &str| publisher(url).unwrap().address().unwrap();
+        let address = address_of(&url.replace("SECRET", SECRET));
+        assert!(!address.contains(SECRET), "{address}");
+
+        let retuned = url.replace("channels=2", "channels=3").replace("=2s", "=3s").replace("max_len=5", "max_len=6");
+        assert_eq!(address_of(&retuned.replace("127.0.0.1:1,[::1]:2", "[::1]:2,127.0.0.1:1")), address);
+        assert_ne!(address_of(&url.replace("127.0.0.1", "localhost")), address);
+
+        let other_target = url.replace("orders", "carts").replace("a%26b", "c").replace("stream=17", "stream=18");
+        let other_target = other_target.replace("/in?", "/out?").replace("format=debezium", "topic=carts");
+        assert_ne!(address_of(&other_target), address);
+    }
+}
+
 #[cfg(all(feature = "kafka-base", feature = "subscriber"))]
 #[tokio::test]
 async fn only_msk_iam_needs_the_aws_crates() {

@@ -115,6 +115,15 @@ impl Endpoint {
         format!("{}://{}", self.scheme, self.authority)
     }
 
+    /// Identifies the endpoint by its origin and a hash of its path, which is too short to reveal a secret in the path.
+    /// The query is left out, because it often holds a token that is rotated.
+    pub(crate) fn identity(&self) -> String {
+        let path = self.literals().collect::<Vec<_>>().join("{}");
+        let hash = ring::digest::digest(&ring::digest::SHA256, path.as_bytes());
+        let short = hash.as_ref().iter().take(3).fold(0_u32, |short, byte| (short << 8) | u32::from(*byte));
+        format!("{} path #{short:06x}", self.origin())
+    }
+
     /// Returns the literal path segments and query components, which may be secret and must be redacted from errors.
     pub(crate) fn secrets(&self) -> Vec<String> {
         let segments = self.literals().flat_map(|text| text.split('/'));

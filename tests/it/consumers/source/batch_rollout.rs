@@ -148,7 +148,7 @@ async fn batches_roll_out_and_back_by_the_steps_of_the_manual_on_redis() {
     // One old handler has been overlooked.
     deployment.deploy(&[Replica::IgnoresArrays, NEW]);
     let new_relay = deployment.batching.start_with(&[]).await;
-    until("the relays share the route", async || new_relay.buckets().await > 0).await;
+    until("the new relay stands by", async || new_relay.logged("standing by") > 0).await;
     deployment.deliver().await;
     assert_eq!(old_relay.stop().await, Some(0));
     deployment.deliver().await;

@@ -1,6 +1,6 @@
--- Called by: Store::acquire, after lock_config.sql, while relays with different routes own buckets. Records a
--- standby relay so that operators can see it. The row owns no buckets and is not an active member. The statement runs
--- about once a second, but updates the row only four times per lease, or if it has changed.
+-- Called by: Store::acquire, after lock_config.sql, while relays with different routes or another address own buckets.
+-- Records a standby relay so that operators can see it. The row owns no buckets and is not an active member. The
+-- statement runs about once a second, but updates the row only four times per lease, or if it has changed.
 -- $1 standby ID, $2 relay name, $3 lease in seconds, $4 version, $5 fingerprint of its routes, $6 route, $7 condition.
 -- Index: relays_pkey. Locks: this relay's standby row.
 INSERT INTO {schema}.relays AS r

@@ -26,6 +26,10 @@ impl Publisher for Discard {
         "None; events are discarded".to_owned()
     }
 
+    fn address(&self) -> Option<String> {
+        Some(DISCARD.to_owned())
+    }
+
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS.keeping_order_in_batch()
     }

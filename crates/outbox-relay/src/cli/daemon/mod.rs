@@ -230,8 +230,6 @@ fn relay_builder(
 
     for (route, publishers) in outbox.routes.iter().zip(publishers_by_route) {
         builder = builder.route_to(route.config.clone(), publishers);
-        // Relays compare this text to find out whether they publish the route to the same place.
-        builder = builder.with_destination(&route.config.name, route.destination_identity());
     }
     Ok(builder)
 }

@@ -1,7 +1,7 @@
 //! The *identity* of a destination: a text that says where its events go.
 //!
 //! It is the broker's name and the values of some of its keys, separated by spaces. It has no credentials, so rotating
-//! them does not change it. Relays of different releases compare a hash of this text, so its form must never change.
+//! them does not change it. Queues and consumers store a hash of this text, so its form must never change.
 
 /// The keys that earlier releases put into the identity of every broker, whether it had them or not.
 const FIXED_SLOTS: [&str; 5] = ["url", "brokers", "queue_url", "exchange", "topic"];

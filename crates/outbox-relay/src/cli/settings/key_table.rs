@@ -467,6 +467,13 @@ pub(crate) const KEYS: &[Key] = &[
         "[Publisher URL](broker-urls.md), such as `nats://localhost?topic=events.{event_type:tokens}`.",
     ),
     key(
+        ROUTE,
+        "destination_id",
+        Kind::Text,
+        KeyDefault::Described("the destination's address"),
+        "A name for the destination, for [replicas that reach it at different addresses](../concepts/routing.md#changing-a-destination). Relays share the route only if they agree on it.",
+    ),
+    key(
         MATCH,
         "aggregate_type",
         Kind::Patterns,

@@ -321,8 +321,8 @@ pub(crate) struct RouteSettings {
 }
 
 impl RouteSettings {
-    /// Identifies where the route publishes, without credentials. Relays compare a hash of this text to find out
-    /// whether they have the same route configuration.
+    /// Identifies where the route publishes, without credentials. A consumer stores a hash of this text to
+    /// identify its handler.
     pub(crate) fn destination_identity(&self) -> String {
         let mut all: Vec<String> = self.destinations.iter().map(|destination| destination.broker.identity()).collect();
         all.sort_unstable();

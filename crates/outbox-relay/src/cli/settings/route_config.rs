@@ -26,6 +26,7 @@ pub(super) fn read(lookup: &Lookup<'_>, route: Option<Scope>, problems: &mut Vec
     let mut config = defaults(lookup.merged, route, name);
 
     config.filter = filter(lookup, route);
+    config.destination_id = lookup.text(&path_for(route, "route.destination_id"));
     if choice(lookup, route, "ordering").as_deref() == Some("none") {
         config.ordering = Ordering::None;
     }

@@ -159,11 +159,6 @@ impl Table {
         self.definition.support
     }
 
-    /// Whether the key has a value, which may be its default.
-    pub(crate) fn has(&self, name: &str) -> bool {
-        self.values.contains_key(name)
-    }
-
     /// The value of a text key. For a secret that comes from a file, this is the file's current content.
     pub(crate) fn read_text(&self, name: &str) -> Option<String> {
         self.values.get(name)?.read_text()

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use futures_util::future::join_all;
+use outbox_core::unstable::fan_out_address;
 use outbox_core::{
     BrokerObject, Capabilities, ConfigError, DestinationStats, Envelope, Outcome, Provision, ProvisionError,
     PublishError, PublishReport, Publisher, Receipt,
@@ -197,6 +198,10 @@ impl Publisher for FanOut {
             .map(|destination| format!("{} ({})", destination.name(), destination.publisher.describe()))
             .collect();
         format!("{DESCRIPTION_PREFIX}{}", entries.join(", "))
+    }
+
+    fn address(&self) -> Option<String> {
+        fan_out_address(self.destinations.iter().map(|destination| destination.publisher.address()))
     }
 
     fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {

@@ -135,6 +135,10 @@ impl Publisher for HandlerPublisher {
         "In-process handler".to_owned()
     }
 
+    fn address(&self) -> Option<String> {
+        Some("in-process handler".to_owned())
+    }
+
     /// Promises no order within a batch and no deduplication, and sets no limits.
     fn capabilities(&self) -> Capabilities {
         Capabilities::CAUTIOUS

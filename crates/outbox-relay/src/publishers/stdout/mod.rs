@@ -6,6 +6,7 @@ mod output;
 use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
+// tidy: the publisher opens no file, and only wraps the descriptor of standard output
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read, Seek, Write};
 use std::sync::Arc;
@@ -13,6 +14,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use async_trait::async_trait;
+use outbox_core::unstable::STDOUT_ADDRESS;
 use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
@@ -182,6 +184,10 @@ impl fmt::Debug for StdoutPublisher {
 impl Publisher for StdoutPublisher {
     fn describe(&self) -> String {
         "Standard output".to_owned()
+    }
+
+    fn address(&self) -> Option<String> {
+        Some(STDOUT_ADDRESS.to_owned())
     }
 
     /// Promises only the order within a batch: no deduplication, and no limits.

@@ -13,6 +13,7 @@ use crate::db::config::PgConfig;
 use crate::db::session::Pool;
 use crate::migrate;
 use crate::store::acquisition;
+use crate::store::destination::BarredRoutes;
 use crate::store::ownership::{self, OwnershipSql, ThisRelay};
 use crate::store::pauses::Pauses;
 use crate::store::renewal;
@@ -55,7 +56,8 @@ fn pool_as_monitor(database: &TestDb) -> Arc<Pool> {
 fn relay() -> ThisRelay<'static> {
     let pauses: &Pauses = Box::leak(Box::default());
     let reports: &Reports = Box::leak(Box::default());
-    ThisRelay { name: "test", standby_id: Uuid::new_v4(), pauses, reports, detector: None }
+    let barred_routes: &BarredRoutes = Box::leak(Box::default());
+    ThisRelay { name: "test", standby_id: Uuid::new_v4(), pauses, reports, barred_routes, detector: None }
 }
 
 async fn acquire(sessions: &Sessions, sql: &OwnershipSql, lease: Duration) -> Ownership {
@@ -128,7 +130,7 @@ async fn renewal_times_out_after_a_third_of_the_lease() {
     let sql = OwnershipSql::new(&SchemaName::default(), LockWait::Unlimited);
     let owned = Ownership { lease: SHORT * 3, ..acquire(&sessions, &sql, Duration::from_secs(60)).await };
     conn.execute("BEGIN; LOCK TABLE outbox.relays IN ACCESS EXCLUSIVE MODE").await.unwrap();
-    let timed_out = renewal::renew(&sessions, &sql, &owned, &Condition::default(), None, relay()).await.unwrap_err();
+    let timed_out = renewal::renew(&sessions, &sql, &owned, &Condition::default(), relay()).await.unwrap_err();
     assert_eq!(timed_out.kind(), StoreErrorKind::Unavailable);
     // The client and the server both time out after a third of the lease. Either may report it first.
     let cause = format!("{timed_out:?}");
@@ -147,7 +149,7 @@ async fn renewal_succeeds_while_all_work_connections_are_busy() {
     let (_read, _settle) = (sessions.open().await.unwrap(), sessions.open().await.unwrap());
     let third = tokio::time::timeout(SHORT, sessions.open()).await;
     assert!(third.is_err(), "the route must not exceed its quota");
-    assert!(renewal::renew(&sessions, &sql, &owned, &Condition::default(), None, relay()).await.unwrap().is_held());
+    assert!(renewal::renew(&sessions, &sql, &owned, &Condition::default(), relay()).await.unwrap().is_held());
     ownership::release_route(&sessions, &sql, &owned).await.unwrap();
 }
 
@@ -166,7 +168,7 @@ async fn stalled_route_does_not_use_connections_reserved_for_another_route() {
     assert!(tokio::time::timeout(SHORT, other.open()).await.is_err(), "the route must not exceed its quota");
     let sql = OwnershipSql::new(&SchemaName::default(), LockWait::Unlimited);
     let owned = acquire(&hanging, &sql, Duration::from_secs(60)).await;
-    assert!(renewal::renew(&hanging, &sql, &owned, &Condition::default(), None, relay()).await.unwrap().is_held());
+    assert!(renewal::renew(&hanging, &sql, &owned, &Condition::default(), relay()).await.unwrap().is_held());
     held.pop().unwrap().roll_back().await.unwrap();
     other.open().await.unwrap().keep();
 }

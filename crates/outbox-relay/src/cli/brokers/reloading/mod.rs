@@ -150,6 +150,10 @@ impl Publisher for Reloading {
         self.initial.describe()
     }
 
+    fn address(&self) -> Option<String> {
+        self.initial.address()
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.initial.capabilities()
     }

@@ -9,6 +9,7 @@ use outbox_pg::Role;
 use outbox_pg::outboxes::Database;
 use outbox_pg::queues::{Contents, Queue, RecordedQueue};
 
+use super::peers;
 use crate::admin::AdminService;
 use crate::admin::check::{Connections, Finding, Grade, shorten};
 use crate::admin::escape::one_line;
@@ -112,6 +113,8 @@ async fn check_outbox(
         }
         _ => {}
     }
+
+    findings.extend(Box::pin(peers::check(&mut admin, outbox)).await?);
     Ok(findings)
 }
 

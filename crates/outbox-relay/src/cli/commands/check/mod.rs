@@ -3,6 +3,7 @@
 mod broker;
 mod database;
 mod lines;
+mod peers;
 
 use std::sync::Arc;
 

@@ -120,7 +120,7 @@ fn add_relay(fields: &mut Fields, owner: &Owner) {
     let (Some(version), Some(config_hash)) = (&owner.version, &owner.config) else { return };
 
     if owner.standby {
-        let mut text = "until relays with other routes have stopped".to_owned();
+        let mut text = "until relays with other routes or destinations have stopped".to_owned();
         if let Some(Condition { difference: Some(how_routes_differ), .. }) = &owner.condition {
             text += &format!(": {how_routes_differ}");
         }

@@ -1,0 +1,77 @@
+//! Tests of relays that state where they send a route's events.
+
+use std::time::Duration;
+
+use outbox_core::{Acquisition, Condition, Ownership, Renewal, RouteReport, Selection, Store as _};
+use outbox_pg::outboxes::BarredRoutes;
+use outbox_pg::{PgConfig, PgStore};
+
+use crate::database::Database;
+
+const LEASE: Duration = Duration::from_secs(600);
+
+fn relay(database: &Database, address: Option<&str>) -> PgStore {
+    let store = PgStore::new(&PgConfig::new(database.url()), "test").unwrap();
+    let mut report = RouteReport::default();
+    report.address = address.map(str::to_owned);
+    store.set_report("orders", report);
+    store
+}
+
+async fn try_join(store: &PgStore) -> Acquisition {
+    store.acquire(&Selection::everything("orders"), LEASE).await.unwrap()
+}
+
+async fn join(store: &PgStore) -> Ownership {
+    match try_join(store).await {
+        Acquisition::Owned(ownership) => ownership,
+        other => panic!("{other:?}"),
+    }
+}
+
+#[tokio::test]
+async fn route_is_shared_only_with_the_same_address_or_none() {
+    let database = Database::migrated("addresses");
+    let [first, same, silent, other] = [Some("a"), Some("a"), None, Some("b")].map(|address| relay(&database, address));
+
+    // The owner has yet to renew its lease.
+    let owned = join(&first).await;
+    let difference = "`orders` goes to `b` instead of `a`".to_owned();
+    assert_eq!(try_join(&other).await, Acquisition::OtherDestination { difference });
+    let waiting = join(&same).await;
+    let unstated = join(&silent).await;
+    silent.release(&unstated).await.unwrap();
+
+    // The other address takes over before the remaining relay has any bucket.
+    first.release(&owned).await.unwrap();
+    let taken = join(&other).await;
+    assert!(!taken.tokens.is_empty());
+    assert!(matches!(same.take_more(&waiting).await.unwrap(), Acquisition::OtherDestination { .. }));
+    let renewal = other.renew(&taken, &Condition::default()).await.unwrap();
+    assert!(matches!(renewal, Renewal::Held(standing) if standing.relays == 1), "{renewal:?}");
+}
+
+#[tokio::test]
+async fn relay_joins_an_owner_that_states_no_address() {
+    let database = Database::migrated("no_address");
+    let _owned = join(&relay(&database, None)).await;
+
+    let joined = try_join(&relay(&database, Some("a"))).await;
+
+    assert!(matches!(joined, Acquisition::Owned(_)), "{joined:?}");
+}
+
+#[tokio::test]
+async fn process_that_would_print_a_delivered_route_stays_barred_from_it() {
+    let database = Database::migrated("barred");
+    let production = relay(&database, Some("a"));
+    let barred = BarredRoutes::default();
+    let printing = || relay(&database, Some("stdout")).with_barred_routes(barred.clone());
+
+    let owned = join(&production).await;
+    assert!(matches!(try_join(&printing()).await, Acquisition::OtherDestination { .. }));
+    production.release(&owned).await.unwrap();
+
+    assert!(matches!(try_join(&printing()).await, Acquisition::OtherDestination { .. }));
+    assert!(try_join(&relay(&database, Some("stdout"))).await.owned().is_some(), "a restart lifts the bar");
+}
