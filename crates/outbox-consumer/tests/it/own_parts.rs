@@ -1,7 +1,7 @@
 //! A consumer with the application's own pool and inbox.
 
 use outbox_consumer::{Consumer, Context, HandlerResult, PgConfig, SchemaName};
-use outbox_pg::inbox::Inbox;
+use outbox_pg::inbox::{DEFAULT_RETENTION, Inbox};
 use sqlx::Executor as _;
 use sqlx::postgres::{PgConnectOptions, PgPool, PgPoolOptions};
 
@@ -43,4 +43,20 @@ async fn handlers_get_the_settings_of_a_copied_pool_but_not_its_limit() {
     let _replica = Replica::start(builder.handle(placed));
     case.queue.send(&event("placed", 1));
     case.wait_for("SELECT entry FROM shop.ledger", "1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn purge_of_the_whole_inbox_leaves_out_consumers_with_their_own_retention() {
+    let case = Case::new();
+    Replica::start(case.builder().handle(placed).with_inbox_retention(None)).ready().stop().await;
+    case.query("DELETE FROM inbox.replicas");
+    case.query(
+        "INSERT INTO inbox.processed_events SELECT name, gen_random_uuid(), now() - interval '1 year' \
+         FROM unnest('{test,source:consumer_billing,own_client}'::text[]) AS name",
+    );
+
+    let mut conn = case.database().connect().await.unwrap();
+    assert_eq!(Inbox::default().purge(&mut conn, DEFAULT_RETENTION).await.unwrap(), 1);
+    let names = "SELECT string_agg(consumer, ' ' ORDER BY consumer) FROM inbox.processed_events";
+    assert_eq!(case.query(names), "source:consumer_billing test");
 }

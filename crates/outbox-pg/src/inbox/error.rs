@@ -53,7 +53,7 @@ pub enum InboxError {
     /// The role lacks a required privilege.
     #[error(
         "this role lacks a privilege on the inbox: USAGE on schema \"{schema}\" and INSERT and SELECT on its \
-         table processed_events; purging also needs DELETE"
+         table processed_events; purging also needs DELETE, and SELECT on the schema's other tables"
     )]
     Denied {
         /// The schema name.

@@ -76,6 +76,7 @@ pub use self::pool::HandlerPool;
 pub use self::positions::{Positions, has_asynchronous_standby};
 pub use self::queue::LocalQueue;
 pub use self::replicas::{Configuration, Predecessor, Replicas, SchemaClaim};
+pub use self::row::Incoming;
 use crate::SchemaName;
 pub use crate::db::primary::FailoverWatch;
 use crate::db::{sqlstate, statement};
@@ -204,8 +205,9 @@ impl Inbox {
     /// Returns the SQL that creates or upgrades the table in an existing schema, for use with your own migration tool.
     #[must_use]
     pub fn sql(&self) -> String {
-        let script = concat!(include_str!("sql/inbox_create.sql"), include_str!("sql/inbox_fingerprint.sql"));
-        self.schema.sql(script).as_ref().to_owned()
+        [include_str!("sql/inbox_create.sql"), include_str!("sql/inbox_fingerprint.sql")]
+            .map(|template| self.schema.sql(template))
+            .concat()
     }
 
     /// Records an event as processed by a consumer, in the transaction that applies its effects. `event` is a
@@ -287,6 +289,9 @@ impl Inbox {
 
     /// Deletes entries older than `retention` by the database clock, and returns the count.
     ///
+    /// It leaves out the entries of the `outbox-consumer` crate and of the relay's `[[consumer]]`, which have their own
+    /// retention.
+    ///
     /// Each batch commits separately unless the caller has a transaction open. Purging does not block consumers and can
     /// run concurrently. Once a day is enough.
     ///
@@ -297,7 +302,23 @@ impl Inbox {
     /// # Cancel safety
     /// Dropping the future may leave the purge incomplete.
     pub async fn purge(&self, conn: &mut PgConnection, retention: Duration) -> Result<u64, InboxError> {
-        self.delete_old(conn, None, retention).await
+        let kept = self.managed_consumers(conn).await.map_err(|error| self.classify(error))?;
+        self.delete_old(conn, None, &kept, retention).await
+    }
+
+    /// Returns the names of the consumers that purge their own entries.
+    async fn managed_consumers(&self, conn: &mut PgConnection) -> sqlx::Result<Vec<String>> {
+        // Inside the caller's transaction this is a savepoint, so an error leaves that usable.
+        let mut tx = conn.begin().await?;
+        let sql = self.schema.sql(include_str!("sql/inbox_managed.sql"));
+        let names = statement::query_scalar(AssertSqlSafe(sql)).fetch_all(&mut *tx).await;
+        tx.rollback().await?;
+
+        match names {
+            // Only such consumers create these tables.
+            Err(error) if sqlstate::MISSING_OBJECT.matches(&error) => Ok(Vec::new()),
+            names => names,
+        }
     }
 
     /// Like [`purge`](Self::purge), for the entries of one consumer only.
@@ -310,14 +331,15 @@ impl Inbox {
         consumer: &str,
         retention: Duration,
     ) -> Result<u64, InboxError> {
-        self.delete_old(conn, Some(consumer), retention).await
+        self.delete_old(conn, Some(consumer), &[], retention).await
     }
 
-    /// Purges the entries of `consumer` or, with `None`, those of all consumers.
+    /// Purges the entries of `consumer` or, with `None`, those of all consumers that are not `kept`.
     async fn delete_old(
         &self,
         conn: &mut PgConnection,
         consumer: Option<&str>,
+        kept: &[String],
         retention: Duration,
     ) -> Result<u64, InboxError> {
         if retention < MIN_RETENTION {
@@ -326,20 +348,24 @@ impl Inbox {
 
         let micros = i64::try_from(retention.as_micros()).unwrap_or(i64::MAX).min(MAX_RETENTION_MICROS);
         let mut purged = 0;
+        let mut resume_at: Option<String> = None;
         loop {
             let mut tx = conn.begin().await?;
-            let deleted = statement::query(AssertSqlSafe(Arc::clone(&self.purge_sql)))
-                .bind(micros)
-                .bind(i64::from(PURGE_BATCH))
-                .bind(consumer)
-                .execute(&mut *tx)
-                .await
-                .map_err(|error| self.classify(error))?
-                .rows_affected();
+            let (deleted, latest): (i64, Option<String>) =
+                statement::query_as(AssertSqlSafe(Arc::clone(&self.purge_sql)))
+                    .bind(micros)
+                    .bind(i64::from(PURGE_BATCH))
+                    .bind(consumer)
+                    .bind(kept)
+                    .bind(resume_at)
+                    .fetch_one(&mut *tx)
+                    .await
+                    .map_err(|error| self.classify(error))?;
             tx.commit().await?;
 
-            purged += deleted;
-            if deleted < u64::from(PURGE_BATCH) {
+            purged += deleted.unsigned_abs();
+            resume_at = latest;
+            if deleted < i64::from(PURGE_BATCH) {
                 return Ok(purged);
             }
         }

@@ -245,7 +245,7 @@ async fn id_that_another_replica_takes_meanwhile_stores_nothing() {
         tx.commit().await.unwrap();
     };
     let race = async { tokio::join!(queue.store_if_new(&mut conn, &incoming[1..], None), commit) };
-    let (is_stored, ()) = outbox_fixtures::wait::guarded("the statement waits for the lock", Box::pin(race)).await;
+    let (is_stored, ()) = outbox_fixtures::wait::guarded("the statement waits for the lock", race).await;
     assert!(!is_stored.unwrap());
 
     assert!(!queue.store_if_new(&mut conn, &incoming[1..], None).await.unwrap());

@@ -26,13 +26,15 @@ pub(crate) enum InboxCommand {
     /// Compares the producer's history (history.keep) with the consumer's inbox, and changes nothing. --since and
     /// --before select by the time of publication. Exits 1 if an event is missing or the comparison is incomplete.
     Verify(Box<VerifyArgs>),
-    /// Print the SQL that creates the inbox table, without connecting to the database
+    /// Print the SQL that creates or upgrades the inbox table, without connecting
     Sql {
         /// Schema of the inbox
         #[arg(long, default_value = "inbox")]
         schema: SchemaName,
     },
     /// Delete old event IDs from the inbox in database.url, in batches
+    ///
+    /// Leaves out the IDs of a `[[consumer]]` or a Rust consumer, which has its own retention.
     Purge {
         /// Schema of the inbox
         #[arg(long, default_value = "inbox")]
