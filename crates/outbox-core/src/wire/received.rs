@@ -16,7 +16,7 @@ use crate::{EventId, Headers, NewEvent};
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Received {
-    /// The event ID, identical in every delivery. Use it as the inbox key.
+    /// The event ID, identical in every delivery.
     pub event_id: EventId,
     /// The event type.
     pub event_type: String,
