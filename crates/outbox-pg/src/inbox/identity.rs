@@ -48,7 +48,7 @@ pub struct EventIdentity {
 }
 
 impl EventIdentity {
-    fn new(id: EventId, names: [&str; 3], created_at: Option<SystemTime>, payload: &[u8]) -> Self {
+    pub(super) fn new(id: EventId, names: [&str; 3], created_at: Option<SystemTime>, payload: &[u8]) -> Self {
         // With the ID as a salt, the entries of one aggregate have nothing in common.
         let [aggregate_type, aggregate_id, event_type] =
             names.map(|name| (name != ANY_AGGREGATE).then(|| hash([id.as_bytes().as_slice(), name.as_bytes()])));

@@ -4,13 +4,14 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::time::{Duration, SystemTime};
 
-use outbox_core::EventId;
 use sqlx::postgres::PgRow;
 use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
 use uuid::Uuid;
 
+use super::identity::EventIdentity;
 use super::inbox_queries::with_both_schemas;
 use super::publications::Publication;
+use super::row::column;
 use super::{Inbox, MIN_RETENTION};
 use crate::SchemaName;
 use crate::admin::operator::{begin_looking as begin_read_only, micros, system_time};
@@ -97,15 +98,23 @@ impl Receipts {
         events: &[Publication],
         period: &Range<SystemTime>,
     ) -> sqlx::Result<Lookup> {
+        let identities: Vec<Option<EventIdentity>> = events.iter().map(identity).collect();
         let query = statement::query(AssertSqlSafe(self.inbox.sql(include_str!("sql/verify_absent.sql"))))
             .bind(&self.consumer)
             .bind(micros(period.start))
             .bind(micros(period.end))
-            .bind(event_ids(events));
+            .bind(event_ids(events))
+            .bind(column(&identities, |event| event.as_ref().map(EventIdentity::fingerprint)))
+            .bind(column(&identities, |event| event.map(|event| event.derived_id().as_uuid())));
         let row: LookupRow = session::fetch_one(conn, query).await?;
 
         Ok(Lookup {
-            absent: row.absent.unwrap_or_default().into_iter().map(EventId::from_uuid).collect(),
+            absent: row
+                .absent
+                .unwrap_or_default()
+                .into_iter()
+                .filter_map(|index| usize::try_from(index).ok())
+                .collect(),
             received_in_period: row.received_in_period.unsigned_abs(),
         })
     }
@@ -135,10 +144,17 @@ impl Receipts {
 /// The result of [`Receipts::look_up`].
 #[derive(Debug)]
 pub struct Lookup {
-    /// The events that the consumer has not received.
-    pub absent: HashSet<EventId>,
+    /// The indexes of the events that the consumer has not received.
+    pub absent: HashSet<usize>,
     /// How many of the others the consumer received in the period.
     pub received_in_period: u64,
+}
+
+/// Returns `None` if the ID is nil. Only its payload would identify such an event, so it is looked up by ID alone.
+fn identity(event: &Publication) -> Option<EventIdentity> {
+    let names = [event.aggregate_type.as_str(), event.aggregate_id.as_str(), event.event_type.as_str()];
+    let identity = EventIdentity::new(event.event_id, names, None, &[]);
+    if identity.is_unset() { None } else { Some(identity) }
 }
 
 fn event_ids(events: &[Publication]) -> Vec<Uuid> {
@@ -159,7 +175,7 @@ impl FromRow<'_, PgRow> for InboxRow {
 
 /// The row of `verify_absent.sql`.
 struct LookupRow {
-    absent: Option<Vec<Uuid>>,
+    absent: Option<Vec<i64>>,
     received_in_period: i64,
 }
 

@@ -2,12 +2,13 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use outbox_core::wire::Received;
 use outbox_core::{Delivery, EventId, NewEvent, Payload};
 use outbox_fixtures::tier::workload;
 use outbox_pg::SchemaName;
+use outbox_pg::inbox::verify::{Publication, Receipts};
 use outbox_pg::inbox::{
     Arrival, DEFAULT_RETENTION, EventIdentity, Inbox, InboxError, Incoming, LocalQueue, MIN_RETENTION, Replicas,
     SchemaClaim,
@@ -189,6 +190,28 @@ async fn event_is_a_duplicate_only_if_its_aggregate_and_type_match() {
     }
     // A retried request may write another payload.
     assert_eq!(accept(&mut conn, "billing", &received(id, PLACED, 1)).await, Arrival::Duplicate);
+}
+
+#[tokio::test]
+async fn verification_finds_the_missing_one_of_the_events_with_one_id() {
+    let (_database, mut conn) = prepared("inbox_verify_shared").await;
+    let id = Uuid::new_v4();
+    for order in ["1", "3"] {
+        assert_eq!(accept(&mut conn, "billing", &received(id, ["order", order, "placed"], 0)).await, Arrival::First);
+    }
+
+    let now = SystemTime::now();
+    let published = ["1", "2", "3"].map(|order| Publication {
+        event_id: id.into(),
+        aggregate_type: "order".to_owned(),
+        aggregate_id: order.to_owned(),
+        event_type: "placed".to_owned(),
+        published_at: now,
+        replayed_from: None,
+    });
+    let receipts = Receipts::find(&mut conn, "billing".to_owned()).await.unwrap();
+    let lookup = receipts.look_up(&mut conn, &published, &(SystemTime::UNIX_EPOCH..now)).await.unwrap();
+    assert_eq!(Vec::from_iter(lookup.absent), [1]);
 }
 
 #[tokio::test]

@@ -1,10 +1,17 @@
--- Called by: Receipts::look_up. Returns the IDs in $4 that consumer $1 has not received, or NULL, and how many of the
--- others it received from $2 until $3, in microseconds. OFFSET keeps the planner from reading the whole inbox for each
--- page.
+-- Called by: Receipts::look_up. $4 event IDs, $5 their fingerprints and $6 their derived IDs. Returns the indexes of the
+-- events that consumer $1 has not received, or NULL, and how many of the others it received from $2 until $3, in
+-- microseconds. OFFSET keeps the planner from repeating the lookups.
+-- A fingerprint that ends with the hash of a message comes from a mapping, which may have given the event another
+-- aggregate or type. It matches by ID alone, as a missing one does.
 -- Index: the inbox's primary key. Locks: AccessShareLock.
-SELECT array_agg(id) FILTER (WHERE processed_at IS NULL),
+SELECT array_agg(place - 1) FILTER (WHERE processed_at IS NULL),
        count(*) FILTER (WHERE processed_at >= timestamptz 'epoch' + $2::bigint * interval '1 microsecond'
                           AND processed_at < timestamptz 'epoch' + $3::bigint * interval '1 microsecond')
-  FROM unnest($4::uuid[]) AS id
-  LEFT JOIN LATERAL (SELECT processed_at FROM {schema}.processed_events
-                      WHERE consumer = $1 AND event_id = id OFFSET 0) AS receipt ON true
+  FROM unnest($4::uuid[], $5::bytea[], $6::uuid[]) WITH ORDINALITY AS n (id, fingerprint, derived_id, place),
+       LATERAL (SELECT coalesce(
+                  (SELECT p.processed_at FROM {schema}.processed_events AS p
+                    WHERE p.consumer = $1 AND p.event_id = n.id
+                      AND (p.fingerprint = n.fingerprint OR substr(p.fingerprint, 13) <> int4send(0)) IS NOT FALSE LIMIT 1),
+                  (SELECT p.processed_at FROM {schema}.processed_events AS p
+                    WHERE p.consumer = $1 AND p.event_id = n.derived_id LIMIT 1)) AS processed_at
+                OFFSET 0) AS receipt

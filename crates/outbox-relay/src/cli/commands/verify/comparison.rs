@@ -103,8 +103,8 @@ impl<'a> Comparison<'a> {
             tally.published += page.len() as u64;
             tally.received_in_period += lookup.received_in_period;
 
-            for event in page {
-                if !lookup.absent.contains(&event.event_id) {
+            for (index, event) in page.into_iter().enumerate() {
+                if !lookup.absent.contains(&index) {
                     tally.add_arrived(event);
                     continue;
                 }
@@ -178,7 +178,7 @@ impl<'a> Comparison<'a> {
         while !types.is_empty() {
             let Some(page) = history.next_page().await? else { break };
             let absent = session.consumer.look_up(&page, self.receiving_period).await?.absent;
-            for arrived in page.iter().filter(|event| !absent.contains(&event.event_id)) {
+            for (_, arrived) in page.iter().enumerate().filter(|(index, _)| !absent.contains(index)) {
                 types.remove(&TypeNames::of(arrived));
             }
         }
