@@ -79,3 +79,56 @@ async fn message_is_handled_once_although_its_mapping_changes() {
     }
     assert_eq!(case.query(ENTRIES), "1 2");
 }
+
+/// The entries, markers and derived IDs that release 0.1.9 has written for the messages in `RELEASED_MESSAGES`.
+const RELEASED_INBOX: &str = "INSERT INTO inbox.processed_events SELECT 'test', unnest('{
+    00000000-0000-4000-8000-000000000001, 00000000-0000-4000-8000-000000000002, 00000000-0000-4000-8000-000000000003,
+    00000000-0000-4000-8000-000000000004, 1fb0a852-71ba-89db-b901-e7d157b82e77, 546eab3b-c65d-8070-be0f-58b0d7e16e49,
+    57734bef-6acf-87d9-8480-67be441318a3, 8016e936-c61e-8870-aec4-3839892776e9, 92afc9c7-6f11-8dcb-a87d-c1fa06744779,
+    9c396436-056d-81d0-ace7-17f93145bbbe, 9f458950-d8d0-8f6c-b074-a406472b4c67, ab573938-f7f0-8d8d-abeb-726811f91705,
+    b5ebd374-69a9-8361-9ae9-66d25a1c9c94, caea7975-0c2e-83ad-9023-808f5c52d333, da891a31-52a9-885f-85f9-b9a0dfcf3e20,
+    dc5aad75-8bc4-8e92-b93b-7e0115216d40}'::uuid[])";
+
+/// The last digit of each ID, the aggregate and the type.
+const RELEASED_MESSAGES: [(u8, &str, &str); 8] = [
+    (1, "a", "placed"),
+    (2, "a", "placed"),
+    (2, "b", "placed"),
+    (3, "a", "placed"),
+    (3, "a", "paid"),
+    (4, "a", "placed"),
+    (4, "a", "paid"),
+    (4, "b", "placed"),
+];
+
+#[tokio::test(flavor = "multi_thread")]
+async fn inbox_of_0_1_9_drops_its_duplicates_and_keeps_new_events_with_its_shared_ids() {
+    let case = Case::new();
+    case.query("ALTER TABLE inbox.processed_events DROP fingerprint");
+    case.query(RELEASED_INBOX);
+
+    let send = |(id, key, event_type): (u8, &str, &str), number: u8| {
+        let id = format!("00000000-0000-4000-8000-{id:012}");
+        let body = format!(r#"{{"id":"{id}","key":"{key}","type":"{event_type}","sent":{number}}}"#);
+        case.queue.send_raw(Headers::new(), body);
+    };
+    for message in RELEASED_MESSAGES {
+        send(message, 0);
+    }
+    for _ in 0..2 {
+        send((2, "c", "placed"), 1);
+        send((3, "c", "paid"), 2);
+        send((4, "c", "placed"), 3);
+    }
+
+    let mapping = MessageMapping::default()
+        .with_event_id(Field::path(["id"]))
+        .with_event_type(Field::path(["type"]))
+        .with_aggregate_id(Field::path(["key"]))
+        .with_payload(Field::path(["sent"]));
+    let builder = Consumer::builder("test", case.database(), Mapped::new(case.queue.subscriber(), mapping).unwrap());
+    let paid = async |event: Paid, cx: &mut Context| write(cx, &event.0.to_string()).await;
+    let _replica = Replica::start(builder.handle(placed).handle(paid));
+    case.wait_until_drained();
+    assert_eq!(case.query(ENTRIES), "1 2 3");
+}

@@ -221,8 +221,10 @@ fn outputs_of_relay(directory: &Path, env: &[(&str, &str)], db: &TestDb) -> Vec<
     }
 
     let address = address.unwrap();
+    let is_token_planted = env.iter().any(|(name, _)| name.starts_with("OUTBOX__ADMIN__") && name.contains("TOKEN"));
+    let token = if is_token_planted { TOKEN } else { crate::cli::running::TOKEN };
     let get = |path: &str| {
-        let head = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {TOKEN}\r\n");
+        let head = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n");
         exchange(&address, &format!("{head}Connection: close\r\n\r\n"), b"")
     };
     block_until("the relay is ready or has failed", || {
