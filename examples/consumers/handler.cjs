@@ -4,11 +4,13 @@ const http = require("node:http");
 const { text } = require("node:stream/consumers");
 const { DatabaseError, Pool } = require("pg");
 
-const BILLED = ["order.placed", "order.paid"];
+const CONSUMER = "billing"; // each handler needs its own name in processed_events
+const BILLED = ["order.placed"];
+const IGNORED = ["order.paid"];
 
 // An event can arrive twice. Only the first delivery inserts a row into processed_events, and so an invoice.
-const BILL = `WITH first AS (INSERT INTO processed_events VALUES ($1) ON CONFLICT DO NOTHING RETURNING event_id)
-              INSERT INTO invoices (order_id) SELECT $2 FROM first`;
+const BILL = `WITH first AS (INSERT INTO processed_events VALUES ($1, $2) ON CONFLICT DO NOTHING RETURNING event_id)
+              INSERT INTO invoices (order_id) SELECT $3 FROM first`;
 
 // The server errors that mean an outage: connections, resources, shutdowns and a read-only server.
 const OUTAGE = /^(08|53|57P|25006)/;
@@ -40,7 +42,7 @@ async function bill(orders) {
   const db = await pool.connect();
   try {
     await db.query("BEGIN");
-    for (const order of orders) await db.query(BILL, order);
+    for (const order of orders) await db.query(BILL, [CONSUMER, ...order]);
     await db.query("COMMIT");
     db.release();
   } catch (error) {
@@ -55,15 +57,16 @@ async function handle(request, response) {
   let events, orders;
   try {
     events = readEvents(request.headers, body);
-    if (events.some((event) => !BILLED.includes(event.event_type))) return 422; // 2xx would delete the event
-    orders = events.map(readOrder);
+    const known = [...BILLED, ...IGNORED];
+    if (events.some((event) => !known.includes(event.event_type))) return 422; // 2xx would delete the event
+    orders = events.filter((event) => BILLED.includes(event.event_type)).map(readOrder);
   } catch {
     return 422; // reject: the event is blocked until an operator acts
   }
 
   try {
     await bill(orders);
-    response.setHeader("events-handled", events.length); // for confirm_batches
+    response.setHeader("events-handled", events.length); // confirms a batch, including the ignored types
     return 204;
   } catch (error) {
     console.error(error);

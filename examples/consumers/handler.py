@@ -11,14 +11,17 @@ from typing import Any
 
 import psycopg
 
-BILLED = {"order.placed", "order.paid"}
+CONSUMER = "billing"  # each handler needs its own name in processed_events
+BILLED = {"order.placed"}
+IGNORED = {"order.paid"}
 
 # An event can arrive twice. Only the first delivery inserts a row into processed_events, and so an invoice.
 # One statement is one transaction. With several statements, use `db.transaction()`.
 BILL = """
     WITH batch AS (SELECT DISTINCT ON (event_id) * FROM unnest(%s::uuid[], %s::bigint[])
                    WITH ORDINALITY AS batch (event_id, order_id, place) ORDER BY event_id, place),
-         first AS (INSERT INTO processed_events SELECT event_id FROM batch ON CONFLICT DO NOTHING RETURNING event_id)
+         first AS (INSERT INTO processed_events SELECT %s, event_id FROM batch
+                   ON CONFLICT DO NOTHING RETURNING event_id)
     INSERT INTO invoices (order_id) SELECT order_id FROM batch JOIN first USING (event_id) ORDER BY place"""
 
 
@@ -38,7 +41,7 @@ class Handler(BaseHTTPRequestHandler):
         try:
             if self.db is None or self.db.closed:
                 self.db = psycopg.connect(os.environ["DATABASE_URL"], autocommit=True)
-            self.db.execute(BILL, [[event_id for event_id, _ in orders], [order for _, order in orders]])
+            self.db.execute(BILL, [[event_id for event_id, _ in orders], [order for _, order in orders], CONSUMER])
         except (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction):
             traceback.print_exc()
             if self.db is not None:
@@ -54,9 +57,10 @@ class Handler(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("content-length", 0)))
         try:
             events = self.read_events(body)
-            if any(event["event_type"] not in BILLED for event in events):
+            if any(event["event_type"] not in BILLED | IGNORED for event in events):
                 raise ValueError("unknown event type")  # 2xx would delete the event
-            orders = [(event["event_id"], int(event["payload"]["order"])) for event in events]
+            billed = [event for event in events if event["event_type"] in BILLED]
+            orders = [(event["event_id"], int(event["payload"]["order"])) for event in billed]
         except (KeyError, TypeError, ValueError):
             return self.respond(422)  # reject: the event is blocked until an operator acts
 
@@ -65,7 +69,7 @@ class Handler(BaseHTTPRequestHandler):
     def respond(self, status: int, events: int = 0) -> None:
         self.send_response_only(status)
         if status == 204:
-            self.send_header("events-handled", str(events))  # for confirm_batches
+            self.send_header("events-handled", str(events))  # confirms a batch, including the ignored types
         self.send_header("content-length", "0")
         self.end_headers()
 

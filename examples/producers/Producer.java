@@ -28,8 +28,8 @@ class Producer {
                 Statement statement = conn.createStatement()) {
             conn.setAutoCommit(false); // otherwise each statement commits separately
             statement.execute("INSERT INTO orders (id, total_cents) VALUES (17, 4200)");
-            String paid = "{\"order\": 17, \"customer\": \"Zo\u00eb\"}"; // from a JSON library
-            write(conn, ENQUEUE, "17", "order.paid", paid, "{\"tenant\": \"acme\"}");
+            String placed = "{\"order\": 17, \"customer\": \"Zo\u00eb\"}"; // from a JSON library
+            write(conn, ENQUEUE, "17", "order.placed", placed, "{\"tenant\": \"acme\"}");
             write(conn, SCHEDULE, "17", "order.review", "{\"order\": 17}", "7 days");
 
             // Bind one value: statements allow only 65,535 parameters.
@@ -50,7 +50,7 @@ class Producer {
             conn.commit();
 
             statement.execute("INSERT INTO orders (id, total_cents) VALUES (18, 4200)");
-            write(conn, ENQUEUE, "18", "order.paid", "{\"order\": 18}", null);
+            write(conn, ENQUEUE, "18", "order.placed", "{\"order\": 18}", null);
             conn.rollback(); // discards the order and the event
             System.out.println("enqueued: order 17");
         }

@@ -27,8 +27,8 @@ func pay(db *sql.DB) error {
 	if _, err = tx.Exec(`INSERT INTO orders (id, total_cents) VALUES (17, 4200)`); err != nil {
 		return err
 	}
-	paid := `{"order": 17, "customer": "Zoë"}` // from json.Marshal, as a string
-	if _, err = tx.Exec(enqueue, "17", "order.paid", paid, `{"tenant": "acme"}`); err != nil {
+	placed := `{"order": 17, "customer": "Zoë"}` // from json.Marshal, as a string
+	if _, err = tx.Exec(enqueue, "17", "order.placed", placed, `{"tenant": "acme"}`); err != nil {
 		return err
 	}
 	if _, err = tx.Exec(schedule, "17", "order.review", `{"order": 17}`, "7 days"); err != nil {

@@ -27,8 +27,8 @@ async function main() {
 
   await transaction(client, async () => {
     await client.query("INSERT INTO orders (id, total_cents) VALUES (17, 4200)");
-    const paid = { order: 17, customer: "Zoë" };
-    await client.query(ENQUEUE, ["17", "order.paid", paid, { tenant: "acme" }]);
+    const placed = { order: 17, customer: "Zoë" };
+    await client.query(ENQUEUE, ["17", "order.placed", placed, { tenant: "acme" }]);
     await client.query(SCHEDULE, ["17", "order.review", { order: 17 }, "7 days"]);
 
     // Bind one value: statements allow only 65,535 parameters.
@@ -48,7 +48,7 @@ async function main() {
 
   await transaction(client, async () => {
     await client.query("INSERT INTO orders (id, total_cents) VALUES (18, 4200)");
-    await client.query(ENQUEUE, ["18", "order.paid", { order: 18 }, null]);
+    await client.query(ENQUEUE, ["18", "order.placed", { order: 18 }, null]);
     throw new Error("the card was refused"); // discards the order and the event
   }).catch((error) => console.log("rolled back:", error.message));
 

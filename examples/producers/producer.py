@@ -16,8 +16,8 @@ IMPORT = """INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type,
 with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as conn:
     with conn.transaction():  # commits when the block exits
         conn.execute("INSERT INTO orders (id, total_cents) VALUES (17, 4200)")
-        paid = {"order": 17, "customer": "Zoë"}
-        conn.execute(ENQUEUE, ["17", "order.paid", Json(paid), Json({"tenant": "acme"})])
+        placed = {"order": 17, "customer": "Zoë"}
+        conn.execute(ENQUEUE, ["17", "order.placed", Json(placed), Json({"tenant": "acme"})])
         conn.execute(SCHEDULE, ["17", "order.review", Json({"order": 17}), "7 days"])
 
         # Bind one value: statements allow only 65,535 parameters.
@@ -33,7 +33,7 @@ with psycopg.connect(os.environ["DATABASE_URL"], autocommit=True) as conn:
     try:
         with conn.transaction():  # an exception rolls back the order and the event
             conn.execute("INSERT INTO orders (id, total_cents) VALUES (18, 4200)")
-            conn.execute(ENQUEUE, ["18", "order.paid", Json({"order": 18}), None])
+            conn.execute(ENQUEUE, ["18", "order.placed", Json({"order": 18}), None])
             raise RuntimeError("the card was refused")
     except RuntimeError as error:
         print("rolled back:", error)

@@ -3,7 +3,7 @@
 BEGIN;
 INSERT INTO orders (id, total_cents) VALUES (17, 4200);
 INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
-VALUES ('order', '17', 'order.paid', '{"order": 17, "customer": "Zoë"}', '{"tenant": "acme"}');
+VALUES ('order', '17', 'order.placed', '{"order": 17, "customer": "Zoë"}', '{"tenant": "acme"}');
 INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
 VALUES ('order', '17', 'order.review', '{"order": 17}', now() + interval '7 days');
 
@@ -22,6 +22,6 @@ COMMIT;
 
 BEGIN;
 INSERT INTO orders (id, total_cents) VALUES (18, 4200);
-INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '18', 'order.paid', '{}');
+INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '18', 'order.placed', '{}');
 ROLLBACK; -- discards the order and the event
 \echo enqueued: order 17

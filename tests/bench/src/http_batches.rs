@@ -39,7 +39,7 @@ const BATCHES: Contestant = Contestant::new("batches", "batches of up to 100");
 const HANDLER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/consumers/handler.py");
 const TABLES: &str = "DROP TABLE IF EXISTS invoices, processed_events;
     CREATE TABLE invoices (order_id bigint, billed_at timestamptz DEFAULT clock_timestamp());
-    CREATE TABLE processed_events (event_id uuid PRIMARY KEY)";
+    CREATE TABLE processed_events (consumer text, event_id uuid, PRIMARY KEY (consumer, event_id))";
 
 /// Writes an event whose order number is the time in microseconds.
 const TIMED_EVENT: &str = "SELECT outbox.enqueue('order', '1', 'order.placed',

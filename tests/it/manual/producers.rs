@@ -63,7 +63,7 @@ async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str)) {
     run(&mut conn, "CREATE TABLE orders (id bigint PRIMARY KEY, total_cents bigint NOT NULL)").await;
     produce(&db.url()).await;
     let theirs: EventId =
-        db.psql("SELECT event_id FROM outbox.events WHERE event_type = 'order.paid'").parse().unwrap();
+        db.psql("SELECT event_id FROM outbox.events WHERE event_type = 'order.placed'").parse().unwrap();
     assert_eq!(theirs.as_uuid().get_version_num(), 7);
     assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM orders").await, 17, "one order was rolled back");
     // The bulk insert preserves the order of its 20,000 events, which would exceed PostgreSQL's parameter limit if
@@ -74,9 +74,9 @@ async fn assert_matches_rust(name: &str, produce: impl AsyncFnOnce(&str)) {
     run(&mut conn, "DELETE FROM outbox.events WHERE event_type = 'order.imported'").await;
 
     let outbox = Outbox::default();
-    let paid = Payload::raw_json(r#"{"order":17,"customer":"Zoë"}"#);
-    let paid = NewEvent::new("order", "17", "order.paid", paid).with_header("tenant", "acme");
-    let ours = committed!(&mut conn, |tx| outbox.enqueue(tx, &paid)).await.unwrap();
+    let placed = Payload::raw_json(r#"{"order":17,"customer":"Zoë"}"#);
+    let placed = NewEvent::new("order", "17", "order.placed", placed).with_header("tenant", "acme");
+    let ours = committed!(&mut conn, |tx| outbox.enqueue(tx, &placed)).await.unwrap();
     let review = NewEvent::new("order", "17", "order.review", Payload::raw_json(r#"{"order":17}"#));
     committed!(&mut conn, |tx| outbox.enqueue_in(tx, seconds(7 * 86_400), &review)).await.unwrap();
     assert_identical_rows(&mut conn, EVENTS).await;

@@ -72,19 +72,21 @@ async fn type_that_no_route_matches_is_kept_and_holds_no_aggregate_on_rabbitmq()
     let handler = Handler::new(Language::Node);
     let _process = handler.start(&db.url());
     let every_type = handler.route(source(&db, &subscription));
-    let config = every_type.clone().with("route.0.match.event_type", "order.placed");
+    let config = every_type.clone().with("route.0.match.event_type", "order.paid");
     call(&config, &["check"], 0);
 
-    publish(&subscription, &[event(1, "order.paid", r#"{"order": 1}"#), placed(1, 2)]).await;
+    publish(&subscription, &[placed(1, 1), event(1, "order.paid", r#"{"order": 1}"#)]).await;
     let relay = config.start_with(&[]).await;
-    wait_for(&db, INVOICES, "2").await;
+    wait_for(&db, "SELECT count(*) FROM inbox.processed_events", "2").await;
+    wait_for(&db, "SELECT count(*) FROM consumer_billing.events", "0").await;
     wait_for(&db, DEAD, "rejected").await;
     assert!(call(&config, &["dead-letters", "reasons"], 0).contains("no route of the consumer matches"));
     assert_eq!(relay.stop().await, Some(0));
 
     let _relay = every_type.start_with(&[]).await;
     call(&every_type, &["dead-letters", "redrive", "--all"], 0);
-    wait_for(&db, INVOICES, "2 1").await;
+    wait_for(&db, "SELECT count(*) FROM consumer_billing.all_events", "0").await;
+    assert_eq!(db.psql(INVOICES), "1", "the payment is not billed again");
 
     // The handler does not acknowledge a type that it does not know.
     publish(&subscription, &[event(2, "order.imported", r#"{"order": 3}"#)]).await;
@@ -168,4 +170,33 @@ async fn full_queue_leaves_the_backlog_in_nats_and_a_bridge_to_redis_keeps_its_o
     })
     .await;
     assert_eq!(bridged, events.iter().map(|event| event.event_id).collect::<Vec<_>>());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn python_and_nodejs_bill_an_event_once_that_another_consumer_has_handled() {
+    for language in [Language::Python, Language::Node] {
+        let db = Database::shared("source_second_consumer");
+        let id = uuid::Uuid::now_v7();
+        db.psql(&format!("{TABLES}; INSERT INTO processed_events VALUES ('shipping', '{id}')"));
+        let handler = Handler::new(language);
+        let _process = handler.start(&db.url());
+        let connect = async || TcpStream::connect(("127.0.0.1", handler.port)).await;
+        until("the handler listens", async || connect().await.is_ok()).await;
+
+        let body = r#"{"order": 1}"#;
+        for (event_id, event_type) in [(id, "order.placed"), (id, "order.placed"), (uuid::Uuid::now_v7(), "order.paid")]
+        {
+            let request = format!(
+                "POST /events HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\nContent-Length: {}\r\n\
+                 event-id: {event_id}\r\nevent-type: {event_type}\r\n\r\n{body}",
+                body.len()
+            );
+            let mut stream = connect().await.unwrap();
+            stream.write_all(request.as_bytes()).await.unwrap();
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            assert!(response.starts_with("HTTP/1.1 204 "), "{response}");
+        }
+        assert_eq!(db.psql(INVOICES), "1", "{language:?}");
+    }
 }

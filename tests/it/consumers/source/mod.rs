@@ -30,7 +30,7 @@ use crate::fixtures::relay::RelayConfig;
 
 /// The tutorial's tables, with a column that records the order of the invoices.
 const TABLES: &str = "CREATE TABLE invoices (order_id bigint, place bigserial);
-                      CREATE TABLE processed_events (event_id uuid PRIMARY KEY)";
+                      CREATE TABLE processed_events (consumer text, event_id uuid, PRIMARY KEY (consumer, event_id))";
 const INVOICES: &str = "SELECT string_agg(order_id::text, ' ' ORDER BY place) FROM invoices";
 
 #[derive(Debug, Clone, Copy)]
