@@ -95,6 +95,8 @@ async fn events_survive_a_killed_nats_server() {
 async fn events_survive_a_killed_rabbitmq_node() {
     let mut queue = RabbitMqQueue::own().await;
     let installation = Installation::start(&queue, &[("bindings", queue.name_when_missing())]).await;
+    // RabbitMQ corrupts a quorum queue if it is killed just after creating it.
+    queue.persist_queues().await;
 
     installation.crash_after_delivery(&mut queue).await;
     installation.assert_all_arrive(&mut queue).await;
