@@ -43,7 +43,7 @@ const RESERVED_NAMES: [&str; 10] = [
     "content-type",
     "ce-id",
     "ce_id",
-    "authorization",
+    "host",
     "headers",
     "origin-nats-cluster",
     "payload",

@@ -10,7 +10,7 @@ const RESERVED_NAMES: [&[&str]; 7] = [
     &["event-id", "Aggregate-Id", "content-type"],
     &["Content-Type", "content-type", "event_type"],
     &["origin-nats-cluster", "Nats-Msg-Id", "Nats-Rollup"],
-    &["authorization", "Host", "webhook-id"],
+    &["user-agent", "Host", "webhook-id"],
     &["payload", "headers", "CC"],
     &["google-campaign", "AWS.trace", "outbox-header-event-id"],
     &["tenant", "Tenant", "TENANT"],
@@ -84,11 +84,12 @@ fn sendable_events() -> Vec<Envelope> {
     events
 }
 
-/// Returns events whose headers exceed some destination's limits, each of its own aggregate.
+/// Returns events whose headers some destination cannot take, each of its own aggregate.
 fn events_with_extreme_headers() -> Vec<Envelope> {
     let members: Vec<String> = (0..300).map(|number| format!("key{number}=value")).collect();
     let single = [
         ("empty name", String::new(), "v".to_owned()),
+        ("credential", "authorization".to_owned(), "Bearer t".to_owned()),
         ("odd name", "app:version ü".to_owned(), "v".to_owned()),
         ("long name", "n".repeat(300), "v".to_owned()),
         ("long value", "note".to_owned(), "v".repeat(20_000)),

@@ -83,11 +83,16 @@ const CONTROL: [&str; 20] = [
 /// Header name prefixes that are reserved like the names in [`CONTROL`].
 const CONTROL_PREFIXES: [&str; 4] = ["webhook-", "proxy-", "sec-", "x-forwarded-"];
 
+/// The control headers that hold credentials. A producer that copies a request's headers to its event must not disclose
+/// them to another company's endpoint.
+const CREDENTIALS: [&str; 4] = ["authorization", "cookie", "proxy-authorization", "set-cookie"];
+
 /// Encodes one event.
 ///
 /// # Errors
-/// Returns `Rejected` if the URL cannot be rendered, a header name is invalid in HTTP, the headers exceed the count or
-/// size limit, or the body exceeds `max_message_bytes`. Size errors state the size and the limit.
+/// Returns `Rejected` if the URL cannot be rendered, a header is a credential or its name is invalid in HTTP, the
+/// headers exceed the count or size limit, or the body exceeds `max_message_bytes`. Size errors state the size and the
+/// limit.
 pub(crate) fn encode(event: &Envelope, settings: &EncodeSettings) -> Result<Outgoing, PublishError> {
     let message = settings.format.render(event, ATTRIBUTE_PREFIX);
     check_body_size(message.body.len(), settings)?;
@@ -114,7 +119,7 @@ fn request_for(event: &Envelope, message: Message<'_>, settings: &EncodeSettings
     for (name, value) in &settings.fixed {
         headers.entry(name).or_insert_with(|| value.clone());
     }
-    let own = select_own_headers(&message, settings, &uri, &headers)?;
+    let own = select_own_headers(&message, settings)?;
     add_own_headers(&mut headers, &own, &message.renamed)?;
 
     check_limits(&uri, &headers, settings)?;
@@ -137,8 +142,8 @@ pub(crate) struct EncodeSettings {
     pub(crate) max_message_bytes: usize,
     /// The headers from the configuration, including `authorization`.
     pub(crate) fixed: HeaderMap,
-    /// Whether to encode invalid header names and allow more and larger headers. This is set for the user's own handler,
-    /// whose events may come from a broker, with headers that were never meant for HTTP.
+    /// Whether to encode invalid header names, and allow credentials and more and larger headers. This is set for the
+    /// user's own handler, whose events may come from a broker, with headers that were never meant for HTTP.
     pub(crate) lenient_headers: bool,
 }
 
@@ -193,17 +198,20 @@ fn system_headers(message: &Message<'_>, format: &Format, id: &str) -> Result<He
     Ok(headers)
 }
 
-/// Returns the event's own headers. With `lenient_headers`, returns only as many as the limits leave room for, after
-/// `uri` and the `headers` that the request already has.
+/// Returns the event's own headers. With `lenient_headers`, their names are valid in HTTP.
 fn select_own_headers<'a>(
     message: &Message<'a>,
     settings: &EncodeSettings,
 ) -> Result<Vec<OwnHeader<'a>>, PublishError> {
     // Reject a huge number of headers before any is processed. `check_limits` later counts those of the whole request.
-    let count = message.own.len();
+    let count = message.event_headers().count();
     let allowed = settings.max_headers();
     if count > allowed {
         return Err(rejected(format!("the event has {count} headers, {allowed} are allowed; {HEADERS_IN_BODY}")));
+    }
+
+    if !settings.lenient_headers {
+        check_no_credentials(message)?;
     }
 
     let own = message.own.iter().map(|&(name, value)| {
@@ -213,6 +221,19 @@ fn select_own_headers<'a>(
     Ok(own.collect())
 }
 
+fn check_no_credentials(message: &Message<'_>) -> Result<(), PublishError> {
+    for (name, value) in &message.own {
+        let name = name.to_ascii_lowercase();
+        if !value.is_empty() && CREDENTIALS.contains(&name.replace('_', "-").as_str()) {
+            return Err(rejected(format!(
+                "the header `{name}` may hold a credential, which a webhook must not get; to send the event without \
+                 its value, add `headers = {{ {name} = \"\" }}` to the route"
+            )));
+        }
+    }
+    Ok(())
+}
+
 /// Adds the event's own headers, and those that the format has `renamed`. Each gets a name of its own, because a server
 /// keeps only one value of a repeated name, or joins them.
 fn add_own_headers(
@@ -220,11 +241,6 @@ fn add_own_headers(
     own: &[OwnHeader<'_>],
     renamed: &[(String, &str)],
 ) -> Result<(), PublishError> {
-    // Reject a huge number of headers before any is processed.
-    if renamed.len() > MAX_HEADERS {
-        return Err(rejected(format!("the event has {} reserved headers, {MAX_HEADERS} are allowed", renamed.len())));
-    }
-
     // Of names that differ only in case, the one in lower case sorts last. It comes first here, and keeps its name.
     let mut accepted = HeaderMap::new();
     for header in own.iter().rev() {
@@ -267,7 +283,7 @@ fn rename_keeping_case(name: &str) -> Result<HeaderName, PublishError> {
     header_name(&format!("{RENAMED_PREFIX}{encoded}"))
 }
 
-fn check_limits(uri: &Uri, headers: &HeaderMap) -> Result<(), PublishError> {
+fn check_limits(uri: &Uri, headers: &HeaderMap, settings: &EncodeSettings) -> Result<(), PublishError> {
     let count = headers.len() + ADDED_HEADERS;
     let allowed = settings.max_headers();
     if count > allowed {

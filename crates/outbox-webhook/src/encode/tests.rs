@@ -134,11 +134,9 @@ fn invalid_header_name_is_rejected() {
 fn event_cannot_set_reserved_headers() {
     let plain = encode(&event().with_headers(Headers::new()), &rules()).unwrap();
     for name in [
-        "Authorization",
         "CONNECTION",
         "content-length",
         "Content-Type",
-        "Cookie",
         "event-ID",
         "Expect",
         "aggregate-id",
@@ -146,7 +144,7 @@ fn event_cannot_set_reserved_headers() {
         "Forwarded",
         "Host",
         "Keep-Alive",
-        "Proxy-Authorization",
+        "Proxy-Connection",
         "TE",
         "Trailer",
         "Transfer-Encoding",
@@ -166,6 +164,28 @@ fn event_cannot_set_reserved_headers() {
     }
     // Header names that are reserved only for other brokers pass through.
     assert!(encode(&with("Nats-Msg-Id", "x"), &rules()).unwrap().headers.contains_key("nats-msg-id"));
+}
+
+#[test]
+fn credential_reaches_only_the_users_own_handler() {
+    let handler = EncodeSettings { lenient_headers: true, ..rules() };
+    for name in ["Authorization", "cookie", "Proxy-Authorization", "set_cookie"] {
+        let stored = with(name, "s3cret");
+        assert_eq!(encode(&stored, &handler).unwrap().headers[rename(name)], "s3cret");
+
+        let error = encode(&stored, &rules()).unwrap_err();
+        assert_eq!(error.kind(), ErrorKind::Rejected);
+        let lower = name.to_ascii_lowercase();
+        assert!(error.report().contains(&format!("headers = {{ {lower} = \"\" }}")), "{error}");
+        assert!(!error.report().contains("s3cret"));
+
+        let remedy = outbox_core::MessageTemplate::default().with_header(&lower, "").unwrap();
+        let mut sent = stored.clone();
+        remedy.apply(&stored, &mut sent.payload, &mut sent.headers).unwrap();
+        let outgoing = encode(&sent, &rules()).unwrap();
+        assert!(outgoing.headers.values().all(|value| value != "s3cret"));
+        assert_eq!(outgoing.headers["authorization"], "Bearer t");
+    }
 }
 
 #[test]

@@ -72,7 +72,7 @@ async fn large_header_reaches_a_handler_or_the_error_has_a_remedy() {
 
 /// An event cannot override the headers that identify or authenticate a request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn event_headers_that_imitate_signature_id_or_authentication_headers_are_renamed() {
+async fn event_headers_that_imitate_signature_id_or_sender_headers_are_renamed() {
     let receiver = Receiver::start().await;
     let mut batch = events(1);
     for name in [
@@ -83,8 +83,8 @@ async fn event_headers_that_imitate_signature_id_or_authentication_headers_are_r
         "Event-Id",
         "event_id",
         "Host",
-        "Authorization",
-        "Cookie",
+        "User-Agent",
+        "X-Forwarded-For",
     ] {
         batch[0].headers.insert(name.into(), "forged".into());
     }

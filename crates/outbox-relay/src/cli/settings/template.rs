@@ -70,7 +70,9 @@ fn with_headers(
     let headers = parse_table(json).map_err(|problem| ConfigError::new("headers", problem))?;
     for (name, text) in headers {
         template = template.with_header(&name, &text)?;
-        if let Some(problem) = refusal(&name, format, broker) {
+        // An empty value keeps an event's credential from a webhook.
+        let clears_credential = text.is_empty() && broker.name() == "webhook";
+        if !clears_credential && let Some(problem) = refusal(&name, format, broker) {
             return Err(ConfigError::new(format!("headers.{name}"), problem));
         }
     }

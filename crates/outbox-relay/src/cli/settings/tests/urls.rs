@@ -113,7 +113,7 @@ async fn text_that_is_not_sent_as_meant_gets_a_warning_without_its_value() {
     for (url, keys, expected) in [
         (WEBHOOK, "webhook.headers.x-type = 'geheim {event_type}'", "use placeholders in `route[0].headers`"),
         (WEBHOOK, "webhook.authorization = 'geheim {header:token}'", "webhook.authorization is not a template"),
-        (WEBHOOK, "headers.x-key = 'Token geheim'", "the webhook's own `headers` are sent unchanged"),
+        (WEBHOOK, "headers.x-key = 'Token geheim%'", "the webhook's own `headers` are sent unchanged"),
         (WEBHOOK, "headers.x-key = 'geheim%{header:key}'", "`headers.x-key` is sent percent-encoded"),
         (NATS, "headers.share = 'geheim%'", "`headers.share` is sent percent-encoded"),
         (NATS, "headers.'app:version' = 'geheim'", "`headers.app:version` is sent percent-encoded"),
@@ -132,6 +132,7 @@ async fn text_that_is_not_sent_as_meant_gets_a_warning_without_its_value() {
 #[tokio::test]
 async fn text_that_is_sent_as_meant_gets_no_warning() {
     for (url, keys) in [
+        (WEBHOOK, "headers = { x-key = 'Token ab', authorization = '' }"),
         (WEBHOOK, r#"webhook.headers = { x-key = 'Token ab', x-json = '{"a": 1}' }"#),
         (WEBHOOK, "headers = { x-type = '{event_type}', baggage = 'a=1, b={aggregate_id}' }"),
         (NATS, "headers.key = 'Token ab'"),
