@@ -77,7 +77,7 @@ impl<'a> StreamSpec<'a> {
         report_discard_policy(&mut object, found);
         self.compare_limits(&mut object, found);
         if stream.discards_messages() {
-            object.add_risk("it has interest retention and no consumer, so events wait; add a durable consumer");
+            object.add_difference("it has interest retention and no consumer, so events wait; add a durable consumer");
         }
         self.compare_replicas(&mut object, stream);
 

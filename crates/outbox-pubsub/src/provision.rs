@@ -44,7 +44,7 @@ pub(crate) async fn run(
 
     let has_receiver = subscriptions.iter().any(|subscription| subscription.state != ObjectState::Missing);
     if attached.is_known_to_be_empty() && !has_receiver {
-        topic.add_risk(NO_SUBSCRIPTION);
+        topic.add_difference(NO_SUBSCRIPTION);
     }
     add_region_risk(&mut topic, config);
 

@@ -308,7 +308,7 @@ async fn listing_nats_streams_is_enough_to_report_that_the_expected_one_discards
     nats::set_stream(&jetstream, "CREATE", &json!({ "name": "events", "retention": "interest" })).await;
     let config = offline().with("route.0.nats.url", &server.url().replace("://", "://relay:hunter2@"));
     let config = config.with("route.0.nats.topic", "events").with("route.0.nats.expected_stream", "events");
-    assert!(call(&config, &["provision"], 1).contains("unsafe: it has interest retention and no consumer"));
+    assert!(call(&config, &["provision"], 0).contains("differs: it has interest retention and no consumer"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -45,8 +45,10 @@ async fn topic_without_a_subscription_waits_and_a_subscription_without_ordering_
     let publisher = PubSubPublisher::connect(config(&topic.endpoint, &topic.name)).unwrap();
 
     topic.create_without_subscription().await;
-    let found = risks(&publisher.provision(Provision::Inspect).await.unwrap());
-    assert!(matches!(&found[..], [risk] if risk.starts_with("topic: it has no subscription")), "{found:?}");
+    let found = publisher.provision(Provision::Inspect).await.unwrap();
+    assert_eq!(risks(&found), [""; 0]);
+    assert!(found[0].differences.concat().starts_with("it has no subscription"), "{found:?}");
+
     let batch = events(1);
     let held = publish(&publisher, &batch).await.remove(0).unwrap_err();
     assert!(held.report().contains("no subscription and no retention"), "{held}");
