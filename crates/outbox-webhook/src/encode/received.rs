@@ -4,12 +4,12 @@
 use std::borrow::Cow;
 
 use hyper::header::HeaderName;
-use outbox_core::wire::percent_encode;
+use outbox_core::wire::{percent_encode, rename};
 
 /// Returns the name under which a handler gets a header.
 pub(super) fn name_in_http<'a>(name: &'a str, value: &str) -> Cow<'a, str> {
     if is_charset_as_encoding(name, value) {
-        return Cow::Borrowed("content%2Dencoding");
+        return Cow::Owned(rename(name));
     }
 
     match HeaderName::from_bytes(name.as_bytes()) {

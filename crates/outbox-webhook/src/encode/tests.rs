@@ -212,7 +212,7 @@ fn unsendable_events_are_rejected_with_details() {
         &|event| {
             event.headers.insert("long".into(), "v".repeat(16_000));
         },
-        "url and headers have 17346 bytes, 16384 are allowed",
+        &format!("url and headers have 17346 bytes, 16384 are allowed; {HEADERS_IN_BODY}"),
     );
     check(
         &|event| event.aggregate_type = "..".into(),
@@ -232,7 +232,10 @@ fn handler_gets_every_received_header_and_no_other() {
     let outgoing = encode(&event, &rules).unwrap();
     assert!(headers(&outgoing).contains(&("app%3aversion", "2")));
     assert!(headers(&outgoing).contains(&("a%0d%0ax-added", "1%0D%0Ax-added: 1")));
-    for absent in ["x-added", "trace", "content-encoding"] {
+    assert!(headers(&outgoing).contains(&("outbox-header-content-encoding", "UTF-8")));
+    assert_eq!(outgoing.headers["trace"].len(), MAX_HEADER_BYTES);
+    assert!((0..200).all(|number| outgoing.headers.contains_key(format!("h{number}"))));
+    for absent in ["x-added", "content-encoding"] {
         assert!(!outgoing.headers.contains_key(absent), "{absent}");
     }
     assert_eq!(encode(&with("content-encoding", "gzip"), &rules).unwrap().headers["content-encoding"], "gzip");

@@ -2,20 +2,11 @@
 //!
 //! This happens after the event's ID is known. IDs are stored, so they must not depend on anything that is added here.
 
-use std::mem;
-
 use outbox_core::Headers;
 use outbox_core::unstable::add_headers;
-use outbox_core::wire::percent_encode;
+use outbox_core::wire::rename;
 
 use super::message::RawMessage;
-
-/// The header that marks a row as unpublishable, and the name under which a message's header of that name is stored.
-const DEFECT_HEADER: &str = "outbox-defect";
-const ENCODED_DEFECT_HEADER: &str = "outbox%2Ddefect";
-
-/// The name of a header that had none.
-const UNNAMED_HEADER: &str = "outbox-unnamed";
 
 /// Adds the message's binary and extra headers, except the one that has become the payload.
 pub(super) fn add_remaining(headers: &mut Headers, message: &RawMessage, payload_header: Option<&str>) {
@@ -50,26 +41,13 @@ pub(super) fn restore_values(headers: &mut Headers, unpacked: &RawMessage, as_se
 
 /// Renames the headers whose names the consumer's queue cannot store.
 pub(super) fn rename_unstorable(headers: &mut Headers) {
-    if headers.keys().all(|name| substitute_name(name).is_none()) {
-        return;
-    }
+    let unstorable: Vec<String> = headers.keys().filter(|name| is_unstorable(name)).cloned().collect();
 
-    let mut renamed = Vec::new();
-    for (name, value) in mem::take(headers) {
-        if let Some(substitute) = substitute_name(&name) {
-            renamed.push((substitute, value));
-        } else {
-            headers.insert(name, value);
-        }
-    }
+    let renamed: Vec<_> = unstorable.iter().filter_map(|name| Some((rename(name), headers.remove(name)?))).collect();
     add_headers(headers, renamed);
 }
 
-fn substitute_name(name: &str) -> Option<String> {
-    match name {
-        "" => Some(UNNAMED_HEADER.to_owned()),
-        DEFECT_HEADER => Some(ENCODED_DEFECT_HEADER.to_owned()),
-        _ if name.contains('\0') => Some(percent_encode(name, |c| c != '\0').into_owned()),
-        _ => None,
-    }
+fn is_unstorable(name: &str) -> bool {
+    // The header `outbox-defect` is reserved: it marks a row as unpublishable.
+    name.is_empty() || name.contains('\0') || name == "outbox-defect"
 }

@@ -236,10 +236,10 @@ fn every_header_value_arrives_and_the_last_one_is_mapped() {
         "digest-2=0xfe",
         "id=inv-58",
         "id-1=first",
-        "n%00=b",
-        "outbox%2Ddefect=c",
+        "outbox-header-=a",
+        "outbox-header-n%00=b",
+        "outbox-header-outbox-defect=c",
         "outbox-id=inv-58",
-        "outbox-unnamed=a",
     ];
     assert_eq!(found, expected);
 }
