@@ -52,8 +52,9 @@ pub enum InboxError {
     },
     /// The role lacks a required privilege.
     #[error(
-        "this role lacks a privilege on the inbox: USAGE on schema \"{schema}\" and INSERT and SELECT on its \
-         table processed_events; purging also needs DELETE, and SELECT on the schema's other tables"
+        "this role lacks a privilege on the inbox: USAGE on schema \"{schema}\" and INSERT on its table \
+         processed_events, which it must also be able to read; purging also needs DELETE, and read access to the \
+         schema's other tables"
     )]
     Denied {
         /// The schema name.

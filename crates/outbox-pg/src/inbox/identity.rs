@@ -191,5 +191,27 @@ fn hash<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> u128 {
         hasher.write(&(part.len() as u64).to_be_bytes());
         hasher.write(part);
     }
-    hasher.finish128().as_u128()
+
+    // `as_u128` depends on the platform's byte order.
+    let digest = hasher.finish128();
+    (u128::from(digest.h2) << 64) | u128::from(digest.h1)
+}
+
+#[cfg(test)]
+mod tests {
+    use uuid::Uuid;
+
+    use super::*;
+
+    #[test]
+    fn fingerprints_and_derived_ids_are_the_stored_ones() {
+        for (id, fingerprint, derived_id) in [
+            (1, "e7057048a0157196187a94ac00000000", "2ef3c223-8b77-8812-ac20-86de0fe7cfa3"),
+            (0, "790019f72cfc57d6afd1978500000000", "793add6c-8158-8dd4-92a6-0cab021d25e9"),
+        ] {
+            let event = EventIdentity::new(Uuid::from_u128(id).into(), ["order", "7", "placed"], None, b"{}");
+            assert_eq!(Uuid::from_slice(&event.fingerprint()).unwrap().simple().to_string(), fingerprint);
+            assert_eq!(event.derived_id().to_string(), derived_id);
+        }
+    }
 }
