@@ -84,11 +84,11 @@ async fn join_inner(
         }
     };
 
-    if let Some(conflict) = destination::find_conflict(connection, sql, relay, ownership.route()).await? {
-        let standby = Standby::for_destination(&fingerprint, &conflict, paused_routes);
+    if let Some(difference) = destination::find_conflict(connection, sql, relay, ownership.route()).await? {
+        let standby = Standby::for_destination(&fingerprint, &difference, paused_routes);
         relay_row::register_standby(connection, sql, relay, &ownership, standby).await?;
         session.commit().await?;
-        return Ok(Acquisition::OtherDestination { difference: conflict.difference });
+        return Ok(Acquisition::OtherDestination { difference });
     }
 
     buckets::create_if_missing(connection, sql, ownership.route()).await?;
@@ -134,9 +134,9 @@ async fn take_more_inner(
         return Ok(Acquisition::OtherRoutes { in_force: conflict.active_routes });
     }
 
-    if let Some(conflict) = destination::find_conflict(connection, sql, relay, ownership.route()).await? {
+    if let Some(difference) = destination::find_conflict(connection, sql, relay, ownership.route()).await? {
         session.commit().await?;
-        return Ok(Acquisition::OtherDestination { difference: conflict.difference });
+        return Ok(Acquisition::OtherDestination { difference });
     }
 
     let has_lease = relay_row::lock_lease(connection, sql, ownership).await?;

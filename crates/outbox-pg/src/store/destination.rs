@@ -9,9 +9,6 @@
 //! exception is standard output. A relay that prints a route which others deliver is most likely somebody's trial, and
 //! would take every event as soon as those relays restart. It is therefore *barred* from that route.
 
-use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-
 use outbox_core::unstable::{LeaseState, STDOUT_ADDRESS, address_difference};
 use sqlx::{AssertSqlSafe, PgConnection};
 
@@ -20,24 +17,15 @@ use crate::store::ownership::{OwnershipSql, ThisRelay};
 
 const BARRED: &str = "a relay that prints events does not take over until it is restarted";
 
-/// Why a relay must leave a route to others.
-#[derive(Debug, Clone)]
-pub(super) struct OtherDestination {
-    /// Names both addresses.
-    pub(super) difference: String,
-    /// The relay keeps standing by after the others have stopped.
-    pub(super) is_barred: bool,
-}
-
 /// Returns why this relay must not take buckets of `route`. The transaction must have locked `config_in_force`.
 pub(super) async fn find_conflict(
     connection: &mut PgConnection,
     sql: &OwnershipSql,
     relay: ThisRelay<'_>,
     route: &str,
-) -> sqlx::Result<Option<OtherDestination>> {
+) -> sqlx::Result<Option<String>> {
     let Some(own) = relay.reports.address(route) else { return Ok(None) };
-    if let Some(conflict) = relay.barred_routes.lock().get(route).cloned() {
+    if let Some(conflict) = relay.barred_routes.reason(route) {
         return Ok(Some(conflict));
     }
 
@@ -48,22 +36,10 @@ pub(super) async fn find_conflict(
 
     let difference = address_difference(route, &own, &active);
     if own != STDOUT_ADDRESS {
-        return Ok(Some(OtherDestination { difference, is_barred: false }));
+        return Ok(Some(difference));
     }
 
-    let conflict = OtherDestination { difference: format!("{difference}; {BARRED}"), is_barred: true };
-    relay.barred_routes.lock().insert(route.to_owned(), conflict.clone());
+    let conflict = format!("{difference}; {BARRED}");
+    relay.barred_routes.add(route, &conflict);
     Ok(Some(conflict))
-}
-
-/// The routes that a relay would print, and has seen other relays deliver. Clones share them.
-#[doc(hidden)]
-#[derive(Debug, Clone, Default)]
-pub struct BarredRoutes(Arc<Mutex<HashMap<String, OtherDestination>>>);
-
-impl BarredRoutes {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, OtherDestination>> {
-        // Each update is one insertion, so poisoning can be ignored.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }

@@ -13,8 +13,9 @@
 
 mod acquisition;
 mod active_config;
+pub(crate) mod barred_routes;
 mod buckets;
-pub(crate) mod destination;
+mod destination;
 mod id_arrays;
 mod lane_check;
 pub(crate) mod liveness;
@@ -49,7 +50,7 @@ use outbox_core::{
 };
 use uuid::Uuid;
 
-use self::destination::BarredRoutes;
+use self::barred_routes::BarredRoutes;
 use self::lane_check::LaneCheck;
 use self::liveness::{CrashDetector, Liveness};
 use self::load::Candidate;

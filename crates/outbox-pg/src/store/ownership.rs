@@ -24,7 +24,7 @@ use crate::db::lock_wait::LockWait;
 use crate::db::prepared::Prepared;
 use crate::db::session::{Begin, CallError, Sessions};
 use crate::db::statement;
-use crate::store::destination::BarredRoutes;
+use crate::store::barred_routes::BarredRoutes;
 use crate::store::liveness::CrashDetector;
 use crate::store::pauses::Pauses;
 use crate::store::reports::Reports;

@@ -9,7 +9,6 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
 use crate::db::statement;
 use crate::store::active_config::Conflict;
-use crate::store::destination::OtherDestination;
 use crate::store::ownership::{OwnershipSql, ThisRelay};
 use crate::store::pause_transfer::StoredPauses;
 
@@ -44,8 +43,8 @@ pub(super) async fn create_lease(
 pub(super) struct Standby {
     fingerprint: String,
     difference: Option<String>,
-    /// The relay will not take over, so the others must not yield to it.
-    is_barred: bool,
+    /// Whether a relay that cannot deliver may yield to this one. An outage must not send events to another address.
+    is_substitute: bool,
     paused_routes: StoredPauses,
 }
 
@@ -53,15 +52,15 @@ impl Standby {
     pub(super) fn for_routes(ownership: &Ownership, conflict: Conflict) -> Self {
         let Conflict { active_routes, our_fingerprint, paused_routes } = conflict;
         let difference = active_routes.map(|active| ownership.selection.routes().difference(&active));
-        Self { fingerprint: our_fingerprint, difference, is_barred: false, paused_routes }
+        Self { fingerprint: our_fingerprint, difference, is_substitute: true, paused_routes }
     }
 
-    /// `fingerprint` is the active one. Relays and operators recognize a standby by a different one, so it gets a suffix.
-    pub(super) fn for_destination(fingerprint: &str, conflict: &OtherDestination, paused_routes: StoredPauses) -> Self {
+    /// `fingerprint` is the active one. A standby is recognized by a different one, so it gets a suffix.
+    pub(super) fn for_destination(fingerprint: &str, difference: &str, paused_routes: StoredPauses) -> Self {
         Self {
             fingerprint: format!("{fingerprint}-elsewhere"),
-            difference: Some(conflict.difference.clone()),
-            is_barred: conflict.is_barred,
+            difference: Some(difference.to_owned()),
+            is_substitute: false,
             paused_routes,
         }
     }
@@ -77,10 +76,10 @@ pub(super) async fn register_standby(
     standby: Standby,
 ) -> sqlx::Result<()> {
     let route = ownership.route();
-    let Standby { fingerprint, difference, is_barred, paused_routes } = standby;
+    let Standby { fingerprint, difference, is_substitute, paused_routes } = standby;
 
     let mut state = relay.reports.build_lease_state(route, Condition { difference, ..Condition::default() });
-    if is_barred && let Some(report) = &mut state.report {
+    if !is_substitute && let Some(report) = &mut state.report {
         report.can_deliver = Some(false);
     }
 

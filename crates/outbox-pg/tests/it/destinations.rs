@@ -12,10 +12,16 @@ const LEASE: Duration = Duration::from_secs(600);
 
 fn relay(database: &Database, address: Option<&str>) -> PgStore {
     let store = PgStore::new(&PgConfig::new(database.url()), "test").unwrap();
+    store.set_report("orders", report(address));
+    store
+}
+
+/// Returns the report of a relay that reaches its destination.
+fn report(address: Option<&str>) -> RouteReport {
     let mut report = RouteReport::default();
     report.address = address.map(str::to_owned);
-    store.set_report("orders", report);
-    store
+    report.can_deliver = Some(true);
+    report
 }
 
 async fn try_join(store: &PgStore) -> Acquisition {
@@ -59,6 +65,23 @@ async fn relay_joins_an_owner_that_states_no_address() {
     let joined = try_join(&relay(&database, Some("a"))).await;
 
     assert!(matches!(joined, Acquisition::Owned(_)), "{joined:?}");
+}
+
+#[tokio::test]
+async fn relay_with_an_outage_has_no_substitute_at_another_address() {
+    let database = Database::migrated("outage");
+    let production = relay(&database, Some("a"));
+    let owned = join(&production).await;
+    let mut failing = report(Some("a"));
+    failing.can_deliver = Some(false);
+    failing.fault = Some("connection refused".to_owned());
+    production.set_report("orders", failing);
+
+    assert!(matches!(try_join(&relay(&database, Some("b"))).await, Acquisition::OtherDestination { .. }));
+    assert!(production.renew(&owned, &Condition::default()).await.unwrap().is_held());
+
+    let peers = production.peers("orders");
+    assert!(!peers.any_works && !peers.other_routes_work, "{peers:?}");
 }
 
 #[tokio::test]

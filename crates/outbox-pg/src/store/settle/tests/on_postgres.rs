@@ -13,7 +13,7 @@ use crate::db::config::PgConfig;
 use crate::db::session::Pool;
 use crate::migrate;
 use crate::store::acquisition;
-use crate::store::destination::BarredRoutes;
+use crate::store::barred_routes::BarredRoutes;
 use crate::store::ownership::{self, OwnershipSql, ThisRelay};
 use crate::store::pauses::Pauses;
 use crate::store::renewal;
