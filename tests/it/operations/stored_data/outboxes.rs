@@ -54,7 +54,7 @@ async fn outbox_delivers_events_in_every_state_and_gets_order_at_commit() {
         let [blocked, pending, ..] = places;
         assert!(blocked < pending, "{printed}");
         for place in places {
-            let line = printed.lines().nth(place).unwrap();
+            let line = printed.trim_start().lines().nth(place).unwrap();
             assert!(line.contains(r#"{"total": 1.10}"#) && line.contains('ü'), "{line}");
         }
 
