@@ -20,6 +20,7 @@ use super::blocked::{FollowerCounts, Head};
 use super::database::{Database, run_query};
 use super::diagnosis::{Diagnosis, OutboxFacts};
 use super::error::{AdminError, ErrorCode, Result};
+use super::filter::Filter;
 use super::local::LocalConfig;
 use super::response::{Count, EventSummary};
 
@@ -325,6 +326,23 @@ impl Event {
 }
 
 impl EventList {
+    /// Whether the list has every event that the search matches.
+    pub(crate) const fn is_complete(&self) -> bool {
+        self.next.is_none() && self.warning.is_none()
+    }
+
+    /// Limits the filter of this search to the types that it has found, if those are all that it matches. The result
+    /// shows which routes take the events.
+    pub(crate) fn narrow(&self, filter: Filter) -> Filter {
+        if self.items.is_empty() || !self.is_complete() {
+            return filter;
+        }
+
+        let aggregate_types = self.items.iter().map(|event| event.summary.aggregate_type.clone()).collect();
+        let event_types = self.items.iter().map(|event| event.summary.event_type.clone()).collect();
+        filter.with_types(aggregate_types, event_types)
+    }
+
     fn new(page: events::Page, facts: &OutboxFacts<'_>, schema: &SchemaName) -> Self {
         Self {
             has_history: facts.local.keeps_history(&facts.routing),

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::filter::FilterWithErrorArgs;
 use crate::admin::escape::one_line;
 use crate::admin::failure::CommandError;
-use crate::admin::{Action, AdminService, Change, Filter, Job};
+use crate::admin::{Action, AdminService, Change, EventQuery, Filter, Job};
 use crate::cli::print::output::{Output, print};
 use crate::cli::print::state_notes::ensure_not_blocked_elsewhere;
 use crate::cli::selection::Selection;
@@ -129,7 +129,14 @@ pub(crate) async fn announce_recipients(
     // Fail before announcing a change that would be refused.
     change.validate(action)?;
 
-    let audience = admin.find_audience(&change.filter).await?;
+    // The history is too large to search only for this note.
+    let mut filter = change.filter.clone();
+    if action == Action::Redrive {
+        let query = EventQuery { filter: filter.clone(), state: Some("dead".to_owned()), cursor: None, limit: 100 };
+        filter = admin.search_events(query).await?.narrow(filter);
+    }
+
+    let audience = admin.find_audience(&filter).await?;
     let prefix = match outbox_label {
         Some(label) => format!("{}: ", one_line(label)),
         None => String::new(),

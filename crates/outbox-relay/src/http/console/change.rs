@@ -22,15 +22,19 @@
 use axum::Extension;
 use maud::{Markup, html};
 
-use super::format;
 use super::layout::{Page, Reply};
 use super::operations::{Operation, event_url};
 use super::params::{FILTERS, Params, SELECTED};
 use super::session::User;
-use super::widgets::{Icon, ReasonPolicy, Tone, empty_page, notice, reason_field, text, text_with_code};
+use super::widgets::{Icon, ReasonPolicy, Tone, empty_page, notice, reason_field, table, text, text_with_code};
+use super::{event_cells, format};
+use crate::admin::events::EventList;
 use crate::admin::response::{Count, Preview};
 use crate::admin::{Action, Audience, Change};
 use crate::http::api::{BatchResult, OutboxCall};
+
+/// The number of events that the confirmation of a change by filter lists.
+const EXAMPLE_EVENTS: usize = 5;
 
 /// Counts the events that a change would affect, and asks for a confirmation.
 pub(super) async fn confirm(call: OutboxCall, Extension(user): Extension<User>, params: Params) -> Reply {
@@ -38,20 +42,27 @@ pub(super) async fn confirm(call: OutboxCall, Extension(user): Extension<User>, 
     user.role.require_write()?;
     let operation = Operation::requested(&params)?;
     let filter = params.to_filter()?;
+    let query = params.with("state", operation.state.as_str()).without("cursor").to_query()?;
 
     let load = Box::pin(async {
         let mut admin = call.admin();
+        let found = admin.search_events(query).await?;
+
         // If the events will be published again, the form warns who will receive them.
-        let audience = if operation.action.sends_again() { Some(admin.find_audience(&filter).await?) } else { None };
+        let mut audience = None;
+        if operation.action.sends_again() {
+            audience = Some(admin.find_audience(&found.narrow(filter.clone())).await?);
+        }
+
         let preview = admin.preview(operation.action, filter).await?;
-        Ok((preview, audience))
+        Ok((found, preview, audience))
     });
-    let (preview, audience) = call.run(load).await?;
+    let (found, preview, audience) = call.run(load).await?;
 
     let body = if preview.count.rows == 0 && preview.count.exact {
         nothing_to_change(operation, &params)
     } else {
-        confirmation_form(operation, &params, &preview, audience.as_ref())
+        confirmation_form(operation, &params, &preview, &found, audience.as_ref())
     };
     Ok(Page::new(operation.verb, body))
 }
@@ -181,7 +192,13 @@ fn nothing_to_change(operation: &Operation, params: &Params) -> Markup {
 }
 
 /// `audience` is given if the operation publishes events again.
-fn confirmation_form(operation: &Operation, params: &Params, preview: &Preview, audience: Option<&Audience>) -> Markup {
+fn confirmation_form(
+    operation: &Operation,
+    params: &Params,
+    preview: &Preview,
+    found: &EventList,
+    audience: Option<&Audience>,
+) -> Markup {
     let confirmed = confirmed_params(operation, params, preview);
     let label = format!("{} {}", operation.verb, format::counted(&preview.count, "event"));
     let button_class = if operation.deletes() { "danger" } else { "primary" };
@@ -191,6 +208,7 @@ fn confirmation_form(operation: &Operation, params: &Params, preview: &Preview, 
             h1 { (label) "?" }
             p { (operation.effect) }
             (selection_facts(operation, &confirmed))
+            (affected_events(found, params))
             @if let Some(audience) = audience { (recipients(audience)) }
             (reason_field(ReasonPolicy::Required))
             @if let Some(audience) = audience { (new_id_field(audience)) }
@@ -231,11 +249,6 @@ fn selection_facts(operation: &Operation, selection: &Params) -> Markup {
             dt { "State" }
             dd { (operation.state.as_str()) }
 
-            @if selection.get(SELECTED).is_some() {
-                dt { "Rows" }
-                dd { "Only those with the selected event IDs" }
-            }
-
             @for (key, label) in FILTERS {
                 @if let Some(value) = selection.get(key) {
                     dt { (label) }
@@ -243,6 +256,19 @@ fn selection_facts(operation: &Operation, selection: &Params) -> Markup {
                 }
             }
         }
+    }
+}
+
+/// Lists the events that the operator has checked, or the newest of those that a filter matches.
+fn affected_events(found: &EventList, params: &Params) -> Markup {
+    let limit = if params.get(SELECTED).is_some() { found.items.len() } else { EXAMPLE_EVENTS };
+    let rows = found.items.iter().take(limit).map(|event| {
+        [html! { (text(&event.summary.event_type)) (event_cells::id(event)) }, event_cells::aggregate(event)]
+    });
+
+    html! {
+        @if !found.items.is_empty() { (table(["Event", "Aggregate"], rows)) }
+        @if !found.is_complete() || found.items.len() > limit { small { "Not all events are listed." } }
     }
 }
 

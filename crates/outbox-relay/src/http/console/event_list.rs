@@ -108,7 +108,8 @@ fn event_cell(event: &Event, kind: Rows) -> Markup {
     html! {
         .selectable {
             @if kind == Rows::Selectable {
-                input type="checkbox" form="selection" name=(SELECTED) value=(id)
+                // Without `autocomplete`, a browser restores the marks by position, when the rows may have changed.
+                input type="checkbox" form="selection" name=(SELECTED) value=(id) autocomplete="off"
                     aria-label={ "Select event " (event_cells::short_id(&id)) };
             }
             div {
