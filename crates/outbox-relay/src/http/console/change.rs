@@ -5,19 +5,22 @@
 //!    page whose form `console.js` submits again.
 //! 3. After the last batch, `apply` shows the result.
 //!
-//! The server keeps no state between these requests. The form's URL carries the filter, and these parameters:
+//! Any relay can serve each of these requests. The form's URL carries the filter, and these parameters:
 //!
 //! | Parameter | Meaning | Set by |
 //! |---|---|---|
+//! | `form` | A random ID, by which [`Submissions`] recognizes a repetition | [`confirmed_params`] |
 //! | `since`, `before` | The previewed time range | [`confirmed_params`] |
 //! | `total` | The preview's count | [`confirmed_params`] |
 //! | `after` | The ID of the last row that was handled | [`apply`] |
 //! | `done`, `skipped`, `rejection` | The totals so far | [`Progress::write_to`] |
 //!
-//! The preview adds an upper time bound (`before`) to the filter. Events that fail later are therefore not affected,
-//! and resubmitting a form is harmless. One action gets that bound later: see [`is_bounded_at_first_batch`].
+//! The preview adds an upper time bound (`before`) to the filter. Events that fail later are therefore not affected.
+//! One action gets that bound later: see [`is_bounded_at_first_batch`].
 //!
 //! An `OutboxCall` gives access to the request's outbox, within the API's limits. An error is a `Page` too.
+
+use std::sync::Arc;
 
 use axum::Extension;
 use maud::{Markup, html};
@@ -26,6 +29,7 @@ use super::layout::{Page, Reply};
 use super::operations::{Operation, event_url};
 use super::params::{FILTERS, Params, SELECTED};
 use super::session::User;
+use super::submissions::Submissions;
 use super::widgets::{Icon, ReasonPolicy, Tone, empty_page, notice, reason_field, table, text, text_with_code};
 use super::{event_cells, format};
 use crate::admin::events::EventList;
@@ -67,8 +71,22 @@ pub(super) async fn confirm(call: OutboxCall, Extension(user): Extension<User>, 
     Ok(Page::new(operation.verb, body))
 }
 
+/// Applies one batch, unless the same form has applied it already.
+pub(super) async fn apply(
+    call: OutboxCall,
+    Extension(user): Extension<User>,
+    Extension(submissions): Extension<Arc<Submissions>>,
+    params: Params,
+) -> Reply {
+    // A form from a relay of an earlier release has no ID.
+    let form: u64 = params.parse("form")?.unwrap_or_else(|| fastrand::u64(..));
+    let key = format!("{form} {}", params.get("after").unwrap_or_default());
+
+    submissions.run_once(key, Box::pin(apply_batch(call, user, params))).await
+}
+
 /// Applies one batch, and shows either the form for the next one or the result.
-pub(super) async fn apply(call: OutboxCall, Extension(user): Extension<User>, mut params: Params) -> Reply {
+async fn apply_batch(call: OutboxCall, user: User, mut params: Params) -> Reply {
     let operation = Operation::requested(&params)?;
     let mut progress = Progress::read_from(&params)?;
     let is_first_batch = !Progress::is_in(&params);
@@ -222,7 +240,7 @@ fn confirmation_form(
 
 /// Returns the parameters that the confirmation form submits.
 fn confirmed_params(operation: &Operation, params: &Params, preview: &Preview) -> Params {
-    let mut confirmed = params.only_filters().with("action", operation.name);
+    let mut confirmed = params.only_filters().with("action", operation.name).with("form", fastrand::u64(..));
 
     // The IDs of the rows that the operator has checked in a list, if the change applies only to those.
     if let Some(selected) = params.get(SELECTED) {
@@ -356,12 +374,22 @@ fn result_page(
     };
 
     let title = format!("{} {}", event_count(progress.done), operation.past_tense);
+    let outcome = if progress.done == 0 && progress.skipped == 0 {
+        let body = html! {
+            p { "Another request may have changed the events first. See the " a href="audit" { "audit log" } "." }
+            (links)
+        };
+        empty_page(Tone::Neutral, Icon::Search, "Nothing left to change", body)
+    } else {
+        empty_page(Tone::Good, Icon::Check, &title, links)
+    };
+
     let body = html! {
         @if let Some(reason) = &progress.rejection { (skipped_notice(progress.skipped, reason)) }
         @for place in &last_batch.not_reached {
             (notice(Tone::Warn, html! { p { "Not reached: " (text_with_code(place)) } }))
         }
-        .card { (empty_page(Tone::Good, Icon::Check, &title, links)) }
+        .card { (outcome) }
     };
     Page::new(operation.verb, body)
 }

@@ -36,6 +36,7 @@ mod search;
 mod service;
 mod session;
 mod sources;
+mod submissions;
 mod widgets;
 
 use std::sync::Arc;
@@ -54,6 +55,7 @@ use self::layout::Page;
 pub(super) use self::overview::ChartData;
 use self::params::Params;
 pub(super) use self::samples::Samples;
+use self::submissions::Submissions;
 use super::api::{Api, ApiError};
 use super::directory::Directory;
 
@@ -71,6 +73,7 @@ pub(super) fn router(api: Arc<Api>, chart_data: ChartData) -> Router {
     // headers cover everything.
     pages(&api.directory)
         .route_layer(Extension(Arc::new(chart_data)))
+        .route_layer(Extension(Arc::new(Submissions::default())))
         .route_layer(from_fn_with_state(Arc::clone(&api), guard::authenticated))
         .merge(public_routes(&api.directory))
         .route_layer(map_response(with_security_headers))

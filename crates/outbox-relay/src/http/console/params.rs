@@ -40,7 +40,7 @@ pub(super) const FILTERS: [(&str, &str); 12] = [
 pub(super) const SELECTED: &str = "selected";
 
 /// The keys of all parameters that are not [`FILTERS`].
-const OTHERS: [&str; 16] = [
+const OTHERS: [&str; 17] = [
     // Searching and paging.
     "q",      // The text in the search box.
     "state",  // The state of the events to list.
@@ -52,6 +52,7 @@ const OTHERS: [&str; 16] = [
     SELECTED,
     "reason", // For the audit log.
     "new_id", // Whether events that are sent again get new IDs.
+    "form",   // Identifies the confirmation form, so that it is applied once.
     // The progress of a change.
     "total",     // The number of events to change.
     "done",      // The number changed so far.

@@ -7,6 +7,8 @@ const BATCH_DELAY_MS = 200;
 const REQUEST_TIMEOUT_MS = 30_000;
 /** The page shows its age once a refresh is this much overdue. */
 const STALE_AFTER_MS = 3_000;
+/** A second submission within this time is taken for a double click. */
+const DOUBLE_CLICK_MS = 1_000;
 
 // Runs before the first paint, to avoid a flash of the other theme.
 document.documentElement.dataset.theme = localStorage.getItem("outbox-theme") ?? "";
@@ -135,6 +137,20 @@ function handleShortcut(event) {
   }
 }
 
+let submittedAt = -Infinity;
+
+/**
+ * A relay applies a change once, but a load balancer may pass the second request to another relay.
+ * @param {SubmitEvent} event
+ * @returns {void}
+ */
+function ignoreDoubleClick(event) {
+  if (!(event.target instanceof HTMLFormElement) || event.target.method !== "post") return;
+  if (event.timeStamp - submittedAt < DOUBLE_CLICK_MS) event.preventDefault();
+  else submittedAt = event.timeStamp;
+}
+
+document.addEventListener("submit", ignoreDoubleClick);
 document.addEventListener("keydown", handleShortcut);
 document.addEventListener("DOMContentLoaded", () => {
   document.getElementById("theme")?.addEventListener("click", switchTheme);
