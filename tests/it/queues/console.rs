@@ -105,7 +105,7 @@ async fn every_view_shows_the_state_of_each_destination_and_consumer() {
         // The outbox, its two queues and the consumer each draw a line.
         responds(&mounted, "/ui/", |page| page.matches(r#"<path class="line" d="M"#).count() == 4).await;
         for directory in ["/ui/", "/ui/outboxes/consumer_billing/"] {
-            let places = ["pending in partner, dead in archive", " billing Consumer Handled"];
+            let places = ["pending in partner, dead in archive", " billing Consumer Received"];
             shows(&mounted, &format!("{directory}{event}"), &places).await;
         }
         shows(&mounted, "/ui/events?aggregate_id=7", &["7 order published", "7 order pending", "7 order dead"]).await;
@@ -122,7 +122,7 @@ async fn every_view_shows_the_state_of_each_destination_and_consumer() {
         // A part that cannot be read hides no other.
         db.psql("ALTER TABLE outbox_queue_archive.dead_letters RENAME TO moved");
         shows(&mounted, "/ui/", &["database_error", "broker_unavailable", "Receiving"]).await;
-        shows(&mounted, &format!("/ui/{event}"), &["archive Queued destination Unknown", "Consumer Handled"]).await;
+        shows(&mounted, &format!("/ui/{event}"), &["archive Queued destination Unknown", "Consumer Received"]).await;
     });
     tokio::select! {
         result = Box::pin(service.run(std::future::pending::<()>())) => panic!("the service stopped: {result:?}"),
@@ -151,11 +151,36 @@ async fn event_in_a_consumers_history_is_shown_as_handled() {
             let page = shows(&router, &path, &["Handled The handler succeeded"]).await;
             assert!(!page.contains("Left the outbox"), "{page}");
         }
+
+        // An event that an operator has discarded is only in the inbox.
+        db.psql("DELETE FROM consumer_billing.history");
+        let page = shows(&router, &format!("/ui/{event}"), &["Received, but not recorded as handled: billing"]).await;
+        assert!(!page.contains("Handled"), "{page}");
     });
     tokio::select! {
         result = Box::pin(service.run(std::future::pending::<()>())) => panic!("the service stopped: {result:?}"),
         () = scenario => {}
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn search_names_a_stopped_consumer_that_lacks_the_event() {
+    let db = Database::shared("queues_console_stopped");
+    let database = PgConfig::new(db.url());
+    let service = Service::builder()
+        .relay(PgRelay::builder(database.clone()).publish("orders", url::publisher("memory:").unwrap()))
+        .consumer(Consumer::builder("billing", database, url::subscriber("memory:").unwrap()).on(bill))
+        .build()
+        .unwrap();
+    service.migrate().await.unwrap();
+    let router: Router = AdminRouter::for_service(&service, Auth::from_extension()).build();
+
+    let id = db.psql(
+        "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts)
+         VALUES (1, gen_random_uuid(), 'order', '7', 'placed', '{}', now(), 1) RETURNING event_id",
+    );
+    let event = format!("/ui/event?event_id={}", id.lines().next().unwrap());
+    shows(&router, &event, &["Not received by stopped consumers: billing"]).await;
 }
 
 /// `outbox` is the directory of the main outbox's pages, and `event` the page of an event that has left it.

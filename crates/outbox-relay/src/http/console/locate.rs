@@ -37,6 +37,7 @@ pub(super) async fn places(reader: &mut OutboxReader<'_>, id: EventId, known: Op
         }
 
         let routes = search.routes_of(origin_outbox).await;
+        origin.standing = origin.standing.with_routes(origin.kind, &routes);
         let destinations = destination_places(&origin, queues, &routes);
 
         places.push(origin);
@@ -68,7 +69,7 @@ impl Place {
 
     /// Whether this place itself has evidence of the event, as opposed to an inferred standing.
     pub(super) const fn has_record(&self) -> bool {
-        matches!(self.standing, Standing::Stored(_) | Standing::Received(_))
+        matches!(self.standing, Standing::Stored(_) | Standing::Received { .. })
     }
 
     pub(super) const fn is_unknown(&self) -> bool {
@@ -94,8 +95,11 @@ pub(super) enum PlaceKind {
 pub(super) enum Standing {
     /// The place's tables hold the event, in any state.
     Stored(Box<Event>),
-    /// A consumer received it at this time, and no longer holds it.
-    Received(SystemTime),
+    /// A consumer received it `at` this time, and no longer holds it. If the consumer `has_history`, that would have
+    /// the event if it had been handled recently.
+    Received { at: SystemTime, has_history: bool },
+    /// A consumer has not received it, and is not running.
+    ConsumerStopped,
     /// The origin's history of published events has it, so this destination, which has no queue, has acknowledged it.
     Acknowledged,
     /// It has passed through this place, and has left no record.
@@ -107,6 +111,20 @@ pub(super) enum Standing {
     Absent,
     /// The search failed, for this reason.
     Unknown(String),
+}
+
+impl Standing {
+    /// Adds what the routes of an origin show about it.
+    fn with_routes(self, kind: PlaceKind, routes: &[Route]) -> Self {
+        let is_running = routes.iter().any(|route| route.relays > 0);
+        let has_history = routes.iter().any(|route| route.keeps_history == Some(true));
+
+        match self {
+            Self::Absent if kind == PlaceKind::Consumer && !is_running => Self::ConsumerStopped,
+            Self::Received { at, .. } => Self::Received { at, has_history },
+            other => other,
+        }
+    }
 }
 
 /// The search for one event.
@@ -142,9 +160,9 @@ impl Search<'_, '_> {
             Err(_) => return place,
         };
 
-        // The event may have arrived just after the first search. It has been handled only if it is still absent.
+        // The event may have arrived just after the first search. It has left the queue only if it is still absent.
         let standing = match self.read_standing(outbox).await {
-            Standing::Absent => Standing::Received(received_at),
+            Standing::Absent => Standing::Received { at: received_at, has_history: false },
             other => other,
         };
 
@@ -263,7 +281,7 @@ fn inferred_standing(origin: &Standing, destination: &Destination, kind: PlaceKi
         Standing::Stored(_) => Standing::Passed,
         Standing::Unknown(_) => Standing::Unknown("It may still be in the outbox".to_owned()),
         // The event is no longer in the origin.
-        Standing::Absent | Standing::Passed | Standing::Received(_) => Standing::Passed,
+        Standing::Absent | Standing::ConsumerStopped | Standing::Passed | Standing::Received { .. } => Standing::Passed,
         // An origin never has these standings.
         Standing::Acknowledged | Standing::Unconfirmed { .. } => Standing::Passed,
     }

@@ -71,14 +71,28 @@ impl Places {
             }
         }
 
+        let stopped = self.names(|place| matches!(place.standing, Standing::ConsumerStopped));
+        let unproven = self.names(|place| matches!(place.standing, Standing::Received { has_history: true, .. }));
+        let not_received =
+            self.names(|place| place.kind == PlaceKind::Consumer && matches!(place.standing, Standing::Absent));
+
         let (tone, summary) = if !waiting.is_empty() {
             (worst, format!("Not delivered everywhere: {}", waiting.join(", ")))
         } else if self.is_incomplete() {
             (Tone::Warn, "Search incomplete".to_owned())
-        } else if self.is_found() {
-            (Tone::Good, "Not waiting anywhere in this service".to_owned())
-        } else {
+        } else if !stopped.is_empty() {
+            (Tone::Warn, format!("Not received by stopped consumers: {stopped}"))
+        } else if !self.is_found() {
             (Tone::Neutral, "Event not found".to_owned())
+        } else if !unproven.is_empty() {
+            (Tone::Warn, format!("Received, but not recorded as handled: {unproven}"))
+        } else if !not_received.is_empty() {
+            (Tone::Info, format!("Not received by: {not_received}"))
+        } else {
+            // An event that has left no record of its delivery may have been discarded.
+            let is_proven =
+                self.all.iter().all(|place| !matches!(place.standing, Standing::Received { .. } | Standing::Passed));
+            (if is_proven { Tone::Good } else { Tone::Neutral }, "Not waiting anywhere in this service".to_owned())
         };
         notice(tone, html! { strong { (text(&summary)) } })
     }
@@ -88,6 +102,12 @@ impl Places {
         let rows =
             self.all.iter().map(|place| [place_cell(place, self.id, root), state_cell(place), delivery_cell(place)]);
         card("Where it stands", "by the current routes", table(["Place", "State", "Delivery"], rows))
+    }
+
+    /// Lists the names of the places that meet a condition.
+    fn names(&self, condition: impl Fn(&Place) -> bool) -> String {
+        let places = self.all.iter().filter(|place| condition(place));
+        places.map(|place| place.name.as_str()).collect::<Vec<_>>().join(", ")
     }
 
     /// Whether the search of any place failed.
@@ -117,9 +137,11 @@ fn place_cell(place: &Place, id: EventId, root: &str) -> Markup {
 fn state_cell(place: &Place) -> Markup {
     match &place.standing {
         Standing::Stored(event) => event_cells::state_badge(event),
-        Standing::Received(_) => badge(Tone::Good, "Handled"),
+        Standing::Received { has_history: true, .. } => badge(Tone::Warn, "Received"),
+        Standing::Received { has_history: false, .. } => badge(Tone::Neutral, "Received"),
+        Standing::ConsumerStopped => badge(Tone::Warn, "Not received"),
         Standing::Acknowledged => badge(Tone::Good, "Delivered"),
-        Standing::Passed => badge(Tone::Good, "Not waiting"),
+        Standing::Passed => badge(Tone::Neutral, "Not waiting"),
         Standing::Unconfirmed { is_failing: true } => badge(Tone::Bad, "Failing"),
         Standing::Unconfirmed { is_failing: false } => badge(Tone::Neutral, "Unconfirmed"),
         Standing::Absent if place.kind == PlaceKind::Consumer => badge(Tone::Neutral, "Not received"),
@@ -131,10 +153,15 @@ fn state_cell(place: &Place) -> Markup {
 fn delivery_cell(place: &Place) -> Markup {
     match &place.standing {
         Standing::Stored(event) => event_cells::delivery(event, None),
-        Standing::Received(at) => html! {
-            "Received " (time(&rfc3339_micros(*at)))
-            small { "A discarded event looks the same." }
+        Standing::Received { at, has_history } => html! {
+            "Arrived " (time(&rfc3339_micros(*at)))
+            @if *has_history {
+                small { "It was discarded, or handled before the history begins." }
+            } @else {
+                small { "It was handled or discarded. Only a history shows which." }
+            }
         },
+        Standing::ConsumerStopped => text("The consumer is not running"),
         Standing::Acknowledged => text("Acknowledged"),
         Standing::Passed => text("Sent, unless an operator discarded it"),
         Standing::Unconfirmed { is_failing: true } => text("The event stays in the outbox"),
