@@ -28,6 +28,8 @@ pub(super) struct OutboxFacts<'a> {
     pub(super) routing: Routing,
     /// The failing events that share an aggregate with an event being diagnosed, oldest first.
     pub(super) failing: Vec<Record>,
+    /// The pending events among those being diagnosed.
+    pub(super) pending: Vec<Record>,
     /// How many events wait behind each blocked event that is being diagnosed.
     pub(super) followers: FollowerCounts,
     pub(super) local: &'a LocalConfig,
@@ -139,6 +141,13 @@ impl OutboxFacts<'_> {
         if self.is_overdue(event)
             && let Some(delay) = diagnose_first_problem(&problems, &[Code::TopicPaused, Code::RowsLocked])
         {
+            // Only the first event of an aggregate is sent, so the destination has not refused a later one.
+            if delay.cause == Cause::TopicPaused
+                && let Some(first) = self.first_predecessor(&self.pending, event, route)
+            {
+                let behind = Diagnosis::new(Cause::BehindEvent, delay.detail.as_ref());
+                return Diagnosis { behind: Some(first.event_id), ..behind };
+            }
             return delay;
         }
 
@@ -163,11 +172,7 @@ impl OutboxFacts<'_> {
 
     /// Returns a diagnosis if the event must wait for an earlier one that is failing.
     fn diagnose_behind_failure(&self, event: &Record, route: &str) -> Option<Diagnosis> {
-        if !self.local.is_ordered(&self.routing, route) {
-            return None;
-        }
-
-        let earlier = self.earlier_failure(event, route)?;
+        let earlier = self.first_predecessor(&self.failing, event, route)?;
         let diagnosis = Diagnosis::new(Cause::BehindEvent, earlier.error.as_ref());
         Some(Diagnosis { behind: Some(earlier.event_id), ..diagnosis })
     }
@@ -178,14 +183,20 @@ impl OutboxFacts<'_> {
         self.routing.members.iter().find(|member| member.route == route && member.buckets.contains(bucket))
     }
 
-    /// Returns the oldest failing event that precedes this one in its aggregate, on the same route.
-    fn earlier_failure(&self, event: &Record, route: &str) -> Option<&Record> {
-        self.failing.iter().find(|other| {
+    /// Returns the oldest of the `candidates` that this event must wait for: an earlier one of its aggregate, on the
+    /// same ordered route.
+    fn first_predecessor<'r>(&self, candidates: &'r [Record], event: &Record, route: &str) -> Option<&'r Record> {
+        if !self.local.is_ordered(&self.routing, route) {
+            return None;
+        }
+
+        let predecessors = candidates.iter().filter(|other| {
             other.id < event.id
                 && other.aggregate_type == event.aggregate_type
                 && other.aggregate_id == event.aggregate_id
                 && self.route(other) == Some(route)
-        })
+        });
+        predecessors.min_by_key(|other| other.id)
     }
 
     /// Whether the event has been due for longer than a delivery normally takes.
@@ -268,6 +279,9 @@ impl Diagnosis {
             ),
             (Cause::ScheduledRefused, _) => {
                 format!("To cancel it, run `outbox-relay scheduled cancel --event-id {id}`.")
+            }
+            (Cause::TopicPaused, _) => {
+                format!("To discard it, run `outbox-relay events discard --event-id {id} --reason refused`.")
             }
             // This follows "If the cause is fixed, retry it now."
             (Cause::Backoff, _) => format!("To do so, run `outbox-relay retries now --event-id {id}`."),

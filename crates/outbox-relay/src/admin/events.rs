@@ -243,6 +243,7 @@ async fn read_facts<'a>(
         followers: FollowerCounts::read(conn, schema, &routing, local, heads).await?,
         routing,
         failing: events::failing(conn, schema, &ids).await?,
+        pending: records.iter().filter(|record| record.state == State::Pending).cloned().collect(),
         now: operator::now(conn).await?,
         local,
     })
