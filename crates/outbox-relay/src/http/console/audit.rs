@@ -19,7 +19,7 @@ pub(super) async fn page(call: OutboxCall, params: Params) -> Reply {
         let counts = admin.read_counts().await.ok();
         Ok((entries, counts))
     };
-    let (entries, counts) = call.run(load).await?;
+    let (entries, counts) = call.run(load).await.map_err(Page::refresh_if_transient)?;
 
     let first = after.is_some().then(|| "audit".to_owned());
     // Only a full page can have another after it.

@@ -16,6 +16,11 @@ use crate::http::api::OutboxCall;
 const MAX_REASONS: usize = 10;
 
 pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, params: Params) -> Reply {
+    let form = event_list::filter_form(&params, "dead-letters");
+    Box::pin(list(call, user, params, &form)).await.map_err(|error| error.with_form_if_invalid(&form))
+}
+
+async fn list(call: OutboxCall, user: User, params: Params, filter_form: &Markup) -> Reply {
     let filter = params.to_filter()?;
     let query = params.with("state", "dead").to_query()?;
 
@@ -39,7 +44,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
         (heading("Dead letters", subtitle, actions))
         @if reasons.warning.is_some() { (blocked_notice(&filters)) }
         @if has_matches || params.is_filtered() {
-            (event_list::filter_form(&params, "dead-letters"))
+            (filter_form)
             @if !reasons.items.is_empty() { (reasons_card(&reasons, &filters)) }
             (event_list::results(&found, &params, "dead-letters", selection_form))
         } @else {

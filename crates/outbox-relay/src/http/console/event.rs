@@ -40,7 +40,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
 
     let mut reader = OutboxReader::new(call.directory());
     let load = Box::pin(look_up(&mut reader, &call.outbox, id, location));
-    let Lookup { here, places } = call.run(load).await?;
+    let Lookup { here, places } = call.run(load).await.map_err(Page::refresh_if_transient)?;
     let found = match here {
         OwnSearch::Found(found) => found,
         // Only another outbox has the event, so there are no details to show.

@@ -7,7 +7,7 @@
 use maud::{Markup, html};
 
 use super::event_cells::{self, SHORT_ID_CHARS};
-use super::params::{FILTERS, Params, SELECTED};
+use super::params::{FILTERS, Params, SELECTED, TYPED};
 use super::widgets::{Icon, Tone, empty, notice, pager, table, text_with_code, time};
 use crate::admin::events::INDEX_ADVICE;
 use crate::admin::events::{Event, EventList};
@@ -79,6 +79,7 @@ pub(super) fn filter_form(params: &Params, page: &str) -> Markup {
             @if params.is_filtered() { "Filtered. Change filters" } @else { "Filter" }
         }
         form #filters .filters action=(page) {
+            input type="hidden" name=(TYPED) value="true";
             @if let Some(state) = state { input type="hidden" name="state" value=(state); }
             @for (key, label) in FILTERS { (filter_field(key, label, params.get(key))) }
             .actions {

@@ -25,6 +25,11 @@ const TABS: [(State, &str); 6] = [
 ];
 
 pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, params: Params) -> Reply {
+    let form = event_list::filter_form(&params, "events");
+    Box::pin(list(call, user, params, &form)).await.map_err(|error| error.with_form_if_invalid(&form))
+}
+
+async fn list(call: OutboxCall, user: User, params: Params, filter_form: &Markup) -> Reply {
     let query = params.to_query()?;
 
     let mut admin = call.admin();
@@ -49,7 +54,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
     let body = html! {
         (heading("Events", "Grouped by state, newest first.", actions))
         (tabs(state, &filters, counts.as_ref()))
-        (event_list::filter_form(&params, "events"))
+        (filter_form)
         (event_list::results(&found, &params, "events", selection_form))
         @if includes_history && !found.has_history { (no_history_notice()) }
     };

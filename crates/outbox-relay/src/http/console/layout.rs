@@ -66,6 +66,14 @@ impl Page {
         Self { counts, ..self }
     }
 
+    /// Adds a form below an error in the request, so that the user can correct it there.
+    pub(super) fn with_form_if_invalid(self, form: &Markup) -> Self {
+        if self.status != StatusCode::BAD_REQUEST {
+            return self;
+        }
+        Self { body: html! { (self.body) (form) }, ..self }
+    }
+
     pub(super) fn with_status(self, status: StatusCode) -> Self {
         Self { status, ..self }
     }

@@ -36,7 +36,7 @@ impl Navigation<'_> {
                 .sections {
                     @if self.scope != Scope::Only { (self.all_outboxes_link()) }
                     @if !self.scope.covers_all_outboxes() {
-                        @for section in &SECTIONS { (section.link(self.page, counts)) }
+                        @for (index, section) in SECTIONS.iter().enumerate() { (section.link(index + 1, self.page, counts)) }
                     }
                 }
             }
@@ -156,14 +156,19 @@ struct Section {
 }
 
 impl Section {
-    fn link(&self, current_page: &str, counts: Option<Counts>) -> Markup {
+    /// `key` is the digit that opens the section.
+    fn link(&self, key: usize, current_page: &str, counts: Option<Counts>) -> Markup {
         let is_current = self.page == current_page || self.subpages.contains(&current_page);
         let count = match self.page {
             "events" => counts.map(|counts| counts.pending),
             "dead-letters" => counts.map(|counts| counts.dead_letters),
             _ => None,
         };
-        nav_link(self.page, is_current, html! { (self.icon) (self.label) (tally(count)) })
+        html! {
+            a href=(self.page) aria-current=[is_current.then_some("page")] aria-keyshortcuts=(key) {
+                (self.icon) (self.label) (tally(count))
+            }
+        }
     }
 }
 

@@ -39,14 +39,18 @@ pub(super) const FILTERS: [(&str, &str); 12] = [
 /// The event IDs of the checked rows. It may be repeated, and is kept as one comma-separated list.
 pub(super) const SELECTED: &str = "selected";
 
+/// Marks a request whose filters were typed, and so may have stray white space. Those in a link are exact.
+pub(super) const TYPED: &str = "typed";
+
 /// The keys of all parameters that are not [`FILTERS`].
-const OTHERS: [&str; 17] = [
+const OTHERS: [&str; 18] = [
     // Searching and paging.
     "q",      // The text in the search box.
     "state",  // The state of the events to list.
     "cursor", // Where a search for events continues.
     "after",  // Where any other list, or a change, continues.
-    "at",     // Where an event is stored, to save a search.
+    TYPED,
+    "at", // Where an event is stored, to save a search.
     // Starting a change.
     "action", // Its name, such as `redrive`.
     SELECTED,
@@ -82,6 +86,10 @@ impl<S: Sync> FromRequest<S> for Params {
         let mut params = Self::default();
         for (name, value) in form_urlencoded::parse(query.as_bytes()).chain(form_urlencoded::parse(&form)) {
             params.add(&name, &value)?;
+        }
+
+        if params.values.remove(TYPED).is_some() {
+            params.trim_filters();
         }
         Ok(params)
     }
@@ -199,8 +207,8 @@ impl Params {
 
         // Ignore empty values, because forms submit their blank fields. `error` and `error_pattern` are the exception:
         // they come only from links, and can select events whose error text is empty.
-        let may_be_empty = matches!(key, "error" | "error_pattern");
-        if value.is_empty() && !may_be_empty {
+        let value = if key == "reason" { value.trim() } else { value };
+        if value.is_empty() && !is_error_text(key) {
             return Ok(());
         }
 
@@ -208,6 +216,17 @@ impl Params {
             Some(_) => Err(InvalidInput::new(key, "duplicate parameter")),
             None => Ok(()),
         }
+    }
+
+    /// Removes the white space around the filters that can be typed, and those that have nothing else.
+    fn trim_filters(&mut self) {
+        self.values.retain(|key, value| {
+            if !is_filter(key) || is_error_text(key) {
+                return true;
+            }
+            *value = value.trim().to_owned();
+            !value.is_empty()
+        });
     }
 
     /// Appends an ID to the comma-separated selection.
@@ -225,6 +244,10 @@ impl Params {
 
 fn is_filter(key: &str) -> bool {
     FILTERS.iter().any(|(filter, _label)| *filter == key)
+}
+
+fn is_error_text(key: &str) -> bool {
+    matches!(key, "error" | "error_pattern")
 }
 
 fn known_key(name: &str) -> Option<&'static str> {

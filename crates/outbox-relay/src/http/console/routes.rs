@@ -32,7 +32,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>) -> 
         let counts = reader.switch_to(&call.outbox).read_counts().await.ok();
         Ok((routes, counts))
     });
-    let (routes, counts) = call.run(load).await?;
+    let (routes, counts) = call.run(load).await.map_err(Page::refresh_if_transient)?;
 
     let body = html! {
         (heading("Routes", "Each event goes to the first route that matches.", NO_ACTIONS))

@@ -247,7 +247,8 @@ pub(super) fn reason_field(policy: ReasonPolicy) -> Markup {
         label {
             "Reason"
             @if !is_required { " (optional)" }
-            input name="reason" required[is_required] autofocus maxlength=(RECOMMENDED_REASON_CHARS) autocomplete="off";
+            input name="reason" required[is_required] pattern=r".*\S.*" autofocus
+                maxlength=(RECOMMENDED_REASON_CHARS) autocomplete="off";
             small { "Recorded in the audit log." }
         }
     }

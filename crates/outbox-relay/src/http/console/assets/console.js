@@ -133,7 +133,8 @@ function handleShortcut(event) {
     const index = rows.findIndex((row) => row.contains(target));
     rows[index + (key === "j" ? 1 : -1)]?.querySelector("a")?.focus();
   } else if (/^[1-9]$/.test(key)) {
-    document.querySelector(".sections")?.querySelectorAll("a")[Number(key) - 1]?.click();
+    const section = document.querySelector(`.sections [aria-keyshortcuts="${key}"]`);
+    if (section instanceof HTMLElement) section.click();
   }
 }
 
