@@ -44,6 +44,8 @@ pub(crate) struct Filter {
     pub(crate) since: Option<String>,
     /// The exclusive end of the time range to select: an age such as `1h30m`, a date or a timestamp.
     pub(crate) before: Option<String>,
+    /// What the command line and the API call `before` for scheduled events, where that could mean the due time.
+    pub(crate) created_before: Option<String>,
     /// Selects the scheduled events that are due before a date, a timestamp, or a duration from now.
     pub(crate) due_before: Option<String>,
     /// Confirms that a change without conditions is intended.
@@ -93,6 +95,7 @@ impl Filter {
             unrouted,
             since,
             before,
+            created_before,
             due_before,
             all: _,
         } = self;
@@ -102,7 +105,7 @@ impl Filter {
         let by_event_type = event_type.is_some() || !more_event_types.is_empty();
         let by_error = kind.is_some() || error.is_some() || error_pattern.is_some();
         let by_route = route.is_some() || *unrouted;
-        let by_time = since.is_some() || before.is_some() || due_before.is_some();
+        let by_time = since.is_some() || before.is_some() || created_before.is_some() || due_before.is_some();
 
         by_id || by_aggregate_type || by_event_type || by_error || by_route || by_time
     }
@@ -117,7 +120,7 @@ impl Filter {
 
         // Only the syntax is checked here; ages are resolved later, by the database clock.
         parse_bound("since", self.since.as_deref(), SystemTime::UNIX_EPOCH)?;
-        parse_bound("before", self.before.as_deref(), SystemTime::UNIX_EPOCH)?;
+        self.upper_bound(SystemTime::UNIX_EPOCH)?;
         self.due_bound(SystemTime::UNIX_EPOCH)?;
 
         if self.all && self.has_conditions() {
@@ -156,7 +159,7 @@ impl Filter {
         let route = self.route_scope(routes)?;
 
         let since = parse_bound("since", self.since.as_deref(), now)?;
-        let before = parse_bound("before", self.before.as_deref(), now)?;
+        let before = self.upper_bound(now)?;
         if let (Some(since), Some(before)) = (since, before) {
             ensure(since < before, "since", "must be earlier than `before`")?;
         }
@@ -179,6 +182,14 @@ impl Filter {
         selector.before = before;
         selector.due_before = due_before;
         Ok(selector)
+    }
+
+    /// Parses `created_before`, or else `before`.
+    fn upper_bound(&self, now: SystemTime) -> Result<Option<SystemTime>> {
+        match &self.created_before {
+            Some(text) => parse_bound("created_before", Some(text), now),
+            None => parse_bound("before", self.before.as_deref(), now),
+        }
     }
 
     /// Parses `due_before`, in which a duration counts forward from `now`.

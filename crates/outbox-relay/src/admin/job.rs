@@ -40,7 +40,6 @@ pub(crate) struct Job {
     /// The actor and the reason, for the audit log.
     operator: Operator,
     dry_run: bool,
-    has_future_before: bool,
     /// What the operator should know before the first batch.
     warnings: Vec<String>,
     /// Used only if the action is a redrive.
@@ -67,8 +66,6 @@ impl Job {
         let mut selector = change.filter.resolve(now, routes)?;
         let mut progress = Progress { next: Some(change.after), ..Progress::default() };
 
-        let has_future_before = selector.before.is_some_and(|before| before > now);
-
         // A purge deletes history by its age, so the filter's `before` alone is its cutoff.
         if action != Action::PurgeHistory {
             progress.began_at = Some(began_at);
@@ -86,7 +83,6 @@ impl Job {
             selector,
             operator,
             dry_run: change.dry_run,
-            has_future_before,
             warnings: Vec::new(),
             redriver,
             replayer,
@@ -104,14 +100,6 @@ impl Job {
 
     pub(crate) const fn progress(&self) -> &Progress {
         &self.progress
-    }
-
-    /// Returns a warning if `before` was probably meant as a due time, and so selects too much.
-    pub(crate) fn mistaken_time(&self) -> Option<&'static str> {
-        (self.action == Action::CancelScheduled && self.has_future_before).then_some(
-            "before: selects by the time of scheduling, so a future time excludes nothing; to select by due time, use \
-             --due-before (due_before in the API)",
-        )
     }
 
     pub(crate) fn cutoff(&self) -> SystemTime {

@@ -5,7 +5,6 @@
 //! The job selects only events from before its cutoff, so that a redriven event that fails once more is not selected a
 //! second time. Only a purge of the history goes by `--before` alone.
 
-use std::io::{self, IsTerminal as _};
 use std::time::{Duration, Instant};
 
 use clap::Args;
@@ -165,17 +164,11 @@ pub(crate) async fn run_to_end(
         eprintln!("warning: {}", one_line(warning));
     }
 
-    if let Some(warning) = job.mistaken_time() {
-        eprintln!("warning: {warning}");
-        if !dry_run {
-            confirm_on_terminal()?;
-        }
-    }
-
     let has_cutoff = action != Action::PurgeHistory;
     if resume_hint == ResumeHint::Print && has_cutoff && !dry_run {
         let time = rfc3339_micros(job.cutoff());
-        eprintln!("selecting events before {time}; if interrupted, resume with --before {time}");
+        let flag = if action == Action::CancelScheduled { "--created-before" } else { "--before" };
+        eprintln!("selecting events before {time}; if interrupted, resume with {flag} {time}");
     }
 
     run_batches(&mut job, rate).await?;
@@ -188,20 +181,6 @@ pub(crate) async fn run_to_end(
     let summary = summary(&job, action, dry_run);
     check_none_rejected(&job, &summary)?;
     Ok(Outcome { summary, affected: progress.affected, not_reached: progress.not_reached.clone(), dry_run })
-}
-
-/// Asks whether to continue, unless a script runs the command.
-fn confirm_on_terminal() -> Result<(), CommandError> {
-    if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
-        return Ok(());
-    }
-
-    eprint!("Continue? [y/N] ");
-    let answer = io::stdin().lines().next().and_then(Result::ok).unwrap_or_default();
-    match answer.trim().to_lowercase().as_str() {
-        "y" | "yes" => Ok(()),
-        _ => Err(CommandError::Failed("nothing was changed".to_owned())),
-    }
 }
 
 /// Whether [`run_to_end`] tells the user how to resume an interrupted change.

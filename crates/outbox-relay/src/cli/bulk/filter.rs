@@ -31,9 +31,15 @@ fn describe_time(group: &str, command: clap::Command) -> clap::Command {
             "Select events that {verb} since TIME: an age by the database clock (1h30m), a date (2026-12-24) or a \
              timestamp (2026-12-24T18:00:00Z); UTC unless it has an offset"
         )),
-        "before" => arg.help(format!("Select events that {verb} before TIME")),
+        // For a scheduled event, `--before` reads as a due time.
+        "before" if group == "scheduled" => arg.hide(true).value_parser(refuse_before),
+        "created_before" | "before" => arg.help(format!("Select events that {verb} before TIME")),
         _ => arg,
     })
+}
+
+fn refuse_before(_time: &str) -> Result<String, &'static str> {
+    Err("use --due-before for the due time, or --created-before for the time of scheduling")
 }
 
 #[derive(Debug, Args)]
@@ -100,11 +106,14 @@ pub(crate) struct ScheduledFilterArgs {
     /// Select events that are due before TIME: a duration from now (14d), a date or a timestamp
     #[arg(long, value_name = "TIME", conflicts_with = "all")]
     due_before: Option<String>,
+    // `describe_times` adds the help.
+    #[arg(long, value_name = "TIME", conflicts_with = "all")]
+    created_before: Option<String>,
 }
 
 impl From<ScheduledFilterArgs> for Filter {
     fn from(args: ScheduledFilterArgs) -> Self {
-        Self { due_before: args.due_before, ..args.filter.into() }
+        Self { due_before: args.due_before, created_before: args.created_before, ..args.filter.into() }
     }
 }
 

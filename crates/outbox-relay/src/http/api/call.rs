@@ -84,7 +84,6 @@ impl OutboxCall {
         // Each step of a job is one batch.
         let mut job = self.admin().start_job(action, change).await?;
         warnings.extend_from_slice(job.warnings());
-        warnings.extend(job.mistaken_time().map(str::to_owned));
         job.step().await?;
         let progress = job.progress();
 

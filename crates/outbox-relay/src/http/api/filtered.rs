@@ -79,6 +79,7 @@ macro_rules! with_filter_fields {
                     since: request.since,
                     before: request.before,
                     all: request.all,
+                    created_before: None,
                     due_before: None,
                     // Only the command line or the console sets these.
                     more_aggregate_types: Vec::new(),
@@ -147,6 +148,9 @@ with_filter_fields! {
         /// Select the events that are due before this date or timestamp, or within a duration such as `14d`.
         #[schema(nullable = false)]
         due_before: Option<String>,
+        /// Select the scheduled events that were written before this time, in the same format as `since`.
+        #[schema(nullable = false)]
+        created_before: Option<String>,
         /// The last id of the previous page.
         #[serde(default)]
         #[schema(minimum = 0)]
@@ -163,7 +167,11 @@ impl ListScheduledEvents {
     /// Fails if the filter is invalid.
     pub(super) fn into_filter_and_page(mut self) -> Result<(Filter, Page), AdminError> {
         let page = Page { after: self.after, limit: self.limit.unwrap_or(DEFAULT_LIMIT) };
-        let filter = Filter { due_before: self.due_before.take(), ..Filter::from(self) };
+        let filter = Filter {
+            due_before: self.due_before.take(),
+            created_before: self.created_before.take(),
+            ..Filter::from(self)
+        };
         filter.validate()?;
         Ok((filter, page))
     }
@@ -205,6 +213,9 @@ with_filter_fields! {
         /// Select the events that are due before this date or timestamp, or within a duration such as `14d`.
         #[schema(nullable = false)]
         due_before: Option<String>,
+        /// Select the scheduled events that were written before this time, in the same format as `since`.
+        #[schema(nullable = false)]
+        created_before: Option<String>,
     }
 }
 
@@ -218,9 +229,14 @@ impl From<ChangeFields> for Change {
             reason: request.reason.take(),
             actor: request.actor.take(),
             new_id: request.new_id,
-            filter: Filter { due_before: request.due_before.take(), ..Filter::from(request) },
+            filter: Filter {
+                due_before: request.due_before.take(),
+                created_before: request.created_before.take(),
+                ..Filter::from(request)
+            },
             // Only the command line sets these.
             into: None,
+            repair: None,
             batch_size: None,
         }
     }

@@ -10,7 +10,7 @@
 //! | [`Replay`] | no | yes |
 //! | [`DiscardEvents`], [`Cancel`] | no | no |
 //!
-//! Only [`Cancel`] accepts [`DUE_BEFORE`].
+//! Only [`Cancel`] accepts [`DUE_BEFORE`] and [`CREATED_BEFORE`], and it does not accept [`BEFORE`].
 //!
 //! Serde alone would still accept those fields. The `Query` and `Body` extractors reject every field that is not in the
 //! schema, so a wrapper must be parsed only through them. The omitted fields then keep their defaults.
@@ -33,8 +33,12 @@ const ERROR_FIELDS: [&str; 3] = ["kind", "error", "error_pattern"];
 /// The field that applies only to events that are published again.
 const NEW_ID: &str = "new_id";
 
-/// The field that applies only to scheduled events.
+/// The fields that apply only to scheduled events.
 const DUE_BEFORE: &str = "due_before";
+const CREATED_BEFORE: &str = "created_before";
+
+/// The field that scheduled events lack, because it could mean either of those.
+const BEFORE: &str = "before";
 
 /// Redrives dead letters, which moves them back into the outbox.
 #[derive(Debug, Deserialize)]
@@ -45,7 +49,7 @@ pub(super) struct Redrive {
 
 impl PartialSchema for Redrive {
     fn schema() -> RefOr<Schema> {
-        without(ChangeFields::schema(), &[DUE_BEFORE])
+        without(ChangeFields::schema(), &[DUE_BEFORE, CREATED_BEFORE])
     }
 }
 
@@ -60,7 +64,7 @@ pub(super) struct RetryOrSkip {
 
 impl PartialSchema for RetryOrSkip {
     fn schema() -> RefOr<Schema> {
-        without(ChangeFields::schema(), &[NEW_ID, DUE_BEFORE])
+        without(ChangeFields::schema(), &[NEW_ID, DUE_BEFORE, CREATED_BEFORE])
     }
 }
 
@@ -79,7 +83,7 @@ pub(super) struct DiscardDeadLetters {
 
 impl PartialSchema for DiscardDeadLetters {
     fn schema() -> RefOr<Schema> {
-        without(ChangeFields::schema(), &[NEW_ID, DUE_BEFORE])
+        without(ChangeFields::schema(), &[NEW_ID, DUE_BEFORE, CREATED_BEFORE])
     }
 }
 
@@ -113,7 +117,7 @@ pub(super) struct DiscardEvents {
 
 impl PartialSchema for DiscardEvents {
     fn schema() -> RefOr<Schema> {
-        without(Cancel::schema(), &[DUE_BEFORE])
+        without(DiscardDeadLetters::schema(), &ERROR_FIELDS)
     }
 }
 
@@ -129,13 +133,13 @@ pub(super) struct Cancel {
 impl PartialSchema for Cancel {
     fn schema() -> RefOr<Schema> {
         let schema = without(ChangeFields::schema(), &ERROR_FIELDS);
-        without(schema, &[NEW_ID])
+        without(schema, &[NEW_ID, BEFORE])
     }
 }
 
 impl ToSchema for Cancel {}
 
-/// Lists scheduled events. They have not failed, so it leaves out the [`ERROR_FIELDS`].
+/// Lists scheduled events. They have not failed, so it leaves out the [`ERROR_FIELDS`], and also [`BEFORE`].
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
 pub(super) struct ListScheduled {
@@ -144,14 +148,15 @@ pub(super) struct ListScheduled {
 
 impl PartialSchema for ListScheduled {
     fn schema() -> RefOr<Schema> {
-        without(ListScheduledEvents::schema(), &ERROR_FIELDS)
+        let schema = without(ListScheduledEvents::schema(), &ERROR_FIELDS);
+        without(schema, &[BEFORE])
     }
 }
 
 impl IntoParams for ListScheduled {
     fn into_params(location: impl Fn() -> Option<ParameterIn>) -> Vec<Parameter> {
         let mut parameters = ListScheduledEvents::into_params(location);
-        parameters.retain(|parameter| !ERROR_FIELDS.contains(&parameter.name.as_str()));
+        parameters.retain(|parameter| parameter.name != BEFORE && !ERROR_FIELDS.contains(&parameter.name.as_str()));
         parameters
     }
 }

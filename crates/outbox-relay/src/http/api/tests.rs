@@ -74,8 +74,12 @@ fn modifying_requests_require_a_filter_or_an_explicit_all_flag() {
     check(CancelScheduled, "{}", "all: is required when no event filter");
     check(Replay, r#"{"before":"2h","new_id":true}"#, "");
     check(CancelScheduled, r#"{"due_before":"2h"}"#, "");
+    check(CancelScheduled, r#"{"created_before":"2h"}"#, "");
+    check(CancelScheduled, r#"{"created_before":"soon"}"#, "created_before: `soon`");
+    check(CancelScheduled, r#"{"before":"2h"}"#, "before: unknown field");
     for action in [Replay, Redrive, Discard, DiscardEvents] {
         check(action, r#"{"due_before":"2h"}"#, "due_before: ");
+        check(action, r#"{"created_before":"2h"}"#, "created_before: ");
     }
     check(Replay, r#"{"all":true,"kind":"failed"}"#, "kind: unknown field");
     check(Replay, r#"{"all":true,"after":7}"#, "until: is required");

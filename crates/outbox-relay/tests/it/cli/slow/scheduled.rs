@@ -46,7 +46,7 @@ fn scheduled_events_are_written_listed_and_cancelled() {
     );
     let text = run(&["scheduled", "list", "--aggregate-type", "order", "--since", "1h", "--limit", "2"], "").stdout;
     assert!(text.contains("order 1  expired  due 2126-") && text.ends_with("may be more: --after 2\n"), "{text}");
-    assert_eq!(run(&["scheduled", "list", "--before", "1h"], "").stdout, "");
+    assert_eq!(run(&["scheduled", "list", "--created-before", "1h"], "").stdout, "");
 
     let running = Running::start(directory.path(), &env);
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
@@ -76,7 +76,7 @@ fn scheduled_events_are_written_listed_and_cancelled() {
 }
 
 #[test]
-fn due_before_selects_by_due_time_and_a_future_before_warns() {
+fn due_before_selects_by_due_time_and_before_is_refused() {
     let db = migrated("cli_scheduled_due");
     let directory = tempfile::tempdir().unwrap();
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str()), ("OUTBOX__ROUTE__0__STDOUT", "{}")];
@@ -98,9 +98,13 @@ fn due_before_selects_by_due_time_and_a_future_before_warns() {
     let api = crate::cli::api_client::Client::new(&address, "Host: localhost\r\n");
     assert_eq!(api.get("/scheduled?due_before=35d")["items"].as_array().unwrap().len(), 2);
     assert_eq!(api.post("/scheduled/cancel", r#"{"due_before": "25d"}"#)["affected"], 1);
-    let counted = api.post("/scheduled/cancel", r#"{"before": "2126-01-01", "dry_run": true}"#);
-    assert!(counted["warnings"][0].as_str().unwrap().contains("due_before"), "{counted}");
+    let counted = api.post("/scheduled/cancel", r#"{"created_before": "14d", "dry_run": true}"#);
+    assert_eq!(counted["affected"], 0);
 
-    let cancelled = scheduled(&["cancel", "--before", &day]);
-    assert!(cancelled.stdout == "8 cancelled\n" && cancelled.stderr.contains("use --due-before"), "{cancelled:?}");
+    for time in [day.as_str(), "14d"] {
+        let refused = scheduled(&["cancel", "--before", time]);
+        assert!(refused.code == Some(2) && refused.stderr.contains("use --due-before"), "{refused:?}");
+    }
+    let cancelled = scheduled(&["cancel", "--created-before", &day]);
+    assert!(cancelled.stdout == "8 cancelled\n" && cancelled.stderr.contains("with --created-before"), "{cancelled:?}");
 }

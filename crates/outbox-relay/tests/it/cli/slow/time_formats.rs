@@ -29,10 +29,11 @@ fn dates_postgresql_timestamps_and_compound_durations_are_accepted() {
     let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
     let api = Client::new(&address, "Host: localhost\r\n");
     for midnight in ["2020-12-01", "2020-12-01 00:00:00+00", "2020-12-01 01:00+01"] {
-        let listed = run(&["scheduled", "list", "--since", midnight, "--before", "1h30m", "--output", "json"]).json();
+        let listed =
+            run(&["scheduled", "list", "--since", midnight, "--created-before", "1h30m", "--output", "json"]).json();
         let items = listed["items"].as_array().unwrap();
         assert!(items.len() == 1 && items[0]["id"] == 2, "{midnight}: {listed}");
         let since = midnight.replace('+', "%2B").replace(' ', "%20");
-        assert_eq!(api.get(&format!("/scheduled?since={since}&before=1h30m")), listed);
+        assert_eq!(api.get(&format!("/scheduled?since={since}&created_before=1h30m")), listed);
     }
 }
