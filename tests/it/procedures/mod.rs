@@ -1,5 +1,6 @@
 //! The operators' procedures, against a whole service with the least-privilege roles.
 
+mod commands;
 mod consumers;
 mod erase;
 mod nats_streams;

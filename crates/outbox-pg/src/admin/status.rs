@@ -106,7 +106,7 @@ pub struct Status {
 #[non_exhaustive]
 pub enum StatusError {
     /// The schema has pending migrations.
-    #[error("schema \"{schema}\" lacks migrations {pending:?}: run the migrations")]
+    #[error("schema \"{schema}\" lacks migrations {pending:?}; run `outbox-relay migrate up`")]
     Unprepared {
         /// The schema name.
         schema: String,

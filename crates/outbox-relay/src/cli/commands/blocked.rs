@@ -11,6 +11,7 @@ use crate::cli::print::list::{Row, event_count, failure, print_page};
 use crate::cli::print::output::Output;
 use crate::cli::print::state_notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::selection::Selection;
+use crate::problems::delays::duration;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -76,10 +77,10 @@ pub(crate) fn describe(item: &BlockedEvent) -> Row<'_> {
     let failure = failure(kind, *attempts, Some(*crashes));
     let behind = event_count(*events_behind);
     let next = match due_in_seconds {
-        Some(seconds) => format!("next attempt in {} s", seconds.ceil()),
+        Some(seconds) => format!("next attempt in {}", duration(seconds.ceil())),
         None => "waits for an operator".to_owned(),
     };
 
-    let details = format!("{failure}, {behind} behind it, {next}, blocked {} s ago: {error}", blocked_seconds.trunc());
+    let details = format!("{failure}, {behind} behind it, {next}, blocked {} ago: {error}", duration(*blocked_seconds));
     Row { event, details }
 }

@@ -17,6 +17,7 @@ use crate::cli::print::output::{Output, print};
 use crate::cli::print::state_notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::selection::Selection;
 use crate::command_line::quoted;
+use crate::problems::delays::duration;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -111,7 +112,7 @@ pub(crate) async fn run(
 
 pub(crate) fn describe(item: &DeadLetter) -> Row<'_> {
     let DeadLetter { event, attempts, kind, reason, dead_seconds } = item;
-    let details = format!("{}, {} s ago: {reason}", failure(kind, *attempts, None), dead_seconds.trunc());
+    let details = format!("{}, {} ago: {reason}", failure(kind, *attempts, None), duration(*dead_seconds));
     Row { event, details }
 }
 
@@ -155,7 +156,10 @@ fn details(item: &WholeDeadLetter) -> String {
         ("aggregate", Some(one_line(&format!("{} {}", event.aggregate_type, event.aggregate_id)))),
         ("event type", Some(one_line(&event.event_type))),
         ("created at", Some(item.created_at.clone())),
-        ("dead-lettered", Some(one_line(&format!("{dead_seconds:.0} s ago, {}", failure(kind, *attempts, None))))),
+        (
+            "dead-lettered",
+            Some(one_line(&format!("{} ago, {}", duration(*dead_seconds), failure(kind, *attempts, None)))),
+        ),
         ("reason", Some(one_line(reason))),
         ("headers", Some(one_line(item.headers.as_deref().unwrap_or("none")))),
         ("content type", item.content_type.as_deref().map(one_line)),

@@ -11,6 +11,7 @@ use crate::cli::print::list::{Row, failure, print_page};
 use crate::cli::print::output::Output;
 use crate::cli::print::state_notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::selection::Selection;
+use crate::problems::delays::duration;
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -51,7 +52,7 @@ pub(crate) fn describe(item: &WaitingEvent) -> Row<'_> {
     let WaitingEvent { event, attempts, crashes, kind, error, due_in_seconds } = item;
     let due = match due_in_seconds {
         Some(0.0) => "due now".to_owned(),
-        Some(seconds) => format!("due in {} s", seconds.trunc()),
+        Some(seconds) => format!("due in {}", duration(*seconds)),
         None => "postponed indefinitely".to_owned(),
     };
 

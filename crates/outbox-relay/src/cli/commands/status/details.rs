@@ -3,6 +3,8 @@
 //! An `Owner` is one relay's share of one route, or the buckets that no relay owns. Its `Condition` is the health that
 //! the relay reported at its last lease renewal.
 
+use std::time::Duration;
+
 use outbox_core::{BreakerState, Condition, rfc3339_micros};
 
 use super::report::Report;
@@ -12,12 +14,9 @@ use crate::cli::print::fields::Fields;
 use crate::cli::settings::Outbox;
 use crate::command_line;
 use crate::problems::Code;
+use crate::problems::delays::duration;
 
 pub(super) const LABEL_WIDTH: usize = 16;
-
-const MINUTE: u64 = 60;
-const HOUR: u64 = 60 * MINUTE;
-const DAY: u64 = 24 * HOUR;
 
 pub(super) fn text(report: &Report, outbox: &Outbox) -> String {
     let status = &report.status;
@@ -45,7 +44,7 @@ pub(super) fn text(report: &Report, outbox: &Outbox) -> String {
 fn add_backlog(fields: &mut Fields, status: &Status) {
     let mut pending = count(&status.pending);
     if let Some(age) = status.oldest_pending_age_seconds {
-        pending += &format!(", oldest {age:.1} s");
+        pending += &format!(", oldest {}", duration(age));
     }
 
     fields.add("pending", pending);
@@ -136,7 +135,7 @@ fn add_relay(fields: &mut Fields, owner: &Owner) {
 
 fn describe_report_age(seconds: Option<f64>) -> String {
     match seconds {
-        Some(seconds) => format!("reported {seconds:.1} s ago"),
+        Some(seconds) => format!("reported {} ago", duration(seconds)),
         None => "no health report".to_owned(),
     }
 }
@@ -187,7 +186,7 @@ fn ownership(owner: &Owner) -> String {
 
     let relay = owner.relay.as_deref().unwrap_or("unknown relay");
     let lease = match owner.lease_left_seconds {
-        Some(left) if left > 0.0 => format!("lease expires in {left:.1} s"),
+        Some(left) if left > 0.0 => format!("lease expires in {}", duration(left)),
         Some(_) => "lease expired".to_owned(),
         None => "no lease record".to_owned(),
     };
@@ -202,24 +201,11 @@ fn short_hash(hash: &str) -> &str {
 /// Says whether the destination works, and for how long it has been that way. The circuit breaker is closed while the
 /// relay publishes normally.
 fn describe_destination(condition: &Condition) -> String {
-    let time_in_state = format_seconds(condition.destination_seconds);
+    let time_in_state = duration(Duration::from_secs(condition.destination_seconds).as_secs_f64());
     match (condition.breaker, &condition.destination_error) {
         (Some(breaker), Some(error)) => format!("failing for {time_in_state}, breaker {}: {error}", breaker.as_str()),
         (Some(BreakerState::Closed), None) => format!("no error for {time_in_state}"),
         (Some(breaker), None) => format!("is being checked, breaker {}", breaker.as_str()),
         (None, _) => "not reported yet".to_owned(),
-    }
-}
-
-/// Formats a duration in the largest unit of which it has at least two.
-fn format_seconds(seconds: u64) -> String {
-    if seconds >= 2 * DAY {
-        format!("{} days", seconds / DAY)
-    } else if seconds >= 2 * HOUR {
-        format!("{} h", seconds / HOUR)
-    } else if seconds >= 2 * MINUTE {
-        format!("{} min", seconds / MINUTE)
-    } else {
-        format!("{seconds} s")
     }
 }

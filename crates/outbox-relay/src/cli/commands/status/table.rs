@@ -10,6 +10,7 @@ use super::report::Report;
 use crate::admin::escape::one_line;
 use crate::admin::response::{Count, Status};
 use crate::cli::each::{OutboxResult, name_outboxes};
+use crate::problems::delays::duration;
 use crate::problems::groups::{Group, by_cause};
 use crate::problems::{Code, Problem};
 
@@ -59,7 +60,7 @@ fn figures(item: &OutboxResult<Report>) -> [String; 5] {
     let Some(Report { status, .. }) = &item.result else { return ["-"; 5].map(str::to_owned) };
 
     let oldest = match status.oldest_pending_age_seconds {
-        Some(age) => format!("{age:.0} s"),
+        Some(age) => duration(age),
         None => "-".to_owned(),
     };
     [count(&status.pending), oldest, count(&status.retrying), count(&status.blocked), count(&status.dead_letters)]
