@@ -13,7 +13,7 @@ use crate::cli::bulk::filter::{FilterWithErrorArgs, ListArgs};
 use crate::cli::print::columns::Columns;
 use crate::cli::print::list::{Row, failure, print_page, print_warning};
 use crate::cli::print::notes::note_copies_after_deletion;
-use crate::cli::print::output::{Output, print};
+use crate::cli::print::output::{Output, fit_terminal, print};
 use crate::cli::print::state_notes::{EventState, note_events_after_change, note_events_after_list};
 use crate::cli::selection::Selection;
 use crate::command_line::quoted;
@@ -161,10 +161,10 @@ fn details(item: &WholeDeadLetter) -> String {
             Some(one_line(&format!("{} ago, {}", duration(*dead_seconds), failure(kind, *attempts, None)))),
         ),
         ("reason", Some(one_line(reason))),
-        ("headers", Some(one_line(item.headers.as_deref().unwrap_or("none")))),
+        ("headers", Some(one_line(&fit_terminal(item.headers.as_deref().unwrap_or("none"))))),
         ("content type", item.content_type.as_deref().map(one_line)),
-        ("payload base64", item.payload_base64.clone()),
-        ("payload", payload.map(multiline)),
+        ("payload base64", item.payload_base64.as_deref().map(fit_terminal)),
+        ("payload", payload.map(|payload| multiline(&fit_terminal(payload)))),
     ];
 
     let mut text = String::new();

@@ -16,7 +16,7 @@ use crate::cli::print::columns::Columns;
 use crate::cli::print::fields::Fields;
 use crate::cli::print::list::event_count;
 use crate::cli::print::notes::{note_copies_after_deletion, note_event_in_other_outboxes, note_outboxes_after_list};
-use crate::cli::print::output::{Output, print};
+use crate::cli::print::output::{Output, fit_terminal, print};
 use crate::cli::print::program;
 use crate::cli::selection::Selection;
 use crate::command_line::Flag;
@@ -182,10 +182,10 @@ fn render_event(found: &EventDetail) -> String {
     text += &format!("\n{}\n{}", timeline_heading(found), columns(&found.timeline).plain());
 
     if let Some(payload) = &found.payload {
-        text += &format!("\npayload\n{}", multiline(payload));
+        text += &format!("\npayload\n{}", multiline(&fit_terminal(payload)));
     }
     if let Some(payload) = &found.payload_base64 {
-        text += &format!("\npayload (base64)\n{payload}");
+        text += &format!("\npayload (base64)\n{}", fit_terminal(payload));
     }
     text
 }
@@ -219,7 +219,7 @@ fn render_fields(found: &EventDetail) -> String {
     fields.add_optional("due", event.due_at.as_ref());
     fields.add("created", &event.created_at);
     fields.add_optional("content type", found.content_type.as_ref());
-    fields.add_optional("headers", found.headers.as_ref());
+    fields.add_optional("headers", found.headers.as_deref().map(fit_terminal));
     fields.into_text()
 }
 

@@ -1,6 +1,6 @@
 //! Text and JSON output.
 
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 
 use clap::ValueEnum;
 use serde::Serialize;
@@ -8,6 +8,9 @@ use serde::Serialize;
 use super::program;
 use crate::admin::escape;
 use crate::admin::failure::CommandError;
+
+/// How much of a payload or of an event's headers a terminal gets: about one screen.
+const MAX_TERMINAL_CHARS: usize = 4_000;
 
 /// How results are printed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -44,6 +47,20 @@ pub(crate) fn print_text(text: &str) -> Result<(), CommandError> {
 /// Prints a result that exists only in JSON output.
 pub(crate) fn print_json(json: &impl Serialize) -> Result<(), CommandError> {
     print(Output::Json, "", json)
+}
+
+/// Shortens a payload or headers if stdout is a terminal.
+pub(crate) fn fit_terminal(text: &str) -> String {
+    if std::io::stdout().is_terminal() { shorten(text) } else { text.to_owned() }
+}
+
+fn shorten(text: &str) -> String {
+    match text.char_indices().nth(MAX_TERMINAL_CHARS) {
+        Some((end, _)) => {
+            format!("{}… ({} more bytes; redirect the output to get them)", &text[..end], text.len() - end)
+        }
+        None => text.to_owned(),
+    }
 }
 
 /// Writes bytes to stdout unchanged.
@@ -89,5 +106,19 @@ fn failure_text(failure: &CommandError) -> String {
         | CommandError::Unhealthy(_, text) => {
             format!("error: {text}\n")
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn long_text_is_cut_between_characters() {
+        let fitting = "ü".repeat(MAX_TERMINAL_CHARS);
+        assert_eq!(shorten(&fitting), fitting);
+
+        let shortened = shorten(&format!("{fitting}üa"));
+        assert_eq!(shortened, format!("{fitting}… (3 more bytes; redirect the output to get them)"));
     }
 }
