@@ -19,3 +19,24 @@ async fn status_of_an_empty_database_names_the_command_that_migrates_it() {
 
     expect(call(&RelayConfig::new(&db.url()), "status"), 1, &["outbox-relay migrate up"]);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn replay_fails_without_a_history() {
+    let db = Database::shared("commands_replay");
+    let config = RelayConfig::new(&db.url());
+
+    expect(call(&config, "replay --all"), 1, &["nothing to replay", "history.keep"]);
+    expect(call(&config.with("history.keep", "1d"), "replay --all"), 0, &["0 will be sent again"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn change_to_a_named_event_fails_if_that_is_in_another_state() {
+    let db = Database::shared("commands_named");
+    let config = RelayConfig::new(&db.url()).with("history.keep", "1d");
+    let pending = db.psql("SELECT outbox.enqueue('order', '1', 'placed', '1')");
+
+    for command in ["scheduled cancel", "dead-letters discard", "dead-letters redrive", "blocked skip", "replay"] {
+        expect(call(&config, &format!("{command} --event-id {pending} --reason test")), 1, &["nothing was changed"]);
+    }
+    expect(call(&config, &format!("events discard --event-id {pending} --reason test")), 0, &["1 deleted"]);
+}

@@ -32,6 +32,7 @@ use super::job::Job;
 use super::local::LocalConfig;
 use super::overview::{CaptureRead, OverviewReader};
 use super::queues::QueueAdmin;
+use super::replay::scan_history;
 use super::request::{Due, EventQuery, Grouping, Page, RouteChange, parse_cursor, parse_state};
 use super::response::{
     AuditEntry, BlockedEvent, DeadLetter, Items, Preview, Reasons, ScheduledEvent, Status, WaitingEvent,
@@ -331,10 +332,30 @@ impl AdminService {
         let mut warnings = Vec::new();
         if change.after == BEFORE_FIRST_ROW {
             let selector = change.filter.clone().resolve(now, routes.clone())?;
+            if action == Action::Replay && change.into.is_none() {
+                Box::pin(self.ensure_history(&selector)).await?;
+            }
             warnings = Box::pin(self.review(action, &change.filter, &selector)).await?;
         }
 
         Job::new(self.database, self.local, action, change, now, routes).map(|job| job.with_warnings(warnings))
+    }
+
+    /// Fails if a replay would find nothing, and no history is kept. One that was kept earlier can still be replayed.
+    async fn ensure_history(&mut self, selector: &Selector) -> Result<()> {
+        let routing = read!(self.database, outbox_pg::routes::list).await?;
+        if self.local.keeps_history(&routing) {
+            return Ok(());
+        }
+
+        let limits = self.database.limits;
+        let (conn, schema) = self.database.ensure_open().await?;
+        if scan_history(conn, schema, selector, BEFORE_FIRST_ROW, limits).await?.is_empty() {
+            let text = "nothing to replay: only events in the history can be replayed, and it is off; it needs \
+                        history.keep, or with_history in Rust";
+            return Err(AdminError::new(ErrorCode::NotFound, text));
+        }
+        Ok(())
     }
 
     /// Returns what an operator should know before a change to failed events. Fails if a change to dead letters names a

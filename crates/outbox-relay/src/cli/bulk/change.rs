@@ -156,6 +156,7 @@ pub(crate) async fn run_to_end(
 ) -> Result<Outcome, CommandError> {
     let change = Change { actor: os_user(), ..bulk.change };
     let dry_run = change.dry_run;
+    let names_events = !change.filter.event_ids.is_empty();
     let rate = if dry_run { None } else { bulk.rate };
     let warnings = change.warnings(action);
 
@@ -180,7 +181,13 @@ pub(crate) async fn run_to_end(
 
     let summary = summary(&job, action, dry_run);
     check_none_rejected(&job, &summary)?;
-    Ok(Outcome { summary, affected: progress.affected, not_reached: progress.not_reached.clone(), dry_run })
+    Ok(Outcome {
+        summary,
+        affected: progress.affected,
+        not_reached: progress.not_reached.clone(),
+        dry_run,
+        names_events,
+    })
 }
 
 /// Whether [`run_to_end`] tells the user how to resume an interrupted change.
@@ -211,6 +218,8 @@ pub(crate) struct Outcome {
     pub(crate) affected: u64,
     not_reached: Vec<String>,
     dry_run: bool,
+    /// Whether the filter has event IDs.
+    names_events: bool,
 }
 
 impl Outcome {
@@ -222,8 +231,15 @@ impl Outcome {
         }
     }
 
+    /// Prints the result of a command on one outbox. Fails instead if it names events, and has changed none.
     pub(crate) fn print(&self, output: Output) -> Result<(), CommandError> {
         let Self { summary, dry_run, .. } = self;
+        if self.names_events && self.affected == 0 && !dry_run {
+            let text = "nothing was changed: no such event is in a state that this command changes; `outbox-relay \
+                        events show EVENT_ID` says where it is";
+            return Err(CommandError::Failed(text.to_owned()));
+        }
+
         let printed = print(output, summary, &self.to_json());
         if *dry_run {
             return printed;

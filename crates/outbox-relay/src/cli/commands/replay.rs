@@ -54,7 +54,7 @@ pub(crate) async fn run(
 
     if output == Output::Text {
         if outcome.affected == 0 {
-            explain_no_match(outbox, has_pattern);
+            explain_no_match(has_pattern);
         } else if !new_id {
             explain_deduplication(outbox);
         }
@@ -67,12 +67,9 @@ fn has_pattern(filter: &Filter) -> bool {
     filter.aggregate_types().into_iter().chain(filter.event_types()).any(|name| name.contains('*'))
 }
 
-fn explain_no_match(outbox: &Outbox, has_pattern: bool) {
+fn explain_no_match(has_pattern: bool) {
     if has_pattern {
         eprintln!("note: this command compares types exactly; repeat the flag for each type");
-    }
-    if outbox.history.is_none() {
-        eprintln!("note: only events in the history can be replayed; it needs history.keep, or with_history in Rust");
     }
 }
 
