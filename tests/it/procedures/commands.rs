@@ -2,6 +2,7 @@
 
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
+use crate::fixtures::polling::until_command;
 use crate::fixtures::relay::RelayConfig;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -39,4 +40,32 @@ async fn change_to_a_named_event_fails_if_that_is_in_another_state() {
         expect(call(&config, &format!("{command} --event-id {pending} --reason test")), 1, &["nothing was changed"]);
     }
     expect(call(&config, &format!("events discard --event-id {pending} --reason test")), 0, &["1 deleted"]);
+}
+
+/// Creates a consumer's local queue that is in no configuration, with a dead letter of order 1.
+fn add_unconfigured_consumer(db: &Database) {
+    expect(call(&RelayConfig::new(&db.url()).with("database.schema", "consumer_billing"), "migrate up"), 0, &[]);
+    db.psql(
+        "INSERT INTO consumer_billing.dead_letters
+                (aggregate_type, aggregate_id, event_type, payload, id, event_id, created_at, attempts, reason_kind, reason)
+         VALUES ('order', '1', 'placed', '1', 1, gen_random_uuid(), now(), 1, 'failed', 'refused')",
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_and_lists_cover_a_consumer_that_is_not_in_the_file() {
+    let db = Database::shared("commands_discovery");
+    let config = RelayConfig::new(&db.url()).with("route.0.stdout", "{}");
+    let _relay = config.start().await;
+    until_command("the relay is healthy", async || call(&config, "status --exit-code").0 == 0).await;
+
+    add_unconfigured_consumer(&db);
+
+    until_command("the dead letter is a warning", async || call(&config, "status --exit-code").0 == 1).await;
+    expect(call(&config, "status"), 0, &["dead_letters", "--outbox consumer_billing"]);
+    expect(call(&config, "dead-letters list --all-outboxes"), 0, &["consumer_billing: ", "refused"]);
+
+    // A removed consumer's empty schema is no problem.
+    expect(call(&config, "dead-letters discard --outbox billing --all --reason test"), 0, &["1 deleted"]);
+    until_command("all is healthy again", async || call(&config, "status --exit-code").0 == 0).await;
 }

@@ -98,7 +98,7 @@ impl Reply<RouteChanged> {
 async fn change_route(selection: &Selection<'_>, change: RouteChange, output: Output) -> Result<(), CommandError> {
     change.validate()?;
 
-    let discovered = discover_unless_only_main(selection).await?;
+    let discovered = unless_only_main(selection.discover().await)?;
     let mut results = run_on_each(&discovered, async |outbox| {
         let stored = for_admin::admin_for_operator(outbox).store_route_change(change.clone()).await?;
         Ok(Reply { text: routes::summary(&change, &stored).to_owned(), data: stored })
@@ -121,7 +121,7 @@ async fn await_pauses(
     results: &mut Results<Reply<RouteChanged>>,
 ) -> Result<(), CommandError> {
     // This lists the tenants anew. One that has appeared meanwhile has no stored pause, and is skipped below.
-    let discovered = discover_unless_only_main(selection).await?;
+    let discovered = unless_only_main(selection.discover().await)?;
     let waits =
         run_on_each(&discovered, async |outbox| Ok(for_admin::admin_for_operator(outbox).await_pause(route).await?))
             .await;
@@ -154,7 +154,7 @@ async fn run_bulk_change(
     let has_rate = bulk.rate.is_some();
     let turn = tokio::sync::Mutex::new(());
 
-    let discovered = discover_unless_only_main(selection).await?;
+    let discovered = unless_only_main(selection.discover().await)?;
     let results = run_on_each(&discovered, async |outbox| {
         let _turn = if has_rate { Some(turn.lock().await) } else { None };
         change_outbox(outbox, action, &bulk, output).await
@@ -187,7 +187,7 @@ async fn list_events(selection: &Selection<'_>, query: EventQuery, output: Outpu
         return Err(CommandError::Usage("--cursor belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
 
-    let discovered = discover_unless_only_main(selection).await?;
+    let discovered = unless_only_main(selection.discover_readable().await)?;
     let results = run_on_each(&discovered, async |outbox| {
         let found = for_admin::admin_for_operator(outbox).search_events(query.clone()).await?;
         Ok(Reply { text: events::page(&found).plain(), data: json!(found) })
@@ -210,7 +210,7 @@ async fn list_first_pages<F: Args + Into<Filter>, T: Serialize>(
         return Err(CommandError::Usage("--after belongs to one outbox; use it with --outbox NAME".to_owned()));
     }
 
-    let discovered = discover_unless_only_main(selection).await?;
+    let discovered = unless_only_main(selection.discover_readable().await)?;
     let results = run_on_each(&discovered, async |outbox| {
         let found = read(&mut for_admin::admin_for_operator(outbox), filter.clone(), page).await?;
         print_warning(output, found.warning.as_deref());
@@ -223,7 +223,7 @@ async fn list_first_pages<F: Args + Into<Filter>, T: Serialize>(
 
 /// Prints one SQL script that creates the roles and grants the privileges of all tenants.
 async fn print_roles_sql(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
-    let discovered = discover_unless_only_main(selection).await?;
+    let discovered = unless_only_main(selection.discover().await)?;
     let results = run_on_each(&discovered, async |outbox| {
         let sql = migrate_sql::roles_sql(outbox);
         Ok(Reply { data: json!({ "sql": sql }), text: sql })
@@ -264,9 +264,8 @@ fn sql_comment(text: &str) -> String {
     one_line(&format!("-- {text}")) + "\n"
 }
 
-/// Lists the outboxes. Fails if the main outbox is the only one.
-async fn discover_unless_only_main(selection: &Selection<'_>) -> Result<Discovered, CommandError> {
-    let discovered = selection.discover().await;
+/// Fails if the main outbox is the only one.
+fn unless_only_main(discovered: Discovered) -> Result<Discovered, CommandError> {
     match &discovered.outboxes[..] {
         [only] if matches!(only.kind, OutboxKind::Main) => {
             Err(CommandError::Usage(format!("--all-outboxes: {NO_OTHER_OUTBOXES}")))

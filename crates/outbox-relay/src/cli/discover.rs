@@ -8,7 +8,7 @@
 
 use outbox_pg::queues::RecordedQueue;
 
-use crate::admin::AdminError;
+use crate::admin::{AdminError, ErrorCode};
 use crate::cli::settings::{Outbox, OutboxKind, Settings, for_admin};
 use crate::outboxes::{Discovery, Listing};
 
@@ -47,6 +47,30 @@ pub(super) async fn all(settings: &Settings) -> Discovered {
         Some(discovery) => tenants(settings.tenant_template(), &discovery.sources).await,
         None => configured_and_recorded_queues(settings).await,
     }
+}
+
+/// Like [`all`], followed by the recorded consumers that this login may read. Any other is another service's.
+pub(super) async fn all_readable(settings: &Settings) -> Discovered {
+    let mut found = Box::pin(all(settings)).await;
+    // A configuration with tenants cannot have consumers.
+    if settings.has_tenants() {
+        return found;
+    }
+
+    match recorded_consumers(settings).await {
+        Ok(consumers) => {
+            for consumer in consumers {
+                let counts = Box::pin(for_admin::admin_for_operator(&consumer).read_counts()).await;
+                if !counts.is_err_and(|error| error.code == ErrorCode::Denied) {
+                    found.outboxes.push(consumer);
+                }
+            }
+        }
+        // An unreachable database has been reported already.
+        Err(error) if found.errors.contains(&error.message) => {}
+        Err(error) => found.errors.push(error.message),
+    }
+    found
 }
 
 /// Lists the recorded consumers. They may belong to another service, so [`all`] leaves them out, and a command changes

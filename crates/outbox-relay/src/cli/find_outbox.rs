@@ -163,8 +163,7 @@ pub(super) async fn by_dead_letter(settings: &Settings, id: EventId) -> Option<O
         return None;
     }
 
-    let mut outboxes = all.discover().await.outboxes;
-    outboxes.extend(discover::recorded_consumers(settings).await.unwrap_or_default());
+    let outboxes = all.discover_readable().await.outboxes;
 
     // Without a dead letter, select the outbox in which the event is blocked, so that the error leads there.
     let mut blocked_in = None;

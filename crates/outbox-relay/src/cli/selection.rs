@@ -51,11 +51,21 @@ impl<'a> Selection<'a> {
         !self.is_single() && self.settings.has_tenants()
     }
 
-    /// Lists the selected outboxes, including those that only the database knows.
+    /// Lists the selected outboxes that a command may change, including the tenants and queues that only the database
+    /// knows.
     pub(super) async fn discover(&self) -> Discovered {
         match &self.extent {
             Extent::Single(outbox) => Discovered::single(outbox),
             Extent::All => discover::all(self.settings).await,
+        }
+    }
+
+    /// Lists the selected outboxes for a command that only reads. That adds the consumers which are in no
+    /// configuration, such as those written in Rust.
+    pub(super) async fn discover_readable(&self) -> Discovered {
+        match &self.extent {
+            Extent::Single(outbox) => Discovered::single(outbox),
+            Extent::All => Box::pin(discover::all_readable(self.settings)).await,
         }
     }
 

@@ -39,7 +39,7 @@ pub(crate) async fn run(
     }
 
     list.print(output, &found)?;
-    note_outboxes_after_list(selection, output);
+    note_outboxes_after_list(selection, output).await;
     Ok(())
 }
 

@@ -112,7 +112,7 @@ async fn list(selection: &Selection<'_>, query: EventQuery, output: Output) -> R
     }
 
     page(&found).print(output, &found)?;
-    note_outboxes_after_list(selection, output);
+    note_outboxes_after_list(selection, output).await;
     Ok(())
 }
 

@@ -36,9 +36,14 @@ pub(crate) enum GapsCommand {
 }
 
 pub(crate) async fn run(selection: &Selection<'_>, command: GapsCommand, output: Output) -> Result<(), CommandError> {
-    let mut consumers: Vec<&Outbox> = selection.known().iter().filter(|outbox| outbox.consumer().is_some()).collect();
+    let outboxes = match command {
+        GapsCommand::List => selection.discover_readable().await.outboxes,
+        GapsCommand::Acknowledge { .. } => selection.known().to_vec(),
+    };
+    let mut consumers: Vec<&Outbox> =
+        outboxes.iter().filter(|outbox| outbox.consumer().is_some() || outbox.is_local_queue()).collect();
     if consumers.is_empty() {
-        // No consumer is configured, but the selected schema may be that of a consumer that a Rust program runs.
+        // The error then says why this outbox has no gaps.
         consumers.push(selection.require_default()?);
     }
 

@@ -66,7 +66,7 @@ pub(crate) async fn run(
 async fn list(mut admin: AdminService, selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
     let routes = admin.list_routes().await?;
 
-    note_outboxes_after_list(selection, output);
+    note_outboxes_after_list(selection, output).await;
     note_other_route_problems(selection, output).await;
     print_report(output, &text(&routes), &routes)
 }

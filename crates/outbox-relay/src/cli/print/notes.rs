@@ -4,8 +4,8 @@
 //! own events and routes. An empty list could then look as if all were well, so these notes say what was left out and
 //! which command shows it.
 //!
-//! `known_others` returns the other outboxes of the configuration. Notes about copies of an event use `discover`
-//! instead, which adds the queues that are no longer configured but may still hold events.
+//! Notes about routes cover the outboxes of the configuration. Notes about events also cover the queues and consumers
+//! that only the database knows.
 
 use outbox_core::EventId;
 
@@ -17,12 +17,13 @@ use crate::cli::settings::{Outbox, for_admin};
 use crate::command_line::quoted;
 
 /// After a list, gives the same command for each other outbox.
-pub(crate) fn note_outboxes_after_list(selection: &Selection<'_>, output: Output) {
+pub(crate) async fn note_outboxes_after_list(selection: &Selection<'_>, output: Output) {
     if output != Output::Text {
         return;
     }
 
-    for outbox in selection.known_others() {
+    let discovered = selection.discover_readable().await;
+    for outbox in discovered.others().iter().filter(|outbox| !outbox.is_former_queue()) {
         let command = command_for(outbox, &program::current_arguments());
         note(&format!("this list leaves out {}; see {command}", outbox_label(outbox)));
     }
@@ -34,14 +35,18 @@ pub(crate) async fn note_copies_after_deletion(selection: &Selection<'_>, output
         return;
     }
 
-    let discovered = selection.discover().await;
-    let others = discovered.others();
+    let discovered = selection.discover_readable().await;
+    let (recorded, others): (Vec<&Outbox>, Vec<&Outbox>) =
+        discovered.others().iter().partition(|outbox| outbox.is_recorded_consumer());
+    for consumer in recorded {
+        note(&format!("{} may have its own copies; add --outbox {}", outbox_label(consumer), quoted(&consumer.name)));
+    }
     if others.is_empty() {
         return;
     }
 
     let names = others.iter().map(|outbox| outbox.name.as_str()).collect::<Vec<_>>().join(", ");
-    if others.iter().all(Outbox::is_queue) {
+    if others.iter().all(|outbox| outbox.is_queue()) {
         note(&format!("queued destinations have their own copies ({names}); --all-outboxes includes them"));
     } else {
         note(&format!("other outboxes may have their own copies ({names}); --all-outboxes includes them"));
@@ -69,7 +74,7 @@ pub(crate) async fn note_event_in_other_outboxes(selection: &Selection<'_>, id: 
         return;
     }
 
-    let discovered = selection.discover().await;
+    let discovered = selection.discover_readable().await;
     for outbox in discovered.others() {
         let known_position = None;
         let Ok(found) = Box::pin(for_admin::admin_for_operator(outbox).read_event_detail(id, known_position)).await

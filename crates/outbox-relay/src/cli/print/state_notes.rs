@@ -1,11 +1,7 @@
 //! Tells the user of a command on dead letters, or on events in another state, that other outboxes have such events
 //! too. The notes go to stderr, and JSON output gets none.
 //!
-//! Without `--outbox`, these commands act only on the default outbox. Two groups of other outboxes are examined:
-//!
-//! - This service's own consumers and queues.
-//! - The recorded consumers in the same database. They may be this service's, such as a consumer written in Rust, or
-//!   another's.
+//! Without `--outbox`, these commands act only on the default outbox.
 
 use outbox_core::EventId;
 use outbox_pg::status::{Count, Status};
@@ -15,7 +11,6 @@ use super::output::Output;
 use super::program;
 use crate::admin::failure::CommandError;
 use crate::admin::{AdminError, Filter, Page};
-use crate::cli::discover;
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, for_admin};
 
@@ -34,10 +29,8 @@ pub(crate) async fn ensure_not_blocked_elsewhere(
     selection: &Selection<'_>,
     ids: &[EventId],
 ) -> Result<(), CommandError> {
-    let own_outboxes = selection.discover().await;
-    let recorded = recorded_consumers(selection).await;
-
-    for outbox in own_outboxes.others().iter().chain(&recorded) {
+    let discovered = selection.discover_readable().await;
+    for outbox in discovered.others() {
         let filter = Filter { event_ids: ids.to_vec(), ..Filter::default() };
         let mut admin = for_admin::admin_for_operator(outbox);
         let Ok(found) = Box::pin(admin.list_blocked(filter, Page { after: 0, limit: 1 })).await else { continue };
@@ -58,36 +51,13 @@ async fn note_events_elsewhere(selection: &Selection<'_>, state: EventState, arg
         return;
     }
 
-    let own_outboxes = selection.discover().await;
-    let recorded = recorded_consumers(selection).await;
-
-    for outbox in own_outboxes.others() {
+    let discovered = selection.discover_readable().await;
+    for outbox in discovered.others() {
         match count_events(outbox).await {
             Ok(counts) => note_counts(outbox, state, &counts, arguments),
             Err(_) => note_unreadable(outbox, arguments),
         }
     }
-
-    // A recorded consumer that cannot be read is another service's, so it gets no note.
-    for outbox in &recorded {
-        if let Ok(counts) = count_events(outbox).await {
-            note_counts(outbox, state, &counts, arguments);
-        }
-    }
-}
-
-/// Returns the recorded consumers that may deserve a note.
-async fn recorded_consumers(selection: &Selection<'_>) -> Vec<Outbox> {
-    // A user who has chosen one outbox needs no note on consumers.
-    if selection.is_single() {
-        return Vec::new();
-    }
-    // A configuration with `[outboxes]`, which has an outbox per tenant, cannot have consumers.
-    if selection.settings.has_tenants() {
-        return Vec::new();
-    }
-
-    discover::recorded_consumers(selection.settings).await.unwrap_or_default()
 }
 
 async fn count_events(outbox: &Outbox) -> Result<Status, AdminError> {

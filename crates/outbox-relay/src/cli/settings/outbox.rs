@@ -83,6 +83,11 @@ impl Outbox {
         matches!(self.kind, OutboxKind::RecordedQueue { is_active: false })
     }
 
+    /// Whether it is a consumer that only the database knows of.
+    pub(crate) const fn is_recorded_consumer(&self) -> bool {
+        matches!(self.kind, OutboxKind::RecordedConsumer)
+    }
+
     pub(crate) const fn is_tenant(&self) -> bool {
         matches!(self.kind, OutboxKind::Tenant)
     }

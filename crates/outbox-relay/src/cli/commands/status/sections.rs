@@ -2,7 +2,8 @@
 //!
 //! The first is the service's own outbox, unless `--outbox` selects another or there are only consumers. The others are
 //! each consumer's outbox and each destination's queue. A *former* queue is one that the database still has although
-//! its destination no longer has `queue = true`.
+//! its destination no longer has `queue = true`. A *recorded* consumer is one that only the database knows: a
+//! Rust consumer, or one that has been removed.
 
 use serde::Serialize;
 
@@ -21,7 +22,7 @@ pub(super) struct Sections<'a> {
     first_outbox: &'a Outbox,
     first_report: Report,
     others: Vec<Section>,
-    /// The warning about events that wait for a consumer which has no section.
+    /// The warning about events that wait for a recorded consumer without a relay.
     stranded_events: Option<Problem>,
     /// The problems of all sections, most urgent first.
     problems: Vec<Problem>,
@@ -51,7 +52,7 @@ impl<'a> Sections<'a> {
         let first_outbox = selection.default_outbox();
         let first_report = read_report(selection.settings, first_outbox).await?;
 
-        let discovered = selection.discover().await;
+        let discovered = selection.discover_readable().await;
         let mut others = Vec::new();
         for outbox in discovered.others() {
             others.extend(Section::read(selection.settings, outbox).await);
@@ -59,7 +60,7 @@ impl<'a> Sections<'a> {
 
         let mut problems = first_report.status.problems.clone();
         problems.extend(discovered.errors.iter().map(|error| unknown_health_of_queues(error)));
-        problems.extend(others.iter().flat_map(|section| scoped_problems(&section.result)));
+        problems.extend(others.iter().flat_map(Section::problems));
 
         // Here and below, `Box::pin` keeps a large future off the stack.
         let stranded_events = Box::pin(check_unconfigured_consumers(selection, &problems)).await;
@@ -102,9 +103,18 @@ impl<'a> Sections<'a> {
 }
 
 impl Section {
-    /// Returns `None` for a former queue that is empty, which gets no section.
+    /// Returns `None` for a former queue, or a recorded consumer without a relay, that is empty and so gets no section.
     async fn read(settings: &Settings, outbox: &Outbox) -> Option<Self> {
         let outcome = match read_report(settings, outbox).await {
+            // A recorded consumer may have been removed, so it needs no relay. Its waiting events count as stranded.
+            Ok(report) if outbox.is_recorded_consumer() => {
+                let report = without_problem(report, Code::NoRelay);
+                let has_relay = report.status.owners.iter().any(|owner| owner.relay_id.is_some());
+                if !has_relay && is_empty(&report) && report.status.problems.is_empty() {
+                    return None;
+                }
+                Ok(report)
+            }
             Ok(report) if !outbox.is_former_queue() => Ok(report),
             Ok(report) if is_empty(&report) => return None,
             // A former queue needs no relay of its own. The relays that used to fill it report what is left in it.
@@ -113,6 +123,18 @@ impl Section {
         };
 
         Some(Self { outbox: outbox.clone(), result: OutboxResult::new(&outbox.name, outcome) })
+    }
+
+    fn problems(&self) -> Vec<Problem> {
+        let mut problems = scoped_problems(&self.result);
+
+        // A recorded consumer's own program migrates it, and may be of an older version. Its health is then unknown.
+        if self.outbox.is_recorded_consumer() && self.result.outcome().is_err() {
+            for problem in &mut problems {
+                problem.code = Code::Stale;
+            }
+        }
+        problems
     }
 
     fn text(&self) -> String {
@@ -127,7 +149,13 @@ impl Section {
 }
 
 async fn read_report(settings: &Settings, outbox: &Outbox) -> Result<Report, CommandError> {
-    Box::pin(report::read(for_admin::admin_with_relay_login(outbox), settings, outbox)).await
+    // The relay's login needs no access to a consumer that it does not run.
+    let admin = if outbox.is_recorded_consumer() {
+        for_admin::admin_for_operator(outbox)
+    } else {
+        for_admin::admin_with_relay_login(outbox)
+    };
+    Box::pin(report::read(admin, settings, outbox)).await
 }
 
 const fn is_empty(report: &Report) -> bool {
