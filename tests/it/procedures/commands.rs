@@ -69,3 +69,15 @@ async fn status_and_lists_cover_a_consumer_that_is_not_in_the_file() {
     expect(call(&config, "dead-letters discard --outbox billing --all --reason test"), 0, &["1 deleted"]);
     until_command("all is healthy again", async || call(&config, "status --exit-code").0 == 0).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn erasure_fails_until_a_consumer_that_is_not_in_the_file_has_no_copy() {
+    let db = Database::shared("commands_erase");
+    let config = RelayConfig::new(&db.url());
+    add_unconfigured_consumer(&db);
+    let erase = "events erase --aggregate-type order --aggregate-id 1 --reason test --include-undelivered";
+
+    expect(call(&config, erase), 1, &["repeat this with --outbox consumer_billing"]);
+    expect(call(&config, &format!("{erase} --outbox consumer_billing")), 0, &["consumer_billing: 1 erased"]);
+    expect(call(&config, erase), 0, &["outbox: 0 erased"]);
+}

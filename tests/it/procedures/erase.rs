@@ -13,6 +13,10 @@ const PERSONAL: &str = r#"'customer', '17', 'changed', '"lives in Zug"'"#;
 const TABLES_WITH_COPIES: &str = "SELECT count(*) FROM pg_stat_user_tables
                                    WHERE query_to_xml('TABLE ONLY ' || relid::regclass, false, false, '')::text ~ 'in Zug'";
 
+fn including_undelivered() -> String {
+    format!("{} --include-undelivered", recipe("## Erasing personal data", "sh").trim())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn leaves_no_copy_beside_running_relays_on_rabbitmq() {
     let service = Service::on_rabbitmq().await;
@@ -37,7 +41,9 @@ async fn leaves_no_copy_beside_running_relays_on_rabbitmq() {
 
     let erase = recipe("## Erasing personal data", "sh");
     expect(run(config, &format!("{erase} --dry-run")), 0, &["consumer_mail: 2 would be erased"]);
+    expect(run(config, &erase), 1, &["nothing was erased", "1 changed in partner", "--include-undelivered"]);
     assert_eq!(db.psql(TABLES_WITH_COPIES), "7");
+    let erase = including_undelivered();
     expect(run(config, &erase), 0, &["outbox: 2 erased", "partner: 1 erased", "not reached: messages at the broker"]);
     assert_eq!(db.psql(TABLES_WITH_COPIES), "0");
     expect(run(config, &erase), 0, &["outbox: 0 erased"]);
@@ -72,7 +78,7 @@ async fn events_erased_during_an_outage_are_not_delivered_afterwards_on_rabbitmq
     let _relay = service.config.start_with(&[]).await;
     hold_three_events(&service).await;
 
-    let erased = run(&service.config, &recipe("## Erasing personal data", "sh"));
+    let erased = run(&service.config, &including_undelivered());
     assert!(!erased.1.contains("the memory of relay"), "{}", erased.1);
     expect(erased, 0, &["not delivered: 1 customer.deleted in consumer_billing", "2 customer.changed in partner"]);
     until_renewed(&service.db, "consumer_billing", 1).await;
@@ -112,7 +118,8 @@ async fn killed_command_leaves_nothing_paused_on_rabbitmq() {
 
     // The command waits for the relay to notice it.
     relay.signal("STOP");
-    let erase = "events erase --outbox billing --aggregate-type customer --aggregate-id 17 --reason test";
+    let erase =
+        "events erase --outbox billing --aggregate-type customer --aggregate-id 17 --reason test --include-undelivered";
     let mut command = config.command(&erase.split(' ').collect::<Vec<_>>(), &std::env::temp_dir()).spawn().unwrap();
     let is_holding = "SELECT count(*) > 0 FROM pg_locks WHERE classid = 1869968488 AND mode = 'ExclusiveLock'";
     until_rows(&service.db.url(), is_holding, "t").await;
@@ -146,7 +153,24 @@ async fn reports_what_it_erased_before_an_error() {
          CREATE TRIGGER refuse BEFORE DELETE ON outbox.history EXECUTE FUNCTION refuse()",
     );
 
-    let erased = run(&RelayConfig::new(&db.url()), &recipe("## Erasing personal data", "sh"));
+    let erased = run(&RelayConfig::new(&db.url()), &including_undelivered());
 
     expect(erased, 1, &["refused", "not delivered: 1 customer.deleted"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keeps_an_undelivered_event_that_arrives_meanwhile() {
+    let db = Database::shared("erase_meanwhile");
+    db.psql(
+        "INSERT INTO outbox.history (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts)
+         VALUES (1, gen_random_uuid(), 'customer', '17', 'changed', '1', now(), 0);
+         CREATE FUNCTION pay() RETURNS trigger LANGUAGE plpgsql
+             AS $$ BEGIN PERFORM outbox.enqueue('customer', '17', 'payout', '1'); RETURN NULL; END $$;
+         CREATE TRIGGER pay AFTER DELETE ON outbox.history FOR EACH ROW EXECUTE FUNCTION pay()",
+    );
+
+    let erased = run(&RelayConfig::new(&db.url()), &recipe("## Erasing personal data", "sh"));
+
+    expect(erased, 1, &["outbox: 1 erased", "arrived meanwhile"]);
+    assert_eq!(db.psql("SELECT event_type FROM outbox.all_events"), "payout");
 }

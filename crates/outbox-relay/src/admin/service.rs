@@ -343,7 +343,7 @@ impl AdminService {
 
     /// Fails if a replay would find nothing, and no history is kept. One that was kept earlier can still be replayed.
     async fn ensure_history(&mut self, selector: &Selector) -> Result<()> {
-        let routing = read!(self.database, outbox_pg::routes::list).await?;
+        let routing = self.read_routing().await?;
         if self.local.keeps_history(&routing) {
             return Ok(());
         }
@@ -392,7 +392,8 @@ impl AdminService {
         scan(schema, outbox_pg::events::count_copies(conn, schema, &selector, timeout)).await
     }
 
-    /// Deletes the selected events in every state. `reason` and `actor` are for the audit log.
+    /// Deletes the selected events from the history, and with `deletes_unpublished` in every state. `reason` and `actor`
+    /// are for the audit log.
     ///
     /// It adds to `erased` table by table, so that the caller also has the counts if a later table fails.
     pub(crate) async fn erase(
@@ -400,6 +401,7 @@ impl AdminService {
         filter: Filter,
         reason: Option<String>,
         actor: Option<String>,
+        deletes_unpublished: bool,
         erased: &mut Copies,
     ) -> Result<()> {
         // The rules for a filter, a reason and an actor are those of a `Change`.
@@ -411,7 +413,8 @@ impl AdminService {
         let timeout = self.database.limits.scan_timeout;
 
         let (conn, schema) = self.database.ensure_open().await?;
-        scan(schema, outbox_pg::events::erase(conn, schema, &selector, &operator, timeout, erased)).await
+        scan(schema, outbox_pg::events::erase(conn, schema, &selector, &operator, timeout, deletes_unpublished, erased))
+            .await
     }
 
     /// Writes all events in one transaction.

@@ -38,6 +38,9 @@ pub struct Copies {
     pub published: u64,
     /// The events in the first three states, by event type.
     pub unpublished_types: BTreeMap<String, u64>,
+    /// How many events in the first three states the last call has left, because it was not to delete them.
+    #[serde(skip)]
+    pub kept: u64,
     /// The relays that may still send a deleted event.
     #[serde(skip)]
     pub unaware_relays: BTreeSet<UnawareRelay>,
@@ -67,7 +70,8 @@ impl Copies {
 }
 
 /// Deletes the events that match the selector's event IDs, aggregate type and aggregate ID. Each of these that is set
-/// must match, and its other conditions are ignored.
+/// must match, and its other conditions are ignored. Events that have not been published are only counted, unless
+/// `deletes_unpublished` is set.
 ///
 /// Each table has its own audited transaction, whose counts are added to `erased` once it has committed. They are
 /// therefore available even after an error. After a deadlock or serialization failure, the erasure starts over.
@@ -80,11 +84,14 @@ pub async fn erase(
     selector: &Selector,
     operator: &Operator,
     statement_timeout: Duration,
+    deletes_unpublished: bool,
     erased: &mut Copies,
 ) -> sqlx::Result<()> {
     let mut attempts = 1;
     loop {
-        match erase_from_each_table(conn, schema, selector, operator, statement_timeout, erased).await {
+        match erase_from_each_table(conn, schema, selector, operator, statement_timeout, deletes_unpublished, erased)
+            .await
+        {
             Err(error) if attempts < operator::MAX_ATTEMPTS && sqlstate::DEADLOCK_OR_SERIALIZATION.matches(&error) => {
                 attempts += 1;
             }
@@ -121,10 +128,19 @@ async fn erase_from_each_table(
     selector: &Selector,
     operator: &Operator,
     statement_timeout: Duration,
+    deletes_unpublished: bool,
     erased: &mut Copies,
 ) -> sqlx::Result<()> {
+    erased.kept = 0;
     for state in STATES {
         let mut tx = begin(conn, schema, statement_timeout).await?;
+        if state != State::Published && !deletes_unpublished {
+            let by_type = Operation::Count(state).run(&mut tx, schema, selector).await?;
+            tx.commit().await?;
+            erased.kept += by_type.values().sum::<u64>();
+            continue;
+        }
+
         let by_type = Operation::Delete(state).run(&mut tx, schema, selector).await?;
 
         let deleted: u64 = by_type.values().sum();
@@ -149,6 +165,9 @@ async fn erase_from_each_table(
     erased.unaware_relays.extend(older_relays(&routing));
 
     // A row in `retries` makes its event wait. If it were deleted before that event, a relay could send the event.
+    if erased.kept > 0 {
+        return Ok(());
+    }
     let mut tx = begin(conn, schema, statement_timeout).await?;
     Operation::DeleteRetries.run(&mut tx, schema, selector).await?;
     tx.commit().await

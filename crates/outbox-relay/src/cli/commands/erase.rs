@@ -4,6 +4,8 @@
 //! with `queue = true`. Relays keep copying between them while the command runs, so a copy can appear in an outbox that
 //! has just been cleared. The command therefore makes several *passes* over all outboxes, until one finds nothing.
 //!
+//! An event that has not been delivered is erased only on request, because its receivers would never get it.
+//!
 //! The report also lists the places that the command cannot reach, such as the broker and backups.
 
 use std::collections::BTreeMap;
@@ -46,6 +48,8 @@ const NEVER_REACHED: [&str; 4] = [
 const UNPUBLISHED_NOTE: &str = "a receiver may never get these; if it must learn of the deletion, write that event \
                                 again after the last erasure, without personal data";
 
+const WAIT_OR_INCLUDE: &str = "repeat this once they are, or add --include-undelivered to erase them too";
+
 #[derive(Debug, Args)]
 #[command(group = ArgGroup::new("subject").args(["aggregate_id", "event_ids"]).required(true).multiple(true))]
 pub(crate) struct EraseArgs {
@@ -58,6 +62,9 @@ pub(crate) struct EraseArgs {
     /// Erase only this event (repeatable)
     #[arg(long = "event-id", value_name = "UUID")]
     event_ids: Vec<Uuid>,
+    /// Also erase events that are scheduled, waiting or dead, which their receivers then never get
+    #[arg(long)]
+    include_undelivered: bool,
     /// Count the copies without deleting them
     #[arg(long)]
     dry_run: bool,
@@ -67,7 +74,7 @@ pub(crate) struct EraseArgs {
 }
 
 pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Output) -> Result<(), CommandError> {
-    let EraseArgs { aggregate_type, aggregate_id, event_ids, dry_run, reason } = args;
+    let EraseArgs { aggregate_type, aggregate_id, event_ids, include_undelivered, dry_run, reason } = args;
     let event_ids = event_ids.into_iter().map(Into::into).collect();
     let filter = Filter { event_ids, aggregate_type, aggregate_id, ..Filter::default() };
     let change = Change { filter, dry_run, reason, actor: os_user(), ..Change::default() };
@@ -77,13 +84,26 @@ pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Outp
     }
 
     let selected = selection.discover().await;
-    // Consumers that only the database knows may be another service's. They are not erased, but the report names them.
+    // Consumers that only the database knows may be another service's. They are not erased, but their copies make
+    // the command fail.
     let recorded_consumers = discover::recorded_consumers(selection.settings).await?;
+
+    if !dry_run && !include_undelivered {
+        Box::pin(ensure_all_delivered(&selected, &change.filter)).await?;
+    }
 
     if !dry_run && output == Output::Text {
         eprintln!("erasing; if interrupted, repeat this command, because some copies may remain");
     }
-    let Erasure { totals, results, is_unfinished } = erase_in_passes(&selected, &change).await;
+    let Erasure { totals, results, is_unfinished } = erase_in_passes(&selected, &change, include_undelivered).await;
+
+    // A user who has chosen one outbox, or tenants, has not asked for these consumers.
+    let is_whole_service = !selection.is_single() && !selection.settings.has_tenants();
+    let consumers_left = if is_whole_service && !dry_run {
+        Box::pin(consumers_with_copies(&recorded_consumers, &change.filter)).await
+    } else {
+        Vec::new()
+    };
 
     let mut not_reached: Vec<String> = NEVER_REACHED.map(str::to_owned).into();
     not_reached.extend(unaware_relays(&totals));
@@ -91,9 +111,46 @@ pub(crate) async fn run(selection: &Selection<'_>, args: EraseArgs, output: Outp
     not_reached.extend(copies_with_other_ids(&change.filter));
     not_reached.extend(unselected_outboxes(selection.settings, &recorded_consumers, &selected));
 
-    let report = Report { affected: totals.affected(), results, not_reached, totals, is_unfinished };
+    let report = Report { affected: totals.affected(), results, not_reached, totals, is_unfinished, consumers_left };
     print(output, &report.text(dry_run), &report)?;
     report.ensure_success()
+}
+
+/// Fails if any of the events is scheduled, waiting or dead. The erasure itself reports an outbox that cannot be read.
+async fn ensure_all_delivered(outboxes: &Discovered, filter: &Filter) -> Result<(), CommandError> {
+    let counted = run_on_each(outboxes, async |outbox| count_copies(outbox, filter).await).await;
+
+    let mut undelivered = Vec::new();
+    for item in &counted.items {
+        let Ok(copies) = item.outcome() else { continue };
+        for (event_type, events) in &copies.unpublished_types {
+            undelivered.push(format!("{events} {event_type} in {}", item.outbox));
+        }
+    }
+    if undelivered.is_empty() {
+        return Ok(());
+    }
+
+    let events = one_line(&undelivered.join(", "));
+    Err(CommandError::Failed(format!(
+        "nothing was erased, because these are not delivered: {events}; {WAIT_OR_INCLUDE}"
+    )))
+}
+
+/// Returns the names of the consumers that have copies, or may have some because they cannot be read.
+async fn consumers_with_copies(consumers: &[Outbox], filter: &Filter) -> Vec<String> {
+    let mut names = Vec::new();
+    for consumer in consumers {
+        let is_clear = count_copies(consumer, filter).await.is_ok_and(|copies| copies.total() == 0);
+        if !is_clear {
+            names.push(consumer.name.clone());
+        }
+    }
+    names
+}
+
+async fn count_copies(outbox: &Outbox, filter: &Filter) -> Result<Copies, CommandError> {
+    Ok(Box::pin(for_admin::admin_for_operator(outbox).count_copies(filter.clone())).await?)
 }
 
 /// The result of all passes.
@@ -106,13 +163,13 @@ struct Erasure {
 }
 
 /// Makes passes over the outboxes until one finds nothing more. A dry run only counts, so it makes one pass.
-async fn erase_in_passes(outboxes: &Discovered, change: &Change) -> Erasure {
+async fn erase_in_passes(outboxes: &Discovered, change: &Change, include_undelivered: bool) -> Erasure {
     let mut totals = Totals::default();
     let mut passes = 0;
 
     loop {
         let affected_before = totals.affected();
-        let results = totals.erase_once_more(outboxes, change).await;
+        let results = totals.erase_once_more(outboxes, change, include_undelivered).await;
         passes += 1;
 
         let needs_another_pass = totals.affected() > affected_before && !change.dry_run;
@@ -130,7 +187,12 @@ struct Totals {
 
 impl Totals {
     /// Makes one pass, and returns each outbox's new total or its error. What was erased before an error counts too.
-    async fn erase_once_more(&mut self, outboxes: &Discovered, change: &Change) -> Results<Copies> {
+    async fn erase_once_more(
+        &mut self,
+        outboxes: &Discovered,
+        change: &Change,
+        include_undelivered: bool,
+    ) -> Results<Copies> {
         let totals_of_failed = Mutex::new(Vec::new());
         let results = run_on_each(outboxes, async |outbox| {
             let Change { filter, dry_run, reason, actor, .. } = change.clone();
@@ -141,7 +203,7 @@ impl Totals {
 
             // `erase` adds the copies that it deletes to the total that it is given.
             let mut total = self.by_outbox.get(&outbox.name).cloned().unwrap_or_default();
-            if let Err(error) = admin.erase(filter, reason, actor, &mut total).await {
+            if let Err(error) = admin.erase(filter, reason, actor, include_undelivered, &mut total).await {
                 totals_of_failed.lock().unwrap_or_else(PoisonError::into_inner).push((outbox.name.clone(), total));
                 return Err(error.into());
             }
@@ -221,6 +283,9 @@ struct Report {
     /// The last pass still found events.
     #[serde(skip)]
     is_unfinished: bool,
+    /// The consumers outside the configuration that may still have copies.
+    #[serde(skip)]
+    consumers_left: Vec<String>,
 }
 
 impl Report {
@@ -255,6 +320,20 @@ impl Report {
         if self.is_unfinished {
             let text = "such events are still arriving; stop producing them, and repeat";
             return Err(CommandError::Failed(text.to_owned()));
+        }
+
+        if self.results.successes().any(|copies| copies.kept > 0) {
+            let text = format!("events have arrived meanwhile that are not delivered yet; {WAIT_OR_INCLUDE}");
+            return Err(CommandError::Failed(text));
+        }
+
+        if !self.consumers_left.is_empty() {
+            let flags: Vec<String> =
+                self.consumers_left.iter().map(|name| format!("--outbox {}", quoted(name))).collect();
+            return Err(CommandError::Failed(one_line(&format!(
+                "consumers that are not in the configuration have copies, or cannot be read; repeat this with {}",
+                flags.join(", and with ")
+            ))));
         }
         Ok(())
     }

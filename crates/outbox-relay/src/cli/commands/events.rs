@@ -57,10 +57,10 @@ pub(crate) enum EventsCommand {
     /// Changes are recorded in the `audit` table. Requires the outbox_operator role.
     #[command(after_help = DISCARD_EXAMPLES)]
     Discard(Box<ChangeArgs<FilterArgs>>),
-    /// Permanently delete an aggregate's events in every state, from every outbox, queue and consumer of the file
+    /// Permanently delete an aggregate's events from every outbox, queue and consumer of the file
     ///
-    /// Safe to repeat. If it deletes undelivered events, their routes pause for a few seconds and drop them. Changes
-    /// are recorded in the `audit` table. Requires the outbox_operator role.
+    /// Safe to repeat. It refuses if any is undelivered, unless --include-undelivered is given; their routes then pause
+    /// for a few seconds and drop them. Changes are recorded in the `audit` table. Requires the outbox_operator role.
     #[command(after_help = erase::EXAMPLE)]
     Erase(EraseArgs),
 }

@@ -68,10 +68,11 @@ fn id_that_ends_in_white_space_is_pointed_out_and_matched_exactly() {
     let env = [("OUTBOX__DATABASE__URL", db.url.as_str())];
     db.psql(EVENTS).unwrap();
 
-    for (command, summary) in [("erase", "1 erased"), ("discard", "1 deleted")] {
+    for (command, summary) in [("erase --include-undelivered", "1 erased"), ("discard", "1 deleted")] {
         db.psql(r"SELECT outbox.enqueue('user', E'1\r', 'created', '1')").unwrap();
 
-        let args = ["events", command, "--aggregate-type", "user", "--aggregate-id", "1\r", "--reason", "test"];
+        let line = format!("events {command} --aggregate-type user --aggregate-id 1\r --reason test");
+        let args: Vec<&str> = line.split(' ').collect();
         let done = relay(directory.path(), &args, &env, "");
 
         assert!(done.stderr.contains(r"aggregate_id: `1\r` ends in white space"), "{}", done.stderr);
@@ -103,7 +104,7 @@ fn discard_and_erase_hold_only_the_routes_of_their_events() {
     let events =
         |args: &[&str]| relay(directory.path(), &[&["events"], args, &["--reason", "test"]].concat(), &env, "");
     assert_eq!(events(&["discard", "--aggregate-id", "1"]).stdout, "2 deleted\n");
-    let erased = events(&["erase", "--aggregate-type", "user", "--aggregate-id", "2"]);
+    let erased = events(&["erase", "--include-undelivered", "--aggregate-type", "user", "--aggregate-id", "2"]);
     assert!(erased.stdout.contains("1 erased") && !format!("{erased:?}").contains("frozen"), "{erased:?}");
     assert_eq!(events(&["discard", "--unrouted"]).stdout, "1 deleted\n");
 
