@@ -160,6 +160,7 @@ async fn standalone_console_publishes_no_events_while_the_service_restarts() {
         let service = Application::start(&db.url).await;
         let mut console = Command::new(binary);
         console.args(["console", "--set", "admin.listen=127.0.0.1:0", "--set", "log.format=json"]).env_clear();
+        console.env("OUTBOX__ADMIN__TOKEN", "operator-0123456789");
         console.env("OUTBOX__DATABASE__URL", &db.url).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut console = console.kill_on_drop(true).spawn().unwrap();
         let mut log = BufReader::new(console.stderr.take().unwrap()).lines();
@@ -174,7 +175,7 @@ async fn standalone_console_publishes_no_events_while_the_service_restarts() {
         db.psql("SELECT outbox.enqueue('order', '1', 'order.placed', to_json(n)) FROM generate_series(1, 5) AS n")
             .unwrap();
         until("the console shows no relay", async || {
-            request(address, "GET /ui/", "", "").await.contains("route orders: no relay")
+            request(address, "GET /ui/", OPERATOR, "").await.contains("route orders: no relay")
         })
         .await;
         assert_eq!(db.psql("SELECT (SELECT count(*) FROM outbox.relays), count(*) FROM outbox.events").unwrap(), "0|5");
@@ -242,4 +243,28 @@ async fn console_works_in_a_browser_under_a_prefix() {
     assert_eq!(db.psql("SELECT reason FROM outbox.dead_letters").unwrap(), "kept");
     block_until_rows(&db.url, "SELECT paused_routes FROM outbox.config_in_force", "{}");
     guarded("the application stops", service.stop()).await;
+}
+
+/// No relay runs, so the events stay in their states.
+#[tokio::test(flavor = "multi_thread")]
+async fn mounted_console_applies_each_change_once_in_a_browser() {
+    let db = require_database("axum_console_changes");
+    let mut node = require("browser", browser::playwright(&|line| eprintln!("{line}")));
+    let database = PgConfig::new(&db.url);
+    migrate::up(&mut database.connect().await.unwrap(), &database.schema).await.unwrap();
+    db.psql(include_str!("../../../crates/outbox-relay/tests/it/cli/console_changes.sql")).unwrap();
+
+    let router = AdminRouter::without_relay(database, Auth::token("operator-0123456789").unwrap()).unwrap().build();
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mounted = format!("http://{}/outbox", listener.local_addr().unwrap());
+    tokio::spawn(axum::serve(listener, axum::Router::new().nest("/outbox", router)).into_future());
+
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/outbox-relay/tests/it/cli/console_changes.cjs");
+    node.args([script, &mounted]);
+    // Each wait of the script has its own guard against hangs.
+    let browsed = Command::from(node).kill_on_drop(true).status().await;
+    assert!(browsed.unwrap().success());
+
+    let audit = db.psql("SELECT count(*), count(DISTINCT action), min(affected), max(affected) FROM outbox.audit");
+    assert_eq!(audit.unwrap(), "8|8|2|2");
 }

@@ -327,15 +327,11 @@ impl Event {
 }
 
 impl EventList {
-    /// Whether the list has every event that the search matches.
-    pub(crate) const fn is_complete(&self) -> bool {
-        self.next.is_none() && self.warning.is_none()
-    }
-
     /// Limits the filter of this search to the types that it has found, if those are all that it matches. The result
     /// shows which routes take the events.
     pub(crate) fn narrow(&self, filter: Filter) -> Filter {
-        if self.items.is_empty() || !self.is_complete() {
+        let is_complete = self.next.is_none() && self.warning.is_none();
+        if self.items.is_empty() || !is_complete {
             return filter;
         }
 

@@ -226,7 +226,7 @@ fn confirmation_form(
             h1 { (label) "?" }
             p { (operation.effect) }
             (selection_facts(operation, &confirmed))
-            (affected_events(found, params))
+            (affected_events(found, &preview.count, params))
             @if let Some(audience) = audience { (recipients(audience)) }
             (reason_field(ReasonPolicy::Required))
             @if let Some(audience) = audience { (new_id_field(audience)) }
@@ -278,15 +278,15 @@ fn selection_facts(operation: &Operation, selection: &Params) -> Markup {
 }
 
 /// Lists the events that the operator has checked, or the newest of those that a filter matches.
-fn affected_events(found: &EventList, params: &Params) -> Markup {
-    let limit = if params.get(SELECTED).is_some() { found.items.len() } else { EXAMPLE_EVENTS };
+fn affected_events(found: &EventList, count: &Count, params: &Params) -> Markup {
+    let limit = if params.get(SELECTED).is_some() { found.items.len() } else { EXAMPLE_EVENTS.min(found.items.len()) };
     let rows = found.items.iter().take(limit).map(|event| {
         [html! { (text(&event.summary.event_type)) (event_cells::id(event)) }, event_cells::aggregate(event)]
     });
 
     html! {
         @if !found.items.is_empty() { (table(["Event", "Aggregate"], rows)) }
-        @if !found.is_complete() || found.items.len() > limit { small { "Not all events are listed." } }
+        @if count.rows > limit as u64 || !count.exact { small { "Not all events are listed." } }
     }
 }
 

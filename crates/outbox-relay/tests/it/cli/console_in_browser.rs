@@ -5,6 +5,7 @@ use std::sync::{Arc, Mutex};
 use axum::http::{HeaderMap, StatusCode};
 use outbox_testkit::services::{browser, require};
 
+use crate::cli::binary::command;
 use crate::cli::database::migrated;
 use crate::cli::running::Running;
 
@@ -72,4 +73,25 @@ fn operator_can_recover_a_stuck_event_and_read_only_user_cannot_make_changes() {
         "dead-letters discard|2100|t",
     ];
     assert_eq!(audit.unwrap(), expected.join("\n"));
+}
+
+/// No relay runs, so the events stay in their states.
+#[test]
+fn back_reload_and_a_double_click_change_only_the_selected_events_once() {
+    let db = migrated("cli_console_changes");
+    let mut node = require("browser", browser::playwright(&|line| eprintln!("{line}")));
+    db.psql(include_str!("console_changes.sql")).unwrap();
+
+    let directory = tempfile::tempdir().unwrap();
+    let config = format!("database.url = '{}'\nadmin.token = 'operator-0123456789'\nhistory.keep = '1d'", db.url);
+    std::fs::write(directory.path().join("outbox.toml"), config).unwrap();
+    let args = ["console", "--set", "admin.listen=127.0.0.1:0", "--set", "log.format=json"];
+    let running = Running::spawn(command(directory.path(), &args, &[]));
+    let origin = format!("http://{}", running.log_with("admin")["admin"].as_str().unwrap());
+
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/cli/console_changes.cjs");
+    assert!(node.args([script, &origin]).status().unwrap().success());
+
+    let audit = db.psql("SELECT count(*), count(DISTINCT action), min(affected), max(affected) FROM outbox.audit");
+    assert_eq!(audit.unwrap(), "8|8|2|2");
 }

@@ -110,6 +110,14 @@ fn events_show_explains_why_an_event_is_waiting() {
         assert_eq!(cause(&other), expected);
         assert_eq!(outbox.json("routes list")["items"][0]["problem"]["cause"], expected);
     }
+
+    // A paused topic has refused at most the first event of an aggregate.
+    outbox.sql(
+        "UPDATE outbox.relays SET condition = json_build_object('paused_topic', 'down'); DELETE FROM outbox.retries",
+    );
+    assert_eq!([&head, &behind].map(|id| cause(id)), ["topic_paused", "behind_event"]);
+    assert!(outbox.run(&format!("events show {head}")).stdout.contains(&format!("events discard --event-id {head}")));
+
     outbox.sql("UPDATE outbox.relays SET lease_end = now()");
     assert_eq!(cause(&other), "route_paused");
     outbox.json("routes resume orders");
