@@ -29,6 +29,8 @@ const ADMIN_SHUTDOWN: &str = "57P01";
 const IN_FAILED_TRANSACTION: &str = "25P02";
 const INSUFFICIENT_PRIVILEGE: &str = "42501";
 
+const HANDLER_FAILED: &str = "the handler failed";
+
 /// How often an event is retried while it waits for a version that can decode it.
 const DECODE_RETRIES: u32 = 10;
 
@@ -38,25 +40,32 @@ const DECODE_RETRIES: u32 = 10;
 /// - A terminated session is ambiguous: the relay blames the event only if that recurs while other events succeed.
 /// - An outage of the database pauses all handlers.
 /// - Any other error uses an attempt.
+///
+/// The handler's text may quote the event. Wherever a probe could show the error, it is left out of the message.
 pub(crate) fn classify(error: &HandlerError, topic: &str) -> PublishError {
     if let Some(classified) = error.downcast_ref::<PublishError>() {
-        return limit_to_topic(classified.clone(), topic);
+        // An error that only blames its event is shown only with that.
+        let blames_event = matches!(classified.kind(), ErrorKind::Failed | ErrorKind::Rejected);
+        if blames_event && !classified.is_ambiguous() {
+            return classified.clone();
+        }
+        return limit_to_topic(classified.clone().concealed(HANDLER_FAILED), topic);
     }
 
     // A `PublishError` may also be among the causes, for example behind `anyhow`.
-    let detail = with_causes("the handler failed", error);
     if let Some(classified) = PublishError::find_in(&**error) {
-        return limit_to_topic(classified.with_detail(detail), topic);
+        return limit_to_topic(classified.with_detail(HANDLER_FAILED).with_handler_error(describe(error)), topic);
     }
 
     // After a shutdown, the next transaction cannot begin, which pauses all handlers.
     if causes(error).any(|cause| has_state(cause, &[ADMIN_SHUTDOWN])) {
-        return PublishError::new(ErrorKind::Failed, detail).ambiguous();
+        let terminated = PublishError::new(ErrorKind::Failed, HANDLER_FAILED).ambiguous();
+        return terminated.with_handler_error(describe(error));
     }
 
     match outage_cause(error) {
         Some(cause) => unavailable(cause),
-        None => PublishError::new(ErrorKind::Failed, detail),
+        None => PublishError::new(ErrorKind::Failed, with_causes(HANDLER_FAILED, error)),
     }
 }
 
@@ -109,7 +118,8 @@ pub(crate) fn removal_error(error: sqlx::Error) -> HandlerError {
         return error.into();
     }
 
-    PublishError::new(ErrorKind::Failed, format!("cannot remove the event from the local queue: {error}"))
+    PublishError::new(ErrorKind::Failed, "cannot remove the event from the local queue: permission denied")
+        .with_handler_error(error.to_string())
         .ambiguous()
         .into()
 }
@@ -188,6 +198,19 @@ mod tests {
         assert_eq!(classify(&down().into(), "paid").topic(), Some("paid"));
         assert_eq!(classify(&anyhow::Error::new(down()).into(), "paid").topic(), Some("paid"));
         assert_eq!(classify(&sqlx::Error::PoolTimedOut.into(), "paid").topic(), None);
+    }
+
+    #[test]
+    fn error_that_pauses_a_type_has_the_handlers_text_only_in_the_log() {
+        let down = || PublishError::new(ErrorKind::Unavailable, "cannot mail ann@example.com");
+        for error in [down().into(), anyhow::Error::new(down()).context("billing").into()] {
+            // A wrapper's result is classified again.
+            let classified = classify(&classify(&error, "paid").into(), "paid");
+
+            assert_eq!(classified.report(), HANDLER_FAILED);
+            assert!(!format!("{classified} {classified:?}").contains("ann@"));
+            assert!(classified.log_report().ends_with("cannot mail ann@example.com"), "{}", classified.log_report());
+        }
     }
 
     #[test]

@@ -39,6 +39,8 @@ pub struct PublishError {
     kind: ErrorKind,
     detail: String,
     source: Option<Arc<dyn Error + Send + Sync>>,
+    /// Text that may quote the event, and so is no part of the message.
+    private: Option<Arc<PrivateText>>,
     /// The topic at fault, as `Publisher::topic` names it. `None` means all of the publisher's topics.
     topic: Option<String>,
     /// Only for a fan-out: the event's topic at the one destination that has failed.
@@ -59,6 +61,18 @@ pub struct PublishError {
     max_attempts: Option<NonZeroU32>,
 }
 
+struct PrivateText {
+    text: String,
+    /// Whether the text comes from the application's own code, whose log may have it.
+    may_be_logged: bool,
+}
+
+impl fmt::Debug for PrivateText {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("PrivateText").finish_non_exhaustive()
+    }
+}
+
 impl PublishError {
     /// Creates an error. `detail` is shown to operators: use lower case and omit secrets and payloads.
     ///
@@ -68,6 +82,7 @@ impl PublishError {
             kind,
             detail: sanitize(detail.into(), MAX_ERROR_BYTES),
             source: None,
+            private: None,
             topic: None,
             destination_topic: None,
             is_ambiguous: false,
@@ -110,6 +125,39 @@ impl PublishError {
     pub fn with_source(mut self, source: impl Error + Send + Sync + 'static) -> Self {
         self.source = Some(Arc::new(source));
         self
+    }
+
+    /// Attaches the body of a response, which may quote the event. The relay stores it with the event if that is at fault,
+    /// and keeps it out of logs, probes and its own state.
+    #[must_use]
+    pub fn with_response_body(self, body: impl Into<String>) -> Self {
+        self.with_private_text(body.into(), false)
+    }
+
+    /// Attaches the error of an application's handler. It is treated like a [response body](Self::with_response_body),
+    /// except that the application's own log has it too.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_handler_error(self, error: impl Into<String>) -> Self {
+        self.with_private_text(error.into(), true)
+    }
+
+    /// Turns the whole message into a [handler's error](Self::with_handler_error), and shows `summary` in its place. An
+    /// error that already has such a text is unchanged.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn concealed(self, summary: &str) -> Self {
+        if self.private.is_some() {
+            return self;
+        }
+
+        let message = self.report();
+        self.with_detail(summary).with_handler_error(message)
+    }
+
+    fn with_private_text(self, text: String, may_be_logged: bool) -> Self {
+        let text = sanitize(text, MAX_ERROR_BYTES);
+        Self { private: Some(Arc::new(PrivateText { text, may_be_logged })), ..self }
     }
 
     /// Names the topic that the failure concerns. The table at [`PublishError`] has the effect for each kind.
@@ -182,10 +230,18 @@ impl PublishError {
     }
 
     /// Replaces the message and removes the [source](Self::with_source), for example to redact them. Keeps the
-    /// classification.
+    /// classification and the [response body](Self::with_response_body).
     #[must_use]
     pub fn with_detail(self, detail: impl Into<String>) -> Self {
         Self { detail: sanitize(detail.into(), MAX_ERROR_BYTES), source: None, ..self }
+    }
+
+    /// Changes the kind, and removes the rest of the classification.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn reclassified(self, kind: ErrorKind) -> Self {
+        let plain = Self::new(kind, self.report());
+        Self { private: self.private, ..plain }
     }
 
     /// Returns the error kind.
@@ -251,12 +307,34 @@ impl PublishError {
         self.is_deadlock
     }
 
-    /// Formats the message and its causes as one line of at most 4 KiB.
+    /// Formats the message and its causes as one line of at most 4 KiB. It omits a
+    /// [response body](Self::with_response_body) and a handler's own error, so it is safe to show anywhere.
     #[must_use]
     pub fn report(&self) -> String {
         let sources = causes(self).skip(1).map(ToString::to_string);
         let messages = std::iter::once(self.detail.clone()).chain(sources);
         sanitize(join_causes(messages), MAX_ERROR_BYTES)
+    }
+
+    /// Like [`report`](Self::report), with a handler's own error.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn log_report(&self) -> String {
+        if self.private.as_ref().is_some_and(|private| private.may_be_logged) {
+            self.full_report()
+        } else {
+            self.report()
+        }
+    }
+
+    /// Like [`report`](Self::report), with a response body or a handler's own error. It may quote the event, so store it
+    /// only with that.
+    #[must_use]
+    pub fn full_report(&self) -> String {
+        match &self.private {
+            Some(private) => sanitize(format!("{}: {}", self.report(), private.text), MAX_ERROR_BYTES),
+            None => self.report(),
+        }
     }
 
     /// Returns the outermost `PublishError` that `error` is or wraps.

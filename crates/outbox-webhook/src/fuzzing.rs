@@ -11,7 +11,7 @@ use crate::response::{MAX_EXCERPT_BYTES, MIN_SECRET_BYTES, collapse_whitespace, 
 ///
 /// # Panics
 /// Panics if the excerpt is too long or contains the secret.
-pub fn answer(headers: [&[u8]; 2], secret: &str, event: &[u8], body: &[u8]) {
+pub fn answer(headers: [&[u8]; 2], secret: &str, body: &[u8]) {
     let mut map = HeaderMap::new();
     for (name, value) in [RETRY_AFTER, DATE].into_iter().zip(headers) {
         if let Ok(value) = HeaderValue::from_bytes(value) {
@@ -20,7 +20,7 @@ pub fn answer(headers: [&[u8]; 2], secret: &str, event: &[u8], body: &[u8]) {
     }
     let _ = retry_after(&map, SystemTime::UNIX_EPOCH);
 
-    let shown = excerpt(body, &[event], [&secret.to_owned()]).unwrap_or_default();
+    let shown = excerpt(body, [&secret.to_owned()]).unwrap_or_default();
     assert!(shown.len() <= MAX_EXCERPT_BYTES + 2, "{} bytes", shown.len());
 
     // Search only inside the quotation marks. Skip secrets that contain `*`, which could match the redaction marker.

@@ -257,9 +257,8 @@ impl WebhookPublisher {
 
         let size =
             RequestSize { events: events.len(), body: outgoing.body.len(), headers: header_bytes(&outgoing.headers) };
-        let mut result = transmitter
-            .post(outgoing, self.keys.as_ref(), call.token.as_deref(), events, call.on_stale_connection)
-            .await;
+        let mut result =
+            transmitter.post(outgoing, self.keys.as_ref(), call.token.as_deref(), call.on_stale_connection).await;
         if let Some(delay) = result.delay() {
             self.delays().record(&topic, delay, Instant::now());
         }

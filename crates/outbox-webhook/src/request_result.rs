@@ -28,7 +28,7 @@ pub(crate) struct RequestResult {
 }
 
 impl RequestResult {
-    /// Builds the result for a response. `excerpt` is the part of its body that is safe to log.
+    /// Builds the result for a response. `excerpt` is the start of its body, without secrets.
     pub(crate) fn responded(
         status: u16,
         retry_after: Option<Duration>,
@@ -104,6 +104,7 @@ impl RequestResult {
         let error = PublishError::new(kind, self.describe(origin, sizes));
         match self.detail {
             Detail::Cause(cause) => error.with_source(Cause(cause)),
+            Detail::Response { excerpt: Some(excerpt), .. } => error.with_response_body(excerpt),
             _ => error,
         }
     }
@@ -124,16 +125,13 @@ impl RequestResult {
 
     fn describe(&self, origin: &str, sizes: Option<&str>) -> String {
         match (self.end, &self.detail) {
-            (RequestEnd::Responded { status, .. }, Detail::Response { excerpt, redirect_target }) => {
+            (RequestEnd::Responded { status, .. }, Detail::Response { redirect_target, .. }) => {
                 let mut message = format!("{origin} returned {}", describe_status(status));
                 if let Some(sizes) = sizes {
                     message.push_str(&format!(" ({sizes})"));
                 }
                 if (300..400).contains(&status) {
                     message.push_str(&describe_redirect(redirect_target.as_deref()));
-                }
-                if let Some(excerpt) = excerpt {
-                    message.push_str(&format!(": {excerpt}"));
                 }
                 message
             }

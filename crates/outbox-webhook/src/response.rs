@@ -1,6 +1,5 @@
 //! Extracts the `Retry-After` delay, a batch's confirmation and a redacted body excerpt from a response. No I/O.
 
-use std::collections::HashSet;
 use std::time::{Duration, SystemTime};
 
 use hyper::HeaderMap;
@@ -8,11 +7,6 @@ use hyper::header::{DATE, RETRY_AFTER};
 
 /// The maximum length of the response body excerpt in an error message.
 pub(crate) const MAX_EXCERPT_BYTES: usize = 1024;
-/// A response that shares this many consecutive bytes with the event is considered to echo the payload. Shorter matches
-/// are usually field names or numbers that a useful error message needs.
-const ECHO_BYTES: usize = 12;
-/// A payload shorter than [`ECHO_BYTES`] counts as echoed if it appears whole, unless it is even shorter than this.
-const MIN_ECHOED_PAYLOAD_BYTES: usize = 4;
 /// The minimum length of a value to redact. Shorter values would match ordinary words.
 pub(crate) const MIN_SECRET_BYTES: usize = 8;
 
@@ -40,23 +34,14 @@ pub(crate) fn events_handled(headers: &HeaderMap) -> Option<usize> {
     headers.get("events-handled")?.to_str().ok()?.parse().ok()
 }
 
-/// Returns an excerpt of the response `body` that is safe to log: one line of at most 1 KiB, with `secrets` redacted.
-/// If the body echoes one of the `payloads` that were sent, returns a placeholder instead. Returns `None` for a blank
-/// body. Callers include event header values in `secrets`.
-pub(crate) fn excerpt<'a>(
-    body: &[u8],
-    payloads: &[impl AsRef<[u8]>],
-    secrets: impl IntoIterator<Item = &'a String>,
-) -> Option<String> {
+/// Returns an excerpt of the response `body`: one line of at most 1 KiB, with `secrets` redacted. Returns `None` for a
+/// blank body. The excerpt may quote the event, so it must not be logged.
+pub(crate) fn excerpt<'a>(body: &[u8], secrets: impl IntoIterator<Item = &'a String>) -> Option<String> {
     let text = String::from_utf8_lossy(body).replace(|c: char| c.is_control() || c == char::REPLACEMENT_CHARACTER, " ");
 
-    // Collapse whitespace before searching for secrets and event data. Extra whitespace would hide them from the search
-    // but not from a reader.
+    // Collapse whitespace before searching for secrets. Extra whitespace would hide them from the search but not from a
+    // reader.
     let mut line = collapse_whitespace(&text);
-    if contains_event_data(text.as_bytes(), payloads) || contains_event_data(line.as_bytes(), payloads) {
-        return Some("response body omitted because it contains event data".to_owned());
-    }
-
     for secret in secrets {
         redact(&mut line, &collapse_whitespace(secret));
     }
@@ -86,16 +71,6 @@ fn redact(line: &mut String, secret: &str) {
 
 pub(crate) fn collapse_whitespace(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
-}
-
-fn contains_event_data(text: &[u8], payloads: &[impl AsRef<[u8]>]) -> bool {
-    let pieces: HashSet<&[u8]> = text.windows(ECHO_BYTES).collect();
-
-    payloads.iter().map(AsRef::as_ref).any(|payload| match payload.len() {
-        ..MIN_ECHOED_PAYLOAD_BYTES => false,
-        length @ ..ECHO_BYTES => text.windows(length).any(|piece| piece == payload),
-        _ => !pieces.is_empty() && payload.windows(ECHO_BYTES).any(|piece| pieces.contains(piece)),
-    })
 }
 
 #[cfg(test)]
@@ -129,25 +104,18 @@ mod tests {
     }
 
     #[test]
-    fn excerpt_of_a_response_body_omits_secrets_and_event_data() {
+    fn excerpt_of_a_response_body_omits_secrets() {
         let secrets = ["sk-hunter2hunter2", "v1", "Bearer hunter2"].map(str::to_owned);
-        let check = |body: &[u8], event: &[u8], expected: Option<&str>| {
-            assert_eq!(excerpt(body, &[event], &secrets).as_deref(), expected);
-        };
-        check(b"", b"event", None);
-        check(b" \r\n\0 ", b"event", None);
-        check(b"amount must\r\nbe\x1b[31m positive", b"{}", Some("\"amount must be [31m positive\""));
-        check(b"bad key sk-hunter2hunter2 for v1", b"{}", Some("\"bad key *** for v1\""));
-        check(b"\xff\xfenot utf-8", b"{}", Some("\"not utf-8\""));
-        let hidden = Some("response body omitted because it contains event data");
-        check(b"unexpected '4111 1111 1111 1111' here", br#"{"card":"4111 1111 1111 1111"}"#, hidden);
-        check(b"unexpected pin-7788 here", b"pin-7788", hidden);
-        check(b"unexpected pin", br#"{"pin":7788}"#, Some("\"unexpected pin\""));
-        check(b"bad Bearer\r\n hunter2 here", b"{}", Some("\"bad *** here\""));
-        check(b"unexpected 4111 1111\r\n1111 1111 here", br#"{"card":"4111 1111 1111 1111"}"#, hidden);
+        let check = |body: &[u8], expected: Option<&str>| assert_eq!(excerpt(body, &secrets).as_deref(), expected);
+        check(b"", None);
+        check(b" \r\n\0 ", None);
+        check(b"amount must\r\nbe\x1b[31m positive", Some("\"amount must be [31m positive\""));
+        check(b"bad key sk-hunter2hunter2 for v1", Some("\"bad key *** for v1\""));
+        check(b"\xff\xfenot utf-8", Some("\"not utf-8\""));
+        check(b"bad Bearer\r\n hunter2 here", Some("\"bad *** here\""));
         let cut = format!("bad{}sk-hunter2hunt", " ".repeat(2000));
-        check(cut.as_bytes(), b"{}", Some("\"bad ***\""));
-        let long = excerpt("é".repeat(5000).as_bytes(), &[b""], &[]).unwrap();
+        check(cut.as_bytes(), Some("\"bad ***\""));
+        let long = excerpt("é".repeat(5000).as_bytes(), &[]).unwrap();
         assert_eq!(long.len(), MAX_EXCERPT_BYTES + 2);
     }
 }

@@ -10,8 +10,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::{Body as _, Incoming};
@@ -20,7 +18,6 @@ use hyper::http::Extensions;
 use hyper::{HeaderMap, Method, Request, Response, StatusCode, Uri};
 use hyper_util::client::legacy::connect::{CaptureConnection, Connect, capture_connection};
 use hyper_util::client::legacy::{Client, ResponseFuture};
-use outbox_core::{Envelope, Payload};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::auth::Token;
@@ -84,13 +81,12 @@ impl Transmitter {
         Self { client, connect_timeout, request_timeout, secrets: secrets.into() }
     }
 
-    /// Signs and posts one request. The payloads and header values of its `events` are kept out of errors.
+    /// Signs and posts one request.
     pub(crate) async fn post(
         &self,
         outgoing: Outgoing,
         keys: Option<&Keys>,
         token: Option<&Token>,
-        events: &[&Envelope],
         on_stale_connection: OnStaleConnection,
     ) -> RequestResult {
         let request = match signed_request(outgoing, keys, token) {
@@ -108,7 +104,7 @@ impl Transmitter {
 
             let failure = match sent {
                 Ok(response) => {
-                    let mut result = self.handle_response(response, events, token).await;
+                    let mut result = self.handle_response(response, token).await;
                     result.connection = Some(connection);
                     return result;
                 }
@@ -150,12 +146,7 @@ impl Transmitter {
 
     /// Reads a response. Its body is kept only as a redacted excerpt, and only for an error status. Statuses 401 and
     /// 403 also mark the OAuth token, so that it is replaced.
-    async fn handle_response(
-        &self,
-        response: Response<Incoming>,
-        events: &[&Envelope],
-        token: Option<&Token>,
-    ) -> RequestResult {
+    async fn handle_response(&self, response: Response<Incoming>, token: Option<&Token>) -> RequestResult {
         let status = response.status();
         match (status, token) {
             (StatusCode::UNAUTHORIZED, Some(token)) => token.mark_rejected(),
@@ -172,27 +163,11 @@ impl Transmitter {
             None
         } else {
             let token_secret = token.map(|token| &token.secret);
-            let header_values = events.iter().flat_map(|event| event.headers.values());
-            let secrets = token_secret.into_iter().chain(self.secrets.iter()).chain(header_values);
-            excerpt(&body, &payload_forms(events), secrets)
+            excerpt(&body, token_secret.into_iter().chain(self.secrets.iter()))
         };
 
         RequestResult::responded(status.as_u16(), delay, events_handled, text, redirect_target)
     }
-}
-
-/// Returns the forms in which a response may echo the events' payloads. A JSON body carries bytes in base64, and a
-/// framework that has parsed JSON writes it without white space.
-fn payload_forms(events: &[&Envelope]) -> Vec<Bytes> {
-    let mut forms = Vec::new();
-    for event in events {
-        forms.push(event.payload.data().clone());
-        forms.push(event.payload.data().iter().copied().filter(|byte| !byte.is_ascii_whitespace()).collect());
-        if let Payload::Bytes { data, .. } = &event.payload {
-            forms.push(STANDARD.encode(data).into());
-        }
-    }
-    forms
 }
 
 /// Builds the request, adding the timestamp, the signature and the OAuth token.

@@ -1,9 +1,17 @@
-//! No output contains a secret, at any log level or after any failure. Only `dead-letters show` displays a payload.
+//! No output contains a secret, at any log level or after any failure. Only an operator's lists and
+//! details of events display a payload, or a response that quotes one.
 
+use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::{Arc, Mutex};
 
+use bytes::Bytes;
+use hyper::Request;
 use outbox_fixtures::tier::workload;
+use outbox_fixtures::webhook::{Options, Reply, serve};
 use outbox_testkit::proxy::{FaultProxy, Mode};
+use tokio::net::TcpListener;
+use tokio::task::JoinSet;
 
 use crate::fixtures::commands::call;
 use crate::fixtures::database::{Database, run};
@@ -52,7 +60,11 @@ impl Captured {
     #[track_caller]
     fn assert_no_leak(&self) {
         for (source, text) in &self.0 {
-            for planted in PLANTED.into_iter().chain([&SIGNING[6..]]) {
+            // An event's stored error has the endpoint's response, which may quote the event.
+            let lists_events = ["retries", "dead-letters", "blocked"].iter().any(|list| source.contains(list));
+            let marks: &[&str] = if lists_events { &["planted-secret"] } else { &PLANTED };
+
+            for planted in marks.iter().copied().chain([&SIGNING[6..]]) {
                 let at = text.find(planted);
                 let near = at.map(|at| &text[text.floor_char_boundary(at.saturating_sub(300))..]);
                 let near = near.map(|near| &near[..near.floor_char_boundary(600)]);
@@ -153,6 +165,101 @@ async fn reasons(relay: &Relay) -> Vec<String> {
     routes.iter().map(|route| route["reason"].as_str().unwrap_or_default().to_owned()).collect()
 }
 
+/// The name of each route whose endpoint fails, which ends with the status that it gets.
+const FAILING_ROUTES: [&str; 12] = [
+    "single-302",
+    "single-400",
+    "single-401",
+    "single-404",
+    "single-413",
+    "single-429",
+    "single-500",
+    "single-503",
+    "single-cut",
+    "batch-200",
+    "batch-422",
+    "fan-413",
+];
+
+/// What the endpoint and the trace collector have received.
+#[derive(Default)]
+struct Requests {
+    routes: BTreeSet<String>,
+    spans: String,
+}
+
+/// Acts as the trace collector, and as an endpoint that quotes the whole request in its failure.
+fn echo(request: &Request<Bytes>, requests: &Mutex<Requests>) -> Reply {
+    let body = String::from_utf8_lossy(request.body());
+    let route = request.uri().path().rsplit('/').next().unwrap();
+    if route == "traces" {
+        requests.lock().unwrap().spans.push_str(&body);
+        return Reply::status(200);
+    }
+    if request.method() != "POST" {
+        return Reply::status(204);
+    }
+
+    requests.lock().unwrap().routes.insert(route.to_owned());
+    match route[route.len() - 3..].parse() {
+        Ok(status) => Reply::text(status, format!("{body} {} {:?}", request.uri(), request.headers())),
+        Err(_) => Reply::Cut,
+    }
+}
+
+/// Captures the log, the probes, the metrics, the relay's stored state and the traces of [`FAILING_ROUTES`].
+async fn fail_in_every_way_at_an_echoing_endpoint(captured: &mut Captured) {
+    let db = Database::shared("echoes");
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let origin = format!("http://{}", listener.local_addr().unwrap());
+    let requests = Arc::<Mutex<Requests>>::default();
+    let seen = Arc::clone(&requests);
+    let mut server = JoinSet::new();
+    server.spawn(serve(listener, None, Options::default(), move |request| echo(&request, &seen)));
+
+    let mut config = RelayConfig::new(&db.url()).with("traces.endpoint", &origin).with("log.level", "trace");
+    for (number, name) in FAILING_ROUTES.into_iter().enumerate() {
+        let mut scope = format!("route.{number}");
+        config = config.with(&format!("{scope}.name"), name).with(&format!("{scope}.match.aggregate_type"), name);
+        if name.starts_with("fan") {
+            scope.push_str(".destination.0");
+            config = config.with(&format!("{scope}.name"), "partner");
+        }
+        if name.starts_with("batch") {
+            config = config.with(&format!("{scope}.webhook.max_batch_events"), "10");
+        }
+
+        let url = format!("{origin}/planted-secret-path/{name}?key=planted-secret-query");
+        config = config.with(&format!("{scope}.webhook.url"), &url).with(&format!("{scope}.webhook.secret"), SIGNING);
+        config = config.with(&format!("{scope}.webhook.authorization"), "Bearer planted-secret-of-the-endpoint");
+    }
+    let relay = config.start().await;
+    db.psql(&format!(
+        r#"INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload, headers)
+           SELECT route, n::text, 'changed', '"planted-payload"',
+                  '{{"tenant": "planted-header", "traceparent": "00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01"}}'
+             FROM unnest(ARRAY['{}']) AS route, generate_series(1, 3) AS n"#,
+        FAILING_ROUTES.join("', '")
+    ));
+
+    until("every route has failed", async || requests.lock().unwrap().routes.len() == FAILING_ROUTES.len()).await;
+    let quoted = "SELECT count(DISTINCT aggregate_type) FROM outbox.retries \
+                  WHERE last_error LIKE '%planted-payload%' AND aggregate_type LIKE '%413'";
+    until("the responses are stored with their events", async || db.number(quoted).await == 2).await;
+    until("the probe reports a refusal", async || relay.http_get("/readyz", "").await.1.contains("returned 401")).await;
+    until("the relay has stored a refusal", async || call(&config, "status").1.contains("returned 401")).await;
+    until("spans are exported", async || !requests.lock().unwrap().spans.is_empty()).await;
+
+    captured.http_get(&relay, &["/readyz", "/livez", "/metrics"]).await;
+    captured.call(&config, &["status"]);
+    captured.call(&config, &["retries", "list"]);
+    captured.call(&config, &["blocked", "list"]);
+    assert!(relay.logged("returned 413") > 0, "the log lacks the status");
+    captured.add("the log of the echoing endpoint's routes", relay.log_text());
+    assert_eq!(relay.stop().await, Some(0));
+    captured.add("the traces", requests.lock().unwrap().spans.as_str());
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn logs_commands_and_api_do_not_leak_secrets() {
     let amqp = broker();
@@ -163,6 +270,7 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
     let config = config.with("database.listen_url", &url("listener")).with("admin.database_url", &url("api"));
     let files = tempfile::tempdir().unwrap();
     let mut captured = Captured::default();
+    fail_in_every_way_at_an_echoing_endpoint(&mut captured).await;
     for &format in workload::<&[&str]>(&["json"], &["json"], &["text", "json"]) {
         let mut endpoint = WebhookEndpoint::own().await;
         let config = planted(config.clone(), &endpoint, &amqp, files.path()).with("log.format", format);
@@ -183,8 +291,7 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
         captured.add(format!("the first log as {format}"), relay.log_text());
         assert_eq!(relay.stop().await, Some(0));
         let relay = config.clone().with("relay.blame_after", "0s").with("relay.on_dead", "continue").start().await;
-        // The endpoint rejects two events with responses that echo the payload or only the headers. The third is
-        // oversized.
+        // The endpoint rejects two events with responses that echo the request. The third is oversized.
         endpoint.refuse(2);
         write(&db, &[("order", text), ("order", "'1'"), ("order", "to_json(repeat('planted', 200))")]).await;
         until("two events await a retry and one is dead-lettered", async || {
@@ -197,7 +304,7 @@ async fn logs_commands_and_api_do_not_leak_secrets() {
         })
         .await;
         let printed = captured.call(&config, &["retries", "list"]);
-        assert!(printed.contains("it contains event data") && printed.contains("***"), "not quoted: {printed}");
+        assert!(printed.contains("can't take") && printed.contains("***"), "not quoted: {printed}");
         for read in READS {
             captured.call(&config, read);
         }

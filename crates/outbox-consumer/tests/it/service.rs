@@ -159,7 +159,7 @@ mod slow {
                 _ => panic!("a defect"),
             }
         }
-        let expected = ["placed of order a: ", "unknown customer", "the tax service is down", "a defect"];
+        let expected = ["placed of order a: ", "unknown customer", "the handler failed", "a defect"];
         for (number, expected) in (0..).zip(expected) {
             let case = Case::new();
             let service = migrated(relay(&case), consumer(&case, "test").handle(fail)).await;

@@ -155,6 +155,31 @@ pub(super) enum PauseKind {
     Unresponsive,
 }
 
+/// Why an event has failed.
+pub(super) struct Reason {
+    pub(super) logged: String,
+    /// Stored with the event. It may quote the payload.
+    pub(super) stored: String,
+}
+
+impl From<&PublishError> for Reason {
+    fn from(error: &PublishError) -> Self {
+        Self { logged: error.log_report(), stored: error.full_report() }
+    }
+}
+
+impl From<String> for Reason {
+    fn from(text: String) -> Self {
+        Self { logged: text.clone(), stored: text }
+    }
+}
+
+impl std::fmt::Debug for Reason {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&self.logged)
+    }
+}
+
 /// What the completion stage must store about an event.
 #[derive(Debug)]
 pub(super) enum StoreAction {
@@ -163,9 +188,9 @@ pub(super) enum StoreAction {
     /// Count a failed attempt, and schedule a retry if the event has attempts left.
     CountAttempt(PublishError),
     /// Dead-letter or block the event.
-    FailPermanently { kind: &'static str, reason: String },
+    FailPermanently { kind: &'static str, reason: Reason },
     /// Dead-letter the event, even if the route blocks others.
-    DeadLetter { kind: &'static str, reason: String },
+    DeadLetter { kind: &'static str, reason: Reason },
     /// Write a crash marker. The event then returns to the dispatch stage, to be published for this purpose.
     WriteCrashMarker(Purpose),
     /// Undo the crash marker, because the relay has survived the event.

@@ -16,7 +16,7 @@ use super::handler::{HandlerError, classify};
 use super::method::Method;
 
 /// Receives the stored event and the copy that is sent.
-type Change = dyn Fn(&Envelope, &mut Envelope) -> Result<(), HandlerError> + Send + Sync;
+type Change = dyn Fn(&Envelope, &mut Envelope) -> Result<(), PublishError> + Send + Sync;
 
 /// Passes each event's payload and headers through a function, and publishes the result. The inner publisher keeps its
 /// ordered batches, topics, health check and statistics. Its size limit applies to the stored event and the result.
@@ -59,7 +59,9 @@ impl Transform {
     ) -> Self {
         Self {
             inner,
-            change: Box::new(move |event, sent| change(event, &mut sent.payload, &mut sent.headers)),
+            change: Box::new(move |event, sent| {
+                change(event, &mut sent.payload, &mut sent.headers).map_err(|error| classify("transform", error))
+            }),
             limits_stored_size: true,
         }
     }
@@ -90,7 +92,7 @@ impl Transform {
 
     fn apply(&self, event: &Envelope) -> Result<Envelope, PublishError> {
         let mut changed = event.clone();
-        (self.change)(event, &mut changed).map_err(|error| classify("transform", error))?;
+        (self.change)(event, &mut changed)?;
         Ok(changed)
     }
 

@@ -166,7 +166,6 @@ fn blaming_url(error: &PublishError, sent: &Sent<'_>) -> PublishError {
     PublishError::new(ErrorKind::Unconfirmed, detail).with_topic(sent.topic)
 }
 
-/// Puts the advice first, because the error can end with a long response.
 fn describing_halving(error: PublishError, sent: &Sent<'_>) -> PublishError {
     let advice = match sent.end {
         RequestEnd::Responded { status: 413, .. } => " (set max_message_bytes to the endpoint's limit)",

@@ -68,7 +68,7 @@ async fn rejected_token_is_redacted_and_replaced() {
     receiver.respond_to_all(Reply::text(401, "access-token-1 was revoked"));
     let error = publish_one(&publisher, &event(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Misconfigured);
-    assert!(error.report().contains("\"*** was revoked\""), "{}", error.report());
+    assert!(error.full_report().contains("\"*** was revoked\""), "{}", error.full_report());
     receiver.respond_to_all(Reply::status(204));
     publish_one(&publisher, &event(1)).await.unwrap();
     assert_eq!(authorizations(&receiver), ["Bearer access-token-1", "Bearer access-token-2"]);

@@ -5,7 +5,7 @@ use outbox_webhook::WebhookPublisher;
 use serde_json::{Value, json};
 
 use crate::fixture::receiver::{Received, Receiver, Reply, SECRET};
-use crate::fixture::{config, event, events, id, kinds, publish, publish_one, publisher};
+use crate::fixture::{config, event, events, id, kinds, publish, publish_one};
 
 fn batching(receiver: &Receiver, format: &str) -> WebhookPublisher {
     let config = config(receiver.url("/")).with_max_batch_events(100).with_format(format.parse().unwrap());
@@ -146,41 +146,14 @@ async fn json_that_is_stored_as_bytes_is_in_payload_and_only_there() {
 }
 
 #[tokio::test]
-async fn response_is_hidden_for_the_same_reasons_with_and_without_batches() {
+async fn refusal_of_a_batch_has_its_response_only_in_the_full_report() {
     let receiver = Receiver::start().await;
-    let mut event = event(1);
-    event.payload = Payload::bytes("<card>4111 1111 1111 1111</card>", "application/xml");
-    let structured = config(receiver.url("/")).with_format("cloudevents-structured".parse().unwrap());
-    let publishers =
-        [publisher(receiver.url("/")), WebhookPublisher::connect(structured).unwrap(), batching(&receiver, "plain")];
+    receiver.respond_to_all(Reply::text(422, "cannot read 4111"));
 
-    for (text, is_shown) in [
-        (format!("no depot for {}", id(&event)), true),
-        ("cannot read <card>4111 1111 1111 1111</card>".to_owned(), false),
-        ("cannot read 4111111111111111".to_owned(), false),
-        ("cannot read PGNhcmQ+NDExMSAxMTExIDExMTEgMTExMTwvY2FyZD4=".to_owned(), false),
-    ] {
-        receiver.respond_to_all(Reply::text(422, &text));
-        for publisher in &publishers {
-            let report = publish_one(publisher, &event).await.unwrap_err().report();
-            assert_eq!(report.contains(&text), is_shown, "{report}");
-        }
-    }
-}
+    let error = publish_one(&batching(&receiver, "plain"), &event(1)).await.unwrap_err();
 
-#[tokio::test]
-async fn response_shows_no_payload_or_header_value_of_any_event_in_the_batch() {
-    let receiver = Receiver::start().await;
-    let events = [event(1), with_header(123_456, "api-key", "planted-value")];
-
-    for (text, expected) in [("bad planted-value", "\"bad ***\""), (r#"bad {"number":123456}"#, "contains event data")]
-    {
-        receiver.respond_to_all(Reply::text(401, text));
-        for outcome in publish(&batching(&receiver, "plain"), &events).await {
-            let report = outcome.unwrap_err().report();
-            assert!(report.ends_with(expected), "{report}");
-        }
-    }
+    assert!(error.report().ends_with("returned 422 Unprocessable Entity"), "{error}");
+    assert!(error.full_report().ends_with("\"cannot read 4111\""), "{}", error.full_report());
 }
 
 #[tokio::test]

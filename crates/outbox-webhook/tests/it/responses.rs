@@ -62,15 +62,15 @@ async fn redirect_is_not_followed() {
 }
 
 #[tokio::test]
-async fn response_body_in_error_is_sanitized_and_truncated() {
+async fn response_body_is_sanitized_and_truncated_and_only_in_the_full_report() {
     let _stopped = stop_clock();
     let (error, _) = error_for_reply(Reply::text(422, "total must\r\nbe positive\u{7}")).await;
-    let report = error.report();
+    let shown = format!("{error} {error:?} {}", error.log_report());
+    assert!(!shown.contains("positive"), "{shown}");
+    let report = error.full_report();
     assert!(report.ends_with("returned 422 Unprocessable Entity: \"total must be positive\""), "{report}");
     let (error, _) = error_for_reply(Reply::text(400, "y".repeat(1_000_000))).await;
-    assert!((1000..1200).contains(&error.report().len()), "{}", error.report().len());
-    let (error, _) = error_for_reply(Reply::text(400, "cannot parse {\"number\":1} here")).await;
-    assert!(error.report().ends_with("response body omitted because it contains event data"), "{}", error.report());
+    assert!((1000..1200).contains(&error.full_report().len()), "{}", error.full_report().len());
 }
 
 /// Until the `Retry-After` delay expires, no request is sent and every event fails as `Throttled`.
@@ -201,7 +201,7 @@ async fn status_determines_outcome_despite_incomplete_body() {
             .await;
     let error = publish_one(&bad, &event(1)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Failed);
-    assert!(error.report().ends_with("\"part\""), "{}", error.report());
+    assert!(error.full_report().ends_with("\"part\""), "{}", error.full_report());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

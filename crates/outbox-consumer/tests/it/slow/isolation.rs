@@ -42,8 +42,9 @@ async fn outage_and_slow_handler_hold_only_their_types_and_aggregates() {
     let two_at_once = HandlerOptions::default().with_concurrency(2).with_timeout(Duration::from_secs(600));
     let replica = Replica::start(case.builder().handle(mail).handle_with(two_at_once, print).handle(placed));
     block_until("the outage is reported", || {
-        replica.health.problem().is_some_and(|problem| problem.contains("the mail API is down"))
+        replica.health.problem().is_some_and(|problem| problem.contains("the handler failed"))
     });
+    assert!(!format!("{:?}", replica.health.problem()).contains("mail API"), "a probe shows the handler's own error");
     block_until("the consumer is ready", || replica.health.is_ready());
     block_until("two events are printing", || TRAYS.available_permits() == 0);
     case.queue.send(&event("placed", 1));

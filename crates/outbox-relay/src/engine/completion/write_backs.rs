@@ -6,6 +6,7 @@ use outbox_core::{Backoff, BlockReason, Change, ErrorKind, PublishError, WriteBa
 
 use super::retry;
 use crate::RouteConfig;
+use crate::engine::command::Reason;
 use crate::engine::context::Context;
 use crate::engine::event::{Event, KIND_CRASH, MAX_CRASHES};
 use crate::telemetry::Counters;
@@ -24,24 +25,24 @@ pub(super) fn retry_or_fail(cx: &mut Context<'_>, event: &mut Event, error: &Pub
     }
 
     let kind = error.kind().as_str();
-    let report = error.report();
+    let reason = Reason::from(error);
 
     // A blocked event stays blocked, even if a higher limit would give it more attempts.
     let delay = if event.is_blocked() { None } else { retry::delay(cx.config, error, event.attempts, cx.rng.f64()) };
     let Some(delay) = delay else {
         let until_next_try = retry::delay_while_blocked(cx.config, error);
-        return block_or_dead_letter(cx, event, kind, report, until_next_try);
+        return block_or_dead_letter(cx, event, kind, reason, until_next_try);
     };
 
     // The metric of how long a read's events take to deliver does not include retry delays.
     event.timer = None;
 
-    cx.log_event(event, kind, &report, "an attempt failed; it will be retried");
-    event.to_write_back(kind, report, Change::Retry { delay })
+    cx.log_event(event, kind, &reason.logged, "an attempt failed; it will be retried");
+    event.to_write_back(kind, reason.stored, Change::Retry { delay })
 }
 
 /// Returns the write-back that dead-letters an event, or blocks it until an operator acts.
-pub(super) fn fail_permanently(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: String) -> WriteBack {
+pub(super) fn fail_permanently(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: Reason) -> WriteBack {
     block_or_dead_letter(cx, event, kind, reason, Duration::ZERO)
 }
 
@@ -50,7 +51,7 @@ fn block_or_dead_letter(
     cx: &mut Context<'_>,
     event: &Event,
     kind: &'static str,
-    reason: String,
+    reason: Reason,
     delay: Duration,
 ) -> WriteBack {
     if !cx.config.blocks_failed_events() || event.has_unknown_aggregate() {
@@ -60,25 +61,25 @@ fn block_or_dead_letter(
     match BlockReason::of_kind(kind) {
         BlockReason::Permanent => {
             let message = "event failed permanently; its aggregate is blocked until an operator retries or skips it";
-            cx.log_event(event, kind, &reason, message);
+            cx.log_event(event, kind, &reason.logged, message);
         }
         BlockReason::Exhausted if event.is_blocked() => tracing::debug!(
-            route = cx.config.name, event_id = %event.envelope.event_id, attempt = event.attempts, kind, error = reason,
+            route = cx.config.name, event_id = %event.envelope.event_id, attempt = event.attempts, kind, error = reason.logged,
             "a blocked event failed again"
         ),
         BlockReason::Exhausted => {
             let message = "event has no attempts left; its aggregate is blocked, and it is tried again every retry_max";
-            cx.log_event(event, kind, &reason, message);
+            cx.log_event(event, kind, &reason.logged, message);
         }
     }
 
-    event.to_write_back(kind, reason, Change::Block { delay })
+    event.to_write_back(kind, reason.stored, Change::Block { delay })
 }
 
 /// Returns the write-back that dead-letters an event.
-pub(super) fn dead_letter(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: String) -> WriteBack {
-    cx.log_event(event, kind, &reason, "event failed permanently; dead-lettering it");
-    event.to_write_back(kind, reason, Change::Dead)
+pub(super) fn dead_letter(cx: &mut Context<'_>, event: &Event, kind: &'static str, reason: Reason) -> WriteBack {
+    cx.log_event(event, kind, &reason.logged, "event failed permanently; dead-lettering it");
+    event.to_write_back(kind, reason.stored, Change::Dead)
 }
 
 /// Returns the write-back that counts a crash against an event before it is sent, in case it crashes the relay.

@@ -98,14 +98,14 @@ fn remedy(error: &PublishError, topics_are_handlers: bool) -> Remedy {
 pub(super) fn action_if_unpublishable(event: &Event) -> Option<StoreAction> {
     if let Some(defect) = &event.defect {
         let kind = if defect.starts_with(Claimed::TOO_LARGE) { ErrorKind::Rejected.as_str() } else { "undecodable" };
-        return Some(StoreAction::FailPermanently { kind, reason: defect.clone() });
+        return Some(StoreAction::FailPermanently { kind, reason: defect.clone().into() });
     }
 
     let crashes = event.crashes;
     if crashes >= MAX_CRASHES {
         let reason =
             format!("{crashes} relays in a row crashed while publishing only this event; it was not sent again");
-        return Some(StoreAction::FailPermanently { kind: KIND_CRASH, reason });
+        return Some(StoreAction::FailPermanently { kind: KIND_CRASH, reason: reason.into() });
     }
 
     None

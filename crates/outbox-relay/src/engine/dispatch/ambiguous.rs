@@ -69,7 +69,7 @@ impl AmbiguousFailure {
         pauses::delay_event(cx, &mut in_flight.event, MAX_DELAY_WITHOUT_ATTEMPT);
 
         let message = "publish failed; retrying without using an attempt";
-        cx.log_event(&in_flight.event, error.kind().as_str(), &error.report(), message);
+        cx.log_event(&in_flight.event, error.kind().as_str(), &error.log_report(), message);
         sender.requeue(cx, in_flight);
     }
 }
@@ -83,7 +83,7 @@ fn is_stalled(sender: &Sender<'_>, topic: &str) -> bool {
 pub(super) fn as_fault_of_event(error: PublishError) -> PublishError {
     match error.kind() {
         // This kind would tell operators that a topic or a permission is missing, which other events have disproved.
-        ErrorKind::Misconfigured => PublishError::new(ErrorKind::Failed, error.report()),
+        ErrorKind::Misconfigured => error.reclassified(ErrorKind::Failed),
         _ => error,
     }
 }

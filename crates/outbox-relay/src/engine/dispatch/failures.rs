@@ -215,7 +215,7 @@ fn fail_permanently(cx: &mut Context<'_>, sender: &mut Sender<'_>, mut in_flight
     in_flight.event.reset_crashes();
 
     let kind = error.kind().as_str();
-    let reason = error.report();
+    let reason = error.into();
     let action = if error.is_dead_letter() && cx.config.on_dead != OnDead::Block {
         StoreAction::DeadLetter { kind, reason }
     } else {

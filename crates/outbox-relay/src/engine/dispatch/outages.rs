@@ -73,7 +73,7 @@ impl Outages {
 
     /// Begins this outage. If there is one already, that takes only the new error, and keeps its own `ended_by`.
     fn begin_or_continue(&mut self, outage: Outage, now: Instant) {
-        self.log().record_failure(now, outage.error.kind().as_str(), &outage.error.report());
+        self.log().record_failure(now, outage.error.kind().as_str(), &outage.error.log_report());
 
         if let Some(current) = &mut self.current {
             current.error = outage.error;

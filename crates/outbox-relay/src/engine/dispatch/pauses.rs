@@ -52,7 +52,7 @@ pub(super) fn pause_topic(
             target: LOG_TARGET,
             route = cx.config.name,
             topic,
-            error = error.report(),
+            error = error.log_report(),
             "topic paused until the error is resolved"
         );
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
+use outbox_core::unstable::{causes, join_causes};
 use outbox_core::{Capabilities, Envelope, ErrorKind, Outcome, PublishError, PublishReport, Publisher, Receipt};
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
@@ -106,8 +107,8 @@ impl HandlerPublisher {
             Ok(Ok(())) => Ok(Receipt::confirmed()),
             Ok(Err(error)) => Err(classify("handler", error)),
             Err(panic) => {
-                let detail = format!("the handler panicked: {}", panic_text(&*panic));
-                Err(PublishError::new(ErrorKind::Failed, detail))
+                Err(PublishError::new(ErrorKind::Failed, "the handler panicked")
+                    .with_handler_error(panic_text(&*panic)))
             }
         }
     }
@@ -173,37 +174,20 @@ pub type HandlerError = Box<dyn Error + Send + Sync>;
 type HandlerFuture = Pin<Box<dyn Future<Output = Result<(), HandlerError>> + Send>>;
 
 /// Classifies the error of a handler or transform. Unless it is or wraps a [`PublishError`], it counts as a failed
-/// attempt.
+/// attempt. Its text may quote the event, so probes and the relay's state do not get it.
 pub(crate) fn classify(component: &str, error: HandlerError) -> PublishError {
-    // A `PublishError` that is not wrapped already describes itself, and is returned unchanged.
+    let summary = format!("the {component} failed");
     let error = match error.downcast::<PublishError>() {
-        Ok(classified) => return *classified,
+        Ok(classified) => return classified.concealed(&summary),
         Err(error) => error,
     };
 
-    // Any other error becomes the cause of a new one, which takes its kind from a wrapped `PublishError`.
-    let detail = format!("the {component} failed");
+    // Any other error takes its kind from a wrapped `PublishError`.
     let classified = match PublishError::find_in(&*error) {
-        Some(wrapped) => wrapped.with_detail(detail),
-        None => PublishError::new(ErrorKind::Failed, detail),
+        Some(wrapped) => wrapped.with_detail(summary),
+        None => PublishError::new(ErrorKind::Failed, summary),
     };
-    classified.with_source(Cause(error))
-}
-
-/// Wraps a boxed error, because `Box<dyn Error>` does not implement `Error`.
-#[derive(Debug)]
-struct Cause(HandlerError);
-
-impl fmt::Display for Cause {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
-    }
-}
-
-impl Error for Cause {
-    fn source(&self) -> Option<&(dyn Error + 'static)> {
-        self.0.source()
-    }
+    classified.with_handler_error(join_causes(causes(&*error).map(ToString::to_string)))
 }
 
 #[cfg(test)]

@@ -46,7 +46,8 @@ async fn each_event_gets_the_outcome_of_its_handler_call() {
     let publisher = HandlerPublisher::new(scripted_handler);
     let outcomes = published(&publisher, &["fine", "fails", "away", "panics", "panics at once", "hangs", "fine"]).await;
     assert_eq!(kinds(&outcomes), ["ok", "failed", "unavailable", "failed", "failed", "unconfirmed", "ok"]);
-    let messages: Vec<String> = outcomes.iter().filter_map(|outcome| Some(outcome.as_ref().err()?.report())).collect();
+    let messages: Vec<String> =
+        outcomes.iter().filter_map(|outcome| Some(outcome.as_ref().err()?.full_report())).collect();
     assert_eq!(messages[0], "the handler failed: no paper");
     assert_eq!(messages[2], "the handler panicked: no ink");
     assert_eq!(messages[4], "the handler did not return within 10s");
@@ -149,7 +150,8 @@ fn wrapped_publish_error_keeps_its_kind_and_topic() {
     for error in wrapped {
         let classified = super::classify("handler", error);
         assert_eq!((classified.kind(), classified.topic()), (ErrorKind::Throttled, Some("tax")), "{classified:?}");
-        assert!(classified.report().contains("the tax service is busy"), "{classified:?}");
+        assert_eq!(classified.report(), "the handler failed");
+        assert!(classified.log_report().contains("the tax service is busy"), "{classified:?}");
     }
     let lookalike = anyhow::anyhow!("{}", down());
     assert_eq!(super::classify("handler", lookalike.into()).kind(), ErrorKind::Failed);
