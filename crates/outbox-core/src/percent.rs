@@ -1,4 +1,4 @@
-//! Validation of percent-encoding in URLs.
+//! Finds mistakes in the percent-encoding and the separators of URLs.
 
 /// Whether every `%` is followed by two hexadecimal digits. Parsers disagree on other uses of `%`, which can silently
 /// change a password.
@@ -11,6 +11,14 @@ pub fn is_percent_encoded(text: &str) -> bool {
 #[must_use]
 pub fn has_slash_in_login(urls: &str) -> bool {
     urls.split("://").skip(1).filter_map(|url| url.split_once('@')).any(|(login, _)| login.contains('/'))
+}
+
+/// Whether a name in a URL runs into an option, as `app;pwd=x` does. An error that quotes the name would show the option.
+#[must_use]
+pub fn runs_into_option(name: &str) -> bool {
+    let name = name.to_ascii_lowercase();
+    let has_option = name.split_once([';', '&']).is_some_and(|(_, rest)| rest.contains('='));
+    has_option || name.contains("password=") || name.contains("pwd=")
 }
 
 pub(crate) const fn starts_with_two_hex_digits(text: &str) -> bool {

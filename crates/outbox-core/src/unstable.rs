@@ -5,7 +5,7 @@ pub use crate::causes::{causes, join_causes};
 pub use crate::headers::add_headers;
 pub use crate::json_object::{write_batch_element, write_json_object};
 pub use crate::lease_state::LeaseState;
-pub use crate::percent::has_slash_in_login;
+pub use crate::percent::{has_slash_in_login, runs_into_option};
 pub use crate::publisher::publish_first_of_each_aggregate;
 pub use crate::receivers::Receivers;
 pub use crate::template::{TemplateSample, find_placeholder, mark_route_headers, route_headers, template_samples};

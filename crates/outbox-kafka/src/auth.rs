@@ -32,7 +32,7 @@ pub(crate) fn security(config: &KafkaConfig, msk_iam: Option<&AuthConfig>) -> kr
 }
 
 /// Replaces an error of connecting that can quote a secret. The client quotes a malformed line of a PEM file, which can
-/// be a whole key, and a token endpoint's response that it cannot parse.
+/// be a whole key, a token endpoint's response that it cannot parse, and that endpoint's URL with its query.
 pub(crate) fn without_secrets(error: KrafkaError, config: &KafkaConfig) -> KrafkaError {
     let identity = config.cert_file.clone().zip(config.key_file.clone());
     let files = outbox_tls::Files { ca: config.ca_file.clone(), identity };
@@ -42,6 +42,13 @@ pub(crate) fn without_secrets(error: KrafkaError, config: &KafkaConfig) -> Krafk
 
     if error.to_string().contains(INVALID_TOKEN_RESPONSE) {
         return KrafkaError::auth(format!("`oauth_token_url` {INVALID_TOKEN_RESPONSE}"));
+    }
+
+    if let Some(url) = &config.oauth_token_url
+        && let Some((address, _query)) = url.split_once('?')
+        && error.to_string().contains(url)
+    {
+        return KrafkaError::auth(error.to_string().replace(url, &format!("{address}?***")));
     }
     error
 }

@@ -52,8 +52,6 @@ impl RabbitMqPublisher {
             (Ok(topic), Ok(uris)) => {
                 let nodes = uris.iter().map(|uri| format!("{}:{}", uri.authority.host, uri.authority.port));
                 let vhost = uris.first().map_or("/", |uri| uri.vhost.as_str());
-                // In a mistyped URL, options such as a password can follow the virtual host.
-                let vhost = vhost.split(['&', ';']).next().unwrap_or_default();
                 let target = format!("{vhost} {} {}", config.exchange, config.topic);
                 let address = Some(broker_address("rabbitmq", nodes, &target));
                 Ok(Self { address, ..Self::new(config, topic, ConnectionManager::new(uris))? })
@@ -91,7 +89,13 @@ impl RabbitMqPublisher {
             .map_err(|error| vec![ConfigError::new("exchange", error.to_string())])?;
 
         Ok(Self {
-            shared: Arc::new(Shared { config, exchange, connections, queue: JobQueue::default() }),
+            shared: Arc::new(Shared {
+                config,
+                exchange,
+                connections,
+                bindings: BindingWatch::default(),
+                queue: JobQueue::default(),
+            }),
             address: None,
             topic,
             drop_log: DropLog::default(),

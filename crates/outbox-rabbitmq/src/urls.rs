@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use lapin::uri::AMQPUri;
+use outbox_core::unstable::runs_into_option;
 
 /// Parses a comma-separated list of URLs. Returns `None` if any of them is invalid.
 pub(crate) fn parse_urls(list: &str) -> Option<Vec<AMQPUri>> {
@@ -35,7 +36,9 @@ fn parse_url(url: &str) -> Option<AMQPUri> {
 
     let uri: AMQPUri = url.parse().ok()?;
     let has_several_hosts = uri.authority.host.contains(',');
-    if has_several_hosts { None } else { Some(uri) }
+    // Errors quote these names, and so would show a password that follows one without a `?`.
+    let names = [&uri.authority.userinfo.username, &uri.authority.host, &uri.vhost];
+    if has_several_hosts || names.into_iter().any(|name| runs_into_option(name)) { None } else { Some(uri) }
 }
 
 /// Returns a warning for each option in the URLs' queries that the client does not read. Values are never shown.

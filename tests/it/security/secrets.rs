@@ -371,6 +371,37 @@ const KEYS: [BrokerKeys; 8] = [
     ),
 ];
 
+/// A password after the wrong separator, or a key in the query of a URL that is no secret itself.
+#[tokio::test(flavor = "multi_thread")]
+async fn secrets_in_unexpected_parts_of_urls_are_not_shown() {
+    const DATABASE: &str = "postgres://relay@127.0.0.1:1/app";
+    const TOKEN_URL: &str = "https://127.0.0.1:1/token?client_secret=planted-secret";
+    let mut captured = Captured::default();
+
+    for config in [
+        RelayConfig::new(&format!("{DATABASE};pwd=planted-secret")).with("route.0.url", "stdout:"),
+        RelayConfig::new(DATABASE).with_rabbitmq("amqp://guest@127.0.0.1:1/shop&password=planted-secret", "events"),
+    ] {
+        let printed = captured.call(&config, &["check", "--show"]);
+        assert!(printed.contains("problem"), "the invalid configuration was accepted: {printed}");
+    }
+
+    let webhook = [("url", "https://127.0.0.1:1/hook"), ("signing", "none")];
+    let kafka = [("brokers", "127.0.0.1:1"), ("sasl", "oauthbearer")];
+    let oauth =
+        [("oauth_token_url", TOKEN_URL), ("oauth_client_id", "relay"), ("oauth_client_secret", "planted-secret")];
+    for (broker, keys) in [("webhook", webhook), ("kafka", kafka)] {
+        let mut config = RelayConfig::new(DATABASE);
+        for (key, value) in keys.into_iter().chain(oauth) {
+            config = config.with(&format!("route.0.{broker}.{key}"), value);
+        }
+        let printed = captured.call(&config, &["check", "--show"]);
+        assert!(printed.contains("https://127.0.0.1:1/token?***"), "{printed}");
+    }
+
+    captured.assert_no_leak();
+}
+
 /// A configuration error in or near a secret is reported without the secret's value.
 #[tokio::test(flavor = "multi_thread")]
 async fn config_errors_do_not_leak_secrets() {

@@ -62,7 +62,7 @@ fn check_separators(parameters: &Parameters) -> Result<(), String> {
     for (name, value) in parameters {
         let contains_parameter = match name.as_str() {
             "host" | "hostaddr" => value.contains('='),
-            "user" | "dbname" => value.to_lowercase().contains("password="),
+            "user" | "dbname" => outbox_core::unstable::runs_into_option(value),
             _ => false,
         };
 
@@ -256,6 +256,8 @@ mod tests {
             ("host=a,b,c port=1,2", "3 hosts but 2 ports"),
             ("password=my s3cret=1", "unknown parameter"),
             ("host=a,b;password=s3cret", "`host` contains another"),
+            ("postgres://a/app;pwd=s3cret", "`dbname` contains another"),
+            ("postgres://a/app&token=s3cret", "`dbname` contains another"),
             ("user= password=s3cret", "`user` contains another"),
             ("password='s3cret", "must look like"),
         ] {

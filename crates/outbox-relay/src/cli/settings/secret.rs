@@ -2,6 +2,8 @@
 
 use std::fmt;
 
+use outbox_core::unstable::runs_into_option;
+
 /// A URL whose `Display` and `Debug` output omits possible secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct SecretUrl(String);
@@ -20,7 +22,9 @@ impl fmt::Display for SecretUrl {
 
         // Hide everything if the text may be a connection string whose `password=` value contains `://` or `@`.
         let has_ambiguous_password = rest.split_once("password=").is_some_and(|(_, value)| value.contains('@'));
-        if scheme.contains('=') || has_ambiguous_password {
+        // Likewise if an option follows a name without a `?`. A `;` or `&` in a password hides the URL needlessly.
+        let before_query = rest.split('?').next().unwrap_or_default();
+        if scheme.contains('=') || has_ambiguous_password || runs_into_option(before_query) {
             return f.write_str("***");
         }
         write!(f, "{scheme}://")?;
@@ -91,6 +95,8 @@ mod tests {
         check("amqp://u%3Ageheim@host", "amqp://***@host");
         check("postgres://relay:gehe", "postgres://***");
         check("postgres://a:1,[::1]:2,[::2]/app", "postgres://a:1,[::1]:2,[::2]/app");
+        check("postgres://host/app;pwd=geheim", "***");
+        check("amqp://u:p@host/vhost&password=geheim", "***");
         check("geheim", "***");
     }
 }

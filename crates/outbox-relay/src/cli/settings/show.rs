@@ -230,6 +230,8 @@ fn redacted_text(key: &Key, value: &Value) -> String {
         Kind::Secret | Kind::SecretTable | Kind::Command => HIDDEN.to_owned(),
         // `SecretUrl` displays a URL without its password.
         Kind::SecretUrl => SecretUrl::new(text).to_string(),
+        // The query of a URL such as `oauth_token_url` may hold a key.
+        Kind::Text if key.name.ends_with("_url") && text.contains(['?', '#']) => SecretUrl::new(text).to_string(),
         // A template may hold an API key.
         Kind::Any if is_template(key) => HIDDEN.to_owned(),
         _ => text,

@@ -41,6 +41,10 @@ pub(crate) fn redactor(table: &Table) -> Redactor {
             redactor.add(&secret);
         } else if key.is_secret() {
             redactor.add(&value);
+        } else if key.name == "oauth_token_url"
+            && let Some((_, query)) = value.split_once('?')
+        {
+            redactor.add(query);
         }
     }
     redactor
