@@ -65,7 +65,7 @@ impl RelayProcess {
         let mut guard = Guard::new(&dir)?;
         let (log, port) = (dir.join("log"), free_port()?);
         let mut command = command(&dir, database, config)?;
-        command.env("OUTBOX__ADMIN__LISTEN", format!("127.0.0.1:{port}"));
+        command.env("OUTBOX__ADMIN__LISTEN", format!("127.0.0.1:{port}")).env("OUTBOX__ADMIN__TOKEN", TOKEN);
         adjust(&mut command).arg("run").stderr(File::create(&log)?);
         let child = command.spawn().map_err(|error| format!("{}: {error}", command.get_program().display()))?;
         let identity = Identity::of(child.id()).ok_or("the relay exited during start-up")?;
@@ -122,6 +122,9 @@ impl RelayProcess {
     }
 }
 
+/// The admin token of every relay.
+const TOKEN: &str = "benchmark-0123456789";
+
 /// Returns the first value of a metric from the admin listener on this port.
 pub(crate) async fn metric(port: u16, name: &str) -> Outcome<f64> {
     let metrics = get(port, "/metrics").await?;
@@ -131,7 +134,8 @@ pub(crate) async fn metric(port: u16, name: &str) -> Outcome<f64> {
 
 pub(crate) async fn get(port: u16, path: &str) -> Outcome<String> {
     let (mut stream, mut response) = (TcpStream::connect(("127.0.0.1", port)).await?, String::new());
-    stream.write_all(format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n").as_bytes()).await?;
+    let headers = format!("Host: localhost\r\nAuthorization: Bearer {TOKEN}\r\nConnection: close\r\n");
+    stream.write_all(format!("GET {path} HTTP/1.1\r\n{headers}\r\n").as_bytes()).await?;
     stream.read_to_string(&mut response).await?;
     if response.starts_with("HTTP/1.1 200") { Ok(response) } else { Err(format!("{path}: {response}").into()) }
 }

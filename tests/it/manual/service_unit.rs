@@ -13,7 +13,7 @@ use tokio::task::block_in_place;
 
 use crate::fixtures::deadline::until;
 use crate::fixtures::pages::{below, page, shell};
-use crate::fixtures::relay::binary;
+use crate::fixtures::relay::{binary, exchange};
 
 const PAGE: &str = "operations/deploying.md";
 const UNIT: &str = "outbox-relay.service";
@@ -120,7 +120,8 @@ impl Host {
         command
     }
 
-    /// Starts the service, waits until NATS has acknowledged an event, and stops the service.
+    /// Starts the service, waits until NATS has acknowledged an event, calls the API with the token, and stops the
+    /// service.
     async fn assert_service_delivers(&mut self) {
         self.run("outbox-relay enqueue --aggregate-type order --aggregate-id 7 --event-type order.placed --payload {}");
         let count = |table: &str| self.postgres.psql(&format!("SELECT count(*) FROM outbox.{table}")).unwrap();
@@ -140,7 +141,13 @@ impl Host {
             count("events").trim() == "0"
         })
         .await;
-        assert_eq!(count("all_events").trim(), "0", "the event failed: {}", journal());
+        assert_eq!(count("dead_letters").trim(), "0", "the event failed: {}", journal());
+
+        let address = journal().split_once("admin=\"").unwrap().1.split('"').next().unwrap().to_owned();
+        let token = fs::read_to_string(self.path("/admin/outbox.token")).unwrap();
+        let headers = format!("Host: localhost\r\nAuthorization: Bearer {}\r\nConnection: close\r\n", token.trim());
+        let response = exchange(address, format!("GET /api/v1/openapi.json HTTP/1.1\r\n{headers}\r\n")).await;
+        assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
 
         process.signal("TERM").unwrap();
         until("the service stops", async || service.try_wait().unwrap().is_some()).await;
@@ -174,13 +181,12 @@ async fn unit_command_delivers_with_a_secret_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unit_command_delivers_with_a_token_and_an_operator_login() {
+async fn unit_command_delivers_with_an_operator_login() {
     let mut host = Host::prepare();
     host.install();
 
     let page = page(PAGE);
     let [steps] = below(&page, "### Console and commands", "sh");
-    fs::write(host.path("/admin/admin_token"), "0123456789abcdef".repeat(4)).unwrap();
     fs::write(host.path("/admin/operator_url"), host.postgres.url()).unwrap();
     host.run(steps);
 

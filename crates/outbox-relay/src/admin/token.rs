@@ -1,8 +1,9 @@
 //! The bearer token of the admin API.
 
 use std::fmt;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
 
-use outbox_core::SecretSource;
 use ring::hmac;
 use subtle::ConstantTimeEq as _;
 
@@ -14,43 +15,50 @@ const MAX_BYTES: usize = 512;
 
 /// A secret with a redacting `Debug`.
 #[derive(Clone)]
-pub(crate) struct Token {
-    text: String,
-    source: Option<SecretSource>,
-}
+pub(crate) struct Token(Arc<AssertUnwindSafe<Source>>);
+
+/// Returns the token's text, or the reason that there is none.
+type Source = Box<dyn Fn() -> Result<String, String> + Send + Sync>;
 
 impl Token {
     /// Validates the token. The error never quotes it.
     pub(crate) fn new(text: String) -> Result<Self, String> {
+        Self::validate(&text)?;
+        Ok(Self::from_source(move || Ok(text.clone())))
+    }
+
+    /// Calls `source` on each use, so that the token can be rotated. While it fails, no token is accepted. It must
+    /// [validate](Self::validate) its text.
+    pub(crate) fn from_source(source: impl Fn() -> Result<String, String> + Send + Sync + 'static) -> Self {
+        Self(Arc::new(AssertUnwindSafe(Box::new(source))))
+    }
+
+    /// Checks that a text can be a token. The error never quotes it.
+    pub(crate) fn validate(text: &str) -> Result<(), String> {
         if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
             return Err("must be visible ASCII characters without spaces, on one line".to_owned());
         }
         if !(MIN_BYTES..=MAX_BYTES).contains(&text.len()) {
             return Err(format!("must have {MIN_BYTES} to {MAX_BYTES} characters, got {}", text.len()));
         }
-        Ok(Self { text, source: None })
+        Ok(())
     }
 
-    /// Reads the token from `source` on each use, so that it can be rotated. While the source supplies an invalid
-    /// token, none is accepted.
-    pub(crate) fn with_source(self, source: Option<SecretSource>) -> Self {
-        Self { source, ..self }
+    /// Returns the token's text, or the reason that no token is accepted.
+    pub(crate) fn current(&self) -> Result<String, String> {
+        let AssertUnwindSafe(source) = &*self.0;
+        source()
     }
 
     /// Compares in constant time, revealing only the length.
     pub(crate) fn is(&self, offered: &[u8]) -> bool {
-        match &self.source {
-            Some(source) => Self::new(source.current()).is_ok_and(|token| token.is(offered)),
-            None => self.text.as_bytes().ct_eq(offered).into(),
-        }
+        self.current().is_ok_and(|text| text.as_bytes().ct_eq(offered).into())
     }
 
-    /// The key that signs console sessions; `None` while the source supplies an invalid token.
+    /// The key that signs console sessions; `None` while the source fails.
     pub(crate) fn signing_key(&self) -> Option<hmac::Key> {
-        match &self.source {
-            Some(source) => Self::new(source.current()).ok()?.signing_key(),
-            None => Some(hmac::Key::new(hmac::HMAC_SHA256, self.text.as_bytes())),
-        }
+        let text = self.current().ok()?;
+        Some(hmac::Key::new(hmac::HMAC_SHA256, text.as_bytes()))
     }
 }
 

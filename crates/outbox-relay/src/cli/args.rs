@@ -118,7 +118,9 @@ pub(crate) enum Command {
     ///
     /// Needs no route and ignores any that is configured: it takes no lease and publishes nothing. Use it beside relays
     /// that are embedded in your services. Serves /livez, /readyz, /api/v1 and the console at /ui/ on admin.listen.
-    #[command(after_help = "Example:\n  OUTBOX__DATABASE__URL=postgres://localhost/app outbox-relay console")]
+    #[command(
+        after_help = "Example:\n  OUTBOX__DATABASE__URL=postgres://localhost/app OUTBOX__ADMIN__TOKEN_FILE=outbox.token outbox-relay console"
+    )]
     Console,
 
     /// Create or upgrade the outbox schema

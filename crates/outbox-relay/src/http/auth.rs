@@ -9,8 +9,6 @@ use crate::admin::token::Token;
 pub struct Auth {
     pub(super) token: Option<Token>,
     pub(super) read_token: Option<Token>,
-    /// Whether the binary listens on a loopback address, where a token is optional.
-    pub(super) is_loopback: bool,
     /// Whether the application's own middleware authenticates requests.
     pub(super) is_external: bool,
 }
@@ -22,7 +20,7 @@ impl Auth {
     /// Fails unless the token has 16 to 512 visible ASCII characters.
     pub fn token(token: impl Into<String>) -> Result<Self, ConfigError> {
         let token = Token::new(token.into()).map_err(|problem| ConfigError::new("token", problem))?;
-        Ok(Self { token: Some(token), read_token: None, is_loopback: false, is_external: false })
+        Ok(Self { token: Some(token), read_token: None, is_external: false })
     }
 
     /// Also accepts a token that allows no changes.
@@ -65,13 +63,13 @@ impl Auth {
     /// ```
     #[must_use]
     pub const fn from_extension() -> Self {
-        Self { token: None, read_token: None, is_loopback: false, is_external: true }
+        Self { token: None, read_token: None, is_external: true }
     }
 
-    /// The authentication of the binary's own listener.
+    /// The authentication of the binary's own listener. Without a token, it refuses every request.
     #[cfg(feature = "cli")]
-    pub(crate) const fn of_listener(token: Option<Token>, read_token: Option<Token>, is_loopback: bool) -> Self {
-        Self { token, read_token, is_loopback, is_external: false }
+    pub(crate) const fn of_listener(token: Option<Token>, read_token: Option<Token>) -> Self {
+        Self { token, read_token, is_external: false }
     }
 }
 

@@ -49,8 +49,10 @@ pub(crate) async fn run(database: &str, seed: u64) -> Result<Infallible, Failure
     tokio::spawn(axum::serve(listener, endpoint).into_future());
 
     let (port, url) = (free_port()?, serde_json::to_string(database)?);
+    let token = random_token()?;
     let config = format!(
         "database.url = {url}
+         admin.token = '{token}'
          admin.listen = '127.0.0.1:{port}'
          history.keep = '1d'
          relay = {{ name = 'demo', lease = '3s', max_attempts = {ATTEMPTS} }}
@@ -73,7 +75,7 @@ pub(crate) async fn run(database: &str, seed: u64) -> Result<Infallible, Failure
     loop {
         relay.ensure_running().map_err(|failure| format!("{failure}\n{}", relay.log_tail()))?;
         if !announced && is_listening(port) {
-            println!("\nConsole: http://127.0.0.1:{port}/ui/\nPress Ctrl-C to stop.");
+            println!("\nConsole: http://127.0.0.1:{port}/ui/#name=demo&token={token}\nPress Ctrl-C to stop.");
             announced = true;
         }
         purchase(&mut connection, order, &mut random).await?;
@@ -81,6 +83,13 @@ pub(crate) async fn run(database: &str, seed: u64) -> Result<Infallible, Failure
         let per_second = 8.0 + 4.0 * (started.elapsed().as_secs_f64() / 20.0).sin();
         tokio::time::sleep(Duration::from_secs_f64(2.0 * random.f64() / per_second)).await;
     }
+}
+
+/// Unlike the traffic, the token must not follow from the seed.
+fn random_token() -> std::io::Result<String> {
+    let mut bytes = [0; 16];
+    std::io::Read::read_exact(&mut std::fs::File::open("/dev/urandom")?, &mut bytes)?;
+    Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
 }
 
 async fn purchase(connection: &mut PgConnection, order: u64, random: &mut fastrand::Rng) -> Result<(), sqlx::Error> {

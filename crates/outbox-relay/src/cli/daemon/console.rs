@@ -25,13 +25,13 @@ pub(crate) async fn run(settings: &Settings, selected: &[Outbox]) -> Result<(), 
             let observer = outboxes::builder(settings, tenants)
                 .build_observer()
                 .map_err(|error| invalid(InvalidInput::new(error.field.into_owned(), error.problem)))?;
-            let router = outboxes::router(&observer, server.auth(settings), settings);
+            let router = outboxes::router(&observer, Server::auth(settings), settings);
 
             let _observing = AbortOnDropHandle::new(tokio::spawn(observer.run(std::future::pending::<()>())));
             serve(server, router, settings, selected, &shutdown).await
         }
         None => {
-            let router = router_for(selected, server.auth(settings), settings)?;
+            let router = router_for(selected, Server::auth(settings), settings)?;
             serve(server, router, settings, selected, &shutdown).await
         }
     }
@@ -51,9 +51,8 @@ async fn serve(
         "serving the console; nothing is published"
     );
 
-    let has_token = settings.admin.token.is_some() || settings.admin.read_token.is_some();
-    if !server.address.ip().is_loopback() && !has_token {
-        tracing::warn!("admin.listen is not a loopback address, so every request is refused until admin.token is set");
+    if settings.admin.token.is_none() && settings.admin.read_token.is_none() {
+        tracing::warn!("every request is refused until admin.token is set; the console's page says how");
     }
 
     match shutdown.run_until_cancelled(server.serve(router, settings, selected)).await {

@@ -44,7 +44,7 @@ pub(crate) async fn run(settings: &Settings, transforms: &Transforms) -> Result<
     log_start(settings, server.as_ref());
 
     let admin_server = server.map(|server| {
-        let router = relay.admin_router(server.auth(settings), settings);
+        let router = relay.admin_router(Server::auth(settings), settings);
         // The console shows all outboxes.
         server.serve(router, settings, &settings.outboxes)
     });

@@ -38,12 +38,8 @@ impl Server {
         }
     }
 
-    pub(super) fn auth(&self, settings: &Settings) -> Auth {
-        Auth::of_listener(
-            settings.admin.token.clone(),
-            settings.admin.read_token.clone(),
-            self.address.ip().is_loopback(),
-        )
+    pub(super) fn auth(settings: &Settings) -> Auth {
+        Auth::of_listener(settings.admin.token.clone(), settings.admin.read_token.clone())
     }
 
     /// Returns a future that serves until the process exits.

@@ -1,12 +1,17 @@
 //! The `[admin]` section.
 
+use std::path::Path;
+
 use outbox_pg::PgConfig;
 
 use super::Admin;
 use super::database::PLACEHOLDER_URL;
 use super::keys::Value;
 use super::lookup::Lookup;
+use super::path::KeyPath;
+use super::raw::Raw;
 use super::section::Section;
+use super::token_file;
 use crate::admin::failure::problem::InvalidInput;
 use crate::admin::token::Token;
 
@@ -18,8 +23,8 @@ pub(super) fn read(
 ) -> Option<Admin> {
     let section = Section::new(lookup, "admin");
 
-    let token = bearer_token(&section, "token", problems);
-    let read_token = bearer_token(&section, "read_token", problems);
+    let token = bearer_token(lookup, "token", problems);
+    let read_token = bearer_token(lookup, "read_token", problems);
     if token.is_some() && section.text("token") == section.text("read_token") {
         problems.push(section.problem("read_token", "must differ from admin.token"));
     }
@@ -34,13 +39,23 @@ pub(super) fn has_own_login(lookup: &Lookup<'_>) -> bool {
     Section::new(lookup, "admin").is_set("database_url")
 }
 
-fn bearer_token(section: &Section<'_>, name: &str, problems: &mut Vec<InvalidInput>) -> Option<Token> {
-    match Token::new(section.text(name)?) {
-        Ok(token) => Some(token.with_source(section.source(name))),
+fn bearer_token(lookup: &Lookup<'_>, name: &str, problems: &mut Vec<InvalidInput>) -> Option<Token> {
+    let section = Section::new(lookup, "admin");
+    let token = match Token::new(section.text(name)?) {
+        Ok(token) => token,
         Err(problem) => {
             problems.push(section.problem(name, problem).remedy("generate one with `openssl rand -hex 32`"));
-            None
+            return None;
         }
+    };
+
+    // A pipe cannot be read twice, so its token stays as it is.
+    let key = KeyPath::top_level("admin").child(name).with_file_suffix();
+    match lookup.merged.values.get(&key).map(|entry| &entry.raw) {
+        Some(Raw::String(file) | Raw::Untyped(file)) if Path::new(file).is_file() => {
+            Some(token_file::named(&key.to_string(), file.into()))
+        }
+        _ => Some(token),
     }
 }
 

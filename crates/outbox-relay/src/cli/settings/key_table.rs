@@ -405,13 +405,13 @@ pub(crate) const KEYS: &[Key] = &[
         "listen",
         Kind::Address,
         KeyDefault::Literal("127.0.0.1:9464"),
-        "IP address and port for `/livez`, `/readyz`, `/metrics`, `/api/v1` and `/ui/`. Port 0 selects a free port and logs it. On a non-loopback address, such as `0.0.0.0:9464`, the API requires `token`. Probes and metrics are never authenticated.",
+        "IP address and port for `/livez`, `/readyz`, `/metrics`, `/api/v1` and `/ui/`. Port 0 selects a free port and logs it. The API and the console need a token. Probes and metrics are never authenticated.",
     ),
     key(
         ADMIN,
         "token",
         Kind::Secret,
-        KeyDefault::Described("none; the API works only on loopback"),
+        KeyDefault::Described("the file `outbox.token` beside `outbox.toml`, if it exists"),
         "Token for the API and the console, 16 to 512 visible ASCII characters.",
     ),
     key(
@@ -419,7 +419,7 @@ pub(crate) const KEYS: &[Key] = &[
         "read_token",
         Kind::Secret,
         KeyDefault::Described("none"),
-        "Like `token`, but cannot change anything. It can read payloads. Setting either token makes authentication mandatory.",
+        "Like `token`, but cannot change anything. It can read payloads.",
     ),
     key(
         ADMIN,

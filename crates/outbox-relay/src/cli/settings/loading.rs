@@ -5,6 +5,7 @@
 
 use std::fs::File;
 use std::io::ErrorKind;
+use std::path::Path;
 
 use super::lookup::Lookup;
 use super::merged::MergedValues;
@@ -14,7 +15,8 @@ use super::table::Broker;
 use super::traces::otel::OtelVariables;
 use super::{DEFAULT_FILE, Inputs, Needs, Settings};
 use super::{
-    consumer, destinations, flags, indexes, model, only_consumer, route_urls, text_file, toml_file, variables,
+    consumer, destinations, flags, indexes, model, only_consumer, route_urls, text_file, token_file, toml_file,
+    variables,
 };
 use crate::admin::failure::problem::{InvalidInput, MAX_PROBLEMS};
 
@@ -48,9 +50,13 @@ pub(super) fn load_with(inputs: &Inputs, needs: Needs, registry: Registry) -> Re
     }
 }
 
+fn file_path(inputs: &Inputs) -> &Path {
+    inputs.file.as_deref().unwrap_or(Path::new(DEFAULT_FILE))
+}
+
 /// Adds the file that `--config` names, or else the default file if it exists.
 fn add_file(merged: &mut MergedValues, inputs: &Inputs) {
-    let path = inputs.file.as_deref().unwrap_or(std::path::Path::new(DEFAULT_FILE));
+    let path = file_path(inputs);
     let file = File::open(path);
     let is_missing = file.as_ref().is_err_and(|error| error.kind() == ErrorKind::NotFound);
     if is_missing && inputs.file.is_none() {
@@ -100,6 +106,9 @@ fn load_on_top_of(mut merged: MergedValues, inputs: &Inputs, needs: Needs) -> Re
     let lookup = Lookup { values: &values, merged: &merged };
     let mut settings = model::build(&lookup, needs, problems)?;
 
+    if settings.admin.token.is_none() && merged.has_file {
+        settings.admin.token = token_file::beside(file_path(inputs));
+    }
     settings.config_flags = inputs.config_flags();
     #[cfg(feature = "traces")]
     {

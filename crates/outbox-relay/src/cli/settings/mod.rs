@@ -43,6 +43,7 @@ mod broker_url;
 pub(crate) mod near_miss;
 mod resolve;
 mod secret_file;
+pub(crate) mod token_file;
 mod unknown_key;
 
 // Step 3: building the settings. `model` calls a reader for each section, which gets its values through `lookup` and

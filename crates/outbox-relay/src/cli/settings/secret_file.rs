@@ -1,6 +1,7 @@
 //! Reads secrets from files, at startup and again after rotation.
 
 use std::io::Read as _;
+use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
 use outbox_core::SecretSource;
@@ -8,7 +9,7 @@ use outbox_core::SecretSource;
 const MAX_SECRET_BYTES: u64 = 64 * 1024;
 
 /// Returns the file's content without a byte order mark or trailing line breaks.
-pub(super) fn read(path: &str) -> Result<String, String> {
+pub(super) fn read(path: impl AsRef<Path>) -> Result<String, String> {
     let mut bytes = Vec::new();
     std::fs::File::open(path)
         .and_then(|file| file.take(MAX_SECRET_BYTES + 1).read_to_end(&mut bytes))
@@ -33,7 +34,7 @@ pub(super) fn source(path: String, initial: String) -> SecretSource {
     let last = Mutex::new(initial);
     SecretSource::new(move || {
         let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
-        if std::path::Path::new(&path).is_file()
+        if Path::new(&path).is_file()
             && let Ok(current) = read(&path)
         {
             *last = current;

@@ -11,8 +11,7 @@ use crate::http::directory::Directory;
 const DESCRIPTION: &str = "Responses match the CLI's `--output json`. A write request requires a filter or `all` and \
     processes at most one batch. While the response contains `next`, repeat the request with `after` set to that \
     value, and with the response's `until` if present.";
-const TOKEN: &str = "The value of `admin.token`, or of `admin.read_token` for GET requests. Not required on a loopback \
-    listener with no token configured.";
+const TOKEN: &str = "The value of `admin.token`, or of `admin.read_token` for GET requests.";
 const OUTBOX: &str = "The outbox to act on, from `/outboxes`.";
 const FAILED: &str = "The request failed. Nothing was changed, except that a write may have been applied after a 503.";
 

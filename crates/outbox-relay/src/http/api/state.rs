@@ -48,16 +48,12 @@ impl Api {
     pub(crate) fn authorize(&self, request: &Request) -> Result<Role, ApiError> {
         match self.external_user(request)? {
             Some(user) => Ok(Role::of(user)),
-            None => self.access().check(request.uri(), request.headers()),
+            None => self.access().check(request.headers()),
         }
     }
 
     pub(crate) fn access(&self) -> Access<'_> {
-        Access {
-            token: self.auth.token.as_ref(),
-            read_token: self.auth.read_token.as_ref(),
-            is_loopback: self.auth.is_loopback,
-        }
+        Access { token: self.auth.token.as_ref(), read_token: self.auth.read_token.as_ref() }
     }
 
     /// Returns the user whom the application has authenticated, or `None` if the router uses tokens. Fails if the

@@ -1,6 +1,6 @@
 //! The middleware around every page of the console that needs an authorized user.
 //!
-//! It identifies the user, and shows the sign-in form if a token is needed. A request that can change something must
+//! It identifies the user, or shows the sign-in form. A request that can change something must
 //! also come from the console's own forms, and from an operator. Afterwards, it renders the [`Page`] that the handler
 //! has put into the response's extensions.
 
@@ -49,7 +49,7 @@ pub(super) async fn authenticated(State(api): State<Arc<Api>>, mut request: Requ
 fn identify(api: &Api, request: &Request) -> Result<User, ApiError> {
     match api.external_user(request)? {
         Some(user) => Ok(User { role: Role::of(user), name: Some(user.name.clone()), has_session: false }),
-        None => session::authenticate(&api.access(), request.uri(), request.headers(), SystemTime::now()),
+        None => session::authenticate(&api.access(), request.headers(), SystemTime::now()),
     }
 }
 

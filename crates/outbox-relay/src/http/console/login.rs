@@ -23,7 +23,7 @@ pub(super) fn form(root: &str, next: &str, error: Option<&str>) -> Response {
     let action = Params::of("next", next).url(&format!("{root}login"));
 
     let body = html! {
-        form.card.dialog.stack method="post" action=(action) {
+        form.card.dialog.stack name="login" method="post" action=(action) {
             h1 { "Sign in" }
             @if let Some(error) = error { (notice(Tone::Bad, error)) }
             label {
@@ -34,7 +34,7 @@ pub(super) fn form(root: &str, next: &str, error: Option<&str>) -> Response {
             label {
                 "Token"
                 input name="token" type="password" required autocomplete="current-password";
-                small { "The admin token, or the read-only one." }
+                small { "The admin token, such as the content of outbox.token, or the read-only one." }
             }
             button.primary { "Sign in" }
         }

@@ -10,7 +10,7 @@
 use std::time::{Duration, SystemTime};
 
 use axum::http::header::{COOKIE, HOST, ORIGIN};
-use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::http::{HeaderMap, StatusCode};
 use base64::Engine as _;
 use base64::prelude::BASE64_URL_SAFE_NO_PAD as BASE64;
 use ring::hmac;
@@ -49,19 +49,13 @@ impl User {
     }
 }
 
-/// Identifies the sender by a valid session cookie. Without one, the API's rules apply: the request needs a bearer
-/// token, unless no token is configured and the listener is on loopback.
-pub(super) fn authenticate(
-    access: &Access<'_>,
-    uri: &Uri,
-    headers: &HeaderMap,
-    now: SystemTime,
-) -> Result<User, ApiError> {
+/// Identifies the sender by a valid session cookie, or else by a bearer token.
+pub(super) fn authenticate(access: &Access<'_>, headers: &HeaderMap, now: SystemTime) -> Result<User, ApiError> {
     if let Some(user) = session_cookies(headers).find_map(|session| verify(access, session, now)) {
         return Ok(user);
     }
 
-    let role = access.check(uri, &without_harmless_browser_headers(headers))?;
+    let role = access.check(headers)?;
     Ok(User { role, name: None, has_session: false })
 }
 
@@ -128,25 +122,6 @@ fn has_signed(token: &Token, claims: &str, signature: &[u8]) -> bool {
     token.signing_key().is_some_and(|key| hmac::verify(&key, claims.as_bytes(), signature).is_ok())
 }
 
-/// If no token is configured, the API's check rejects requests from web pages, which it recognizes by `Origin` and
-/// `Sec-Fetch-Site`. The console must accept two kinds of them, so this removes the header that would give each away.
-fn without_harmless_browser_headers(headers: &HeaderMap) -> HeaderMap {
-    let mut headers = headers.clone();
-
-    // The first kind is the console's own forms, which always send `Origin`.
-    if is_same_origin(&headers) {
-        headers.remove(ORIGIN);
-    }
-
-    // The second kind is a link from another site, which cannot read the page that it opens. A form on another site
-    // also opens a document, but it keeps its `Origin` and is still rejected.
-    if headers.get("sec-fetch-dest").is_some_and(|destination| destination == "document") {
-        headers.remove("sec-fetch-site");
-    }
-
-    headers
-}
-
 fn unix_seconds(time: SystemTime) -> u64 {
     time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs()
 }
@@ -163,11 +138,10 @@ mod tests {
     fn session_keeps_its_role_until_it_expires_or_the_token_changes() {
         let secrets = ["operator-0123456789", "reader-0123456789", "rotated-0123456789"];
         let [operator, reader, rotated] = secrets.map(|text| Token::new(text.to_owned()).unwrap());
-        let access = Access { token: Some(&operator), read_token: Some(&reader), is_loopback: true };
+        let access = Access { token: Some(&operator), read_token: Some(&reader) };
         let now = SystemTime::now();
-        let user = |access: &Access<'_>, cookie: &str, now| {
-            authenticate(access, &Uri::from_static("/ui/"), &headers(&[("cookie", cookie)]), now).ok()
-        };
+        let user =
+            |access: &Access<'_>, cookie: &str, now| authenticate(access, &headers(&[("cookie", cookie)]), now).ok();
         assert_eq!(new_cookie(&access, secrets[2], "Zoë", now), None);
         for (secret, role) in secrets.into_iter().zip([Role::Operator, Role::Reader]) {
             let cookie = new_cookie(&access, secret, "Zoë", now).unwrap();
@@ -178,7 +152,7 @@ mod tests {
             );
             assert_eq!(user(&access, &cookie, now + LIFETIME), None);
             assert_eq!(user(&access, &cookie.replacen('=', "=9", 1), now), None);
-            assert_eq!(user(&Access { token: Some(&rotated), read_token: None, ..access }, &cookie, now), None);
+            assert_eq!(user(&Access { token: Some(&rotated), read_token: None }, &cookie, now), None);
         }
     }
 
@@ -194,31 +168,6 @@ mod tests {
         ] {
             let result = require_same_origin(&headers(&[("host", "localhost:9464"), (name, value)]));
             assert_eq!(result.is_ok(), accepted, "{name}: {value}");
-        }
-    }
-
-    #[test]
-    fn other_sites_may_link_to_a_console_that_has_no_token_but_not_embed_it_or_post_to_it() {
-        let access = Access { token: None, read_token: None, is_loopback: true };
-        for (destination, origin, accepted) in
-            [("document", None, true), ("document", Some("http://other.example"), false), ("iframe", None, false)]
-        {
-            let mut pairs =
-                vec![("host", "localhost"), ("sec-fetch-site", "cross-site"), ("sec-fetch-dest", destination)];
-            pairs.extend(origin.map(|origin| ("origin", origin)));
-            let user = authenticate(&access, &Uri::from_static("/ui/"), &headers(&pairs), SystemTime::now());
-            assert_eq!(user.is_ok(), accepted, "{pairs:?}");
-        }
-    }
-
-    #[test]
-    fn console_with_no_token_requires_a_loopback_listener_and_a_local_host_header() {
-        for (is_loopback, host, accepted) in
-            [(true, "localhost", true), (true, "other.example", false), (false, "localhost", false)]
-        {
-            let access = Access { token: None, read_token: None, is_loopback };
-            let headers = headers(&[("host", host), ("origin", &format!("http://{host}"))]);
-            assert_eq!(authenticate(&access, &Uri::from_static("/ui/"), &headers, SystemTime::now()).is_ok(), accepted);
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use serde_json::{Value, json};
 
-use crate::cli::api_client::Client;
-use crate::cli::binary::relay;
+use crate::cli::api_client::{Client, exchange};
+use crate::cli::binary::{command, relay};
 use crate::cli::database::migrated;
 use crate::cli::running::Running;
 
@@ -75,6 +75,62 @@ fn configured_token_is_required_and_never_displayed() {
     }
     running.signal("-TERM");
     assert!(running.stderr.iter().all(|line| !line.contains("geheim-")));
+}
+
+/// Starts a relay with the configuration file in `directory`, and returns its admin address.
+fn start_without_a_database(directory: &std::path::Path, env: &[(&str, &str)]) -> (Running, String) {
+    let env = [&[("OUTBOX__DATABASE__URL", "postgres://127.0.0.1:1/app")], env].concat();
+    let args = ["run", "--set", "admin.listen=127.0.0.1:0", "--set", "log.format=json"];
+    let running = Running::spawn(command(directory, &args, &env));
+    let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
+    (running, address)
+}
+
+#[track_caller]
+fn assert_responds(address: &str, path: &str, token: &str, status: u16, text: &str) {
+    let head = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\n");
+    let response = exchange(address, &format!("{head}Connection: close\r\n\r\n"), b"");
+    assert!(response.starts_with(&format!("HTTP/1.1 {status} ")) && response.contains(text), "{path}: {response}");
+}
+
+#[test]
+fn relay_without_a_token_serves_only_probes_and_metrics() {
+    let directory = tempfile::tempdir().unwrap();
+    let (_running, address) = start_without_a_database(directory.path(), &[("OUTBOX__ROUTE__0__STDOUT", "{}")]);
+
+    for path in ["/api/v1/status", "/api/v1/openapi.json", "/ui/", "/ui/dead-letters"] {
+        assert_responds(&address, path, "", 403, "outbox.token");
+    }
+    assert_responds(&address, "/livez", "", 200, "live");
+    assert_responds(&address, "/readyz", "", 503, "routes");
+    assert_responds(&address, "/metrics", "", 200, "outbox_");
+}
+
+#[test]
+fn token_from_init_is_private_and_works_only_while_its_file_is_usable() {
+    const PATH: &str = "/api/v1/openapi.json";
+
+    let directory = tempfile::tempdir().unwrap();
+    let created = relay(directory.path(), &["init", "--broker", "stdout"], &[], "");
+    let file = directory.path().join("outbox.token");
+    let token = std::fs::read_to_string(&file).unwrap().trim().to_owned();
+    assert!(created.stdout.contains("outbox.token") && !created.stdout.contains(&token), "{created:?}");
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&file.metadata().unwrap()) & 0o077, 0);
+
+    for env in [&[][..], &[("OUTBOX__ADMIN__TOKEN_FILE", "outbox.token")]] {
+        let (running, address) = start_without_a_database(directory.path(), env);
+        assert_responds(&address, PATH, "", 401, "missing or invalid");
+        assert_responds(&address, PATH, &token, 200, "openapi");
+
+        std::fs::write(&file, [0xff, 0xfe, b'a', 0]).unwrap();
+        assert_responds(&address, PATH, &token, 403, "is not valid UTF-8");
+        assert_eq!(running.log_with("key")["error"], "is not valid UTF-8");
+        std::fs::remove_file(&file).unwrap();
+        assert_responds(&address, "/ui/", &token, 403, "be read");
+
+        std::fs::write(&file, &token).unwrap();
+        assert_responds(&address, PATH, &token, 200, "openapi");
+    }
 }
 
 #[test]

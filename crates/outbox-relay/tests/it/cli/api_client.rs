@@ -10,6 +10,8 @@ use boon::{Compiler, SchemaIndex, Schemas};
 use outbox_fixtures::wait::{block_until, guard};
 use serde_json::Value;
 
+use crate::cli::running::TOKEN;
+
 /// The relay closes a connection that it has not served within this time.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -29,9 +31,13 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    /// Fetches the OpenAPI document. `headers` are sent with every request, and each must end in CRLF.
+    /// Fetches the OpenAPI document. `headers` are sent with every request, and each must end in CRLF. Unless they
+    /// have a token, [`TOKEN`] is sent too.
     pub(crate) fn new(address: &str, headers: &str) -> Self {
-        let (address, headers) = (address.to_owned(), headers.to_owned());
+        let (address, mut headers) = (address.to_owned(), headers.to_owned());
+        if !headers.contains("Authorization: ") {
+            headers += &format!("Authorization: Bearer {TOKEN}\r\n");
+        }
         let mut client = Self { address, headers, description: Value::Null, schemas: Rc::default() };
         let response = client.request("GET", "/openapi.json", "", b"");
         assert_eq!(response.status, 200, "{response:?}");

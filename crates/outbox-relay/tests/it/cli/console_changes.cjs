@@ -135,10 +135,10 @@ async function main() {
   const page = await browser.newPage();
   page.setDefaultTimeout(TIMEOUT_MS);
   try {
-    await page.goto(`${base}/ui/`);
-    await page.getByLabel("Your name").fill("ada");
-    await page.getByLabel("Token").fill("operator-0123456789");
-    await navigate(page, () => page.getByRole("button", { name: "Sign in" }).click());
+    await page.goto(`${base}/ui/#name=ada&token=operator-0123456789`, { waitUntil: "commit" });
+    await page.getByRole("button", { name: "Sign out" }).waitFor();
+    await page.waitForLoadState();
+    assert.equal(page.url(), `${base}/ui/`);
 
     for (const change of CHANGES) await applyToTwoEvents(page, change);
     await correctFilter(page);

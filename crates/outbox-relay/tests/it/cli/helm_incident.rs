@@ -88,7 +88,6 @@ fn request(address: &str, method: &str, page: &str, cookie: &str, form: &str) ->
 
 /// Signs in, opens the preview of a redrive and confirms it.
 fn redrive_in_console(address: &str, token: &str, aggregate_id: &str) {
-    // The relay listens on loopback here, where it would serve this request if it had no token.
     let page = format!("change?action=redrive&aggregate_id={aggregate_id}");
     let refused = request(address, "GET", &page, "", "");
     assert!(refused.starts_with("HTTP/1.1 401 "), "{refused}");

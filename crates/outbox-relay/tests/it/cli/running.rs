@@ -11,6 +11,9 @@ use tokio::runtime::Builder;
 
 use crate::cli::binary::command;
 
+/// The admin token of a relay that [`Running::start`] starts, unless the test sets a variable for it.
+pub(crate) const TOKEN: &str = "operator-0123456789";
+
 /// A running relay process whose output is streamed line by line. The process is killed on drop.
 pub(crate) struct Running {
     pub(crate) child: Child,
@@ -27,7 +30,11 @@ impl Running {
     pub(crate) fn start_with_lease(directory: &Path, env: &[(&str, &str)], lease: &str) -> Self {
         let lease = format!("relay.lease={lease}");
         let args = ["run", "--set", "admin.listen=127.0.0.1:0", "--set", "log.format=json", "--set", &lease];
-        Self::spawn(command(directory, &args, env))
+        let mut command = command(directory, &args, env);
+        if !env.iter().any(|(name, _)| name.starts_with("OUTBOX__ADMIN__TOKEN")) {
+            command.env("OUTBOX__ADMIN__TOKEN", TOKEN);
+        }
+        Self::spawn(command)
     }
 
     pub(crate) fn start_released(directory: &Path, env: &[(&str, &str)]) -> Self {

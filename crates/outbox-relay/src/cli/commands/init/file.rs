@@ -4,9 +4,11 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::Path;
 
+use ring::rand::SystemRandom;
 use serde_json::Value;
 
 use crate::admin::failure::CommandError;
+use crate::cli::settings::token_file;
 
 /// A configuration file that exists already.
 pub(super) struct Existing<'a> {
@@ -100,8 +102,30 @@ impl<'a> Existing<'a> {
     }
 }
 
-/// Creates a file that only its owner can read, since it may hold credentials.
+/// Creates the configuration file, and its token file unless that exists.
 pub(super) fn create(path: &Path, text: &str) -> Result<(), CommandError> {
+    let token = random_token()?;
+    create_private(path, text)?;
+
+    let token_path = token_file::default_path(path);
+    if token_path.exists() {
+        return Ok(());
+    }
+    create_private(&token_path, &token).inspect_err(|_| {
+        // Otherwise `init` could not be run again.
+        let _ = fs::remove_file(path);
+    })
+}
+
+/// Returns 32 random bytes in hexadecimal, as a line.
+fn random_token() -> Result<String, CommandError> {
+    let random = ring::rand::generate::<[u8; 32]>(&SystemRandom::new())
+        .map_err(|_| CommandError::Failed("cannot generate a token: the system has no random numbers".to_owned()))?;
+    Ok(random.expose().map(|byte| format!("{byte:02x}")).concat() + "\n")
+}
+
+/// Creates a file that only its owner can read, since it may hold credentials.
+fn create_private(path: &Path, text: &str) -> Result<(), CommandError> {
     write_new(path, text).map_err(|error| CommandError::Failed(format!("cannot create {path:?}: {error}")))
 }
 

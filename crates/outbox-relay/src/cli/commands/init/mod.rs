@@ -18,8 +18,8 @@ use crate::admin::failure::CommandError;
 use crate::cli::brokers;
 use crate::cli::print::output::{Output, print_report};
 use crate::cli::print::program;
-use crate::cli::settings::DEFAULT_FILE;
 use crate::cli::settings::table::Broker;
+use crate::cli::settings::{DEFAULT_FILE, token_file};
 
 pub(crate) const EXAMPLES: &str = "\
 Examples:
@@ -119,6 +119,11 @@ fn summary(path: &Path, existing: Option<&Existing<'_>>, additions: &[Addition],
     if existing.is_none() {
         text += "\nconsider turning on [history] in it: without one, no event can be verified or sent again after an \
                  incident";
+    }
+
+    if existing.is_none() {
+        let token = token_file::default_path(path);
+        text += &format!("\nsign in to the console with the token in {token:?}; keep that file out of version control");
     }
 
     // The first consumer gets the SQS queue that a publisher's route fills. Any later one gets a new, empty queue.

@@ -151,9 +151,25 @@ function ignoreDoubleClick(event) {
   else submittedAt = event.timeStamp;
 }
 
+/**
+ * Signs in with a link that ends in `#name=…&token=…`. A browser sends that part of an address to no server.
+ * @returns {void}
+ */
+function signInFromLink() {
+  const fields = new URLSearchParams(location.hash.slice(1));
+  if (!fields.has("token")) return;
+  history.replaceState(null, "", location.pathname + location.search);
+
+  const form = document.forms.namedItem("login");
+  if (!form) return;
+  for (const input of form.querySelectorAll("input")) input.value = fields.get(input.name) ?? "";
+  form.requestSubmit();
+}
+
 document.addEventListener("submit", ignoreDoubleClick);
 document.addEventListener("keydown", handleShortcut);
 document.addEventListener("DOMContentLoaded", () => {
+  signInFromLink();
   document.getElementById("theme")?.addEventListener("click", switchTheme);
   const main = document.querySelector("main");
   const live = document.getElementById("live");

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 use crate::cli::api_client::{Client, exchange};
 use crate::cli::binary::{Finished, relay};
 use crate::cli::database::migrated;
-use crate::cli::running::{Running, block_until_command};
+use crate::cli::running::{Running, TOKEN, block_until_command};
 
 /// Order 1 is rejected and has 130 later events. Order 2 has used up its attempts and has one. All are an hour old.
 const FILL: &str = "
@@ -56,7 +56,13 @@ impl Outbox {
 }
 
 fn get(address: &str, path: &str) -> String {
-    exchange(address, &format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n"), b"")
+    exchange(
+        address,
+        &format!(
+            "GET {path} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {TOKEN}\r\nConnection: close\r\n\r\n"
+        ),
+        b"",
+    )
 }
 
 #[track_caller]

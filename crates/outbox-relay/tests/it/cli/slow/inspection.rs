@@ -10,7 +10,7 @@ use tempfile::TempDir;
 use crate::cli::api_client::Client;
 use crate::cli::binary::{Finished, command, relay};
 use crate::cli::database::migrated;
-use crate::cli::running::{Running, block_until_command};
+use crate::cli::running::{Running, TOKEN, block_until_command};
 
 const ROUTES: &str = "
     history.keep = '1d'
@@ -88,7 +88,9 @@ fn standalone_console_shows_the_status_of_a_relay_and_publishes_no_events_itself
     let mut relay = outbox.start();
     let args =
         ["console", "--set", "admin.listen=127.0.0.1:0", "--set", "log.format=json", "--set", "route.0.stdout={}"];
-    let mut console = Running::spawn(command(outbox.empty.path(), &args, &outbox.env()));
+    let mut command = command(outbox.empty.path(), &args, &outbox.env());
+    command.env("OUTBOX__ADMIN__TOKEN", TOKEN);
+    let mut console = Running::spawn(command);
     let started = console.log_with("console");
     let address = started["admin"].as_str().unwrap();
     assert_eq!(started["console"], format!("http://{address}/ui/"));

@@ -7,7 +7,7 @@ use tempfile::TempDir;
 
 use crate::cli::api_client::exchange;
 use crate::cli::binary::{Finished, relay};
-use crate::cli::running::{Running, block_until_command, released};
+use crate::cli::running::{Running, TOKEN, block_until_command, released};
 
 const CAPTURE: &str =
     "[capture]\nslot = 'app'\nidle_checkpoint = '200ms'\n[[capture.table]]\nname = 'public.outboxevent'\n";
@@ -58,7 +58,8 @@ fn published(running: &Running, event_type: &str) -> serde_json::Value {
 
 #[track_caller]
 fn responds(address: &str, path: &str, parts: &[&str]) {
-    let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
+    let request =
+        format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nAuthorization: Bearer {TOKEN}\r\nConnection: close\r\n\r\n");
     block_until_command(&format!("{path} shows {parts:?}"), || {
         let response = exchange(address, &request, b"");
         parts.iter().all(|part| response.contains(part))
