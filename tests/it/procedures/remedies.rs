@@ -172,7 +172,8 @@ async fn missing_queue_and_privileges_on_rabbitmq() {
     let paused = printed(&config, Code::TopicPaused, "").await;
     let [provision, list] = commands(paused.lines().last().unwrap());
     expect(run(&config, list), 0, &[&id]);
-    expect(run(&config, provision), 0, &["created"]);
+    // The other consumer's queue expires, which is unsafe.
+    expect(run(&config, &format!("{provision} --allow-unsafe")), 0, &["created"]);
     service.until_handled(1).await;
 
     db.psql(

@@ -45,6 +45,8 @@ fn commands() -> BTreeSet<String> {
 fn filled(command: &str, event_id: &str) -> String {
     let outbox = if command.contains("EVENT_ID") { "outbox" } else { "consumer_billing" };
     command
+        // The queues of tests expire, which is unsafe.
+        .replace(" provision", " provision --allow-unsafe")
         .replace("EVENT_ID", event_id)
         .replace("NAME", outbox)
         .replace("QUEUE", "partner")

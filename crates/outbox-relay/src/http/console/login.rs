@@ -58,7 +58,7 @@ pub(super) async fn sign_in(State(api): State<Arc<Api>>, headers: HeaderMap, par
     if !(1..=MAX_NAME_CHARS).contains(&name.chars().count()) {
         return form("", next, Some(&format!("Enter a name of 1 to {MAX_NAME_CHARS} characters.")));
     }
-    let Some(mut cookie) = session::new_cookie(&api.access(), token, name, SystemTime::now()) else {
+    let Some(mut cookie) = session::new_cookie(&api.access(), &headers, token, name, SystemTime::now()) else {
         return form("", next, Some("The token is not valid."));
     };
 
@@ -72,7 +72,7 @@ pub(super) async fn sign_in(State(api): State<Arc<Api>>, headers: HeaderMap, par
 
 pub(super) async fn sign_out(headers: HeaderMap) -> Response {
     match session::require_same_origin(&headers) {
-        Ok(()) => ([(SET_COOKIE, session::expired_cookie())], Redirect::to("./")).into_response(),
+        Ok(()) => ([(SET_COOKIE, session::expired_cookie(&headers))], Redirect::to("./")).into_response(),
         Err(error) => Page::from(error).render_without_navigation(),
     }
 }

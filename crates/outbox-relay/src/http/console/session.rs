@@ -19,7 +19,7 @@ use crate::admin::token::Token;
 use crate::http::api::{Access, ApiError, Role};
 
 const LIFETIME: Duration = Duration::from_secs(12 * 3_600);
-const COOKIE_PREFIX: &str = "outbox_session=";
+const COOKIE_NAME: &str = "outbox_session";
 
 /// The session cookie's attributes. `Path` is omitted, so the browser limits the cookie to the directory of the sign-in
 /// form, wherever the console is mounted.
@@ -60,17 +60,33 @@ pub(super) fn authenticate(access: &Access<'_>, headers: &HeaderMap, now: System
 }
 
 /// Returns the `Set-Cookie` value of a new session, or `None` if `offered` is not a configured token.
-pub(super) fn new_cookie(access: &Access<'_>, offered: &str, name: &str, now: SystemTime) -> Option<String> {
+pub(super) fn new_cookie(
+    access: &Access<'_>,
+    headers: &HeaderMap,
+    offered: &str,
+    name: &str,
+    now: SystemTime,
+) -> Option<String> {
     let (_, token) = access.find_token(|token| token.is(offered.as_bytes()))?;
 
     let claims = format!("{}.{}", unix_seconds(now + LIFETIME), BASE64.encode(name));
     let signature = BASE64.encode(hmac::sign(&token.signing_key()?, claims.as_bytes()));
-    Some(format!("{COOKIE_PREFIX}{claims}.{signature}; {ATTRIBUTES}"))
+    Some(format!("{}={claims}.{signature}; {ATTRIBUTES}", cookie_name(headers)))
 }
 
 /// The `Set-Cookie` value that removes the session from the browser.
-pub(super) fn expired_cookie() -> String {
-    format!("{COOKIE_PREFIX}; {ATTRIBUTES}; Max-Age=0")
+pub(super) fn expired_cookie(headers: &HeaderMap) -> String {
+    format!("{}=; {ATTRIBUTES}; Max-Age=0", cookie_name(headers))
+}
+
+/// A browser shares cookies among the ports of a host. The name has the request's port, so that one console's session
+/// does not replace another's.
+fn cookie_name(headers: &HeaderMap) -> String {
+    let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    match host.rsplit_once(':').and_then(|(_, port)| port.parse::<u16>().ok()) {
+        Some(port) => format!("{COOKIE_NAME}_{port}"),
+        None => COOKIE_NAME.to_owned(),
+    }
 }
 
 /// Rejects a form that another origin submitted.
@@ -94,12 +110,13 @@ fn is_same_origin(headers: &HeaderMap) -> bool {
 
 /// Returns the values of a request's session cookies.
 fn session_cookies(headers: &HeaderMap) -> impl Iterator<Item = &str> {
+    let prefix = format!("{}=", cookie_name(headers));
     headers
         .get_all(COOKIE)
         .iter()
         .flat_map(|header| header.as_bytes().split(|byte| *byte == b';'))
         .filter_map(|cookie| str::from_utf8(cookie).ok())
-        .filter_map(|cookie| cookie.trim().strip_prefix(COOKIE_PREFIX))
+        .filter_map(move |cookie| cookie.trim().strip_prefix(prefix.as_str()))
 }
 
 /// Returns the user of a session that a current token has signed and that has not expired.
@@ -142,9 +159,9 @@ mod tests {
         let now = SystemTime::now();
         let user =
             |access: &Access<'_>, cookie: &str, now| authenticate(access, &headers(&[("cookie", cookie)]), now).ok();
-        assert_eq!(new_cookie(&access, secrets[2], "Zoë", now), None);
+        assert_eq!(new_cookie(&access, &HeaderMap::new(), secrets[2], "Zoë", now), None);
         for (secret, role) in secrets.into_iter().zip([Role::Operator, Role::Reader]) {
-            let cookie = new_cookie(&access, secret, "Zoë", now).unwrap();
+            let cookie = new_cookie(&access, &HeaderMap::new(), secret, "Zoë", now).unwrap();
             assert!(!cookie.contains(secret));
             assert_eq!(
                 user(&access, &cookie, now),
@@ -153,6 +170,24 @@ mod tests {
             assert_eq!(user(&access, &cookie, now + LIFETIME), None);
             assert_eq!(user(&access, &cookie.replacen('=', "=9", 1), now), None);
             assert_eq!(user(&Access { token: Some(&rotated), read_token: None }, &cookie, now), None);
+        }
+    }
+
+    #[test]
+    fn consoles_on_two_ports_of_a_host_keep_their_own_sessions() {
+        let token = Token::new("operator-0123456789".to_owned()).unwrap();
+        let access = Access { token: Some(&token), read_token: None };
+        let now = SystemTime::now();
+        let sessions = [("localhost:9464", "ada"), ("localhost:9465", "bob")];
+
+        let cookies = sessions.map(|(host, name)| {
+            new_cookie(&access, &headers(&[("host", host)]), "operator-0123456789", name, now).unwrap()
+        });
+        let sent = cookies.join("; ");
+
+        for (host, name) in sessions {
+            let user = authenticate(&access, &headers(&[("host", host), ("cookie", &sent)]), now).unwrap();
+            assert_eq!(user.name.as_deref(), Some(name));
         }
     }
 
