@@ -38,7 +38,7 @@ async fn recipes_work_for_a_configured_consumer_on_rabbitmq() {
     db.psql(&recipe("## Removing a consumer", "sql"));
     service.migrate(&config);
     let _relay = config.start_with(&[]).await;
-    expect(call(&config, "replay --all"), 0, &["--outbox CONSUMER --new-id"]);
+    expect(call(&config, "replay --all"), 0, &["--outbox CONSUMER --repair"]);
     service.until_handled(1).await;
 }
 

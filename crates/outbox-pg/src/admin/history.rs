@@ -82,6 +82,24 @@ pub async fn replay(
     resend.apply(conn, schema, selector, operator, found).await
 }
 
+/// Like [`replay`], but puts the events ahead of those that have arrived since. No relay of the outbox may be running,
+/// because it would have read past their row IDs.
+///
+/// # Errors
+/// As for [`replay`].
+#[doc(hidden)]
+pub async fn repair(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+    selector: &Selector,
+    operator: &Operator,
+    found: &[Published],
+) -> Result<Option<usize>, sqlx::Error> {
+    let sql = schema.sql(include_str!("sql/history_repair.sql"));
+    let resend = Resend { action: "replay --repair", sql, new_ids: None };
+    resend.apply(conn, schema, selector, operator, found).await
+}
+
 /// Like [`replay`], but copies the events into a destination's queue, ahead of its live events. The history keeps them,
 /// and an event that the queue already has from an earlier call is not copied again.
 ///
@@ -101,7 +119,7 @@ pub async fn backfill(
     resend.apply(conn, schema, selector, operator, found).await
 }
 
-/// The statement of a replay or a backfill. It sends rows from [`find`] again, and returns how many were still there.
+/// The statement of a replay, a repair or a backfill. It sends rows from [`find`] again, and returns how many were still there.
 struct Resend {
     /// The action recorded in `audit`.
     action: &'static str,

@@ -6,9 +6,11 @@
 //! The HTTP API applies one batch per request. The next request *continues* the job, by passing `after` and `until`
 //! from the previous response.
 
+use std::collections::HashSet;
+use std::sync::Arc;
 use std::time::SystemTime;
 
-use outbox_core::parse_rfc3339;
+use outbox_core::{EventId, parse_rfc3339};
 use outbox_pg::SchemaName;
 
 use super::attribution::{ensure_auditable, length_warnings};
@@ -65,10 +67,19 @@ pub(crate) struct Change {
     pub(crate) batch_size: Option<u32>,
     /// The schema of a destination's queue. A replay copies the events there, and not back to the outbox.
     pub(crate) into: Option<SchemaName>,
+    /// Makes a replay a repair, which puts the events ahead of those that wait.
+    pub(crate) repair: Option<Repair>,
 
     // For the audit log:
     pub(crate) reason: Option<String>,
     pub(crate) actor: Option<String>,
+}
+
+/// A replay for a consumer whose handler's tables were restored.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Repair {
+    /// The events whose effects the restored tables have, which are left out.
+    pub(crate) handled: Arc<HashSet<EventId>>,
 }
 
 impl Change {

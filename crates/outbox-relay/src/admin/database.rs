@@ -65,7 +65,7 @@ pub(crate) struct Limits {
     /// Timeout of one scan of the history, which has no index.
     pub(crate) scan_timeout: Duration,
     /// The maximum number of rows that one scan of the history returns.
-    pub(super) scan_rows: u32,
+    pub(crate) scan_rows: u32,
     /// The size limit for the dead letters that one request returns with their payloads.
     pub(super) payload_bytes: u64,
     /// How long an event search may run before it stops and returns a cursor from which to continue.

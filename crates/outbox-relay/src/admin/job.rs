@@ -25,7 +25,7 @@ use super::local::LocalConfig;
 use super::pause::describe_unaware_relay;
 use super::progress::{Batch, Progress};
 use super::redrive::Redriver;
-use super::replay::{Replayer, scan_history};
+use super::replay::Replayer;
 use super::resend::Context;
 use super::response::{Count, Preview};
 
@@ -182,7 +182,7 @@ impl Job {
             Action::Replay => {
                 let limits = self.database.limits;
                 let (conn, schema) = self.database.ensure_open().await?;
-                let rows = scan_history(conn, schema, selector, after_id, limits).await?;
+                let rows = self.replayer.find_rows(conn, schema, selector, after_id, limits).await?;
                 Ok(count_page(&rows, limits.scan_rows, |row| row.id))
             }
             // One query counts all batches of a purge, but it stops counting at a limit.

@@ -42,6 +42,8 @@ pub(crate) use self::audience::Audience;
 #[cfg(feature = "cli")]
 pub(crate) use self::capture::CaptureService;
 pub(crate) use self::cause::Cause;
+#[cfg(feature = "cli")]
+pub(crate) use self::change::Repair;
 pub(crate) use self::change::{Action, Change};
 pub(crate) use self::database::Limits;
 #[cfg(feature = "cli")]

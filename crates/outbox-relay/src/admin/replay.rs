@@ -14,7 +14,7 @@ use outbox_pg::operator::Selector;
 use outbox_pg::{SchemaName, history};
 use sqlx::PgConnection;
 
-use super::change::Change;
+use super::change::{Change, Repair};
 use super::database::{Limits, TIMEOUT, within};
 use super::error::{AdminError, ErrorCode, Result};
 use super::progress::Batch;
@@ -31,6 +31,7 @@ pub(super) struct Replayer {
     /// Set for a replay to one queued destination. The events are then copied to its queue, which has this schema,
     /// instead of being moved back to the outbox.
     target_queue: Option<SchemaName>,
+    repair: Option<Repair>,
     /// The number of rows in the next insert. It halves after a rejection, and doubles after a success.
     insert_size: Bisect,
     scan: Scan,
@@ -43,6 +44,7 @@ impl Replayer {
         Self {
             id_policy: id_policy(change),
             target_queue: change.into.clone(),
+            repair: change.repair.clone(),
             insert_size: initial_insert_size(change),
             scan: Scan::default(),
             conflicts_in_a_row: 0,
@@ -58,7 +60,7 @@ impl Replayer {
 
         let follows_conflict = self.conflicts_in_a_row > 0;
         if self.scan.pending.is_empty() || follows_conflict {
-            let rows = scan_history(cx.conn, cx.schema, cx.selector, after_id, cx.limits).await?;
+            let rows = self.find_rows(cx.conn, cx.schema, cx.selector, after_id, cx.limits).await?;
             cx.progress.vanished += self.scan.count_missing_from(&rows);
             self.scan = Scan::new(rows, cx.limits.scan_rows);
 
@@ -67,6 +69,34 @@ impl Replayer {
         }
 
         self.replay_pending(cx).await
+    }
+
+    /// Returns the next rows to replay, with IDs above `after_id`. They are fewer than a scan's limit only at the end.
+    pub(super) async fn find_rows(
+        &self,
+        conn: &mut PgConnection,
+        schema: &SchemaName,
+        selector: &Selector,
+        mut after_id: i64,
+        limits: Limits,
+    ) -> Result<Vec<Published>> {
+        let limit = limits.scan_rows as usize;
+        let mut rows = Vec::new();
+
+        while rows.len() < limit {
+            let mut page = scan_history(conn, schema, selector, after_id, limits).await?;
+            let is_last = page.len() < limit;
+            after_id = page.last().map_or(after_id, |row| row.id);
+
+            if let Some(repair) = &self.repair {
+                page.retain(|row| !repair.handled.contains(&row.event_id));
+            }
+            rows.append(&mut page);
+            if is_last {
+                break;
+            }
+        }
+        Ok(rows)
     }
 
     /// Replays one batch of the pending rows.
@@ -137,6 +167,9 @@ impl Replayer {
             Some(queue) => {
                 let copy_to_queue = history::backfill(cx.conn, cx.schema, cx.selector, cx.operator, queue, rows);
                 run_insert(cx.schema, copy_to_queue).await
+            }
+            None if self.repair.is_some() => {
+                run_insert(cx.schema, history::repair(cx.conn, cx.schema, cx.selector, cx.operator, rows)).await
             }
             None => {
                 let move_to_outbox =

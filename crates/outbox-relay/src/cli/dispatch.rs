@@ -231,7 +231,8 @@ async fn run(
         Command::Retries(command) => retries::run(selection.default_admin()?, selection, command, output).await,
         Command::Scheduled(command) => scheduled::run(selection.default_admin()?, selection, command, output).await,
         Command::Replay(args) => {
-            replay::run(selection.default_admin()?, selection.require_default()?, args, output).await
+            replay::run(selection.default_admin()?, selection.settings, selection.require_default()?, args, output)
+                .await
         }
         Command::Purge(args) => {
             purge::run(selection.default_admin()?, selection.require_default()?, args, output).await

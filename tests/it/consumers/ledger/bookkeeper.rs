@@ -23,6 +23,7 @@ use super::bank::Posting;
 use crate::fixtures::commands::{call, expect};
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::{guarded, until};
+use crate::fixtures::polling::until_rows;
 use crate::fixtures::relay::{Relay, RelayConfig};
 
 /// The amount on which the handler's bug strikes.
@@ -33,14 +34,14 @@ const RETRY_MAX: Duration = Duration::from_millis(200);
 
 const TABLES: &str = "
     CREATE TABLE balances (account text PRIMARY KEY, last_balance bigint, total bigint, postings bigint);
-    CREATE TABLE processed_events (event_id uuid PRIMARY KEY)";
+    CREATE TABLE processed_events (consumer text, event_id uuid, PRIMARY KEY (consumer, event_id))";
 
 const BOOK: &str = "
     INSERT INTO balances VALUES ($1, $2, $3, 1)
     ON CONFLICT (account) DO UPDATE
     SET last_balance = $2, total = balances.total + $3, postings = balances.postings + 1";
 
-const DEDUPLICATE: &str = "INSERT INTO processed_events VALUES ($1) ON CONFLICT DO NOTHING";
+const DEDUPLICATE: &str = "INSERT INTO processed_events VALUES ('ledger', $1) ON CONFLICT DO NOTHING";
 
 #[derive(Clone, Copy)]
 pub(super) enum Handler {
@@ -84,6 +85,12 @@ impl Bookkeeper {
 
     /// Replaces the replica with one that lacks the bug.
     pub(super) async fn deploy_fix(&mut self) {
+        self.stop_replica().await;
+        self.faults.has_bug.store(false, SeqCst);
+        self.start_replica().await;
+    }
+
+    pub(super) async fn stop_replica(&mut self) {
         match self.replica.take().expect("a replica is running") {
             Replica::Rust { shutdown, task, .. } => {
                 shutdown.cancel();
@@ -91,9 +98,58 @@ impl Bookkeeper {
             }
             Replica::Http { relay, _endpoint } => assert_eq!(relay.stop().await, Some(0)),
         }
+    }
 
-        self.faults.has_bug.store(false, SeqCst);
-        self.start_replica().await;
+    pub(super) async fn until_idle(&self) {
+        until_rows(&self.db.url(), "SELECT count(*) FROM consumer_ledger.events", "0").await;
+    }
+
+    /// Returns a database with the handler's tables and the consumer's history as they are.
+    pub(super) async fn back_up(&self) -> Database {
+        self.until_idle().await;
+
+        let backup = Database::shared("ledger_backup");
+        backup.psql(TABLES);
+        expect(call(&RelayConfig::new(&backup.url()).with("database.schema", "consumer_ledger"), "migrate up"), 0, &[]);
+        for table in ["balances", "processed_events"] {
+            copy_rows(&self.db, &backup, table);
+        }
+
+        // The repair reads only the IDs and times.
+        let rows = self
+            .db
+            .psql("SELECT json_agg(h) FROM (SELECT id, event_id, published_at FROM consumer_ledger.history) AS h");
+        backup.psql(&format!(
+            "INSERT INTO consumer_ledger.history
+                    (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts, published_at)
+             SELECT id, event_id, 'account', '1', 'posted', '1', now(), 0, published_at
+               FROM json_populate_recordset(NULL::consumer_ledger.history, '{rows}')"
+        ));
+        backup
+    }
+
+    /// Restores only the handler's tables.
+    pub(super) fn restore_tables(&self, backup: &Database) {
+        for table in ["balances", "processed_events"] {
+            self.db.psql(&format!("TRUNCATE {table}"));
+            copy_rows(backup, &self.db, table);
+        }
+    }
+
+    /// Runs the manual's repair from the first event on, so that it also selects every event that the backup has.
+    pub(super) fn repair(&self, backup: &Database) -> (i32, String) {
+        let since = self.db.psql("SELECT to_json(min(published_at)) #>> '{}' FROM consumer_ledger.history");
+        let command = format!("replay --outbox ledger --repair --since {since}");
+
+        let Handler::Rust = self.handler else {
+            return call(&self.http_config("http://127.0.0.1:1/events#signing=none"), &command);
+        };
+        let config = RelayConfig::new(&self.db.url());
+        expect(call(&config, &command), 2, &["add --backup FILE"]);
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, format!("database.url = '{}'", backup.url())).unwrap();
+        call(&config, &format!("{command} --backup {}", file.path().display()))
     }
 
     /// Returns an account's last balance and the sum of its postings, as `psql` prints them.
@@ -112,7 +168,7 @@ impl Bookkeeper {
         }
     }
 
-    async fn start_replica(&mut self) {
+    pub(super) async fn start_replica(&mut self) {
         self.replica = Some(match self.handler {
             Handler::Rust => self.start_rust_consumer(),
             Handler::Http => self.start_http_consumer().await,
@@ -125,6 +181,7 @@ impl Bookkeeper {
         let subscriber = self.subscription.subscriber();
         let consumer = Consumer::builder_with_state("ledger", database, subscriber, Arc::clone(&self.faults))
             .with_route(|route| route.with_retry_initial(RETRY_INITIAL).with_retry_max(RETRY_MAX))
+            .with_history(Duration::from_hours(24))
             .handle(handle_event)
             .build()
             .unwrap();
@@ -143,16 +200,26 @@ impl Bookkeeper {
         let router = Router::new().route("/events", post(handle_request)).with_state((pool, Arc::clone(&self.faults)));
         let endpoint = AbortOnDropHandle::new(tokio::spawn(async { axum::serve(listener, router).await.unwrap() }));
 
-        let [_, source] = self.subscription.urls();
-        let config = RelayConfig::new(&self.db.url())
-            .with("consumer.0.name", "ledger")
-            .with("consumer.0.source.0.url", &source)
-            .with("consumer.0.route.0.url", &url)
-            .with("relay.retry_initial", &format!("{}ms", RETRY_INITIAL.as_millis()))
-            .with("relay.retry_max", &format!("{}ms", RETRY_MAX.as_millis()));
+        let config = self.http_config(&url);
         expect(call(&config, "migrate up"), 0, &[]);
         Replica::Http { relay: Box::new(config.start_with(&[]).await), _endpoint: endpoint }
     }
+
+    fn http_config(&self, handler_url: &str) -> RelayConfig {
+        let [_, source] = self.subscription.urls();
+        RelayConfig::new(&self.db.url())
+            .with("consumer.0.name", "ledger")
+            .with("consumer.0.source.0.url", &source)
+            .with("consumer.0.route.0.url", handler_url)
+            .with("history.keep", "1d")
+            .with("relay.retry_initial", &format!("{}ms", RETRY_INITIAL.as_millis()))
+            .with("relay.retry_max", &format!("{}ms", RETRY_MAX.as_millis()))
+    }
+}
+
+fn copy_rows(from: &Database, to: &Database, table: &str) {
+    let rows = from.psql(&format!("SELECT coalesce(json_agg(t), '[]') FROM {table} AS t"));
+    to.psql(&format!("INSERT INTO {table} SELECT * FROM json_populate_recordset(NULL::{table}, '{rows}')"));
 }
 
 async fn handle_event(posting: Posting, cx: &mut Context<Arc<Faults>>) -> HandlerResult {

@@ -1,7 +1,8 @@
 //! A ledger keeps each account's last balance and the sum of its postings, and both must stay exact through failures.
 //!
 //! A posting carries its amount and the resulting balance. A lost or repeated posting therefore makes the sum wrong,
-//! and a reordered one the last balance. All settings are the defaults, except for shorter retry delays.
+//! and a reordered one the last balance. All settings are the defaults, except for shorter retry delays and the
+//! consumer's history, which `init` turns on.
 //!
 //! Each failure is a function that leaves the system healthy, so that the next one can follow it.
 
@@ -14,6 +15,7 @@ use outbox_fixtures::subscription::Subscription;
 
 use self::bank::Bank;
 use self::bookkeeper::{Bookkeeper, Handler, UNLUCKY_AMOUNT};
+use crate::fixtures::commands::expect;
 use crate::fixtures::database::Database;
 use crate::fixtures::deadline::until;
 
@@ -42,6 +44,7 @@ async fn keeps_exact_balances(handler: Handler) {
     bug_fails_one_posting_until_a_fix_is_deployed(&mut system).await;
     outage_uses_up_all_attempts(&system).await;
     posting_is_too_large_for_the_broker(&system).await;
+    handlers_tables_are_restored_while_a_posting_waits(&mut system).await;
 }
 
 async fn bug_fails_one_posting_until_a_fix_is_deployed(system: &mut System) {
@@ -92,6 +95,32 @@ async fn posting_is_too_large_for_the_broker(system: &System) {
     system.bank.operate("blocked retry --kind rejected");
     system.assert_exact().await;
     assert_eq!(system.bookkeeper.balance_and_sum("large"), "143|143");
+}
+
+/// The backup has the first posting, the restore loses the second, and the third waits in the local queue.
+async fn handlers_tables_are_restored_while_a_posting_waits(system: &mut System) {
+    system.bank.post("restored", &[100]).await;
+    system.assert_exact().await;
+    let backup = system.bookkeeper.back_up().await;
+
+    system.bank.post("restored", &[30]).await;
+    system.assert_exact().await;
+    system.bookkeeper.until_idle().await;
+    system.bookkeeper.faults.is_down.store(true, SeqCst);
+    system.bank.post("restored", &[1]).await;
+    system.wait_for(&system.bookkeeper.db, "SELECT count(*) FROM consumer_ledger.retries", 1).await;
+
+    expect(system.bookkeeper.repair(&backup), 1, &["the consumer is running"]);
+    system.bookkeeper.stop_replica().await;
+    system.bookkeeper.faults.is_down.store(false, SeqCst);
+    system.bookkeeper.restore_tables(&backup);
+    assert_eq!(system.bookkeeper.balance_and_sum("restored"), "100|100");
+
+    expect(system.bookkeeper.repair(&backup), 0, &["will be sent again"]);
+    system.bookkeeper.start_replica().await;
+    system.bookkeeper.until_idle().await;
+    system.assert_exact().await;
+    assert_eq!(system.bookkeeper.balance_and_sum("restored"), "131|131");
 }
 
 /// The producer and the consumer, with a broker between them.

@@ -43,7 +43,7 @@ pub(crate) struct RepublishArgs {
     /// Maximum events per second
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..), value_name = "N")]
     rate: Option<u32>,
-    /// Assign new event ids to bypass deduplication by every consumer
+    /// Assign new event ids, so that every recipient repeats its effects. This does not repair lost data
     #[arg(long)]
     new_id: bool,
 }

@@ -18,6 +18,7 @@ pub(super) mod migrate;
 pub(super) mod migrate_sql;
 pub(super) mod provision;
 pub(super) mod purge;
+mod repair;
 pub(super) mod replay;
 pub(super) mod retries;
 pub(super) mod routes;

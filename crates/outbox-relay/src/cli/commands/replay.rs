@@ -3,18 +3,19 @@
 use clap::Args;
 
 use super::backfill;
+use super::repair::{self, RepairArgs};
 use crate::admin::failure::CommandError;
 use crate::admin::{Action, AdminService, Filter};
 use crate::cli::bulk::change::{BulkChange, RepublishArgs, ResumeHint, announce_recipients, run_to_end};
 use crate::cli::print::output::Output;
-use crate::cli::settings::Outbox;
+use crate::cli::settings::{Outbox, Settings};
 
 pub(crate) const REPLAY_EXAMPLES: &str = "\
 Examples:
   outbox-relay replay --event-type order.placed --since 2h --dry-run
-  outbox-relay replay --aggregate-type order --aggregate-id 17 --rate 50 --reason 'consumer lost its data'
+  outbox-relay replay --aggregate-type order --aggregate-id 17 --rate 50 --reason 'queue was purged'
   outbox-relay replay --since 2026-12-24T18:00:00Z --before 2026-12-24T19:00:00Z
-  outbox-relay replay --outbox billing --since 2h --new-id
+  outbox-relay replay --outbox billing --repair --since 1d
   outbox-relay replay --into partner --since 7d";
 
 #[derive(Debug, Args)]
@@ -28,36 +29,37 @@ pub(crate) struct ReplayArgs {
     /// With --into, continue although the destination has received live events; it gets the past ones after those
     #[arg(long, requires = "into")]
     late: bool,
+    #[command(flatten)]
+    repair: RepairArgs,
 }
 
 pub(crate) async fn run(
     mut admin: AdminService,
+    settings: &Settings,
     outbox: &Outbox,
     args: ReplayArgs,
     output: Output,
 ) -> Result<(), CommandError> {
-    let ReplayArgs { republish, into, late } = args;
+    let ReplayArgs { republish, into, late, repair } = args;
     let bulk = BulkChange::from(republish);
     if let Some(name) = into {
         return Box::pin(backfill::run(admin, outbox, &name, bulk, late, output)).await;
     }
+    if repair.is_requested {
+        return Box::pin(repair::run(admin, settings, outbox, repair, bulk, output)).await;
+    }
 
-    let new_id = bulk.change.new_id;
     let has_pattern = has_pattern(&bulk.change.filter);
 
     announce_recipients(&mut admin, Action::Replay, &bulk.change, None, output).await?;
-    if new_id && !outbox.is_local_queue() && output == Output::Text {
-        eprintln!("note: to have only one consumer handle events again, add --outbox CONSUMER");
+    if output == Output::Text {
+        eprintln!("note: if the tables of a consumer's handler were restored, use --outbox CONSUMER --repair instead");
     }
 
     let outcome = run_to_end(admin, Action::Replay, bulk, ResumeHint::Print).await?;
 
-    if output == Output::Text {
-        if outcome.affected == 0 {
-            explain_no_match(has_pattern);
-        } else if !new_id {
-            explain_deduplication(outbox);
-        }
+    if output == Output::Text && outcome.affected == 0 {
+        explain_no_match(has_pattern);
     }
     outcome.print(output)
 }
@@ -70,14 +72,5 @@ fn has_pattern(filter: &Filter) -> bool {
 fn explain_no_match(has_pattern: bool) {
     if has_pattern {
         eprintln!("note: this command compares types exactly; repeat the flag for each type");
-    }
-}
-
-/// Says who may drop the events because they keep their IDs.
-fn explain_deduplication(outbox: &Outbox) {
-    if outbox.is_local_queue() {
-        eprintln!("note: to get them past a handler that records event ids, use --new-id");
-    } else {
-        eprintln!("note: to have one consumer handle events that it did get again, use --outbox CONSUMER --new-id");
     }
 }

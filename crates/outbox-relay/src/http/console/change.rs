@@ -306,6 +306,7 @@ fn new_id_field(audience: &Audience) -> Markup {
             input type="checkbox" name="new_id" value="true";
             "Assign new event ids"
             small { "Bypasses deduplication: " strong { (audience.effects_with_new_ids()) "." } }
+            small { "If a handler's tables were restored, use " code { "outbox-relay replay --repair" } " instead." }
         }
     }
 }

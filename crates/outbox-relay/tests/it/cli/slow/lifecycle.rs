@@ -104,7 +104,7 @@ fn history_works_when_a_logical_replication_publication_covers_all_tables() {
     setup.assert_delivers();
     setup.sql("UPDATE outbox.history SET published_at = now() - interval '40 days'");
     let notes = setup.call("replay --aggregate-type order").stderr;
-    assert!(notes.contains("--new-id"), "{notes}");
+    assert!(notes.contains("--repair"), "{notes}");
     setup.ok("purge --before 30d");
     assert_eq!(setup.sql("SELECT string_agg(state, ',') FROM outbox.all_events"), "pending");
 }
