@@ -28,7 +28,7 @@ pub(crate) fn security(config: &KafkaConfig, msk_iam: Option<&AuthConfig>) -> kr
         }
     };
 
-    Ok(if config.tls { auth.with_tls(tls_config(config)) } else { auth })
+    Ok(if config.uses_tls() { auth.with_tls(tls_config(config)) } else { auth })
 }
 
 /// Replaces an error of connecting that can quote a secret. The client quotes a malformed line of a PEM file, which can

@@ -31,7 +31,7 @@ pub(crate) fn tls_config(config: &KafkaConfig) -> TlsConfig {
 /// Under TLS 1.3, a broker rejects a client certificate only after the handshake. Its alert races with the client's
 /// first request, so the client library may report only a closed connection.
 pub(crate) fn with_client_certificate_hint(error: PublishError, config: &KafkaConfig) -> PublishError {
-    if config.tls && error.report().ends_with("connection closed") {
+    if config.uses_tls() && error.report().ends_with("connection closed") {
         let detail = "no connection to kafka: closed right after the TLS handshake; the client certificate may be \
                       missing or rejected";
         return unavailable(detail).with_source(error);

@@ -353,7 +353,11 @@ const KEYS: [BrokerKeys; 8] = [
         &["route.0.nats.url", "route.0.nats.password", "route.0.nats.token", "route.0.nats.pasword"],
     ),
     (
-        &[("route.0.kafka.brokers", "h:1"), ("route.0.kafka.sasl", "plain"), ("route.0.kafka.username", "relay")],
+        &[
+            ("route.0.kafka.brokers", "localhost:1"),
+            ("route.0.kafka.sasl", "plain"),
+            ("route.0.kafka.username", "relay"),
+        ],
         &["route.0.kafka.password", "route.0.kafka.passwort"],
     ),
     (

@@ -1,6 +1,6 @@
 //! Parses the entries of `brokers`, such as `SASL_SSL://kafka-1:9093`.
 
-use std::net::Ipv6Addr;
+use std::net::{IpAddr, Ipv6Addr};
 
 const SCHEMES: [Scheme; 4] = [
     Scheme { name: "PLAINTEXT", uses_tls: false, uses_sasl: false },
@@ -26,6 +26,13 @@ impl<'a> BootstrapServer<'a> {
         }
 
         Self { scheme: None, address: entry }
+    }
+
+    pub(super) fn is_loopback(&self) -> bool {
+        let Some((host, _port)) = self.address.rsplit_once(':') else { return false };
+
+        let address = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|address| address.is_loopback())
     }
 
     pub(super) fn has_valid_address(&self) -> bool {

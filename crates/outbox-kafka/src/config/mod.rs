@@ -101,8 +101,9 @@ pub struct KafkaConfig {
     pub retention_bytes: Option<usize>,
     /// How batches are compressed: `none`, `gzip`, `snappy`, `lz4` or `zstd`. Default `none`.
     pub compression: Compression,
-    /// Whether to use TLS. The certificate and hostname are always verified. Default `false`.
-    pub tls: bool,
+    /// Whether to use TLS. The certificate and hostname are always verified. Default `None`: no TLS, but then
+    /// `plain` and `oauthbearer`, which send their secret as it is, are refused for a remote broker.
+    pub tls: Option<bool>,
     /// PEM file of CA certificates to trust in addition to the system's. Needs `tls`. Default none.
     pub ca_file: Option<PathBuf>,
     /// PEM file of the client certificate and its chain; requires `key_file`. Needs `tls`. Default none.
@@ -162,7 +163,7 @@ impl Default for KafkaConfig {
             retention: None,
             retention_bytes: None,
             compression: Compression::default(),
-            tls: false,
+            tls: None,
             ca_file: None,
             cert_file: None,
             key_file: None,
@@ -309,8 +310,19 @@ impl KafkaConfig {
     /// Enables TLS with the system's CA certificates.
     #[must_use]
     pub const fn with_tls(mut self) -> Self {
-        self.tls = true;
+        self.tls = Some(true);
         self
+    }
+
+    /// States that the network is trusted, so that even a password may be sent without TLS.
+    #[must_use]
+    pub const fn without_tls(mut self) -> Self {
+        self.tls = Some(false);
+        self
+    }
+
+    pub(crate) const fn uses_tls(&self) -> bool {
+        matches!(self.tls, Some(true))
     }
 
     /// Uses TLS, trusting the CA certificates in a PEM file in addition to the system's.
@@ -384,7 +396,7 @@ impl KafkaConfig {
     pub fn with_aws_msk_iam(mut self, region: impl Into<String>) -> Self {
         self.sasl = SaslMechanism::AwsMskIam;
         self.aws_region = Some(region.into());
-        self.tls = true;
+        self.tls = Some(true);
         self
     }
 

@@ -40,11 +40,11 @@ fn validation_errors_name_the_field_and_omit_secrets() {
         &["username: needs `sasl` to name a mechanism", "password: needs `sasl` to name a mechanism"],
     );
     check(
-        KafkaConfig { password: Some(String::new()), ..sasl(SaslMechanism::Plain) },
+        KafkaConfig { password: Some(String::new()), ..sasl(SaslMechanism::Plain).with_tls() },
         &["password: is required by `sasl`"],
     );
     check(
-        KafkaConfig { tls: false, ..brokers("a:1").with_client_certificate("c.pem", "k.pem") },
+        KafkaConfig { tls: None, ..brokers("a:1").with_client_certificate("c.pem", "k.pem") },
         &["cert_file: needs `tls = true`", "key_file: needs `tls = true`"],
     );
     check(
@@ -78,7 +78,10 @@ fn deserialization_parses_units_and_lists_and_rejects_unknown_keys() {
     )
     .unwrap();
     assert_eq!((config.confirm_timeout, config.max_message_bytes), (Duration::from_secs(7), 65_536));
-    assert_eq!((config.sasl, config.compression, config.tls), (SaslMechanism::ScramSha512, Compression::Lz4, true));
+    assert_eq!(
+        (config.sasl, config.compression, config.uses_tls()),
+        (SaslMechanism::ScramSha512, Compression::Lz4, true)
+    );
     assert_eq!((config.brokers.as_slice(), config.topic.as_str()), (&["a:1".into(), "b:2".into()][..], DEFAULT_TOPIC));
     let from_string = read(r#"{"brokers":" a:1, b:2 "}"#).unwrap();
     assert_eq!(from_string.brokers, config.brokers);
@@ -111,6 +114,24 @@ fn listener_scheme_must_agree_with_tls_and_sasl() {
         ]
     );
     assert_eq!(problems(secured("PLAINTEXT://a:1")).len(), 2);
+}
+
+#[test]
+fn secret_is_sent_to_a_remote_broker_without_tls_only_by_choice() {
+    let plain = |brokers| KafkaConfig::new(brokers).with_sasl(SaslMechanism::Plain, "user", "secret");
+    for config in [plain("a:1"), plain("localhost:1,10.0.0.1:1"), KafkaConfig::new("a:1").with_token("secret")] {
+        let errors = config.validate_connection_settings().unwrap_err();
+        assert!(errors.len() == 1 && errors[0].field == "tls", "{errors:?}");
+    }
+
+    for config in [
+        plain("a:1").with_tls(),
+        plain("a:1").without_tls(),
+        plain("SASL_PLAINTEXT://a:1"),
+        plain("localhost:1,127.0.0.1:1,[::1]:1"),
+    ] {
+        config.validate_connection_settings().unwrap();
+    }
 }
 
 #[test]

@@ -145,7 +145,7 @@ fn missing_settings(scheme: Scheme, config: &KafkaConfig) -> Vec<&'static str> {
     let has_sasl = config.sasl != SaslMechanism::None;
 
     let mut missing = Vec::new();
-    if scheme.uses_tls != config.tls {
+    if scheme.uses_tls != config.uses_tls() {
         missing.push(if scheme.uses_tls { "`tls = true`" } else { "`tls = false`" });
     }
     if scheme.uses_sasl != has_sasl {
@@ -164,7 +164,7 @@ fn check_tls_files(config: &KafkaConfig, problems: &mut Problems) {
     let files = [("ca_file", &config.ca_file), ("cert_file", &config.cert_file), ("key_file", &config.key_file)];
     for (field, path) in files {
         let Some(path) = path else { continue };
-        if !config.tls {
+        if !config.uses_tls() {
             problems.add(field, "needs `tls = true`");
         }
         if path.to_str().is_none() {
@@ -227,8 +227,15 @@ fn check_sasl(config: &KafkaConfig, problems: &mut Problems) {
     check_credentials(config, kind, problems);
     check_oauth_options(config, kind, problems);
 
-    if kind == CredentialKind::AwsIam && !config.tls {
+    if kind == CredentialKind::AwsIam && !config.uses_tls() {
         problems.add("tls", "must be true for `aws-msk-iam`");
+    }
+
+    // A scheme such as `SASL_PLAINTEXT://` states the choice too.
+    let sends_secret = matches!(config.sasl, SaslMechanism::Plain | SaslMechanism::OAuthBearer);
+    let mut servers = config.brokers.iter().map(|entry| BootstrapServer::parse(entry));
+    if sends_secret && config.tls.is_none() && servers.any(|server| server.scheme.is_none() && !server.is_loopback()) {
+        problems.add("tls", "must be set for a remote broker, because false sends the password or token unencrypted");
     }
 }
 

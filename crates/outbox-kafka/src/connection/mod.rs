@@ -164,7 +164,7 @@ pub(crate) async fn connect_client(
         .security(security)
         .connect_timeout(config.connect_timeout)
         .request_timeout(config.confirm_timeout)
-        .tls_reload_interval(config.tls.then_some(TLS_RELOAD_INTERVAL))
+        .tls_reload_interval(config.uses_tls().then_some(TLS_RELOAD_INTERVAL))
         .connect()
         .await
         .map_err(|error| without_secrets(error, config))
