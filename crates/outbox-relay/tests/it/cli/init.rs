@@ -67,6 +67,7 @@ fn publisher_and_consumers_are_appended_to_one_valid_file_in_any_order() {
             assert!(done.code == Some(0) && read().starts_with(&before), "{done:?}");
             assert_eq!(run(&format!("init {step}")).code, Some(1), "{step} is not repeated");
         }
+        assert_eq!(read().matches("\n[history]\nkeep = \"7d\"").count(), 1);
         let shown = run("check --show");
         assert_eq!(shown.code, Some(0), "{shown:?}");
         for part in ["route[0].nats.topic", "consumer[0].name = billing", "consumer[1].name = order-mail"] {
@@ -101,6 +102,19 @@ fn consumer_is_not_appended_to_a_file_that_it_would_break() {
         let done = relay(directory.path(), &["init", "--source", "nats", "--name", "order-mail"], &[], "");
         assert!(done.code == Some(1) && done.stderr.contains(reason), "{done:?}");
         assert_eq!(fs::read_to_string(&file).unwrap(), text);
+    }
+}
+
+#[cfg(all(feature = "nats", feature = "webhook"))]
+#[test]
+fn new_consumer_gets_a_history_unless_the_file_has_decided() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("outbox.toml");
+    for (text, adds_history) in [("[database]\n", true), ("[database]\n[history]\nkeep = 'off'\n", false)] {
+        fs::write(&file, text).unwrap();
+        let done = relay(directory.path(), &["init", "--source", "nats"], &[], "");
+        assert_eq!(done.code, Some(0), "{done:?}");
+        assert_eq!(fs::read_to_string(&file).unwrap().contains("[history]\nkeep = \"7d\""), adds_history);
     }
 }
 

@@ -35,7 +35,7 @@ impl<'a> Existing<'a> {
         Ok(Some(file))
     }
 
-    fn has(&self, table: &str) -> bool {
+    pub(super) fn has(&self, table: &str) -> bool {
         self.tables.get(table).is_some()
     }
 

@@ -77,6 +77,13 @@ pub(crate) fn init(
         }
     }
 
+    // A file that has the section keeps its choice, also if that is `off`.
+    let needs_history = existing.as_ref().is_none_or(|existing| plan.consumer.is_some() && !existing.has("history"));
+    if needs_history {
+        let tables = include_str!("history.toml").to_owned();
+        additions.insert(0, Addition { tables, description: "a history of 7 days".to_owned() });
+    }
+
     let tables: String = additions.iter().map(|addition| addition.tables.as_str()).collect();
     match &existing {
         Some(existing) => existing.append(&tables)?,
@@ -87,7 +94,7 @@ pub(crate) fn init(
     print_report(output, &text, &serde_json::json!({ "file": path.to_string_lossy(), "broker": plan.broker }))
 }
 
-/// A publisher or consumer for the file.
+/// A publisher, a consumer or the history, for the file.
 struct Addition {
     tables: String,
     /// How the summary names it.
@@ -115,11 +122,6 @@ fn summary(path: &Path, existing: Option<&Existing<'_>>, additions: &[Addition],
     let added = additions.iter().map(|addition| addition.description.as_str()).collect::<Vec<_>>().join(" and ");
     let mut text =
         format!("{verb} {path:?} with {added}\nedit the addresses in it, then run `outbox-relay migrate up`");
-
-    if existing.is_none() {
-        text += "\nconsider turning on [history] in it: without one, no event can be verified or sent again after an \
-                 incident";
-    }
 
     if existing.is_none() {
         let token = token_file::default_path(path);
