@@ -128,6 +128,12 @@ enum Roots {
     Optional,
 }
 
+/// Returns the CA certificates of the system trust store, which `SSL_CERT_FILE` and `SSL_CERT_DIR` can replace.
+#[must_use]
+pub fn system_certificates() -> Vec<rustls::pki_types::CertificateDer<'static>> {
+    rustls_native_certs::load_native_certs().certs
+}
+
 /// Returns the `ring` provider without installing it. The rustls default panics if several providers are compiled in.
 #[must_use]
 #[allow(deprecated, reason = "rustls 0.23.48 deprecates `ring` for its lack of post-quantum algorithms")]

@@ -129,7 +129,7 @@ async fn rds_iam_token_is_sent_as_the_password() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sslmode_verify_ca_logs_a_warning_and_replication_trusts_only_the_ca_file() {
+async fn sslmode_verify_ca_trusts_only_the_ca_file() {
     let (mut db, config) = with_capture().await;
     let (private, public, dir) = (Authority::new(), Authority::new(), tempfile::tempdir().unwrap());
     let (ca_file, system_store) = (dir.path().join("private.pem"), dir.path().join("system.pem"));
@@ -138,22 +138,24 @@ async fn sslmode_verify_ca_logs_a_warning_and_replication_trusts_only_the_ca_fil
     let config = config.with("database.url", &format!("{}?sslmode=verify-ca", db.url()));
     let config = config.with("database.ca_file", ca_file.to_str().unwrap());
     let call = |arguments: &[&str], store: &std::path::Path| {
-        text(&config.command(arguments, dir.path()).env("SSL_CERT_FILE", store).output().unwrap())
+        let mut command = config.command(arguments, dir.path());
+        text(&command.env("SSL_CERT_FILE", store).env_remove("SSL_CERT_DIR").output().unwrap())
     };
-    let warning = "also accepts any host's certificate";
 
     block_in_place(|| public.issue("other.example", Validity::Valid).install(db.server()));
-    let refused = call(INIT, &system_store);
-    assert!(refused.contains("replication connection") && refused.contains("UnknownIssuer"), "{refused}");
-    assert!(call(&["check"], &system_store).contains(warning));
-    // Pointing `SSL_CERT_FILE` at the CA file, as the warning advises, makes the other connections distrust the
-    // system's CAs too.
+    let refused = call(&["check", "--connect"], &system_store);
+    assert!(refused.contains("`sslmode=verify-ca` is refused") && refused.contains("SSL_CERT_FILE"), "{refused}");
     let strict = call(&["check", "--connect"], &ca_file);
     assert!(strict.contains("cannot connect") && strict.contains("UnknownIssuer"), "{strict}");
-    assert!(!strict.contains(warning), "{strict}");
+
+    // The driver also selects the host of the replication connection.
+    let only_replication = config.clone().with("database.url", &format!("{}?sslmode=disable", db.url()));
+    let only_replication = only_replication.with("wal.url", &format!("{}?sslmode=verify-ca", db.url()));
+    let mut init = only_replication.command(INIT, dir.path());
+    let refused = text(&init.env("SSL_CERT_FILE", &system_store).output().unwrap());
+    assert!(refused.contains("replication connection") && refused.contains("is refused"), "{refused}");
 
     block_in_place(|| private.issue("other.example", Validity::Valid).install(db.server()));
-    succeeds(&config, INIT);
-    let relay = config.start_with(&[]).await;
-    until("the relay warns at startup", async || relay.logged(warning) > 0).await;
+    let accepted = call(INIT, &ca_file);
+    assert!(accepted.contains("capture is on"), "{accepted}");
 }

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use outbox_core::{ConfigError, Routes, SecretSource, StoreError};
-use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgPoolOptions, PgSslMode};
+use sqlx::postgres::{PgConnectOptions, PgConnection, PgPool, PgPoolOptions};
 
 use crate::SchemaName;
 use crate::db::connect::Connector;
@@ -24,7 +24,8 @@ const MAX_CONNECTIONS_RANGE: RangeInclusive<u32> = 3..=100;
 /// # Encryption
 /// The certificate and the host name are verified whenever the server is not on this machine: `sslmode` `allow`,
 /// `prefer` (the default) and `require` count as `verify-full` there. `sslmode=disable` in the URL turns encryption
-/// off, `verify-ca` leaves out the host name (see [`tls_warning`](Self::tls_warning)). Unix sockets never use TLS.
+/// off. `verify-ca` leaves out the host name, and connects only if `SSL_CERT_FILE` has replaced the system trust store
+/// with the CA file. Unix sockets never use TLS.
 #[derive(Clone, Default, serde::Deserialize)]
 #[serde(default, deny_unknown_fields)]
 #[non_exhaustive]
@@ -182,22 +183,6 @@ impl PgConfig {
         let is_set = self.listen_url.is_some() || self.listen_url_source.is_some();
         let field = if is_set { "listen_url" } else { "url" };
         first_host(field, &self.listen_connector())
-    }
-
-    /// Returns a warning if [`url`](Self::url) verifies less than it would with libpq. Log it at startup.
-    ///
-    /// An invalid URL gives no warning. [`connect_options`](Self::connect_options) reports it.
-    #[must_use]
-    pub fn tls_warning(&self) -> Option<&'static str> {
-        let hosts = self.connector().target().ok()?.hosts;
-        let skips_host_name = hosts.iter().any(|host| matches!(host.get_ssl_mode(), PgSslMode::VerifyCa));
-
-        skips_host_name.then_some(
-            "`sslmode=verify-ca` also accepts any host's certificate from a CA in the system trust store, because the \
-             driver cannot exclude that store; use `sslmode=verify-full`, or set both `database.ca_file` and \
-             SSL_CERT_FILE, which replaces the store for the whole process, to the private CA's file, and unset \
-             SSL_CERT_DIR",
-        )
     }
 
     /// Opens a connection to the first usable host. Cancel safe.

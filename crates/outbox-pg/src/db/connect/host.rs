@@ -91,6 +91,8 @@ async fn connect_and_check(host: PgConnectOptions, needs_writable: bool) -> Resu
 
 /// Connects. With `sslmode=prefer`, tries again without TLS if the handshake fails.
 async fn connect_with_tls_fallback(mut host: PgConnectOptions) -> Result<Connected, StoreError> {
+    tls::require_exclusive_ca(&host).map_err(unavailable)?;
+
     let first = Box::pin(host.connect()).await;
     let connection = match first {
         Err(handshake) if tls::may_fall_back(&handshake, host.get_ssl_mode()) => {

@@ -1,8 +1,14 @@
-//! Explains TLS failures, and decides when a connection may continue without TLS.
+//! Explains TLS failures, and decides when a connection may go without TLS or without checking the host name.
 
 use std::io::ErrorKind;
 
-use sqlx::postgres::PgSslMode;
+use sqlx::postgres::{PgConnectOptions, PgSslMode};
+
+use crate::db::pem::PemSettings;
+
+const TRUSTS_OTHER_CAS: &str = "`sslmode=verify-ca` is refused, because the driver would also accept any host's \
+    certificate from a CA in the system trust store; use `sslmode=verify-full`, or set both `database.ca_file` and \
+    SSL_CERT_FILE to the private CA's file, and unset SSL_CERT_DIR";
 
 /// Maps substrings of an error message to a fix, because sqlx exposes no typed TLS errors. The first match applies.
 const REMEDIES: &[(&[&str], &str)] = &[
@@ -16,13 +22,12 @@ const REMEDIES: &[(&[&str], &str)] = &[
     ),
     (
         &["not valid for any names"],
-        "the common name is ignored: reissue the certificate with `subjectAltName=DNS:<host>`, or use \
-         `sslmode=verify-ca` with `database.ca_file` to skip the host name check",
+        "the common name is ignored: reissue the certificate with `subjectAltName=DNS:<host>`",
     ),
     (
         &["not valid for name", "NotValidForName"],
-        "connect by a name that the certificate lists, or use `sslmode=verify-ca` with `database.ca_file` to skip the \
-         host name check",
+        "connect by a name that the certificate lists, or use `sslmode=verify-ca` with a private CA to skip the host \
+         name check",
     ),
     (
         &["UnsupportedCertVersion"],
@@ -58,6 +63,18 @@ pub(crate) fn explain(error: &str, mode: PgSslMode) -> String {
         Some((_, remedy)) => format!("{error}; {requirement}{remedy}"),
         None => error.to_owned(),
     }
+}
+
+/// Fails if the driver would skip the host name check and trust a CA that is not in the CA file. It always adds the
+/// system trust store to that file, so anyone with a public certificate could pose as the server.
+pub(super) fn require_exclusive_ca(options: &PgConnectOptions) -> Result<(), String> {
+    if !matches!(options.get_ssl_mode(), PgSslMode::VerifyCa) {
+        return Ok(());
+    }
+
+    let own = PemSettings::of(options).roots()?.unwrap_or_default();
+    let is_exclusive = outbox_tls::system_certificates().iter().all(|certificate| own.contains(certificate));
+    if is_exclusive { Ok(()) } else { Err(TRUSTS_OTHER_CAS.to_owned()) }
 }
 
 /// Whether to retry without TLS. As in libpq, `prefer` does so after a failed handshake. Only loopback hosts have this

@@ -91,7 +91,7 @@ async fn self_signed_server_certificate_is_accepted_as_root_unless_it_is_marked_
     let mut server = dedicated_server(Options::default());
     let data = std::path::PathBuf::from(server.psql("SHOW data_directory").unwrap().trim());
     server.psql("ALTER SYSTEM SET ssl = on").unwrap();
-    let base = format!("{}?sslmode=require&sslrootcert={}", server.url(), data.display());
+    let base = format!("{}?sslmode=verify-full&sslrootcert={}", server.url(), data.display());
     let connect = async |root| PgConfig::new(format!("{base}/{root}")).connect().await;
     // Turn an existing file into the key file, because it already has the owner and permissions that the server
     // requires for a private key.
@@ -139,13 +139,12 @@ async fn tls_errors_say_that_verification_is_required_and_suggest_a_fix() {
     ] {
         identity.install(&mut server);
         refused(trusting("require"), remedy).await;
-        trusting("verify-ca").connect().await.unwrap();
     }
     for (identity, remedy) in
         [(authority.issue("127.0.0.1", Validity::Expired), "renew"), (Identity::version_1(), "version 3")]
     {
         identity.install(&mut server);
-        refused(trusting("verify-ca"), remedy).await;
+        refused(trusting("verify-full"), remedy).await;
     }
 }
 

@@ -1,12 +1,9 @@
 //! Configurations that are valid but probably not what the author meant.
 
-use outbox_pg::PgConfig;
-
 use crate::cli::settings::{RouteSettings, Settings, Table, template_warnings};
 
 pub(crate) fn all(settings: &Settings) -> Vec<String> {
     let mut warnings: Vec<_> = settings.outboxes_except_queues().flat_map(|outbox| of_routes(&outbox.routes)).collect();
-    warnings.extend(of_database_tls(settings));
     warnings.extend_from_slice(&settings.trace_warnings);
     if let Some(outboxes) = &settings.tenant_discovery {
         warnings.extend_from_slice(&outboxes.warnings);
@@ -53,54 +50,6 @@ fn of_literal_keys(table: &Table) -> Vec<String> {
         }
     }
     warnings
-}
-
-/// Returns one warning that lists all connection strings whose TLS verification is weaker than it would be with libpq.
-///
-/// With `sslmode=verify-ca`, the driver trusts the system's CAs as well as `ca_file`. That is harmless if the CA file
-/// has replaced the system's trust store.
-fn of_database_tls(settings: &Settings) -> Option<String> {
-    let database = settings.database.pg.as_ref()?;
-    if database.ca_file.as_deref().is_some_and(replaces_trust_store) {
-        return None;
-    }
-
-    let mut keys = Vec::new();
-    let mut warnings = Vec::new();
-    for (key, url) in connection_strings(settings, database) {
-        let mut config = PgConfig::new(url);
-        config.ca_file.clone_from(&database.ca_file);
-        if let Some(warning) = config.tls_warning() {
-            keys.push(key);
-            warnings.push(warning);
-        }
-    }
-
-    let warning = warnings.first()?;
-    Some(format!("{}: {warning}", keys.join(", ")))
-}
-
-/// Whether `SSL_CERT_FILE` replaces the system trust store with this CA file.
-fn replaces_trust_store(ca_file: &std::path::Path) -> bool {
-    std::env::var_os("SSL_CERT_FILE").is_some_and(|store| store == ca_file.as_os_str())
-        && std::env::var_os("SSL_CERT_DIR").is_none()
-}
-
-/// Each connection string that is set, with its key.
-fn connection_strings(settings: &Settings, database: &PgConfig) -> Vec<(&'static str, String)> {
-    let mut urls = vec![("database.url", database.url.clone())];
-    if let Some(url) = &database.listen_url {
-        urls.push(("database.listen_url", url.clone()));
-    }
-    if let Some(admin) = &settings.admin.pg
-        && admin.url != database.url
-    {
-        urls.push(("admin.database_url", admin.url.clone()));
-    }
-    if let Some(url) = &settings.wal_url {
-        urls.push(("wal.url", url.current()));
-    }
-    urls
 }
 
 /// Warns if capture marks events as tombstones, but no destination sends them as such. Capture marks them with the

@@ -55,7 +55,7 @@ async fn replication_role_logs_in_over_tls_and_needs_no_table_privileges() {
     pg.expect("a").await;
 
     for login in [
-        "user=hashed host=127.0.0.1 sslmode=verify-ca",
+        "user=hashed",
         "user=clear sslmode=prefer",
         &format!("user=cert sslcert={data}/client.crt sslkey={data}/client.key"),
         &format!("user=scram host={sockets} sslmode=prefer"),
