@@ -89,7 +89,7 @@ pub use doorbell::{Doorbell, DoorbellError, DoorbellHealth};
 pub use maintenance::retention;
 pub use maintenance::retention::{Partition, Retention, RetentionHealth};
 pub use maintenance::sampler::{Figures, LatestFigures, Sampler};
-pub use migrate::roles::Role;
+pub use migrate::roles::{Role, RoleNames};
 pub use outbox_core::ConfigError;
 #[doc(hidden)]
 pub use outbox_producer::EventTrace;

@@ -11,7 +11,7 @@ use super::Inbox;
 use crate::db::error::store_error;
 use crate::db::schema::filled;
 use crate::db::{session, statement};
-use crate::{Role, SchemaName};
+use crate::{Role, RoleNames, SchemaName};
 
 /// All migrations, in the order in which they run. Append to it, and never change what a released entry does.
 const ALL: [Migration; 7] = [
@@ -146,9 +146,15 @@ impl ConsumerMigrations {
     /// Returns the SQL that gives the queue's roles their privileges on these tables.
     #[must_use]
     pub fn grants_sql(&self) -> String {
-        let relay = Role::Relay.of(&self.queue);
-        let operator = Role::Operator.of(&self.queue);
-        let reader = Role::Reader.of(&self.queue);
+        self.grants_sql_for(&RoleNames::default())
+    }
+
+    /// Like [`grants_sql`](Self::grants_sql), for roles with these names.
+    #[must_use]
+    pub fn grants_sql_for(&self, roles: &RoleNames) -> String {
+        let relay = roles.of(Role::Relay, &self.queue);
+        let operator = roles.of(Role::Operator, &self.queue);
+        let reader = roles.of(Role::Reader, &self.queue);
 
         let names = [
             ("{inbox}", self.inbox.schema.quoted()),

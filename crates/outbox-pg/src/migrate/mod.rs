@@ -287,7 +287,10 @@ impl MigrationStatus {
 
 /// Returns a script that creates each [`Role`](crate::Role) with minimal privileges. Run it as an administrator, after
 /// the migrations.
+///
+/// The script fails if another database uses the same roles. Give them a [prefix](crate::RoleNames::with_prefix), or
+/// run `SET outbox.share_roles TO on` first to share them.
 #[must_use]
 pub fn roles_sql(schema: &SchemaName) -> String {
-    roles::sql(schema)
+    roles::RoleNames::default().sql(schema)
 }

@@ -1,5 +1,5 @@
-//! The database roles of an outbox. Roles are cluster-wide, so their names include the schema name; privileges on one
-//! outbox then give no access to another.
+//! The database roles of an outbox. Roles are cluster-wide, so their names include the schema name, and the script that
+//! grants their privileges refuses roles that another database uses.
 
 use std::borrow::Cow;
 
@@ -31,23 +31,7 @@ impl Role {
     /// A schema name longer than 54 bytes is shortened to 37 bytes plus a hash.
     #[must_use]
     pub fn of(self, schema: &SchemaName) -> String {
-        let name = format!("{}_{}", prefix(schema.as_str()), self.suffix());
-        let is_plain = name.starts_with(|c: char| c.is_ascii_lowercase())
-            && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
-        if is_plain { name } else { quoted(&name) }
-    }
-
-    /// Returns the SQL that gives each role of `outbox` the same role of `part`, which the same process serves.
-    /// Producers are left out, because they write only to `outbox`.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn grants_sql(part: &SchemaName, outbox: &SchemaName) -> String {
-        let mut script = String::new();
-        for role in [Self::Relay, Self::Operator, Self::Reader, Self::Migrator] {
-            // tidy: this text is printed, not executed
-            script += &format!("GRANT {} TO {};\n", role.of(part), role.of(outbox));
-        }
-        script
+        RoleNames::default().of(self, schema)
     }
 
     const fn suffix(self) -> &'static str {
@@ -61,21 +45,66 @@ impl Role {
     }
 }
 
-/// Renders the script that creates the roles and grants their privileges.
-pub(crate) fn sql(schema: &SchemaName) -> String {
-    let mut names = vec![("{roles}".to_owned(), quoted(&prefix(schema.as_str())))];
-    for role in Role::ALL {
-        let placeholder = format!("{{{}}}", role.suffix());
-        names.push((placeholder, role.of(schema)));
-    }
-
-    let replacements: Vec<_> = names.iter().map(|(placeholder, name)| (placeholder, name.as_str())).collect();
-    filled(&schema.sql(include_str!("sql/roles.sql")), &replacements).trim_start().to_owned()
+/// Names the roles of one database's outboxes, and renders their scripts. By default, names start with the schema name.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RoleNames {
+    prefix: Option<String>,
 }
 
-/// Returns the prefix of a schema's role names. A long schema name is shortened with a hash, because PostgreSQL's
+impl RoleNames {
+    /// Puts `prefix` before each name, as in `shop_outbox_producer`. Use it if another database on the server has an
+    /// outbox with the same schema name.
+    pub fn with_prefix(prefix: impl Into<String>) -> Self {
+        Self { prefix: Some(prefix.into()) }
+    }
+
+    /// Like [`Role::of`].
+    #[must_use]
+    pub fn of(&self, role: Role, schema: &SchemaName) -> String {
+        let name = format!("{}_{}", self.stem(schema), role.suffix());
+        let is_plain = name.starts_with(|c: char| c.is_ascii_lowercase())
+            && name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
+        if is_plain { name } else { quoted(&name) }
+    }
+
+    /// Like [`migrate::roles_sql`](crate::migrate::roles_sql).
+    #[must_use]
+    pub fn sql(&self, schema: &SchemaName) -> String {
+        let mut names = vec![("{roles}".to_owned(), quoted(&self.stem(schema)))];
+        for role in Role::ALL {
+            let placeholder = format!("{{{}}}", role.suffix());
+            names.push((placeholder, self.of(role, schema)));
+        }
+
+        let replacements: Vec<_> = names.iter().map(|(placeholder, name)| (placeholder, name.as_str())).collect();
+        filled(&schema.sql(include_str!("sql/roles.sql")), &replacements).trim_start().to_owned()
+    }
+
+    /// Returns the SQL that gives each role of `outbox` the same role of `part`, which the same process serves.
+    /// Producers are left out, because they write only to `outbox`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn grants_sql(&self, part: &SchemaName, outbox: &SchemaName) -> String {
+        let mut script = String::new();
+        for role in [Role::Relay, Role::Operator, Role::Reader, Role::Migrator] {
+            // tidy: this text is printed, not executed
+            script += &format!("GRANT {} TO {};\n", self.of(role, part), self.of(role, outbox));
+        }
+        script
+    }
+
+    /// Returns what the names of a schema's roles have in common.
+    fn stem(&self, schema: &SchemaName) -> String {
+        match &self.prefix {
+            Some(prefix) => shortened(&format!("{prefix}_{}", schema.as_str())).into_owned(),
+            None => shortened(schema.as_str()).into_owned(),
+        }
+    }
+}
+
+/// Makes a schema name fit into a role's name. A long schema name is shortened with a hash, because PostgreSQL's
 /// silent truncation would give the same roles to schemas with a common prefix.
-fn prefix(schema: &str) -> Cow<'_, str> {
+fn shortened(schema: &str) -> Cow<'_, str> {
     if schema == "pg" {
         // PostgreSQL reserves role names that start with `pg_`.
         return Cow::Borrowed("outbox_pg");

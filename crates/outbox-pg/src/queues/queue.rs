@@ -15,7 +15,7 @@ use crate::admin::operator::system_time;
 use crate::admin::status::COUNT_LIMIT;
 use crate::db::schema::{filled, text_literal};
 use crate::db::{session, statement};
-use crate::{Role, SchemaName, migrate};
+use crate::{RoleNames, SchemaName};
 
 /// The row ID of a queue's first live copy. Backfilled events keep their row IDs from the history, which are lower, so
 /// they are delivered first. Existing queues depend on the value, and it is small enough to be exact in a JSON number.
@@ -97,8 +97,13 @@ impl Queue {
     /// outbox's relay role gets the privileges of the queue's relay role.
     #[must_use]
     pub fn roles_sql(&self) -> String {
-        let grants = Role::grants_sql(&self.schema, &self.outbox);
-        format!("{}\n{grants}", migrate::roles_sql(&self.schema))
+        self.roles_sql_for(&RoleNames::default())
+    }
+
+    /// Like [`roles_sql`](Self::roles_sql), with these names.
+    #[must_use]
+    pub fn roles_sql_for(&self, names: &RoleNames) -> String {
+        format!("{}\n{}", names.sql(&self.schema), names.grants_sql(&self.schema, &self.outbox))
     }
 
     /// Counts the queue's events. A queue whose schema has been dropped is empty.

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime};
 
 use outbox_fixtures::committed;
 use outbox_pg::operator::{Operator, Selector};
-use outbox_pg::{Cancellation, EnqueueError, Outbox, Role, SchemaName, migrate, retention, scheduled};
+use outbox_pg::{Cancellation, EnqueueError, Outbox, Role, RoleNames, SchemaName, migrate, retention, scheduled};
 use sqlx::PgConnection;
 
 use crate::database::{Database, code, event, number, run};
@@ -29,6 +29,50 @@ async fn prepared(name: &str) -> Database {
 async fn assert_denied(conn: &mut PgConnection, sql: &str) {
     let error = run(conn, sql).await.expect_err(sql);
     assert_eq!(code(&error), "42501", "{sql}: {error}");
+}
+
+#[tokio::test]
+async fn second_database_gets_the_same_roles_only_by_choice_and_can_leave_them() {
+    let name = format!("s{}", uuid::Uuid::now_v7().simple());
+    let schema = SchemaName::new(name.as_str()).unwrap();
+    let databases = [Database::empty("roles_first"), Database::empty("roles_second")];
+    let mut first = databases[0].connect().await;
+    let mut second = databases[1].connect().await;
+    for conn in [&mut first, &mut second] {
+        migrate::up(conn, &schema).await.unwrap();
+        run(conn, "SET outbox.share_roles TO ''").await.unwrap();
+    }
+    let script = migrate::roles_sql(&schema);
+    let with_access = format!(
+        "SELECT count(*) FROM pg_roles
+          WHERE starts_with(rolname, '{name}') AND has_any_column_privilege(oid, '{name}.events', 'SELECT')"
+    );
+
+    run(&mut first, &script).await.unwrap();
+    let refused = run(&mut second, &script).await.unwrap_err();
+    assert!(refused.to_string().contains(databases[0].name()), "{refused}");
+    run(&mut second, "ROLLBACK").await.unwrap();
+    assert_eq!(number(&mut second, &with_access).await, 0);
+
+    run(&mut second, &format!("SET outbox.share_roles TO on; {script} SET outbox.share_roles TO off")).await.unwrap();
+    assert_eq!(number(&mut second, &with_access).await, 5);
+
+    // These are the manual's steps. The shared roles keep working until the last one.
+    run(&mut second, &RoleNames::with_prefix("shop").sql(&schema)).await.unwrap();
+    assert_eq!(number(&mut second, &with_access).await, 5);
+    let leave = format!(
+        "REASSIGN OWNED BY {name}_migrator TO shop_{name}_migrator;
+         DROP OWNED BY {name}_producer, {name}_relay, {name}_operator, {name}_reader, {name}_migrator;
+         REVOKE shop_{name}_migrator FROM {name}_migrator"
+    );
+    run(&mut second, &leave).await.unwrap();
+    assert_eq!(number(&mut second, &with_access).await, 0);
+
+    let prefixed_relay =
+        format!("SELECT has_table_privilege('shop_{name}_relay', '{name}.events', 'DELETE')::int::int8");
+    assert_eq!([number(&mut first, &prefixed_relay).await, number(&mut second, &prefixed_relay).await], [0, 1]);
+    run(&mut first, &script).await.unwrap();
+    assert_eq!(number(&mut first, &with_access).await, 5);
 }
 
 #[tokio::test]

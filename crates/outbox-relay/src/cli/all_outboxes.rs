@@ -72,7 +72,9 @@ pub(super) async fn run(selection: &Selection<'_>, command: Command, output: Out
             list_first_pages(selection, args, AdminService::list_scheduled, scheduled::describe, output).await
         }
 
-        Command::Migrate(Migrate::Roles) if selection.is_all_tenants() => print_roles_sql(selection, output).await,
+        Command::Migrate(Migrate::Roles(args)) if selection.is_all_tenants() => {
+            print_roles_sql(selection, &args, output).await
+        }
         _ => Err(CommandError::Usage(SUPPORTED.to_owned())),
     }
 }
@@ -222,10 +224,14 @@ async fn list_first_pages<F: Args + Into<Filter>, T: Serialize>(
 }
 
 /// Prints one SQL script that creates the roles and grants the privileges of all tenants.
-async fn print_roles_sql(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
+async fn print_roles_sql(
+    selection: &Selection<'_>,
+    args: &migrate_sql::RolesArgs,
+    output: Output,
+) -> Result<(), CommandError> {
     let discovered = unless_only_main(selection.discover().await)?;
     let results = run_on_each(&discovered, async |outbox| {
-        let sql = migrate_sql::roles_sql(outbox);
+        let sql = migrate_sql::roles_sql(outbox, args);
         Ok(Reply { data: json!({ "sql": sql }), text: sql })
     })
     .await;

@@ -17,7 +17,7 @@ use super::commands::handlers::HandlersCommand;
 use super::commands::inbox::InboxCommand;
 use super::commands::init::InitArgs;
 use super::commands::migrate::UpArgs;
-use super::commands::migrate_sql::SqlArgs;
+use super::commands::migrate_sql::{RolesArgs, SqlArgs};
 use super::commands::purge::{PURGE_EXAMPLES, PurgeArgs};
 use super::commands::replay::{REPLAY_EXAMPLES, ReplayArgs};
 use super::commands::retries::RetriesCommand;
@@ -262,5 +262,5 @@ pub(crate) enum Migrate {
     /// The roles are outbox_producer, outbox_relay, outbox_operator, outbox_reader and outbox_migrator; the prefix is
     /// the schema name. Run the SQL as an administrator after migrating, on installation and on every upgrade.
     #[command(after_help = "Example:\n  outbox-relay migrate roles | psql -v ON_ERROR_STOP=1 app")]
-    Roles,
+    Roles(RolesArgs),
 }

@@ -76,7 +76,7 @@ pub(super) fn dispatch(
 const fn needs(command: &Command, selects_outboxes: bool) -> Needs {
     match command {
         Command::Run { .. } | Command::Check { .. } => Needs { database: true, route: true },
-        Command::Migrate(Migrate::Sql(_) | Migrate::Roles) => Needs { database: selects_outboxes, route: false },
+        Command::Migrate(Migrate::Sql(_) | Migrate::Roles(_)) => Needs { database: selects_outboxes, route: false },
         Command::Provision { .. } => Needs { database: false, route: true },
         Command::Inbox(InboxCommand::Sql { .. }) => Needs { database: false, route: false },
         _ => Needs { database: true, route: false },
@@ -203,7 +203,7 @@ async fn run(
         Command::Migrate(Migrate::Up(args)) => migrate::up(selection, &args, output).await,
         Command::Migrate(Migrate::Status) => migrate::status(selection, output).await,
         Command::Migrate(Migrate::Sql(args)) => migrate_sql::sql(selection, &args, output),
-        Command::Migrate(Migrate::Roles) => migrate_sql::roles(selection, output),
+        Command::Migrate(Migrate::Roles(args)) => migrate_sql::roles(selection, &args, output),
         Command::Check { connect, show } => check::run(selection, check::Options { connect, show }, output).await,
         Command::Provision { apply, grow, allow_unsafe } => {
             // clap refuses `--apply` together with `--grow`.

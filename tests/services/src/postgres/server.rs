@@ -235,6 +235,8 @@ impl Postgres {
             setting("unix_socket_directories", &socket_dir(self.dir()).to_string_lossy()),
             setting("shared_buffers", "64MB"),
             setting("max_connections", "200"),
+            // Each test has its own database, and they all use the same role names.
+            setting("outbox.share_roles", "on"),
             setting("max_prepared_transactions", "10"),
             setting("timezone", "UTC"),
         ];

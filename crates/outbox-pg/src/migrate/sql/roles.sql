@@ -3,15 +3,27 @@
 
 -- Five group roles; grant them to login roles: GRANT {producer} TO my_service;
 -- Roles are cluster-wide, so their names start with the schema name.
+-- This is one transaction, so that nothing is granted if another database uses these roles.
+BEGIN;
 -- The prefix is passed as a setting, because it could contain the delimiter of a DO block.
 SET outbox.roles TO {roles};
 DO $roles$
 DECLARE
   duty text;
   role_name text;
+  other name;
 BEGIN
   FOREACH duty IN ARRAY ARRAY['producer', 'relay', 'operator', 'reader', 'migrator'] LOOP
     role_name := pg_catalog.current_setting('outbox.roles') || '_' || duty;
+    SELECT d.datname INTO other
+      FROM pg_catalog.pg_shdepend AS s JOIN pg_catalog.pg_database AS d ON d.oid = s.dbid
+     WHERE s.refclassid = 'pg_catalog.pg_authid'::regclass AND d.datname <> pg_catalog.current_database()
+       AND s.refobjid = (SELECT oid FROM pg_catalog.pg_roles WHERE rolname = role_name)
+     LIMIT 1;
+    IF FOUND AND NOT coalesce(nullif(pg_catalog.current_setting('outbox.share_roles', true), '')::boolean, false) THEN
+      RAISE 'role % has privileges in database %, so its members could reach the events of both databases', role_name, other
+        USING HINT = 'Run `outbox-relay migrate roles` with the option `prefix` for separate roles, or `shared` to share them.';
+    END IF;
     IF NOT EXISTS (SELECT FROM pg_catalog.pg_roles WHERE rolname = role_name) THEN
       BEGIN
         EXECUTE pg_catalog.format('CREATE ROLE %I NOLOGIN', role_name);
@@ -141,3 +153,4 @@ END
 $copied$;
 RESET search_path;
 RESET outbox.roles;
+COMMIT;

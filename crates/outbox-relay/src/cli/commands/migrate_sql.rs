@@ -4,7 +4,7 @@
 //! different databases, so `--outbox` must name one of them.
 
 use clap::Args;
-use outbox_pg::{Role, SchemaName, migrate};
+use outbox_pg::{RoleNames, SchemaName, migrate};
 use serde_json::json;
 
 use crate::admin::failure::CommandError;
@@ -12,6 +12,37 @@ use crate::cli::print::output::{Output, print};
 use crate::cli::selection::Selection;
 use crate::cli::settings::{Outbox, OutboxKind};
 use crate::cli::source;
+
+// tidy: this text is printed, not executed
+const SHARE_ROLES: &str = "SET outbox.share_roles TO on;\n";
+
+#[derive(Debug, Args)]
+pub(crate) struct RolesArgs {
+    /// Start each role's name with NAME, to keep it apart from those of another database on the server
+    #[arg(long, value_name = "NAME", value_parser = parse_prefix)]
+    prefix: Option<String>,
+    /// Allow roles that another database uses too; their members can reach the events of both
+    #[arg(long)]
+    shared: bool,
+}
+
+impl RolesArgs {
+    fn names(&self) -> RoleNames {
+        self.prefix.as_deref().map_or_else(RoleNames::default, RoleNames::with_prefix)
+    }
+}
+
+fn parse_prefix(text: &str) -> Result<String, &'static str> {
+    let is_plain = text.starts_with(|c: char| c.is_ascii_lowercase())
+        && text.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '_');
+    let is_reserved = text == "pg" || text.starts_with("pg_");
+
+    if is_plain && !is_reserved {
+        Ok(text.to_owned())
+    } else {
+        Err("use lowercase letters, digits and `_`, and start with a letter but not with `pg_`")
+    }
+}
 
 #[derive(Debug, Args)]
 pub(crate) struct SqlArgs {
@@ -45,15 +76,15 @@ pub(crate) fn sql(selection: &Selection<'_>, args: &SqlArgs, output: Output) -> 
 }
 
 /// Prints the roles and privileges of the selected outboxes as one script.
-pub(crate) fn roles(selection: &Selection<'_>, output: Output) -> Result<(), CommandError> {
+pub(crate) fn roles(selection: &Selection<'_>, args: &RolesArgs, output: Output) -> Result<(), CommandError> {
     let has_main_outbox = selection.settings.has_main_outbox();
 
     let mut scripts = Vec::new();
     for outbox in outboxes_of_one_database(selection)? {
-        let mut script = roles_sql(outbox);
+        let mut script = roles_sql(outbox, args);
         // One process serves the main outbox and the consumers, so the main outbox's roles get the consumer's too.
         if has_main_outbox && matches!(outbox.kind, OutboxKind::Consumer(_)) {
-            script += &Role::grants_sql(outbox.schema(), selection.settings.default_outbox().schema());
+            script += &args.names().grants_sql(outbox.schema(), selection.settings.default_outbox().schema());
         }
         scripts.push(script);
     }
@@ -61,16 +92,19 @@ pub(crate) fn roles(selection: &Selection<'_>, output: Output) -> Result<(), Com
     print_sql(&scripts.join("\n"), output)
 }
 
-pub(crate) fn roles_sql(outbox: &Outbox) -> String {
+pub(crate) fn roles_sql(outbox: &Outbox, args: &RolesArgs) -> String {
     let schema = outbox.schema();
-    match &outbox.kind {
-        OutboxKind::Queue(queue) => queue.roles_sql(),
+    let names = args.names();
+    let script = match &outbox.kind {
+        OutboxKind::Queue(queue) => queue.roles_sql_for(&names),
         OutboxKind::Consumer(_) | OutboxKind::RecordedConsumer => {
             let tables = source::migrations(schema);
-            format!("{}\n{}{}", migrate::roles_sql(schema), tables.sql(), tables.grants_sql())
+            format!("{}\n{}{}", names.sql(schema), tables.sql(), tables.grants_sql_for(&names))
         }
-        _ => migrate::roles_sql(schema),
-    }
+        _ => names.sql(schema),
+    };
+
+    if args.shared { format!("{SHARE_ROLES}{script}") } else { script }
 }
 
 /// Returns the outboxes that one script can cover.

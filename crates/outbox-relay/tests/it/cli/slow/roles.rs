@@ -32,6 +32,9 @@ fn each_role_runs_its_commands_and_errors_name_the_missing_grant() {
     for _ in 0..2 {
         db.psql(&roles).unwrap();
     }
+    let prefixed = done(&owner, &["migrate", "roles", "--prefix", "shop", "--shared"]);
+    assert!(prefixed.starts_with("SET outbox.share_roles TO on;") && prefixed.contains(" TO shop_outbox_relay;"));
+    assert!(!prefixed.contains(" outbox_relay"), "{prefixed}");
     let others = "SELECT (SELECT count(*) FROM pg_class WHERE relnamespace = n.oid AND relowner <> r.oid),
                          (SELECT count(*) FROM pg_proc WHERE pronamespace = n.oid AND proowner <> r.oid)
                     FROM pg_namespace AS n, pg_roles AS r WHERE nspname = 'outbox' AND rolname = 'outbox_migrator'";
