@@ -9,7 +9,7 @@ use async_trait::async_trait;
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use google_cloud_auth::credentials::Credentials;
-use outbox_core::unstable::broker_address;
+use outbox_core::unstable::{Receivers, broker_address};
 use outbox_core::{
     BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, Provision, ProvisionError,
     PublishError, PublishReport, Publisher, Receipt,
@@ -202,8 +202,7 @@ impl PubSubPublisher {
         }
 
         let detail = format!(
-            "topic `{topic}` has no subscription and no retention, so Pub/Sub would drop its events; add either, or \
-             send these events to a discard route"
+            "topic `{topic}` has no subscription and no retention, so Pub/Sub would drop its events; add either"
         );
         Err(PublishError::new(ErrorKind::Misconfigured, detail).with_topic(topic))
     }

@@ -130,10 +130,7 @@ fn drops_events(response: &GetTopicAttributesOutput) -> bool {
 }
 
 fn no_subscription(arn: &str) -> PublishError {
-    let detail = format!(
-        "topic `{arn}` has no confirmed subscription, so SNS would drop its events; subscribe to it, or send these \
-         events to a discard route"
-    );
+    let detail = format!("topic `{arn}` has no confirmed subscription, so SNS would drop its events; subscribe to it");
     PublishError::new(ErrorKind::Misconfigured, detail)
 }
 

@@ -134,7 +134,7 @@ const fn lifetime(survey: &Survey) -> Duration {
 fn no_consumer(stream: &str, subject: &str) -> PublishError {
     let detail = format!(
         "stream `{stream}` has interest retention and no consumer for `{subject}`, so it would drop the event; add a \
-         durable consumer, or send these events to a discard route"
+         durable consumer"
     );
     PublishError::new(ErrorKind::Misconfigured, detail).with_topic(subject)
 }

@@ -74,7 +74,7 @@ fn unindexed_id(table: &Table, mapping: &TableMapping) -> Option<String> {
         return None;
     }
 
-    Some(format!("Column {:?} has no unique index. Consumers drop events that share an event_id.", column.name))
+    Some(format!("Column {:?} has no unique index. Consumers can drop events that share an event_id.", column.name))
 }
 
 fn unscoped_ids(table: &Table, mapping: &TableMapping) -> Option<String> {
@@ -83,7 +83,7 @@ fn unscoped_ids(table: &Table, mapping: &TableMapping) -> Option<String> {
     }
 
     Some(
-        "A table of this name in another database can give the same event IDs, and consumers would drop those \
+        "A table of this name in another database can give the same event IDs, and consumers could drop those \
          events. If there is one, set a different id_scope in each mapping."
             .to_owned(),
     )
@@ -96,8 +96,8 @@ fn unsalted_ids(table: &Table, mapping: &TableMapping) -> Option<String> {
 
     let name = &table.serial_id_column(mapping)?.name;
     Some(format!(
-        "After a restore, new rows reuse the numbers in {name:?} and so the IDs of published events. Brokers and \
-         consumers then drop them as duplicates. Advance the sequence after each restore, as the backup guide shows."
+        "After a restore, new rows reuse the numbers in {name:?} and so the IDs of published events. Consumers \
+         can then drop them as duplicates. Advance the sequence after each restore, as the backup guide shows."
     ))
 }
 

@@ -238,7 +238,7 @@ mod publisher {
             for name in publisher.partly_consumed_streams().await? {
                 warnings.push(format!(
                     "stream {name:?} has interest retention, so an event waits if no consumer's filter matches its \
-                     subject; add a durable consumer, or send such events to a discard route"
+                     subject; add a durable consumer"
                 ));
             }
             warnings.extend(publisher.batching_obstacle().await?);
