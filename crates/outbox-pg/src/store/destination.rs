@@ -3,7 +3,8 @@
 //!
 //! A relay stores its address with its lease. Every acquisition compares it with those of the relays that own the
 //! route's buckets, under the lock of `config_in_force`. On a difference, the relay stands by until they have stopped,
-//! as it does for other routes. A relay that states no address shares the route with any other.
+//! as it does for other routes. A relay that states no address shares the route with any other that does
+//! not print.
 //!
 //! The store cannot tell a deliberate change from a stray relay, so either takes over when the owners stop. The
 //! exception is standard output. A relay that prints a route which others deliver is most likely somebody's trial, and
@@ -31,8 +32,9 @@ pub(super) async fn find_conflict(
 
     let states: Vec<String> =
         statement::query_scalar(AssertSqlSafe(&*sql.owner_states)).bind(route).fetch_all(connection).await?;
-    let mut addresses = states.iter().filter_map(|state| LeaseState::from_json(state).address);
-    let Some(active) = addresses.find(|address| *address != own) else { return Ok(None) };
+    let description = relay.reports.description(route);
+    let mut others = states.iter().filter_map(|state| other_destination(&own, &description, state));
+    let Some(active) = others.next() else { return Ok(None) };
 
     let difference = address_difference(route, &own, &active);
     if own != STDOUT_ADDRESS {
@@ -42,4 +44,17 @@ pub(super) async fn find_conflict(
     let conflict = format!("{difference}; {BARRED}");
     relay.barred_routes.add(route, &conflict);
     Ok(Some(conflict))
+}
+
+/// Returns where the owner with this stored `state` sends the route, if that differs from this relay's `address`.
+fn other_destination(address: &str, description: &str, state: &str) -> Option<String> {
+    let LeaseState { address: stated, report, .. } = LeaseState::from_json(state);
+    if let Some(stated) = stated {
+        return (stated != address).then_some(stated);
+    }
+
+    // Descriptions of one broker can differ, but that of standard output cannot.
+    let described = report?.destination;
+    let is_other = address == STDOUT_ADDRESS && !described.is_empty() && described != description;
+    is_other.then_some(described)
 }

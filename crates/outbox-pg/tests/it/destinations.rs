@@ -98,3 +98,24 @@ async fn process_that_would_print_a_delivered_route_stays_barred_from_it() {
     assert!(matches!(try_join(&printing()).await, Acquisition::OtherDestination { .. }));
     assert!(try_join(&relay(&database, Some("stdout"))).await.owned().is_some(), "a restart lifts the bar");
 }
+
+#[tokio::test]
+async fn printing_relay_compares_descriptions_with_an_owner_that_states_no_address() {
+    let database = Database::migrated("described");
+    let described = |address, destination: &str| {
+        let (store, mut report) = (relay(&database, address), report(address));
+        destination.clone_into(&mut report.destination);
+        store.set_report("orders", report);
+        store
+    };
+
+    for (destination, stands_by) in [("NATS", true), ("Standard output", false)] {
+        let owner = described(None, destination);
+        let owned = join(&owner).await;
+        assert!(owner.renew(&owned, &Condition::default()).await.unwrap().is_held());
+
+        let joined = try_join(&described(Some("stdout"), "Standard output")).await;
+        assert_eq!(matches!(joined, Acquisition::OtherDestination { .. }), stands_by, "{joined:?}");
+        owner.release(&owned).await.unwrap();
+    }
+}
