@@ -169,7 +169,7 @@ pub(crate) async fn run_to_end(
     if resume_hint == ResumeHint::Print && has_cutoff && !dry_run {
         let time = rfc3339_micros(job.cutoff());
         let flag = if action == Action::CancelScheduled { "--created-before" } else { "--before" };
-        eprintln!("selecting events before {time}; if interrupted, resume with {flag} {time}");
+        eprintln!("selecting events before {time}; if interrupted, repeat this command with {flag} {time}");
     }
 
     run_batches(&mut job, rate).await?;
@@ -236,7 +236,7 @@ impl Outcome {
         let Self { summary, dry_run, .. } = self;
         if self.names_events && self.affected == 0 && !dry_run {
             let text = "nothing was changed: no such event is in a state that this command changes; `outbox-relay \
-                        events show EVENT_ID` says where it is";
+                        events list` shows each event's state";
             return Err(CommandError::Failed(text.to_owned()));
         }
 

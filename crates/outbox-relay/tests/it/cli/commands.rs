@@ -307,7 +307,7 @@ mod slow {
         let redrive = ["dead-letters", "redrive", "--all", "--rate", "1000000"];
         let done = relay(directory.path(), &redrive, &env, "");
         assert_eq!(done.stdout, "2500 will be sent again\n", "{done:?}");
-        assert!(done.stderr.contains("if interrupted, resume with --before 20"), "{done:?}");
+        assert!(done.stderr.contains("if interrupted, repeat this command with --before 20"), "{done:?}");
 
         let running = Running::start(directory.path(), &env);
         let address = running.log_with("admin")["admin"].as_str().unwrap().to_owned();
