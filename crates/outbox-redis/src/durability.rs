@@ -83,7 +83,9 @@ fn sync_error(cause: &RedisError, no_reply_kind: ErrorKind) -> PublishError {
     let error = command_error(cause, None, no_reply_kind);
     let remedy = match (error.kind(), cause.code()) {
         (ErrorKind::Misconfigured, Some("NOPERM")) => "grant +waitaof",
-        (ErrorKind::Misconfigured, Some("ERR")) => "set `appendonly yes` on Redis 7.2 or later",
+        (ErrorKind::Misconfigured, Some("ERR")) => {
+            "put `appendonly yes` into the configuration file of Redis 7.2 or later"
+        }
         _ => return error,
     };
 

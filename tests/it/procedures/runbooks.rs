@@ -24,6 +24,39 @@ const BURY: &str = "INSERT INTO outbox.dead_letters
            (id, event_id, aggregate_type, aggregate_id, event_type, payload, created_at, attempts, reason_kind, reason)
     VALUES (1, 'EVENT_ID', 'order', '1', 'order.placed', '1', now(), 1, 'rejected', '')";
 
+/// Writes a blocked event of a new aggregate, and returns its ID.
+const BLOCK: &str = "
+    WITH written AS (
+      INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
+      VALUES ('order', gen_random_uuid()::text, 'order.placed', '1') RETURNING *
+    ), blocked AS (
+      INSERT INTO outbox.retries
+      SELECT id, event_id, bucket, aggregate_type, aggregate_id, 1, 0, now() + interval '1 day', true, 'rejected', 'refused'
+        FROM written
+    )
+    SELECT event_id FROM written";
+
+/// Schedules an event, and returns its ID.
+const SCHEDULE: &str = "
+    WITH written AS (
+      INSERT INTO outbox.scheduled (aggregate_type, aggregate_id, event_type, payload, due_at)
+      VALUES ('order', '1', 'order.placed', '1', now() + interval '1 day') RETURNING event_id
+    )
+    SELECT event_id FROM written";
+
+/// Writes an event in the state that a command needs, and returns its ID. `None` if the dead letter will do.
+fn event_for(service: &Service, command: &str) -> Option<String> {
+    if !command.contains("EVENT_ID") {
+        None
+    } else if command.starts_with("outbox-relay blocked ") {
+        Some(service.db.psql(BLOCK))
+    } else if command.starts_with("outbox-relay scheduled ") {
+        Some(service.db.psql(SCHEDULE))
+    } else {
+        None
+    }
+}
+
 /// Returns the commands in code blocks and within sentences.
 fn commands() -> BTreeSet<String> {
     let mut commands = BTreeSet::new();
@@ -74,9 +107,17 @@ async fn every_command_works_with_the_least_privileges_on_rabbitmq() {
         } else {
             &service.config
         };
+        let id = event_for(&service, &command).unwrap_or_else(|| id.clone());
         let (code, text) = run(config, &filled(&command, &id));
         let needs_capture = NEED_CAPTURE.iter().any(|words| command.contains(words));
-        let works = if needs_capture { text.contains("capture") } else { code == 0 };
+        let works = if needs_capture {
+            text.contains("capture")
+        } else if command.contains(" --repair ") {
+            // The history is younger than the example's backup. The ledger test runs a whole repair.
+            text.contains("the consumer's history")
+        } else {
+            code == 0
+        };
         if !works || text.contains("permission denied") {
             failures.push(format!("{command}: exit {code}: {text}"));
         }

@@ -66,7 +66,7 @@ async fn nodejs_on_rabbitmq() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn type_that_no_route_matches_is_kept_and_holds_no_aggregate_on_rabbitmq() {
+async fn type_that_no_route_matches_is_kept_and_holds_no_aggregate_with_nodejs_on_rabbitmq() {
     let (subscription, db) = (Subscription::provision("rabbitmq").await, Database::shared("source_unmatched"));
     db.psql(TABLES);
     let handler = Handler::new(Language::Node);
