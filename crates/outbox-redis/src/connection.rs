@@ -97,7 +97,6 @@ impl Endpoint {
     }
 
     /// Returns the host, port and database.
-    #[cfg(feature = "subscriber")]
     pub(crate) fn address(&self) -> String {
         format!("{}:{}/{}", self.host, self.port, self.database)
     }
