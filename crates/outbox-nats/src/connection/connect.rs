@@ -88,19 +88,18 @@ async fn client_options(
         .max_reconnects(params.servers.addresses.len() + EXTRA_RECONNECTS)
         .ping_interval(ping_interval(config))
         .reconnect_to_server_callback(|servers, _| std::future::ready(untried_server(&servers)))
-        .require_tls(params.servers.tls)
         .tls_client_config(tls_config(config).await?)
         .event_callback(move |event| {
             monitor.on_event(&event);
             async {}
         });
 
+    // A TLS configuration makes the client require TLS. With `nats://`, the server decides.
+    if !params.servers.tls {
+        options = options.tls_optional();
+    }
     if config.tls_first {
         options = options.tls_first();
-    } else if params.servers.tls {
-        // The server announces the other nodes of its cluster before the TLS handshake. An attacker on the network
-        // could add an address to that list, and the client would then send its credentials there.
-        options = options.ignore_discovered_servers();
     }
 
     params.credentials.apply(options).await

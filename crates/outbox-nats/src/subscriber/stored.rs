@@ -1,6 +1,6 @@
 //! Decodes a message from the stream's JSON API, which can return one that the client cannot parse. No I/O.
 //!
-//! The client drops its connection at a header that is not UTF-8 or has a bare CR. Other clients can send both.
+//! The client drops its connection at a header that is not UTF-8, which other clients can send.
 
 use async_nats::header::{HeaderName, HeaderValue};
 use async_nats::{HeaderMap, Message};
@@ -77,9 +77,10 @@ fn parse_headers(block: &[u8]) -> (HeaderMap, bool) {
             }
         };
 
-        match parse_value(raw_value) {
-            Some(value) => headers.append(name, value),
-            None => {
+        match str::from_utf8(raw_value) {
+            // A bare CR becomes a space, as it does in a delivered message.
+            Ok(value) => headers.append(name, value),
+            Err(_) => {
                 is_valid = false;
                 headers.append(name, escaped(raw_value));
             }
@@ -95,10 +96,6 @@ fn split_header(line: &[u8]) -> Option<(HeaderName, &[u8])> {
     Some((name, line[colon + 1..].trim_ascii()))
 }
 
-fn parse_value(value: &[u8]) -> Option<HeaderValue> {
-    str::from_utf8(value).ok()?.parse().ok()
-}
-
 /// Percent-encodes every byte that is not printable ASCII.
 fn escaped(value: &[u8]) -> HeaderValue {
     let mut text = String::new();
@@ -108,7 +105,7 @@ fn escaped(value: &[u8]) -> HeaderValue {
             _ => text.push_str(&format!("%{byte:02X}")),
         }
     }
-    text.into()
+    HeaderValue::from_lossy(&text)
 }
 
 #[cfg(test)]
@@ -120,7 +117,7 @@ mod tests {
         for (block, name, value, is_valid) in [
             (&b"NATS/1.0\r\ncity: Z\xc3\xbcrich \r\n\r\n"[..], "city", "Zürich", true),
             (b"NATS/1.0\r\ncity: Z\xfcrich\r\n\r\n", "city", "Z%FCrich", false),
-            (b"NATS/1.0\r\nnote: a\rb\r\n\r\n", "note", "a%0Db", false),
+            (b"NATS/1.0\r\nnote: a\rb\r\n\r\n", "note", "a b", true),
             (b"NATS/1.0\r\ncaf\xe9: 1\r\n\r\n", UNNAMED, "caf%E9: 1", false),
             (b"HTTP/1.1\r\na: b\r\n\r\n", "a", "b", false),
         ] {
