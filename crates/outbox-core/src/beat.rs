@@ -8,7 +8,6 @@ use std::time::Duration;
 /// server restart. This schedule instead always fires at its own offset within the interval, and at most once per
 /// interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(alias = "interval")]
 pub struct Beat {
     interval: Duration,
     offset: Duration,
@@ -23,7 +22,6 @@ impl Beat {
 
     /// Returns the time until the schedule next fires, given the time since the first interval began. The result is
     /// positive and at most one interval.
-    #[doc(alias = "time_until_next")]
     #[must_use]
     pub fn pause(&self, elapsed: Duration) -> Duration {
         // Count from one interval before the first firing, so that the time is never negative.

@@ -15,7 +15,6 @@ const MAX_TEXT_BYTES: usize = 400;
 /// The JSON field names are stable.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
-#[doc(alias = "health")]
 pub struct Condition {
     /// How this relay's routes or destinations differ from those of the active relays, if that keeps it on standby.
     pub difference: Option<String>,

@@ -25,7 +25,6 @@ use crate::{Buckets, Envelope, ErrorKind, StoreError};
 /// If a read is dropped or fails, its events are read again. The request's `forget` and `dropped` lists still apply,
 /// because they are processed before anything can fail.
 #[async_trait]
-#[doc(alias = "cursor")]
 pub trait Lane: fmt::Debug + Send {
     /// Reads one batch of events. All come from one snapshot, so an event is never returned without an earlier event of
     /// its aggregate that committed late.
@@ -49,8 +48,7 @@ pub trait Lane: fmt::Debug + Send {
     /// the relay does not hold, which preserves the order of the gained aggregates. That includes events that the relay
     /// dropped from memory, so it must stop reloading those by key. Dropped IDs that it has not reported yet go into
     /// [`ReadRequest::forget`], like the IDs of released buckets.
-    #[doc(alias = "set_buckets")]
-    fn turn_to(&mut self, buckets: Buckets, gained: Buckets);
+    fn set_buckets(&mut self, buckets: Buckets, gained: Buckets);
 
     /// Declares the largest payload that the destination accepts. The default ignores the limit.
     ///
@@ -103,7 +101,6 @@ pub enum ReadScope {
 /// [`ReadScope::Keys`]. A read that skips such events must report the last one of each key in
 /// [`ReadBatch::passed_over`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[doc(alias = "skip_hint")]
 pub struct Unwanted {
     /// Ordering keys as in [`Claimed::key`]. Usually empty; at most 100.
     pub keys: Vec<u64>,

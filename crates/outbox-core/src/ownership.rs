@@ -27,7 +27,6 @@ pub struct Ownership {
     /// a count of zero are absent. Leaving the route cleanly resets the counts, as does
     /// [`Store::forget_deaths`](crate::Store::forget_deaths). Releasing individual buckets preserves them for the next
     /// owner.
-    #[doc(alias = "crashes")]
     pub deaths: BTreeMap<u16, u32>,
 }
 
@@ -110,7 +109,6 @@ impl Renewal {
 
 /// How many relays run a route, and how many of its buckets this relay should own and could acquire.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[doc(alias = "membership")]
 pub struct Standing {
     /// The number of live relays on this route that have the same route configuration, including this one.
     pub relays: usize,

@@ -270,7 +270,6 @@ pub type Outcome = Result<Receipt, PublishError>;
 // deleted. Not `Copy`: a later version may add the broker's message ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-#[doc(alias = "acknowledgement")]
 pub struct Receipt {
     /// The broker reported this send as a duplicate.
     pub duplicate: bool,

@@ -60,7 +60,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a database error. Buckets may still have been acquired; retry the call.
-    #[doc(alias = "acquire_more")]
     async fn take_more(&self, ownership: &Ownership) -> Result<Acquisition, StoreError>;
 
     /// Extends the lease, stores the route's health (`condition`) for operators and returns the relay's current share
@@ -75,7 +74,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a database error. The buckets may or may not have been given back; take no more until a retry succeeds.
-    #[doc(alias = "release_buckets")]
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError>;
 
     /// Ends the lease and leaves the route, so the next relay need not wait for the lease to expire. This is no crash,
@@ -110,7 +108,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     /// [`StoreErrorKind::HistoryRefused`](crate::StoreErrorKind::HistoryRefused) if only the history insert failed, in
     /// which case nothing was deleted. A store may return
     /// [`StoreErrorKind::Restarted`](crate::StoreErrorKind::Restarted) to have the events read and published again.
-    #[doc(alias = "delete")]
     async fn settle(&self, route: &str, confirmed: &[Confirmed]) -> Result<Vec<i64>, StoreError>;
 
     /// Like [`Store::settle`], but writes no history. Used for events whose history insert failed. A store without
@@ -151,7 +148,6 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
     ///
     /// # Errors
     /// Fails on a database error; retry the call.
-    #[doc(alias = "reset_crashes")]
     async fn forget_deaths(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError>;
 
     /// Returns the stored state of events that wait for a retry, including operator changes. Each item of `waiting` is
@@ -230,7 +226,6 @@ pub enum Change {
     /// Clears an event of the suspicion that it crashes relays, because this relay has sent it and is still running.
     /// Resets the event's crash count and makes it due now. Used attempts are kept; if there are none, the retry row is
     /// removed.
-    #[doc(alias = "reset_crashes")]
     Acquit,
     /// Keeps the failed event in the outbox, where it blocks its aggregate. Reads report the
     /// [reason](crate::BlockReason::of_kind) that follows from the write-back's `kind`.

@@ -33,7 +33,6 @@ pub trait Wakeup: fmt::Debug + Send {
     }
 
     /// Records the relay's activity, to avoid wakeups for events it has already read. Does nothing by default.
-    #[doc(alias = "record_activity")]
     fn note(&mut self, activity: Activity) {
         let _ = activity;
     }

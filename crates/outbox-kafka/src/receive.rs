@@ -48,7 +48,7 @@ mod tests {
     #[test]
     fn events_round_trip() {
         let topic = topic::parse("t").unwrap();
-        round_trip::events_come_back(|format, event| {
+        round_trip::check_round_trips(|format, event| {
             let sent = encode(event, &topic, &KafkaConfig::default().with_format(format.clone())).ok()?;
             Some(receive(format, &record(sent.headers, sent.value)))
         });
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn decoder_does_not_panic_on_arbitrary_records() {
-        round_trip::foreign_messages_do_no_harm(|format, headers, body| {
+        round_trip::check_arbitrary_messages(|format, headers, body| {
             let value = |value: Vec<u8>| (!value.is_empty()).then(|| Bytes::from(value));
             let headers = headers.into_iter().map(|(name, bytes)| (name, value(bytes))).collect();
             let _ = receive(format, &record(headers, value(body.to_vec())));

@@ -10,7 +10,6 @@ use crate::response::{NO_RESPONDERS, Response, parse};
 ///
 /// # Panics
 /// Panics if a response that contains an error is treated as an acknowledgement.
-#[doc(alias = "response")]
 pub fn answer(payload: &[u8]) {
     for status in [None, Some(NO_RESPONDERS)] {
         check_batch_reply(status, payload);

@@ -60,7 +60,7 @@ mod tests {
 
     #[test]
     fn events_round_trip() {
-        round_trip::events_come_back(|format, event| {
+        round_trip::check_round_trips(|format, event| {
             let config = NatsConfig::new("nats://localhost", "t").with_format(format.clone());
             let sent = Encoder::new(config.parse_publish_settings().unwrap(), &config).encode(event).ok()?;
             Some(receive(format, &message(sent.headers, sent.body)))
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn decoder_does_not_panic_on_arbitrary_messages() {
-        round_trip::foreign_messages_do_no_harm(|format, headers, body| {
+        round_trip::check_arbitrary_messages(|format, headers, body| {
             let mut map = HeaderMap::new();
             for (name, value) in headers {
                 // Skip headers that the client cannot represent, because they never reach `receive`.

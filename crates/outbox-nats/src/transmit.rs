@@ -30,7 +30,6 @@ use crate::response::Response;
 /// The timeout of a stream lookup, which asks the server which stream captures a subject. A publish makes lookups to
 /// diagnose missing acknowledgements, so this adds to its duration if events are unacknowledged. A healthy server
 /// responds within milliseconds.
-#[doc(alias = "stream_lookup_timeout")]
 pub const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum number of subjects whose streams one publish call looks up after acknowledgement timeouts. Events on
 /// further subjects are diagnosed on a retry, because the relay eventually sends them one at a time.

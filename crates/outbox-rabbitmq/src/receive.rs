@@ -276,7 +276,7 @@ mod tests {
     #[test]
     fn events_round_trip() {
         let topic = TopicTemplate::parse("t", TopicSyntax::new(255)).unwrap();
-        round_trip::events_come_back(|format, event| {
+        round_trip::check_round_trips(|format, event| {
             let message = encode(event, &topic, format, ATTRIBUTE_PREFIX, 10_000).ok()?;
             Some(receive(format, &delivery(message.properties, &message.body)))
         });
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn decoder_does_not_panic_on_arbitrary_messages() {
-        round_trip::foreign_messages_do_no_harm(|format, headers, body| {
+        round_trip::check_arbitrary_messages(|format, headers, body| {
             let mut table = FieldTable::default();
             let mut properties = BasicProperties::default();
             for (name, value) in headers {

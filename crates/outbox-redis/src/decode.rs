@@ -45,7 +45,7 @@ mod tests {
 
     #[test]
     fn events_round_trip() {
-        round_trip::events_come_back(|format, event| {
+        round_trip::check_round_trips(|format, event| {
             let entry = Entry::new(event, &RedisConfig::default().with_format(format.clone())).ok()?;
             Some(decode(entry.fields(), format))
         });
@@ -53,7 +53,7 @@ mod tests {
 
     #[test]
     fn decoder_does_not_panic_on_arbitrary_entries() {
-        round_trip::foreign_messages_do_no_harm(|format, mut fields, body| {
+        round_trip::check_arbitrary_messages(|format, mut fields, body| {
             fields.push((PAYLOAD_FIELD.to_owned(), body.to_vec()));
             drop(decode(fields, format));
         });

@@ -66,7 +66,6 @@ impl Observer {
 /// An event and its outcome.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-#[doc(alias = "notification")]
 pub struct Observed {
     /// The event's route.
     pub route: Arc<str>,
@@ -86,7 +85,6 @@ pub struct Observed {
 /// [`RouteHealth::watch`](crate::RouteHealth::watch) for outages.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-#[doc(alias = "outcome")]
 pub enum Became {
     /// The destination acknowledged the event.
     Published,

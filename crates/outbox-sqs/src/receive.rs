@@ -96,7 +96,7 @@ mod tests {
 
     #[test]
     fn events_round_trip_in_an_sns_envelope() {
-        round_trip::events_come_back(|format, event| {
+        round_trip::check_round_trips(|format, event| {
             let sent = encode(event, &config().with_format(format.clone())).ok()?;
             Some(receive(format, &message([], enveloped(sent))))
         });
@@ -115,7 +115,7 @@ mod tests {
 
     #[test]
     fn events_round_trip() {
-        round_trip::events_come_back(|format, event| {
+        round_trip::check_round_trips(|format, event| {
             let sent = encode(event, &config().with_format(format.clone())).ok()?;
             Some(receive(format, &message(sent.attributes, sent.body)))
         });
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn decoder_does_not_panic_on_arbitrary_messages() {
-        round_trip::foreign_messages_do_no_harm(|format, headers, body| {
+        round_trip::check_arbitrary_messages(|format, headers, body| {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             let attributes = headers.into_iter().map(|(name, value)| (name, text(&value)));
             let _ = receive(format, &message(attributes, text(&body)));

@@ -40,7 +40,6 @@ pub struct Verdict {
     /// Committed events that never arrived.
     pub lost: usize,
     /// Distinct events that arrived but were rolled back or never recorded.
-    #[doc(alias = "phantom")]
     pub invented: usize,
     /// Duplicate deliveries of committed events.
     pub duplicates: usize,
@@ -79,7 +78,6 @@ impl History {
 
     /// Checks the deliveries, given in arrival order and including duplicates.
     #[must_use]
-    #[doc(alias = "check")]
     pub fn judge(&self, arrivals: impl IntoIterator<Item = EventId>) -> Verdict {
         let mut verdict =
             Verdict { committed: self.committed.len(), contradictory: self.contradictory.len(), ..Verdict::default() };

@@ -149,8 +149,7 @@ fn is_same_payload(sent: &Payload, received: &Bytes) -> bool {
 ///
 /// # Panics
 /// If an event changes. The message shows the minimal failing event.
-#[doc(alias = "check_round_trips")]
-pub fn events_come_back(pass: impl Fn(&Format, &Envelope) -> Option<Result<Received, Unreadable>>) {
+pub fn check_round_trips(pass: impl Fn(&Format, &Envelope) -> Option<Result<Received, Unreadable>>) {
     for format in formats() {
         let mut runner = TestRunner::new(config(cases()));
         let mut passed = std::cell::Cell::new(0);
@@ -185,8 +184,7 @@ pub fn events_come_back(pass: impl Fn(&Format, &Envelope) -> Option<Result<Recei
 ///
 /// # Panics
 /// If `read` panics.
-#[doc(alias = "check_arbitrary_messages")]
-pub fn foreign_messages_do_no_harm(read: impl Fn(&Format, Vec<(String, Vec<u8>)>, Bytes)) {
+pub fn check_arbitrary_messages(read: impl Fn(&Format, Vec<(String, Vec<u8>)>, Bytes)) {
     let value = || {
         let known = select(KNOWN_VALUES.to_vec()).prop_map(|value| value.as_bytes().to_vec());
         prop_oneof![2 => known, 1 => proptest::collection::vec(any::<u8>(), 0..40)]

@@ -41,7 +41,6 @@ use crate::transmit::{OnStaleConnection, Transmitter, retire};
 ///
 /// A publish takes at most this plus the connect and request timeouts, which by default fits within the relay's publish
 /// timeout of 30 s. It is long enough for a typical receiver to process all the events that a relay has in flight.
-#[doc(alias = "slot_wait_timeout")]
 pub const TURN_PATIENCE: Duration = Duration::from_secs(8);
 /// How long an idle connection stays in the pool. Servers close idle connections after five seconds or more
 /// (`keepAliveTimeout` in Node.js). A request that races with such a close is unconfirmed, so the client closes first.
@@ -152,7 +151,6 @@ impl WebhookPublisher {
     ///
     /// # Errors
     /// Returns the errors of the check, or `Misconfigured` if the response is not HTTP.
-    #[doc(alias = "probe")]
     pub async fn examine(&self) -> Result<(), PublishError> {
         self.check().await?;
         let Some(connector) = &self.connector else { return Ok(()) };

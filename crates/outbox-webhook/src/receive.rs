@@ -44,7 +44,7 @@ mod tests {
 
     #[test]
     fn events_round_trip() {
-        round_trip::events_come_back(|format, event| {
+        round_trip::check_round_trips(|format, event| {
             let rules = EncodeSettings {
                 endpoint: Endpoint::parse("https://h/").unwrap(),
                 format: format.clone(),
@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn decoder_does_not_panic_on_arbitrary_requests() {
-        round_trip::foreign_messages_do_no_harm(|format, headers, body| {
+        round_trip::check_arbitrary_messages(|format, headers, body| {
             let valid = |(name, value): (String, Vec<u8>)| {
                 Some((HeaderName::from_bytes(name.as_bytes()).ok()?, HeaderValue::from_bytes(&value).ok()?))
             };

@@ -232,7 +232,6 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     /// # }
     /// ```
     #[must_use]
-    #[doc(alias = "middleware", alias = "layer")]
     pub fn wrap<Error, F>(mut self, wrapper: F) -> Self
     where
         Error: Into<HandlerError> + 'static, // a closure is `async move |…| -> anyhow::Result<()> { … }`

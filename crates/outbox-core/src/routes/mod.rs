@@ -84,8 +84,7 @@ impl Routes {
 
     /// Returns the index of the first route that matches events of these types, if any.
     #[must_use]
-    #[doc(alias = "index_of")]
-    pub fn place_of(&self, aggregate_type: &str, event_type: &str) -> Option<usize> {
+    pub fn index_of(&self, aggregate_type: &str, event_type: &str) -> Option<usize> {
         self.0.iter().position(|route| route.filter.matches(aggregate_type, event_type))
     }
 
@@ -167,16 +166,14 @@ impl Selection {
 
     /// The route's zero-based index in the list.
     #[must_use]
-    #[doc(alias = "index")]
-    pub const fn place(&self) -> usize {
+    pub const fn index(&self) -> usize {
         self.index
     }
 
     /// Whether this route is the first to match events of these types.
     #[must_use]
-    #[doc(alias = "matches")]
-    pub fn takes(&self, aggregate_type: &str, event_type: &str) -> bool {
-        self.routes.place_of(aggregate_type, event_type) == Some(self.index)
+    pub fn matches(&self, aggregate_type: &str, event_type: &str) -> bool {
+        self.routes.index_of(aggregate_type, event_type) == Some(self.index)
     }
 }
 
@@ -211,11 +208,11 @@ mod tests {
             routes(&[("a", &["order"], &["order.*"]), ("b", &["order", "cart"], &[]), ("c", &[], &["*.late"])]);
         let routes = routes.unwrap();
         let check = |aggregate_type: &str, event_type: &str, place: Option<usize>| {
-            assert_eq!(routes.place_of(aggregate_type, event_type), place, "{aggregate_type} {event_type}");
+            assert_eq!(routes.index_of(aggregate_type, event_type), place, "{aggregate_type} {event_type}");
             for (at, (name, _)) in routes.iter().enumerate() {
                 let selection = routes.selection(name).unwrap();
-                assert_eq!((selection.place(), selection.name()), (at, name));
-                assert_eq!(selection.takes(aggregate_type, event_type), place == Some(at));
+                assert_eq!((selection.index(), selection.name()), (at, name));
+                assert_eq!(selection.matches(aggregate_type, event_type), place == Some(at));
             }
         };
         check("order", "order.placed", Some(0));

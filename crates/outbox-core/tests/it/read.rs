@@ -36,7 +36,7 @@ fn structured(body: &str) -> Result<Received, Unreadable> {
 
 #[test]
 fn rendered_events_round_trip() {
-    round_trip::events_come_back(|format, event| {
+    round_trip::check_round_trips(|format, event| {
         let message = format.render(event, "ce-");
         let system = message.system.iter().map(|(name, value)| (name.as_ref(), value.as_ref()));
         let headers = system.chain(message.event_headers()).chain([("content-type", message.content_type.as_ref())]);
@@ -47,7 +47,7 @@ fn rendered_events_round_trip() {
 #[test]
 fn arbitrary_messages_do_not_panic_decoder() {
     for prefix in ["ce-", ""] {
-        round_trip::foreign_messages_do_no_harm(|format, headers, body| drop(format.read(headers, body, prefix)));
+        round_trip::check_arbitrary_messages(|format, headers, body| drop(format.read(headers, body, prefix)));
     }
 }
 

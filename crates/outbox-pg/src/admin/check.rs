@@ -1,7 +1,6 @@
 //! Checks whether a database is configured correctly for an outbox.
 //!
-//! [`facts`] runs the queries, and [`Facts::findings`] then turns their results into errors and warnings. In the names
-//! of this module, a *right* is a PostgreSQL privilege.
+//! [`facts`] runs the queries, and [`Facts::findings`] then turns their results into errors and warnings.
 
 use std::cmp::Reverse;
 use std::fmt;
@@ -28,10 +27,10 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
 
     let server = ServerFacts::read(conn).await?;
     let table = TableFacts::read(conn, schema).await?;
-    let missing_rights = MissingRightRow::read_all(conn, schema).await?;
+    let missing_privileges = MissingPrivilegeRow::read_all(conn, schema).await?;
 
     // Read `_sqlx_migrations` only if the role may, because a permission error would abort the transaction.
-    let can_read_migrations = !missing_rights.iter().any(MissingRightRow::hides_migrations);
+    let can_read_migrations = !missing_privileges.iter().any(MissingPrivilegeRow::hides_migrations);
     let migrations = if can_read_migrations { Some(migrate::status(conn, schema).await?) } else { None };
 
     // A replica is reported as an error in any case, so its data is not checked.
@@ -45,7 +44,7 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
     let layout = layout::read(conn, schema).await?;
     tx.commit().await?;
 
-    let missing_rights = missing_rights.into_iter().map(|row| row.describe(schema, &server.role)).collect();
+    let missing_privileges = missing_privileges.into_iter().map(|row| row.describe(schema, &server.role)).collect();
     Ok(Facts {
         server_major: server.major_version,
         in_recovery: server.in_recovery,
@@ -59,7 +58,7 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
         schema: schema.quoted().to_owned(),
         migrations,
         table,
-        missing_rights,
+        missing_privileges,
         data_problems: data_problems.iter().map(|problem| problem.message(schema.quoted())).collect(),
         has_empty_config: data_problems.contains(&DataProblem::EmptyConfig),
         layout,
@@ -138,8 +137,7 @@ pub struct Facts {
     /// The properties of the table `events` and of the outbox's other objects, or `None` if `events` does not exist.
     pub table: Option<TableFacts>,
     /// Privileges that a relay needs and this role lacks.
-    #[doc(alias = "missing_privileges")]
-    pub missing_rights: Vec<MissingRight>,
+    pub missing_privileges: Vec<MissingPrivilege>,
     /// Problems with stored data, such as an id sequence that is behind its table. Each message includes the fix.
     pub data_problems: Vec<String>,
     /// Whether `data_problems` includes `DataProblem::EmptyConfig`, the only one of them that stops every relay.
@@ -222,8 +220,8 @@ impl Facts {
     }
 
     fn check_rights(&self, findings: &mut Vec<Finding>) {
-        for MissingRight { right, object, grant } in &self.missing_rights {
-            findings.push(Finding::error(format!("role {} lacks {right} ON {object}: {grant}", self.role)));
+        for MissingPrivilege { privilege, object, grant } in &self.missing_privileges {
+            findings.push(Finding::error(format!("role {} lacks {privilege} ON {object}: {grant}", self.role)));
         }
     }
 
@@ -406,10 +404,9 @@ impl TableFacts {
 /// A privilege that a relay needs and the role lacks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-#[doc(alias = "MissingPrivilege")]
-pub struct MissingRight {
+pub struct MissingPrivilege {
     /// The privilege, for example `SELECT`.
-    pub right: String,
+    pub privilege: String,
     /// `SCHEMA`, `TABLE` or `SEQUENCE`, and the quoted name.
     pub object: String,
     /// The statement that grants it.
@@ -488,36 +485,36 @@ impl ServerFacts {
 }
 
 /// A row of `check_rights.sql`.
-struct MissingRightRow {
-    right: String,
+struct MissingPrivilegeRow {
+    privilege: String,
     /// `SCHEMA`, `TABLE` or `SEQUENCE`.
     kind: String,
     /// The name of the table or sequence, or `None` for the schema.
     relation: Option<String>,
 }
 
-impl MissingRightRow {
+impl MissingPrivilegeRow {
     async fn read_all(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Self>, sqlx::Error> {
         let query = statement::query_as(include_str!("sql/check_rights.sql")).bind(schema.as_str());
         let rows: Vec<(String, String, Option<String>)> = query.fetch_all(conn).await?;
-        Ok(rows.into_iter().map(|(right, kind, relation)| Self { right, kind, relation }).collect())
+        Ok(rows.into_iter().map(|(privilege, kind, relation)| Self { privilege, kind, relation }).collect())
     }
 
-    /// Whether the lack of this right keeps the role from reading the table `_sqlx_migrations`.
+    /// Whether the lack of this privilege keeps the role from reading the table `_sqlx_migrations`.
     fn hides_migrations(&self) -> bool {
         self.kind == "SCHEMA" || self.relation.as_deref() == Some("_sqlx_migrations")
     }
 
-    /// Adds the object's full name, and the statement that grants the right to `role`.
-    fn describe(self, schema: &SchemaName, role: &str) -> MissingRight {
-        let Self { right, kind, relation } = self;
+    /// Adds the object's full name, and the statement that grants the privilege to `role`.
+    fn describe(self, schema: &SchemaName, role: &str) -> MissingPrivilege {
+        let Self { privilege, kind, relation } = self;
 
         let object = match relation {
             Some(relation) => format!("{kind} {}.{relation}", schema.quoted()),
             None => format!("{kind} {}", schema.quoted()),
         };
-        let grant = format!("GRANT {right} ON {object} TO {role};");
-        MissingRight { right, object, grant }
+        let grant = format!("GRANT {privilege} ON {object} TO {role};");
+        MissingPrivilege { privilege, object, grant }
     }
 }
 
@@ -543,7 +540,7 @@ impl DataProblem {
             problems.push(Self::SequenceBehind { message });
         }
 
-        // This query yields `false` if the table or a right is missing, which other checks report.
+        // This query yields `false` if the table or a privilege is missing, which other checks report.
         let empty_config_query = schema.sql(include_str!("sql/check_config_row.sql"));
         if is_true(conn, &empty_config_query).await? {
             problems.push(Self::EmptyConfig);

@@ -50,7 +50,7 @@ pub async fn find(
     most: u32,
     limit: Duration,
 ) -> Result<Vec<Published>, sqlx::Error> {
-    let mut tx = operator::begin_looking(conn, limit).await?;
+    let mut tx = operator::begin_read_only(conn, limit).await?;
 
     // Wait for any transaction that is moving rows into a new partition. The scan would otherwise miss those rows.
     tx.execute(sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("sql/history_wait.sql"))))).await?;

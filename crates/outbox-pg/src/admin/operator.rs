@@ -88,8 +88,10 @@ pub async fn login(conn: &mut PgConnection, schema: &SchemaName) -> Result<(Stri
 ///
 /// # Errors
 /// Returns the database error.
-#[doc(alias = "begin_read_only")]
-pub async fn begin_looking(conn: &mut PgConnection, limit: Duration) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
+pub async fn begin_read_only(
+    conn: &mut PgConnection,
+    limit: Duration,
+) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
     // Use at least 1 ms, because PostgreSQL treats a timeout of zero as no timeout.
     let limit_ms = limit.as_millis().max(1);
     let begin = include_str!("sql/operator_read_only.sql").replace("{limit_ms}", &limit_ms.to_string());

@@ -41,7 +41,7 @@ impl Routing {
     #[must_use]
     pub fn route_of(&self, aggregate_type: &str, event_type: &str) -> Option<&str> {
         let routes = self.routes.as_ref()?;
-        let index = routes.place_of(aggregate_type, event_type)?;
+        let index = routes.index_of(aggregate_type, event_type)?;
         routes.iter().nth(index).map(|(name, _)| name)
     }
 

@@ -63,7 +63,6 @@ pub struct RouteOwner {
     /// The time until the lease expires, by the database clock. Zero if it has expired, `None` without a relay.
     pub lease_left: Option<Duration>,
     /// How many owners in a row have died, that is, stopped without releasing a bucket. The maximum over these buckets.
-    #[doc(alias = "crashes")]
     pub deaths: u32,
     /// The fingerprint of the relay's routes, if it is still registered. The relay is on standby unless this equals
     /// [`Status::in_force`].
@@ -71,8 +70,7 @@ pub struct RouteOwner {
     /// The relay's last health report, or `None` if it sends none or uses a format that this version cannot read.
     pub condition: Option<Condition>,
     /// The age of the health report in `condition`.
-    #[doc(alias = "report_age")]
-    pub told_ago: Option<Duration>,
+    pub report_age: Option<Duration>,
 }
 
 /// The backlog and relay ownership of an outbox.
@@ -85,7 +83,6 @@ pub struct Status {
     pub owners: Vec<RouteOwner>,
     /// The fingerprint of the routes that are in force; only relays with this fingerprint may own buckets. `None`
     /// before the first relay has run.
-    #[doc(alias = "active_fingerprint")]
     pub in_force: Option<String>,
     /// Events that are committed but not yet acknowledged by the broker.
     pub pending: Pending,
@@ -283,7 +280,7 @@ impl RouteOwner {
             deaths: u32::try_from(row.try_get::<i32, _>("deaths")?).unwrap_or(0),
             fingerprint: row.try_get("config_fingerprint")?,
             condition: row.try_get::<Option<&str>, _>("condition")?.and_then(Condition::from_json),
-            told_ago: row.try_get::<Option<i64>, _>("told_ago")?.map(duration),
+            report_age: row.try_get::<Option<i64>, _>("report_age")?.map(duration),
         })
     }
 }

@@ -36,7 +36,7 @@ impl Hint {
     /// Whether the event may belong to a route that owns these buckets.
     pub(super) fn concerns(&self, route: &Selection, buckets: Buckets) -> bool {
         self.bucket.is_none_or(|bucket| buckets.contains(bucket))
-            && self.types.as_ref().is_none_or(|types| route.takes(&types.aggregate_type, &types.event_type))
+            && self.types.as_ref().is_none_or(|types| route.matches(&types.aggregate_type, &types.event_type))
     }
 }
 
@@ -97,7 +97,7 @@ mod tests {
                 (0..rng.usize(1..5)).map(|_| rng.choice(['a', 'b', ' ', '\n', '7', 'é']).unwrap()).collect()
             };
             let (aggregate_type, event_type) = (name(), name());
-            let owner = routes.iter().find(|route| route.takes(&aggregate_type, &event_type)).unwrap();
+            let owner = routes.iter().find(|route| route.matches(&aggregate_type, &event_type)).unwrap();
             let payload = format!("9 63 {aggregate_type}\n{event_type}");
             assert!(Hint::parse(&payload).concerns(owner, Buckets::NONE.with(63)), "{payload:?}");
             let noise = format!("{aggregate_type}{event_type}");

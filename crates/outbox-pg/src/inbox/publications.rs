@@ -8,7 +8,7 @@ use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgTransaction, Row as _};
 
 use crate::SchemaName;
-use crate::admin::operator::{Selector, begin_looking as begin_read_only, system_time};
+use crate::admin::operator::{Selector, begin_read_only, system_time};
 use crate::db::statement;
 
 /// One pass over the history, in no particular order. It reads from a cursor, so all pages share one snapshot.

@@ -14,7 +14,7 @@ use super::publications::Publication;
 use super::row::column;
 use super::{Inbox, MIN_RETENTION};
 use crate::SchemaName;
-use crate::admin::operator::{begin_looking as begin_read_only, micros, system_time};
+use crate::admin::operator::{begin_read_only, micros, system_time};
 use crate::db::{session, sqlstate, statement};
 
 /// One consumer's entries in its inbox.

@@ -7,7 +7,7 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 
 use super::publications::filter_arguments;
 use crate::SchemaName;
-use crate::admin::operator::{Selector, begin_looking as begin_read_only};
+use crate::admin::operator::{Selector, begin_read_only};
 use crate::db::statement;
 
 /// Counts the pending events and the dead letters that `selector` matches. It leaves out replayed events, which have

@@ -93,7 +93,7 @@ impl Retention {
     }
 
     /// Keeps dead letters for `keep`. Default: forever. Each deleted batch is audited. The relay's role needs the
-    /// additional privileges listed by [`missing_rights_to_dead_letters`].
+    /// additional privileges listed by [`missing_dead_letter_privileges`].
     #[must_use]
     pub const fn with_dead_letters(mut self, keep: Duration) -> Self {
         self.keep_dead_letters = Some(keep);
@@ -455,8 +455,10 @@ pub async fn count(conn: &mut PgConnection, schema: &SchemaName, before: SystemT
 ///
 /// # Errors
 /// Returns the database error.
-#[doc(alias = "missing_history_privileges")]
-pub async fn missing_rights(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<String>, sqlx::Error> {
+pub async fn missing_history_privileges(
+    conn: &mut PgConnection,
+    schema: &SchemaName,
+) -> Result<Vec<String>, sqlx::Error> {
     missing_privileges(conn, schema, include_str!("sql/history_rights.sql")).await
 }
 
@@ -464,8 +466,7 @@ pub async fn missing_rights(conn: &mut PgConnection, schema: &SchemaName) -> Res
 ///
 /// # Errors
 /// Returns the database error.
-#[doc(alias = "missing_dead_letter_privileges")]
-pub async fn missing_rights_to_dead_letters(
+pub async fn missing_dead_letter_privileges(
     conn: &mut PgConnection,
     schema: &SchemaName,
 ) -> Result<Vec<String>, sqlx::Error> {

@@ -275,7 +275,6 @@ impl Sampler {
 /// The latest sample. A field is `None` if its query failed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
-#[doc(alias = "Gauges")]
 pub struct Figures {
     /// Events of all routes that are committed but not yet acknowledged by the broker.
     pub pending: Option<Pending>,
@@ -310,7 +309,6 @@ pub struct Figures {
 
 /// A handle to the latest sample. Cheap to clone; never queries the database.
 #[derive(Debug, Clone)]
-#[doc(alias = "LatestGauges")]
 pub struct LatestFigures(watch::Receiver<Figures>);
 
 impl LatestFigures {

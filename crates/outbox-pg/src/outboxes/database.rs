@@ -205,7 +205,7 @@ async fn read_routing_and_backlog(
     conn: &mut PgConnection,
     schema: &SchemaName,
 ) -> sqlx::Result<(Routing, Vec<routes::Backlog>)> {
-    let mut read_only_tx = operator::begin_looking(conn, QUERY_TIMEOUT).await?;
+    let mut read_only_tx = operator::begin_read_only(conn, QUERY_TIMEOUT).await?;
     let routing = routes::list(&mut read_only_tx, schema).await?;
     let backlog = routes::backlog(&mut read_only_tx, schema).await?;
     read_only_tx.commit().await?;

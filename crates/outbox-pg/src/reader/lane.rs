@@ -113,7 +113,7 @@ impl Lane for PgLane {
     }
 
     /// Sets the buckets to read. `gained` are those among them that another relay may have owned until now.
-    fn turn_to(&mut self, buckets: Buckets, gained: Buckets) {
+    fn set_buckets(&mut self, buckets: Buckets, gained: Buckets) {
         self.source.buckets = buckets;
 
         // Earlier reads have filtered out the events of the gained buckets, so scan the table again from the start.

@@ -32,7 +32,7 @@ impl Matching {
         let routes = selection.routes();
 
         // The filters of the earlier routes, followed by the route's own.
-        let filters: Vec<&Filter> = routes.iter().map(|(_, filter)| filter).take(selection.place() + 1).collect();
+        let filters: Vec<&Filter> = routes.iter().map(|(_, filter)| filter).take(selection.index() + 1).collect();
         match filters.split_last() {
             Some((filter, earlier)) => Self::new(filter, earlier),
             None => Self::new(&Filter::default(), &[]),

@@ -182,7 +182,7 @@ mod tests {
             let mut pauses = paused("y");
             transfer(&mut pauses, &old, &new);
             for (aggregate_type, event_type) in names.iter().flat_map(|one| names.map(|other| (one, other))) {
-                let route = |routes: &Routes| routes.place_of(aggregate_type, event_type).map(|at| ["x", "y", "z"][at]);
+                let route = |routes: &Routes| routes.index_of(aggregate_type, event_type).map(|at| ["x", "y", "z"][at]);
                 if let (Some("y"), Some(heir)) = (route(&old), route(&new)) {
                     assert!(pauses.contains_key(heir), "{aggregate_type} {event_type}: {old:?} to {new:?}");
                 }

@@ -91,9 +91,9 @@ async fn missing_privileges_are_reported_with_working_grants() {
 
     let before = facts(&mut conn, &SchemaName::default()).await.unwrap();
     assert!(before.migrations.is_none());
-    assert!(before.missing_rights.len() > 20, "{before:?}");
-    for right in &before.missing_rights {
-        run(&mut admin, &right.grant).await.unwrap();
+    assert!(before.missing_privileges.len() > 20, "{before:?}");
+    for privilege in &before.missing_privileges {
+        run(&mut admin, &privilege.grant).await.unwrap();
     }
     assert_single_finding(&findings(&mut conn).await, Severity::Error, "row-level security on \"outbox\".events");
     run(&mut admin, "ALTER TABLE outbox.events DISABLE ROW LEVEL SECURITY").await.unwrap();

@@ -8,7 +8,7 @@ use outbox_fixtures::committed;
 use outbox_pg::dead_letters::Redriven;
 use outbox_pg::inbox::{Arrival, Inbox};
 use outbox_pg::operator::{Operator, Selector};
-use outbox_pg::retention::missing_rights;
+use outbox_pg::retention::missing_history_privileges;
 use outbox_pg::{Outbox, PgConfig, PgStore, SchemaName, history};
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection};
 use uuid::Uuid;
@@ -185,17 +185,17 @@ async fn replay_enqueues_nothing_if_history_rows_were_rewritten_after_the_search
 async fn missing_retention_privileges_are_reported_with_working_grants() {
     let database = Database::migrated("history_rights");
     let (schema, mut conn) = (SchemaName::default(), database.connect().await);
-    assert_eq!(missing_rights(&mut conn, &schema).await.unwrap(), [""; 0]);
+    assert_eq!(missing_history_privileges(&mut conn, &schema).await.unwrap(), [""; 0]);
     let role = format!("keeper_{}", database.name());
     run(&mut conn, &format!("CREATE ROLE \"{role}\"; GRANT USAGE ON SCHEMA outbox TO \"{role}\"")).await.unwrap();
     let mut maintainer = database.connect().await;
     run(&mut maintainer, &format!("SET SESSION AUTHORIZATION \"{role}\"")).await.unwrap();
-    let missing = missing_rights(&mut maintainer, &schema).await.unwrap();
+    let missing = missing_history_privileges(&mut maintainer, &schema).await.unwrap();
     assert_eq!(missing.len(), 2, "{missing:?}");
     for statement in missing {
         run(&mut conn, &statement).await.unwrap();
     }
-    assert_eq!(missing_rights(&mut maintainer, &schema).await.unwrap(), [""; 0]);
+    assert_eq!(missing_history_privileges(&mut maintainer, &schema).await.unwrap(), [""; 0]);
     // The functions are `SECURITY DEFINER`, so they must not resolve table names to the caller's temporary tables.
     run(&mut maintainer, "CREATE TEMP TABLE history_default AS SELECT timestamptz '2020-01-01' AS published_at")
         .await

@@ -50,13 +50,13 @@ async fn status_reports_backlog_retries_and_owners() {
     let [owned, free, standby] = report.owners.as_slice() else { panic!("{:?}", report.owners) };
     assert_eq!((owned.buckets, owned.name.as_deref(), owned.deaths), (60, Some("one"), 1));
     // The owner has no condition, like a relay of an older version. The second relay has a condition but no buckets.
-    assert_eq!((&owned.condition, owned.told_ago), (&None, None));
+    assert_eq!((&owned.condition, owned.report_age), (&None, None));
     assert_eq!(
         (standby.buckets, standby.name.as_deref(), standby.fingerprint.as_deref()),
         (0, Some("1 hour"), Some("other"))
     );
     assert_eq!(standby.condition.as_ref().unwrap().breaker, Some(BreakerState::Open));
-    assert!(standby.told_ago.is_some());
+    assert!(standby.report_age.is_some());
     assert_eq!(owned.lease_left.unwrap().as_secs() / 60, 59);
     assert_eq!((free.buckets, free.owner, free.lease_left), (4, None, None));
     let last = pending(&mut conn, &schema, 2).await.unwrap();

@@ -207,7 +207,7 @@ async fn missing_retention_privileges(
 ) -> Result<Vec<Finding>> {
     let mut warnings = Vec::new();
     if requirements.keeps_history {
-        let for_history = run_query(schema, retention::missing_rights(connection, schema)).await?;
+        let for_history = run_query(schema, retention::missing_history_privileges(connection, schema)).await?;
         for privilege in for_history {
             let text = format!("this role cannot maintain history partitions: {privilege}");
             warnings.push(Finding::database_warning(text));
@@ -215,7 +215,7 @@ async fn missing_retention_privileges(
     }
 
     if requirements.expires_dead_letters {
-        let for_dead_letters = run_query(schema, retention::missing_rights_to_dead_letters(connection, schema)).await?;
+        let for_dead_letters = run_query(schema, retention::missing_dead_letter_privileges(connection, schema)).await?;
         for privilege in for_dead_letters {
             let text = format!("this role cannot delete expired dead letters: {privilege}");
             warnings.push(Finding::database_warning(text));

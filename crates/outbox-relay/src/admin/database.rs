@@ -162,7 +162,7 @@ macro_rules! read {
             let timeout = $database.limits.read_timeout;
             let (connection, schema) = $database.ensure_open().await?;
 
-            let mut transaction = run_query(schema, outbox_pg::operator::begin_looking(connection, timeout)).await?;
+            let mut transaction = run_query(schema, outbox_pg::operator::begin_read_only(connection, timeout)).await?;
             let result = run_query(schema, $function(&mut transaction, schema $(, $argument)*)).await?;
             run_query(schema, transaction.commit()).await?;
             Ok::<_, $crate::admin::AdminError>(result)

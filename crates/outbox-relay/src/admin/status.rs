@@ -148,7 +148,7 @@ impl Owner {
             consecutive_crashes: row.deaths,
             standby,
             config: row.fingerprint,
-            told_seconds: seconds(row.told_ago),
+            told_seconds: seconds(row.report_age),
             condition: row.condition,
             problem: relay_id.and_then(|id| first_problem(routing, id)),
         }

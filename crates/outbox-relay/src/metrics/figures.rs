@@ -8,7 +8,6 @@ use std::time::Duration;
 /// Values supplied from outside the engine. Fields that are `None` are omitted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-#[doc(alias = "external_metrics")]
 pub struct Outside {
     /// Whether the relay is listening for commit notifications; `None` if it only polls.
     pub listener_up: Option<bool>,
@@ -23,7 +22,6 @@ pub struct Outside {
 /// Database gauges across all routes. Values that could not be queried are `None`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-#[doc(alias = "database_stats")]
 pub struct DatabaseFigures {
     /// Events that are committed and not yet confirmed.
     pub pending: Option<u64>,
@@ -78,7 +76,6 @@ impl From<outbox_pg::Figures> for DatabaseFigures {
 /// The state of the capture slot.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-#[doc(alias = "slot_stats")]
 pub struct SlotFigures {
     /// Whether a process reads the slot.
     pub active: bool,
@@ -93,7 +90,6 @@ pub struct SlotFigures {
 /// Rows that this process's retention runs have deleted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-#[doc(alias = "retention_stats")]
 pub struct RetentionFigures {
     /// Time since retention last ran to completion, or since the process started.
     pub age: Duration,
@@ -113,7 +109,6 @@ impl From<&outbox_pg::RetentionHealth> for RetentionFigures {
 /// The state of this process's WAL capture.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
-#[doc(alias = "capture_stats")]
 pub struct CaptureFigures {
     /// The number of events copied from the WAL, including malformed ones.
     pub events: u64,

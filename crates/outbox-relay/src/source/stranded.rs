@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::Predecessor;
 use outbox_pg::inbox::directory::{queued_events, stranded_events};
-use outbox_pg::operator::begin_looking;
+use outbox_pg::operator::begin_read_only;
 use sqlx::PgConnection;
 
 use crate::command_line::with_outbox;
@@ -21,7 +21,7 @@ const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(10);
 /// Describes the first of these consumers that has events and no relay. One that cannot be read is another service's.
 pub(crate) async fn find_stranded(conn: &mut PgConnection, queues: &[SchemaName]) -> Option<Problem> {
     for queue in queues {
-        let mut tx = begin_looking(conn, TIMEOUT).await.ok()?;
+        let mut tx = begin_read_only(conn, TIMEOUT).await.ok()?;
         let count = stranded_events(&mut tx, queue).await.unwrap_or(0);
         if count > 0 {
             let cause = format!(
@@ -42,7 +42,7 @@ pub(crate) async fn find_stranded(conn: &mut PgConnection, queues: &[SchemaName]
 pub(super) async fn reason_to_wait_for(conn: &mut PgConnection, predecessor: &Predecessor) -> Option<String> {
     let Predecessor { name, schema, queue, .. } = predecessor;
 
-    let count = async { queued_events(&mut *begin_looking(conn, PREDECESSOR_TIMEOUT).await?, queue).await };
+    let count = async { queued_events(&mut *begin_read_only(conn, PREDECESSOR_TIMEOUT).await?, queue).await };
     match count.await {
         Ok(0) => None,
         Ok(count) => Some(format!(

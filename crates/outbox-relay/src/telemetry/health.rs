@@ -62,7 +62,6 @@ impl RouteHealth {
 
     /// The number of times that the route's loop has turned (iterated), for detecting a busy loop.
     #[must_use]
-    #[doc(alias = "iterations")]
     pub fn turns(&self) -> u64 {
         self.heartbeat.iterations.load(Relaxed)
     }

@@ -18,7 +18,6 @@ pub struct RouteStatus {
     /// How many of the route's 64 buckets this relay owns.
     pub buckets: usize,
     /// Whether this relay owns the route's first bucket. That relay runs the tasks that must run on only one relay.
-    #[doc(alias = "is_leader")]
     pub leads: bool,
     /// How this relay's routes differ from the active ones. A standby relay is ready once it has reached its
     /// destination, so a rolling update can proceed.

@@ -75,7 +75,6 @@ impl Traces {
     /// `route` and `system` become span attributes. `system` is `messaging.system`: `rabbitmq`, `kafka`, `aws_sqs` or
     /// another short name.
     #[must_use]
-    #[doc(alias = "instrument")]
     pub fn watch(&self, publisher: Arc<dyn Publisher>, route: &str, system: &'static str) -> Arc<dyn Publisher> {
         let watched = Arc::new(SharedAttributes { route: route.to_owned(), system });
         Arc::new(Traced { inner: publisher, tracer: Recorder { watched, spans: self.spans.clone() } })

@@ -18,7 +18,7 @@ fn with_route_header(mut event: Envelope) -> Envelope {
 /// The emulator enforces neither the attribute limit of raw delivery nor the rule for values that filters read.
 #[test]
 fn events_round_trip_in_attributes_that_sns_can_filter_and_deliver_raw() {
-    round_trip::events_come_back(|format, event| {
+    round_trip::check_round_trips(|format, event| {
         let sent = encode(&with_route_header(event.clone()), &config().with_format(format.clone())).ok()?;
         assert!(sent.attributes.len() <= 10);
         for (name, value) in &sent.attributes {

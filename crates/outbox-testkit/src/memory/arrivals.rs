@@ -65,7 +65,6 @@ impl PublisherView<'_> {
     /// Order violations: events first delivered after a later event of their aggregate. Each pair holds the row IDs of
     /// the later and the earlier event.
     #[must_use]
-    #[doc(alias = "order_violations")]
     pub fn inversions(&self) -> Vec<(i64, i64)> {
         let (mut seen, mut highest) = (HashSet::new(), HashMap::<_, i64>::new());
         let mut inversions = Vec::new();
@@ -81,14 +80,12 @@ impl PublisherView<'_> {
 
     /// The number of duplicate deliveries.
     #[must_use]
-    #[doc(alias = "duplicates")]
     pub fn copies(&self) -> usize {
         self.state.delivered.len() - self.state.seen.len()
     }
 
     /// The number of times this event was passed to `publish`, regardless of outcome.
     #[must_use]
-    #[doc(alias = "publish_count")]
     pub fn times(&self, event: EventId) -> usize {
         self.state.times.get(&event).copied().unwrap_or(0)
     }

@@ -7,7 +7,6 @@ use tokio::sync::watch;
 
 /// The timeout, on Tokio's clock, after which waits on the memory store and publisher panic. Long enough for any retry
 /// schedule under paused time.
-#[doc(alias = "timeout")]
 pub const PATIENCE: Duration = Duration::from_secs(3600);
 
 /// A barrier that blocks calls until released. Clones share the barrier.
@@ -29,7 +28,6 @@ pub const PATIENCE: Duration = Duration::from_secs(3600);
 /// # });
 /// ```
 #[derive(Debug, Clone)]
-#[doc(alias = "barrier")]
 pub struct Hold {
     state: Arc<watch::Sender<State>>,
 }

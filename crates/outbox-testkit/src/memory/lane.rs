@@ -39,8 +39,8 @@ impl EventFilter {
     fn matches(&self, row: &Row) -> bool {
         let (aggregate_type, event_type) = (&row.envelope.aggregate_type, &row.envelope.event_type);
         match self {
-            Self::Route(selection) => selection.takes(aggregate_type, event_type),
-            Self::Unrouted(routes) => routes.place_of(aggregate_type, event_type).is_none(),
+            Self::Route(selection) => selection.matches(aggregate_type, event_type),
+            Self::Unrouted(routes) => routes.index_of(aggregate_type, event_type).is_none(),
         }
     }
 }
@@ -229,7 +229,7 @@ impl Lane for MemoryLane {
         connection.call(Call::Sweep, work).await?
     }
 
-    fn turn_to(&mut self, buckets: Buckets, gained: Buckets) {
+    fn set_buckets(&mut self, buckets: Buckets, gained: Buckets) {
         self.buckets = buckets;
         if !gained.is_empty() {
             self.cursor = 0;

@@ -76,8 +76,7 @@ impl StoreView<'_> {
 
     /// The total number of rows scanned by reads for new events, including rows of other routes.
     #[must_use]
-    #[doc(alias = "rows_scanned")]
-    pub const fn looked_at(&self) -> u64 {
+    pub const fn rows_scanned(&self) -> u64 {
         self.tables.rows_scanned
     }
 
@@ -97,7 +96,6 @@ impl StoreView<'_> {
     /// The highest crash count among the route's buckets. A bucket's crash count is the number of consecutive owners
     /// that stopped without releasing it.
     #[must_use]
-    #[doc(alias = "unclean_exits")]
     pub fn deaths(&self, route: &str) -> u32 {
         self.tables.owners.deaths(route)
     }

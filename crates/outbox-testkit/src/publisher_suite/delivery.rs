@@ -11,8 +11,7 @@ use super::{
 use crate::tier::workload;
 
 /// Every event arrives once, with its ID, payload and headers unchanged.
-#[doc(alias = "delivers_id_payload_and_headers_unchanged")]
-pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn PublisherHarness) {
+pub async fn delivers_id_payload_and_headers_unchanged(harness: &dyn PublisherHarness) {
     let mut batch = events(4);
     batch[0].payload = Payload::raw_json("{ \"a\" : 1.10, \"a\":\t12345678901234567890 }");
     batch[1].payload = Payload::bytes(vec![1, 0xff, b'\n', 0], "application/x-test");
@@ -46,8 +45,7 @@ pub async fn everything_arrives_with_its_id_bytes_and_headers(harness: &dyn Publ
 }
 
 /// A failure is reported at the event's own index, wherever it is in the batch.
-#[doc(alias = "outcomes_match_batch_order")]
-pub async fn outcomes_are_in_the_order_of_the_batch(harness: &dyn PublisherHarness) {
+pub async fn outcomes_match_batch_order(harness: &dyn PublisherHarness) {
     let Some(max) = harness.claims().max_event_bytes else {
         return not_claimed("a size limit, which is needed to fail one event");
     };
@@ -62,8 +60,7 @@ pub async fn outcomes_are_in_the_order_of_the_batch(harness: &dyn PublisherHarne
 }
 
 /// An empty batch returns an empty report, even while the broker is unavailable.
-#[doc(alias = "empty_batch_performs_no_io")]
-pub async fn an_empty_batch_does_no_io(harness: &dyn PublisherHarness) {
+pub async fn empty_batch_performs_no_io(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     if !harness.set_fault(Fault::Refuse).await {
         partly_not_claimed("fault injection, so the empty batch was sent to a healthy broker");
@@ -72,8 +69,7 @@ pub async fn an_empty_batch_does_no_io(harness: &dyn PublisherHarness) {
 }
 
 /// A batch that exceeds the broker's count and byte limits is split and delivered.
-#[doc(alias = "batch_exceeding_broker_limits_is_split")]
-pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHarness) {
+pub async fn batch_exceeding_broker_limits_is_split(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut batch = events(workload(300, 1_100, 2_500));
     for event in batch.iter_mut().step_by(workload(15, 25, 50)) {
@@ -85,8 +81,7 @@ pub async fn a_batch_beyond_the_brokers_limits_is_cut(harness: &dyn PublisherHar
 }
 
 /// An aggregate's events arrive in order if each is published after the previous one is acknowledged.
-#[doc(alias = "sequential_publishes_preserve_order")]
-pub async fn awaited_calls_keep_order(harness: &dyn PublisherHarness) {
+pub async fn sequential_publishes_preserve_order(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batch: Vec<_> = (1..=50).map(|number| event("one", number)).collect();
     for event in &batch {
@@ -99,8 +94,7 @@ pub async fn awaited_calls_keep_order(harness: &dyn PublisherHarness) {
 /// failure.
 ///
 /// Otherwise the check is skipped, because the relay never puts two events of an aggregate in one `publish` call.
-#[doc(alias = "batch_order_matches_declared_capability")]
-pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness) {
+pub async fn batch_order_matches_declared_capability(harness: &dyn PublisherHarness) {
     if !harness.claims().keeps_order_in_batch {
         return not_claimed("order within a batch");
     }
@@ -131,8 +125,7 @@ pub async fn order_within_a_batch_is_as_declared(harness: &dyn PublisherHarness)
 
 /// If the publisher declares `deduplicates`, a repeated send is dropped; otherwise it is delivered. The receipt
 /// marks it as a duplicate only if the publisher declares `reports_duplicates`.
-#[doc(alias = "deduplication_matches_declared_capability")]
-pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness) {
+pub async fn deduplication_matches_declared_capability(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batch = [event("one", 1)];
     publish_all(&*publisher, &batch).await;
@@ -148,8 +141,7 @@ pub async fn a_second_copy_is_treated_as_declared(harness: &dyn PublisherHarness
 }
 
 /// Concurrent calls of different sizes each return their own outcomes.
-#[doc(alias = "concurrent_publishes_deliver_every_event")]
-pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
+pub async fn concurrent_publishes_deliver_every_event(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let batches: Vec<_> = (0..workload(10, 20, 40)).map(|call| events(if call % 10 == 0 { 120 } else { 3 })).collect();
     let mut calls = tokio::task::JoinSet::new();
@@ -166,8 +158,7 @@ pub async fn calls_run_side_by_side(harness: &dyn PublisherHarness) {
 
 /// [`Publisher::publish_in_order`](outbox_core::Publisher::publish_in_order) acknowledges a prefix of each aggregate's
 /// events and stores nothing else. An oversized event ends its aggregate's prefix and affects no other aggregate.
-#[doc(alias = "ordered_batch_stores_prefix_of_each_aggregate")]
-pub async fn an_ordered_batch_stores_a_prefix(harness: &dyn PublisherHarness) {
+pub async fn ordered_batch_stores_prefix_of_each_aggregate(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut pending: Vec<_> =
         (0..).zip("aaaaabbbbbccccc".chars()).map(|(number, key)| event(&key.to_string(), number)).collect();

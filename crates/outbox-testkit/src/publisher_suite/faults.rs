@@ -11,8 +11,7 @@ use super::{
 use crate::tier::workload;
 
 /// If the broker is unavailable from the start, nothing is sent, and both `publish` and `check` fail as `Unavailable`.
-#[doc(alias = "unreachable_broker_returns_unavailable")]
-pub async fn a_broker_that_is_away_is_unavailable(harness: &dyn PublisherHarness) {
+pub async fn unreachable_broker_returns_unavailable(harness: &dyn PublisherHarness) {
     if !harness.set_fault(Fault::Refuse).await {
         return not_claimed("fault injection");
     }
@@ -30,8 +29,7 @@ pub async fn a_broker_that_is_away_is_unavailable(harness: &dyn PublisherHarness
 
 /// When the broker becomes unavailable, the first call may be unconfirmed. After `check` has failed, nothing more is
 /// sent.
-#[doc(alias = "lost_connection_is_never_reported_as_success")]
-pub async fn a_broker_that_goes_away_is_never_a_success(harness: &dyn PublisherHarness) {
+pub async fn lost_connection_is_never_reported_as_success(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     for event in &events(3) {
         publish_until_confirmed(&*publisher, event).await;
@@ -48,8 +46,7 @@ pub async fn a_broker_that_goes_away_is_never_a_success(harness: &dyn PublisherH
 }
 
 /// Every event whose acknowledgement is lost is unconfirmed.
-#[doc(alias = "lost_acknowledgement_returns_unconfirmed")]
-pub async fn a_cut_reply_is_unconfirmed(harness: &dyn PublisherHarness) {
+pub async fn lost_acknowledgement_returns_unconfirmed(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     let started = Instant::now();
     loop {
@@ -132,8 +129,7 @@ async fn publish_unconfirmed(
 
 /// If the broker keeps connections open but stops responding, `publish` reports every event as `Unconfirmed` within
 /// `IMPATIENCE` (10 s).
-#[doc(alias = "unresponsive_broker_times_out_as_unconfirmed")]
-pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherHarness) {
+pub async fn unresponsive_broker_times_out_as_unconfirmed(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     if publish_unconfirmed(harness, &*publisher, Fault::Blackhole).await.is_none() {
         return not_claimed("fault injection");
@@ -145,8 +141,7 @@ pub async fn a_broker_that_hangs_is_unconfirmed_in_time(harness: &dyn PublisherH
 }
 
 /// With high latency and default timeouts, every event is acknowledged and none is sent twice.
-#[doc(alias = "publish_succeeds_with_high_latency")]
-pub async fn a_slow_broker_still_confirms(harness: &dyn PublisherHarness) {
+pub async fn publish_succeeds_with_high_latency(harness: &dyn PublisherHarness) {
     if !harness.set_fault(Fault::Latency(HIGH_LATENCY)).await {
         return not_claimed("fault injection");
     }
@@ -165,8 +160,7 @@ pub async fn a_slow_broker_still_confirms(harness: &dyn PublisherHarness) {
 }
 
 /// The publisher recovers from each fault, and does not attribute earlier responses to later events.
-#[doc(alias = "publisher_reconnects_after_network_faults")]
-pub async fn it_recovers_without_being_rebuilt(harness: &dyn PublisherHarness) {
+pub async fn publisher_reconnects_after_network_faults(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     let mut confirmed = events(1);
     publish_until_confirmed(&*publisher, &confirmed[0]).await;
@@ -189,8 +183,7 @@ pub async fn it_recovers_without_being_rebuilt(harness: &dyn PublisherHarness) {
 
 /// An outage is never reported as the definite failure of an event, whether the event is sent in a batch or alone.
 /// Earlier failures do not affect `check`. See [Blame](outbox_core::Publisher#blame).
-#[doc(alias = "outage_is_not_reported_as_event_failure")]
-pub async fn an_outage_blames_no_event(harness: &dyn PublisherHarness) {
+pub async fn outage_is_not_reported_as_event_failure(harness: &dyn PublisherHarness) {
     let publisher = harness.impatient().await;
     publish_until_confirmed(&*publisher, &event("one", 1)).await;
     if !harness.set_fault(Fault::Refuse).await {

@@ -11,8 +11,7 @@ use super::{
 use crate::tier::workload;
 
 /// The publisher declares its documented capabilities, and `check` succeeds against a healthy broker.
-#[doc(alias = "declared_capabilities_match_documentation")]
-pub async fn capabilities_are_as_claimed(harness: &dyn PublisherHarness) {
+pub async fn declared_capabilities_match_documentation(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     assert_eq!(publisher.capabilities(), harness.claims());
     publisher.check().await.expect("the health check of a healthy broker failed");
@@ -20,8 +19,7 @@ pub async fn capabilities_are_as_claimed(harness: &dyn PublisherHarness) {
 }
 
 /// Cancelling a call, as a timeout does, does not affect later outcomes.
-#[doc(alias = "cancelled_publish_does_not_affect_later_calls")]
-pub async fn a_dropped_call_does_no_harm(harness: &dyn PublisherHarness) {
+pub async fn cancelled_publish_does_not_affect_later_calls(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     for polls in 0..8 {
         let batch = events(workload(25, 50, 150));
@@ -44,8 +42,7 @@ async fn poll_once<F: Future>(mut future: std::pin::Pin<&mut F>) -> bool {
 }
 
 /// `close` is idempotent. Afterwards nothing is sent, and `publish` and `check` return `Unavailable`.
-#[doc(alias = "closed_publisher_returns_unavailable")]
-pub async fn a_closed_publisher_is_unavailable(harness: &dyn PublisherHarness) {
+pub async fn closed_publisher_returns_unavailable(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let sent = events(3);
     publish_all(&*publisher, &sent).await;
@@ -62,8 +59,7 @@ pub async fn a_closed_publisher_is_unavailable(harness: &dyn PublisherHarness) {
 }
 
 /// Calls in flight during `close` still return outcomes, and every reported success was delivered.
-#[doc(alias = "close_flushes_in_flight_events")]
-pub async fn close_flushes(harness: &dyn PublisherHarness) {
+pub async fn close_flushes_in_flight_events(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     publish_all(&*publisher, &events(1)).await;
     let batch = events(workload(100, 250, 500));
@@ -85,8 +81,7 @@ pub async fn close_flushes(harness: &dyn PublisherHarness) {
 }
 
 /// Neither `Debug` nor any error shows a secret or a payload.
-#[doc(alias = "errors_and_debug_output_redact_secrets")]
-pub async fn no_secret_is_shown(harness: &dyn PublisherHarness) {
+pub async fn errors_and_debug_output_redact_secrets(harness: &dyn PublisherHarness) {
     const MARKER: &str = "payload-that-must-not-be-shown";
     let mut secrets = harness.secrets();
     secrets.push(MARKER.to_owned());

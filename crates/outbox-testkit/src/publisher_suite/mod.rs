@@ -41,12 +41,10 @@ pub const EVENT_TYPE: &str = "changed";
 pub const FULL_EVENT_TYPE: &str = "full";
 
 /// The timeout for any single step. It only guards against hangs: a publisher with bounded waits returns much sooner.
-#[doc(alias = "timeout")]
 pub const PATIENCE: Duration = HANG_GUARD;
 
 /// The time within which a call to a publisher from [`PublisherHarness::impatient`] should return, including connecting,
 /// even if the broker does not respond. A slow machine can delay a call, so a check fails only if none does.
-#[doc(alias = "short_timeout")]
 pub const IMPATIENCE: Duration = Duration::from_secs(10);
 
 /// Simulates the one-way latency to a broker on another continent. Opening a connection takes about a dozen one-way
@@ -60,7 +58,6 @@ const RETRY_PAUSE: Duration = Duration::from_millis(20);
 #[async_trait]
 pub trait PublisherHarness: Send + Sync {
     /// The capabilities that the adapter documents.
-    #[doc(alias = "declared_capabilities")]
     fn claims(&self) -> Capabilities;
 
     /// The non-payload bytes that count towards the size limit in [`claims`](Self::claims). Default zero.
@@ -73,12 +70,10 @@ pub trait PublisherHarness: Send + Sync {
     async fn publisher(&self) -> Arc<dyn Publisher>;
 
     /// Like [`publisher`](Self::publisher), with timeouts well within [`IMPATIENCE`].
-    #[doc(alias = "with_short_timeouts")]
     async fn impatient(&self) -> Arc<dyn Publisher>;
 
     /// Creates a publisher for a nonexistent destination. With `None`, the checks that need one are skipped and
     /// reported as *not claimed*.
-    #[doc(alias = "with_missing_destination")]
     async fn lost(&self) -> Option<Arc<dyn Publisher>>;
 
     /// A publisher whose broker applies backpressure to events of [`FULL_EVENT_TYPE`]. If the publisher has several
@@ -90,7 +85,7 @@ pub trait PublisherHarness: Send + Sync {
     /// A publisher whose destination is reachable but answers every event with an error that names no cause, such as
     /// HTTP 500 or an unknown error code.
     ///
-    /// The default, `None`, skips the part of the check `an_outage_blames_no_event` that needs it.
+    /// The default, `None`, skips the part of the check `outage_is_not_reported_as_event_failure` that needs it.
     async fn failing(&self) -> Option<Arc<dyn Publisher>> {
         None
     }
@@ -102,7 +97,6 @@ pub trait PublisherHarness: Send + Sync {
     }
 
     /// Returns all deliveries in order, once there are at least `count` or [`PATIENCE`] has elapsed.
-    #[doc(alias = "received_messages")]
     async fn arrived(&self, count: usize) -> Vec<Arrived>;
 
     /// Injects a fault between all publishers and the broker. [`Fault::None`] clears it and closes affected
@@ -184,8 +178,7 @@ impl Arrived {
 
 /// Generates one `#[tokio::test]` for each check of the publisher suite.
 ///
-/// Each test is named after the behaviour that it checks. To find its check function, search this documentation for the
-/// test's name. Results are recorded under the name of the check function.
+/// Each test has the name of its check function.
 ///
 /// The argument is the path of an `async fn() -> Option<H>`, or of a function that returns such a future, with
 /// `H: PublisherHarness`, called once for each check. `None` means that the broker is unavailable, which the function
@@ -201,56 +194,53 @@ macro_rules! publisher_suite {
     ($setup:path) => {
         $crate::publisher_suite! { @tests $setup;
             delivery {
-                delivers_id_payload_and_headers_unchanged => everything_arrives_with_its_id_bytes_and_headers,
-                outcomes_match_batch_order => outcomes_are_in_the_order_of_the_batch,
-                empty_batch_performs_no_io => an_empty_batch_does_no_io,
-                batch_exceeding_broker_limits_is_split => a_batch_beyond_the_brokers_limits_is_cut,
-                sequential_publishes_preserve_order => awaited_calls_keep_order,
-                batch_order_matches_declared_capability => order_within_a_batch_is_as_declared,
-                ordered_batch_stores_prefix_of_each_aggregate => an_ordered_batch_stores_a_prefix,
-                deduplication_matches_declared_capability => a_second_copy_is_treated_as_declared,
-                concurrent_publishes_deliver_every_event => calls_run_side_by_side,
+                delivers_id_payload_and_headers_unchanged,
+                outcomes_match_batch_order,
+                empty_batch_performs_no_io,
+                batch_exceeding_broker_limits_is_split,
+                sequential_publishes_preserve_order,
+                batch_order_matches_declared_capability,
+                ordered_batch_stores_prefix_of_each_aggregate,
+                deduplication_matches_declared_capability,
+                concurrent_publishes_deliver_every_event,
             }
             duplicates {
-                retry_with_other_headers_is_the_same_send => retry_with_other_headers_is_the_same_send,
-                replayed_event_is_delivered_again => replayed_event_is_delivered_again,
-                events_that_share_an_id_are_all_delivered => events_that_share_an_id_are_all_delivered,
-                each_outbox_and_destination_delivers_its_copy => each_outbox_and_destination_delivers_its_copy,
+                retry_with_other_headers_is_the_same_send,
+                replayed_event_is_delivered_again,
+                events_that_share_an_id_are_all_delivered,
+                each_outbox_and_destination_delivers_its_copy,
             }
             refusals {
-                oversized_event_is_rejected_without_failing_batch
-                    => an_oversize_event_is_rejected_and_its_neighbours_are_sent,
-                missing_destination_returns_misconfigured => an_unknown_destination_is_misconfigured,
-                full_topic_does_not_affect_other_topics => full_topic_does_not_affect_other_topics,
-                event_headers_cannot_override_system_headers => a_system_header_wins,
+                oversized_event_is_rejected_without_failing_batch,
+                missing_destination_returns_misconfigured,
+                full_topic_does_not_affect_other_topics,
+                event_headers_cannot_override_system_headers,
             }
             whole {
-                event_arrives_whole_or_is_rejected_with_the_cause => event_arrives_whole_or_is_rejected,
+                event_arrives_whole_or_is_rejected_with_the_cause,
             }
             faults {
-                unreachable_broker_returns_unavailable => a_broker_that_is_away_is_unavailable,
-                lost_connection_is_never_reported_as_success => a_broker_that_goes_away_is_never_a_success,
-                lost_acknowledgement_returns_unconfirmed => a_cut_reply_is_unconfirmed,
-                unresponsive_broker_times_out_as_unconfirmed => a_broker_that_hangs_is_unconfirmed_in_time,
-                publish_succeeds_with_high_latency => a_slow_broker_still_confirms,
-                publisher_reconnects_after_network_faults => it_recovers_without_being_rebuilt,
-                outage_is_not_reported_as_event_failure => an_outage_blames_no_event,
+                unreachable_broker_returns_unavailable,
+                lost_connection_is_never_reported_as_success,
+                lost_acknowledgement_returns_unconfirmed,
+                unresponsive_broker_times_out_as_unconfirmed,
+                publish_succeeds_with_high_latency,
+                publisher_reconnects_after_network_faults,
+                outage_is_not_reported_as_event_failure,
             }
             lifecycle {
-                declared_capabilities_match_documentation => capabilities_are_as_claimed,
-                cancelled_publish_does_not_affect_later_calls => a_dropped_call_does_no_harm,
-                closed_publisher_returns_unavailable => a_closed_publisher_is_unavailable,
-                close_flushes_in_flight_events => close_flushes,
-                errors_and_debug_output_redact_secrets => no_secret_is_shown,
+                declared_capabilities_match_documentation,
+                cancelled_publish_does_not_affect_later_calls,
+                closed_publisher_returns_unavailable,
+                close_flushes_in_flight_events,
+                errors_and_debug_output_redact_secrets,
             }
         }
     };
-    // Each entry is `test name => check function`. The two names differ because the functions are public API and cannot
-    // be renamed.
-    (@tests $setup:path; $($module:ident { $($test:ident => $check:ident,)+ })+) => {
+    (@tests $setup:path; $($module:ident { $($check:ident,)+ })+) => {
         $($(
             #[::tokio::test(flavor = "multi_thread", worker_threads = 2)]
-            async fn $test() {
+            async fn $check() {
                 if let Some(harness) = $setup().await {
                     let check = $crate::publisher_suite::$module::$check(&harness);
                     let (package, module) = (env!("CARGO_PKG_NAME"), module_path!());

@@ -6,8 +6,7 @@ use outbox_core::wire::original_name;
 use super::{PublisherHarness, arrived_ids, assert_all, event, events, fill, ids, kinds, not_claimed, publish, sorted};
 
 /// An oversized event is rejected with a reason. The rest of its batch, and an event at the size limit, are delivered.
-#[doc(alias = "oversized_event_is_rejected_without_failing_batch")]
-pub async fn an_oversize_event_is_rejected_and_its_neighbours_are_sent(harness: &dyn PublisherHarness) {
+pub async fn oversized_event_is_rejected_without_failing_batch(harness: &dyn PublisherHarness) {
     let Some(max) = harness.claims().max_event_bytes else { return not_claimed("a size limit") };
     let publisher = harness.publisher().await;
     let mut batch = events(7);
@@ -27,8 +26,7 @@ pub async fn an_oversize_event_is_rejected_and_its_neighbours_are_sent(harness: 
 }
 
 /// A missing destination is reported as neither an event failure nor an outage.
-#[doc(alias = "missing_destination_returns_misconfigured")]
-pub async fn an_unknown_destination_is_misconfigured(harness: &dyn PublisherHarness) {
+pub async fn missing_destination_returns_misconfigured(harness: &dyn PublisherHarness) {
     let Some(publisher) = harness.lost().await else { return not_claimed("a missing destination") };
     for _ in 0..2 {
         let batch = events(5);
@@ -43,8 +41,7 @@ pub async fn an_unknown_destination_is_misconfigured(harness: &dyn PublisherHarn
 }
 
 /// A header set by the producer cannot override a header of the message format.
-#[doc(alias = "event_headers_cannot_override_system_headers")]
-pub async fn a_system_header_wins(harness: &dyn PublisherHarness) {
+pub async fn event_headers_cannot_override_system_headers(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
     let mut forged = event("one", 1);
     for name in ["event-id", "Aggregate-Id", "CONTENT-TYPE"] {

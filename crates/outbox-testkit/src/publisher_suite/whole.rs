@@ -23,8 +23,7 @@ const AWKWARD_TEXTS: [&str; 5] = ["Order Placed", " padded ", "100% %41", "\"a\\
 ///
 /// A header may arrive [renamed](outbox_core::wire::rename), or with its name in another case. A reserved name, an empty
 /// value and an awkward character in a value are no reasons for a rejection.
-#[doc(alias = "event_arrives_whole_or_is_rejected_with_the_cause")]
-pub async fn event_arrives_whole_or_is_rejected(harness: &dyn PublisherHarness) {
+pub async fn event_arrives_whole_or_is_rejected_with_the_cause(harness: &dyn PublisherHarness) {
     let publisher = harness.publisher().await;
 
     let mut sent = sendable_events();

@@ -17,8 +17,7 @@ use super::{
 
 /// Eight relays rebalance concurrently. No bucket ever has two owners, every bucket ends up owned, and tokens increase
 /// with each change of owner.
-#[doc(alias = "concurrent_rebalance_keeps_one_owner_per_bucket")]
-pub async fn each_bucket_has_one_owner_among_many_relays(harness: &dyn StoreHarness) {
+pub async fn concurrent_rebalance_keeps_one_owner_per_bucket(harness: &dyn StoreHarness) {
     let barrier = Arc::new(Barrier::new(8));
     let mut joining = JoinSet::new();
     for _ in 0..8 {
@@ -90,8 +89,7 @@ async fn rebalance(store: &dyn Store, ownership: Ownership) -> Ownership {
 }
 
 /// Buckets are rebalanced when a relay joins or leaves, and each relay learns the member count and its share.
-#[doc(alias = "buckets_are_balanced_across_relays")]
-pub async fn relays_share_a_route_fairly(harness: &dyn StoreHarness) {
+pub async fn buckets_are_balanced_across_relays(harness: &dyn StoreHarness) {
     let (first, second, third) = (harness.relay().await, harness.relay().await, harness.relay().await);
     let mut a = join(&*first).await;
     assert_eq!(standing(&*first, &a).await, Standing { relays: 1, share: 64, free: 0 });
@@ -119,8 +117,7 @@ pub async fn relays_share_a_route_fairly(harness: &dyn StoreHarness) {
 
 /// A relay that has just joined gets no buckets and does not reduce the other relays' shares, unless it is the only
 /// relay. A relay in a crash loop therefore cannot take buckets from healthy ones.
-#[doc(alias = "new_relay_takes_no_buckets_from_established_relay")]
-pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
+pub async fn new_relay_takes_no_buckets_from_established_relay(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
     let mut a = join(&*first).await;
     harness.age_relays(ROUTE).await;
@@ -146,8 +143,7 @@ pub async fn a_new_relay_takes_no_share(harness: &dyn StoreHarness) {
 
 /// Another relay can acquire a released bucket, with a newer fencing token. The former owner's writes are then rejected
 /// for that bucket only. A delayed repeat of its release has no effect, even after it reacquires the bucket.
-#[doc(alias = "released_buckets_are_acquirable_and_fence_former_owner")]
-pub async fn a_part_that_is_given_back_is_free_and_fenced(harness: &dyn StoreHarness) {
+pub async fn released_buckets_are_acquirable_and_fence_former_owner(harness: &dyn StoreHarness) {
     harness.insert((0..200).map(|number| event(&number.to_string(), 1)).collect()).await;
     let (first, before, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -178,8 +174,7 @@ pub async fn a_part_that_is_given_back_is_free_and_fenced(harness: &dyn StoreHar
 
 /// A lane returns only the events of its buckets. After gaining buckets, it reads them from the lowest ID, in order,
 /// without repeating events that the relay still holds.
-#[doc(alias = "acquired_bucket_is_read_from_the_start")]
-pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
+pub async fn acquired_bucket_is_read_from_the_start(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..300).map(|number| event(&(number % 100).to_string(), number)).collect()).await;
     let store = harness.relay().await;
     let ownership = acquire(&*store).await;
@@ -198,12 +193,12 @@ pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
     // Release ten buckets, settle some of their events as another owner would, then acquire all buckets.
     let (lost, kept): (Buckets, Buckets) = ((0..10).collect(), (10..40).collect());
     let forget = of(lost).map(|(_, event)| event.envelope.id).collect();
-    lane.turn_to(kept, Buckets::NONE);
+    lane.set_buckets(kept, Buckets::NONE);
     assert!(read(&mut *lane, ReadRequest { forget, ..forward(1000) }).await.events.is_empty());
     let settled: Vec<_> = of(lost).map(|(_, event)| event.clone()).take(5).collect();
     settle(&*store, &settled).await;
     let later = harness.insert((300..400).map(|number| event(&(number % 100).to_string(), number)).collect()).await;
-    lane.turn_to(Buckets::ALL, Buckets::ALL.difference(kept));
+    lane.set_buckets(Buckets::ALL, Buckets::ALL.difference(kept));
     let mut expected = ids(Buckets::ALL.difference(kept));
     expected.retain(|id| !event_ids(&settled).contains(id));
     expected.extend(later);
@@ -221,8 +216,7 @@ pub async fn a_gained_bucket_is_read_from_zero(harness: &dyn StoreHarness) {
 
 /// If the response to an acquisition is lost, the same relay gets those buckets on its next attempt, and no other relay
 /// can take them meanwhile.
-#[doc(alias = "buckets_are_reacquired_after_lost_response")]
-pub async fn a_take_whose_answer_was_lost_is_made_again(harness: &dyn StoreHarness) {
+pub async fn buckets_are_reacquired_after_lost_response(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
     let a = join(&*first).await;
     let b = join(&*second).await;
@@ -252,8 +246,7 @@ fn assert_newer(now: &Ownership, before: &Ownership) {
 }
 
 /// A second relay waits for the lease to expire, takes over, and reads all unsettled events from ID zero.
-#[doc(alias = "expired_lease_allows_takeover")]
-pub async fn a_route_is_taken_over_when_its_lease_ends(harness: &dyn StoreHarness) {
+pub async fn expired_lease_allows_takeover(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..10).map(|number| event("a", number)).collect()).await;
     let (first, before, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -277,8 +270,7 @@ pub async fn a_route_is_taken_over_when_its_lease_ends(harness: &dyn StoreHarnes
 }
 
 /// Renewing an expired lease atomically either restores the ownership or reports it as lost.
-#[doc(alias = "renewal_extends_lease_or_reports_loss")]
-pub async fn a_renewal_extends_or_reports_the_loss(harness: &dyn StoreHarness) {
+pub async fn renewal_extends_lease_or_reports_loss(harness: &dyn StoreHarness) {
     let (first, second) = (harness.relay().await, harness.relay().await);
     let ownership = acquire(&*first).await;
     assert!(first.renew(&ownership, &Condition::default()).await.expect("renew failed").is_held());
@@ -296,8 +288,7 @@ pub async fn a_renewal_extends_or_reports_the_loss(harness: &dyn StoreHarness) {
 }
 
 /// After a release, another relay takes over immediately and finds every event, with no attempts counted.
-#[doc(alias = "release_allows_immediate_takeover_without_using_attempts")]
-pub async fn a_released_route_is_free_at_once_and_charges_nothing(harness: &dyn StoreHarness) {
+pub async fn release_allows_immediate_takeover_without_using_attempts(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("b", 1), event("a", 2)]).await;
     let (first, before, mut lane) = reader(harness).await;
     assert_eq!(event_ids(&read_all(&mut *lane).await), inserted);
@@ -318,8 +309,7 @@ pub async fn a_released_route_is_free_at_once_and_charges_nothing(harness: &dyn 
 }
 
 /// A former owner's write-backs are fenced: they create no retry row or dead letter, and the event remains.
-#[doc(alias = "write_with_stale_fencing_token_is_rejected")]
-pub async fn a_stale_token_changes_nothing(harness: &dyn StoreHarness) {
+pub async fn write_with_stale_fencing_token_is_rejected(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (first, stale, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -339,8 +329,7 @@ pub async fn a_stale_token_changes_nothing(harness: &dyn StoreHarness) {
 }
 
 /// A former owner can still delete an acknowledged event after a takeover, because the event was delivered.
-#[doc(alias = "former_owner_can_delete_acknowledged_events")]
-pub async fn a_stale_owner_still_settles(harness: &dyn StoreHarness) {
+pub async fn former_owner_can_delete_acknowledged_events(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (first, _, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -353,8 +342,7 @@ pub async fn a_stale_owner_still_settles(harness: &dyn StoreHarness) {
 }
 
 /// A release after a takeover does not affect the new owner.
-#[doc(alias = "former_owner_cannot_release_route")]
-pub async fn a_stale_owner_can_not_release(harness: &dyn StoreHarness) {
+pub async fn former_owner_cannot_release_route(harness: &dyn StoreHarness) {
     let first = harness.relay().await;
     let stale = acquire(&*first).await;
     harness.end_leases(ROUTE).await;
@@ -367,8 +355,7 @@ pub async fn a_stale_owner_can_not_release(harness: &dyn StoreHarness) {
 
 /// Each bucket counts the consecutive owners that stopped without releasing it. The count is reset when an owner
 /// releases the route, or calls `forget_deaths` after publishing the events that it took over.
-#[doc(alias = "unclean_exits_are_counted_until_release_or_reset")]
-pub async fn deaths_are_counted_until_a_release_or_until_outlived(harness: &dyn StoreHarness) {
+pub async fn unclean_exits_are_counted_until_release_or_reset(harness: &dyn StoreHarness) {
     let relay = harness.relay().await;
     let mut owned = acquire(&*relay).await;
     assert!(relay.renew(&owned, &Condition::default()).await.expect("renew failed").is_held());
@@ -406,8 +393,7 @@ fn deaths(ownership: &Ownership) -> Vec<u32> {
 }
 
 /// A former owner cannot reset the current owner's count of unclean exits.
-#[doc(alias = "former_owner_cannot_reset_unclean_exit_count")]
-pub async fn a_stale_owner_can_not_forget_deaths(harness: &dyn StoreHarness) {
+pub async fn former_owner_cannot_reset_unclean_exit_count(harness: &dyn StoreHarness) {
     let first = harness.relay().await;
     let stale = acquire(&*first).await;
     harness.end_leases(ROUTE).await;

@@ -15,8 +15,7 @@ async fn round_trip(harness: &dyn StoreHarness, events: &[NewEvent]) -> Vec<Clai
 
 /// JSON keeps its whitespace, digits, key order and duplicate keys. Empty and arbitrary bytes and content types are
 /// preserved.
-#[doc(alias = "payloads_round_trip_byte_for_byte")]
-pub async fn payloads_come_back_byte_for_byte(harness: &dyn StoreHarness) {
+pub async fn payloads_round_trip_byte_for_byte(harness: &dyn StoreHarness) {
     let all_bytes: Vec<u8> = (0..=255).collect();
     let payloads = [
         Payload::raw_json("{ \"b\" : 1.10,\t\"a\":12345678901234567890.000000000001, \"b\": 2 }"),
@@ -39,8 +38,7 @@ pub async fn payloads_come_back_byte_for_byte(harness: &dyn StoreHarness) {
 }
 
 /// JSON and binary payloads of one megabyte are preserved.
-#[doc(alias = "large_payload_round_trips")]
-pub async fn a_large_payload_comes_back(harness: &dyn StoreHarness) {
+pub async fn large_payload_round_trips(harness: &dyn StoreHarness) {
     const BYTES: usize = 1024 * 1024;
     // Use pseudo-random data, so that the store cannot compress it.
     let mut noise = 1_u32;
@@ -60,8 +58,7 @@ pub async fn a_large_payload_comes_back(harness: &dyn StoreHarness) {
 }
 
 /// Maximum-length Unicode names and arbitrary header text are preserved.
-#[doc(alias = "names_and_headers_round_trip")]
-pub async fn names_and_headers_come_back(harness: &dyn StoreHarness) {
+pub async fn names_and_headers_round_trip(harness: &dyn StoreHarness) {
     let long = "é".repeat(MAX_NAME_BYTES / 2);
     let payload = || Payload::raw_json("{}");
     let events = [
@@ -86,8 +83,7 @@ pub async fn names_and_headers_come_back(harness: &dyn StoreHarness) {
 }
 
 /// The ordering key is a function of the aggregate type and ID, and two lanes compute the same key and bucket.
-#[doc(alias = "ordering_key_depends_only_on_aggregate")]
-pub async fn equal_aggregates_have_equal_keys(harness: &dyn StoreHarness) {
+pub async fn ordering_key_depends_only_on_aggregate(harness: &dyn StoreHarness) {
     let event_for = |aggregate_type: &str, aggregate_id: &str| {
         NewEvent::new(aggregate_type, aggregate_id, "x", Payload::raw_json("{}"))
     };

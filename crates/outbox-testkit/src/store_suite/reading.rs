@@ -9,8 +9,7 @@ use outbox_core::{EventId, Lane, NewEvent, Payload, ReadBatch, ReadRequest, Read
 use super::{ROUTE, StoreHarness, event, event_ids, forward, read, read_all, reader, settle};
 
 /// Pages respect the requested size, and together contain the backlog in ID order.
-#[doc(alias = "read_respects_id_order_and_row_limit")]
-pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHarness) {
+pub async fn read_respects_id_order_and_row_limit(harness: &dyn StoreHarness) {
     let names = ["a", "b", "c"];
     let inserted = harness.insert((0..25).map(|number| event(names[number % 3], number)).collect()).await;
     let (_, _, mut lane) = reader(harness).await;
@@ -26,8 +25,7 @@ pub async fn events_come_in_id_order_within_the_row_limit(harness: &dyn StoreHar
 }
 
 /// Batches respect the byte limit, and a larger event is returned alone.
-#[doc(alias = "byte_limit_always_allows_one_event")]
-pub async fn batches_are_bounded_in_bytes_but_never_empty(harness: &dyn StoreHarness) {
+pub async fn byte_limit_always_allows_one_event(harness: &dyn StoreHarness) {
     let of_size = |bytes: usize| NewEvent::new("order", "a", "order.changed", json_of(bytes));
     let mut events: Vec<_> = (0..10).map(|_| of_size(10_000)).collect();
     events.insert(5, of_size(200_000));
@@ -56,8 +54,7 @@ fn json_of(bytes: usize) -> Payload {
 }
 
 /// Reading an empty outbox succeeds and reports a complete read.
-#[doc(alias = "empty_outbox_returns_empty_batch")]
-pub async fn an_empty_outbox_reads_empty(harness: &dyn StoreHarness) {
+pub async fn empty_outbox_returns_empty_batch(harness: &dyn StoreHarness) {
     let (store, ownership, mut lane) = reader(harness).await;
     let batch = read(&mut *lane, forward(10)).await;
     assert!(batch.complete && batch.events.is_empty() && batch.late == 0);
@@ -68,8 +65,7 @@ pub async fn an_empty_outbox_reads_empty(harness: &dyn StoreHarness) {
 }
 
 /// A lane does not return an event twice, even when it rescans the event's ID range for late commits.
-#[doc(alias = "lane_does_not_return_event_twice")]
-pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
+pub async fn lane_does_not_return_event_twice(harness: &dyn StoreHarness) {
     let (store, ownership, mut lane) = reader(harness).await;
     let mut open_below = harness.begin().await;
     open_below.insert(event("slow", 1)).await;
@@ -94,8 +90,7 @@ pub async fn a_known_event_is_not_read_again(harness: &dyn StoreHarness) {
 
 /// An event that the relay evicted from memory is omitted from reads for new events, and returned once by a read of its
 /// ordering key.
-#[doc(alias = "evicted_event_is_reloaded_only_by_key")]
-pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHarness) {
+pub async fn evicted_event_is_reloaded_only_by_key(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     // An open transaction holds back the low watermark, so that each read rescans the evicted event's ID.
     let mut open_below = harness.begin().await;
@@ -119,8 +114,7 @@ pub async fn a_dropped_event_is_read_again_by_its_key_only(harness: &dyn StoreHa
 
 /// A forward read may skip the events that the relay marks as unwanted, but not events of other ordering keys or late
 /// commits with lower IDs. A read by key returns the skipped events. No event is returned twice.
-#[doc(alias = "skipped_events_are_returned_by_key_read")]
-pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn StoreHarness) {
+pub async fn skipped_events_are_returned_by_key_read(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;
     let late = slow.insert(event("a", 0)).await;
@@ -153,8 +147,7 @@ pub async fn what_is_unwanted_comes_by_its_key_at_the_latest(harness: &dyn Store
 
 /// A read by key returns only the events with the given ordering keys and ID range that the relay does not already
 /// hold, paged in ID order.
-#[doc(alias = "read_by_key_filters_and_paginates")]
-pub async fn keys_are_read_exactly_and_in_pages(harness: &dyn StoreHarness) {
+pub async fn read_by_key_filters_and_paginates(harness: &dyn StoreHarness) {
     let names = ["a", "b", "c"];
     harness.insert((0..12).map(|number| event(names[number % 3], number)).collect()).await;
     let (_, _, mut lane) = reader(harness).await;
@@ -194,8 +187,7 @@ pub(super) async fn read_keys(
 }
 
 /// The events of a cancelled read are returned by a later read.
-#[doc(alias = "cancelled_read_loses_no_events")]
-pub async fn a_dropped_read_is_made_again(harness: &dyn StoreHarness) {
+pub async fn cancelled_read_loses_no_events(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (_, _, mut lane) = reader(harness).await;
     let mut seen = Vec::new();
@@ -215,8 +207,7 @@ pub async fn a_dropped_read_is_made_again(harness: &dyn StoreHarness) {
 }
 
 /// Once reads have returned every event, a sweep reports no missed events, whether or not they have been settled.
-#[doc(alias = "sweep_ignores_tracked_and_settled_events")]
-pub async fn a_sweep_finds_nothing_when_all_is_well(harness: &dyn StoreHarness) {
+pub async fn sweep_ignores_tracked_and_settled_events(harness: &dyn StoreHarness) {
     let (store, _, mut lane) = reader(harness).await;
     harness.insert((0..30).map(|number| event("a", number)).collect()).await;
     let events = read_all(&mut *lane).await;
@@ -228,8 +219,7 @@ pub async fn a_sweep_finds_nothing_when_all_is_well(harness: &dyn StoreHarness) 
 }
 
 /// A sweep finds an event inserted below the low watermark, and reports its key.
-#[doc(alias = "sweep_finds_event_below_low_watermark")]
-pub async fn a_sweep_finds_what_reads_can_not(harness: &dyn StoreHarness) {
+pub async fn sweep_finds_event_below_low_watermark(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut gap = harness.begin().await;
     gap.insert(event("a", 1)).await;
@@ -241,7 +231,7 @@ pub async fn a_sweep_finds_what_reads_can_not(harness: &dyn StoreHarness) {
     }
     let hidden = after[0].envelope.id - 1;
     if harness.insert_with_id(hidden, event("a", 1)).await.is_none() {
-        println!("NOT CLAIMED: a_sweep_finds_what_reads_can_not (ids can't be chosen)");
+        println!("NOT CLAIMED: sweep_finds_event_below_low_watermark (ids can't be chosen)");
         return;
     }
     assert!(read_all(&mut *lane).await.is_empty(), "a forward read must not scan below the low watermark");

@@ -45,8 +45,7 @@ async fn reader(harness: &dyn StoreHarness, routes: &Routes, name: &str) -> (Arc
 
 /// Each event is read once, by the first matching route or otherwise by the unrouted lane, for a range of filters and
 /// names.
-#[doc(alias = "event_goes_to_first_matching_route")]
-pub async fn the_first_route_that_matches_takes_an_event(harness: &dyn StoreHarness) {
+pub async fn event_goes_to_first_matching_route(harness: &dyn StoreHarness) {
     let routes = Routes::new([
         ("exact", filter(&["order"], &["placed", "paid"])),
         ("special", filter(&["100%", "a_b", "back\\slash", "ż*ć"], &[])),
@@ -83,7 +82,7 @@ pub async fn the_first_route_that_matches_takes_an_event(harness: &dyn StoreHarn
     let events = names.iter().map(|(aggregate_type, event_type)| new_event(aggregate_type, "1", event_type)).collect();
     let inserted = harness.insert(events).await;
     let expected = |index: Option<usize>| {
-        let is_match = |(names, _): &(&(&str, &str), &EventId)| routes.place_of(names.0, names.1) == index;
+        let is_match = |(names, _): &(&(&str, &str), &EventId)| routes.index_of(names.0, names.1) == index;
         names.iter().zip(&inserted).filter(is_match).map(|(_, id)| *id).collect::<Vec<_>>()
     };
     for (index, (name, _)) in routes.iter().enumerate() {
@@ -98,8 +97,7 @@ pub async fn the_first_route_that_matches_takes_an_event(harness: &dyn StoreHarn
 }
 
 /// The matching route's next read returns a late commit and its successors. No other route returns them.
-#[doc(alias = "late_commit_is_read_in_order_by_matching_route")]
-pub async fn a_late_commit_is_read_by_its_own_route_in_order(harness: &dyn StoreHarness) {
+pub async fn late_commit_is_read_in_order_by_matching_route(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut carts) = reader(harness, &routes, "carts").await;
     let (_, mut orders) = reader(harness, &routes, "orders").await;
@@ -122,8 +120,7 @@ pub async fn a_late_commit_is_read_by_its_own_route_in_order(harness: &dyn Store
 }
 
 /// A lane skips other routes' backlog in a few reads, and does not scan it again.
-#[doc(alias = "backlog_of_other_routes_is_scanned_once")]
-pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
+pub async fn backlog_of_other_routes_is_scanned_once(harness: &dyn StoreHarness) {
     // A filtered lane of the PostgreSQL store scans 100,000 rows in its first read.
     let backlog = workload(3_000, 110_000, 300_000);
     let routes = two_routes();
@@ -162,8 +159,7 @@ pub async fn another_routes_backlog_is_passed_once(harness: &dyn StoreHarness) {
 }
 
 /// If only some of an aggregate's events match a route, that route's read by ordering key returns only those events.
-#[doc(alias = "read_by_key_applies_route_filter")]
-pub async fn a_read_of_keys_keeps_to_its_route(harness: &dyn StoreHarness) {
+pub async fn read_by_key_applies_route_filter(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut orders) = reader(harness, &routes, "orders").await;
     let events =
@@ -182,8 +178,7 @@ pub async fn a_read_of_keys_keeps_to_its_route(harness: &dyn StoreHarness) {
 }
 
 /// A sweep finds the events that its route's reads missed, and ignores other routes' events.
-#[doc(alias = "sweep_applies_route_filter")]
-pub async fn a_sweep_keeps_to_its_route(harness: &dyn StoreHarness) {
+pub async fn sweep_applies_route_filter(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (_, mut carts) = reader(harness, &routes, "carts").await;
     let mut gap = harness.begin().await;
@@ -199,7 +194,7 @@ pub async fn a_sweep_keeps_to_its_route(harness: &dyn StoreHarness) {
     assert_eq!(sweep_all(&mut *carts).await, [], "a sweep must ignore other routes' events");
     let hidden = events[0].envelope.id - 2;
     if harness.insert_with_id(hidden, new_event("cart", "a", "filled")).await.is_none() {
-        println!("NOT CLAIMED: a_sweep_keeps_to_its_route (ids can't be chosen)");
+        println!("NOT CLAIMED: sweep_applies_route_filter (ids can't be chosen)");
         return;
     }
     harness.insert_with_id(hidden + 1, new_event("order", "a", "x.placed")).await;
@@ -207,8 +202,7 @@ pub async fn a_sweep_keeps_to_its_route(harness: &dyn StoreHarness) {
 }
 
 /// The unrouted lane finds unmatched events, including late commits, and detects their removal.
-#[doc(alias = "unrouted_lane_returns_unmatched_events")]
-pub async fn what_no_route_takes_is_found(harness: &dyn StoreHarness) {
+pub async fn unrouted_lane_returns_unmatched_events(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let store = harness.relay().await;
     let mut lane = store.open_unrouted_lane(&routes).await.expect("open_unrouted_lane failed");
@@ -231,8 +225,7 @@ pub async fn what_no_route_takes_is_found(harness: &dyn StoreHarness) {
 }
 
 /// Relays with the same routes share them, and each route is owned independently.
-#[doc(alias = "routes_are_owned_independently")]
-pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
+pub async fn routes_are_owned_independently(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
     let carts = acquire(&*first, &routes, "carts").await;
@@ -253,8 +246,7 @@ pub async fn routes_have_one_owner_each(harness: &dyn StoreHarness) {
 
 /// While any route has an owner, a relay configured with different or reordered routes acquires nothing, not even a
 /// free or new route. The response contains the owners' route configuration.
-#[doc(alias = "changed_route_config_waits_for_all_releases")]
-pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
+pub async fn changed_route_config_waits_for_all_releases(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
     let (carts, orders) = (acquire(&*first, &routes, "carts").await, acquire(&*first, &routes, "orders").await);
@@ -288,8 +280,7 @@ pub async fn other_routes_wait_for_the_last_owner(harness: &dyn StoreHarness) {
 }
 
 /// A relay with different routes waits until all leases of crashed owners have expired.
-#[doc(alias = "changed_route_config_waits_for_lease_expiry")]
-pub async fn other_routes_wait_for_the_end_of_leases(harness: &dyn StoreHarness) {
+pub async fn changed_route_config_waits_for_lease_expiry(harness: &dyn StoreHarness) {
     let routes = two_routes();
     let (first, second) = (harness.relay().await, harness.relay().await);
     acquire(&*first, &routes, "carts").await;

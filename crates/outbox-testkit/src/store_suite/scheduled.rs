@@ -15,8 +15,7 @@ async fn promote(store: &dyn Store) -> u64 {
 }
 
 /// Events are promoted only when due, in due-time order regardless of insertion order.
-#[doc(alias = "only_due_events_are_promoted_in_due_order")]
-pub async fn what_is_due_is_promoted_in_that_order_and_nothing_else(harness: &dyn StoreHarness) {
+pub async fn only_due_events_are_promoted_in_due_order(harness: &dyn StoreHarness) {
     let (store, _, mut lane) = reader(harness).await;
     let now = SystemTime::now();
     let ago = |seconds| now - Duration::from_secs(seconds);
@@ -33,8 +32,7 @@ pub async fn what_is_due_is_promoted_in_that_order_and_nothing_else(harness: &dy
 
 /// When several relays move due scheduled events into the outbox concurrently, each event is moved once and every
 /// aggregate stays in order.
-#[doc(alias = "concurrent_relays_promote_each_event_once_in_order")]
-pub async fn many_relays_promote_each_event_once_and_in_order(harness: &dyn StoreHarness) {
+pub async fn concurrent_relays_promote_each_event_once_in_order(harness: &dyn StoreHarness) {
     const RELAYS: usize = 4;
     let count: usize = workload(300, 1_500, 1_500);
     let (_, _, mut lane) = reader(harness).await;

@@ -14,14 +14,12 @@ const WRITERS: usize = 4;
 
 /// Producers lock an aggregate, insert, and commit or roll back much later, interleaved with reads of any size and with
 /// settles. Exactly the committed events are read, once each and in insertion order per aggregate.
-#[doc(alias = "random_interleavings_preserve_events_and_order")]
-pub async fn random_schedules_lose_nothing_and_keep_order(harness: &dyn StoreHarness) {
+pub async fn random_interleavings_preserve_events_and_order(harness: &dyn StoreHarness) {
     run(harness, &Routes::everything(ROUTE)).await;
 }
 
 /// Runs the same random interleavings with two routes and a lane for each. Every event is read only by its own route.
-#[doc(alias = "random_interleavings_with_two_routes_preserve_events_and_order")]
-pub async fn random_schedules_of_two_routes_lose_nothing_and_keep_order(harness: &dyn StoreHarness) {
+pub async fn random_interleavings_with_two_routes_preserve_events_and_order(harness: &dyn StoreHarness) {
     run(harness, &Routes::new([("carts", filter(&["cart"], &[])), ("rest", filter(&[], &[]))]).expect("valid routes"))
         .await;
 }
@@ -158,7 +156,7 @@ impl<'a> Schedule<'a> {
         let request = ReadRequest { forget: std::mem::take(&mut reader.forget), ..forward(limit) };
         let batch = read(&mut *reader.lane, request).await;
         for Claimed { envelope, .. } in &batch.events {
-            let is_match = reader.selection.takes(&envelope.aggregate_type, &envelope.event_type);
+            let is_match = reader.selection.matches(&envelope.aggregate_type, &envelope.event_type);
             assert!(is_match, "seed {}: {} belongs to another route", self.seed, envelope.id);
         }
         self.read.extend(batch.events.iter().cloned());

@@ -5,8 +5,7 @@ use outbox_core::Lane;
 use super::{StoreHarness, event, event_ids, forward, read, read_all, reader, settle};
 
 /// An uncommitted event is invisible, and concurrent reads do not cause it to be missed.
-#[doc(alias = "uncommitted_event_is_invisible")]
-pub async fn nothing_is_visible_before_its_commit(harness: &dyn StoreHarness) {
+pub async fn uncommitted_event_is_invisible(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut transaction = harness.begin().await;
     let id = transaction.insert(event("a", 1)).await;
@@ -17,8 +16,7 @@ pub async fn nothing_is_visible_before_its_commit(harness: &dyn StoreHarness) {
 }
 
 /// An event is never returned if its transaction rolls back.
-#[doc(alias = "rolled_back_event_is_never_read")]
-pub async fn nothing_is_visible_after_a_rollback(harness: &dyn StoreHarness) {
+pub async fn rolled_back_event_is_never_read(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut transaction = harness.begin().await;
     transaction.insert(event("a", 1)).await;
@@ -32,8 +30,7 @@ pub async fn nothing_is_visible_after_a_rollback(harness: &dyn StoreHarness) {
 }
 
 /// If reads pass an uncommitted ID, the next read after the commit returns that event and its successor in order.
-#[doc(alias = "late_commit_is_read_before_its_successor")]
-pub async fn a_late_commit_is_read_next_in_order_with_its_successor(harness: &dyn StoreHarness) {
+pub async fn late_commit_is_read_before_its_successor(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;
     let late = slow.insert(event("a", 1)).await;
@@ -52,8 +49,7 @@ pub async fn a_late_commit_is_read_next_in_order_with_its_successor(harness: &dy
 }
 
 /// A transaction stays open while many other events are read and settled. The first read after its commit returns it.
-#[doc(alias = "long_transaction_is_read_after_commit")]
-pub async fn a_transaction_open_for_long_is_read_after_its_commit(harness: &dyn StoreHarness) {
+pub async fn long_transaction_is_read_after_commit(harness: &dyn StoreHarness) {
     const ROUNDS: usize = 20;
     let (store, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;
@@ -75,8 +71,7 @@ pub async fn a_transaction_open_for_long_is_read_after_its_commit(harness: &dyn 
 }
 
 /// A long transaction's events, interleaved with others, are each read once and in order.
-#[doc(alias = "all_events_of_late_commit_are_read_in_order")]
-pub async fn a_late_transaction_of_several_events_is_read_whole(harness: &dyn StoreHarness) {
+pub async fn all_events_of_late_commit_are_read_in_order(harness: &dyn StoreHarness) {
     let (_, _, mut lane) = reader(harness).await;
     let mut slow = harness.begin().await;
     let first = slow.insert(event("a", 1)).await;

@@ -34,8 +34,7 @@ async fn state(store: &dyn Store, event: &Claimed) -> RetryState {
 }
 
 /// Settling deletes only the given events.
-#[doc(alias = "settle_deletes_only_given_events")]
-pub async fn a_settled_event_is_gone(harness: &dyn StoreHarness) {
+pub async fn settle_deletes_only_given_events(harness: &dyn StoreHarness) {
     let inserted = harness.insert((0..5).map(|number| event("a", number)).collect()).await;
     let (store, _, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -45,8 +44,7 @@ pub async fn a_settled_event_is_gone(harness: &dyn StoreHarness) {
 }
 
 /// Settling a different event with the same row ID, as after a restore, deletes nothing.
-#[doc(alias = "settle_requires_matching_row_id_and_event_id")]
-pub async fn settling_is_by_id_and_identity(harness: &dyn StoreHarness) {
+pub async fn settle_requires_matching_row_id_and_event_id(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -67,8 +65,7 @@ pub async fn settling_is_by_id_and_identity(harness: &dyn StoreHarness) {
 }
 
 /// Settling is idempotent, with or without history, because its response can be lost.
-#[doc(alias = "settle_is_idempotent")]
-pub async fn settling_twice_is_no_error(harness: &dyn StoreHarness) {
+pub async fn settle_is_idempotent(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("a", 2), event("a", 3)]).await;
     let (store, _, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -85,8 +82,7 @@ pub async fn settling_twice_is_no_error(harness: &dyn StoreHarness) {
 
 /// A locked row does not prevent other deletions, and is deleted once the lock is released. It keeps its retry row
 /// until then.
-#[doc(alias = "settle_skips_and_reports_locked_rows")]
-pub async fn a_locked_event_is_told_and_holds_up_no_other(harness: &dyn StoreHarness) {
+pub async fn settle_skips_and_reports_locked_rows(harness: &dyn StoreHarness) {
     harness.insert((0..5).map(|number| event("a", number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -115,8 +111,7 @@ pub async fn a_locked_event_is_told_and_holds_up_no_other(harness: &dyn StoreHar
 }
 
 /// A retry is due after its delay on the database clock. A new lane returns the remaining delay and the attempts used.
-#[doc(alias = "retry_is_due_after_its_delay")]
-pub async fn a_retry_waits_for_its_delay(harness: &dyn StoreHarness) {
+pub async fn retry_is_due_after_its_delay(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1), event("c", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -148,8 +143,7 @@ fn assert_waits(retrying: Option<Retrying>, attempts: u32) {
 
 /// Write-backs are idempotent: recording the same failed attempt twice counts once, and recording a later attempt
 /// replaces the retry row.
-#[doc(alias = "repeated_retry_write_counts_one_attempt")]
-pub async fn a_repeated_retry_is_counted_once(harness: &dyn StoreHarness) {
+pub async fn repeated_retry_write_counts_one_attempt(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -164,8 +158,7 @@ pub async fn a_repeated_retry_is_counted_once(harness: &dyn StoreHarness) {
 }
 
 /// A confirmed event leaves no retry row behind.
-#[doc(alias = "settle_deletes_retry_row")]
-pub async fn settling_removes_the_retry_row(harness: &dyn StoreHarness) {
+pub async fn settle_deletes_retry_row(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -179,8 +172,7 @@ pub async fn settling_removes_the_retry_row(harness: &dyn StoreHarness) {
 }
 
 /// The relay detects that an operator made an event due, cleared its retry row or deleted it.
-#[doc(alias = "retry_states_reflect_operator_changes")]
-pub async fn an_operators_change_is_seen(harness: &dyn StoreHarness) {
+pub async fn retry_states_reflect_operator_changes(harness: &dyn StoreHarness) {
     harness.insert((0..4).map(|number| event("a", number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -206,8 +198,7 @@ pub async fn an_operators_change_is_seen(harness: &dyn StoreHarness) {
 
 /// The relay records a crash count and a retry delay before it sends an event that may crash it. The next owner reads
 /// both. Resetting the crash count keeps any attempts used.
-#[doc(alias = "crash_count_is_persisted_and_can_be_reset")]
-pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness) {
+pub async fn crash_count_is_persisted_and_can_be_reset(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1), event("c", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -243,8 +234,7 @@ pub async fn a_charged_crash_waits_and_is_taken_back(harness: &dyn StoreHarness)
 }
 
 /// A blocked event keeps its position and error across a takeover. The relay detects that an operator unblocked it.
-#[doc(alias = "event_stays_blocked_until_operator_unblocks_it")]
-pub async fn a_blocked_event_stays_until_an_operator_lets_it_go(harness: &dyn StoreHarness) {
+pub async fn event_stays_blocked_until_operator_unblocks_it(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 1), event("a", 2)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -318,8 +308,7 @@ pub async fn blocked_event_reports_its_reason_and_next_try(harness: &dyn StoreHa
 
 /// A dead letter leaves `events` and `retries`, and keeps its payload, attempts and reason. A repeated write-back
 /// reports it as gone.
-#[doc(alias = "dead_letter_keeps_payload_attempts_and_reason")]
-pub async fn a_dead_letter_is_moved_with_its_reason(harness: &dyn StoreHarness) {
+pub async fn dead_letter_keeps_payload_attempts_and_reason(harness: &dyn StoreHarness) {
     let inserted = harness.insert(vec![event("a", 7), event("a", 8)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -341,8 +330,7 @@ pub async fn a_dead_letter_is_moved_with_its_reason(harness: &dyn StoreHarness) 
 }
 
 /// An event deleted concurrently is reported as gone, and its retry row is removed.
-#[doc(alias = "write_back_for_deleted_event_removes_retry_row")]
-pub async fn a_change_of_what_is_gone_removes_the_left_over_retry_row(harness: &dyn StoreHarness) {
+pub async fn write_back_for_deleted_event_removes_retry_row(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -359,8 +347,7 @@ pub async fn a_change_of_what_is_gone_removes_the_left_over_retry_row(harness: &
 }
 
 /// A write-back for a different event with the same row ID changes nothing.
-#[doc(alias = "write_back_requires_matching_row_id_and_event_id")]
-pub async fn a_change_is_by_id_and_identity(harness: &dyn StoreHarness) {
+pub async fn write_back_requires_matching_row_id_and_event_id(harness: &dyn StoreHarness) {
     harness.insert(vec![event("a", 1), event("b", 1)]).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;
@@ -376,8 +363,7 @@ pub async fn a_change_is_by_id_and_identity(harness: &dyn StoreHarness) {
 }
 
 /// A large mixed write-back has one status for each change, in the order of the changes.
-#[doc(alias = "write_back_returns_one_status_per_change")]
-pub async fn many_changes_have_one_status_each(harness: &dyn StoreHarness) {
+pub async fn write_back_returns_one_status_per_change(harness: &dyn StoreHarness) {
     const EVENTS: usize = 300;
     harness.insert((0..EVENTS).map(|number| event(&number.to_string(), number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
@@ -403,8 +389,7 @@ pub async fn many_changes_have_one_status_each(harness: &dyn StoreHarness) {
 }
 
 /// If an event or its retry row is locked, that change is deferred and the others are written.
-#[doc(alias = "write_back_skips_and_reports_locked_rows")]
-pub async fn a_change_of_what_is_locked_is_told_and_holds_up_no_other(harness: &dyn StoreHarness) {
+pub async fn write_back_skips_and_reports_locked_rows(harness: &dyn StoreHarness) {
     harness.insert((0..4).map(|number| event("a", number)).collect()).await;
     let (store, ownership, mut lane) = reader(harness).await;
     let events = read_all(&mut *lane).await;

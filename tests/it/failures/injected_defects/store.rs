@@ -193,8 +193,8 @@ impl Lane for FaultyLane {
         self.inner.sweep(after).await
     }
 
-    fn turn_to(&mut self, buckets: Buckets, gained: Buckets) {
+    fn set_buckets(&mut self, buckets: Buckets, gained: Buckets) {
         let gained = if self.bug == Bug::NoCatchUp { Buckets::NONE } else { gained };
-        self.inner.turn_to(buckets, gained);
+        self.inner.set_buckets(buckets, gained);
     }
 }

@@ -112,7 +112,7 @@ pub async fn count_copies(
 ) -> sqlx::Result<Copies> {
     let mut copies = Copies::default();
 
-    let mut read_only_tx = operator::begin_looking(conn, statement_timeout).await?;
+    let mut read_only_tx = operator::begin_read_only(conn, statement_timeout).await?;
     for state in STATES {
         let by_type = Operation::Count(state).run(&mut read_only_tx, schema, selector).await?;
         copies.add(state, by_type);

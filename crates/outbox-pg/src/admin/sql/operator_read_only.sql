@@ -1,4 +1,4 @@
--- Called by: operator::begin_looking. Begins a read-only transaction with a statement timeout of {limit_ms}
+-- Called by: operator::begin_read_only. Begins a read-only transaction with a statement timeout of {limit_ms}
 -- milliseconds. Without it, a query would keep running on the server after the client has timed out.
 -- JIT is off for the reason given in begin_query.sql.
 -- Index: none. Locks: none.

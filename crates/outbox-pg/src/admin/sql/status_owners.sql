@@ -5,7 +5,7 @@
 SELECT coalesce(b.route, r.route) AS route, coalesce(b.owner, r.id) AS owner, r.name, r.version,
        coalesce(b.buckets, 0) AS buckets, coalesce(b.deaths, 0) AS deaths, r.config_fingerprint, r.condition::text,
        (extract(epoch FROM r.lease_end - clock_timestamp()) * 1000000)::bigint AS lease_left,
-       (extract(epoch FROM clock_timestamp() - r.renewed_at) * 1000000)::bigint AS told_ago
+       (extract(epoch FROM clock_timestamp() - r.renewed_at) * 1000000)::bigint AS report_age
   FROM (SELECT route, owner, count(*) AS buckets, max(deaths) AS deaths FROM {schema}.buckets GROUP BY route, owner) AS b
   FULL JOIN {schema}.relays AS r ON r.id = b.owner
  WHERE r.lease_end >= clock_timestamp() OR b.owner IS NOT NULL

@@ -21,7 +21,7 @@ mod on_postgres {
                 .unwrap()
         };
         assert_eq!(idle_timeout(&mut begin_query(&mut conn).await.unwrap()).await, "15s");
-        assert_eq!(idle_timeout(&mut operator::begin_looking(&mut conn, MAX_IDLE).await.unwrap()).await, "15s");
+        assert_eq!(idle_timeout(&mut operator::begin_read_only(&mut conn, MAX_IDLE).await.unwrap()).await, "15s");
         assert_eq!(idle_timeout(&mut conn).await, "10ms", "the override must end with the transaction");
     }
 }

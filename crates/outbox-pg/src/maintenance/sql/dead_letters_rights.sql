@@ -1,4 +1,4 @@
--- Called by: retention::missing_rights_to_dead_letters. Returns the GRANT that this role needs to delete expired dead
+-- Called by: retention::missing_dead_letter_privileges. Returns the GRANT that this role needs to delete expired dead
 -- letters, if it lacks those privileges. The relay role does not have them by default. UPDATE is needed to lock rows.
 -- $1 schema.
 -- Index: catalogs only. Locks: none.

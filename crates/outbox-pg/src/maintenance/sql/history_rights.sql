@@ -1,5 +1,5 @@
--- Called by: retention::missing_rights. Returns the GRANT and ALTER statements that are needed before this role can
--- create and drop history partitions. $1 schema.
+-- Called by: retention::missing_history_privileges. Returns the GRANT and ALTER statements that are needed before
+-- this role can create and drop history partitions. $1 schema.
 -- Index: catalogs only. Locks: none.
 SELECT CASE WHEN has_function_privilege(p.oid, 'EXECUTE')
             THEN format('ALTER FUNCTION %s OWNER TO %I;', p.oid::regprocedure, pg_get_userbyid(h.relowner))

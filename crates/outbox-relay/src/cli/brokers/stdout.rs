@@ -36,7 +36,7 @@ fn build(table: &Table, _destination: &DestinationSettings) -> Result<Arc<dyn Pu
     let mut publisher = StdoutPublisher::new()
         .map_err(|error| CommandError::Failed(format!("{path}: stdout can't be used: {error}")))?;
     if let Some(file) = reopen_for_reading() {
-        publisher = publisher.with_written(file);
+        publisher = publisher.with_output_file(file);
     }
     Ok(Arc::new(publisher))
 }

@@ -37,7 +37,7 @@ impl LaneBuckets {
         let gained = self.acquired.difference(not_granted(grant));
         let must_rewind = !gained.is_empty();
         if must_rewind || grant.buckets != self.current {
-            lane.turn_to(grant.buckets, gained);
+            lane.set_buckets(grant.buckets, gained);
         }
 
         *self = Self::new(grant);

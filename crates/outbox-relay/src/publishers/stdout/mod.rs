@@ -50,7 +50,7 @@ const LINE_BY_LINE: usize = 0;
 ///
 /// An earlier process may have left a partial line too. A pipe cannot be inspected, so [`new`](Self::new) writes a line
 /// break before the first event. It does the same in a file that is not empty, unless
-/// [`with_written`](Self::with_written) shows that the last line is complete.
+/// [`with_output_file`](Self::with_output_file) shows that the last line is complete.
 ///
 /// # Order
 /// Lines are written in slice order, stopping at the first failed write. After a `Rejected` event, later events of its
@@ -118,8 +118,7 @@ impl StdoutPublisher {
     /// Supplies a read handle to what has been written: the output file. If that ends with a partial line, the next
     /// output starts on a new line. Call it before the first publish.
     #[must_use]
-    #[doc(alias = "with_output_file")]
-    pub fn with_written(mut self, output_file: impl Read + Seek + Send + 'static) -> Self {
+    pub fn with_output_file(mut self, output_file: impl Read + Seek + Send + 'static) -> Self {
         // The output is shared only while a write is running. If one is, it is too late, and the handle is ignored.
         if let Some(unshared_mutex) = Arc::get_mut(&mut self.out) {
             let output = unshared_mutex.get_mut();

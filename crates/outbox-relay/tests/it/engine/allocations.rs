@@ -102,8 +102,8 @@ impl Lane for Uncounted<Box<dyn Lane>> {
         uncounted(self.0.sweep(after)).await
     }
 
-    fn turn_to(&mut self, buckets: Buckets, gained: Buckets) {
-        self.0.turn_to(buckets, gained);
+    fn set_buckets(&mut self, buckets: Buckets, gained: Buckets) {
+        self.0.set_buckets(buckets, gained);
     }
 }
 
