@@ -10,22 +10,6 @@ use crate::context::Context;
 /// The result of a handler that has no error type of its own. See [`Context`] for the effect of each kind of error.
 pub type HandlerResult = Result<(), HandlerError>;
 
-/// A function of the form `async fn(event: E, cx: &mut Context<S>) -> HandlerResult`. It is implemented automatically.
-pub trait Handler<'a, E, S: 'a>: Send + Sync + 'static {
-    /// Handles one event.
-    fn call(&self, event: E, cx: &'a mut Context<S>) -> BoxFuture<'a, HandlerResult>;
-}
-
-impl<'a, E, S: 'a, F, Fut> Handler<'a, E, S> for F
-where
-    F: Fn(E, &'a mut Context<S>) -> Fut + Send + Sync + 'static,
-    Fut: Future<Output = HandlerResult> + Send + 'a,
-{
-    fn call(&self, event: E, cx: &'a mut Context<S>) -> BoxFuture<'a, HandlerResult> {
-        self(event, cx).boxed()
-    }
-}
-
 /// An async function or closure whose future can move between threads. It is implemented automatically, and exists
 /// because a bound on `AsyncFnOnce` cannot require that.
 #[diagnostic::on_unimplemented(note = "a handler is `async fn(event: E, cx: &mut Context) -> Result<(), Error>`")]

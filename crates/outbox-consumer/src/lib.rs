@@ -78,7 +78,7 @@ pub use chain::{HandlerFailure, Next};
 pub use consumer::Consumer;
 pub use consumer::builder::ConsumerBuilder;
 pub use context::Context;
-pub use handler::{Handler, HandlerFn, HandlerResult};
+pub use handler::{HandlerFn, HandlerResult};
 pub use health::{ConsumerCounters, ConsumerHealth};
 pub use message::{MappingResult, Message, derived_id};
 pub use options::HandlerOptions;

@@ -50,12 +50,12 @@ async fn every_event_is_handled_in_order(broker: &str, has_groups: bool) {
     let (subscription, db) = (Subscription::provision(broker).await, Database::shared("deploys"));
     db.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
     let start = |is_new: bool| {
-        let builder = Consumer::builder("ledger", PgConfig::new(db.url()), subscription.subscriber()).on(old);
+        let builder = Consumer::builder("ledger", PgConfig::new(db.url()), subscription.subscriber()).handle(old);
         let builder = builder.ignore("*", "*");
         let builder = builder.with_route(|route| route.with_lease(RouteConfig::MIN_LEASE).with_max_attempts(1));
         let consumer = match is_new {
             true if has_groups => builder.handle_batch(all_new).with_group_size(20),
-            true => builder.on(new),
+            true => builder.handle(new),
             false => builder,
         };
         let consumer = consumer.with_concurrency(2);
@@ -132,8 +132,8 @@ async fn on_redis_with_groups_and_a_batch_handler() {
 async fn operator_ends_the_wait_after_a_rollback() {
     let (queue, db) = (MemoryQueue::new(), Database::shared("rollback"));
     db.psql("CREATE TABLE ledger (place bigserial, account int, version int)");
-    let builder = || Consumer::builder("ledger", PgConfig::new(db.url()), queue.subscriber()).on(old);
-    let newer = builder().on(new).build().unwrap();
+    let builder = || Consumer::builder("ledger", PgConfig::new(db.url()), queue.subscriber()).handle(old);
+    let newer = builder().handle(new).build().unwrap();
     let health = newer.health();
     newer.run(until("the new version runs", async || health.is_ready())).await.unwrap();
 

@@ -79,7 +79,7 @@ impl Case {
             Consumer::builder_with_state("test", PgConfig::new(url), self.queue.subscriber(), Arc::clone(&self.fixed));
         let builder =
             builder.with_route(|route| route.with_retry_initial(Duration::from_millis(10)).with_max_attempts(2));
-        let consumer = adjust(builder.on(handle)).build().unwrap();
+        let consumer = adjust(builder.handle(handle)).build().unwrap();
         let (health, running) = (consumer.health(), consumer.run(std::future::pending()));
         (health, AbortOnDropHandle::new(tokio::spawn(async { running.await.unwrap() })))
     }
@@ -197,7 +197,7 @@ async fn invalid_settings_are_refused() {
         MemoryQueue::new().subscriber(),
         Fixed::default(),
     );
-    let errors = builder.on(handle).with_concurrency(0).build().unwrap_err();
+    let errors = builder.handle(handle).with_concurrency(0).build().unwrap_err();
     assert_eq!(errors.iter().map(|error| &*error.field).collect::<Vec<_>>(), ["name", "concurrency"]);
 }
 

@@ -93,7 +93,7 @@ async fn consumer_leaves_an_old_server_that_stays_writable() {
     let (mut db, address, url) = behind_an_address().await;
     db.psql("CREATE TABLE ledger ()");
     let queue = MemoryQueue::new();
-    let consumer = Consumer::builder("billing", PgConfig::new(url), queue.subscriber()).on(record).build().unwrap();
+    let consumer = Consumer::builder("billing", PgConfig::new(url), queue.subscriber()).handle(record).build().unwrap();
     let _running = AbortOnDropHandle::new(tokio::spawn(consumer.run(std::future::pending::<()>())));
     let handles_more = async |db: &Database| {
         let before = db.number("SELECT count(*) FROM ledger").await;

@@ -42,6 +42,6 @@ async fn records_of_the_event_router_are_handled_in_order() {
     let mapping = MessageMapping::default().with_aggregate_type(Field::value("order"));
     let consumer = Consumer::builder("test", PgConfig::new(db.url()), Mapped::new(subscriber, mapping).unwrap());
     let handled = until("all are handled", async || db.number("SELECT count(*) FROM ledger").await == 4);
-    consumer.on(record).build().unwrap().run(handled).await.unwrap();
+    consumer.handle(record).build().unwrap().run(handled).await.unwrap();
     assert_eq!(db.psql("SELECT string_agg(entry, ' ' ORDER BY place) FROM ledger").trim(), "ü:0 ü:1 ü:1 ü:2");
 }

@@ -82,7 +82,7 @@ async fn every_view_shows_the_state_of_each_destination_and_consumer() {
     let relay = PgRelay::builder(database.clone()).fan_out(route, destinations);
     let service = Service::builder()
         .relay(relay.with_history(seconds(86_400), Partition::Day))
-        .consumer(Consumer::builder("billing", database.clone(), url::subscriber("memory:").unwrap()).on(bill))
+        .consumer(Consumer::builder("billing", database.clone(), url::subscriber("memory:").unwrap()).handle(bill))
         .build()
         .unwrap();
     service.migrate().await.unwrap();
@@ -137,7 +137,7 @@ async fn event_in_a_consumers_history_is_shown_as_handled() {
     let billing = Consumer::builder("billing", database.clone(), url::subscriber("memory:").unwrap());
     let service = Service::builder()
         .relay(PgRelay::builder(database).publish("orders", url::publisher("memory:").unwrap()))
-        .consumer(billing.on(bill).with_history(seconds(86_400)))
+        .consumer(billing.handle(bill).with_history(seconds(86_400)))
         .build()
         .unwrap();
     service.migrate().await.unwrap();
@@ -169,7 +169,7 @@ async fn search_names_a_stopped_consumer_that_lacks_the_event() {
     let database = PgConfig::new(db.url());
     let service = Service::builder()
         .relay(PgRelay::builder(database.clone()).publish("orders", url::publisher("memory:").unwrap()))
-        .consumer(Consumer::builder("billing", database, url::subscriber("memory:").unwrap()).on(bill))
+        .consumer(Consumer::builder("billing", database, url::subscriber("memory:").unwrap()).handle(bill))
         .build()
         .unwrap();
     service.migrate().await.unwrap();

@@ -18,7 +18,7 @@ use super::assembly::{HandlerSettings, Parts, RelaySettings, assemble};
 use super::route::default_route;
 use crate::chain::{Next, WrapperScope};
 use crate::context::Context;
-use crate::handler::{Handler, HandlerFn};
+use crate::handler::HandlerFn;
 use crate::health::ConsumerHealth;
 use crate::ignored::IgnoredTypes;
 use crate::message::{MappingResult, Message};
@@ -197,14 +197,6 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
     #[must_use]
     pub const fn with_group_size(mut self, events: u32) -> Self {
         self.handlers.group_size = Some(events);
-        self
-    }
-
-    /// Registers a handler that [`handle`](Self::handle) does not accept: a type that implements [`Handler`] itself, or
-    /// a closure that cannot be cloned. The effect is the same.
-    #[must_use]
-    pub fn on<E: Decode>(mut self, handler: impl for<'a> Handler<'a, E, S>) -> Self {
-        self.handlers.registry.add(HandlerOptions::default(), move |event, cx| handler.call(event, cx));
         self
     }
 
@@ -426,8 +418,8 @@ impl<S: Send + Sync + 'static> ConsumerBuilder<S> {
         let mut problems = self.source.problems();
 
         if handled.is_empty() {
-            // An error names the builder method that fixes it. `Self::on` is one of those that register a handler.
-            problems.push(ConfigError::new("on", "register at least one handler"));
+            // An error names the builder method that fixes it.
+            problems.push(ConfigError::new("handle", "register at least one handler"));
         }
         if self.handlers.concurrency.is_some_and(|total| !CONCURRENCY_RANGE.contains(&total)) {
             problems.push(ConfigError::new("concurrency", "must be 1 to 1,000"));

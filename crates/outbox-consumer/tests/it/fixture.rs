@@ -59,7 +59,7 @@ async fn create_tables(url: &str) {
     sqlx::raw_sql(LEDGER).execute(&mut connection).await.unwrap();
     outbox_pg::migrate::ensure(&mut connection, &database.schema).await.unwrap();
 
-    let consumer = Consumer::builder("test", database, MemoryQueue::new().subscriber()).on(placed);
+    let consumer = Consumer::builder("test", database, MemoryQueue::new().subscriber()).handle(placed);
     let service = Service::builder().consumer(consumer).build().unwrap();
     service.migrate().await.unwrap();
 }

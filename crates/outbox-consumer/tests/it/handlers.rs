@@ -42,8 +42,8 @@ async fn handlers_of_every_form_run_in_registration_order_in_one_transaction() {
         .handle(with_own_error)
         .handle(placed)
         .handle(async move |_: Placed, cx| write(cx.db(), &captured).await)
-        .on(async |_: Placed, cx: &mut Context| {
-            write(cx.db(), "inferred").await?;
+        .handle(async |_: Placed, cx: &mut Context| -> outbox_consumer::HandlerResult {
+            write(cx.db(), "named").await?;
             Ok(())
         })
         .handle(async |event: Placed, _: &mut Context| -> anyhow::Result<()> {
@@ -53,7 +53,7 @@ async fn handlers_of_every_form_run_in_registration_order_in_one_transaction() {
     let _replica = Replica::dead_lettering(builder);
     case.queue.send(&event("placed", 1));
     case.queue.send(&event("placed", 2));
-    case.wait_for(ENTRIES, "anyhow own 2 captured inferred");
+    case.wait_for(ENTRIES, "anyhow own 2 captured named");
     case.wait_for(DEAD, "1");
 }
 

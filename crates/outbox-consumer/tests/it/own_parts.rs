@@ -18,7 +18,7 @@ async fn handlers_use_the_given_pool_and_inbox() {
     let options = case.db.url.parse::<PgConnectOptions>().unwrap().application_name("own");
     let inbox = Inbox::new(SchemaName::new("received").unwrap());
     let builder = case.builder().with_pool(PgPool::connect_lazy_with(options)).with_inbox(inbox);
-    let replica = Replica::start(builder.on(write_application_name)).ready();
+    let replica = Replica::start(builder.handle(write_application_name)).ready();
     case.queue.send(&event("placed", 1));
     case.wait_for(ENTRIES, "own");
     case.wait_for("SELECT count(*), to_regnamespace('inbox') FROM received.processed_events", "1|");

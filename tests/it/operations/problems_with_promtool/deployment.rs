@@ -166,7 +166,7 @@ impl Deployment {
             let database = database.clone().with_schema(SchemaName::default());
             let consumer = Consumer::builder_with_state(name, database, source.subscriber(), Arc::clone(&self.broker));
             let route = route(name);
-            consumer.on(handle).with_route(|_| route).without_migrations()
+            consumer.handle(handle).with_route(|_| route).without_migrations()
         };
         let main = || PgRelay::builder(database.clone().with_schema(SchemaName::default()));
         match self.kind {

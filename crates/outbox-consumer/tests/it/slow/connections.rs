@@ -25,7 +25,7 @@ async fn acknowledged_events_survive_a_crash_with_synchronous_commit_off() {
     let options = Options::default().with_setting("synchronous_commit", "off").with_setting("wal_writer_delay", "10s");
     let (mut server, queue) = (server(options), MemoryQueue::new());
     let start =
-        || Replica::start(Consumer::builder("test", PgConfig::new(server.url()), queue.subscriber()).on(placed));
+        || Replica::start(Consumer::builder("test", PgConfig::new(server.url()), queue.subscriber()).handle(placed));
     let _replica = start().ready();
     (0..30).for_each(|number| drop(queue.send(&event("placed", number))));
     block_until("every message is acknowledged", || queue.unacknowledged() == 0);
@@ -45,7 +45,7 @@ async fn handlers_skip_a_host_that_is_down_and_follow_a_rotated_password() {
         PasswordSource::new(move |_| std::future::ready(Ok::<_, String>((*current.lock().unwrap()).to_owned())));
     let url = format!("postgres://app@127.0.0.1:{},127.0.0.1:{}/postgres", free_port().unwrap(), server.port());
     let database = PgConfig::new(url).with_password_source(source);
-    let _replica = Replica::start(Consumer::builder("test", database, queue.subscriber()).on(placed));
+    let _replica = Replica::start(Consumer::builder("test", database, queue.subscriber()).handle(placed));
     queue.send(&event("placed", 0));
     block_until_rows(&server.url(), ENTRIES, &sequence(1));
 
@@ -70,7 +70,7 @@ async fn no_attempt_fails_behind_a_transaction_pooler() {
     for number in 0..count {
         queue.send(&NewEvent::new("order", (number % 20).to_string(), "placed", Payload::raw_json("1")));
     }
-    let _replica = Replica::start(Consumer::builder("test", database, queue.subscriber()).on(forward));
+    let _replica = Replica::start(Consumer::builder("test", database, queue.subscriber()).handle(forward));
     block_until_rows(&server.url(), "SELECT count(*) FROM outbox.events", &count.to_string());
 }
 
@@ -84,7 +84,7 @@ async fn handler_keeps_a_stricter_timeout_and_may_set_the_isolation_level() {
     let case = Case::new();
     for (own, entries) in [("20s", "20s"), ("1h", "20s 1min")] {
         case.query(&format!("ALTER DATABASE {} SET statement_timeout = '{own}'", case.db.name));
-        let replica = Replica::start(case.builder().on(show));
+        let replica = Replica::start(case.builder().handle(show));
         case.queue.send(&event("placed", 0));
         case.wait_for(ENTRIES, entries);
         replica.stop().await;
@@ -101,7 +101,7 @@ async fn serialization_failures_use_an_attempt_only_if_they_persist() {
         placed(event, cx).await
     }
     let case = Case::new();
-    let _replica = Replica::dead_lettering(case.builder().on(conflict));
+    let _replica = Replica::dead_lettering(case.builder().handle(conflict));
 
     // The repetitions have a time limit, after which the failure counts as persistent.
     block_until("an event succeeds after two failures", || {

@@ -20,7 +20,7 @@ async fn paid(event: Paid, cx: &mut Context) -> HandlerResult {
 }
 
 fn newer(case: &Case) -> Replica {
-    Replica::start(case.builder().on(placed).on(paid))
+    Replica::start(case.builder().handle(placed).handle(paid))
 }
 
 /// Runs the newer version until its types are recorded.
@@ -37,7 +37,7 @@ fn is_waiting(replica: &Replica) -> bool {
 #[tokio::test(flavor = "multi_thread")]
 async fn older_replica_keeps_events_in_order_for_the_version_that_handles_them() {
     let case = Case::new();
-    let old = Replica::start(case.builder().on(placed).ignore("*", "*")).ready();
+    let old = Replica::start(case.builder().handle(placed).ignore("*", "*")).ready();
     record_newer(&case).await;
     case.queue.send(&event("paid", 1));
     case.queue.send(&event("placed", 2));
@@ -55,7 +55,7 @@ async fn older_replica_keeps_events_in_order_for_the_version_that_handles_them()
 async fn rollback_turns_waiting_events_into_redrivable_dead_letters() {
     let case = Case::new();
     record_newer(&case).await;
-    let old = Replica::start(case.builder().on(placed).ignore("*", "*"));
+    let old = Replica::start(case.builder().handle(placed).ignore("*", "*"));
     let waiting: u32 = workload(30, 30, 300);
     (1..=waiting).for_each(|number| drop(case.queue.send(&event("paid", number))));
     case.queue.send(&event("placed", 0));
@@ -73,7 +73,7 @@ async fn rollback_turns_waiting_events_into_redrivable_dead_letters() {
 async fn removed_handlers_type_is_ignored_only_after_the_wait() {
     let case = Case::new();
     record_newer(&case).await;
-    let removing = || Replica::start(case.builder().on(placed).ignore("order", "paid"));
+    let removing = || Replica::start(case.builder().handle(placed).ignore("order", "paid"));
     let replica = removing();
     case.queue.send(&event("paid", 1));
     case.queue.send(&event("placed", 2));
@@ -104,7 +104,7 @@ async fn queued_event_of_a_forgotten_type_does_not_block_its_aggregate() {
 #[tokio::test(flavor = "multi_thread")]
 async fn running_replica_keeps_its_types_live() {
     let case = Case::new();
-    let _replica = Replica::start(case.builder().on(placed).with_handler_wait(Duration::from_secs(1))).ready();
+    let _replica = Replica::start(case.builder().handle(placed).with_handler_wait(Duration::from_secs(1))).ready();
     case.wait_for(TYPES, "1");
     case.query(AGE_RECORD);
     case.wait_for(&format!("{TYPES} WHERE seen_at > now() - interval '10 minutes'"), "1");
@@ -133,7 +133,7 @@ async fn consumer_without_migrations_receives_nothing_until_it_has_the_manuals_t
 async fn skipped_type_is_listed_with_the_nearest_handler() {
     let case = Case::new();
     (0..2).for_each(|_| drop(case.queue.send(&NewEvent::new("Order", "a", "paid", Payload::raw_json("1")))));
-    let replica = Replica::start(case.builder().on(placed).on(paid).ignore("*", "*"));
+    let replica = Replica::start(case.builder().handle(placed).handle(paid).ignore("*", "*"));
     block_until("every message is acknowledged", || case.queue.unacknowledged() == 0);
     let [skipped] = replica.health.skipped_types().try_into().unwrap();
     assert_eq!((&*skipped.aggregate_type, skipped.events, skipped.nearest_handler), ("Order", 2, ("order", "paid")));

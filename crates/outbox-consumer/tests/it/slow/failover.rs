@@ -45,7 +45,7 @@ async fn event_whose_handling_is_lost_is_handled_again_before_its_successor() {
     [1, 2].into_iter().for_each(|number| drop(queue.send(&event("placed", number))));
     let database = PgConfig::new(relay.url_for(&primary.url()));
     let builder = Consumer::builder_with_state("test", database, queue.subscriber(), Arc::clone(&gate));
-    let consumer = builder.with_pool(pool.clone()).on(gated).build().unwrap();
+    let consumer = builder.with_pool(pool.clone()).handle(gated).build().unwrap();
     let status = consumer.health().relay().relay().routes()[0].watch();
     let _running = AbortOnDropHandle::new(tokio::spawn(consumer.run(std::future::pending::<()>())));
     block_in_place(|| {

@@ -11,7 +11,7 @@ use crate::fixture::{Case, DEAD, ENTRIES, Placed, Replica, placed, sequence, wri
 
 fn cloudevents(case: &Case) -> Replica {
     let subscriber = case.queue.subscriber().with_format("cloudevents".parse().unwrap());
-    Replica::start(Consumer::builder("test", case.database(), subscriber).on(placed))
+    Replica::start(Consumer::builder("test", case.database(), subscriber).handle(placed))
 }
 
 fn send_cloudevent(case: &Case, number: u32) {
@@ -26,7 +26,7 @@ async fn redrive_decodes_messages_again_in_order_after_the_format_is_fixed() {
     let count: u32 = workload(30, 30, 200);
     let messages = (count + 1).to_string();
     (0..count).chain([7]).for_each(|number| send_cloudevent(&case, number));
-    let wrong = Replica::start(case.builder().on(placed));
+    let wrong = Replica::start(case.builder().handle(placed));
     let explained = format!("{DEAD} WHERE reason_kind = 'undecodable' AND reason LIKE '%the format `cloudevents`%'");
     case.wait_for(&explained, &messages);
     case.redrive().await;
@@ -45,10 +45,10 @@ async fn redrive_decodes_messages_again_in_order_after_the_format_is_fixed() {
 async fn equal_bodies_stay_separate_and_are_mapped_after_a_redrive() {
     let case = Case::new();
     (0..3).for_each(|_| case.queue.send_raw(Headers::new(), "5"));
-    let unmapped = Replica::start(case.builder().on(placed));
+    let unmapped = Replica::start(case.builder().handle(placed));
     case.wait_for(DEAD, "3");
     unmapped.stop().await;
-    let _mapped = Replica::start(case.builder().on(placed).with_mapping(|message| {
+    let _mapped = Replica::start(case.builder().handle(placed).with_mapping(|message| {
         let payload = Payload::raw_json(message.body().clone());
         Ok(Some(NewEvent::new("order", message.topic().ok_or("no topic")?, "placed", payload)))
     }));
