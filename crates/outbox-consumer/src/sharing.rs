@@ -3,10 +3,11 @@
 //! A *fallback* is a step back to smaller transactions, for example after a group has failed.
 
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_relay::metrics::handlers::{Calls, Fallback};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// A handler whose last call took this long is left out of groups. It gains nothing, and would delay the other events.
@@ -30,13 +31,13 @@ impl Sharing {
     }
 
     pub(crate) fn joins_groups(&self) -> bool {
-        self.state().mode == Mode::Grouped
+        self.state.lock().mode == Mode::Grouped
     }
 
     /// Takes the type out of groups after a slow call, and puts it back after a quick one. Returns the mode from
     /// now on, which may be the same as before.
     pub(crate) fn record_call(&self, duration: Duration) -> Mode {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.mode != Mode::Alone {
             state.mode = if duration < SLOW { Mode::Grouped } else { Mode::Slow };
         }
@@ -64,7 +65,7 @@ impl Sharing {
 
     /// Whether a reason is due to be logged. If so, its interval restarts.
     fn take_log_turn(&self, reason: Fallback) -> bool {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let logged_at = &mut state.logged_at[reason as usize];
 
         let is_due = logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL);
@@ -72,11 +73,6 @@ impl Sharing {
             *logged_at = Some(Instant::now());
         }
         is_due
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // Any combination of the fields is valid, so poisoning can be ignored.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,9 +1,10 @@
 //! Logs and lists the types of skipped events.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use outbox_core::{MAX_NAME_BYTES, TypeNames};
+use parking_lot::Mutex;
 
 /// The most skipped types that are logged and listed. Producers choose the names, so there can be any number.
 const MAX_SKIPPED_TYPES: usize = 1_000;
@@ -28,12 +29,12 @@ pub(crate) struct SkippedTypes(Arc<Mutex<BTreeMap<(String, String), SkippedType>
 
 impl SkippedTypes {
     pub(crate) fn list(&self) -> Vec<SkippedType> {
-        self.lock().values().cloned().collect()
+        self.0.lock().values().cloned().collect()
     }
 
     /// Counts a skipped event, and logs the first one of its type.
     pub(crate) fn add(&self, aggregate_type: &str, event_type: &str, handled: &[TypeNames]) {
-        let mut skipped = self.lock();
+        let mut skipped = self.0.lock();
         let key = (truncated(aggregate_type), truncated(event_type));
 
         if let Some(known) = skipped.get_mut(&key) {
@@ -48,11 +49,6 @@ impl SkippedTypes {
         let nearest_handler = nearest(handled, &aggregate_type, &event_type);
         tracing::info!(aggregate_type, event_type, ?nearest_handler, "skipping events of an ignored type");
         skipped.insert(key, SkippedType { aggregate_type, event_type, events: 1, nearest_handler });
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), SkippedType>> {
-        // The map is valid between any two statements, so poisoning can be ignored.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -8,11 +8,12 @@
 //! event could see an earlier `now()` than its predecessor. The server's exact start time is unknown here. It lies
 //! between sending `BEGIN` (`requested_at`) and getting the response (`begun_by`).
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::StoreError;
 use outbox_pg::inbox::{HandlerHost, HandlerPool};
+use parking_lot::Mutex;
 use sqlx::PgTransaction;
 use tokio::time::{Instant, sleep};
 
@@ -37,7 +38,7 @@ impl Transactions {
     /// `server_timeout`.
     pub(crate) async fn begin(&self, server_timeout: Duration) -> Result<(PgTransaction<'static>, TxInfo), StoreError> {
         let is_busy = {
-            let mut state = lock(&self.state);
+            let mut state = self.state.lock();
 
             // An unsuitable spare is dropped, which frees its connection.
             if let Some(spare) = state.spares.pop()
@@ -88,7 +89,7 @@ impl Transactions {
 
     /// Records a commit and keeps its spare. Starts the task that drops expired spares, unless that is running.
     fn on_commit(&self, begun_by: Instant, spare: Option<Spare>) {
-        let mut state = lock(&self.state);
+        let mut state = self.state.lock();
         state.committed_at = Some(Instant::now());
         state.latest_committed_start = state.latest_committed_start.max(Some(begun_by));
         state.spares.extend(spare);
@@ -149,16 +150,11 @@ async fn reap(state: Arc<Mutex<State>>) {
     loop {
         sleep(SPARE_LIFETIME).await;
 
-        let mut state = lock(&state);
+        let mut state = state.lock();
         state.spares.retain(Spare::is_fresh);
         if state.spares.is_empty() {
             state.is_reaping = false;
             return;
         }
     }
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    // Any combination of the fields is valid, so poisoning can be ignored.
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }

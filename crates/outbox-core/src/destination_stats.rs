@@ -1,7 +1,8 @@
 //! Metrics of one destination of a publisher that has several.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 use crate::{ErrorKind, PublishError};
 
@@ -43,7 +44,7 @@ impl DestinationStats {
         // Only the first error counts, because later events may have been skipped to keep them in order.
         let blames_destination = failures(outcomes).next().is_some_and(|error| !blames_event(error));
 
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.acknowledged += acknowledged as u64;
         for error in failures(outcomes) {
             *state.errors.entry(error.kind().as_str()).or_default() += 1;
@@ -57,7 +58,7 @@ impl DestinationStats {
     /// Records the result of a health check. Passing one does not make up for a failed publish call, because a
     /// destination can answer checks and still refuse events.
     pub fn record_check(&self, result: &Result<(), PublishError>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.is_unreachable = result.is_err();
         state.is_used = true;
     }
@@ -65,29 +66,25 @@ impl DestinationStats {
     /// The number of events that the destination has acknowledged.
     #[must_use]
     pub fn acknowledged(&self) -> u64 {
-        self.state().acknowledged
+        self.state.lock().acknowledged
     }
 
     /// The number of publish failures by the [name](ErrorKind::as_str) of their kind.
     #[must_use]
     pub fn errors(&self) -> BTreeMap<&'static str, u64> {
-        self.state().errors.clone()
+        self.state.lock().errors.clone()
     }
 
     /// `false` if the destination accepted nothing in the latest publish call, through no fault of the events, or has
     /// failed a health check since. `None` before the first call or check.
     #[must_use]
     pub fn is_up(&self) -> Option<bool> {
-        let state = self.state();
+        let state = self.state.lock();
         if !state.is_used {
             return None;
         }
 
         Some(!state.is_failing && !state.is_unreachable)
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

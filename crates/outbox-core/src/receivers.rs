@@ -1,8 +1,9 @@
 //! Remembers which topics have a receiver, for brokers that acknowledge a message and drop it if there is none.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::PublishError;
 
@@ -53,13 +54,13 @@ impl Receivers {
 
     /// Forgets a topic that the broker has refused. It may be created again, without its receivers.
     pub fn forget(&self, topic: &str) {
-        self.answers().remove(topic);
+        self.0.lock().remove(topic);
     }
 
     /// Returns the topic's answer. If a receiver's presence has expired, extends it for other callers, so that only
     /// this one waits for a lookup.
     fn get_and_extend(&self, topic: &str, now: Instant) -> Option<Answer> {
-        let mut answers = self.answers();
+        let mut answers = self.0.lock();
         let stored = answers.get_mut(topic)?;
         let answer = *stored;
         if answer.is_present && answer.expires <= now {
@@ -69,17 +70,13 @@ impl Receivers {
     }
 
     fn record(&self, topic: &str, is_present: bool, now: Instant) {
-        let mut answers = self.answers();
+        let mut answers = self.0.lock();
         if answers.len() >= MAX_TOPICS {
             answers.clear();
         }
 
         let lifetime = if is_present { PRESENT_FOR } else { ABSENT_FOR };
         answers.insert(topic.to_owned(), Answer { is_present, expires: now + lifetime });
-    }
-
-    fn answers(&self) -> MutexGuard<'_, HashMap<String, Answer>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -2,7 +2,6 @@
 
 use std::cmp::Reverse;
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use crate::wire::percent_decode;
@@ -12,21 +11,20 @@ const MIN_SUBSTRING_BYTES: usize = 8;
 
 /// Supplies the current value of a secret that can be rotated while the process runs.
 #[derive(Clone)]
-pub struct SecretSource(Arc<AssertUnwindSafe<Supplier>>);
+pub struct SecretSource(Arc<Supplier>);
 
-type Supplier = Box<dyn Fn() -> String + Send + Sync>;
+type Supplier = dyn Fn() -> String + Send + Sync;
 
 impl SecretSource {
     /// Wraps a function. It is called from async code, so it must return quickly: read a local file or a cached value.
     pub fn new(current: impl Fn() -> String + Send + Sync + 'static) -> Self {
-        Self(Arc::new(AssertUnwindSafe(Box::new(current))))
+        Self(Arc::new(current))
     }
 
     /// Returns the current value.
     #[must_use]
     pub fn current(&self) -> String {
-        let AssertUnwindSafe(supplier) = &*self.0;
-        supplier()
+        (self.0)()
     }
 }
 

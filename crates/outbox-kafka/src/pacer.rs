@@ -8,9 +8,9 @@
 //! it before handing over records, and releases the space once they have their outcomes. The window grows and shrinks
 //! with the recent throughput, so under a quota it adapts to the rate that the broker allows.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout_at};
 
@@ -63,7 +63,7 @@ impl Pacer {
     /// Records the total time for which brokers have ever delayed this client. Call it at least once per publish;
     /// otherwise short delays from different periods add up and look like throttling.
     pub(crate) fn record_total_delay(&self, total_delay_ms: u64) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let now = Instant::now();
 
         let exceeds_threshold = total_delay_ms.saturating_sub(state.baseline.total_ms) >= MIN_THROTTLE_DELAY_MS;
@@ -82,7 +82,7 @@ impl Pacer {
 
     /// Whether the recorded delays have shown throttling within the last [`THROTTLE_EXPIRY`].
     pub(crate) fn is_throttled(&self) -> bool {
-        self.state().is_throttled(Instant::now())
+        self.state.lock().is_throttled(Instant::now())
     }
 
     /// Waits until the send window has space for at least the first record, and reserves space for as many as fit.
@@ -123,12 +123,12 @@ impl Pacer {
 
     /// Records acknowledged bytes, which widen the send window.
     pub(crate) fn record_acknowledged(&self, bytes: usize) {
-        self.state().recent_bytes += bytes;
+        self.state.lock().recent_bytes += bytes;
     }
 
     /// Reserves space for as many of the leading records as fit. Returns `None` if not even the first fits.
     fn try_reserve(&self, sizes: &[usize], mode: WindowMode) -> Option<Reservation<'_>> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         state.decay(Instant::now());
         let window = state.window_bytes();
         let occupied = match mode {
@@ -155,10 +155,6 @@ impl Pacer {
         state.reserved_bytes += bytes;
         Some(Reservation { pacer: self, bytes, record_count })
     }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Whether a reservation must share the send window with the others.
@@ -179,7 +175,7 @@ pub(crate) struct Reservation<'a> {
 
 impl Drop for Reservation<'_> {
     fn drop(&mut self) {
-        self.pacer.state().reserved_bytes -= self.bytes;
+        self.pacer.state.lock().reserved_bytes -= self.bytes;
         self.pacer.released.notify_waiters();
     }
 }

@@ -1,7 +1,7 @@
 //! Provides the headers that authenticate a request.
 
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use google_cloud_auth::build_errors::Error as BuildError;
@@ -9,6 +9,7 @@ use google_cloud_auth::credentials::{Builder, CacheableResource, Credentials};
 use google_cloud_auth::errors::CredentialsError;
 use outbox_core::unstable::causes;
 use outbox_core::{ErrorKind, PublishError};
+use parking_lot::Mutex;
 use reqwest::header::HeaderMap;
 use tokio::time::Instant;
 
@@ -80,13 +81,13 @@ impl Authentication {
 
     pub(crate) fn forget_if_older_than(&self, age: Duration) {
         if let Self::Default(loaded) = self {
-            lock(loaded).take_if(|loaded| loaded.at.elapsed() >= age);
+            loaded.lock().take_if(|loaded| loaded.at.elapsed() >= age);
         }
     }
 }
 
 fn default_credentials(loaded: &Mutex<Option<Loaded>>) -> Result<Credentials, PublishError> {
-    let mut loaded = lock(loaded);
+    let mut loaded = loaded.lock();
     if let Some(Loaded { credentials, .. }) = &*loaded {
         return Ok(credentials.clone());
     }
@@ -112,9 +113,4 @@ fn unloadable(error: &BuildError) -> PublishError {
 
 fn unavailable(detail: impl Into<String>) -> PublishError {
     PublishError::new(ErrorKind::Unavailable, detail)
-}
-
-/// A panic cannot leave the value half changed.
-fn lock(loaded: &Mutex<Option<Loaded>>) -> MutexGuard<'_, Option<Loaded>> {
-    loaded.lock().unwrap_or_else(PoisonError::into_inner)
 }

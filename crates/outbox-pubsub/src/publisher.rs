@@ -2,7 +2,6 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use async_trait::async_trait;
@@ -14,6 +13,7 @@ use outbox_core::{
     BrokerObject, Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, Provision, ProvisionError,
     PublishError, PublishReport, Publisher, Receipt,
 };
+use parking_lot::Mutex;
 use serde::de::IgnoredAny;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};

@@ -7,9 +7,9 @@
 //!   group of its own.
 
 use std::collections::{HashSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use outbox_core::Outcome;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::encode::Message;
@@ -32,10 +32,6 @@ pub(crate) struct JobQueue {
 }
 
 impl JobQueue {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds a job. If fewer than `max_workers` are running, also counts a new worker, which the caller must start.
     /// Fails after [`JobQueue::close`].
     pub(crate) fn push(
@@ -44,7 +40,7 @@ impl JobQueue {
         reply: oneshot::Sender<Vec<Outcome>>,
         max_workers: usize,
     ) -> Result<Queued, Closed> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.closed {
             return Err(Closed);
         }
@@ -62,7 +58,7 @@ impl JobQueue {
 
     /// Takes the next group of jobs. If there is none, deregisters the calling worker, which must then exit.
     pub(crate) fn take_group_or_deregister(&self) -> Option<Vec<Job>> {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
 
         let group = state.take_group();
         if group.is_empty() {
@@ -76,7 +72,7 @@ impl JobQueue {
     /// queue that is bound to the topic is unresponsive, the whole group waits for it. If the broker refuses the topic,
     /// it closes the group's channel.
     pub(crate) fn isolate(&self, topic: &str) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.isolated.len() >= MAX_ISOLATED_TOPICS {
             state.isolated.clear();
         }
@@ -85,7 +81,7 @@ impl JobQueue {
 
     /// Removes a job that is still queued. Returns `false` if a worker has already taken it.
     pub(crate) fn withdraw(&self, ticket: u64) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let before = state.jobs.len();
         state.jobs.retain(|job| job.ticket != ticket);
         state.jobs.len() < before
@@ -94,7 +90,7 @@ impl JobQueue {
     /// Deregisters a worker that panicked or whose runtime shut down. If it was the last, drops the queued jobs, so
     /// that their callers see a closed reply channel.
     pub(crate) fn deregister_lost_worker(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         self.deregister_worker(&mut state);
         if state.workers == 0 {
             state.jobs.clear();
@@ -110,11 +106,11 @@ impl JobQueue {
 
     /// Stops accepting jobs.
     pub(crate) fn close(&self) {
-        self.lock().closed = true;
+        self.state.lock().closed = true;
     }
 
     pub(crate) fn is_closed(&self) -> bool {
-        self.lock().closed
+        self.state.lock().closed
     }
 
     /// Waits until all workers have exited.
@@ -125,7 +121,7 @@ impl JobQueue {
             tokio::pin!(exited);
             exited.as_mut().enable();
 
-            if self.lock().workers == 0 {
+            if self.state.lock().workers == 0 {
                 return;
             }
             exited.await;
@@ -258,7 +254,7 @@ mod tests {
         assert_eq!(sizes(queue.take_group_or_deregister().unwrap()), [1]);
         assert_eq!(sizes(queue.take_group_or_deregister().unwrap()), [1]);
         assert!(queue.take_group_or_deregister().is_none());
-        assert_eq!(queue.lock().workers, 0);
+        assert_eq!(queue.state.lock().workers, 0);
     }
 
     #[test]

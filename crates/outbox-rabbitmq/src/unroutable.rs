@@ -1,8 +1,8 @@
 //! The policy for events that match no queue, and the log of those that it drops.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde::Deserialize;
 use tokio::time::Instant;
 
@@ -36,7 +36,7 @@ struct State {
 impl DropLog {
     /// Counts a dropped event. If a log line is due, returns the number dropped since the previous one.
     pub(crate) fn record(&self, now: Instant) -> Option<u64> {
-        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.0.lock();
         state.unlogged += 1;
 
         if state.logged_at.is_some_and(|at| now < at + LOG_INTERVAL) {

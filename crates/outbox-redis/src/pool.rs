@@ -3,9 +3,10 @@
 //! Each call has a connection to itself, because `WAIT` blocks a connection and covers only its writes. A call that
 //! times out or is cancelled drops its connection, so no later call can receive its response.
 
-use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::OnceLock;
 
 use outbox_core::{ErrorKind, PublishError};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout_at};
 
 use crate::config::RedisConfig;
@@ -81,7 +82,7 @@ impl Pool {
     pub(crate) fn release(&self, connection: Connection, result: &Result<(), PublishError>) {
         let has_destination_failed = result.as_ref().is_err_and(concerns_destination);
 
-        let mut idle = self.idle();
+        let mut idle = self.idle.lock();
         if has_destination_failed {
             idle.clear();
         } else if result.is_ok() && idle.len() < MAX_IDLE {
@@ -91,16 +92,12 @@ impl Pool {
 
     /// Closes all idle connections.
     pub(crate) fn clear(&self) {
-        self.idle().clear();
+        self.idle.lock().clear();
     }
 
     fn take_idle(&self) -> Option<Connection> {
-        let mut idle = self.idle();
+        let mut idle = self.idle.lock();
         idle.retain(|connection| !connection.is_closed());
         idle.pop()
-    }
-
-    fn idle(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
-use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -316,10 +315,8 @@ pub enum OnDead {
 
 /// Tells a route which events may form a group: one request, such as a consumer's transaction or a webhook's batch.
 /// The methods must be cheap.
-///
-/// `RefUnwindSafe` is required so that a [`RouteConfig`], which holds the rules, has that auto trait too.
 #[doc(hidden)]
-pub trait GroupRules: Debug + Send + Sync + RefUnwindSafe {
+pub trait GroupRules: Debug + Send + Sync {
     /// Whether `other` may join the group whose first event is `first`.
     fn may_share(&self, first: &Envelope, other: &Envelope) -> bool;
 

@@ -8,7 +8,7 @@
 
 use std::borrow::Cow;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -22,6 +22,7 @@ use outbox_core::unstable::publish_first_of_each_aggregate;
 use outbox_core::{
     Capabilities, ConfigError, Envelope, ErrorKind, Errors, Outcome, PublishError, PublishReport, Publisher, Receipt,
 };
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::{Instant, timeout, timeout_at};
 
@@ -174,13 +175,9 @@ impl WebhookPublisher {
         self.static_topic.is_none()
     }
 
-    fn delays(&self) -> MutexGuard<'_, Delays> {
-        lock(&self.delays)
-    }
-
     /// Returns the transmitter, or an error if the publisher is closed.
     fn transmitter_if_open(&self) -> Result<Transmitter, PublishError> {
-        let transmitter = lock(&self.transmitter).clone();
+        let transmitter = self.transmitter.lock().clone();
         transmitter.ok_or_else(closed)
     }
 
@@ -218,7 +215,7 @@ impl WebhookPublisher {
     async fn send_batches(&self, events: &[Envelope], call: &PublishCall, sizes: &Mutex<BatchSizes>) -> PublishReport {
         let mut batch = Batch::new(events, &self.encoding);
         loop {
-            let Some((outgoing, events)) = batch.next_request(&lock(sizes)) else { break };
+            let Some((outgoing, events)) = batch.next_request(&sizes.lock()) else { break };
 
             let started = Instant::now();
             let (end, outcome) = match self.send(outgoing, &events, call).await {
@@ -226,7 +223,7 @@ impl WebhookPublisher {
                 Err(error) => (RequestEnd::NotConnected, Err(error)),
             };
             let sent = Sent { events: &events, topic: &self.topic(events[0]), end, took: started.elapsed() };
-            batch.record(&sent, outcome, &mut lock(sizes));
+            batch.record(&sent, outcome, &mut sizes.lock());
 
             if Instant::now() >= call.start_by {
                 break;
@@ -258,7 +255,7 @@ impl WebhookPublisher {
         let mut result =
             transmitter.post(outgoing, self.keys.as_ref(), call.token.as_deref(), call.on_stale_connection).await;
         if let Some(delay) = result.delay() {
-            self.delays().record(&topic, delay, Instant::now());
+            self.delays.lock().record(&topic, delay, Instant::now());
         }
 
         let end = result.end;
@@ -300,7 +297,7 @@ impl WebhookPublisher {
     /// With a template, the error names the topic, so that the relay keeps sending to the other URLs. A static URL is
     /// the whole endpoint, so its error names none.
     fn check_retry_after(&self, topic: &str) -> Result<(), PublishError> {
-        let checked = self.delays().check(topic, Instant::now());
+        let checked = self.delays.lock().check(topic, Instant::now());
         match checked {
             Err(error) if self.is_template() => Err(error.with_topic(topic)),
             other => other,
@@ -436,7 +433,7 @@ impl Publisher for WebhookPublisher {
     }
 
     async fn close(&self) {
-        lock(&self.transmitter).take();
+        self.transmitter.lock().take();
 
         // Acquiring every permit waits for the requests in flight, which their timeouts bound. Queued events get their
         // permits first, see that the publisher is closed and release them.
@@ -511,11 +508,11 @@ impl PublishCall {
     }
 
     fn connect_error(&self) -> Option<PublishError> {
-        lock(&self.connect_error).clone()
+        self.connect_error.lock().clone()
     }
 
     fn record_first_connect_error(&self, error: &PublishError) {
-        lock(&self.connect_error).get_or_insert_with(|| error.clone());
+        self.connect_error.lock().get_or_insert_with(|| error.clone());
     }
 }
 
@@ -544,10 +541,6 @@ fn secrets(config: &WebhookConfig, encoding: &EncodeSettings) -> Vec<String> {
         secrets.extend(value.split_whitespace().map(str::to_owned));
     }
     secrets
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 fn closed() -> PublishError {

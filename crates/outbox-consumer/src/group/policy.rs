@@ -3,10 +3,10 @@
 //! - Suspects get smaller groups, until the one at fault fails alone.
 //! - After groups have contended for locks, they are *serial* for a while: only one runs at a time.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use outbox_core::Envelope;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::suspects::Suspects;
@@ -23,11 +23,11 @@ pub(crate) struct GroupPolicy(Mutex<State>);
 impl GroupPolicy {
     /// Returns how many of the first events may share a transaction, given the suspects among them.
     pub(crate) fn max_size(&self, events: &[Envelope]) -> usize {
-        self.state().suspects.longest_allowed_prefix(events.iter().map(|event| event.id))
+        self.0.lock().suspects.longest_allowed_prefix(events.iter().map(|event| event.id))
     }
 
     pub(crate) fn is_serial(&self) -> bool {
-        self.state().serial_until.is_some_and(|until| Instant::now() < until)
+        self.0.lock().serial_until.is_some_and(|until| Instant::now() < until)
     }
 
     /// Decides how the events of a failed group are tried again.
@@ -36,7 +36,7 @@ impl GroupPolicy {
         let has_contended = is_contention(&failure.error) && !group.is_one_call();
         let is_first_contention = has_contended && !self.is_serial();
 
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if has_contended {
             state.serial_until = Some(Instant::now() + SERIAL_PERIOD);
         }
@@ -52,12 +52,7 @@ impl GroupPolicy {
 
     /// Stops treating an event as a suspect, because it has an outcome of its own.
     pub(crate) fn clear_suspect(&self, event: &Envelope) {
-        self.state().suspects.clear(event.id);
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // The state only affects the size of groups, so poisoning can be ignored.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().suspects.clear(event.id);
     }
 }
 

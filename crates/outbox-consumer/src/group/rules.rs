@@ -1,7 +1,6 @@
 //! Decides which events may share a transaction.
 
 use std::fmt;
-use std::panic::RefUnwindSafe;
 
 use outbox_core::Envelope;
 use outbox_relay::GroupRules;
@@ -29,9 +28,6 @@ impl<S> GroupRules for Chains<S> {
         self.of(first).is_some_and(|chain| chain.batch_handler.is_some())
     }
 }
-
-/// The rules change no state, so a key function that panics leaves none broken.
-impl<S> RefUnwindSafe for Chains<S> {}
 
 impl<S> fmt::Debug for Chains<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -11,12 +11,13 @@
 //! stored, all earlier records of its aggregates are thus already in the log. That also holds for a request that timed
 //! out on one producer and arrives after its retry on another: it adds duplicates, or continues in order.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use krafka::producer::{Acks, Producer, ProducerBuilder, murmur2};
 use krafka::{CloseOptions, Kafka, PartitionId};
+use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
@@ -59,9 +60,9 @@ impl Producers {
     /// Returns the `Batched` producer that the fewest calls hold, and whether any does.
     pub(crate) fn least_busy_batched(&self) -> Option<(Arc<Producer>, bool)> {
         let created = self.slots[FIRST_BATCHED..].iter().filter_map(OnceCell::get);
-        let slot = created.min_by_key(|slot| Arc::strong_count(&lock(slot)))?;
+        let slot = created.min_by_key(|slot| Arc::strong_count(&slot.lock()))?;
 
-        let producer = lock(slot);
+        let producer = slot.lock();
         let is_busy = Arc::strong_count(&producer) > 1;
         Some((Arc::clone(&producer), is_busy))
     }
@@ -94,11 +95,11 @@ impl Producers {
         config: &KafkaConfig,
     ) -> krafka::Result<Arc<Producer>> {
         let slot = self.slots[kind as usize].get_or_try_init(|| self.create_slot(kind, config)).await?;
-        Ok(Arc::clone(&lock(slot)))
+        Ok(Arc::clone(&slot.lock()))
     }
 
     pub(crate) fn get(&self, kind: ProducerKind) -> Option<Arc<Producer>> {
-        self.slots[kind as usize].get().map(|slot| Arc::clone(&lock(slot)))
+        self.slots[kind as usize].get().map(|slot| Arc::clone(&slot.lock()))
     }
 
     /// Replaces each producer that has retried a batch, to work around a bug in the client. A background task calls
@@ -110,14 +111,14 @@ impl Producers {
         for (index, slot) in self.slots.iter().enumerate() {
             let kind = ProducerKind::ALL[index.min(FIRST_BATCHED)];
             let Some(slot) = slot.get() else { continue };
-            let retries = lock(slot).metrics().producer.retries;
+            let retries = slot.lock().metrics().producer.retries;
             if retries == 0 {
                 continue;
             }
 
             let building = Box::pin(self.builder(kind, config).build());
             let Ok(Ok(new)) = timeout(config.connect_timeout, building).await else { return };
-            let old = std::mem::replace(&mut *lock(slot), Arc::new(new));
+            let old = std::mem::replace(&mut *slot.lock(), Arc::new(new));
 
             // The old producer still delivers its queued records. If a publish call is using it, it cannot be closed
             // here, and stops when that call drops it.
@@ -129,7 +130,7 @@ impl Producers {
 
     pub(crate) async fn close(&self, limit: Duration) {
         let producers: Vec<_> =
-            self.slots.iter().filter_map(OnceCell::get).map(|slot| Arc::clone(&lock(slot))).collect();
+            self.slots.iter().filter_map(OnceCell::get).map(|slot| Arc::clone(&slot.lock())).collect();
         let closing: Vec<_> = producers.iter().map(|producer| close(producer, limit)).collect();
         futures_util::future::join_all(closing).await;
     }
@@ -216,10 +217,6 @@ const fn client_compression(compression: Compression) -> krafka::Compression {
         Compression::Lz4 => krafka::Compression::Lz4,
         Compression::Zstd => krafka::Compression::Zstd,
     }
-}
-
-fn lock(slot: &Mutex<Arc<Producer>>) -> MutexGuard<'_, Arc<Producer>> {
-    slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn close(producer: &Producer, limit: Duration) {

@@ -4,14 +4,15 @@
 //! an error that the client itself may have caused, the session is broken, and the connection manager replaces it.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use krafka::Kafka;
 use krafka::admin::AdminClient;
 use krafka::producer::Producer;
 use outbox_core::{ErrorKind, PublishError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
 use super::producers::{ProducerKind, Producers};
@@ -133,7 +134,7 @@ impl Session {
     }
 
     pub(super) fn verified_topics(&self) -> MutexGuard<'_, VerifiedTopics> {
-        self.verified_topics.lock().unwrap_or_else(PoisonError::into_inner)
+        self.verified_topics.lock()
     }
 
     pub(super) async fn close(&self, time_limit: Duration) {

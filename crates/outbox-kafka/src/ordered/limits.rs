@@ -6,10 +6,10 @@
 //! reading, the setting `topic_max_bytes` takes its place. Without that too, the topic gets no ordered batches.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use krafka::admin::{AdminClient, ConfigEntry, ConfigResource, DescribeConfigsOptions};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::config::KafkaConfig;
@@ -42,7 +42,7 @@ impl Limits {
             return false;
         }
 
-        match self.cache().get(topic) {
+        match self.0.lock().get(topic) {
             Some(lookup) => lookup.limit(config).is_some(),
             // The first publish to the topic will look it up.
             None => true,
@@ -61,10 +61,10 @@ impl Limits {
             return HashMap::new();
         }
 
-        let uncached: Vec<&str> = topics.iter().copied().filter(|topic| !self.cache().contains_key(*topic)).collect();
+        let uncached: Vec<&str> = topics.iter().copied().filter(|topic| !self.0.lock().contains_key(*topic)).collect();
         self.fetch_and_cache(admin, &uncached, config).await;
 
-        let cache = self.cache();
+        let cache = self.0.lock();
         let mut limits = HashMap::new();
         for topic in topics {
             if let Some(lookup) = cache.get(topic)
@@ -79,7 +79,7 @@ impl Limits {
     /// Repeats the cached lookups of the `active` topics, which were published to recently. Evicts all other topics.
     pub(crate) async fn refresh(&self, admin: &AdminClient, active: &[String], config: &KafkaConfig) {
         let due: Vec<&str> = {
-            let mut cache = self.cache();
+            let mut cache = self.0.lock();
             evict_inactive(&mut cache, active);
             active.iter().map(String::as_str).filter(|topic| cache.get(*topic).is_some_and(Lookup::is_due)).collect()
         };
@@ -90,7 +90,7 @@ impl Limits {
     /// Discards a limit that may have been lowered, so that it is read again before the next ordered batch. A failed
     /// lookup holds no limit. It stays cached, because otherwise the next publish would repeat it and wait for it.
     pub(crate) fn invalidate(&self, topic: &str) {
-        let mut cache = self.cache();
+        let mut cache = self.0.lock();
         if cache.get(topic).is_some_and(|lookup| lookup.result.is_ok()) {
             cache.remove(topic);
         }
@@ -100,7 +100,7 @@ impl Limits {
     async fn fetch_and_cache(&self, admin: &AdminClient, topics: &[&str], config: &KafkaConfig) {
         let requested_at = Instant::now();
         for (topic, result) in fetch(admin, topics, config).await {
-            let mut cache = self.cache();
+            let mut cache = self.0.lock();
             if cache.len() >= MAX_TOPICS {
                 cache.clear();
             }
@@ -116,10 +116,6 @@ impl Limits {
 
             cache.insert(topic.to_owned(), Lookup { result, requested_at });
         }
-    }
-
-    fn cache(&self) -> MutexGuard<'_, HashMap<String, Lookup>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -243,15 +239,15 @@ mod tests {
         let broker = FakeBroker::start_in_memory(1);
         let admin = broker.kafka().connect().await.unwrap().admin();
         let (limits, config) = (Limits::default(), KafkaConfig::default());
-        limits.cache().insert("t".to_owned(), Lookup { result: Ok(10_000), requested_at: Instant::now() });
+        limits.0.lock().insert("t".to_owned(), Lookup { result: Ok(10_000), requested_at: Instant::now() });
         assert_eq!(limits.get_or_fetch(&admin, vec!["t"], &config).await["t"], 10_000);
 
         tokio::time::advance(MAX_AGE).await;
         assert!(limits.get_or_fetch(&admin, vec!["t"], &config).await.is_empty());
         assert!(!limits.may_batch("t", &config));
         // The fake broker lacks `DescribeConfigs`, so every lookup is refused.
-        assert!(!limits.cache()["t"].is_refused());
+        assert!(!limits.0.lock()["t"].is_refused());
         limits.refresh(&admin, &["t".to_owned()], &config).await;
-        assert!(limits.cache()["t"].is_refused());
+        assert!(limits.0.lock()["t"].is_refused());
     }
 }

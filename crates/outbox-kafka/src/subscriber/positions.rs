@@ -10,11 +10,11 @@
 //! covered range is a `Span`, and a `Log` describes a partition's bounds.
 
 use std::collections::HashMap;
-use std::sync::{Mutex, PoisonError};
 
 use krafka::ConsumerRecord;
 use krafka::consumer::{ConsumerRebalanceListener, OffsetAndMetadata, TopicPartition};
 use outbox_core::{Coverage, Cursor, Deletion, Log, Position, Progress, Span};
+use parking_lot::Mutex;
 
 use super::offsets::{Offsets, Topics};
 
@@ -188,14 +188,14 @@ pub(super) struct Assignments(Mutex<Vec<TopicPartition>>);
 
 impl Assignments {
     pub(super) fn take(&self) -> Vec<TopicPartition> {
-        std::mem::take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.0.lock())
     }
 }
 
 impl ConsumerRebalanceListener for Assignments {
     async fn on_partitions_assigned(&self, partitions: &[TopicPartition]) {
         tracing::info!(partitions = partitions.len(), "the kafka consumer group has assigned partitions");
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(partitions);
+        self.0.lock().extend_from_slice(partitions);
     }
 
     async fn on_partitions_revoked(&self, _: &[TopicPartition]) {}

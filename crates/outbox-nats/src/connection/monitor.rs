@@ -3,11 +3,12 @@
 //! The client library reports both as events, separately from the messages that they concern. The monitor records them,
 //! and the session reads that record to decide whether it can send, and whether a stream may have a new leader.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use async_nats::{ClientError, Event, ServerError};
+use parking_lot::Mutex;
 
 use super::pending::PendingReplies;
 use crate::batch;
@@ -95,11 +96,11 @@ impl Monitor {
 
     /// Records that a stream has a new leader as of now, or may have one.
     pub(super) fn on_leader_change(&self) {
-        *self.last_leader_change.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.last_leader_change.lock() = Some(Instant::now());
     }
 
     pub(super) fn last_leader_change(&self) -> Option<Instant> {
-        *self.last_leader_change.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last_leader_change.lock()
     }
 
     pub(super) fn has_ended(&self) -> bool {
@@ -139,10 +140,10 @@ impl Monitor {
     }
 
     fn record_error(&self, server_error: &str) {
-        *self.last_server_error.lock().unwrap_or_else(PoisonError::into_inner) = Some(server_error.to_owned());
+        *self.last_server_error.lock() = Some(server_error.to_owned());
     }
 
     pub(super) fn last_server_error(&self) -> Option<String> {
-        self.last_server_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.last_server_error.lock().clone()
     }
 }

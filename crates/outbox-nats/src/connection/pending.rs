@@ -9,9 +9,10 @@
 //! the task that watches for such elections ignores those of all other streams.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, oneshot};
 
 use crate::batch::{BatchSummary, BatchSupport, Progress};
@@ -38,15 +39,11 @@ struct State {
 }
 
 impl PendingReplies {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers an expected reply. Call this before sending the message.
     pub(crate) fn register(self: &Arc<Self>, subject: &str, expects: Expected) -> Waiter {
         let (sender, receiver) = oneshot::channel();
 
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let token = state.next_token;
         state.next_token += 1;
         state.entries.insert(token, Entry { subject: subject.to_owned(), expects, sender });
@@ -55,7 +52,7 @@ impl PendingReplies {
 
     /// Delivers a reply to its waiter. Late replies and replies of an unexpected kind are ignored.
     pub(crate) fn deliver(&self, token: u64, status: Option<u16>, payload: Bytes) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(entry) = state.entries.get(&token) else { return };
 
         let reply = match entry.expects {
@@ -75,7 +72,7 @@ impl PendingReplies {
 
     /// Handles a reply to the message at `position` of a batch.
     pub(crate) fn deliver_batch(&self, token: u64, position: usize, status: Option<u16>, payload: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let Some(entry) = state.entries.get_mut(&token) else { return };
         let Expected::Batch(progress) = &mut entry.expects else { return };
         let Some(batch_result) = progress.on_reply(position, status, payload) else { return };
@@ -111,19 +108,19 @@ impl PendingReplies {
 
     /// Whether `stream` has acknowledged a message of this session.
     pub(super) fn uses_stream(&self, stream: &str) -> bool {
-        self.lock().streams.contains(stream)
+        self.state.lock().streams.contains(stream)
     }
 
     /// Returns the token that the next waiter will get. All current waiters have lower ones.
     pub(super) fn next_token(&self) -> u64 {
-        self.lock().next_token
+        self.state.lock().next_token
     }
 
     /// Reports a leader change to the events and batches that were registered before `token`.
     ///
     /// Only its acknowledgement shows which stream a message went to, so this interrupts the messages of all streams.
     pub(super) fn report_leader_change_before(&self, token: u64) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let interrupted =
             state.entries.extract_if(|entry_token, entry| *entry_token < token && entry.expects.is_for_events());
         for (_, entry) in interrupted {
@@ -133,7 +130,7 @@ impl PendingReplies {
 
     /// Fails all batches, because the server refuses to deliver their replies.
     pub(crate) fn on_batch_replies_denied(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for (_, entry) in state.entries.extract_if(|_, entry| matches!(entry.expects, Expected::Batch(_))) {
             entry.resolve(Reply::Batch(BatchSummary::unacknowledged(BatchSupport::Unsupported)));
         }
@@ -144,7 +141,7 @@ impl PendingReplies {
     ///
     /// Returns whether there was any.
     pub(crate) fn on_publish_denied(&self, subject: &str, server_error: &str) -> bool {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let mut was_awaited = false;
         for (_, entry) in state.entries.extract_if(|_, entry| entry.subject == subject) {
             entry.resolve(Reply::PublishDenied(server_error.to_owned()));
@@ -155,7 +152,7 @@ impl PendingReplies {
 
     /// Fails all pending replies, because the server has denied the subscription to the reply inbox.
     pub(crate) fn on_replies_denied(&self, server_error: &str) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         for (_, entry) in state.entries.drain() {
             entry.resolve(Reply::RepliesDenied(server_error.to_owned()));
         }
@@ -164,7 +161,7 @@ impl PendingReplies {
     /// Fails all pending replies, because the connection was lost and they will never arrive.
     pub(crate) fn on_disconnect(&self) {
         // Dropping an entry closes its channel, so its waiter gets `None`.
-        self.lock().entries.clear();
+        self.state.lock().entries.clear();
     }
 
     fn resolve(state: &mut State, token: u64, reply: Reply) {
@@ -248,7 +245,7 @@ impl Waiter {
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.pending.lock().entries.remove(&self.token);
+        self.pending.state.lock().entries.remove(&self.token);
     }
 }
 
@@ -257,7 +254,7 @@ mod tests {
     use super::*;
 
     fn entry_count(pending: &PendingReplies) -> usize {
-        pending.lock().entries.len()
+        pending.state.lock().entries.len()
     }
 
     #[tokio::test]

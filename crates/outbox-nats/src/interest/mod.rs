@@ -8,10 +8,11 @@
 mod survey;
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{Envelope, ErrorKind, PublishError, Publisher};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::survey::Fate;
@@ -82,7 +83,7 @@ impl Interest {
 
     /// Makes the next call take a new survey. Call it when a subject has no stream, because one may soon be created.
     pub(crate) fn expire(&self) {
-        if let Some(known) = &mut *self.known() {
+        if let Some(known) = &mut *self.0.lock() {
             known.renew_at = Instant::now();
             known.no_stream_until = known.renew_at;
         }
@@ -90,7 +91,7 @@ impl Interest {
 
     /// Returns what is known. If that is due for renewal, extends it for other calls, so that only this one waits.
     fn get_and_extend(&self, now: Instant) -> Option<Known> {
-        let mut guard = self.known();
+        let mut guard = self.0.lock();
         let stored = guard.as_mut()?;
         let known = stored.clone();
         if stored.renew_at <= now {
@@ -103,12 +104,8 @@ impl Interest {
         let now = Instant::now();
         let renew_at = now + lifetime(&survey);
         let survey = Arc::new(survey);
-        *self.known() = Some(Known { survey: Arc::clone(&survey), renew_at, no_stream_until: now + NO_STREAM_FOR });
+        *self.0.lock() = Some(Known { survey: Arc::clone(&survey), renew_at, no_stream_until: now + NO_STREAM_FOR });
         survey
-    }
-
-    fn known(&self) -> MutexGuard<'_, Option<Known>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -12,10 +12,10 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use outbox_core::Envelope;
+use parking_lot::Mutex;
 
 /// How long an aggregate stays eligible for batching. After that, another relay may have taken it over and sent its
 /// next events.
@@ -33,23 +33,19 @@ pub(crate) struct BatchableAggregates {
 }
 
 impl BatchableAggregates {
-    fn stored(&self) -> MutexGuard<'_, HashMap<u64, Instant>> {
-        self.stored.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn key(&self, event: &Envelope) -> u64 {
         self.hasher.hash_one((&event.aggregate_type, &event.aggregate_id))
     }
 
     /// Returns when the last event of this event's aggregate was sent, or `None` if the aggregate may not be batched.
     pub(crate) fn last_sent_at(&self, event: &Envelope) -> Option<Instant> {
-        self.stored().get(&self.key(event)).copied().filter(|at| at.elapsed() < MAX_AGE)
+        self.stored.lock().get(&self.key(event)).copied().filter(|at| at.elapsed() < MAX_AGE)
     }
 
     /// Makes the events' aggregates ineligible for batching. Call this before sending, so that they stay ineligible if
     /// the call is cancelled.
     pub(crate) fn remove<'a>(&self, events: impl IntoIterator<Item = &'a Envelope>) {
-        let mut stored = self.stored();
+        let mut stored = self.stored.lock();
         if stored.is_empty() {
             return;
         }
@@ -61,7 +57,7 @@ impl BatchableAggregates {
 
     /// Makes the events' aggregates eligible for batching. `sent` is the start of the call that stored the events.
     pub(crate) fn insert<'a>(&self, events: impl IntoIterator<Item = &'a Envelope>, sent: Instant) {
-        let mut stored = self.stored();
+        let mut stored = self.stored.lock();
         if stored.len() >= MAX_AGGREGATES {
             stored.clear();
         }

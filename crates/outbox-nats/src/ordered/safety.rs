@@ -6,8 +6,8 @@
 //! account lists.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::config::NatsConfig;
@@ -92,7 +92,7 @@ fn lookup_denied() -> String {
 
 /// Locks the set, and clears it if it has reached [`MAX_ENTRIES`].
 fn lock_bounded(set: &Mutex<HashSet<String>>) -> MutexGuard<'_, HashSet<String>> {
-    let mut set = set.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut set = set.lock();
     if set.len() >= MAX_ENTRIES {
         set.clear();
     }

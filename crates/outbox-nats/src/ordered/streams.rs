@@ -3,8 +3,10 @@
 //! The cache is filled from acknowledgements, which needs no permission and also works for streams in other accounts.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use crate::batch::BatchSupport;
 
@@ -32,18 +34,14 @@ struct State {
 }
 
 impl BatchStreams {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Whether batching is currently disabled for all subjects.
     pub(crate) fn are_unsupported(&self) -> bool {
-        let state = self.state();
+        let state = self.0.lock();
         !state.has_stream && state.retry_at.is_some_and(|at| Instant::now() < at)
     }
 
     pub(crate) fn get(&self, subject: &str) -> SubjectSupport {
-        match self.state().subjects.get(subject) {
+        match self.0.lock().subjects.get(subject) {
             Some(Cached::Accepted { stream }) => SubjectSupport::Stream(Arc::clone(stream)),
             Some(Cached::Refused { retry_at }) if Instant::now() < *retry_at => SubjectSupport::Unsupported,
             _ if subject.len() > MAX_SUBJECT_BYTES => SubjectSupport::Unsupported,
@@ -57,7 +55,7 @@ impl BatchStreams {
     }
 
     pub(crate) fn record(&self, subject: &str, support: &BatchSupport) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if state.subjects.len() >= MAX_SUBJECTS {
             state.subjects.clear();
         }

@@ -4,9 +4,9 @@
 //! still counts them as stored, even if another leader has stored their predecessors as new in the meantime.
 
 use std::collections::HashSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use outbox_core::{Envelope, SendKey};
+use parking_lot::Mutex;
 
 /// The set is cleared at this size, which is twice the relay's largest window. Only events that never return, because
 /// they were deleted or another relay took them over, accumulate.
@@ -16,18 +16,14 @@ const MAX_EVENTS: usize = 200_000;
 pub(crate) struct UnacknowledgedEvents(Mutex<HashSet<SendKey>>);
 
 impl UnacknowledgedEvents {
-    fn ids(&self) -> MutexGuard<'_, HashSet<SendKey>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn contains(&self, event: &Envelope) -> bool {
-        let ids = self.ids();
+        let ids = self.0.lock();
         !ids.is_empty() && ids.contains(&key(event))
     }
 
     /// Call this before sending, so that the events are remembered if the call is cancelled.
     pub(crate) fn insert<'a>(&self, events: impl Iterator<Item = &'a Envelope>) {
-        let mut ids = self.ids();
+        let mut ids = self.0.lock();
         if ids.len() >= MAX_EVENTS {
             ids.clear();
         }
@@ -35,7 +31,7 @@ impl UnacknowledgedEvents {
     }
 
     pub(crate) fn remove<'a>(&self, events: impl Iterator<Item = &'a Envelope>) {
-        let mut ids = self.ids();
+        let mut ids = self.0.lock();
         if ids.is_empty() {
             return;
         }

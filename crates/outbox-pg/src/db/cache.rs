@@ -11,7 +11,6 @@
 //!
 //! Periodic tasks *take turns*, so that they share one connection instead of each opening its own.
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -61,8 +60,7 @@ pub(crate) struct Connections {
     /// Tells callers when [`check_address`](Self::check_address) is due, and makes that check.
     pub(crate) address_check: CheckTimer,
     /// Held by the periodic task whose turn it is.
-    // Public types that contain `Connections` must stay `UnwindSafe`. The lock guards no data, so a panic is harmless.
-    turn_lock: AssertUnwindSafe<tokio::sync::Mutex<()>>,
+    turn_lock: tokio::sync::Mutex<()>,
     /// The schemas for which an open connection is warm, whether it is idle or busy.
     served: ServedSchemas,
     /// Notified when a connection becomes idle.
@@ -78,7 +76,7 @@ impl Connections {
             mode_selector: ModeSelector::default(),
             primary: watch::Sender::default(),
             address_check: CheckTimer::new(),
-            turn_lock: AssertUnwindSafe::default(),
+            turn_lock: tokio::sync::Mutex::default(),
             served: ServedSchemas::default(),
             returned: Notify::new(),
         })

@@ -2,7 +2,6 @@
 
 use std::fmt;
 use std::ops::RangeInclusive;
-use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -60,7 +59,7 @@ pub struct PgConfig {
     pub ca_file: Option<PathBuf>,
     /// The options of the pool that [`from_pool`](Self::from_pool) was given, for the sake of their hooks.
     #[serde(skip)]
-    pub(crate) pool_options: Option<Arc<AssertUnwindSafe<PgPoolOptions>>>,
+    pub(crate) pool_options: Option<Arc<PgPoolOptions>>,
 }
 
 impl PgConfig {
@@ -75,7 +74,7 @@ impl PgConfig {
     /// A consumer's handlers also get the pool's hooks, so a `search_path` that `after_connect` sets applies to them.
     #[must_use]
     pub fn from_pool(pool: &PgPool) -> Self {
-        let pool_options = Some(Arc::new(AssertUnwindSafe(pool.options().clone())));
+        let pool_options = Some(Arc::new(pool.options().clone()));
         Self { pool_options, ..Self::from_options(&pool.connect_options()) }
     }
 

@@ -5,10 +5,11 @@
 //! entries for each schema that it has served. Such a connection is *warm* for that schema, and is reused first.
 
 use std::collections::{HashSet, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sqlx::Connection as _;
 use sqlx::postgres::PgConnection;
 use tokio::time::{Instant, timeout};
@@ -48,18 +49,18 @@ impl Cache {
 
     /// Returns the numbers of connections, as `(in_use, idle)`.
     pub(crate) fn usage(&self) -> (usize, usize) {
-        let state = self.state();
+        let state = self.state.lock();
         (state.in_use, state.idle.len())
     }
 
     pub(crate) fn evictions(&self) -> u64 {
-        self.state().evictions
+        self.state.lock().evictions
     }
 
     /// Makes room for a connection that the caller opens itself.
     pub(crate) async fn reserve(self: &Arc<Self>) -> Slot {
         let (slot, evicted) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let slot = Slot::occupy(self, &mut state);
             (slot, state.evict_if_over(self.limit))
         };
@@ -73,7 +74,7 @@ impl Cache {
     /// Takes an idle connection to `database`. If there is none, makes room for the caller to open one.
     pub(super) async fn take_or_reserve(self: &Arc<Self>, database: DatabaseKey, schema: Option<&SchemaName>) -> Taken {
         let (slot, evicted) = {
-            let mut state = self.state();
+            let mut state = self.state.lock();
             let slot = Slot::occupy(self, &mut state);
             if let Some(idle) = state.take_idle(database, schema) {
                 return Taken { idle: Some(idle), slot };
@@ -89,27 +90,27 @@ impl Cache {
 
     /// Adds a connection to the idle ones.
     pub(super) fn put(&self, database: DatabaseKey, pooled: PooledConnection) {
-        self.state().idle.push_back(IdleConnection { database, idle_since: Instant::now(), pooled });
+        self.state.lock().idle.push_back(IdleConnection { database, idle_since: Instant::now(), pooled });
     }
 
     /// Whether an idle connection to `database` is warm for `schema`.
     pub(super) fn has_idle_warm(&self, database: DatabaseKey, schema: &SchemaName) -> bool {
-        self.state().idle.iter().any(|idle| idle.database == database && idle.pooled.warm_schemas.contains(schema))
+        self.state.lock().idle.iter().any(|idle| idle.database == database && idle.pooled.warm_schemas.contains(schema))
     }
 
     /// Drops the connections that have been idle for `age`, without waiting for them to close.
     pub(crate) fn expire(&self, age: Duration) {
-        self.state().idle.retain(|idle| idle.idle_since.elapsed() < age);
+        self.state.lock().idle.retain(|idle| idle.idle_since.elapsed() < age);
     }
 
     /// Drops the idle connections to `database`, without waiting for them to close.
     pub(super) fn discard_all(&self, database: DatabaseKey) {
-        self.state().idle.retain(|idle| idle.database != database);
+        self.state.lock().idle.retain(|idle| idle.database != database);
     }
 
     /// Removes and returns the idle connections to `database`.
     pub(super) fn take_all(&self, database: DatabaseKey) -> VecDeque<IdleConnection> {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let (taken, kept) = std::mem::take(&mut state.idle).into_iter().partition(|idle| idle.database == database);
         state.idle = kept;
         taken
@@ -118,16 +119,11 @@ impl Cache {
     /// Closes connections that have been idle for `age`, oldest first and in the background, until only `kept` are
     /// idle.
     pub(super) fn close_surplus(&self, kept: usize, age: Duration) {
-        let idle = &mut self.state().idle;
+        let idle = &mut self.state.lock().idle;
         while idle.len() > kept {
             let Some(oldest) = idle.pop_front_if(|oldest| oldest.idle_since.elapsed() >= age) else { break };
             tokio::spawn(close_gracefully(oldest.pooled.connection));
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // A panic cannot leave the state inconsistent, so poisoning is ignored.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -192,7 +188,7 @@ impl Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        self.0.state().in_use -= 1;
+        self.0.state.lock().in_use -= 1;
     }
 }
 

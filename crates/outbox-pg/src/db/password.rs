@@ -1,7 +1,6 @@
 //! Obtains and caches short-lived database passwords.
 
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -41,7 +40,7 @@ pub(crate) const NO_PASSWORD: &str = "no password from";
 #[derive(Clone)]
 pub struct PasswordSource {
     name: &'static str,
-    shared: Arc<AssertUnwindSafe<Shared>>,
+    shared: Arc<Shared>,
 }
 
 impl PasswordSource {
@@ -58,7 +57,7 @@ impl PasswordSource {
         };
 
         let shared = Shared { callback: Box::new(callback), cache: Arc::default() };
-        Self { name: "password_source", shared: Arc::new(AssertUnwindSafe(shared)) }
+        Self { name: "password_source", shared: Arc::new(shared) }
     }
 
     /// Sets the name that errors use for this source. Default `password_source`.

@@ -7,9 +7,9 @@
 //! 2. A miss starts a *warm-up*, in which the next few calls prepare whatever their backend lacks.
 //! 3. If the pooler refuses `PREPARE`, or misses are too frequent, preparing pauses for ten minutes.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long statements are sent unprepared, once preparing has failed or has not paid off.
@@ -32,7 +32,7 @@ pub(crate) struct ModeSelector(Mutex<State>);
 impl ModeSelector {
     /// Returns how to send the next read of events.
     pub(crate) fn mode_for_read(&self, now: Instant) -> Mode {
-        let state = self.state();
+        let state = self.0.lock();
         match state.paused_until {
             Some(until) if now < until => Mode::Unprepared,
             _ if state.warm_up_calls > 0 => Mode::WarmingUp,
@@ -44,21 +44,21 @@ impl ModeSelector {
     /// Returns how to send any other call. It stays unprepared until a read has shown that `PREPARE` works, so that
     /// only a read fails if it is refused.
     pub(crate) fn mode_for_non_read(&self, now: Instant) -> Mode {
-        let has_worked = self.state().has_worked;
+        let has_worked = self.0.lock().has_worked;
         if has_worked { self.mode_for_read(now) } else { Mode::Unprepared }
     }
 
     pub(crate) fn is_pooled(&self) -> bool {
-        self.state().is_pooled
+        self.0.lock().is_pooled
     }
 
     pub(crate) fn record_pooler(&self) {
-        self.state().is_pooled = true;
+        self.0.lock().is_pooled = true;
     }
 
     /// Records that a prepared statement was executed.
     pub(crate) fn record_hit(&self) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.has_worked = true;
 
         // A call in a warm-up cannot miss, so it offsets nothing.
@@ -72,7 +72,7 @@ impl ModeSelector {
     /// Records that a backend did not have the expected statements, which reveals a pooler. A pooler that resets its
     /// sessions causes a miss after every warm-up, which eventually pauses preparing.
     pub(crate) fn record_miss(&self, now: Instant) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.is_pooled = true;
         state.warm_up_calls = WARM_UP_CALLS;
 
@@ -88,15 +88,11 @@ impl ModeSelector {
     /// Preparing pauses if it may be the cause. That is so if it has never worked, because some poolers refuse
     /// `PREPARE` or close the connection. It is also so if a warm-up was denied, because a warm-up needs PL/pgSQL.
     pub(crate) fn record_failure(&self, now: Instant, failure: Failure) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let is_warm_up_denied = failure == Failure::SyntaxOrAccess && state.warm_up_calls > 0;
         if !state.has_worked || is_warm_up_denied {
             state.paused_until = Some(now + PAUSE);
         }
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -10,9 +10,10 @@
 //! [`SharedCheck`], and the others then skip their checks.
 
 use std::collections::HashMap;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until, timeout};
 
 use crate::db::connect::Connector;
@@ -53,7 +54,7 @@ impl CheckTimer {
 
     /// If a check is due, restarts the timer and returns `true`. The caller must then make the check.
     pub(crate) fn take_due(&self) -> bool {
-        let mut last_check = self.last_check();
+        let mut last_check = self.last_check.lock();
         let is_due = last_check.elapsed() >= CHECK_INTERVAL;
         if is_due {
             *last_check = Instant::now();
@@ -97,12 +98,12 @@ impl CheckTimer {
         if let Some(at) = *confirmed_at
             && at.elapsed() < CHECK_INTERVAL
         {
-            *self.last_check() = at;
+            *self.last_check.lock() = at;
             return CheckResult::Unchanged;
         }
 
         // `take_due` has set the timer to the start of this check.
-        let started_at = *self.last_check();
+        let started_at = *self.last_check.lock();
         let result = check(connector, known).await;
 
         // After any other result, each owner makes its own check.
@@ -113,11 +114,7 @@ impl CheckTimer {
     }
 
     fn due_at(&self) -> Instant {
-        *self.last_check() + CHECK_INTERVAL
-    }
-
-    fn last_check(&self) -> MutexGuard<'_, Instant> {
-        self.last_check.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last_check.lock() + CHECK_INTERVAL
     }
 }
 
@@ -158,7 +155,7 @@ impl SharedCheck {
     fn get_or_create(address: String, server: ServerId) -> Arc<Self> {
         static TABLE: LazyLock<Mutex<SharedChecks>> = LazyLock::new(Mutex::default);
 
-        let mut table = TABLE.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut table = TABLE.lock();
         table.retain(|_, shared| {
             let is_in_use = Arc::strong_count(shared) > 1;
             is_in_use || shared.is_recent()

@@ -5,7 +5,9 @@
 //! last of its connections is gone.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use crate::db::schema::SchemaName;
 
@@ -16,7 +18,7 @@ pub(super) struct ServedSchemas(Mutex<HashMap<SchemaName, Weak<SchemaName>>>);
 impl ServedSchemas {
     /// Records that a connection serves `schema`. The connection must keep the result for as long as it is open.
     pub(super) fn register(&self, schema: &SchemaName) -> Arc<SchemaName> {
-        let mut entries = self.entries();
+        let mut entries = self.0.lock();
         if let Some(entry) = entries.get(schema).and_then(Weak::upgrade) {
             return entry;
         }
@@ -28,15 +30,11 @@ impl ServedSchemas {
     }
 
     pub(super) fn contains(&self, schema: &SchemaName) -> bool {
-        self.entries().get(schema).is_some_and(|entry| entry.strong_count() > 0)
+        self.0.lock().get(schema).is_some_and(|entry| entry.strong_count() > 0)
     }
 
     /// Returns the number of schemas. One that is no longer served counts until the next new schema is registered.
     pub(super) fn count(&self) -> usize {
-        self.entries().len()
-    }
-
-    fn entries(&self) -> MutexGuard<'_, HashMap<SchemaName, Weak<SchemaName>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().len()
     }
 }

@@ -10,11 +10,12 @@
 //! increments the route's *generation*, and each read notes the generation at its start. A route is *idle* only once a
 //! read of the current generation has left nothing to read.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use outbox_core::{Buckets, Selection, WakeCause};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -40,7 +41,7 @@ impl Routes {
         let initial = Signal { generation: 0, is_polling: true, cause: WakeCause::Doorbell, until: ReadUntil::Empty };
         let (signal_sender, signal) = watch::channel(initial);
 
-        let mut routes = self.routes();
+        let mut routes = self.routes.lock();
         routes.push(Route {
             signal_sender,
             state: RouteState::Inactive,
@@ -53,7 +54,7 @@ impl Routes {
 
     /// Makes all routes read now, for this `cause`, and poll afterwards.
     pub(super) fn start_polling(&self, cause: WakeCause) {
-        for route in &*self.routes() {
+        for route in &*self.routes.lock() {
             route.request_read(cause, ReadUntil::Empty);
             route.set_polling(true);
         }
@@ -71,14 +72,14 @@ impl Routes {
     }
 
     pub(super) fn stop_polling(&self) {
-        for route in &*self.routes() {
+        for route in &*self.routes.lock() {
             route.set_polling(false);
         }
     }
 
     /// Makes every route start a new read, for the commits that may not have notified.
     pub(super) fn request_read_from_all(&self, until: ReadUntil) {
-        for route in &*self.routes() {
+        for route in &*self.routes.lock() {
             route.request_read(WakeCause::Check, until);
         }
     }
@@ -87,7 +88,7 @@ impl Routes {
     /// will read.
     pub(super) fn request_read_from_owners(&self, hint: &Hint) -> u32 {
         let mut reader_count = 0;
-        for route in &mut *self.routes() {
+        for route in &mut *self.routes.lock() {
             if !route.must_read_for(hint) {
                 continue;
             }
@@ -139,24 +140,24 @@ impl Routes {
 
     /// Whether any route owns buckets and can read them.
     pub(super) fn is_any_active(&self) -> bool {
-        self.routes().iter().any(Route::is_active)
+        self.routes.lock().iter().any(Route::is_active)
     }
 
     /// Whether all routes are idle, and at least one is active. A sleeping relay makes producers send notifications,
     /// which slows them down, and a relay without an active route has no use for those.
     fn may_sleep(&self) -> bool {
-        let routes = self.routes();
+        let routes = self.routes.lock();
         routes.iter().any(Route::is_active) && routes.iter().all(Route::is_idle)
     }
 
     /// Returns the number of reads that found events, summed over all routes.
     pub(super) fn nonempty_reads(&self) -> u64 {
-        self.routes().iter().map(|route| route.nonempty_reads).sum()
+        self.routes.lock().iter().map(|route| route.nonempty_reads).sum()
     }
 
     /// Returns the number of buckets that a route of this relay owns on average.
     pub(super) fn buckets_per_route(&self) -> usize {
-        let routes = self.routes();
+        let routes = self.routes.lock();
         routes.iter().map(Route::assumed_bucket_count).sum::<usize>() / routes.len().max(1)
     }
 
@@ -177,15 +178,10 @@ impl Routes {
 
     /// Changes one route, and wakes the tasks that wait for a change.
     fn update(&self, index: usize, update: impl FnOnce(&mut Route)) {
-        if let Some(route) = self.routes().get_mut(index) {
+        if let Some(route) = self.routes.lock().get_mut(index) {
             update(route);
         }
         self.changes.send_replace(());
-    }
-
-    fn routes(&self) -> MutexGuard<'_, Vec<Route>> {
-        // The list remains valid even if a thread panicked while holding the mutex.
-        self.routes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

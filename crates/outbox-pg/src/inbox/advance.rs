@@ -1,9 +1,10 @@
 //! The part of a storing statement that advances a consumer's positions over the spans of a batch.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use outbox_core::Span;
+use parking_lot::Mutex;
 use sqlx::Postgres;
 use sqlx::postgres::PgArguments;
 use sqlx::query::Query;
@@ -43,7 +44,7 @@ impl Advance<'_> {
         query: Query<'q, Postgres, PgArguments>,
         hints: &RowHints,
     ) -> Query<'q, Postgres, PgArguments> {
-        let mut hints = hints.lock();
+        let mut hints = hints.0.lock();
         let by_partition = hints.entry(self.subscription.id).or_default();
 
         query
@@ -66,10 +67,6 @@ type HintsBySubscription = HashMap<Uuid, HashMap<String, String>>;
 impl RowHints {
     /// `places` has a `ctid` for each of the `partitions`.
     pub(super) fn record(&self, subscription: &SubscriptionKey, partitions: Vec<String>, places: Vec<String>) {
-        self.lock().entry(subscription.id).or_default().extend(partitions.into_iter().zip(places));
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HintsBySubscription> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().entry(subscription.id).or_default().extend(partitions.into_iter().zip(places));
     }
 }

@@ -7,7 +7,6 @@
 //! After a failover, the old server can keep its connections open. A periodic address check notices that (see
 //! `db::primary`).
 
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
@@ -184,7 +183,7 @@ impl HostSelector {
         connection.close().await.map_err(begin_failed)?;
 
         let pool_options = match inherited {
-            Some(inherited) => without_parent(&inherited.0, size, &options),
+            Some(inherited) => without_parent(inherited, size, &options),
             None => PgPoolOptions::new(),
         };
 
@@ -237,7 +236,7 @@ impl AtomicInstant {
 pub(super) enum PoolSource {
     /// Each host has a new pool with up to `size` connections. It has the hooks of `inherited`, such as
     /// `after_connect`.
-    Own { size: u32, inherited: Option<Arc<AssertUnwindSafe<PgPoolOptions>>> },
+    Own { size: u32, inherited: Option<Arc<PgPoolOptions>> },
     /// Every host uses the application's pool. The application decides where that connects, and when it closes
     /// connections.
     Application(PgPool),

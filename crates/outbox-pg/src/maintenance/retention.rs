@@ -3,11 +3,12 @@
 //! [`Retention`] does this hourly in a relay. [`purge`] and [`count`] are for an operator who purges the history.
 
 use std::convert::Infallible;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{Backoff, ConfigError, StoreErrorKind};
+use parking_lot::Mutex;
 use sqlx::{AssertSqlSafe, Connection as _, Executor as _, PgConnection, Row as _};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -314,7 +315,6 @@ struct Progress {
     purged_dead_letters: AtomicU64,
 }
 
-// A panic cannot leave the timestamp inconsistent, so poisoning is ignored.
 impl Progress {
     fn new() -> Self {
         Self {
@@ -325,11 +325,11 @@ impl Progress {
     }
 
     fn record_success(&self) {
-        *self.last_success.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.last_success.lock() = Instant::now();
     }
 
     fn last_success(&self) -> Instant {
-        *self.last_success.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.last_success.lock()
     }
 }
 

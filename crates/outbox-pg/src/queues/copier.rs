@@ -12,13 +12,14 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
     Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, StoreError, StoreErrorKind,
 };
+use parking_lot::Mutex;
 use sqlx::postgres::PgRow;
 use sqlx::{Executor as _, FromRow, PgConnection, Row as _};
 use uuid::Uuid;
@@ -78,18 +79,18 @@ impl Copier {
     /// Whether there are recent copies that were made on another server than this connection's.
     pub(super) async fn may_have_lost_copies(&self, connection: &mut PgConnection) -> sqlx::Result<bool> {
         let server = server_start(connection).await?;
-        let recent = self.recent();
+        let recent = self.recent.lock();
         Ok(!recent.keys.is_empty() && !recent.are_on(server))
     }
 
     /// Forgets the recent copies. Call it once they have all been delivered.
     pub(super) fn forget_copies(&self) {
-        self.recent().keys = VecDeque::new();
+        self.recent.lock().keys = VecDeque::new();
     }
 
     /// Restores the recent copies if the server has changed since they were made.
     pub(super) async fn restore_lost_copies(&self) -> Result<(), StoreError> {
-        if self.recent().keys.is_empty() {
+        if self.recent.lock().keys.is_empty() {
             return Ok(());
         }
 
@@ -132,7 +133,7 @@ impl Copier {
     }
 
     async fn attempt_copy(&self, session: &mut Session<'_>, keys: &[EventKey]) -> Result<Attempt, CallError> {
-        let expected_server = self.recent().server();
+        let expected_server = self.recent.lock().server();
         let response = self.run_copy_statement(session, keys, expected_server, IfInactive::Skip).await?;
 
         if expected_server != Some(response.server) {
@@ -142,7 +143,7 @@ impl Copier {
             return Ok(Attempt::Finished(CopyOutcome::QueueInactive));
         }
 
-        let mut recent = self.recent();
+        let mut recent = self.recent.lock();
         if recent.server() != expected_server {
             return Ok(Attempt::ServerReplaced);
         }
@@ -157,11 +158,11 @@ impl Copier {
     /// After an error, the copies' location remains `Restoring`, so the next call starts again.
     async fn restore_on(&self, session: &mut Session<'_>, server: StartTime) -> Result<(), CallError> {
         let _restoring = self.restoring.lock().await;
-        if self.recent().are_on(server) {
+        if self.recent.lock().are_on(server) {
             return Ok(());
         }
 
-        let keys = self.recent().begin_restoring();
+        let keys = self.recent.lock().begin_restoring();
 
         // The statement itself applies the policy, so `response.is_active` needs no check.
         let response = self.run_copy_statement(session, &keys, Some(server), self.restore_policy).await?;
@@ -169,7 +170,7 @@ impl Copier {
             return Err(StoreError::new(StoreErrorKind::Unavailable, "the database has restarted again").into());
         }
 
-        self.recent().finish_restoring(server);
+        self.recent.lock().finish_restoring(server);
         Ok(())
     }
 
@@ -191,10 +192,6 @@ impl Copier {
         // Each of the two statements returns one row.
         let copy_row = rows.last().ok_or(sqlx::Error::RowNotFound)?;
         Ok(CopyResponse::from_row(copy_row)?)
-    }
-
-    fn recent(&self) -> MutexGuard<'_, RecentCopies> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -16,7 +16,6 @@
 //! that same transaction, and so before it sends anything.
 
 use std::collections::BTreeSet;
-use std::panic::RefUnwindSafe;
 use std::sync::Arc;
 
 use outbox_core::{ConfigError, Publisher, StoreError};
@@ -47,10 +46,6 @@ pub struct Queues {
     /// Remembers the leftovers that were last found.
     tracker: Tracker,
 }
-
-// `PgStore` contains this type, and its unwind safety is part of the public API. A panic leaves no field here
-// inconsistent.
-impl RefUnwindSafe for Queues {}
 
 impl Queues {
     pub(crate) fn new(

@@ -10,8 +10,9 @@
 //! a result that is based on an older version is discarded.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::leftover::{Leftover, LeftoverHandle};
@@ -27,20 +28,21 @@ pub(super) struct Tracker {
 
 impl Tracker {
     pub(super) fn add_leftover_handle(&self, name: &str, handle: Arc<LeftoverHandle>) {
-        self.lock_leftover_handles().insert(name.to_owned(), handle);
+        self.leftover_handles.lock().insert(name.to_owned(), handle);
     }
 
     pub(super) fn leftover_handle(&self, name: &str) -> Option<Arc<LeftoverHandle>> {
-        self.lock_leftover_handles().get(name).cloned()
+        self.leftover_handles.lock().get(name).cloned()
     }
 
     pub(super) fn leftover_handles(&self) -> Vec<Arc<LeftoverHandle>> {
-        self.lock_leftover_handles().values().cloned().collect()
+        self.leftover_handles.lock().values().cloned().collect()
     }
 
     /// Returns the handles of the leftovers into which `route` still copies its events.
     pub(super) fn handles_receiving_from(&self, route: &str) -> Vec<Arc<LeftoverHandle>> {
-        self.lock_leftover_handles()
+        self.leftover_handles
+            .lock()
             .values()
             .filter(|handle| handle.route == route && handle.receives_copies())
             .cloned()
@@ -135,16 +137,12 @@ impl Tracker {
         let next = Decision { version: Version(latest.version.0 + 1), standing };
 
         for leftover in next.leftovers() {
-            if let Some(handle) = self.lock_leftover_handles().get(leftover.queue.name()) {
+            if let Some(handle) = self.leftover_handles.lock().get(leftover.queue.name()) {
                 handle.set_receives_copies(leftover.receives_copies());
             }
         }
 
         *latest = next;
-    }
-
-    fn lock_leftover_handles(&self) -> MutexGuard<'_, BTreeMap<String, Arc<LeftoverHandle>>> {
-        self.leftover_handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,7 +1,9 @@
 //! The routes that a relay would print to standard output, and has seen other relays deliver. See `destination`.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
 
 /// The routes that a relay must not take over, each with the reason. Clones share them.
 #[doc(hidden)]
@@ -10,15 +12,10 @@ pub struct BarredRoutes(Arc<Mutex<HashMap<String, String>>>);
 
 impl BarredRoutes {
     pub(super) fn add(&self, route: &str, reason: &str) {
-        self.lock().insert(route.to_owned(), reason.to_owned());
+        self.0.lock().insert(route.to_owned(), reason.to_owned());
     }
 
     pub(super) fn reason(&self, route: &str) -> Option<String> {
-        self.lock().get(route).cloned()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, String>> {
-        // Each update is one insertion, so poisoning can be ignored.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().get(route).cloned()
     }
 }

@@ -10,8 +10,10 @@
 //!    rebalance. Ranks therefore affect only who delivers, not the fencing that protects against a former owner.
 
 use std::collections::HashSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use parking_lot::Mutex;
 
 /// Counts a process's busy outboxes and its claims. Cheap to clone.
 #[derive(Debug, Clone, Default)]
@@ -117,15 +119,15 @@ impl Candidate {
     /// Whether it leaves any route to another process.
     #[must_use]
     pub fn is_outranked(&self) -> bool {
-        !self.lock().outranked.is_empty()
+        !self.state.lock().outranked.is_empty()
     }
 
     pub(super) fn is_outranked_on(&self, route: &str) -> bool {
-        self.lock().outranked.contains(route)
+        self.state.lock().outranked.contains(route)
     }
 
     pub(super) fn rank(&self) -> Option<u32> {
-        self.load.rank(self.lock().counted_as())
+        self.load.rank(self.state.lock().counted_as())
     }
 
     /// Decides, after a renewal, whether this process leaves the route to its `rival`.
@@ -154,7 +156,7 @@ impl Candidate {
 
     /// Changes the state, and moves the outbox between the load's counters accordingly.
     fn change(&self, change: impl FnOnce(&mut State)) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         let before = state.counted_as();
         change(&mut state);
         let after = state.counted_as();
@@ -168,11 +170,6 @@ impl Candidate {
         if let Some(counter) = self.load.counter(before) {
             counter.fetch_sub(1, Relaxed);
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        // No update can panic halfway, so poisoning is ignored.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -5,9 +5,8 @@
 //! *reject* an event, which makes its whole batch fail. The call then goes on in `promote_rejected`, which finds and
 //! skips such events and their aggregates. The relay stores the first of them with its lease, for operators.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use outbox_core::{Promotion, RefusedEvent, StoreError, StoreErrorKind};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::db::lock_wait::LockWait;
@@ -51,8 +50,8 @@ impl Promoter {
             Err(error) if error.kind() == StoreErrorKind::Unavailable => Err(error),
             promoted => {
                 // No event is rejected, or all are late for another reason, such as a missing privilege.
-                self.refused().clear();
-                *self.backlog() = None;
+                self.refused.lock().clear();
+                *self.backlog.lock() = None;
                 promoted
             }
         }
@@ -60,7 +59,7 @@ impl Promoter {
 
     /// Returns the first events that were rejected, as of the last call.
     pub(crate) fn refused_events(&self) -> Vec<RefusedEvent> {
-        self.refused().clone()
+        self.refused.lock().clone()
     }
 
     /// Promotes due events in batches, and fails if PostgreSQL rejects one.
@@ -91,55 +90,39 @@ impl Promoter {
     }
 
     async fn promote_batch(&self, sessions: &Sessions, position: &Position) -> Result<Batch, CallError> {
-        let unseen = self.unseen().clone();
+        let unseen = self.unseen.lock().clone();
         let batch = self.batches.promote_after(sessions, position, &unseen, self.batches.max_size()).await?;
 
         // The long-overdue events that this batch has left will count as seen, so the next call must not skip them.
         if batch.is_long_overdue {
-            self.start().require_full_scan(Instant::now());
+            self.start.lock().require_full_scan(Instant::now());
         }
-        *self.unseen() = unseen.after(&batch.seen);
+        *self.unseen.lock() = unseen.after(&batch.seen);
         Ok(batch)
     }
 
     async fn check(&self, sessions: &Sessions) -> Result<Check, CallError> {
         let now = Instant::now();
-        let start = self.start().position(now);
+        let start = self.start.lock().position(now);
 
         if let Some(start) = start {
             let check = self.batches.check_from(sessions, &start).await?;
-            self.start().record_partial_scan(check.none_before.clone());
+            self.start.lock().record_partial_scan(check.none_before.clone());
             return Ok(check);
         }
 
         let (check, pages) = self.batches.check_all(sessions).await?;
-        self.start().record_full_scan(check.none_before.clone(), pages, now);
+        self.start.lock().record_full_scan(check.none_before.clone(), pages, now);
         Ok(check)
     }
 
     /// Promotes the due events that PostgreSQL accepts, after it has rejected a batch.
     async fn promote_skipping_rejected(&self, sessions: &Sessions) -> Result<Promotion, StoreError> {
-        let backlog = self.backlog().clone();
+        let backlog = self.backlog.lock().clone();
         let outcome = SkippingCall::new(sessions, &self.batches, self.refused_events()).run(backlog).await?;
 
-        *self.refused() = outcome.refused;
-        *self.backlog() = outcome.backlog;
+        *self.refused.lock() = outcome.refused;
+        *self.backlog.lock() = outcome.backlog;
         Ok(outcome.promotion)
-    }
-
-    fn start(&self) -> MutexGuard<'_, ScanStart> {
-        self.start.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn unseen(&self) -> MutexGuard<'_, Unseen> {
-        self.unseen.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn refused(&self) -> MutexGuard<'_, Vec<RefusedEvent>> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn backlog(&self) -> MutexGuard<'_, Option<RejectedBacklog>> {
-        self.backlog.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,10 +1,11 @@
 //! The reports that relays exchange through their leases: this relay's own, and what the others have stored.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use outbox_core::unstable::LeaseState;
 use outbox_core::{Condition, Peers, RouteReport};
+use parking_lot::Mutex;
 
 use crate::store::load::{Candidate, Rival};
 use crate::store::roster::Roster;
@@ -24,17 +25,17 @@ impl Reports {
     }
 
     pub(super) fn set(&self, route: &str, report: RouteReport) {
-        lock(&self.own).insert(route.to_owned(), report);
+        self.own.lock().insert(route.to_owned(), report);
     }
 
     /// Returns where this relay sends the route's events, if it has stated that.
     pub(super) fn address(&self, route: &str) -> Option<String> {
-        lock(&self.own).get(route)?.address.clone()
+        self.own.lock().get(route)?.address.clone()
     }
 
     /// Returns how this relay describes the route's destination to operators.
     pub(super) fn description(&self, route: &str) -> String {
-        lock(&self.own).get(route).map(|report| report.destination.clone()).unwrap_or_default()
+        self.own.lock().get(route).map(|report| report.destination.clone()).unwrap_or_default()
     }
 
     /// Returns the state to store with a lease. Its rank lets this relay win the outbox from a busier process. A relay
@@ -44,14 +45,16 @@ impl Reports {
             Some(candidate) if !self.has_fault() => candidate.rank(),
             _ => None,
         };
-        let report = lock(&self.own).get(route).cloned();
+        let report = self.own.lock().get(route).cloned();
 
         LeaseState { address: self.address(route), report, rank, condition, ..LeaseState::default() }
     }
 
     /// Whether this relay leaves the route's buckets to others, because it cannot deliver or its process is busier.
     pub(super) fn has_yielded(&self, route: &str) -> bool {
-        let cannot_deliver = lock(&self.own)
+        let cannot_deliver = self
+            .own
+            .lock()
             .iter()
             .any(|(name, report)| report.has_yielded_all_routes || (name == route && report.has_yielded));
 
@@ -60,18 +63,18 @@ impl Reports {
 
     /// Whether any route of this relay has a fault, so that it cannot deliver.
     fn has_fault(&self) -> bool {
-        lock(&self.own).values().any(|report| report.fault.is_some())
+        self.own.lock().values().any(|report| report.fault.is_some())
     }
 
     pub(super) fn peers(&self, route: &str) -> Peers {
-        lock(&self.peers).get(route).cloned().unwrap_or_default()
+        self.peers.lock().get(route).cloned().unwrap_or_default()
     }
 
     /// Records what a renewal has found out about the other relays. If this one has a fault, that includes whether any
     /// of them could deliver instead.
     pub(super) fn record_peers(&self, route: &str, roster: Roster) {
         let peers = roster.into_peers(self.has_fault());
-        lock(&self.peers).insert(route.to_owned(), peers);
+        self.peers.lock().insert(route.to_owned(), peers);
     }
 
     /// Records the least busy of the route's other relays, the `rival`. If its process is less busy than this one,
@@ -84,9 +87,4 @@ impl Reports {
         let rival = if self.has_fault() { None } else { rival };
         candidate.record_rival(route, rival);
     }
-}
-
-fn lock<T>(map: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Each update is one insertion, so poisoning can be ignored.
-    map.lock().unwrap_or_else(PoisonError::into_inner)
 }

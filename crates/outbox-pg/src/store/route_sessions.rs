@@ -1,10 +1,11 @@
 //! Divides a store's connection pool among its routes, each of which reserves some connections and shares the rest.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use outbox_core::Routes;
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::db::config::{PgConfig, default_connections, min_connections};
@@ -32,8 +33,7 @@ impl RouteSessions {
 
     /// Returns a route's resources, creating them on first use.
     pub(super) fn get_or_create(&self, route: &str) -> RouteResources {
-        // A panic cannot leave the map inconsistent, so poisoning is ignored.
-        let mut routes = self.by_route.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut routes = self.by_route.lock();
         if let Some(known) = routes.get(route) {
             return known.clone();
         }

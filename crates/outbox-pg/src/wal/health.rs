@@ -7,9 +7,10 @@
 //!
 //! Capture continues despite a failure of source clean-up.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::error::CaptureError;
@@ -47,39 +48,39 @@ impl CaptureHealth {
     /// Returns the number of events that this task has copied, including [malformed ones](Self::defects).
     #[must_use]
     pub fn events(&self) -> u64 {
-        self.lock().events
+        self.0.lock().events
     }
 
     /// Returns the number of malformed rows and messages that this task has copied as unpublishable events.
     #[must_use]
     pub fn defects(&self) -> u64 {
-        self.lock().malformed_events
+        self.0.lock().malformed_events
     }
 
     /// Returns the number of source rows that this task has deleted after their retention.
     #[must_use]
     pub fn deleted_rows(&self) -> u64 {
-        self.lock().deleted_rows
+        self.0.lock().deleted_rows
     }
 
     /// Returns the reason why source clean-up is failing. Capture continues meanwhile, so this is not a
     /// [`problem`](Self::problem).
     #[must_use]
     pub fn cleanup_problem(&self) -> Option<CaptureError> {
-        self.lock().cleanup_problem.clone()
+        self.0.lock().cleanup_problem.clone()
     }
 
     /// Returns the reason why capture needs an operator, or `None` while it is streaming, reconnecting or waiting for
     /// another relay to release the slot.
     #[must_use]
     pub fn halted(&self) -> Option<CaptureError> {
-        self.lock().halt_reason.clone()
+        self.0.lock().halt_reason.clone()
     }
 
     /// The reason why capture is not copying events: it is halted, starting, reconnecting or stalled.
     #[must_use]
     pub fn problem(&self) -> Option<CaptureError> {
-        let inner = self.lock();
+        let inner = self.0.lock();
         inner.halt_reason.as_ref().or(inner.outage.as_ref()).or(inner.stall.as_ref()).cloned()
     }
 
@@ -91,7 +92,7 @@ impl CaptureHealth {
 
     /// Records that capture has lost its connection.
     pub(super) fn record_outage(&self, error: &CaptureError) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.outage = Some(error.clone());
         inner.progress.reset_stall_timer();
     }
@@ -99,7 +100,7 @@ impl CaptureHealth {
     /// Records the current capture position, and logs a warning if it has stalled. Called while this relay or another
     /// one holds the slot. `idle_interval` is how often the position is stored while no events arrive.
     pub(super) fn record_progress(&self, observed: &Observed, idle_interval: Duration) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         let wal_end = WalEnd { lsn: observed.flush_lsn, server_time: &observed.server_time };
         let unchanged_for = inner.progress.record(observed.stored.position, wal_end, Instant::now());
 
@@ -117,23 +118,23 @@ impl CaptureHealth {
     /// Returns a time before which all committed events have been copied, if this task has observed one. It is text as
     /// the server formatted it, and is only shown to operators.
     pub(super) fn complete_until(&self) -> Option<String> {
-        self.lock().progress.complete_until().map(str::to_owned)
+        self.0.lock().progress.complete_until().map(str::to_owned)
     }
 
     /// Records that `events` were copied, of which `malformed_events` cannot be published.
     pub(super) fn record_copied(&self, events: usize, malformed_events: usize) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.events += events as u64;
         inner.malformed_events += malformed_events as u64;
     }
 
     pub(super) fn add_deleted_rows(&self, rows: u64) {
-        self.lock().deleted_rows += rows;
+        self.0.lock().deleted_rows += rows;
     }
 
     /// Records whether source clean-up is failing, and logs each change.
     pub(super) fn set_cleanup_problem(&self, problem: Option<&CaptureError>) {
-        let previous = std::mem::replace(&mut self.lock().cleanup_problem, problem.cloned());
+        let previous = std::mem::replace(&mut self.0.lock().cleanup_problem, problem.cloned());
         if previous.as_ref() == problem {
             return;
         }
@@ -146,7 +147,7 @@ impl CaptureHealth {
 
     /// Records that capture needs an operator, and logs the reason if it is new.
     pub(super) fn record_halt(&self, error: &CaptureError) {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.progress.reset_stall_timer();
         let previous = inner.halt_reason.replace(error.clone());
         drop(inner);
@@ -158,13 +159,13 @@ impl CaptureHealth {
 
     /// Records the position at which an error halted the stream, so that reconnecting there does not clear the halt.
     pub(super) fn record_halt_position(&self, position: Position) {
-        self.lock().halt_position = Some(position);
+        self.0.lock().halt_position = Some(position);
     }
 
     /// Records that this relay or another one is streaming from `position`. That ends an outage. It also ends a halt,
     /// unless capture is still at the position where it halted.
     pub(super) fn record_any_relay_streaming_at(&self, position: Position) -> StreamStatus {
-        let mut inner = self.lock();
+        let mut inner = self.0.lock();
         inner.outage = None;
         if inner.halt_position == Some(position) {
             return if inner.halt_reason.is_some() { StreamStatus::RetryingAfterHalt } else { StreamStatus::Running };
@@ -176,10 +177,6 @@ impl CaptureHealth {
             tracing::info!("capture resumed");
         }
         StreamStatus::Running
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -16,13 +16,13 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use lapin::options::{BasicQosOptions, ConfirmSelectOptions, ExchangeDeclareOptions};
 use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Connection, ExchangeKind};
 use outbox_core::{ErrorKind, PublishError};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::blocked;
@@ -89,7 +89,7 @@ impl Session {
 
     /// Takes the first idle channel that is still open, and discards the closed ones before it.
     fn take_idle_channel(&self) -> Option<Channel> {
-        let mut idle = self.idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut idle = self.idle.lock();
         while let Some(channel) = idle.pop_front() {
             if channel.status().connected() {
                 return Some(channel);
@@ -116,7 +116,7 @@ impl Session {
     /// Retires the connection after a channel could not be opened, because further attempts could fail too. Reaching
     /// the channel limit does not count, because a new connection would have the same limit.
     fn retire_after_channel_error(&self, error: &lapin::Error) {
-        let is_owned = matches!(*self.ownership(), Ownership::Owned { .. });
+        let is_owned = matches!(*self.ownership.lock(), Ownership::Owned { .. });
         if is_owned && !is_channel_limit(error) {
             self.needs_replacement.store(true, Ordering::Relaxed);
         }
@@ -125,7 +125,7 @@ impl Session {
     /// Returns a channel to the pool. Every publish on it must have been acked or nacked.
     pub(crate) fn release_channel(&self, channel: Channel) {
         if channel.status().connected() {
-            self.idle.lock().unwrap_or_else(PoisonError::into_inner).push_back(channel);
+            self.idle.lock().push_back(channel);
         }
     }
 
@@ -241,7 +241,7 @@ impl Session {
     /// Shuts down the socket and marks the session as unusable. Does nothing for a connection supplied by the
     /// application, which may recover and which the publisher cannot reopen.
     fn abandon(&self) {
-        let mut ownership = self.ownership();
+        let mut ownership = self.ownership.lock();
         if matches!(*ownership, Ownership::Owned { .. }) {
             // This drops the guard, which shuts down the socket.
             *ownership = Ownership::Abandoned;
@@ -249,12 +249,8 @@ impl Session {
         }
     }
 
-    fn ownership(&self) -> MutexGuard<'_, Ownership> {
-        self.ownership.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) async fn close(&self, config: &RabbitMqConfig) {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.idle.lock().clear();
 
         // Errors and timeouts can be ignored: all publishes have finished, and the broker cleans up the connection.
         let _ = timeout(config.connect_timeout, self.connection.close(REPLY_SUCCESS, "OK".into())).await;

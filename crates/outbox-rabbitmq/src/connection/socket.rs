@@ -10,13 +10,13 @@ use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::os::fd::AsFd as _;
 #[cfg(windows)]
 use std::os::windows::io::AsSocket as _;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use async_rs::TokioRuntime;
 use lapin::tcp::AMQPUriTcpExt;
 use lapin::uri::{AMQPScheme, AMQPUri};
 use lapin::{AsyncTcpStream, Connection, ConnectionProperties};
+use parking_lot::Mutex;
 
 use super::address_history::AddressHistory;
 use super::stream::{RepairingStream, Socket, repairing};
@@ -99,7 +99,7 @@ async fn amqp_handshake(uri: &AMQPUri, runtime: TokioRuntime, stream: Socket) ->
     let supply_stream = async move |_, _| {
         // This callback runs on lapin's I/O thread, so it is the place to silence that thread's logging.
         mute_this_thread();
-        let stream = stream.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let stream = stream.lock().take();
         // lapin calls this a second time only if retries are configured, which they are not.
         stream.ok_or_else(|| io::Error::from(io::ErrorKind::NotConnected).into())
     };

@@ -1,7 +1,6 @@
 //! The bearer token of the admin API.
 
 use std::fmt;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use ring::hmac;
@@ -15,10 +14,10 @@ const MAX_BYTES: usize = 512;
 
 /// A secret with a redacting `Debug`.
 #[derive(Clone)]
-pub(crate) struct Token(Arc<AssertUnwindSafe<Source>>);
+pub(crate) struct Token(Arc<Source>);
 
 /// Returns the token's text, or the reason that there is none.
-type Source = Box<dyn Fn() -> Result<String, String> + Send + Sync>;
+type Source = dyn Fn() -> Result<String, String> + Send + Sync;
 
 impl Token {
     /// Validates the token. The error never quotes it.
@@ -30,7 +29,7 @@ impl Token {
     /// Calls `source` on each use, so that the token can be rotated. While it fails, no token is accepted. It must
     /// [validate](Self::validate) its text.
     pub(crate) fn from_source(source: impl Fn() -> Result<String, String> + Send + Sync + 'static) -> Self {
-        Self(Arc::new(AssertUnwindSafe(Box::new(source))))
+        Self(Arc::new(source))
     }
 
     /// Checks that a text can be a token. The error never quotes it.
@@ -46,8 +45,7 @@ impl Token {
 
     /// Returns the token's text, or the reason that no token is accepted.
     pub(crate) fn current(&self) -> Result<String, String> {
-        let AssertUnwindSafe(source) = &*self.0;
-        source()
+        (self.0)()
     }
 
     /// Compares in constant time, revealing only the length.

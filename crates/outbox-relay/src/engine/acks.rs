@@ -4,9 +4,10 @@
 //! many outboxes, they share one [`Acks`] for each route.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use foldhash::HashMap;
+use parking_lot::Mutex;
 
 /// The position of a publish call in the order in which the calls of a route started. The first is 1, so 0 means none.
 pub(super) type CallNumber = u64;
@@ -44,7 +45,7 @@ impl Acks {
         self.latest_acked.record(call);
 
         let Some(topic) = topic else { return };
-        let tracked = self.topics().get(topic).and_then(Weak::upgrade);
+        let tracked = self.topics.lock().get(topic).and_then(Weak::upgrade);
         if let Some(latest_acked) = tracked {
             latest_acked.record(call);
         }
@@ -52,7 +53,7 @@ impl Acks {
 
     /// Returns the topic's latest acknowledged call. It is kept up to date while the caller holds it.
     pub(super) fn track_topic(&self, topic: &Arc<str>) -> Arc<LatestAcked> {
-        let mut topics = self.topics();
+        let mut topics = self.topics.lock();
         self.tracks_topics.store(true, Relaxed);
 
         let entry = topics.entry(Arc::clone(topic)).or_default();
@@ -67,14 +68,9 @@ impl Acks {
 
     /// Forgets the topics that no pipeline tracks any more.
     pub(super) fn prune(&self) {
-        let mut topics = self.topics();
+        let mut topics = self.topics.lock();
         topics.retain(|_, latest_acked| latest_acked.strong_count() > 0);
         self.tracks_topics.store(!topics.is_empty(), Relaxed);
-    }
-
-    fn topics(&self) -> MutexGuard<'_, HashMap<Arc<str>, Weak<LatestAcked>>> {
-        // A panic cannot leave the map inconsistent, so poisoning is ignored.
-        self.topics.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -243,7 +243,7 @@ fn row_to_delete(acked: &Acked) -> Confirmed {
 
 /// Allows one warning per minute about split requests. Concurrent publish calls share it.
 #[derive(Debug)]
-pub(super) struct SplitLog(std::sync::Mutex<LogLimit>);
+pub(super) struct SplitLog(parking_lot::Mutex<LogLimit>);
 
 impl Default for SplitLog {
     fn default() -> Self {
@@ -253,7 +253,7 @@ impl Default for SplitLog {
 
 impl SplitLog {
     fn permit(&self) -> bool {
-        self.0.lock().is_ok_and(|mut limit| limit.permit(Instant::now()))
+        self.0.lock().permit(Instant::now())
     }
 }
 

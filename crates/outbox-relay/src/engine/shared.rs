@@ -4,10 +4,11 @@
 //! limits, and share what they learn about the destination.
 
 use std::sync::atomic::AtomicUsize;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use outbox_core::PublishError;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::acks::Acks;

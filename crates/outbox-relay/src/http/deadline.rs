@@ -3,8 +3,9 @@
 //! The listener shares a [`Deadline`] with the handlers of each connection. When the timeout expires, the listener
 //! closes the connection, unless a handler has stored a later time here.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// Lets a handler keep its connection open for a slow response.
@@ -19,6 +20,6 @@ impl Deadline {
 
     /// Locks the time that a handler has asked for, so that the listener can take it.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }

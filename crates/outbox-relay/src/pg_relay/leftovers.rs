@@ -10,12 +10,12 @@
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fmt;
-use std::panic::RefUnwindSafe;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use outbox_pg::queues::{Contents, Leftover, Queues};
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -42,10 +42,6 @@ pub(super) struct Leftovers {
     /// The running drains, by the name of their queue.
     drains: Mutex<HashMap<String, Drain>>,
 }
-
-// `Component` requires this trait, and the boxed factories lack it. They are only called, and a panic in one leaves no
-// field inconsistent.
-impl RefUnwindSafe for Leftovers {}
 
 impl Leftovers {
     pub(super) fn new(queues: Arc<Queues>, drain_factories: HashMap<String, DrainFactory>) -> Self {
@@ -91,7 +87,7 @@ impl Leftovers {
             .map(|leftover| leftover.queue.name())
             .collect();
 
-        let mut drains = self.lock_drains();
+        let mut drains = self.drains.lock();
         for (_, finished) in drains.extract_if(|name, _| !unfinished.contains(&name.as_str())) {
             finished.stop.cancel();
         }
@@ -139,12 +135,8 @@ impl Leftovers {
 
     /// Returns the error or pause that keeps a queue's drain from delivering.
     fn obstacle_to_drain(&self, name: &str) -> Option<Problem> {
-        let problems = self.lock_drains().get(name)?.health.problems();
+        let problems = self.drains.lock().get(name)?.health.problems();
         problems.into_iter().find(|problem| problem.is_error() || problem.code == Code::RoutePaused)
-    }
-
-    fn lock_drains(&self) -> MutexGuard<'_, HashMap<String, Drain>> {
-        self.drains.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

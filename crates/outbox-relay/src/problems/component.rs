@@ -2,11 +2,11 @@
 //! log. The relay includes them in its readiness, and stores them in the database with each lease renewal.
 
 use std::fmt::Debug;
-use std::panic::RefUnwindSafe;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{ReportedProblem, RouteReport, SourceReport};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::engine::ProblemSource;
@@ -18,7 +18,7 @@ const STARTUP: Duration = Duration::from_secs(10);
 
 /// A task whose health is part of its relay's, such as a consumer's intake. Add one with
 /// [`PgRelayBuilder::with_component`](crate::PgRelayBuilder::with_component). Its methods must not block.
-pub trait Component: Debug + Send + Sync + RefUnwindSafe + 'static {
+pub trait Component: Debug + Send + Sync + 'static {
     /// Returns the current problems, at most one per code. One of [`Severity::Error`](super::Severity::Error) makes the
     /// relay unready.
     fn problems(&self) -> Vec<Problem>;
@@ -76,7 +76,7 @@ impl Components {
             problems.retain(|problem| !self.initial.contains(problem));
         }
 
-        let mut noticed = self.noticed.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut noticed = self.noticed.lock();
         for problem in &mut problems {
             if problem.since.is_none() {
                 problem.since = match noticed.iter().find(|(code, _)| *code == problem.code) {

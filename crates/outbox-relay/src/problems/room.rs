@@ -1,12 +1,12 @@
 //! Warns before a destination runs out of room for events.
 
 use std::convert::Infallible;
-use std::panic::RefUnwindSafe;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use outbox_core::Publisher;
+use parking_lot::Mutex;
 
 use super::component::Component;
 use crate::telemetry::problem::{Code, Problem};
@@ -22,9 +22,6 @@ pub(crate) struct CapacityWatch {
     shortage: Mutex<Option<String>>,
 }
 
-// The publishers are only called, and a panic leaves `shortage` as it was.
-impl RefUnwindSafe for CapacityWatch {}
-
 impl CapacityWatch {
     pub(crate) fn new<'a>(publishers: impl IntoIterator<Item = &'a Arc<dyn Publisher>>) -> Arc<Self> {
         Arc::new(Self { publishers: publishers.into_iter().map(Arc::downgrade).collect(), shortage: Mutex::default() })
@@ -39,7 +36,7 @@ impl CapacityWatch {
             let answers = join_all(publishers.iter().map(|publisher| publisher.shortage())).await;
             let found = answers.into_iter().flatten().next();
 
-            let mut shortage = self.shortage.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut shortage = self.shortage.lock();
             if shortage.is_none()
                 && let Some(cause) = &found
             {
@@ -52,7 +49,7 @@ impl CapacityWatch {
 
 impl Component for CapacityWatch {
     fn problems(&self) -> Vec<Problem> {
-        let shortage = self.shortage.lock().unwrap_or_else(PoisonError::into_inner);
+        let shortage = self.shortage.lock();
         shortage.iter().map(|cause| Problem::new(Code::NearlyFull, cause)).collect()
     }
 }

@@ -1,12 +1,13 @@
 //! Combines the health of a consumer's subscriptions, for the relay's readiness, problems and metrics.
 
 use std::fmt::Write as _;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use futures_util::future::join_all;
 use outbox_core::SourceReport;
 use outbox_pg::inbox::Gap;
+use parking_lot::Mutex;
 
 use super::clash::Clash;
 use super::subscription::SubscriptionHealth;
@@ -127,7 +128,7 @@ impl Component for IntakeHealth {
 
         problems.extend(self.gap());
         problems.extend(self.untracked());
-        problems.extend(self.stranded.lock().unwrap_or_else(PoisonError::into_inner).clone());
+        problems.extend(self.stranded.lock().clone());
         problems
     }
 

@@ -1,10 +1,11 @@
 //! Creates and holds a source's intakes, one for each subscription.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use outbox_core::{ConfigError, Subscriber};
 use outbox_pg::inbox::{LocalQueue, SubscriptionKey};
 use outbox_pg::{PgConfig, PgStore};
+use parking_lot::Mutex;
 
 use super::admission::Gate;
 use super::config::SourceConfig;
@@ -112,7 +113,6 @@ impl<T> Exclusive<T> {
     }
 
     fn get_mut(&mut self) -> &mut T {
-        // Exclusive access takes no lock, so nothing can poison the mutex.
-        self.0.get_mut().unwrap_or_else(PoisonError::into_inner)
+        self.0.get_mut()
     }
 }

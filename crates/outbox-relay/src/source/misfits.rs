@@ -1,9 +1,9 @@
 //! Reports that a source's messages do not fit its format or mapping.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use outbox_core::Delivery;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::clash::Clash;
@@ -36,7 +36,7 @@ struct State {
 impl MappingProblems {
     /// Counts an undecodable message. A decoded event ends the streak, and so does a skipped message, which is `None`.
     pub(super) fn record_message(&self, delivery: Option<&Delivery>) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         let Some(Delivery::Undecodable(message)) = delivery else {
             state.streak = 0;
             return;
@@ -53,7 +53,7 @@ impl MappingProblems {
 
     /// Records that different events had the same ID, and warns unless that has happened recently.
     pub(super) fn report_clash(&self, clash: Clash) {
-        let previous = self.state().last_clash.replace((clash, Instant::now()));
+        let previous = self.0.lock().last_clash.replace((clash, Instant::now()));
 
         let is_ongoing = previous.is_some_and(|(_, time)| is_recent(time));
         if !is_ongoing {
@@ -62,7 +62,7 @@ impl MappingProblems {
     }
 
     pub(super) fn problems(&self) -> Vec<Problem> {
-        let state = self.state();
+        let state = self.0.lock();
         let mut problems = Vec::new();
 
         if state.streak >= UNDECODABLE_STREAK && state.last_undecodable.is_some_and(is_recent) {
@@ -77,11 +77,6 @@ impl MappingProblems {
         }
 
         problems
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        // Any combination of the fields is valid, so poisoning can be ignored.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

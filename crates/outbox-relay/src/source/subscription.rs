@@ -5,10 +5,10 @@
 //! A checkpoint's `Proposal` has a `Jump` for each new gap. The gap is listed until an operator acknowledges it.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use outbox_core::{Position, Progress, SubscribeError};
 use outbox_pg::inbox::{Gap, Jump, JumpKind};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::admission::Counts;
@@ -59,7 +59,7 @@ impl SubscriptionHealth {
 
     /// Returns why no events are being received.
     pub(super) fn problem(&self) -> Option<String> {
-        match &*lock(&self.state) {
+        match &*self.state.lock() {
             State::Starting => Some("not receiving yet".to_owned()),
             State::Receiving => None,
             State::Draining(reason) => Some((*reason).to_owned()),
@@ -68,16 +68,16 @@ impl SubscriptionHealth {
     }
 
     pub(super) fn is_starting(&self) -> bool {
-        matches!(*lock(&self.state), State::Starting)
+        matches!(*self.state.lock(), State::Starting)
     }
 
     pub(super) fn is_draining(&self) -> bool {
-        matches!(*lock(&self.state), State::Draining(_))
+        matches!(*self.state.lock(), State::Draining(_))
     }
 
     /// Records why queued events must be handled before any is received. Logs it the first time.
     pub(super) fn set_draining(&self, reason: &'static str) {
-        let previous = std::mem::replace(&mut *lock(&self.state), State::Draining(reason));
+        let previous = std::mem::replace(&mut *self.state.lock(), State::Draining(reason));
 
         if !matches!(previous, State::Draining(_)) {
             tracing::warn!(consumer = self.consumer, source = self.name, reason, "not receiving events yet");
@@ -86,7 +86,7 @@ impl SubscriptionHealth {
 
     /// Records why no events are being received. Logs it unless receiving was already failing.
     pub(super) fn set_problem(&self, problem: String) {
-        let previous = std::mem::replace(&mut *lock(&self.state), State::Failing(problem.clone()));
+        let previous = std::mem::replace(&mut *self.state.lock(), State::Failing(problem.clone()));
 
         if !matches!(previous, State::Failing(_)) {
             tracing::warn!(
@@ -100,7 +100,7 @@ impl SubscriptionHealth {
 
     /// Records that events are being received. Logs it if receiving was failing.
     pub(super) fn clear_problem(&self) {
-        let previous = std::mem::replace(&mut *lock(&self.state), State::Receiving);
+        let previous = std::mem::replace(&mut *self.state.lock(), State::Receiving);
 
         if matches!(previous, State::Draining(_) | State::Failing(_)) {
             tracing::info!(consumer = self.consumer, source = self.name, "receiving events again");
@@ -109,7 +109,7 @@ impl SubscriptionHealth {
 
     /// Records and logs why this process must not start. It then never receives, so nothing clears the problem.
     pub(super) fn set_startup_refusal(&self, problem: &str) {
-        *lock(&self.state) = State::Failing(problem.to_owned());
+        *self.state.lock() = State::Failing(problem.to_owned());
         tracing::error!(
             consumer = self.consumer,
             source = self.name,
@@ -119,17 +119,17 @@ impl SubscriptionHealth {
     }
 
     pub(super) fn tracking_state(&self) -> TrackingState {
-        lock(&self.tracking_state).clone()
+        self.tracking_state.lock().clone()
     }
 
     /// Whether any survey has succeeded.
     pub(super) fn has_surveyed(&self) -> bool {
-        lock(&self.tracking_state).has_surveyed
+        self.tracking_state.lock().has_surveyed
     }
 
     /// Records a survey. Warns if the subscriber cannot report positions, unless the last survey said so too.
     pub(super) fn on_survey(&self, survey: Progress) {
-        let mut tracking = lock(&self.tracking_state);
+        let mut tracking = self.tracking_state.lock();
 
         if tracking.limitation.is_none()
             && let Some(limitation) = &survey.limitation
@@ -145,7 +145,7 @@ impl SubscriptionHealth {
     }
 
     pub(super) fn on_failed_survey(&self, error: &SubscribeError) {
-        let mut tracking = lock(&self.tracking_state);
+        let mut tracking = self.tracking_state.lock();
 
         // Log only the first failure in a row, and none during an outage, when receiving reports the same error.
         if !tracking.has_last_survey_failed && self.problem().is_none() {
@@ -158,7 +158,7 @@ impl SubscriptionHealth {
 
     /// Reports the lag as unknown until the next survey.
     pub(super) fn forget_lag(&self) {
-        lock(&self.tracking_state).lag = None;
+        self.tracking_state.lock().lag = None;
     }
 
     /// Records that this replica has left the subscription because it cannot reach its database.
@@ -183,12 +183,12 @@ impl SubscriptionHealth {
             self.log_gap(new_gap);
         }
 
-        lock(&self.tracking_state).gaps = open_gaps;
+        self.tracking_state.lock().gaps = open_gaps;
     }
 
     /// Records the consumer's gaps that no operator has acknowledged.
     pub(super) fn set_gaps(&self, gaps: Vec<Gap>) {
-        lock(&self.tracking_state).gaps = gaps;
+        self.tracking_state.lock().gaps = gaps;
     }
 
     fn log_gap(&self, gap: &Jump) {
@@ -260,11 +260,11 @@ impl SubscriptionHealth {
     }
 
     pub(super) fn conflict(&self) -> Option<String> {
-        lock(&self.conflict).clone()
+        self.conflict.lock().clone()
     }
 
     pub(super) fn set_conflict(&self, conflict: Option<String>) {
-        *lock(&self.conflict) = conflict;
+        *self.conflict.lock() = conflict;
     }
 }
 
@@ -309,9 +309,4 @@ fn known_end(gap: &Jump) -> Option<Position> {
 /// Leaves a partition without a name out of a log line.
 fn non_empty(partition: &str) -> Option<&str> {
     if partition.is_empty() { None } else { Some(partition) }
-}
-
-fn lock<T>(value: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Any combination of the fields is valid, so poisoning can be ignored.
-    value.lock().unwrap_or_else(PoisonError::into_inner)
 }

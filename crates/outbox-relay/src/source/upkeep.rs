@@ -10,12 +10,13 @@
 
 use std::convert::Infallible;
 use std::error::Error;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::unstable::{causes, join_causes};
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::{ConsumerMigrations, Inbox, LocalQueue, directory};
+use parking_lot::Mutex;
 use sqlx::{Connection as _, PgConnection};
 use tokio::time::{sleep, timeout};
 
@@ -272,7 +273,7 @@ impl Upkeep {
 
     /// Updates the problem of stranded events, and logs it when it first appears.
     fn set_stranded(&self, found: Option<Problem>) {
-        let mut known = self.stranded.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.stranded.lock();
         if known.is_none()
             && let Some(problem) = &found
         {

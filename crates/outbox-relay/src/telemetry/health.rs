@@ -1,9 +1,10 @@
 //! The handle through which a route's status is read, with the route's counters and heartbeat.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -124,12 +125,12 @@ impl Counters {
     /// Registers the routes that deliver queues, so that this route can report the state of its queued destinations.
     #[cfg(feature = "postgres")]
     pub(crate) fn add_queue_routes(&self, routes: &[RouteHealth]) {
-        self.queue_routes.lock().unwrap_or_else(PoisonError::into_inner).extend_from_slice(routes);
+        self.queue_routes.lock().extend_from_slice(routes);
     }
 
     /// Returns the route that delivers a destination's queue, if it has one.
     pub(super) fn queue_route(&self, destination: &str) -> Option<RouteHealth> {
-        let routes = self.queue_routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let routes = self.queue_routes.lock();
         routes.iter().find(|route| route.name() == destination).cloned()
     }
 

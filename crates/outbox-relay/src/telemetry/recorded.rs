@@ -4,10 +4,11 @@
 //! number of time series.
 
 use std::collections::{BTreeMap, HashMap};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use outbox_core::{DestinationStats, ErrorKind, WakeCause};
+use parking_lot::Mutex;
 
 use super::histogram::Histogram;
 
@@ -71,10 +72,10 @@ impl Recorded {
         }
 
         for (kind, count) in other.dead() {
-            *lock(&self.dead).entry(kind).or_default() += count;
+            *self.dead.lock().entry(kind).or_default() += count;
         }
         for (cause, count) in other.wakeups() {
-            *lock(&self.wakeups).entry(cause).or_default() += count;
+            *self.wakeups.lock().entry(cause).or_default() += count;
         }
 
         self.reads.absorb(&other.reads);
@@ -84,7 +85,7 @@ impl Recorded {
     }
 
     fn add_failures(&self, event_type: &str, kind: &'static str, count: u64) {
-        let mut failures = lock(&self.failures);
+        let mut failures = self.failures.lock();
 
         let is_known = failures.contains_key(event_type);
         let is_valid_label = event_type.len() <= MAX_EVENT_TYPE_BYTES && !event_type.contains(char::is_control);
@@ -101,12 +102,12 @@ impl Recorded {
 
     /// Counts a dead letter.
     pub(crate) fn count_dead_letter(&self, kind: &'static str) {
-        *lock(&self.dead).entry(kind).or_default() += 1;
+        *self.dead.lock().entry(kind).or_default() += 1;
     }
 
     /// Counts a wakeup of the idle route.
     pub(crate) fn count_wakeup(&self, cause: WakeCause) {
-        *lock(&self.wakeups).entry(cause.as_str()).or_default() += 1;
+        *self.wakeups.lock().entry(cause.as_str()).or_default() += 1;
     }
 
     pub(crate) fn observe_read_latency(&self, took: Duration) {
@@ -125,7 +126,7 @@ impl Recorded {
     /// Returns the failures of each event type, sorted by type.
     pub(crate) fn failures(&self) -> Vec<(String, ByKind)> {
         let mut failures: Vec<_> =
-            lock(&self.failures).iter().map(|(name, kinds)| (name.clone(), kinds.clone())).collect();
+            self.failures.lock().iter().map(|(name, kinds)| (name.clone(), kinds.clone())).collect();
         failures.sort_unstable_by(|(one, _), (other, _)| one.cmp(other));
         failures
     }
@@ -133,24 +134,19 @@ impl Recorded {
     /// Returns the failures of all event types together.
     pub(crate) fn failures_by_kind(&self) -> ByKind {
         let mut totals = ByKind::new();
-        for (&kind, count) in lock(&self.failures).values().flatten() {
+        for (&kind, count) in self.failures.lock().values().flatten() {
             *totals.entry(kind).or_default() += count;
         }
         totals
     }
 
     pub(crate) fn dead(&self) -> ByKind {
-        lock(&self.dead).clone()
+        self.dead.lock().clone()
     }
 
     pub(crate) fn wakeups(&self) -> ByKind {
-        lock(&self.wakeups).clone()
+        self.wakeups.lock().clone()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Each update leaves the data consistent, so poisoning can be ignored.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

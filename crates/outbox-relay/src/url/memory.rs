@@ -10,7 +10,7 @@
 use std::borrow::Cow;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -20,6 +20,7 @@ use outbox_core::{
     Capabilities, Decoding, Delivery, Envelope, ErrorKind, MAX_RECEIVE_BYTES, NewEvent, PublishError, PublishReport,
     Publisher, Receipt, SubscribeError, Subscriber,
 };
+use parking_lot::Mutex;
 use tokio::runtime::{Handle, Id};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
@@ -47,7 +48,7 @@ impl MemoryPublisher {
 
     /// Returns the senders to all subscribers, or the reason why events cannot be delivered now.
     fn ready_subscribers(&self) -> Result<Vec<mpsc::Sender<Batch>>, PublishError> {
-        let senders = lock(&self.channel.subscribers).clone();
+        let senders = self.channel.subscribers.lock().clone();
         let url = self.describe();
 
         if self.is_closed.load(Relaxed) {
@@ -222,7 +223,7 @@ impl Channel {
     /// Returns the current runtime's channel with this name, which is created if it does not exist.
     fn open(name: &str) -> Arc<Self> {
         let runtime = Handle::try_current().ok().map(|runtime| runtime.id());
-        let mut channels = lock(&CHANNELS);
+        let mut channels = CHANNELS.lock();
         channels.retain(|channel| channel.strong_count() > 0);
 
         for channel in channels.iter().filter_map(Weak::upgrade) {
@@ -238,7 +239,7 @@ impl Channel {
 
     /// Adds a subscriber, in place of a stopped one if there is any.
     fn add_subscriber(&self, sender: mpsc::Sender<Batch>) {
-        let mut subscribers = lock(&self.subscribers);
+        let mut subscribers = self.subscribers.lock();
         match subscribers.iter_mut().find(|subscriber| subscriber.is_closed()) {
             Some(stopped) => *stopped = sender,
             None => subscribers.push(sender),
@@ -252,11 +253,6 @@ struct Batch {
     events: VecDeque<Received>,
     /// Tells the publisher that all events are acknowledged.
     ack_tx: oneshot::Sender<()>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // The lists are valid between any two statements, so poisoning can be ignored.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

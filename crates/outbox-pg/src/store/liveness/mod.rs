@@ -16,9 +16,10 @@ mod own_lock;
 mod shared_lock;
 mod suspects;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use sqlx::Row as _;
 use sqlx::postgres::PgRow;
 use tokio::time::{Instant, timeout};
@@ -79,7 +80,7 @@ impl CrashDetector {
     /// Returns the marker to store with this relay's lease, if the lock is held and a check has confirmed that.
     pub(super) fn marker(&self) -> Option<String> {
         match self.own_lock.start_and_get_state() {
-            State::Held { .. } => self.own_lock_seen().as_ref().map(|seen| seen.marker.clone()),
+            State::Held { .. } => self.own_lock_seen.lock().as_ref().map(|seen| seen.marker.clone()),
             State::Starting | State::Unavailable => None,
         }
     }
@@ -137,18 +138,18 @@ impl CrashDetector {
     /// not have retaken theirs yet, so none is suspected.
     fn find_crashed(&self, census: &Census, sent_at: Instant, reconnected_at: Option<Instant>) -> Vec<LeaseVersion> {
         let times = CheckTimes { sent: sent_at, received: Instant::now(), reconnected_at };
-        self.suspects().observe(census.missing(), times)
+        self.suspects.lock().observe(census.missing(), times)
     }
 
     /// Records the `marker` from a check, which is `None` if that has not found this relay's own lock.
     fn record_own_lock(&self, marker: Option<String>, sent_at: Instant) {
-        *self.own_lock_seen() = marker.map(|marker| OwnLockSeen { sent_at, marker });
+        *self.own_lock_seen.lock() = marker.map(|marker| OwnLockSeen { sent_at, marker });
     }
 
     /// [`CHECK_INTERVAL`] applies only after a check that found this relay's own lock. Until then the relay has no
     /// marker, and checks at every opportunity.
     fn is_check_due(&self, now: Instant) -> bool {
-        self.own_lock_seen().as_ref().is_none_or(|seen| now >= seen.sent_at + CHECK_INTERVAL)
+        self.own_lock_seen.lock().as_ref().is_none_or(|seen| now >= seen.sent_at + CHECK_INTERVAL)
     }
 
     /// Sends the check, followed by `calls`. Returns the `Census` of all locks and leases, and the rows of `calls`.
@@ -182,14 +183,6 @@ impl CrashDetector {
             tracing::info!(route, relay, "another relay crashed or disconnected; ended its lease");
         }
         Ok(())
-    }
-
-    fn suspects(&self) -> MutexGuard<'_, Suspects> {
-        self.suspects.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn own_lock_seen(&self) -> MutexGuard<'_, Option<OwnLockSeen>> {
-        self.own_lock_seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

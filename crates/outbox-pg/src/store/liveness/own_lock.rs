@@ -1,7 +1,8 @@
 //! One crash detector's hold on its relay's liveness lock.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::lock::{LockTask, State};
@@ -26,7 +27,7 @@ impl OwnLock {
 
     /// Starts the task, unless it is running. Returns a receiver for the state of the liveness lock.
     pub(super) fn ensure_started(&self) -> watch::Receiver<State> {
-        self.task().get_or_insert_with(|| self.liveness.get_or_spawn_task()).state()
+        self.task.lock().get_or_insert_with(|| self.liveness.get_or_spawn_task()).state()
     }
 
     /// Starts the task, unless it is running. Returns the current state of the liveness lock.
@@ -36,10 +37,6 @@ impl OwnLock {
 
     /// Lets go of the task, which releases the liveness lock unless another detector shares it.
     pub(super) fn stop(&self) {
-        *self.task() = None;
-    }
-
-    fn task(&self) -> MutexGuard<'_, Option<Arc<LockTask>>> {
-        self.task.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.task.lock() = None;
     }
 }

@@ -1,7 +1,9 @@
 //! Lets the relays of one process share a liveness lock. They crash together, so one lock and one connection are
 //! enough.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
 
 use super::lock::LockTask;
 use crate::db::config::PgConfig;
@@ -22,7 +24,7 @@ impl Liveness {
 
     /// Returns the task that holds the lock, starting it if necessary.
     pub(super) fn get_or_spawn_task(&self) -> Arc<LockTask> {
-        let mut current = self.task.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current = self.task.lock();
         if let Some(task) = current.upgrade() {
             return task;
         }

@@ -9,10 +9,10 @@
 //! The report also lists the places that the command cannot reach, such as the broker and backups.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 
 use clap::{ArgGroup, Args};
 use outbox_pg::events::Copies;
+use parking_lot::Mutex;
 use serde::Serialize;
 use uuid::Uuid;
 
@@ -204,14 +204,14 @@ impl Totals {
             // `erase` adds the copies that it deletes to the total that it is given.
             let mut total = self.by_outbox.get(&outbox.name).cloned().unwrap_or_default();
             if let Err(error) = admin.erase(filter, reason, actor, include_undelivered, &mut total).await {
-                totals_of_failed.lock().unwrap_or_else(PoisonError::into_inner).push((outbox.name.clone(), total));
+                totals_of_failed.lock().push((outbox.name.clone(), total));
                 return Err(error.into());
             }
             Ok(total)
         })
         .await;
 
-        self.by_outbox.extend(totals_of_failed.into_inner().unwrap_or_else(PoisonError::into_inner));
+        self.by_outbox.extend(totals_of_failed.into_inner());
         for item in &results.items {
             if let Ok(total) = item.outcome() {
                 self.by_outbox.insert(item.outbox.clone(), total.clone());

@@ -14,12 +14,13 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use axum::extract::connect_info::Connected;
 use axum::serve::{IncomingStream, Listener};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep};
@@ -92,15 +93,10 @@ struct OpenConnections {
 }
 
 impl OpenConnections {
-    fn lock(&self) -> MutexGuard<'_, Lru> {
-        // A poisoned lock is safe to use, because every update leaves the map consistent.
-        self.lru.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers a connection by the token that evicts it, and evicts others if `limit` is reached. Returns the
     /// connection's rank, which is its key in the LRU order.
     fn admit(&self, evict: CancellationToken, limit: usize) -> u64 {
-        let mut lru = self.lock();
+        let mut lru = self.lru.lock();
         while lru.connections.len() >= limit.max(1) {
             if let Some((_, evict_oldest)) = lru.connections.pop_first() {
                 evict_oldest.cancel();
@@ -111,7 +107,7 @@ impl OpenConnections {
 
     /// Marks a connection as the most recently served, and returns its new rank. An evicted one keeps its rank.
     fn mark_served(&self, rank: u64) -> u64 {
-        let mut lru = self.lock();
+        let mut lru = self.lru.lock();
         match lru.connections.remove(&rank) {
             Some(evict) => lru.push(evict),
             None => rank,
@@ -192,7 +188,7 @@ impl Connection {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        self.open.lock().connections.remove(&self.rank);
+        self.open.lru.lock().connections.remove(&self.rank);
     }
 }
 

@@ -2,9 +2,9 @@
 
 use std::io::Read as _;
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
 
 use outbox_core::SecretSource;
+use parking_lot::Mutex;
 
 const MAX_SECRET_BYTES: u64 = 64 * 1024;
 
@@ -33,7 +33,7 @@ pub(super) fn trim(text: &str) -> &str {
 pub(super) fn source(path: String, initial: String) -> SecretSource {
     let last = Mutex::new(initial);
     SecretSource::new(move || {
-        let mut last = last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = last.lock();
         if Path::new(&path).is_file()
             && let Ok(current) = read(&path)
         {

@@ -4,7 +4,8 @@
 //! deletes the file means to revoke it.
 
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+
+use parking_lot::Mutex;
 
 use super::secret_file;
 use crate::admin::token::Token;
@@ -46,7 +47,7 @@ fn rereading(key: &str, read: impl Fn() -> Result<String, String> + Send + Sync 
         let result = read().and_then(|text| Token::validate(&text).map(|()| text));
 
         let problem = result.as_ref().err().cloned();
-        let previous = std::mem::replace(&mut *last_problem.lock().unwrap_or_else(PoisonError::into_inner), problem);
+        let previous = std::mem::replace(&mut *last_problem.lock(), problem);
         if let Err(error) = &result
             && previous.as_ref() != Some(error)
         {

@@ -2,9 +2,10 @@
 //!
 //! The relay derives its settings from the URL's other options at startup, so a change to any of those is refused.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use outbox_core::SecretSource;
+use parking_lot::Mutex;
 
 use super::keys::Key;
 use super::path::KeyPath;
@@ -38,7 +39,7 @@ impl UrlFile {
         let state = Arc::clone(&self.0);
 
         SecretSource::new(move || {
-            let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut state = state.lock();
             state.reload();
             state.url.values.get(name).cloned().unwrap_or_default()
         })

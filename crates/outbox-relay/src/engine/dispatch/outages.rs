@@ -8,10 +8,11 @@
 //! - A check revealed the outage in the first place.
 //! - The relay has got a new lease since, and may have no event to send.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, PublishError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use crate::engine::shared::SharedRoute;
@@ -48,7 +49,7 @@ impl Outages {
     }
 
     pub(super) fn log(&self) -> MutexGuard<'_, OutageLog> {
-        self.log.lock().unwrap_or_else(PoisonError::into_inner)
+        self.log.lock()
     }
 
     /// The latest error of the current outage, or `None` if there is no outage.

@@ -8,9 +8,10 @@
 //!
 //! For a consumer, each topic is a handler. One handler can be down while others work, so its outages are kept apart.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use outbox_core::{ErrorKind, PublishError};
+use parking_lot::Mutex;
 
 use super::topics::PausedTopics;
 use crate::engine::health::{Fault, FaultKind, HandlerOutage};
@@ -42,7 +43,7 @@ impl DeliveryHistory {
 
     /// Records a publish call with an acknowledgement on this topic.
     pub(super) fn record_delivery(&mut self, topic: &str) {
-        topic.clone_into(self.last_topic().get_or_insert_default());
+        topic.clone_into(self.last_topic.lock().get_or_insert_default());
         self.deliveries += 1;
 
         self.handler_outages.retain(|outage| outage.topic != topic);
@@ -103,7 +104,7 @@ impl DeliveryHistory {
     }
 
     pub(super) fn has_ever_delivered(&self) -> bool {
-        self.last_topic().is_some()
+        self.last_topic.lock().is_some()
     }
 
     /// Whether the failures are more than one bad event explains.
@@ -138,16 +139,12 @@ impl DeliveryHistory {
 
     /// Whether the topic that worked last is not paused.
     fn has_working_topic(&self, topics: &PausedTopics) -> bool {
-        self.last_topic().as_ref().is_some_and(|topic| topics.find_paused(topic).is_none())
+        self.last_topic.lock().as_ref().is_some_and(|topic| topics.find_paused(topic).is_none())
     }
 
     /// Ends the streak. Handler outages remain.
     pub(super) fn forget_failures(&mut self) {
         self.failed_events.clear();
         self.has_conclusive_failure = false;
-    }
-
-    fn last_topic(&self) -> MutexGuard<'_, Option<String>> {
-        self.last_topic.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

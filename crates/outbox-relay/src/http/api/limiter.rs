@@ -1,9 +1,9 @@
 //! Rate and concurrency limits for requests that query the database.
 
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use super::error::ApiError;
@@ -51,7 +51,7 @@ impl Limiter {
     /// Applies the rate limit, as a token bucket: each request postpones the time at which the bucket is full again by
     /// one [`INTERVAL`], and that time may be at most [`BURST`] intervals away.
     fn admit(&self, now: Instant) -> bool {
-        let mut refilled_at = self.refilled_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refilled_at = self.refilled_at.lock();
 
         let postponed = refilled_at.unwrap_or(now).max(now) + INTERVAL;
         if postponed.duration_since(now) > INTERVAL * BURST {

@@ -4,10 +4,11 @@
 //! background task here copies those values every five seconds.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_pg::{Figures, LatestFigures, Sampler};
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -42,7 +43,7 @@ impl Samples {
     /// The recorded samples, oldest first.
     pub(super) fn recent(&self) -> VecDeque<Sample> {
         self.start();
-        lock(&self.recorded).clone()
+        self.recorded.lock().clone()
     }
 
     /// Starts recording, once, if a Tokio runtime is available. For a router that was built outside a runtime, this
@@ -51,9 +52,9 @@ impl Samples {
         if Handle::try_current().is_err() {
             return;
         }
-        let Some(Sources { figures, sampler }) = lock(&self.sources).take() else { return };
+        let Some(Sources { figures, sampler }) = self.sources.lock().take() else { return };
 
-        let mut tasks = lock(&self.tasks);
+        let mut tasks = self.tasks.lock();
         tasks.spawn(record(figures, Arc::clone(&self.recorded)));
         if let Some(sampler) = sampler {
             // The sampler never returns. The empty `match` turns its uninhabited result into `()`.
@@ -93,14 +94,10 @@ async fn record(figures: LatestFigures, recorded: Arc<Mutex<VecDeque<Sample>>>) 
         sleep(INTERVAL).await;
         let sample = Sample::of(&figures.get());
 
-        let mut samples = lock(&recorded);
+        let mut samples = recorded.lock();
         if samples.len() == CAPACITY {
             samples.pop_front();
         }
         samples.push_back(sample);
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -4,9 +4,9 @@
 //! report that nothing has changed. The repetition therefore gets the result of the first request.
 
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
 
 use axum::http::StatusCode;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::layout::Reply;
@@ -44,7 +44,7 @@ impl Submissions {
         key: String,
         apply: impl Future<Output = Reply> + Send + 'static,
     ) -> watch::Receiver<Option<Reply>> {
-        let mut submissions = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut submissions = self.0.lock();
         submissions.retain(|submission| !matches!(*submission.reply.borrow(), Some(Err(_))));
         if let Some(earlier) = submissions.iter().find(|submission| submission.key == key) {
             return earlier.reply.clone();

@@ -12,11 +12,12 @@ mod shortage;
 mod status;
 
 use std::cmp::Reverse;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_pg::PgConfig;
 use outbox_pg::outboxes::Budget;
+use parking_lot::{Mutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
 
 pub(super) use self::board::{Board, ReadableOutbox};
@@ -158,8 +159,7 @@ impl PgOutboxesHealth {
     }
 
     pub(super) fn lock_board(&self) -> MutexGuard<'_, Board> {
-        // The board only describes the relay, so an update that a panic interrupted is harmless.
-        self.board.lock().unwrap_or_else(PoisonError::into_inner)
+        self.board.lock()
     }
 }
 

@@ -1,11 +1,11 @@
 //! Remembers which destinations of a fan-out have acknowledged an event, until all of them have.
 
 use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::SystemTime;
 
 use foldhash::HashMap;
 use outbox_core::{Envelope, EventId, Receipt};
+use parking_lot::Mutex;
 
 use crate::engine::NAME_HEADER;
 
@@ -20,7 +20,7 @@ impl Progress {
     /// Returns each event's acknowledgements so far, and renews its entry so that it does not age out while it is
     /// being retried.
     pub(super) fn recall(&self, events: &[Envelope]) -> Vec<Acks> {
-        let mut generations = self.lock();
+        let mut generations = self.0.lock();
 
         let mut recalled = Vec::with_capacity(events.len());
         for event in events {
@@ -37,7 +37,7 @@ impl Progress {
 
     /// Records that one destination has acknowledged these events.
     pub(super) fn remember<'a>(&self, destination: usize, events: impl Iterator<Item = (&'a Envelope, &'a Receipt)>) {
-        let mut generations = self.lock();
+        let mut generations = self.0.lock();
         for (event, receipt) in events {
             let key = Key::of(event);
             let mut acks = generations.take(&key).unwrap_or_default();
@@ -47,7 +47,7 @@ impl Progress {
     }
 
     pub(super) fn forget<'a>(&self, events: impl Iterator<Item = &'a Envelope>) {
-        let mut generations = self.lock();
+        let mut generations = self.0.lock();
         for event in events {
             generations.take(&Key::of(event));
         }
@@ -55,12 +55,8 @@ impl Progress {
 
     /// The number of events that are remembered.
     pub(super) fn count(&self) -> usize {
-        let generations = self.lock();
+        let generations = self.0.lock();
         generations.young.len() + generations.old.len()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Generations> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,9 +1,8 @@
 //! Event outcomes for handlers that succeed, fail, panic or hang, with paused time.
 
-use std::sync::{Mutex, PoisonError};
-
 use outbox_core::{EventId, NewEvent, Payload, rfc3339_micros};
 use outbox_testkit::publisher_suite::{Arrived, Fault, PublisherHarness};
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use super::*;
@@ -78,7 +77,7 @@ impl PublisherHarness for RecordingHarness {
     async fn publisher(&self) -> Arc<dyn Publisher> {
         let recorded = Arc::clone(&self.0);
         Arc::new(HandlerPublisher::new(move |event| {
-            recorded.lock().unwrap_or_else(PoisonError::into_inner).push(arrived(event));
+            recorded.lock().push(arrived(event));
             std::future::ready(Ok(()))
         }))
     }
@@ -92,7 +91,7 @@ impl PublisherHarness for RecordingHarness {
     }
 
     async fn arrived(&self, _count: usize) -> Vec<Arrived> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 
     async fn set_fault(&self, _fault: Fault) -> bool {

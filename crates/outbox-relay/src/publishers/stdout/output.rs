@@ -4,9 +4,10 @@
 //! may have reached the output, and *flushed* once all of it has. Lines are written in *chunks* of whole lines.
 
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use outbox_core::{ErrorKind, PublishError};
+use parking_lot::Mutex;
 
 use super::lines::Lines;
 
@@ -139,7 +140,7 @@ struct State {
 impl SharedProgress {
     /// Lets no further line start, and returns the progress so far.
     pub(super) fn stop_and_snapshot(&self) -> Progress {
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         state.is_stopped = true;
         state.progress
     }
@@ -147,7 +148,7 @@ impl SharedProgress {
     /// Records that the lines before `end` have begun. Returns `false` instead if the caller has stopped waiting.
     fn try_begin(&self, end: usize) -> bool {
         // Check and update under one lock, so that the caller either sees these lines as started or they never start.
-        let mut state = self.lock();
+        let mut state = self.0.lock();
         if state.is_stopped {
             return false;
         }
@@ -157,10 +158,6 @@ impl SharedProgress {
     }
 
     fn set(&self, progress: Progress) {
-        self.lock().progress = progress;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().progress = progress;
     }
 }

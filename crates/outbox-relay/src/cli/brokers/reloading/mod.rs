@@ -11,7 +11,7 @@
 //! A candidate that fails is *suspended*: it gets no events until it passes another health check.
 
 use std::borrow::Cow;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use async_trait::async_trait;
@@ -19,6 +19,7 @@ use outbox_core::{
     BrokerObject, Capabilities, DestinationStats, Envelope, ErrorKind, Outcome, Provision, ProvisionError,
     PublishError, PublishReport, Publisher, Redactor,
 };
+use parking_lot::Mutex;
 use tokio::runtime::Handle;
 use tokio_util::task::AbortOnDropHandle;
 
@@ -207,7 +208,7 @@ impl Publisher for Reloading {
     async fn close(&self) {
         self.watcher.abort();
 
-        let candidate = self.rotation.state().candidate.take();
+        let candidate = self.rotation.state.lock().candidate.take();
         if let Some(candidate) = candidate {
             candidate.client.publisher.close().await;
         }
@@ -320,12 +321,8 @@ struct Rotation {
 }
 
 impl Rotation {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn current(&self) -> Arc<Client> {
-        Arc::clone(&self.state().current)
+        Arc::clone(&self.state.lock().current)
     }
 
     fn ready_candidate(&self) -> Option<Arc<Client>> {
@@ -337,7 +334,7 @@ impl Rotation {
     }
 
     fn candidate_if(&self, wanted: impl FnOnce(&Candidate) -> bool) -> Option<Arc<Client>> {
-        let state = self.state();
+        let state = self.state.lock();
         let candidate = state.candidate.as_ref()?;
         wanted(candidate).then(|| Arc::clone(&candidate.client))
     }
@@ -345,19 +342,20 @@ impl Rotation {
     /// Makes the client the candidate, in place of any earlier one.
     fn propose(&self, client: Client) {
         tracing::info!(route = self.route, destination = self.destination, "credential files changed; reconnecting");
-        self.state().candidate = Some(Candidate { client: Arc::new(client), is_ready: false, last_logged_error: None });
+        self.state.lock().candidate =
+            Some(Candidate { client: Arc::new(client), is_ready: false, last_logged_error: None });
     }
 
     /// Lets the candidate receive events.
     fn mark_ready(&self, client: &Arc<Client>) {
-        if let Some(candidate) = self.state().candidate_of(client) {
+        if let Some(candidate) = self.state.lock().candidate_of(client) {
             candidate.is_ready = true;
         }
     }
 
     /// Keeps events from the candidate until it passes another health check.
     fn suspend(&self, client: &Arc<Client>, error: &PublishError) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         let Some(candidate) = state.candidate_of(client) else { return };
         candidate.is_ready = false;
 
@@ -374,7 +372,7 @@ impl Rotation {
 
     /// Makes the candidate the current client.
     fn promote(&self, client: &Arc<Client>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         if state.candidate_of(client).is_some() {
             state.candidate = None;
             state.current = Arc::clone(client);

@@ -30,7 +30,7 @@ struct Session {
 
 impl Session {
     fn log_in(&self) -> Result<(), PublishError> {
-        let valid = self.broker.passwords.lock().unwrap().contains(&self.password);
+        let valid = self.broker.passwords.lock().contains(&self.password);
         if valid && !self.closed.load(Ordering::Relaxed) {
             return Ok(());
         }
@@ -39,10 +39,10 @@ impl Session {
 
     fn store(&self) -> Outcome {
         self.log_in()?;
-        if let Some(kind) = *self.broker.failure.lock().unwrap() {
+        if let Some(kind) = *self.broker.failure.lock() {
             return Err(PublishError::new(kind, "scripted failure"));
         }
-        self.broker.stored.lock().unwrap().push(self.password);
+        self.broker.stored.lock().push(self.password);
         Ok(Receipt::confirmed())
     }
 }
@@ -70,7 +70,7 @@ impl Publisher for Session {
 
     async fn close(&self) {
         self.closed.store(true, Ordering::Relaxed);
-        self.broker.closed.lock().unwrap().push(self.password);
+        self.broker.closed.lock().push(self.password);
     }
 }
 
@@ -102,11 +102,11 @@ impl Fixture {
     }
 
     fn stored(&self) -> Vec<&'static str> {
-        self.broker.stored.lock().unwrap().clone()
+        self.broker.stored.lock().clone()
     }
 
     fn closed(&self) -> Vec<&'static str> {
-        self.broker.closed.lock().unwrap().clone()
+        self.broker.closed.lock().clone()
     }
 }
 
@@ -134,7 +134,7 @@ async fn old_secret_stays_in_use_until_the_broker_accepts_the_new_one() {
             fixture.publisher.check().await.unwrap();
             fixture.publish().await.unwrap();
         }
-        fixture.broker.passwords.lock().unwrap().push("new");
+        fixture.broker.passwords.lock().push("new");
         next_reload().await;
         fixture.publish().await.unwrap();
         assert_eq!(fixture.stored(), ["old", "old", "new"]);
@@ -162,7 +162,7 @@ async fn client_with_the_old_secret_is_closed_only_after_its_in_flight_publishes
 async fn unconfirmed_event_is_not_resent_with_the_previous_secret() {
     let fixture = Fixture::new(&["old", "new"], false);
     next_reload().await;
-    *fixture.broker.failure.lock().unwrap() = Some(ErrorKind::Unconfirmed);
+    *fixture.broker.failure.lock() = Some(ErrorKind::Unconfirmed);
     let _gate = fixture.broker.gate.write().await;
     let outcome = tokio::time::timeout(RELOAD_INTERVAL, fixture.publish()).await;
     assert_eq!(outcome.unwrap(), Err(ErrorKind::Unconfirmed));
@@ -174,9 +174,9 @@ async fn publish_error_is_not_masked_by_the_login_error_of_a_revoked_old_secret(
     assert_eq!(fixture.publisher.check().await.unwrap_err().report(), "password *** refused");
     next_reload().await;
     fixture.publisher.check().await.unwrap();
-    *fixture.broker.failure.lock().unwrap() = Some(ErrorKind::Failed);
+    *fixture.broker.failure.lock() = Some(ErrorKind::Failed);
     assert_eq!(fixture.publish().await, Err(ErrorKind::Failed));
-    *fixture.broker.failure.lock().unwrap() = None;
+    *fixture.broker.failure.lock() = None;
     assert_eq!(fixture.publish().await, Ok(()));
 }
 

@@ -3,11 +3,11 @@
 //! The outboxes are either those of one service, which share a database, or tenants, which can be in several.
 
 use std::collections::HashSet;
-use std::sync::Mutex;
 
 use outbox_pg::Role;
 use outbox_pg::outboxes::Database;
 use outbox_pg::queues::{Contents, Queue, RecordedQueue};
+use parking_lot::Mutex;
 
 use super::peers;
 use crate::admin::AdminService;
@@ -56,7 +56,7 @@ async fn check_tenants(selection: &Selection<'_>) -> Result<Vec<Finding>, Comman
     let seen_databases = Mutex::new(HashSet::new());
     let Results { items, discovery_errors, .. } = run_on_each(&discovered, async |outbox| {
         let database = Database::key(outbox.pg()?);
-        let is_first_in_database = seen_databases.lock().is_ok_and(|mut seen| seen.insert(database));
+        let is_first_in_database = seen_databases.lock().insert(database);
         let connections = if is_first_in_database { Connections::All } else { Connections::Main };
         Box::pin(check_outbox(selection.settings, outbox, connections)).await
     })
