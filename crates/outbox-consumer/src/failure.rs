@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use outbox_core::wire::Unreadable;
 use outbox_core::{ErrorKind, PublishError};
+use outbox_pg::QueryError;
 use outbox_pg::inbox::LockWait;
 use outbox_relay::HandlerError;
 use sqlx::error::DatabaseError;
@@ -113,7 +114,7 @@ pub(crate) fn decode_error(error: &Unreadable, wait: Duration) -> PublishError {
 ///
 /// If a privilege is missing, either the consumer's role lacks it, or this event's handler has switched to another
 /// role. The error is therefore marked as ambiguous: the relay blames the event only if other events succeed.
-pub(crate) fn removal_error(error: sqlx::Error) -> HandlerError {
+pub(crate) fn removal_error(error: QueryError) -> HandlerError {
     if !has_state(&error, &[INSUFFICIENT_PRIVILEGE]) {
         return error.into();
     }
@@ -165,6 +166,9 @@ fn has_state(cause: &(dyn Error + 'static), states: &[&str]) -> bool {
 fn server_error<'a>(cause: &'a (dyn Error + 'static)) -> Option<&'a (dyn DatabaseError + 'static)> {
     if let Some(error) = cause.downcast_ref::<sqlx::Error>() {
         return error.as_database_error();
+    }
+    if let Some(error) = cause.downcast_ref::<QueryError>() {
+        return error.driver_error().as_database_error();
     }
 
     // Wrappers such as `anyhow` hide a `sqlx::Error`, but not its source.

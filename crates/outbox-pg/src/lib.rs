@@ -81,6 +81,7 @@ pub mod wal;
 
 pub use admin::{audit, blocked, check, dead_letters, events, history, operator, retries, routes, scheduled, status};
 pub use db::config::PgConfig;
+pub use db::error::QueryError;
 #[doc(hidden)]
 pub use db::fence::ServerFence;
 pub use db::password::{Login, PasswordSource};

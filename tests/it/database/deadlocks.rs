@@ -127,11 +127,7 @@ async fn operate(url: String, end: CancellationToken, done: Arc<AtomicU64>) {
                 match retention::purge(&mut conn, &schema, long_ago, &operator, 0).await {
                     Ok(purged) => purged.events,
                     // Tolerate `lock_not_available` (55P03), because `purge` fails instead of waiting for a lock.
-                    Err(error)
-                        if error.as_database_error().is_some_and(|error| error.code().as_deref() == Some("55P03")) =>
-                    {
-                        0
-                    }
+                    Err(error) if error.sqlstate() == Some("55P03") => 0,
                     Err(error) => panic!("{error}"),
                 }
             }

@@ -7,6 +7,7 @@ use sqlx::{AssertSqlSafe, PgConnection, Row as _};
 
 use crate::SchemaName;
 use crate::admin::timestamp::system_time;
+use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
 /// One committed change.
@@ -40,7 +41,7 @@ pub async fn list(
     schema: &SchemaName,
     before: Option<i64>,
     limit: u32,
-) -> Result<Vec<Entry>, sqlx::Error> {
+) -> Result<Vec<Entry>, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/audit_list.sql"))))
         .bind(before.unwrap_or(i64::MAX))
         .bind(i64::from(limit))

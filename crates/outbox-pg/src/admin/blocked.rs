@@ -14,6 +14,7 @@ use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
 use crate::admin::operator::{Changed, Operator, Selector};
 use crate::admin::timestamp::duration;
+use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
 /// The maximum events changed per transaction, which keeps locks under a second.
@@ -83,9 +84,9 @@ pub async fn list(
     selector: &Selector,
     after: i64,
     most: u32,
-) -> Result<Vec<Blocked>, sqlx::Error> {
+) -> Result<Vec<Blocked>, QueryError> {
     let rows = selector.fetch_page(conn, schema, include_str!("sql/blocked_list.sql"), after, most).await?;
-    rows.iter().map(Blocked::from_row).collect()
+    Ok(rows.iter().map(Blocked::from_row).collect::<sqlx::Result<_>>()?)
 }
 
 /// Counts the later events in the aggregates of the events with these row ids, in one scan from the first of them.
@@ -94,7 +95,7 @@ pub async fn list(
 /// # Errors
 /// Returns the database error.
 #[doc(hidden)]
-pub async fn followers(conn: &mut PgConnection, schema: &SchemaName, ids: &[i64]) -> Result<Followers, sqlx::Error> {
+pub async fn followers(conn: &mut PgConnection, schema: &SchemaName, ids: &[i64]) -> Result<Followers, QueryError> {
     let mut followers = Followers { groups: Vec::new(), is_complete: true };
     let Some(&first) = ids.iter().min() else { return Ok(followers) };
 
@@ -124,9 +125,9 @@ pub async fn retry(
     selector: &Selector,
     operator: &Operator,
     after: i64,
-) -> Result<Changed, sqlx::Error> {
+) -> Result<Changed, QueryError> {
     let change = change_of_blocked("blocked retry", include_str!("sql/blocked_retry.sql"));
-    change.apply(conn, schema, selector, operator, after).await
+    Ok(change.apply(conn, schema, selector, operator, after).await?)
 }
 
 /// Moves blocked events with ids above `after` to the dead letters, unblocking their aggregates. Writes an audit
@@ -140,9 +141,9 @@ pub async fn skip(
     selector: &Selector,
     operator: &Operator,
     after: i64,
-) -> Result<Changed, sqlx::Error> {
+) -> Result<Changed, QueryError> {
     let change = change_of_blocked("blocked skip", include_str!("sql/blocked_skip.sql"));
-    change.apply(conn, schema, selector, operator, after).await
+    Ok(change.apply(conn, schema, selector, operator, after).await?)
 }
 
 const fn change_of_blocked(action: &'static str, change_sql: &'static str) -> Change {

@@ -9,6 +9,7 @@ use sqlx::postgres::PgRow;
 use sqlx::{Connection as _, PgConnection, Row as _};
 
 use crate::SchemaName;
+use crate::db::error::QueryError;
 use crate::db::sequence::{self, is_true};
 use crate::db::{session, statement};
 use crate::layout::{self, Layout};
@@ -21,7 +22,7 @@ const SERVER_VERSIONS: std::ops::RangeInclusive<u32> = 14..=19;
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts, sqlx::Error> {
+pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts, QueryError> {
     let mut tx = session::begin_query(conn).await?;
     let conn = &mut *tx;
 
@@ -70,7 +71,7 @@ pub async fn facts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Facts
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn partition_publications(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<String>, sqlx::Error> {
+pub async fn partition_publications(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<String>, QueryError> {
     let query = statement::query(include_str!("sql/check_publications.sql")).bind(schema.as_str());
     let names: Vec<(String,)> = session::fetch_all(conn, query).await?;
 
@@ -91,7 +92,7 @@ pub async fn partition_publications(conn: &mut PgConnection, schema: &SchemaName
 ///
 /// # Errors
 /// Returns the error of either database.
-pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) -> Result<bool, sqlx::Error> {
+pub async fn is_same_database(one: &mut PgConnection, other: &mut PgConnection) -> Result<bool, QueryError> {
     // Take an advisory lock with a random key on one connection, and look for it from the other. Such a lock is visible
     // only within its own database.
     let lock_key = fastrand::i64(..);

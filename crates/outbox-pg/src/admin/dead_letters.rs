@@ -15,6 +15,7 @@ use crate::admin::error_pattern;
 use crate::admin::operator::{Changed, Operator, Selector};
 use crate::admin::status::Count;
 use crate::admin::timestamp::{duration, system_time};
+use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
 /// The maximum events changed per transaction.
@@ -107,9 +108,9 @@ pub async fn list(
     selector: &Selector,
     after: i64,
     limit: u32,
-) -> Result<Vec<DeadLetter>, sqlx::Error> {
+) -> Result<Vec<DeadLetter>, QueryError> {
     let rows = selector.fetch_page(conn, schema, include_str!("sql/dead_letters_list.sql"), after, limit).await?;
-    rows.iter().map(DeadLetter::from_row).collect()
+    Ok(rows.iter().map(DeadLetter::from_row).collect::<sqlx::Result<_>>()?)
 }
 
 /// Groups up to [`MAX_GROUPED`] dead letters by error. Returns the `limit` largest groups and the total of all groups.
@@ -121,7 +122,7 @@ pub async fn reasons(
     schema: &SchemaName,
     selector: &Selector,
     limit: u32,
-) -> Result<(Vec<Reason>, Count), sqlx::Error> {
+) -> Result<(Vec<Reason>, Count), QueryError> {
     let query = grouping_query(schema, include_str!("sql/dead_letters_reasons.sql"), selector, limit.max(1))?;
 
     let mut tx = session::begin_query(conn).await?;
@@ -146,7 +147,7 @@ pub async fn patterns(
     schema: &SchemaName,
     selector: &Selector,
     limit: u32,
-) -> Result<(Vec<Reason>, Count), sqlx::Error> {
+) -> Result<(Vec<Reason>, Count), QueryError> {
     // Fetch the group of every distinct error, because the largest patterns are known only after merging them. They are
     // merged as a stream, because there can be very many.
     let query = grouping_query(schema, include_str!("sql/dead_letters_errors.sql"), selector, MAX_GROUPED)?;
@@ -187,7 +188,7 @@ pub async fn show(
     conn: &mut PgConnection,
     schema: &SchemaName,
     event_id: EventId,
-) -> Result<Vec<(DeadLetter, Body)>, sqlx::Error> {
+) -> Result<Vec<(DeadLetter, Body)>, QueryError> {
     let sql = schema.sql(include_str!("sql/dead_letters_show.sql"));
     let query = statement::query(AssertSqlSafe(sql)).bind(event_id.as_uuid());
 
@@ -195,14 +196,14 @@ pub async fn show(
     let rows: Vec<PgRow> = query.fetch_all(&mut *tx).await?;
     tx.commit().await?;
 
-    rows.iter().map(|row| Ok((DeadLetter::from_row(row)?, Body::from_row(row)?))).collect()
+    Ok(rows.iter().map(|row| Ok((DeadLetter::from_row(row)?, Body::from_row(row)?))).collect::<sqlx::Result<_>>()?)
 }
 
 /// Returns the size in bytes of the headers and payloads that [`show`] would load.
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn size(conn: &mut PgConnection, schema: &SchemaName, event_id: EventId) -> Result<u64, sqlx::Error> {
+pub async fn size(conn: &mut PgConnection, schema: &SchemaName, event_id: EventId) -> Result<u64, QueryError> {
     let sql = schema.sql(include_str!("sql/dead_letters_size.sql"));
     let query = statement::query(AssertSqlSafe(sql)).bind(event_id.as_uuid());
     let (bytes,): (i64,) = session::fetch_one(conn, query).await?;
@@ -224,7 +225,7 @@ pub async fn redrive(
     id_policy: Redriven,
     after: i64,
     limit: u32,
-) -> Result<Changed, sqlx::Error> {
+) -> Result<Changed, QueryError> {
     let change = Change {
         action: "dead-letters redrive",
         select_sql: LOCK_SQL,
@@ -232,7 +233,7 @@ pub async fn redrive(
         extra_parameter: ExtraParameter::AssignsNewIds(id_policy == Redriven::NewId),
         limit: limit.clamp(1, MAX_CHANGED),
     };
-    change.apply(conn, schema, selector, operator, after).await
+    Ok(change.apply(conn, schema, selector, operator, after).await?)
 }
 
 /// Permanently deletes up to [`MAX_CHANGED`] dead letters with ids above `after`. Writes an audit record.
@@ -245,7 +246,7 @@ pub async fn discard(
     selector: &Selector,
     operator: &Operator,
     after: i64,
-) -> Result<Changed, sqlx::Error> {
+) -> Result<Changed, QueryError> {
     // Relays call this function to expire old dead letters, and their role is not allowed to read payloads or error
     // texts. So avoid `LOCK_SQL` unless the selector needs it.
     let select_sql = if suits_discard_lock(selector) { DISCARD_LOCK_SQL } else { LOCK_SQL };
@@ -257,7 +258,7 @@ pub async fn discard(
         extra_parameter: ExtraParameter::None,
         limit: MAX_CHANGED,
     };
-    change.apply(conn, schema, selector, operator, after).await
+    Ok(change.apply(conn, schema, selector, operator, after).await?)
 }
 
 /// Whether the selector sets none of the filters that [`DISCARD_LOCK_SQL`] ignores.

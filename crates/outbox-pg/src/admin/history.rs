@@ -15,6 +15,7 @@ use crate::SchemaName;
 use crate::admin::change::batch_len;
 use crate::admin::dead_letters::Redriven;
 use crate::admin::operator::{self, Operator, Selector};
+use crate::db::error::QueryError;
 use crate::db::schema::filled;
 use crate::db::statement;
 
@@ -49,8 +50,8 @@ pub async fn find(
     after: i64,
     most: u32,
     limit: Duration,
-) -> Result<Vec<Published>, sqlx::Error> {
-    let mut tx = operator::begin_read_only(conn, limit).await?;
+) -> Result<Vec<Published>, QueryError> {
+    let mut tx = operator::begin_looking(conn, limit).await?;
 
     // Wait for any transaction that is moving rows into a new partition. The scan would otherwise miss those rows.
     tx.execute(sqlx::raw_sql(AssertSqlSafe(schema.sql(include_str!("sql/history_wait.sql"))))).await?;
@@ -76,10 +77,10 @@ pub async fn replay(
     operator: &Operator,
     redriven: Redriven,
     found: &[Published],
-) -> Result<Option<usize>, sqlx::Error> {
+) -> Result<Option<usize>, QueryError> {
     let sql = schema.sql(include_str!("sql/history_replay.sql"));
     let resend = Resend { action: "replay", sql, new_ids: Some(redriven == Redriven::NewId) };
-    resend.apply(conn, schema, selector, operator, found).await
+    Ok(resend.apply(conn, schema, selector, operator, found).await?)
 }
 
 /// Like [`replay`], but puts the events ahead of those that have arrived since. No relay of the outbox may be running,
@@ -94,10 +95,10 @@ pub async fn repair(
     selector: &Selector,
     operator: &Operator,
     found: &[Published],
-) -> Result<Option<usize>, sqlx::Error> {
+) -> Result<Option<usize>, QueryError> {
     let sql = schema.sql(include_str!("sql/history_repair.sql"));
     let resend = Resend { action: "replay --repair", sql, new_ids: None };
-    resend.apply(conn, schema, selector, operator, found).await
+    Ok(resend.apply(conn, schema, selector, operator, found).await?)
 }
 
 /// Like [`replay`], but copies the events into a destination's queue, ahead of its live events. The history keeps them,
@@ -113,10 +114,10 @@ pub async fn backfill(
     operator: &Operator,
     queue: &SchemaName,
     found: &[Published],
-) -> Result<Option<usize>, sqlx::Error> {
+) -> Result<Option<usize>, QueryError> {
     let sql = filled(&schema.sql(include_str!("sql/history_backfill.sql")), &[("{queue}", queue.quoted())]);
     let resend = Resend { action: "replay --into", sql: sql.into(), new_ids: None };
-    resend.apply(conn, schema, selector, operator, found).await
+    Ok(resend.apply(conn, schema, selector, operator, found).await?)
 }
 
 /// The statement of a replay, a repair or a backfill. It sends rows from [`find`] again, and returns how many were still there.

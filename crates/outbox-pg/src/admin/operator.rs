@@ -11,6 +11,7 @@ use crate::SchemaName;
 pub use crate::admin::selector::{RouteScope, Selector};
 use crate::admin::timestamp::duration;
 pub(crate) use crate::admin::timestamp::{micros, system_time};
+use crate::db::error::QueryError;
 use crate::db::lock_wait::LockWait;
 use crate::db::session::{self, Begin};
 use crate::db::statement;
@@ -69,7 +70,7 @@ impl Changed {
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn now(conn: &mut PgConnection) -> Result<SystemTime, sqlx::Error> {
+pub async fn now(conn: &mut PgConnection) -> Result<SystemTime, QueryError> {
     let micros: i64 = conn.fetch_one(sqlx::raw_sql(include_str!("sql/now.sql"))).await?.try_get("micros")?;
     Ok(SystemTime::UNIX_EPOCH + duration(micros))
 }
@@ -79,9 +80,9 @@ pub async fn now(conn: &mut PgConnection) -> Result<SystemTime, sqlx::Error> {
 /// # Errors
 /// Returns the database error.
 #[doc(hidden)]
-pub async fn login(conn: &mut PgConnection, schema: &SchemaName) -> Result<(String, bool), sqlx::Error> {
+pub async fn login(conn: &mut PgConnection, schema: &SchemaName) -> Result<(String, bool), QueryError> {
     let query = statement::query(include_str!("sql/operator_login.sql")).bind(schema.as_str());
-    session::fetch_one(conn, query).await
+    Ok(session::fetch_one(conn, query).await?)
 }
 
 /// Begins a read-only transaction with `limit` as its statement timeout.
@@ -91,11 +92,11 @@ pub async fn login(conn: &mut PgConnection, schema: &SchemaName) -> Result<(Stri
 pub async fn begin_read_only(
     conn: &mut PgConnection,
     limit: Duration,
-) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
+) -> Result<Transaction<'_, Postgres>, QueryError> {
     // Use at least 1 ms, because PostgreSQL treats a timeout of zero as no timeout.
     let limit_ms = limit.as_millis().max(1);
     let begin = include_str!("sql/operator_read_only.sql").replace("{limit_ms}", &limit_ms.to_string());
-    conn.begin_with(AssertSqlSafe(begin)).await
+    Ok(conn.begin_with(AssertSqlSafe(begin)).await?)
 }
 
 /// Begins the transaction of a change and waits for the advisory lock that serializes operator changes.

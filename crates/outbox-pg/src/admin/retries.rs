@@ -10,6 +10,7 @@ use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
 use crate::admin::operator::{Changed, Operator, Selector};
 use crate::admin::timestamp::duration;
+use crate::db::error::QueryError;
 
 /// The maximum number of events that one transaction changes.
 pub const MAX_CHANGED: u32 = 10_000;
@@ -51,9 +52,9 @@ pub async fn list(
     selector: &Selector,
     after: i64,
     most: u32,
-) -> Result<Vec<Waiting>, sqlx::Error> {
+) -> Result<Vec<Waiting>, QueryError> {
     let rows = selector.fetch_page(conn, schema, include_str!("sql/retries_list.sql"), after, most).await?;
-    rows.iter().map(Waiting::from_row).collect()
+    Ok(rows.iter().map(Waiting::from_row).collect::<sqlx::Result<_>>()?)
 }
 
 /// Ends the backoff of up to [`MAX_CHANGED`] events with ids above `after`, and writes an audit row. Attempt counts are
@@ -67,7 +68,7 @@ pub async fn retry_now(
     selector: &Selector,
     operator: &Operator,
     after: i64,
-) -> Result<Changed, sqlx::Error> {
+) -> Result<Changed, QueryError> {
     let change = Change {
         action: "retries now",
         select_sql: include_str!("sql/retries_lock.sql"),
@@ -75,7 +76,7 @@ pub async fn retry_now(
         extra_parameter: ExtraParameter::None,
         limit: MAX_CHANGED,
     };
-    change.apply(conn, schema, selector, operator, after).await
+    Ok(change.apply(conn, schema, selector, operator, after).await?)
 }
 
 impl Waiting {

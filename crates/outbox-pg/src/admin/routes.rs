@@ -19,6 +19,7 @@ use crate::SchemaName;
 use crate::admin::operator::{self, Operator};
 use crate::admin::status::COUNT_LIMIT;
 use crate::admin::timestamp::system_time;
+use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
 /// The number of pages of `events` that [`estimate_backlog`] samples, which hold at most about 15,000 events.
@@ -147,7 +148,7 @@ pub struct Backlog {
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routing, sqlx::Error> {
+pub async fn list(conn: &mut PgConnection, schema: &SchemaName) -> Result<Routing, QueryError> {
     let mut tx = session::begin_query(conn).await?;
 
     let routes = active_routes(&mut tx, schema).await?;
@@ -175,7 +176,7 @@ pub(super) async fn active_routes(conn: &mut PgConnection, schema: &SchemaName) 
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn backlog(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Backlog>, sqlx::Error> {
+pub async fn backlog(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<Backlog>, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/routes_backlog.sql"))))
         .bind(COUNT_LIMIT.cast_signed())
         .try_map(|row| Backlog::from_row(&row));
@@ -194,7 +195,7 @@ pub async fn backlog(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec
 pub async fn estimate_backlog(
     conn: &mut PgConnection,
     schema: &SchemaName,
-) -> Result<(Vec<Backlog>, bool), sqlx::Error> {
+) -> Result<(Vec<Backlog>, bool), QueryError> {
     // Below the limit, `backlog` has counted every event.
     let mut groups = backlog(conn, schema).await?;
     let counted: u64 = groups.iter().map(|group| group.events).sum();
@@ -243,8 +244,8 @@ pub async fn pause(
     schema: &SchemaName,
     route: &str,
     operator: &Operator,
-) -> Result<bool, sqlx::Error> {
-    change(conn, schema, "routes pause", include_str!("sql/routes_pause.sql"), route, operator).await
+) -> Result<bool, QueryError> {
+    Ok(change(conn, schema, "routes pause", include_str!("sql/routes_pause.sql"), route, operator).await?)
 }
 
 /// Resumes a route and those that inherited its pause, and writes an audit row. Returns `false` if it was not paused.
@@ -256,8 +257,8 @@ pub async fn resume(
     schema: &SchemaName,
     route: &str,
     operator: &Operator,
-) -> Result<bool, sqlx::Error> {
-    change(conn, schema, "routes resume", include_str!("sql/routes_resume.sql"), route, operator).await
+) -> Result<bool, QueryError> {
+    Ok(change(conn, schema, "routes resume", include_str!("sql/routes_resume.sql"), route, operator).await?)
 }
 
 /// Runs the statement that pauses or resumes a route. If that changes anything, writes an audit row and returns `true`.

@@ -10,6 +10,7 @@ use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter};
 use crate::admin::operator::{Changed, Operator, Selector};
 use crate::admin::timestamp::{micros, system_time};
+use crate::db::error::QueryError;
 use crate::db::{session, statement};
 
 /// The maximum events cancelled per transaction, which keeps locks under a second.
@@ -44,7 +45,7 @@ pub async fn list(
     selector: &Selector,
     after: i64,
     most: u32,
-) -> Result<Vec<Scheduled>, sqlx::Error> {
+) -> Result<Vec<Scheduled>, QueryError> {
     let mut arguments = selector.arguments(after, most)?;
     arguments.add(selector.due_before.map(micros)).map_err(sqlx::Error::Encode)?;
     let sql = Selector::sql(schema, include_str!("sql/scheduled_list.sql"));
@@ -52,7 +53,7 @@ pub async fn list(
     let mut tx = session::begin_query(conn).await?;
     let rows = statement::query_with(AssertSqlSafe(sql), arguments).fetch_all(&mut *tx).await?;
     tx.commit().await?;
-    rows.iter().map(Scheduled::from_row).collect()
+    Ok(rows.iter().map(Scheduled::from_row).collect::<sqlx::Result<_>>()?)
 }
 
 /// Deletes scheduled events with ids above `after`. Writes an audit record.
@@ -65,7 +66,7 @@ pub async fn cancel(
     selector: &Selector,
     operator: &Operator,
     after: i64,
-) -> Result<Changed, sqlx::Error> {
+) -> Result<Changed, QueryError> {
     let change = Change {
         action: "scheduled cancel",
         select_sql: include_str!("sql/scheduled_lock.sql"),
@@ -73,7 +74,7 @@ pub async fn cancel(
         extra_parameter: ExtraParameter::Bound(selector.due_before.map(micros)),
         limit: MAX_CHANGED,
     };
-    change.apply(conn, schema, selector, operator, after).await
+    Ok(change.apply(conn, schema, selector, operator, after).await?)
 }
 
 impl Scheduled {

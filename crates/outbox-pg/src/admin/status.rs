@@ -3,6 +3,7 @@
 //! The relays of a route divide its 64 [buckets](outbox_core::Buckets) among themselves, and own them for as long as
 //! they renew their leases. Relays compare their routes by a hash, the fingerprint, and only one is in force at a time.
 
+use std::fmt;
 use std::time::Duration;
 
 use outbox_core::Condition;
@@ -12,6 +13,7 @@ use thiserror::Error;
 use uuid::Uuid;
 
 use crate::admin::timestamp::duration;
+use crate::db::error::{QueryError, debug_messages};
 use crate::db::{session, sqlstate, statement};
 use crate::migrate::{self, MigrateError, MigrationStatus};
 use crate::{Role, SchemaName};
@@ -99,7 +101,7 @@ pub struct Status {
 }
 
 /// An error from [`status`].
-#[derive(Debug, Error)]
+#[derive(Error)]
 #[non_exhaustive]
 pub enum StatusError {
     /// The schema has pending migrations.
@@ -127,6 +129,12 @@ pub enum StatusError {
     /// Any other database error.
     #[error("the status could not be read")]
     Database(#[from] sqlx::Error),
+}
+
+impl fmt::Debug for StatusError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        debug_messages(self, f)
+    }
 }
 
 /// Returns the outbox status. Reads about 10,000 rows per table at most and does not block writers.
@@ -175,7 +183,7 @@ pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<Stat
 ///
 /// # Errors
 /// Returns the database error: `RowNotFound` or SQLSTATE 42P01 if `events` does not exist.
-pub async fn pending(conn: &mut PgConnection, schema: &SchemaName, above: i64) -> Result<Pending, sqlx::Error> {
+pub async fn pending(conn: &mut PgConnection, schema: &SchemaName, above: i64) -> Result<Pending, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/status_pending.sql"))))
         .bind(above)
         .bind(COUNT_LIMIT.cast_signed())
@@ -192,7 +200,7 @@ pub async fn pending(conn: &mut PgConnection, schema: &SchemaName, above: i64) -
 /// # Errors
 /// Returns the database error.
 #[doc(hidden)]
-pub async fn has_work(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, sqlx::Error> {
+pub async fn has_work(conn: &mut PgConnection, schema: &SchemaName) -> Result<bool, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/status_has_work.sql"))));
     let (has_work,) = session::fetch_one(conn, query).await?;
     Ok(has_work)
@@ -203,7 +211,7 @@ pub async fn has_work(conn: &mut PgConnection, schema: &SchemaName) -> Result<bo
 /// # Errors
 /// Returns the database error.
 #[doc(hidden)]
-pub async fn has_overdue(conn: &mut PgConnection, schema: &SchemaName, age: Duration) -> Result<bool, sqlx::Error> {
+pub async fn has_overdue(conn: &mut PgConnection, schema: &SchemaName, age: Duration) -> Result<bool, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(HAS_OVERDUE_SQL))).bind(age.as_secs_f64());
     let (has_overdue,) = session::fetch_one(conn, query).await?;
     Ok(has_overdue)
@@ -223,7 +231,7 @@ pub(crate) async fn overdue(conn: &mut PgConnection, schema: &SchemaName) -> Res
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn retries(conn: &mut PgConnection, schema: &SchemaName) -> Result<(Count, Count), sqlx::Error> {
+pub async fn retries(conn: &mut PgConnection, schema: &SchemaName) -> Result<(Count, Count), QueryError> {
     let RetryCounts { retrying, blocked, blocked_aggregates } = retry_counts(conn, schema).await?;
 
     let failed_rows = retrying.rows + blocked.rows;
@@ -240,7 +248,7 @@ async fn retry_counts(conn: &mut PgConnection, schema: &SchemaName) -> Result<Re
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn dead_letters(conn: &mut PgConnection, schema: &SchemaName) -> Result<Count, sqlx::Error> {
+pub async fn dead_letters(conn: &mut PgConnection, schema: &SchemaName) -> Result<Count, QueryError> {
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/status_dead.sql"))));
     let (rows,) = session::fetch_one(conn, query.bind(COUNT_LIMIT.cast_signed())).await?;
     Ok(capped(rows))
@@ -334,8 +342,9 @@ fn count_among(scanned: Count, rows: i64) -> Count {
 }
 
 /// Returns a function that converts the error of a query on `table`. A missing privilege gets advice on the `GRANT`.
-fn error_reading(schema: &SchemaName, table: &'static str) -> impl FnOnce(sqlx::Error) -> StatusError {
-    move |source| {
+fn error_reading<E: Into<QueryError>>(schema: &SchemaName, table: &'static str) -> impl FnOnce(E) -> StatusError {
+    move |error: E| {
+        let QueryError(source) = error.into();
         if sqlstate::INSUFFICIENT_PRIVILEGE.matches(&source) {
             StatusError::Denied { object: table, grant: grant_advice(schema, table), source }
         } else {

@@ -14,7 +14,7 @@ use sqlx::{AssertSqlSafe, Connection as _, FromRow, PgConnection, Postgres, Row 
 
 use super::error::AdoptError;
 use super::table::{Column, Table};
-use crate::db::error::RedactedError;
+use crate::db::error::QueryError;
 use crate::db::schema::filled;
 use crate::db::sqlstate::{INSUFFICIENT_PRIVILEGE, SYNTAX_OR_ACCESS};
 use crate::db::statement;
@@ -217,7 +217,7 @@ fn catch_refusal<T>(result: Result<Vec<T>, AdoptError>, table: &Table) -> Result
             Ok(Fetched::Refused(reason))
         }
         Err(AdoptError::Database(error)) if error.as_database_error().is_some() => {
-            Ok(Fetched::Refused(RedactedError(error).to_string()))
+            Ok(Fetched::Refused(QueryError(error).to_string()))
         }
         Err(error) => Err(error),
     }

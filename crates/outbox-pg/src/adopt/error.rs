@@ -1,8 +1,12 @@
 //! Errors of inspecting a table and of planning its cut-over.
 
+use std::fmt;
+
+use crate::db::error::debug_messages;
+
 /// Why a table cannot be inspected or cut over. Messages can contain names from the database, so escape them for a
 /// terminal.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[non_exhaustive]
 pub enum AdoptError {
     /// The name does not refer to a table that can be adopted.
@@ -17,4 +21,10 @@ pub enum AdoptError {
     /// The database did not respond. Do not use the connection again.
     #[error("cannot inspect the table: no response from the database")]
     Timeout,
+}
+
+impl fmt::Debug for AdoptError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        debug_messages(self, f)
+    }
 }

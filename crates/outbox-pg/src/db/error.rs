@@ -1,8 +1,9 @@
-//! Converts driver errors into store errors.
+//! Converts driver errors into errors that are safe to log.
 
 use std::error::Error;
 use std::fmt;
 
+use outbox_core::unstable::{causes, join_causes};
 use outbox_core::{StoreError, StoreErrorKind};
 use sqlx::postgres::PgDatabaseError;
 
@@ -25,7 +26,7 @@ pub(crate) fn store_error(operation: &str, error: sqlx::Error) -> StoreError {
         "" => format!("{operation} failed"),
         remedy => format!("{operation} failed ({remedy})"),
     };
-    StoreError::new(kind, detail).with_source(RedactedError(without_quoted_input(error)))
+    StoreError::new(kind, detail).with_source(QueryError(without_quoted_input(error)))
 }
 
 /// The error for a connection to a replica, whose view of events and locks is stale. Its kind is `Unavailable`, because
@@ -36,7 +37,7 @@ pub(crate) fn replica() -> StoreError {
 
 /// Returns the cause of `error` if the server reported it.
 pub(crate) fn server_error(error: &StoreError) -> Option<&sqlx::Error> {
-    let RedactedError(cause) = error.cause_as::<RedactedError>()?;
+    let QueryError(cause) = error.cause_as::<QueryError>()?;
     matches!(cause, sqlx::Error::Database(_)).then_some(cause)
 }
 
@@ -81,17 +82,43 @@ pub(crate) fn classify(state: &str) -> (StoreErrorKind, &'static str) {
     }
 }
 
-/// A driver error whose `Debug` output equals its `Display` output. The server's detail field can contain a whole row,
-/// including its payload ("Failing row contains …"), and must not be logged.
-pub(crate) struct RedactedError(pub(crate) sqlx::Error);
+/// A failed query. Neither `Debug` nor `Display` shows the server's detail field, which can contain a whole row with its
+/// payload ("Failing row contains …").
+pub struct QueryError(pub(crate) sqlx::Error);
 
-impl fmt::Debug for RedactedError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(&self.0, f)
+impl QueryError {
+    /// Returns the SQLSTATE, if the server reported the error.
+    #[must_use]
+    pub fn sqlstate(&self) -> Option<&str> {
+        self.0.as_database_error()?.try_downcast_ref::<PgDatabaseError>().map(PgDatabaseError::code)
+    }
+
+    /// Returns the driver's error, whose own `Debug` can include a payload.
+    #[must_use]
+    pub const fn driver_error(&self) -> &sqlx::Error {
+        &self.0
+    }
+
+    /// Converts into the driver's error, whose own `Debug` can include a payload.
+    #[must_use]
+    pub fn into_driver_error(self) -> sqlx::Error {
+        self.0
     }
 }
 
-impl fmt::Display for RedactedError {
+impl From<sqlx::Error> for QueryError {
+    fn from(error: sqlx::Error) -> Self {
+        Self(error)
+    }
+}
+
+impl fmt::Debug for QueryError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        debug_messages(self, f)
+    }
+}
+
+impl fmt::Display for QueryError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.0 {
             // Print only the message. The driver's `Display` would append a line number in PostgreSQL's source code.
@@ -101,7 +128,7 @@ impl fmt::Display for RedactedError {
     }
 }
 
-impl Error for RedactedError {
+impl Error for QueryError {
     /// A server error has no source, because `Display` already includes its message.
     fn source(&self) -> Option<&(dyn Error + 'static)> {
         match &self.0 {
@@ -109,6 +136,12 @@ impl Error for RedactedError {
             other => other.source(),
         }
     }
+}
+
+/// Implements `Debug` for an error that can hold a driver error. Writes only the messages of `error` and its causes,
+/// because the driver's `Debug` includes the server's detail field.
+pub(crate) fn debug_messages(error: &(dyn Error + 'static), f: &mut fmt::Formatter<'_>) -> fmt::Result {
+    f.write_str(&join_causes(causes(error)))
 }
 
 #[cfg(test)]

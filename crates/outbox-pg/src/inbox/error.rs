@@ -1,14 +1,16 @@
 //! The errors of the inbox.
 
+use std::fmt;
 use std::time::Duration;
 
 use outbox_core::MAX_NAME_BYTES;
 use thiserror::Error;
 
 use super::MIN_RETENTION;
+use crate::db::error::debug_messages;
 
 /// An error from an inbox operation.
-#[derive(Debug, Error)]
+#[derive(Error)]
 #[non_exhaustive]
 pub enum InboxError {
     /// The consumer name is not 1 to 255 bytes long, or contains U+0000. No SQL was sent, and the transaction remains
@@ -66,4 +68,10 @@ pub enum InboxError {
     /// Any other failure, such as a lost connection or a serialization failure. Roll back and wait for redelivery.
     #[error("the inbox query failed")]
     Database(#[from] sqlx::Error),
+}
+
+impl fmt::Debug for InboxError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        debug_messages(self, f)
+    }
 }

@@ -12,6 +12,7 @@ use sqlx::{AssertSqlSafe, FromRow, PgConnection, Row as _};
 use crate::SchemaName;
 use crate::admin::events;
 use crate::admin::operator::system_time;
+use crate::db::error::QueryError;
 use crate::db::statement;
 
 /// Returns the time from which the history is known to have been kept, or `None` if it never was.
@@ -22,7 +23,7 @@ pub async fn history_start(
     conn: &mut PgConnection,
     schema: &SchemaName,
     statement_timeout: Duration,
-) -> sqlx::Result<Option<SystemTime>> {
+) -> Result<Option<SystemTime>, QueryError> {
     // Both queries see the same snapshot.
     let mut tx = events::snapshot(conn, statement_timeout).await?;
     let oldest_partition = oldest_partition_micros(&mut tx, schema).await?;

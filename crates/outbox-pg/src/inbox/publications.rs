@@ -8,7 +8,8 @@ use sqlx::postgres::{PgArguments, PgRow};
 use sqlx::{AssertSqlSafe, Executor as _, PgConnection, PgTransaction, Row as _};
 
 use crate::SchemaName;
-use crate::admin::operator::{Selector, begin_read_only, system_time};
+use crate::admin::operator::{Selector, begin_looking as begin_read_only, system_time};
+use crate::db::error::QueryError;
 use crate::db::statement;
 
 /// One pass over the history, in no particular order. It reads from a cursor, so all pages share one snapshot.
@@ -25,7 +26,7 @@ impl<'a> Publications<'a> {
         schema: &SchemaName,
         selector: &Selector,
         statement_timeout: Duration,
-    ) -> sqlx::Result<Self> {
+    ) -> Result<Self, QueryError> {
         let mut tx = begin_read_only(conn, statement_timeout).await?;
         // These plan the cursor for reading all rows, and let the transaction idle while each page is looked up.
         tx.execute(sqlx::raw_sql(include_str!("sql/verify_settings.sql"))).await?;

@@ -24,6 +24,7 @@ use super::key_ordering::KeyOrdering;
 use super::row::{Incoming, PLACEHOLDER_TYPE, Row};
 use super::{Advance, GroupTransaction, Inbox, Positions, redriven};
 use crate::SchemaName;
+use crate::db::error::QueryError;
 use crate::db::error::store_error;
 use crate::db::fence::ServerFence;
 use crate::db::{session, statement};
@@ -352,7 +353,7 @@ impl LocalQueue {
     ///
     /// # Errors
     /// Returns the database error, which is also the case if an earlier statement of the transaction failed.
-    pub async fn complete(&self, tx: &mut PgConnection, event: &Envelope) -> Result<bool, sqlx::Error> {
+    pub async fn complete(&self, tx: &mut PgConnection, event: &Envelope) -> Result<bool, QueryError> {
         let removed = self.completer.complete_one(tx, event, self.are_handler_statements_named).await?;
         Ok(removed > 0)
     }

@@ -14,7 +14,8 @@ use super::publications::Publication;
 use super::row::column;
 use super::{Inbox, MIN_RETENTION};
 use crate::SchemaName;
-use crate::admin::operator::{begin_read_only, micros, system_time};
+use crate::admin::operator::{begin_looking as begin_read_only, micros, system_time};
+use crate::db::error::QueryError;
 use crate::db::{session, sqlstate, statement};
 
 /// One consumer's entries in its inbox.
@@ -128,7 +129,7 @@ impl Receipts {
         conn: &mut PgConnection,
         period: &Range<SystemTime>,
         statement_timeout: Duration,
-    ) -> sqlx::Result<u64> {
+    ) -> Result<u64, QueryError> {
         let mut tx = begin_read_only(conn, statement_timeout).await?;
         let count: i64 = statement::query_scalar(AssertSqlSafe(self.inbox.sql(include_str!("sql/verify_count.sql"))))
             .bind(&self.consumer)

@@ -8,6 +8,7 @@ use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
 use super::publications::filter_arguments;
 use crate::SchemaName;
 use crate::admin::operator::{Selector, begin_read_only};
+use crate::db::error::QueryError;
 use crate::db::statement;
 
 /// Counts the pending events and the dead letters that `selector` matches. It leaves out replayed events, which have
@@ -28,7 +29,7 @@ pub async fn unpublished(
     selector: &Selector,
     written_before: SystemTime,
     statement_timeout: Duration,
-) -> sqlx::Result<Vec<Unpublished>> {
+) -> Result<Vec<Unpublished>, QueryError> {
     let mut selector = selector.clone();
     selector.before = match selector.before {
         Some(range_end) => Some(range_end.min(written_before)),
@@ -40,7 +41,7 @@ pub async fn unpublished(
     let rows = tx.fetch_all(statement::query_with(sql, filter_arguments(&selector)?)).await?;
     tx.commit().await?;
 
-    rows.iter().map(Unpublished::decode).collect()
+    Ok(rows.iter().map(Unpublished::decode).collect::<sqlx::Result<_>>()?)
 }
 
 /// Events of one type that an outbox has not published.

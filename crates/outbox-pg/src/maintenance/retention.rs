@@ -17,6 +17,7 @@ use crate::admin::operator::{self, Operator, Selector, micros};
 use crate::admin::status::{COUNT_LIMIT, Count, capped};
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
+use crate::db::error::QueryError;
 use crate::db::lock_wait::LockWait;
 use crate::db::schema::SchemaName;
 use crate::db::session::{self, Begin};
@@ -354,6 +355,12 @@ impl From<sqlx::Error> for RunError {
     }
 }
 
+impl From<QueryError> for RunError {
+    fn from(error: QueryError) -> Self {
+        error.into_driver_error().into()
+    }
+}
+
 /// Returns the time before which rows have expired.
 fn cutoff(now: SystemTime, keep: Duration) -> SystemTime {
     now.checked_sub(keep).unwrap_or(SystemTime::UNIX_EPOCH)
@@ -411,7 +418,7 @@ pub async fn purge(
     before: SystemTime,
     operator: &Operator,
     page: i64,
-) -> Result<Purged, sqlx::Error> {
+) -> Result<Purged, QueryError> {
     let mut transaction = operator::begin(conn, schema).await?;
     let purged = purge_batch(&mut transaction, schema, before, page).await?;
 
@@ -440,7 +447,7 @@ pub struct Purged {
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn count(conn: &mut PgConnection, schema: &SchemaName, before: SystemTime) -> Result<Count, sqlx::Error> {
+pub async fn count(conn: &mut PgConnection, schema: &SchemaName, before: SystemTime) -> Result<Count, QueryError> {
     // One row beyond the limit shows that the count is not exact.
     let max_rows = COUNT_LIMIT.cast_signed() + 1;
     let query = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/history_count_expired.sql"))))
@@ -458,8 +465,8 @@ pub async fn count(conn: &mut PgConnection, schema: &SchemaName, before: SystemT
 pub async fn missing_history_privileges(
     conn: &mut PgConnection,
     schema: &SchemaName,
-) -> Result<Vec<String>, sqlx::Error> {
-    missing_privileges(conn, schema, include_str!("sql/history_rights.sql")).await
+) -> Result<Vec<String>, QueryError> {
+    Ok(missing_privileges(conn, schema, include_str!("sql/history_rights.sql")).await?)
 }
 
 /// Returns the statements that give this role the privileges that it lacks for [`Retention::with_dead_letters`].
@@ -469,8 +476,8 @@ pub async fn missing_history_privileges(
 pub async fn missing_dead_letter_privileges(
     conn: &mut PgConnection,
     schema: &SchemaName,
-) -> Result<Vec<String>, sqlx::Error> {
-    missing_privileges(conn, schema, include_str!("sql/dead_letters_rights.sql")).await
+) -> Result<Vec<String>, QueryError> {
+    Ok(missing_privileges(conn, schema, include_str!("sql/dead_letters_rights.sql")).await?)
 }
 
 async fn missing_privileges(

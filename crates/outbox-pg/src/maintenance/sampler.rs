@@ -21,6 +21,7 @@ use crate::admin::status::{self, Count, Pending};
 use crate::db::cache::Connections;
 use crate::db::config::PgConfig;
 use crate::db::connect::Connector;
+use crate::db::error::QueryError;
 use crate::db::primary::{self, CheckTimer};
 use crate::db::schema::SchemaName;
 use crate::db::{dedicated, session, statement};
@@ -332,8 +333,8 @@ struct QueryErrors {
 
 impl QueryErrors {
     /// Turns a server error into a missing value, and records it. Any other error ends the sample.
-    fn tolerate<T>(&mut self, result: sqlx::Result<T>) -> sqlx::Result<Option<T>> {
-        match result {
+    fn tolerate<T>(&mut self, result: Result<T, impl Into<QueryError>>) -> sqlx::Result<Option<T>> {
+        match result.map_err(Into::into).map_err(QueryError::into_driver_error) {
             Ok(value) => Ok(Some(value)),
             // The count of pending events returns `RowNotFound` if the table `events` is not in the catalog.
             Err(error @ (sqlx::Error::Database(_) | sqlx::Error::RowNotFound)) => {

@@ -1,9 +1,13 @@
 //! The errors of applying and reverting migrations.
 
+use std::fmt;
+
 use thiserror::Error;
 
+use crate::db::error::debug_messages;
+
 /// A migration error. The schema is unchanged.
-#[derive(Debug, Error)]
+#[derive(Error)]
 #[non_exhaustive]
 pub enum MigrateError {
     /// The schema is newer than this release.
@@ -76,4 +80,10 @@ pub enum MigrateError {
         /// The first difference, with the remedy.
         reason: String,
     },
+}
+
+impl fmt::Debug for MigrateError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        debug_messages(self, f)
+    }
 }

@@ -36,7 +36,7 @@ use self::records::{Records, is_foreign_version};
 pub use self::script::{sql, sql_from, sql_from_no_transaction, sql_no_transaction};
 use self::steps::STEPS;
 use self::transaction::{begin, roll_back_if_failed};
-use crate::db::error::RedactedError;
+use crate::db::error::QueryError;
 use crate::db::{session, statement};
 use crate::doorbell::TriggerStatus;
 use crate::{SchemaName, layout};
@@ -62,7 +62,7 @@ pub async fn ensure(conn: &mut PgConnection, schema: &SchemaName) -> Result<Vec<
         return Err(MigrateError::InTransaction);
     }
 
-    let before = status(conn, schema).await?;
+    let before = status(conn, schema).await.map_err(QueryError::into_driver_error)?;
     if before.is_current() {
         // A newer release may define the triggers differently, and the program's role may not own the tables.
         if before.unknown.is_empty()
@@ -143,7 +143,7 @@ pub(crate) async fn set_up_citus_if_needed(conn: &mut PgConnection, schema: &Sch
 /// Describes an error for the log, without the values that PostgreSQL may quote.
 fn redacted(error: MigrateError) -> String {
     match error {
-        MigrateError::Database(cause) => RedactedError(cause).to_string(),
+        MigrateError::Database(cause) => QueryError(cause).to_string(),
         other => other.to_string(),
     }
 }
@@ -247,7 +247,7 @@ pub fn no_doorbell_sql(schema: &SchemaName) -> String {
 ///
 /// # Errors
 /// Returns the database error, for example if the role cannot read `_sqlx_migrations`.
-pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<MigrationStatus, sqlx::Error> {
+pub async fn status(conn: &mut PgConnection, schema: &SchemaName) -> Result<MigrationStatus, QueryError> {
     let mut tx = session::begin_query(conn).await?;
     let recorded = Records::read_if_present(&mut tx, schema).await?;
     tx.commit().await?;

@@ -20,7 +20,7 @@ use crate::admin::operator;
 use crate::admin::routes::{self, Routing};
 use crate::db::allowance::{DatabaseLimits, OutboxLimits};
 use crate::db::cache::{Connections, PooledConnection, Slot};
-use crate::db::error::store_error;
+use crate::db::error::{QueryError, store_error};
 use crate::db::session::{self, Pool};
 use crate::db::statement;
 use crate::layout::{self, Layout};
@@ -128,7 +128,7 @@ impl Database {
         let call = async move |connection: &mut PgConnection| {
             read_routing_and_backlog(connection, &schema)
                 .await
-                .map_err(|error| store_error("reading the outbox's relays", error))
+                .map_err(|error| store_error("reading the outbox's relays", error.into_driver_error()))
         };
         self.with_short_connection(Expectation::Responsive, QUERY_TIMEOUT, call).await
     }
@@ -204,8 +204,8 @@ struct Borrowed {
 async fn read_routing_and_backlog(
     conn: &mut PgConnection,
     schema: &SchemaName,
-) -> sqlx::Result<(Routing, Vec<routes::Backlog>)> {
-    let mut read_only_tx = operator::begin_read_only(conn, QUERY_TIMEOUT).await?;
+) -> Result<(Routing, Vec<routes::Backlog>), QueryError> {
+    let mut read_only_tx = operator::begin_looking(conn, QUERY_TIMEOUT).await?;
     let routing = routes::list(&mut read_only_tx, schema).await?;
     let backlog = routes::backlog(&mut read_only_tx, schema).await?;
     read_only_tx.commit().await?;

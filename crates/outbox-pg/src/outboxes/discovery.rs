@@ -9,7 +9,7 @@ use sqlx::{AssertSqlSafe, Column as _, Executor as _, PgConnection, Row as _};
 
 use super::budget::Expectation;
 use super::database::Database;
-use crate::db::error::RedactedError;
+use crate::db::error::QueryError;
 
 /// The most outboxes that one process serves.
 pub const MAX_OUTBOXES: usize = 20_000;
@@ -116,7 +116,7 @@ async fn fetch(connection: &mut PgConnection, sql: &str) -> Result<Vec<PgRow>, S
 }
 
 fn failed(error: sqlx::Error) -> StoreError {
-    StoreError::new(StoreErrorKind::Failed, "the discovery query failed").with_source(RedactedError(error))
+    StoreError::new(StoreErrorKind::Failed, "the discovery query failed").with_source(QueryError(error))
 }
 
 fn invalid(problem: String) -> StoreError {

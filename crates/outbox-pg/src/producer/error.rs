@@ -5,6 +5,7 @@ use std::fmt;
 use outbox_core::InvalidEvent;
 use thiserror::Error;
 
+use crate::db::error::debug_messages;
 use crate::{Role, SchemaName};
 
 /// An error from writing or cancelling an event.
@@ -63,23 +64,7 @@ pub enum EnqueueError {
 
 impl fmt::Debug for EnqueueError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Invalid { index, source } => {
-                f.debug_struct("Invalid").field("index", index).field("source", source).finish()
-            }
-            Self::TooLate => f.write_str("TooLate"),
-            Self::NotInTransaction => f.write_str("NotInTransaction"),
-            Self::Refused { message, .. } => {
-                f.debug_struct("Refused").field("message", message).finish_non_exhaustive()
-            }
-            Self::Missing { schema, source } => {
-                f.debug_struct("Missing").field("schema", schema).field("source", &format_args!("{source}")).finish()
-            }
-            Self::Denied { role, source } => {
-                f.debug_struct("Denied").field("role", role).field("source", &format_args!("{source}")).finish()
-            }
-            Self::Database(source) => f.debug_tuple("Database").field(&format_args!("{source}")).finish(),
-        }
+        debug_messages(self, f)
     }
 }
 

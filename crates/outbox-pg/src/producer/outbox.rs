@@ -10,6 +10,7 @@ use super::driver::Sqlx;
 use super::error::EnqueueError;
 use super::writer::{Cancellation, Writer};
 use crate::SchemaName;
+use crate::db::error::QueryError;
 use crate::db::{row, statement};
 
 /// The maximum number of events that [`Outbox::enqueued`] and [`Outbox::pending`] return.
@@ -175,8 +176,8 @@ impl Outbox {
     ///
     /// # Errors
     /// Database errors abort the transaction.
-    pub async fn enqueued(&self, conn: &mut PgConnection) -> Result<Vec<Envelope>, sqlx::Error> {
-        self.read_events(conn, WrittenBy::ThisTransaction).await
+    pub async fn enqueued(&self, conn: &mut PgConnection) -> Result<Vec<Envelope>, QueryError> {
+        Ok(self.read_events(conn, WrittenBy::ThisTransaction).await?)
     }
 
     /// Returns up to [`MAX_ENQUEUED`] unpublished events visible to this connection, in order, excluding scheduled
@@ -186,8 +187,8 @@ impl Outbox {
     ///
     /// # Errors
     /// The database error.
-    pub async fn pending(&self, conn: &mut PgConnection) -> Result<Vec<Envelope>, sqlx::Error> {
-        self.read_events(conn, WrittenBy::AnyTransaction).await
+    pub async fn pending(&self, conn: &mut PgConnection) -> Result<Vec<Envelope>, QueryError> {
+        Ok(self.read_events(conn, WrittenBy::AnyTransaction).await?)
     }
 
     async fn read_events(&self, conn: &mut PgConnection, by: WrittenBy) -> Result<Vec<Envelope>, sqlx::Error> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use outbox_core::{ConfigError, StoreError, StoreErrorKind};
 
 use super::gap::Gap;
-use crate::db::error::{classify, store_error};
+use crate::db::error::{QueryError, classify, store_error};
 
 /// The timeout for a database call whose duration does not depend on the amount of data.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -97,6 +97,12 @@ impl From<sqlx::Error> for CaptureError {
     fn from(error: sqlx::Error) -> Self {
         let sqlstate = error.as_database_error().and_then(|error| error.code()).map(String::from);
         Self { sqlstate, ..store_error("capture query", error).into() }
+    }
+}
+
+impl From<QueryError> for CaptureError {
+    fn from(error: QueryError) -> Self {
+        error.into_driver_error().into()
     }
 }
 

@@ -1,8 +1,13 @@
 //! Tests of redriving and discarding dead letters: concurrency, ordering, privileges and page sizes.
 
+use std::error::Error;
+
 use outbox_pg::dead_letters::{MAX_CHANGED, Redriven, discard, list, redrive, show};
+use outbox_pg::inbox::InboxError;
+use outbox_pg::migrate::MigrateError;
 use outbox_pg::operator::{Operator, Selector};
-use outbox_pg::{SchemaName, blocked, migrate};
+use outbox_pg::status::StatusError;
+use outbox_pg::{EnqueueError, QueryError, SchemaName, blocked, migrate};
 use sqlx::PgConnection;
 
 use crate::database::{Database, run};
@@ -65,7 +70,7 @@ async fn only_operator_role_can_discard_dead_letters() {
     for role in ["outbox_relay", "outbox_reader"] {
         run(&mut conn, &format!("SET SESSION AUTHORIZATION {role}")).await.unwrap();
         let denied = discard(&mut conn, &schema, &all, &anonymous, 0).await.unwrap_err();
-        assert_eq!(denied.as_database_error().unwrap().code().unwrap(), "42501", "{role}");
+        assert_eq!(denied.sqlstate(), Some("42501"), "{role}");
         run(&mut conn, "RESET SESSION AUTHORIZATION").await.unwrap();
     }
     run(&mut conn, "SET SESSION AUTHORIZATION outbox_operator").await.unwrap();
@@ -80,6 +85,33 @@ async fn only_operator_role_can_discard_dead_letters() {
     run(&mut conn, other).await.unwrap_err();
     let denied = run(&mut conn, "DELETE FROM outbox.audit").await.unwrap_err();
     assert!(denied.to_string().contains("permission denied"), "{denied}");
+}
+
+#[tokio::test]
+async fn errors_do_not_show_the_rejected_row() {
+    let database = prepared("dead_redacted", 1).await;
+    let (schema, all, anonymous) = (SchemaName::default(), Selector::default(), Operator::default());
+    let mut conn = database.connect().await;
+    let reject = "UPDATE outbox.dead_letters SET payload = '\"hunter2\"'; \
+                  ALTER TABLE outbox.events ADD CONSTRAINT no_orders CHECK (aggregate_type <> 'order')";
+    run(&mut conn, reject).await.unwrap();
+
+    let wrappers: [fn(QueryError) -> Box<dyn Error>; 5] = [
+        |error| Box::new(error),
+        |error| Box::new(EnqueueError::from(error.into_driver_error())),
+        |error| Box::new(InboxError::from(error.into_driver_error())),
+        |error| Box::new(MigrateError::from(error.into_driver_error())),
+        |error| Box::new(StatusError::from(error.into_driver_error())),
+    ];
+    for wrap in wrappers {
+        let error = redrive(&mut conn, &schema, &all, &anonymous, Redriven::SameId, 0, 10).await.unwrap_err();
+        assert_eq!(error.sqlstate(), Some("23514"));
+        assert!(format!("{:?}", error.driver_error()).contains("hunter2"), "the server sent no row");
+
+        let error = wrap(error);
+        let shown = format!("{error} {error:?} {error:#?}");
+        assert!(shown.contains("no_orders") && !shown.contains("hunter2"), "{shown}");
+    }
 }
 
 mod slow {

@@ -1,6 +1,6 @@
 //! Tests of discarding undelivered events.
 
-use outbox_pg::events::{count_undelivered, discard, discard_with_report};
+use outbox_pg::events::{count_undelivered, discard};
 use outbox_pg::operator::{Changed, Operator, Selector};
 use outbox_pg::{SchemaName, migrate};
 
@@ -24,8 +24,8 @@ async fn operator_discards_matching_events_with_their_retry_rows() {
     let selector = Selector::default().with_aggregate_type("user").with_aggregate_id("1");
     let operator = Operator::default().with_reason("erasure");
     assert_eq!(count_undelivered(&mut conn, &schema, &selector, 0).await.unwrap(), Changed::new(3, None));
-    assert_eq!(discard(&mut conn, &schema, &selector, &operator, 0).await.unwrap(), Changed::new(3, None));
-    assert_eq!(discard(&mut conn, &schema, &selector, &operator, 0).await.unwrap(), Changed::new(0, None));
+    assert_eq!(discard(&mut conn, &schema, &selector, &operator, 0).await.unwrap().changed, Changed::new(3, None));
+    assert_eq!(discard(&mut conn, &schema, &selector, &operator, 0).await.unwrap().changed, Changed::new(0, None));
     assert_eq!(event_types(&mut conn).await, ["blocked", "pending"]);
     assert_eq!(number(&mut conn, "SELECT sum(id)::bigint FROM outbox.retries").await, 4);
     let audited =
@@ -49,7 +49,7 @@ mod slow {
         for (after, affected, next) in [(0, 10_000, Some(10_000)), (10_000, 2, Some(110_000)), (110_000, 1, None)] {
             let expected = Changed::new(affected, next);
             assert_eq!(count_undelivered(&mut conn, &schema, &selector, after).await.unwrap(), expected);
-            assert_eq!(discard(&mut conn, &schema, &selector, &operator, after).await.unwrap(), expected);
+            assert_eq!(discard(&mut conn, &schema, &selector, &operator, after).await.unwrap().changed, expected);
         }
         assert_eq!(number(&mut conn, "SELECT count(*) FROM outbox.events").await, 99_998);
     }
@@ -64,15 +64,15 @@ mod slow {
             INSERT INTO outbox.events (aggregate_type, aggregate_id, event_type, payload)
             SELECT 'order', '1', 'placed', '1' FROM generate_series(1, 10001);
             INSERT INTO outbox.relays (id, route, name, lease_end, config_fingerprint, version)
-            VALUES (gen_random_uuid(), 'orders', 'frozen', now() + interval '1 day', '', '0.1.7')";
+            VALUES (gen_random_uuid(), 'orders', 'frozen', now() + interval '1 day', '', '0.1.9')";
         run(&mut conn, setup).await.unwrap();
         let selector = Selector::default();
         let operator = Operator::default();
 
-        let first = discard_with_report(&mut conn, &schema, &selector, &operator, 0).await.unwrap();
+        let first = discard(&mut conn, &schema, &selector, &operator, 0).await.unwrap();
         assert_eq!((first.changed, first.unaware_relays.len()), (Changed::new(10_000, Some(10_000)), 0));
 
-        let last = discard_with_report(&mut conn, &schema, &selector, &operator, 10_000).await.unwrap();
+        let last = discard(&mut conn, &schema, &selector, &operator, 10_000).await.unwrap();
         assert_eq!((last.changed, last.unaware_relays.len()), (Changed::new(1, None), 1));
     }
 }

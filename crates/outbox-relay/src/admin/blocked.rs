@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use outbox_core::EventId;
 use outbox_pg::operator::Selector;
 use outbox_pg::routes::Routing;
-use outbox_pg::{SchemaName, blocked, dead_letters, events, routes};
+use outbox_pg::{QueryError, SchemaName, blocked, dead_letters, events, routes};
 use sqlx::PgConnection;
 
 use super::change::BEFORE_FIRST_ROW;
@@ -39,7 +39,7 @@ impl FollowerCounts {
         routing: &Routing,
         local: &LocalConfig,
         mut heads: Vec<Head<'_>>,
-    ) -> sqlx::Result<Self> {
+    ) -> std::result::Result<Self, QueryError> {
         heads.retain(|head| {
             let route = routing.route_of(head.aggregate_type, head.event_type);
             route.is_none_or(|route| local.is_ordered(routing, route))

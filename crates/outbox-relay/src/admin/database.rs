@@ -135,7 +135,10 @@ pub(super) async fn run_query<T, E: Error + 'static>(
 }
 
 /// Like [`run_query`], for a command that scans a whole table.
-pub(crate) async fn scan<T>(schema: &SchemaName, query: impl Future<Output = sqlx::Result<T>>) -> Result<T> {
+pub(crate) async fn scan<T, E: Error + 'static>(
+    schema: &SchemaName,
+    query: impl Future<Output = std::result::Result<T, E>>,
+) -> Result<T> {
     within(Limits::CLI.scan_timeout, query).await?.map_err(|error| AdminError::database(&error, schema))
 }
 

@@ -6,7 +6,7 @@ use std::fmt;
 
 use outbox_pg::layout::Layout;
 use outbox_pg::migrate::MigrateError;
-use outbox_pg::{Role, SchemaName};
+use outbox_pg::{QueryError, Role, SchemaName};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -42,6 +42,11 @@ impl AdminError {
 
     /// Classifies a database error by its SQLSTATE, and appends advice on how to fix it.
     pub(super) fn database(error: &(dyn Error + 'static), schema: &SchemaName) -> Self {
+        let error: &(dyn Error + 'static) = match error.downcast_ref::<QueryError>() {
+            Some(query) => query.driver_error(),
+            None => error,
+        };
+
         let sqlstate = sqlstate(error);
         let code = match sqlstate.as_deref() {
             Some(INSUFFICIENT_PRIVILEGE) => ErrorCode::Denied,

@@ -11,7 +11,7 @@ use base64::prelude::BASE64_STANDARD;
 use outbox_core::{EventId, rfc3339_micros};
 use outbox_pg::events::{self, Cursor, Record, Search, State};
 use outbox_pg::operator::{self, Selector};
-use outbox_pg::{Role, SchemaName, routes};
+use outbox_pg::{QueryError, Role, SchemaName, routes};
 use serde::{Serialize, Serializer};
 use sqlx::PgConnection;
 use utoipa::ToSchema;
@@ -230,7 +230,7 @@ async fn read_facts<'a>(
     schema: &SchemaName,
     local: &'a LocalConfig,
     records: &[Record],
-) -> sqlx::Result<OutboxFacts<'a>> {
+) -> std::result::Result<OutboxFacts<'a>, QueryError> {
     let ids: Vec<&str> = records.iter().map(|record| record.aggregate_id.as_str()).collect();
     let heads: Vec<Head<'_>> = records
         .iter()

@@ -218,7 +218,7 @@ impl Job {
                 .await
                 .map(Batch::from),
             Action::DiscardEvents => {
-                let discard = events::discard_with_report(conn, schema, selector, operator, after_id);
+                let discard = events::discard(conn, schema, selector, operator, after_id);
                 let discarded = run_query(schema, discard).await?;
 
                 let relays = discarded.unaware_relays.iter().map(describe_unaware_relay);

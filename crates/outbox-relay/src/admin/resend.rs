@@ -4,9 +4,9 @@
 //! found the row at fault. They skip that row, report it and continue.
 
 use outbox_core::Bisect;
-use outbox_pg::SchemaName;
 use outbox_pg::dead_letters::{MAX_CHANGED, Redriven};
 use outbox_pg::operator::{Operator, Selector};
+use outbox_pg::{QueryError, SchemaName};
 use sqlx::PgConnection;
 use sqlx::error::DatabaseError;
 
@@ -41,9 +41,10 @@ pub(super) enum InsertError {
 /// Runs an insert into `events` under a timeout, and tells the errors that a row causes from all others.
 pub(super) async fn run_insert<T>(
     schema: &SchemaName,
-    insert: impl Future<Output = sqlx::Result<T>>,
+    insert: impl Future<Output = Result<T, QueryError>>,
 ) -> Result<T, InsertError> {
-    match within(TIMEOUT, insert).await.map_err(InsertError::Other)? {
+    let result = within(TIMEOUT, insert).await.map_err(InsertError::Other)?;
+    match result.map_err(QueryError::into_driver_error) {
         Ok(result) => Ok(result),
         Err(sqlx::Error::Database(error)) if is_row_error(&*error) => {
             Err(InsertError::RowRejected(error.message().to_owned()))

@@ -1,9 +1,13 @@
 //! How a service ends.
 
+use std::fmt;
+
+use outbox_core::unstable::{causes, join_causes};
+
 use crate::HandlerError;
 
 /// The reason that a [`Service`](super::Service) failed.
-#[derive(Debug, thiserror::Error)]
+#[derive(thiserror::Error)]
 #[error("{message}")]
 pub struct ServiceError {
     message: String,
@@ -17,6 +21,13 @@ impl ServiceError {
 
     pub(super) fn caused(message: impl Into<String>, source: impl Into<HandlerError>) -> Self {
         Self { message: message.into(), source: Some(source.into()) }
+    }
+}
+
+/// Writes only messages, because the `Debug` form of a database error among the causes can include a payload.
+impl fmt::Debug for ServiceError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&join_causes(causes(self)))
     }
 }
 
@@ -38,5 +49,21 @@ impl ServerResult for () {
 impl<E: Into<HandlerError>> ServerResult for Result<(), E> {
     fn into_result(self) -> Result<(), ServiceError> {
         self.map_err(|error| ServiceError::caused("the server failed", error))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[derive(Debug, thiserror::Error)]
+    #[error("rejected")]
+    struct WithRow(&'static str);
+
+    #[test]
+    fn debug_shows_only_the_messages_of_causes() {
+        let cause = WithRow("a payload");
+        assert!(format!("{cause:?}").contains(cause.0));
+        assert_eq!(format!("{:?}", ServiceError::caused("cannot migrate", cause)), "cannot migrate: rejected");
     }
 }

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use outbox_pg::SchemaName;
 use outbox_pg::inbox::Predecessor;
 use outbox_pg::inbox::directory::{queued_events, stranded_events};
 use outbox_pg::operator::begin_read_only;
+use outbox_pg::{QueryError, SchemaName};
 use sqlx::PgConnection;
 
 use crate::command_line::with_outbox;
@@ -42,7 +42,10 @@ pub(crate) async fn find_stranded(conn: &mut PgConnection, queues: &[SchemaName]
 pub(super) async fn reason_to_wait_for(conn: &mut PgConnection, predecessor: &Predecessor) -> Option<String> {
     let Predecessor { name, schema, queue, .. } = predecessor;
 
-    let count = async { queued_events(&mut *begin_read_only(conn, PREDECESSOR_TIMEOUT).await?, queue).await };
+    let count = async {
+        let mut tx = begin_read_only(conn, PREDECESSOR_TIMEOUT).await?;
+        queued_events(&mut tx, queue).await.map_err(QueryError::from)
+    };
     match count.await {
         Ok(0) => None,
         Ok(count) => Some(format!(

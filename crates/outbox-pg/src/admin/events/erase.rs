@@ -11,10 +11,10 @@ use serde::Serialize;
 use sqlx::{AssertSqlSafe, Connection as _, PgConnection, Postgres, Row as _, Transaction};
 use uuid::Uuid;
 
-use super::hold::{Deleted, UnawareRelay, hold_relays, older_relays};
+use super::hold::{Deleted, UnawareRelay, hold_relays};
 use crate::SchemaName;
 use crate::admin::operator::{self, Operator, Selector};
-use crate::admin::routes;
+use crate::db::error::QueryError;
 use crate::db::lock_wait::LockWait;
 use crate::db::schema::filled;
 use crate::db::session::Begin;
@@ -86,7 +86,7 @@ pub async fn erase(
     statement_timeout: Duration,
     deletes_unpublished: bool,
     erased: &mut Copies,
-) -> sqlx::Result<()> {
+) -> Result<(), QueryError> {
     let mut attempts = 1;
     loop {
         match erase_from_each_table(conn, schema, selector, operator, statement_timeout, deletes_unpublished, erased)
@@ -95,7 +95,7 @@ pub async fn erase(
             Err(error) if attempts < operator::MAX_ATTEMPTS && sqlstate::DEADLOCK_OR_SERIALIZATION.matches(&error) => {
                 attempts += 1;
             }
-            result => return result,
+            result => return Ok(result?),
         }
     }
 }
@@ -109,7 +109,7 @@ pub async fn count_copies(
     schema: &SchemaName,
     selector: &Selector,
     statement_timeout: Duration,
-) -> sqlx::Result<Copies> {
+) -> Result<Copies, QueryError> {
     let mut copies = Copies::default();
 
     let mut read_only_tx = operator::begin_read_only(conn, statement_timeout).await?;
@@ -158,11 +158,6 @@ async fn erase_from_each_table(
         tx.commit().await?;
         erased.add(state, by_type);
     }
-
-    // Relays of older releases ignore a hold. They are reported even if nothing was deleted now, because they may still
-    // have the events that an earlier call deleted.
-    let routing = routes::list(conn, schema).await?;
-    erased.unaware_relays.extend(older_relays(&routing));
 
     // A row in `retries` makes its event wait. If it were deleted before that event, a relay could send the event.
     if erased.kept > 0 {

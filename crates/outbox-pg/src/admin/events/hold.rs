@@ -14,19 +14,18 @@ use uuid::Uuid;
 
 use crate::SchemaName;
 use crate::admin::operator::{RouteScope, Selector};
-use crate::admin::routes::{self, Routing};
+use crate::admin::routes;
 use crate::db::statement;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Relays obey holds since release 0.1.7.
-const FIRST_PATCH_WITH_HOLDS: u32 = 7;
-
 /// A relay that may keep deleted events in memory, and send them.
-#[doc(hidden)]
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[non_exhaustive]
 pub struct UnawareRelay {
+    /// The relay's name.
     pub name: String,
+    /// The route that it publishes.
     pub route: String,
 }
 
@@ -131,25 +130,6 @@ pub(super) async fn hold_relays(
         }
         sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Returns the relays before 0.1.7, which a hold does not stop, unless their routes are paused. They may still
-/// have the events of an earlier deletion.
-pub(super) fn older_relays(routing: &Routing) -> Vec<UnawareRelay> {
-    let mut older = Vec::new();
-    for member in &routing.members {
-        let is_paused = member.supports_pause && routing.pause_of(&member.route).is_some();
-        if predates_holds(&member.version) && !is_paused && !member.is_standby {
-            let name = format!("{} (version {})", member.name, member.version);
-            older.push(UnawareRelay { name, route: member.route.clone() });
-        }
-    }
-    older
-}
-
-fn predates_holds(version: &str) -> bool {
-    let Some(patch) = version.strip_prefix("0.1.") else { return false };
-    patch.parse::<u32>().is_ok_and(|patch| patch < FIRST_PATCH_WITH_HOLDS)
 }
 
 /// A row of `hold_relays.sql`.

@@ -22,17 +22,15 @@ pub use self::cursor::{Cursor, InvalidCursor};
 use self::cursor::{NO_PARTITION, Table};
 #[doc(hidden)]
 pub use self::erase::{Copies, count_copies, erase};
-#[doc(hidden)]
 pub use self::hold::UnawareRelay;
 #[doc(hidden)]
 pub use self::receipt::{Receipt, receipt};
 pub use self::record::{Content, Record, State};
-#[doc(hidden)]
-pub use self::undelivered::{Discarded, discard_with_report};
-pub use self::undelivered::{count_undelivered, discard};
+pub use self::undelivered::{Discarded, count_undelivered, discard};
 use crate::SchemaName;
 use crate::admin::blocked::MAX_SCANNED;
 use crate::admin::operator::Selector;
+use crate::db::error::QueryError;
 use crate::db::statement;
 
 /// The maximum number of events that [`failing`] returns.
@@ -101,18 +99,18 @@ pub struct Page {
 ///
 /// # Errors
 /// Returns the database error.
-pub async fn snapshot(conn: &mut PgConnection, timeout: Duration) -> Result<Transaction<'_, Postgres>, sqlx::Error> {
+pub async fn snapshot(conn: &mut PgConnection, timeout: Duration) -> Result<Transaction<'_, Postgres>, QueryError> {
     // Use at least 1 ms, because PostgreSQL treats a timeout of zero as no timeout.
     let limit_ms = timeout.as_millis().max(1);
     let begin = include_str!("sql/begin.sql").replace("{limit_ms}", &limit_ms.to_string());
-    conn.begin_with(AssertSqlSafe(begin)).await
+    Ok(conn.begin_with(AssertSqlSafe(begin)).await?)
 }
 
 /// Returns one page of matching events.
 ///
 /// # Errors
 /// Returns the database error, including a missing privilege when the search names a state.
-pub async fn search(conn: &mut PgConnection, schema: &SchemaName, search: &Search) -> Result<Page, sqlx::Error> {
+pub async fn search(conn: &mut PgConnection, schema: &SchemaName, search: &Search) -> Result<Page, QueryError> {
     let started = Instant::now();
     let mut page = Page::default();
 
@@ -145,8 +143,8 @@ pub async fn at(
     schema: &SchemaName,
     event_id: EventId,
     cursor: Cursor,
-) -> Result<Option<Record>, sqlx::Error> {
-    Chunk::at(cursor).record_of(conn, schema, event_id).await
+) -> Result<Option<Record>, QueryError> {
+    Ok(Chunk::at(cursor).record_of(conn, schema, event_id).await?)
 }
 
 /// Returns the headers and payload of an event, each truncated to `max_length` characters (bytes, if binary).
@@ -158,9 +156,9 @@ pub async fn content(
     schema: &SchemaName,
     record: &Record,
     max_length: u32,
-) -> Result<Content, sqlx::Error> {
+) -> Result<Content, QueryError> {
     let max_length = max_length.min(MAX_CONTENT_LENGTH);
-    Chunk::at(record.cursor).content_of(conn, schema, record.event_id, max_length).await
+    Ok(Chunk::at(record.cursor).content_of(conn, schema, record.event_id, max_length).await?)
 }
 
 /// Returns up to 10,000 retrying and blocked events with these aggregate ids, oldest first.
@@ -171,14 +169,14 @@ pub async fn failing(
     conn: &mut PgConnection,
     schema: &SchemaName,
     aggregate_ids: &[&str],
-) -> Result<Vec<Record>, sqlx::Error> {
+) -> Result<Vec<Record>, QueryError> {
     let rows = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/failing.sql"))))
         .bind(aggregate_ids)
         .bind(MAX_FAILING)
         .fetch_all(conn)
         .await?;
 
-    rows.iter().map(|row| Record::from_row(row, Table::Retries, NO_PARTITION)).collect()
+    Ok(rows.iter().map(|row| Record::from_row(row, Table::Retries, NO_PARTITION)).collect::<sqlx::Result<_>>()?)
 }
 
 /// Returns up to `limit` pending events that follow `record` in its aggregate, oldest first. It looks only at the next
@@ -192,7 +190,7 @@ pub async fn following(
     schema: &SchemaName,
     record: &Record,
     limit: u32,
-) -> Result<Vec<Record>, sqlx::Error> {
+) -> Result<Vec<Record>, QueryError> {
     let rows = statement::query(AssertSqlSafe(schema.sql(include_str!("sql/following.sql"))))
         .bind(record.id)
         .bind(&record.aggregate_type)
@@ -202,7 +200,7 @@ pub async fn following(
         .fetch_all(conn)
         .await?;
 
-    rows.iter().map(|row| Record::from_row(row, Table::Events, NO_PARTITION)).collect()
+    Ok(rows.iter().map(|row| Record::from_row(row, Table::Events, NO_PARTITION)).collect::<sqlx::Result<_>>()?)
 }
 
 /// Why the search of one table has stopped.

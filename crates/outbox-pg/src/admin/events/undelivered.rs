@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use sqlx::{Arguments as _, AssertSqlSafe, PgConnection};
 
-use super::hold::{Deleted, UnawareRelay, hold_relays, older_relays};
+use super::hold::{Deleted, UnawareRelay, hold_relays};
 use crate::SchemaName;
 use crate::admin::change::{Change, ExtraParameter, SelectedRow};
 use crate::admin::operator::{self, Changed, MAX_ATTEMPTS, Operator, Selector};
-use crate::admin::routes;
+use crate::db::error::QueryError;
 use crate::db::{session, sqlstate, statement};
 
 /// The maximum events deleted per transaction, which keeps the deletion under a second.
@@ -26,11 +26,12 @@ const MAX_HOLD_WAIT: Duration = Duration::from_secs(15);
 const SELECT_PAGE: &str = include_str!("sql/undelivered_select.sql");
 
 /// The result of one page of a discard.
-#[doc(hidden)]
 #[derive(Debug, Clone)]
+#[non_exhaustive]
 pub struct Discarded {
+    /// The number of deleted events, and where the next page starts.
     pub changed: Changed,
-    /// The relays that this page's hold has not reached.
+    /// The relays that did not pause in time, and may still send deleted events.
     pub unaware_relays: Vec<UnawareRelay>,
 }
 
@@ -43,7 +44,7 @@ pub async fn count_undelivered(
     schema: &SchemaName,
     selector: &Selector,
     after: i64,
-) -> Result<Changed, sqlx::Error> {
+) -> Result<Changed, QueryError> {
     let (rows, next) = select_page(conn, schema, selector, after).await?;
     Ok(Changed::new(rows.len() as u64, next))
 }
@@ -87,22 +88,7 @@ pub async fn discard(
     selector: &Selector,
     operator: &Operator,
     after: i64,
-) -> Result<Changed, sqlx::Error> {
-    let discarded = discard_with_report(conn, schema, selector, operator, after).await?;
-    Ok(discarded.changed)
-}
-
-/// Like [`discard`], but also returns the relays that may still send deleted events.
-///
-/// # Errors
-/// As for [`discard`].
-pub async fn discard_with_report(
-    conn: &mut PgConnection,
-    schema: &SchemaName,
-    selector: &Selector,
-    operator: &Operator,
-    after: i64,
-) -> Result<Discarded, sqlx::Error> {
+) -> Result<Discarded, QueryError> {
     let mut attempts = 1;
     loop {
         // The box keeps the callers' futures small.
@@ -110,7 +96,7 @@ pub async fn discard_with_report(
             Err(error) if attempts < MAX_ATTEMPTS && sqlstate::DEADLOCK_OR_SERIALIZATION.matches(&error) => {
                 attempts += 1;
             }
-            result => return result,
+            result => return Ok(result?),
         }
     }
 }
@@ -151,12 +137,8 @@ async fn try_discard(
         Deleted::of_types(types_of(&rows).difference(&types_of(&next_rows)).copied())
     };
 
-    let mut unaware_relays = Vec::new();
-    if !deleted.is_empty() {
-        let routing = routes::list(&mut tx, schema).await?;
-        unaware_relays.extend(older_relays(&routing));
-        unaware_relays.extend(hold_relays(&mut tx, schema, &deleted, MAX_HOLD_WAIT).await?);
-    }
+    let unaware_relays =
+        if deleted.is_empty() { Vec::new() } else { hold_relays(&mut tx, schema, &deleted, MAX_HOLD_WAIT).await? };
 
     tx.commit().await?;
     Ok(Discarded { changed, unaware_relays })
