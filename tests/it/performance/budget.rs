@@ -1,7 +1,10 @@
 //! Holds a budget of statements, plans and page accesses for each path of an event at light load.
 //!
-//! The counts come from `pg_stat_statements`. Polls, renewals and gauges run on timers, so each second adds to the
-//! budget. A slow machine handles several events at once, which only lowers the counts.
+//! The counts come from `pg_stat_statements`. Polls run on timers, so each second adds to the budget. A slow machine
+//! handles several events at once, which only lowers the counts.
+//!
+//! Lease renewals, gauges and new connections come less often than a measurement lasts, so it may contain none or all
+//! of them. Statements that ran only once therefore have a budget of their own.
 
 use std::time::{Duration, Instant};
 
@@ -22,6 +25,8 @@ const WARM_UP_EVENTS: usize = 25;
 const PACE: Duration = Duration::from_millis(20);
 
 const PER_SECOND: Cost = Cost { statements: 60.0, plans: 10.0, pages: 300.0 };
+/// One round of every slow timer. Most of its pages are catalogs, which a new connection reads for its first plans.
+const ONCE: Cost = Cost { statements: 80.0, plans: 60.0, pages: 3000.0 };
 
 /// The rows that make an outbox large. They are neither due nor expired.
 const FILL_OUTBOX: &str = "
@@ -187,16 +192,27 @@ async fn stays_within_its_budget(path: Path) {
         let statements = statements(&mut conn).await;
         let seconds = started.elapsed().as_secs_f64();
 
-        let total = |count: fn(&Statement) -> f64| statements.iter().map(count).sum::<f64>();
+        let (repeated, once): (Vec<_>, Vec<_>) = statements.into_iter().partition(|row| row.calls > 1.0);
         let budget = |part: fn(Cost) -> f64| part(path.per_event()) * EVENTS as f64 + part(PER_SECOND) * seconds;
-        for (name, used, allowed) in [
-            ("statements", total(|row| row.calls), budget(|cost| cost.statements)),
-            // A statement that reads no table, such as one that changes a setting, has nothing to plan.
-            ("plans", total(|row| if row.pages > 0.0 { row.plans } else { 0.0 }), budget(|cost| cost.plans)),
-            ("pages", total(|row| row.pages), budget(|cost| cost.pages)),
-        ] {
-            assert!(used <= allowed, "{path:?}, {tables} tables: {used} {name} of {allowed:.0}: {statements:#?}");
-        }
+        let budget = Cost {
+            statements: budget(|cost| cost.statements),
+            plans: budget(|cost| cost.plans),
+            pages: budget(|cost| cost.pages),
+        };
+        assert_within(budget, &repeated, &format!("{path:?}, {tables} tables"));
+        assert_within(ONCE, &once, &format!("{path:?}, {tables} tables, slow timers"));
+    }
+}
+
+fn assert_within(budget: Cost, statements: &[Statement], case: &str) {
+    let total = |count: fn(&Statement) -> f64| statements.iter().map(count).sum::<f64>();
+    for (name, used, allowed) in [
+        ("statements", total(|row| row.calls), budget.statements),
+        // A statement that reads no table, such as one that changes a setting, has nothing to plan.
+        ("plans", total(|row| if row.pages > 0.0 { row.plans } else { 0.0 }), budget.plans),
+        ("pages", total(|row| row.pages), budget.pages),
+    ] {
+        assert!(used <= allowed, "{case}: {used} {name} of {allowed:.0}: {statements:#?}");
     }
 }
 
