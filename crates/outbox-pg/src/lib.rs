@@ -99,3 +99,5 @@ pub use producer::outbox::{MAX_ENQUEUED, Outbox};
 pub use producer::writer::{Cancellation, Writer};
 pub use shared::SharedConnections;
 pub use store::PgStore;
+#[doc(hidden)]
+pub use store::destination::Destinations;

@@ -16,11 +16,6 @@ async fn endpoint() -> WebhookEndpoint {
     endpoint
 }
 
-/// Returns when a relay last stored its row, which a standby does as it tries to join.
-async fn standby_renewal(db: &Database) -> i64 {
-    db.number("SELECT coalesce(max(extract(epoch FROM renewed_at) * 1000), 0)::bigint FROM outbox.relays").await
-}
-
 async fn start_standby(config: &RelayConfig) -> Relay {
     let relay = config.start_with(&[]).await;
     until("the relay stands by and is ready", async || {
@@ -32,35 +27,34 @@ async fn start_standby(config: &RelayConfig) -> Relay {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn printing_relay_takes_no_event_even_while_the_only_other_relay_restarts() {
+    const REMEDY: &str = "to print and delete them, give the route a `destination_id`";
     let db = Database::shared("stray_relay");
     let mut endpoint = endpoint().await;
     load::prepare(&db).await;
-    let config = RelayConfig::new(&db.url()).with("route.0.name", "orders");
-    let production = endpoint.configure(config.clone());
-    let laptop = config.with("route.0.stdout", "{}").with("relay.name", "laptop").with_short_lease();
+    let production = endpoint.configure(RelayConfig::new(&db.url())).with("route.0.name", "orders");
+    let laptop = RelayConfig::new(&db.url()).with("route.0.stdout", "{}").with("relay.name", "laptop");
     let relay = production.start_with(&[]).await;
     relay.wait_owner().await;
     let writer = load::trickle(&db.url(), Duration::from_millis(50), 40);
-
-    let difference = "`orders` goes to `stdout` instead of `http://127.0.0.1";
-    expect(call(&laptop, "check --connect"), 0, &[difference, "destination_id"]);
     assert!(!call(&production, "check --connect").1.contains("stand by"));
-    let stray = start_standby(&laptop).await;
-    assert!(stray.log_text().contains(difference));
-    until("status says why", async || call(&production, "status").1.contains(difference)).await;
-
     assert_eq!(relay.stop().await, Some(0));
-    for _ in 0..2 {
-        let before = standby_renewal(&db).await;
-        until("the standby tries to join", async || standby_renewal(&db).await > before).await;
-    }
+
+    // The stray relay has never seen the other one, and its route has another name.
+    expect(call(&laptop, "check --connect"), 0, &[REMEDY]);
+    let stray = start_standby(&laptop).await;
+    assert!(stray.log_text().contains(REMEDY));
+    until("status says why", async || call(&production, "status").1.contains(REMEDY)).await;
+
     let relay = production.start_with(&[]).await;
     relay.wait_owner().await;
-
     writer.stop().await;
     load::wait_delivered(&db, "outbox").await;
     let verdict = load::history(&db).await.judge(endpoint.arrived().await);
     assert!(verdict.holds(), "{verdict}");
+
+    assert_eq!(relay.stop().await, Some(0));
+    let deliberate = laptop.with("route.0.destination_id", "log").start_with(&[]).await;
+    deliberate.wait_owner().await;
 }
 
 /// Replaces two relays as Kubernetes does. `webhook` is the configuration's table, whose events are in `schema`.

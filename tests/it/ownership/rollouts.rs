@@ -23,7 +23,7 @@ const INCOMPLETE_ROLE: &str = "CREATE ROLE incomplete LOGIN; GRANT USAGE ON SCHE
 /// Adds a second route, which always works.
 fn with_route_change(config: &RelayConfig) -> RelayConfig {
     let config = config.clone().with("route.0.match.aggregate_type", "order");
-    config.with("route.1.name", "others").with("route.1.stdout", "{}")
+    config.with("route.1.name", "others").with("route.1.stdout", "{}").with("route.1.destination_id", "log")
 }
 
 async fn is_ready(relay: &Relay) -> bool {

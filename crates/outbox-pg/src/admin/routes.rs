@@ -121,8 +121,6 @@ pub struct Member {
     pub is_late: bool,
     /// Whether the relay is waiting for relays with different routes or another address to stop.
     pub is_standby: bool,
-    /// Where the relay sends the route's events, if it states that.
-    pub address: Option<String>,
     /// How the relay runs the route. `None` before its first renewal, and for releases before 0.1.2.
     pub report: Option<RouteReport>,
     /// Tells relays with the same name apart.
@@ -314,7 +312,7 @@ impl Member {
         let id = row.try_get("id")?;
 
         // The relay stores its health as JSON with each lease renewal.
-        let LeaseState { address, report, condition, .. } = LeaseState::from_json(lease_state.unwrap_or_default());
+        let LeaseState { report, condition, .. } = LeaseState::from_json(lease_state.unwrap_or_default());
 
         // A relay whose routes differ from the active ones counts as on standby only once it owns no buckets.
         let is_standby = has_other_routes && buckets.is_empty();
@@ -322,20 +320,7 @@ impl Member {
         // SQL has no unsigned types. Here and below, the numbers are never negative, so `unsigned_abs` only converts.
         let buckets = buckets.into_iter().map(i16::unsigned_abs).collect();
 
-        Ok(Self {
-            route,
-            name,
-            version,
-            supports_pause,
-            condition,
-            buckets,
-            renewed,
-            is_late,
-            is_standby,
-            address,
-            report,
-            id,
-        })
+        Ok(Self { route, name, version, supports_pause, condition, buckets, renewed, is_late, is_standby, report, id })
     }
 }
 

@@ -134,6 +134,12 @@ pub(crate) const STEPS: &[Step] = &[
         up: migration!("20270105000003_moved_timers.up.sql"),
         down: migration!("20270105000003_moved_timers.down.sql"),
     },
+    Step {
+        version: 20_270_105_000_004,
+        name: "delivered_routes",
+        up: migration!("20270105000004_delivered_routes.up.sql"),
+        down: migration!("20270105000004_delivered_routes.down.sql"),
+    },
 ];
 
 impl Step {

@@ -24,5 +24,4 @@ pub use self::probe::Backlog;
 pub use self::remains::Remains;
 pub use self::watcher::{Bell, Notice, Watcher, WatcherOptions};
 #[doc(hidden)]
-pub use crate::store::barred_routes::BarredRoutes;
 pub use crate::store::load::{Candidate, Load, Usage};

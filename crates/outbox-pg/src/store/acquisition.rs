@@ -22,10 +22,11 @@ use crate::db::session::{CallError, OPEN_DEADLINE, Session, Sessions};
 use crate::db::statement;
 use crate::queues::Queues;
 use crate::store::active_config::{self, ActiveConfig};
+use crate::store::destination::Destinations;
 use crate::store::ownership::{CALL_TIMEOUT, OwnershipSql, ThisRelay};
 use crate::store::relay_row::Standby;
 use crate::store::role_check::check_role;
-use crate::store::{buckets, destination, relay_row};
+use crate::store::{buckets, relay_row};
 
 /// Creates this relay's lease on a route, and takes its part of the buckets.
 ///
@@ -71,25 +72,16 @@ async fn join_inner(
     }
     expire_leases(&mut session, sql, RoleCheck::Run).await?;
 
-    let active = begin_acquisition(&mut session, sql, queues, &ownership).await?;
+    let admission = begin_acquisition(&mut session, sql, queues, relay, &ownership).await?;
     let connection = session.connection();
-    let (fingerprint, paused_routes) = match active {
-        ActiveConfig::Ours { fingerprint, paused_routes } => (fingerprint, paused_routes),
-        ActiveConfig::Others(conflict) => {
-            let in_force = conflict.active_routes.clone();
-            let standby = Standby::for_routes(&ownership, conflict);
+    let fingerprint = match admission {
+        Admission::Granted { fingerprint } => fingerprint,
+        Admission::Refused { standby, result } => {
             relay_row::register_standby(connection, sql, relay, &ownership, standby).await?;
             session.commit().await?;
-            return Ok(Acquisition::OtherRoutes { in_force });
+            return Ok(result);
         }
     };
-
-    if let Some(difference) = destination::find_conflict(connection, sql, relay, ownership.route()).await? {
-        let standby = Standby::for_destination(&fingerprint, &difference, paused_routes);
-        relay_row::register_standby(connection, sql, relay, &ownership, standby).await?;
-        session.commit().await?;
-        return Ok(Acquisition::OtherDestination { difference });
-    }
 
     buckets::create_if_missing(connection, sql, ownership.route()).await?;
     relay_row::create_lease(connection, sql, relay, &ownership, &fingerprint).await?;
@@ -127,18 +119,13 @@ async fn take_more_inner(
 
     expire_leases(&mut session, sql, RoleCheck::Skip).await?;
 
-    let active = begin_acquisition(&mut session, sql, queues, ownership).await?;
+    let admission = begin_acquisition(&mut session, sql, queues, relay, ownership).await?;
+    if let Admission::Refused { result, .. } = admission {
+        session.commit().await?;
+        return Ok(result);
+    }
+
     let connection = session.connection();
-    if let ActiveConfig::Others(conflict) = active {
-        session.commit().await?;
-        return Ok(Acquisition::OtherRoutes { in_force: conflict.active_routes });
-    }
-
-    if let Some(difference) = destination::find_conflict(connection, sql, relay, ownership.route()).await? {
-        session.commit().await?;
-        return Ok(Acquisition::OtherDestination { difference });
-    }
-
     let has_lease = relay_row::lock_lease(connection, sql, ownership).await?;
     if !has_lease {
         session.roll_back().await?;
@@ -170,15 +157,57 @@ async fn expire_leases(session: &mut Session<'_>, sql: &OwnershipSql, role_check
 }
 
 /// Begins the second transaction, and locks the row of `config_in_force`, which serializes all acquisitions. Returns
-/// whether this relay's list of routes may run, or that of other relays does.
+/// whether this relay may take buckets, given its list of routes and its address.
 async fn begin_acquisition(
     session: &mut Session<'_>,
     sql: &OwnershipSql,
     queues: Option<&Queues>,
+    relay: ThisRelay<'_>,
     ownership: &Ownership,
-) -> Result<ActiveConfig, CallError> {
+) -> Result<Admission, CallError> {
+    let selection = &ownership.selection;
+    let route = selection.name();
+    let address = relay.reports.address(route);
+    let address = address.as_deref();
+
     session.begin(&sql.begin, CALL_TIMEOUT).await?;
-    active_config::lock_and_activate(session.connection(), sql, queues, ownership.selection.routes()).await
+    let connection = session.connection();
+    let config = active_config::lock(connection, sql, queues, selection.routes()).await?;
+    let destinations = Destinations::read_locked(connection, sql).await?;
+
+    // A barred relay must not activate its routes, which would change the outbox's pauses and queues.
+    if let Some(reason) = destinations.why_barred(selection, address) {
+        destinations.record_standby(connection, sql).await?;
+        let standby = Standby::for_destination(&config.our_fingerprint, &reason, config.paused_routes());
+        return Ok(Admission::Refused { standby, result: Acquisition::OtherDestination { difference: reason } });
+    }
+    destinations.evict_printers(connection, sql, route, address, &config.our_fingerprint).await?;
+
+    let (standby, result) = match active_config::activate(connection, sql, queues, selection.routes(), config).await? {
+        ActiveConfig::Ours { fingerprint, paused_routes } => {
+            let Some(difference) = destinations.difference(route, address) else {
+                destinations.record_admission(connection, sql, selection, address).await?;
+                return Ok(Admission::Granted { fingerprint });
+            };
+            let standby = Standby::for_destination(&fingerprint, &difference, paused_routes);
+            (standby, Acquisition::OtherDestination { difference })
+        }
+        ActiveConfig::Others(conflict) => {
+            let in_force = conflict.active_routes.clone();
+            (Standby::for_routes(ownership, conflict), Acquisition::OtherRoutes { in_force })
+        }
+    };
+
+    destinations.record_standby(connection, sql).await?;
+    Ok(Admission::Refused { standby, result })
+}
+
+/// Whether a relay may take buckets.
+enum Admission {
+    /// It may, and its routes are the active ones.
+    Granted { fingerprint: String },
+    /// It must stand by, and the acquisition returns `result`.
+    Refused { standby: Standby, result: Acquisition },
 }
 
 /// Whether the first transaction also checks that the database role can deliver events, as it does for a new lease.

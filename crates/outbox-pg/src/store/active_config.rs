@@ -4,7 +4,7 @@
 //! event. The one row of `config_in_force` therefore stores the active list and its *fingerprint*, a hash. The
 //! fingerprint also covers the queues of the routes' destinations, if they have any.
 //!
-//! Every acquisition of buckets calls [`lock_and_activate`], which locks that row. It replaces the list only if no
+//! Every acquisition of buckets calls [`lock`], which locks that row. [`activate`] replaces the list only if no
 //! relay with a different list owns a bucket. A standby relay also has a row in `relays` so that operators can see it.
 //! It owns no buckets and has no share of them.
 
@@ -24,16 +24,14 @@ use crate::store::pause_transfer::{self, StoredPauses};
 const MISSING_CONFIG_ROW: &str = "the table config_in_force has lost its one row, without which ownership can't be \
     decided; give it back with INSERT INTO config_in_force DEFAULT VALUES, in the outbox's schema";
 
-/// Locks `config_in_force` and activates `routes`, unless a relay with different routes owns a bucket.
-pub(super) async fn lock_and_activate(
+/// Activates `routes`, for which `config` was locked, unless a relay with different routes owns a bucket.
+pub(super) async fn activate(
     connection: &mut PgConnection,
     sql: &OwnershipSql,
     queues: Option<&Queues>,
     routes: &Routes,
+    config: LockedConfig,
 ) -> Result<ActiveConfig, CallError> {
-    let routes_json = serde_json::to_string(routes).map_err(serialization_failed)?;
-    let config = lock(connection, sql, queues, &routes_json).await?;
-
     // Check for other owners even if this relay's routes are already the active ones: `config_in_force` may have been
     // changed while relays with different routes still own buckets.
     let has_other_owners: bool = statement::query_scalar(AssertSqlSafe(&*sql.other_config_active))
@@ -55,13 +53,14 @@ pub(super) async fn lock_and_activate(
     };
 
     if config.active_fingerprint.as_ref() != Some(&to_store) {
+        let routes_json = serde_json::to_string(routes).map_err(serialization_failed)?;
         let pauses = config.pauses_after_change(routes).map_err(serialization_failed)?;
         let query =
             statement::query(AssertSqlSafe(&*sql.activate_config)).bind(&to_store).bind(&routes_json).bind(pauses);
         connection.execute(query).await?;
     }
 
-    let paused_routes = serde_json::from_str(&config.pauses_json).unwrap_or_default();
+    let paused_routes = config.paused_routes();
     Ok(ActiveConfig::Ours { fingerprint: config.our_fingerprint, paused_routes })
 }
 
@@ -84,12 +83,13 @@ pub(super) struct Conflict {
 }
 
 /// Locks and reads `config_in_force`. The same statement computes the fingerprint of this relay's routes and queues.
-async fn lock(
+pub(super) async fn lock(
     connection: &mut PgConnection,
     sql: &OwnershipSql,
     queues: Option<&Queues>,
-    routes_json: &str,
+    routes: &Routes,
 ) -> Result<LockedConfig, CallError> {
+    let routes_json = serde_json::to_string(routes).map_err(serialization_failed)?;
     let queues_text = queues.map(Queues::fingerprint_input).unwrap_or_default();
     let config: Option<LockedConfig> = statement::query_as(AssertSqlSafe(&*sql.lock_config))
         .bind(format!("{routes_json}{queues_text}"))
@@ -100,10 +100,10 @@ async fn lock(
 }
 
 /// The row of `lock_config.sql`.
-struct LockedConfig {
+pub(super) struct LockedConfig {
     active_fingerprint: Option<String>,
     active_routes_json: Option<String>,
-    our_fingerprint: String,
+    pub(super) our_fingerprint: String,
     pauses_json: String,
 }
 
@@ -113,10 +113,14 @@ impl LockedConfig {
         serde_json::from_str(self.active_routes_json.as_deref()?).ok()
     }
 
+    pub(super) fn paused_routes(&self) -> StoredPauses {
+        serde_json::from_str(&self.pauses_json).unwrap_or_default()
+    }
+
     fn into_conflict(self) -> Conflict {
         Conflict {
             active_routes: self.active_routes(),
-            paused_routes: serde_json::from_str(&self.pauses_json).unwrap_or_default(),
+            paused_routes: self.paused_routes(),
             our_fingerprint: self.our_fingerprint,
         }
     }

@@ -3,58 +3,210 @@
 //!
 //! A relay stores its address with its lease. Every acquisition compares it with those of the relays that own the
 //! route's buckets, under the lock of `config_in_force`. On a difference, the relay stands by until they have stopped,
-//! as it does for other routes. A relay that states no address shares the route with any other that does
-//! not print.
+//! as it does for other routes. A relay that states no address shares the route with any other that does not print.
 //!
 //! The store cannot tell a deliberate change from a stray relay, so either takes over when the owners stop. The
-//! exception is standard output. A relay that prints a route which others deliver is most likely somebody's trial, and
-//! would take every event as soon as those relays restart. It is therefore *barred* from that route.
+//! exception is standard output, because a relay that prints is most likely somebody's trial:
+//!
+//! - A route is *delivered* once a relay that does not print has joined it. When the routes change, so is each route
+//!   that may receive its events. A printing relay never takes a delivered route.
+//! - Any other relay ends the leases of printing relays instead of standing by for them.
+//!
+//! A route with a `destination_id` has that as its address, and so does not count as printing.
+
+use std::collections::BTreeSet;
 
 use outbox_core::unstable::{LeaseState, STDOUT_ADDRESS, address_difference};
-use sqlx::{AssertSqlSafe, PgConnection};
+use outbox_core::{Routes, Selection};
+use sqlx::postgres::PgRow;
+use sqlx::{AssertSqlSafe, Executor as _, PgConnection, Row as _};
+use uuid::Uuid;
 
+use crate::SchemaName;
 use crate::db::statement;
-use crate::store::ownership::{OwnershipSql, ThisRelay};
+use crate::store::ownership::OwnershipSql;
+use crate::store::route_overlap::{ListedRoute, may_share_events};
 
-const BARRED: &str = "a relay that prints events does not take over until it is restarted";
+/// How a relay of release 0.1.9, which states no address, describes standard output.
+const STDOUT_DESCRIPTION: &str = "Standard output";
 
-/// Returns why this relay must not take buckets of `route`. The transaction must have locked `config_in_force`.
-pub(super) async fn find_conflict(
-    connection: &mut PgConnection,
-    sql: &OwnershipSql,
-    relay: ThisRelay<'_>,
-    route: &str,
-) -> sqlx::Result<Option<String>> {
-    let Some(own) = relay.reports.address(route) else { return Ok(None) };
-    if let Some(conflict) = relay.barred_routes.reason(route) {
-        return Ok(Some(conflict));
-    }
-
-    let states: Vec<String> =
-        statement::query_scalar(AssertSqlSafe(&*sql.owner_states)).bind(route).fetch_all(connection).await?;
-    let description = relay.reports.description(route);
-    let mut others = states.iter().filter_map(|state| other_destination(&own, &description, state));
-    let Some(active) = others.next() else { return Ok(None) };
-
-    let difference = address_difference(route, &own, &active);
-    if own != STDOUT_ADDRESS {
-        return Ok(Some(difference));
-    }
-
-    let conflict = format!("{difference}; {BARRED}");
-    relay.barred_routes.add(route, &conflict);
-    Ok(Some(conflict))
+/// Where an outbox's routes go, and have gone.
+#[derive(Debug, Default)]
+pub struct Destinations {
+    /// `None` if no routes are active, or they cannot be parsed.
+    active_routes: Option<Routes>,
+    /// The column `delivered_routes`.
+    stored: BTreeSet<String>,
+    owners: Vec<Owner>,
 }
 
-/// Returns where the owner with this stored `state` sends the route, if that differs from this relay's `address`.
-fn other_destination(address: &str, description: &str, state: &str) -> Option<String> {
-    let LeaseState { address: stated, report, .. } = LeaseState::from_json(state);
-    if let Some(stated) = stated {
-        return (stated != address).then_some(stated);
+impl Destinations {
+    /// Reads the destinations of the relays that are running.
+    ///
+    /// # Errors
+    /// Returns the database error.
+    pub async fn read(connection: &mut PgConnection, schema: &SchemaName) -> sqlx::Result<Self> {
+        let includes_expired = false;
+        Self::fetch(connection, &schema.sql(include_str!("sql/destinations.sql")), includes_expired).await
     }
 
-    // Descriptions of one broker can differ, but that of standard output cannot.
-    let described = report?.destination;
-    let is_other = address == STDOUT_ADDRESS && !described.is_empty() && described != description;
-    is_other.then_some(described)
+    /// Reads them for an acquisition, which must have locked `config_in_force`.
+    pub(super) async fn read_locked(connection: &mut PgConnection, sql: &OwnershipSql) -> sqlx::Result<Self> {
+        // An expired lease can be renewed until it is deleted.
+        let includes_expired = true;
+        Self::fetch(connection, &sql.destinations, includes_expired).await
+    }
+
+    async fn fetch(connection: &mut PgConnection, sql: &str, includes_expired: bool) -> sqlx::Result<Self> {
+        let rows = statement::query(AssertSqlSafe(sql)).bind(includes_expired).fetch_all(connection).await?;
+        let Some(config) = rows.first() else { return Ok(Self::default()) };
+        let routes: Option<&str> = config.try_get("routes")?;
+        let stored: Vec<String> = config.try_get("delivered_routes")?;
+
+        let mut owners = Vec::new();
+        for row in &rows {
+            owners.extend(Owner::decode(row)?);
+        }
+
+        let active_routes = routes.and_then(|json| serde_json::from_str(json).ok());
+        Ok(Self { active_routes, stored: stored.into_iter().collect(), owners })
+    }
+
+    /// Returns why a relay with this `address` must not take the route, however long it waits.
+    #[must_use]
+    pub fn why_barred(&self, selection: &Selection, address: Option<&str>) -> Option<String> {
+        let route = selection.name();
+        if !prints(address) || !self.delivered_with(selection.routes()).contains(route) {
+            return None;
+        }
+
+        Some(format!(
+            "`{route}` goes to `{STDOUT_ADDRESS}`, but its events have had another destination; to print and delete \
+             them, give the route a `destination_id`"
+        ))
+    }
+
+    /// Returns how `address` differs from that of the route's owners, for which the relay must then wait.
+    #[must_use]
+    pub fn difference(&self, route: &str, address: Option<&str>) -> Option<String> {
+        let own = address?;
+        let owners = self.owners.iter().filter(|owner| owner.route == route && !owner.prints());
+        let active = owners.filter_map(|owner| owner.address.as_deref()).find(|active| *active != own)?;
+        Some(address_difference(route, own, active))
+    }
+
+    /// Ends the leases that keep a relay from taking `route`, if all of them print and that relay does not.
+    /// `fingerprint` is that of its routes.
+    pub(super) async fn evict_printers(
+        &self,
+        connection: &mut PgConnection,
+        sql: &OwnershipSql,
+        route: &str,
+        address: Option<&str>,
+        fingerprint: &str,
+    ) -> sqlx::Result<()> {
+        let rivals: Vec<&Owner> =
+            self.owners.iter().filter(|owner| owner.route == route || owner.fingerprint != fingerprint).collect();
+        if prints(address) || !rivals.iter().all(|owner| owner.prints()) {
+            return Ok(());
+        }
+
+        for owner in rivals {
+            tracing::warn!(route = owner.route, "ending the lease of a relay that prints events");
+            let release = statement::query(AssertSqlSafe(&*sql.release_route)).bind(&owner.route).bind(owner.id);
+            connection.execute(release).await?;
+        }
+        Ok(())
+    }
+
+    /// Stores the delivered routes after an acquisition that has put the relay on standby.
+    pub(super) async fn record_standby(&self, connection: &mut PgConnection, sql: &OwnershipSql) -> sqlx::Result<()> {
+        self.store(connection, sql, self.delivered()).await
+    }
+
+    /// Stores the delivered routes after an acquisition that lets a relay with this `address` take the route.
+    pub(super) async fn record_admission(
+        &self,
+        connection: &mut PgConnection,
+        sql: &OwnershipSql,
+        selection: &Selection,
+        address: Option<&str>,
+    ) -> sqlx::Result<()> {
+        let mut delivered = self.delivered_with(selection.routes());
+        if !prints(address) {
+            delivered.insert(selection.name().to_owned());
+        }
+        self.store(connection, sql, delivered).await
+    }
+
+    async fn store(
+        &self,
+        connection: &mut PgConnection,
+        sql: &OwnershipSql,
+        delivered: BTreeSet<String>,
+    ) -> sqlx::Result<()> {
+        if delivered != self.stored {
+            let query = statement::query(AssertSqlSafe(&*sql.set_delivered)).bind(Vec::from_iter(delivered));
+            connection.execute(query).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the delivered routes. A relay of release 0.1.9 does not store its own, so the owners count too.
+    fn delivered(&self) -> BTreeSet<String> {
+        let mut delivered = self.stored.clone();
+        delivered.extend(self.owners.iter().filter(|owner| owner.delivers).map(|owner| owner.route.clone()));
+        delivered
+    }
+
+    /// Returns the routes that are delivered once the `new` ones are active.
+    fn delivered_with(&self, new: &Routes) -> BTreeSet<String> {
+        let before = self.delivered();
+        let Some(old) = self.active_routes.as_ref().filter(|old| *old != new) else { return before };
+
+        let mut after = before.clone();
+        for (name, _) in new.iter() {
+            let heir = ListedRoute { list: new, name };
+            if before.iter().any(|route| may_share_events(ListedRoute { list: old, name: route }, heir, None)) {
+                after.insert(name.to_owned());
+            }
+        }
+        after
+    }
+}
+
+/// A relay that owns buckets of one route.
+#[derive(Debug)]
+struct Owner {
+    id: Uuid,
+    route: String,
+    fingerprint: String,
+    address: Option<String>,
+    /// Whether it is known not to print.
+    delivers: bool,
+}
+
+impl Owner {
+    /// Decodes a row of `destinations.sql`, which may have no owner.
+    fn decode(row: &PgRow) -> sqlx::Result<Option<Self>> {
+        let Some(id) = row.try_get::<Option<Uuid>, _>("id")? else { return Ok(None) };
+        let state: Option<&str> = row.try_get("state")?;
+        let LeaseState { address, report, .. } = LeaseState::from_json(state.unwrap_or_default());
+
+        let delivers = match &address {
+            Some(address) => address != STDOUT_ADDRESS,
+            None => report.is_some_and(|report| !report.destination.contains(STDOUT_DESCRIPTION)),
+        };
+        let route = row.try_get("route")?;
+        let fingerprint = row.try_get("config_fingerprint")?;
+        Ok(Some(Self { id, route, fingerprint, address, delivers }))
+    }
+
+    fn prints(&self) -> bool {
+        prints(self.address.as_deref())
+    }
+}
+
+fn prints(address: Option<&str>) -> bool {
+    address == Some(STDOUT_ADDRESS)
 }

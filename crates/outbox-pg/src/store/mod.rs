@@ -7,15 +7,14 @@
 //! # Lock order
 //! - Acquiring buckets locks `config_in_force`, then the relay's row in `relays`, then `buckets` with `SKIP LOCKED`.
 //! - Releasing a route locks `buckets`, then `relays`. This cannot deadlock with an acquisition, which does not wait
-//!   for a bucket.
+//!   for a bucket unless it releases a printing relay's route, before it locks its own row.
 //! - Recording failures locks `buckets` (`FOR SHARE`), then `retries`, then `events`.
 //! - Deleting acknowledged events locks `retries`, then `events`. Operator commands use the same order.
 
 mod acquisition;
 mod active_config;
-pub(crate) mod barred_routes;
 mod buckets;
-mod destination;
+pub(crate) mod destination;
 mod id_arrays;
 mod lane_check;
 pub(crate) mod liveness;
@@ -50,7 +49,6 @@ use outbox_core::{
 };
 use uuid::Uuid;
 
-use self::barred_routes::BarredRoutes;
 use self::lane_check::LaneCheck;
 use self::liveness::{CrashDetector, Liveness};
 use self::load::Candidate;
@@ -100,7 +98,6 @@ pub struct PgStore {
     sql: Statements,
 
     // Coordination with other relays
-    barred_routes: BarredRoutes,
     /// The routes that an operator has paused.
     pauses: Pauses,
     /// What this relay tells the others about its health and load, and what it has learned about theirs.
@@ -143,7 +140,6 @@ impl PgStore {
                 write_back: WriteBackSql::new(&config.schema, lock_wait),
             },
 
-            barred_routes: BarredRoutes::default(),
             pauses: Pauses::default(),
             reports: Reports::default(),
             liveness: Liveness::new(config),
@@ -173,14 +169,6 @@ impl PgStore {
     #[must_use]
     pub fn with_crash_detection(mut self) -> Self {
         self.crash_detector = Some(CrashDetector::new(&self.config, Arc::clone(&self.liveness)));
-        self
-    }
-
-    /// Shares the barred routes of a process with many outboxes, whose stores last only while an outbox is awake.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_barred_routes(mut self, routes: BarredRoutes) -> Self {
-        self.barred_routes = routes;
         self
     }
 
@@ -246,7 +234,6 @@ impl PgStore {
             standby_id,
             pauses: &self.pauses,
             reports: &self.reports,
-            barred_routes: &self.barred_routes,
             detector: self.crash_detector.as_ref(),
         }
     }

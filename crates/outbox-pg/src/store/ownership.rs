@@ -24,7 +24,6 @@ use crate::db::lock_wait::LockWait;
 use crate::db::prepared::Prepared;
 use crate::db::session::{Begin, CallError, Sessions};
 use crate::db::statement;
-use crate::store::barred_routes::BarredRoutes;
 use crate::store::liveness::CrashDetector;
 use crate::store::pauses::Pauses;
 use crate::store::reports::Reports;
@@ -108,7 +107,8 @@ pub(crate) struct OwnershipSql {
     pub(super) lock_config: Arc<str>,
     pub(super) other_config_active: Arc<str>,
     pub(super) activate_config: Arc<str>,
-    pub(super) owner_states: Arc<str>,
+    pub(super) destinations: Arc<str>,
+    pub(super) set_delivered: Arc<str>,
     pub(super) has_buckets: Arc<str>,
     pub(super) register_standby: Arc<str>,
     pub(super) create_lease: Arc<str>,
@@ -117,8 +117,8 @@ pub(crate) struct OwnershipSql {
     pub(super) take_buckets: Arc<str>,
     pub(super) renew: Prepared,
     pub(super) may_deliver: Arc<str>,
+    pub(super) release_route: Arc<str>,
     give_back_buckets: Arc<str>,
-    release_route: Arc<str>,
     forget_deaths: Arc<str>,
 }
 
@@ -132,7 +132,8 @@ impl OwnershipSql {
             lock_config: schema.sql(include_str!("sql/lock_config.sql")),
             other_config_active: schema.sql(include_str!("sql/other_config_active.sql")),
             activate_config: schema.sql(include_str!("sql/activate_config.sql")),
-            owner_states: schema.sql(include_str!("sql/owner_states.sql")),
+            destinations: schema.sql(include_str!("sql/destinations.sql")),
+            set_delivered: schema.sql(include_str!("sql/set_delivered.sql")),
             has_buckets: schema.sql(include_str!("sql/has_buckets.sql")),
             register_standby: schema.sql(include_str!("sql/stand_by.sql")),
             create_lease: schema.sql(include_str!("sql/register_relay.sql")),
@@ -141,8 +142,8 @@ impl OwnershipSql {
             take_buckets: schema.sql(include_str!("sql/take_buckets.sql")),
             renew: Prepared::in_schema(schema, include_str!("sql/renew.sql")),
             may_deliver: schema.sql(include_str!("sql/may_deliver.sql")),
-            give_back_buckets: schema.sql(include_str!("sql/give_back.sql")),
             release_route: schema.sql(include_str!("sql/release.sql")),
+            give_back_buckets: schema.sql(include_str!("sql/give_back.sql")),
             forget_deaths: schema.sql(include_str!("sql/forget_deaths.sql")),
         }
     }
@@ -160,7 +161,6 @@ pub(crate) struct ThisRelay<'a> {
     pub(crate) pauses: &'a Pauses,
     /// What this relay stores with its leases, and what it has read from those of the others.
     pub(super) reports: &'a Reports,
-    pub(super) barred_routes: &'a BarredRoutes,
     /// The crash detector, if enabled. It also runs on each attempt to join, because a standby relay has no lease
     /// renewals during which to check for crashed relays.
     pub(super) detector: Option<&'a CrashDetector>,

@@ -55,7 +55,7 @@ impl Standby {
         Self { fingerprint: our_fingerprint, difference, is_substitute: true, paused_routes }
     }
 
-    /// `fingerprint` is the active one. A standby is recognized by a different one, so it gets a suffix.
+    /// `fingerprint` may be the active one. A standby is recognized by a different one, so it gets a suffix.
     pub(super) fn for_destination(fingerprint: &str, difference: &str, paused_routes: StoredPauses) -> Self {
         Self {
             fingerprint: format!("{fingerprint}-elsewhere"),

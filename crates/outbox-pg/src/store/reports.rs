@@ -33,11 +33,6 @@ impl Reports {
         self.own.lock().get(route)?.address.clone()
     }
 
-    /// Returns how this relay describes the route's destination to operators.
-    pub(super) fn description(&self, route: &str) -> String {
-        self.own.lock().get(route).map(|report| report.destination.clone()).unwrap_or_default()
-    }
-
     /// Returns the state to store with a lease. Its rank lets this relay win the outbox from a busier process. A relay
     /// that cannot deliver stores none, so that the outbox does not move to it.
     pub(super) fn build_lease_state(&self, route: &str, condition: Condition) -> LeaseState {

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
-use outbox_core::{Acquisition, Condition, Ownership, Renewal, RouteReport, Selection, Store as _};
-use outbox_pg::outboxes::BarredRoutes;
+use outbox_core::{Acquisition, Condition, Filter, Ownership, Renewal, RouteReport, Routes, Selection, Store as _};
 use outbox_pg::{PgConfig, PgStore};
 
-use crate::database::Database;
+use crate::database::{Database, run};
 
 const LEASE: Duration = Duration::from_secs(600);
 
@@ -85,37 +84,74 @@ async fn relay_with_an_outage_has_no_substitute_at_another_address() {
 }
 
 #[tokio::test]
-async fn process_that_would_print_a_delivered_route_stays_barred_from_it() {
+async fn printing_relay_takes_only_events_that_have_had_no_other_destination() {
     let database = Database::migrated("barred");
-    let production = relay(&database, Some("a"));
-    let barred = BarredRoutes::default();
-    let printing = || relay(&database, Some("stdout")).with_barred_routes(barred.clone());
+    let orders = || Filter::default().aggregate_types(["order"]).unwrap();
+    let acquire = async |address, routes: &Routes, route: &str| {
+        let store = relay(&database, None);
+        store.set_report(route, report(address));
+        let acquisition = store.acquire(&routes.selection(route).unwrap(), LEASE).await.unwrap();
+        let Acquisition::Owned(ownership) = acquisition else { return false };
+        store.release(&ownership).await.unwrap();
+        true
+    };
+    let original = Routes::new([("orders", orders())]).unwrap();
+    let renamed = Routes::new([("sales", orders()), ("rest", Filter::default())]).unwrap();
 
-    let owned = join(&production).await;
-    assert!(matches!(try_join(&printing()).await, Acquisition::OtherDestination { .. }));
-    production.release(&owned).await.unwrap();
+    assert!(acquire(Some("stdout"), &original, "orders").await);
+    assert!(acquire(None, &original, "orders").await);
+    assert!(!acquire(Some("stdout"), &original, "orders").await);
+    assert!(!acquire(Some("stdout"), &Routes::everything("all"), "all").await);
 
-    assert!(matches!(try_join(&printing()).await, Acquisition::OtherDestination { .. }));
-    assert!(try_join(&relay(&database, Some("stdout"))).await.owned().is_some(), "a restart lifts the bar");
+    // The first of these activates the new routes.
+    assert!(acquire(Some("stdout"), &renamed, "rest").await);
+    assert!(!acquire(Some("stdout"), &renamed, "sales").await);
+    assert!(acquire(Some("b"), &renamed, "sales").await);
 }
 
 #[tokio::test]
-async fn printing_relay_compares_descriptions_with_an_owner_that_states_no_address() {
-    let database = Database::migrated("described");
-    let described = |address, destination: &str| {
-        let (store, mut report) = (relay(&database, address), report(address));
-        destination.clone_into(&mut report.destination);
-        store.set_report("orders", report);
-        store
-    };
+async fn relay_takes_over_from_a_printing_one_at_once() {
+    for (name, route) in [("evicted", "orders"), ("evicted_routes", "all")] {
+        let database = Database::migrated(name);
+        let printing = relay(&database, None);
+        printing.set_report(route, report(Some("stdout")));
+        let selection = Selection::everything(route);
+        let printed = printing.acquire(&selection, LEASE).await.unwrap().owned().unwrap();
 
-    for (destination, stands_by) in [("NATS", true), ("Standard output", false)] {
-        let owner = described(None, destination);
+        let taken = join(&relay(&database, Some("a"))).await;
+
+        assert_eq!(taken.tokens.len(), 64);
+        assert!(taken.deaths.is_empty());
+        assert!(!printing.renew(&printed, &Condition::default()).await.unwrap().is_held());
+        let again = printing.acquire(&selection, LEASE).await.unwrap();
+        assert!(matches!(again, Acquisition::OtherDestination { .. }), "{again:?}");
+    }
+}
+
+#[tokio::test]
+async fn printing_relay_goes_by_the_description_of_a_released_owner() {
+    let database = Database::migrated("described");
+    let mut conn = database.connect().await;
+
+    for (destination, stands_by) in [("Standard output", false), ("NATS", true)] {
+        // A released relay states no address, and does not record its route as delivered.
+        let mut described = report(None);
+        destination.clone_into(&mut described.destination);
+        let owner = relay(&database, None);
+        owner.set_report("orders", described);
         let owned = join(&owner).await;
         assert!(owner.renew(&owned, &Condition::default()).await.unwrap().is_held());
+        run(&mut conn, "UPDATE outbox.config_in_force SET delivered_routes = '{}'").await.unwrap();
 
-        let joined = try_join(&described(Some("stdout"), "Standard output")).await;
+        let printing = relay(&database, Some("stdout"));
+        let joined = try_join(&printing).await;
         assert_eq!(matches!(joined, Acquisition::OtherDestination { .. }), stands_by, "{joined:?}");
+        if let Acquisition::Owned(ownership) = joined {
+            printing.release(&ownership).await.unwrap();
+        }
         owner.release(&owned).await.unwrap();
     }
+
+    let after_its_stop = try_join(&relay(&database, Some("stdout"))).await;
+    assert!(matches!(after_its_stop, Acquisition::OtherDestination { .. }), "{after_its_stop:?}");
 }

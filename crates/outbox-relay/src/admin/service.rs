@@ -150,6 +150,12 @@ impl AdminService {
         read!(self.database, outbox_pg::routes::list).await
     }
 
+    /// Returns where the routes go, and have gone.
+    #[cfg(feature = "cli")]
+    pub(crate) async fn read_destinations(&mut self) -> Result<outbox_pg::Destinations> {
+        read!(self.database, outbox_pg::Destinations::read).await
+    }
+
     /// Lists the routes, each with its backlog and its most urgent problem.
     pub(crate) async fn list_routes(&mut self) -> Result<RouteList> {
         self.overview_reader().read_routes().await

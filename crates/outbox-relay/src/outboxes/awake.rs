@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::Publisher;
-use outbox_pg::outboxes::{BarredRoutes, Bell, Candidate, Database, Load, Usage};
+use outbox_pg::outboxes::{Bell, Candidate, Database, Load, Usage};
 use outbox_pg::{PgStore, SchemaName};
 use tokio::sync::{Mutex, Semaphore};
 use tokio::time::sleep;
@@ -44,8 +44,6 @@ pub(super) struct RelayFactory {
     pub(super) sleep_after: Duration,
     /// Counts the busy outboxes of this process. Each relay reports its own outbox through a `Candidate`.
     load: Load,
-    /// The routes that this process must not print, in any outbox.
-    barred_routes: BarredRoutes,
     /// Lets only one outbox at a time test whether an event crashes the process.
     isolation_lock: Arc<Mutex<()>>,
     /// Lets only [`MAX_STARTING`] relays start at once.
@@ -60,7 +58,6 @@ impl RelayFactory {
             keeps_history: false,
             sleep_after: defaults::SLEEP_AFTER,
             load: Load::default(),
-            barred_routes: BarredRoutes::default(),
             isolation_lock: Arc::default(),
             starting: Arc::new(Semaphore::new(MAX_STARTING)),
         }
@@ -103,11 +100,7 @@ impl RelayFactory {
             candidate.set_usage(Usage::Claimed);
         }
 
-        let mut store = outbox
-            .database
-            .shared_store(outbox.schema, &self.name)
-            .with_candidate(Arc::clone(&candidate))
-            .with_barred_routes(self.barred_routes.clone());
+        let mut store = outbox.database.shared_store(outbox.schema, &self.name).with_candidate(Arc::clone(&candidate));
         if self.keeps_history {
             store = store.with_history();
         }

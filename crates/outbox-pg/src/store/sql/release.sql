@@ -1,4 +1,5 @@
--- Called by: Store::release. Ends a lease cleanly: frees its buckets, resets their crash counts and deletes its row.
+-- Called by: Store::release, and an acquisition that evicts a printing relay. Ends a lease cleanly: frees its buckets,
+-- resets their crash counts and deletes its row.
 -- $1 route, $2 owner.
 -- Index: buckets_pkey, relays_pkey. Locks: rows of buckets, then the relay's row. The always-true count(*) condition
 -- forces that order.

@@ -471,7 +471,7 @@ pub(crate) const KEYS: &[Key] = &[
         "destination_id",
         Kind::Text,
         KeyDefault::Described("the destination's address"),
-        "A name for the destination, for [replicas that reach it at different addresses](../concepts/routing.md#changing-a-destination). Relays share the route only if they agree on it.",
+        "A name for the destination, for [replicas that reach it at different addresses](../concepts/routing.md#changing-a-destination). Relays share the route only if they agree on it. It also lets `stdout` take a route that has had another destination.",
     ),
     key(
         MATCH,

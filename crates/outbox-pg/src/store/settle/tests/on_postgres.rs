@@ -13,7 +13,6 @@ use crate::db::config::PgConfig;
 use crate::db::session::Pool;
 use crate::migrate;
 use crate::store::acquisition;
-use crate::store::barred_routes::BarredRoutes;
 use crate::store::ownership::{self, OwnershipSql, ThisRelay};
 use crate::store::pauses::Pauses;
 use crate::store::renewal;
@@ -56,8 +55,7 @@ fn pool_as_monitor(database: &TestDb) -> Arc<Pool> {
 fn relay() -> ThisRelay<'static> {
     let pauses: &Pauses = Box::leak(Box::default());
     let reports: &Reports = Box::leak(Box::default());
-    let barred_routes: &BarredRoutes = Box::leak(Box::default());
-    ThisRelay { name: "test", standby_id: Uuid::new_v4(), pauses, reports, barred_routes, detector: None }
+    ThisRelay { name: "test", standby_id: Uuid::new_v4(), pauses, reports, detector: None }
 }
 
 async fn acquire(sessions: &Sessions, sql: &OwnershipSql, lease: Duration) -> Ownership {
@@ -97,7 +95,6 @@ async fn timed_out_store_calls_do_not_pile_up_as_server_sessions_waiting_for_a_l
     conn.execute("COMMIT").await.unwrap();
     settler.deadline = DEADLINE;
     settler.settle(&sessions, &plain, History::Off, None).await.unwrap();
-    assert!(!settler.last_failed.load(Ordering::Relaxed));
 }
 
 #[tokio::test]

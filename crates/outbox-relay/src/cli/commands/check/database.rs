@@ -114,7 +114,7 @@ async fn check_outbox(
         _ => {}
     }
 
-    findings.extend(Box::pin(peers::check(&mut admin, outbox)).await?);
+    findings.extend(Box::pin(peers::check(&mut admin, outbox)).await);
     Ok(findings)
 }
 

@@ -1,6 +1,7 @@
 //! Compares the configured destinations with those of the relays that are running.
 
-use outbox_core::unstable::{STDOUT_ADDRESS, address_difference, fan_out_address};
+use outbox_core::Routes;
+use outbox_core::unstable::fan_out_address;
 
 use crate::admin::AdminService;
 use crate::admin::check::{Finding, Grade};
@@ -11,32 +12,31 @@ use crate::cli::settings::{Outbox, RouteSettings};
 
 /// Warns about each route on which a relay with this configuration would stand by. That is no error, because a
 /// deliberate change of address starts that way.
-pub(super) async fn check(admin: &mut AdminService, outbox: &Outbox) -> Result<Vec<Finding>, CommandError> {
-    // The outbox's own checks report a failure to read it.
-    let routing = admin.read_routing().await.unwrap_or_default();
+pub(super) async fn check(admin: &mut AdminService, outbox: &Outbox) -> Vec<Finding> {
+    // The outbox's own checks report a failure to read it, and configuration loading reports invalid routes.
+    let Ok(destinations) = admin.read_destinations().await else { return Vec::new() };
+    let filters = outbox.routes.iter().map(|route| (&route.config.name, route.config.filter.clone()));
+    let Ok(routes) = Routes::new(filters) else { return Vec::new() };
 
     let mut findings = Vec::new();
     for route in &outbox.routes {
-        let name = &route.config.name;
-        let owners = routing.members.iter().filter(|member| member.route == *name && !member.buckets.is_empty());
-        let active: Vec<&str> = owners.filter_map(|member| member.address.as_deref()).collect();
-        if active.is_empty() {
-            continue;
-        }
+        let Some(selection) = routes.selection(&route.config.name) else { continue };
+        // The checks of the brokers report a publisher that cannot be built.
+        let Ok(own) = address(outbox, route).await else { continue };
 
-        if let Some(own) = address(outbox, route).await?
-            && let Some(other) = active.into_iter().find(|address| *address != own)
-        {
-            let until = if own == STDOUT_ADDRESS { "" } else { " until they have stopped" };
-            let text = format!(
-                "the running relays have another destination, so this one would stand by{until}: {}; if both are the \
-                 same destination, give the route the same `destination_id` on every relay",
-                address_difference(name, &own, other)
-            );
-            findings.push(Finding::new("config", Grade::Warning, one_line(&text)));
-        }
+        let text = if let Some(reason) = destinations.why_barred(&selection, own.as_deref()) {
+            format!("this relay would stand by: {reason}")
+        } else if let Some(difference) = destinations.difference(selection.name(), own.as_deref()) {
+            format!(
+                "the running relays have another destination, so this one would stand by until they have stopped: \
+                 {difference}; if both are the same destination, give the route the same `destination_id` on every relay"
+            )
+        } else {
+            continue;
+        };
+        findings.push(Finding::new("config", Grade::Warning, one_line(&text)));
     }
-    Ok(findings)
+    findings
 }
 
 /// Returns the address that a relay would state for the route.
