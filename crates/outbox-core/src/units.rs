@@ -94,7 +94,11 @@ pub fn parse_time(text: &str) -> Option<SystemTime> {
     let (clock, zone) = split_before(time, |c| !c.is_ascii_digit() && c != ':' && c != '.');
 
     let omitted_seconds = if clock.matches(':').count() == 1 { ":00" } else { "" };
-    let offset = rfc3339_offset(zone.trim_start())?;
+    let offset = match zone.trim_start() {
+        "" | "Z" | "z" | "UTC" => "Z",
+        offset if offset.starts_with(['+', '-']) => offset,
+        _ => return None,
+    };
     parse_rfc3339(&format!("{date}T{clock}{omitted_seconds}{offset}"))
 }
 
@@ -192,20 +196,6 @@ fn add_term(total: u64, number: &str, factor: u64) -> Option<u64> {
 fn unit_names(units: &[(&str, u64)]) -> String {
     let names: Vec<&str> = units.iter().map(|(name, _)| *name).collect();
     names.join(", ")
-}
-
-/// Rewrites a time zone such as `UTC`, `+02` or `+0530` in the form `+05:30`. The digits are not validated.
-fn rfc3339_offset(zone: &str) -> Option<String> {
-    if matches!(zone, "" | "Z" | "z" | "UTC") {
-        return Some("+00:00".to_owned());
-    }
-    if !zone.starts_with(['+', '-']) {
-        return None;
-    }
-
-    let (hours, rest) = zone.split_at_checked("+00".len())?;
-    let minutes = if rest.is_empty() { "00" } else { rest.strip_prefix(':').unwrap_or(rest) };
-    Some(format!("{hours}:{minutes}"))
 }
 
 /// Splits the text before the first character that matches. If none does, the second part is empty.
