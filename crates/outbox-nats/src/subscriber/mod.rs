@@ -80,9 +80,9 @@ use crate::stream_selection::StreamSelection;
 /// consumer.
 ///
 /// # Malformed messages
-/// The client drops its connection at a header that is not UTF-8 or has a bare CR. After a failed pull, the subscriber
-/// therefore reads the unacknowledged messages through `$JS.API.STREAM.MSG.GET.<stream>`, and returns such a message as
-/// undecodable.
+/// The client drops its connection at a header that is not UTF-8. After a failed pull, the subscriber therefore reads
+/// the unacknowledged messages through `$JS.API.STREAM.MSG.GET.<stream>`, and returns such a message as undecodable.
+/// A bare CR in a header's value becomes a space.
 ///
 /// # Takeover
 /// A standby takes over within about 2 s of the active subscriber's last pull.

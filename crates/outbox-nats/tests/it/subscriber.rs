@@ -2,7 +2,7 @@
 
 use async_nats::ConnectOptions;
 use async_nats::jetstream::Context;
-use outbox_core::{MAX_RECEIVE_BYTES, Origin, Position, Subscriber};
+use outbox_core::{Delivery, MAX_RECEIVE_BYTES, Origin, Position, Subscriber};
 use outbox_fixtures::nats::{context, private_server_with, set_stream, shared_url};
 use outbox_fixtures::wait::guarded;
 use outbox_nats::{NatsSubscriber, NatsSubscriberConfig};
@@ -18,6 +18,7 @@ use crate::fixture::{subscriber_config, test_on_each_version, until};
 test_on_each_version!(
     start_from_now_skips_only_messages_before_the_first_start,
     header_that_the_client_cannot_parse_is_undecodable_and_can_be_acknowledged,
+    carriage_return_in_a_header_becomes_a_space,
     work_queue_and_filter_outside_the_stream_are_reported,
 );
 
@@ -91,13 +92,40 @@ async fn header_that_the_client_cannot_parse_is_undecodable_and_can_be_acknowled
     let subject = info.cached_info().config.subjects[0].replace('*', "wanted");
     stream.config = stream.config.with_filter_subject(&subject);
     let mut raw = TcpStream::connect(url.trim_start_matches("nats://")).await.unwrap();
-    let odd = format!("HPUB {subject} 20 23\r\nNATS/1.0\r\na: b\rc\r\n\r\nodd\r\n");
+    let head = format!("CONNECT {{\"headers\":true}}\r\nHPUB {subject} 20 23\r\n");
+    let odd = b"NATS/1.0\r\na: b\xfcc\r\n\r\nodd\r\n";
     let other = subject.replace("wanted", "other");
-    raw.write_all(format!("CONNECT {{\"headers\":true}}\r\n{odd}PUB {other} 0\r\n\r\n").as_bytes()).await.unwrap();
+    let tail = format!("PUB {other} 0\r\n\r\n");
+    raw.write_all(&[head.as_bytes(), odd, tail.as_bytes()].concat()).await.unwrap();
     let mut subscriber = stream.subscriber();
     let [message] = &receive_raw(&mut subscriber, 1).await[..] else { panic!("one message matches the filter") };
     assert!(message.body == "odd" && message.reason.contains("not valid in NATS"), "{message:?}");
     until(|| async { info.consumer_info("test").await.unwrap().num_ack_pending == 0 }).await;
+}
+
+async fn carriage_return_in_a_header_becomes_a_space(version: Version) {
+    let url = shared_url(version);
+    let stream = Stream::create(&url, json!({})).await;
+    let subject = &stream.config.stream;
+    let mut raw = TcpStream::connect(url.trim_start_matches("nats://")).await.unwrap();
+    let message = format!("HPUB {subject} 20 23\r\nNATS/1.0\r\na: b\rc\r\n\r\nodd\r\n");
+    raw.write_all(format!("CONNECT {{\"headers\":true}}\r\n{message}").as_bytes()).await.unwrap();
+
+    // No receive may fail, as it would if the client lost its connection.
+    let mut subscriber = stream.subscriber();
+    let receiving = async {
+        loop {
+            if let Some(delivery) = subscriber.receive(1).await.unwrap().pop() {
+                return delivery;
+            }
+        }
+    };
+    let Delivery::Undecodable(message) = guarded("the message arrives", receiving).await else {
+        panic!("no event was sent")
+    };
+
+    assert_eq!(message.headers.get("a").map(String::as_str), Some("b c"), "{message:?}");
+    assert_eq!(message.body, "odd");
 }
 
 /// Asserts that checking and receiving both fail with this cause.

@@ -3,11 +3,12 @@
 use std::time::Duration;
 
 use outbox_core::{ErrorKind, Publisher};
+use outbox_fixtures::wait::guarded;
 use outbox_nats::{NatsConfig, NatsPublisher};
 use outbox_testkit::certificates::{Authority, Identity, Validity};
 use outbox_testkit::crypto::InstalledProvider;
 use outbox_testkit::services::nats::{Nats, Options, Tls, Version};
-use tokio::io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional};
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::fixture::{Namespace, assert_all_ok, error, events, new_config, private_server, publish};
@@ -108,11 +109,33 @@ async fn publisher_neither_uses_nor_installs_a_global_crypto_provider() {
     assert!(!provider.was_used());
 }
 
-/// A client that requires TLS must not send its password or any event to a plaintext server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn tls_url_rejects_a_plaintext_server() {
+async fn plaintext_server_serves_a_nats_url_but_not_a_tls_url() {
     let server = private_server(Version::New, Options::default());
-    assert_unavailable(new_config(format!("tls://relay:p@localhost:{}", server.port()), "x"), "can't connect").await;
+    let config = |scheme| new_config(format!("{scheme}://127.0.0.1:{}", server.port()), "a.{event_type}");
+
+    NatsPublisher::connect(config("nats")).unwrap().check().await.unwrap();
+    assert_unavailable(config("tls"), "does not offer it").await;
+}
+
+/// Otherwise the password would go to whoever has removed `tls_required` from the greeting.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tls_url_sends_nothing_to_a_server_that_does_not_offer_tls() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let config = new_config(format!("tls://relay:secret@{}", listener.local_addr().unwrap()), "x");
+    let publisher = NatsPublisher::connect(config).unwrap();
+
+    let serve = async {
+        let (mut client, _) = listener.accept().await.unwrap();
+        client.write_all(b"INFO {\"auth_required\":true}\r\n").await.unwrap();
+        let mut received = Vec::new();
+        client.read_to_end(&mut received).await.unwrap();
+        received
+    };
+    let (check, received) = guarded("the client hangs up", async { tokio::join!(publisher.check(), serve) }).await;
+
+    assert_eq!(check.unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!(String::from_utf8_lossy(&received), "");
 }
 
 /// Forwards one connection, and adds an address to the server's unencrypted greeting.
