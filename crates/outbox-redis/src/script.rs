@@ -25,10 +25,8 @@ const APPEND: &str = include_str!("script/append.lua");
 const CHECK: &str = include_str!("script/check.lua");
 
 /// The name under which the server caches [`APPEND`].
-static APPEND_SHA: LazyLock<String> = LazyLock::new(|| {
-    let hash = digest(&SHA1_FOR_LEGACY_USE_ONLY, APPEND.as_bytes());
-    hash.as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
-});
+static APPEND_SHA: LazyLock<String> =
+    LazyLock::new(|| hex::encode(digest(&SHA1_FOR_LEGACY_USE_ONLY, APPEND.as_bytes())));
 
 /// The number of entries in a chained call. With several small calls, the server runs one while the next is encoded.
 /// It also needs less time per entry in a small call than in a large one.

@@ -7,7 +7,6 @@ pub(crate) mod attributes;
 mod body;
 
 use std::collections::HashMap;
-use std::fmt::Write as _;
 
 use aws_smithy_types::error::operation::BuildError;
 use outbox_core::unstable::route_headers;
@@ -156,11 +155,7 @@ fn group_id(key: &str) -> String {
         return key.to_owned();
     }
 
-    let mut hashed = HASHED_GROUP.to_owned();
-    for byte in Sha256::digest(key) {
-        let _ = write!(hashed, "{byte:02x}"); // writing to a String can't fail
-    }
-    hashed
+    format!("{HASHED_GROUP}{}", hex::encode(Sha256::digest(key)))
 }
 
 fn too_large(body: usize, attributes: usize, max: usize) -> PublishError {

@@ -83,11 +83,7 @@ pub fn text_or_hex(bytes: &[u8]) -> Cow<'_, str> {
         return Cow::Borrowed(text);
     }
 
-    let mut hex = "0x".to_owned();
-    for byte in bytes {
-        let _ = write!(hex, "{byte:02x}"); // writing to a String can't fail
-    }
-    Cow::Owned(hex)
+    Cow::Owned(format!("0x{}", hex::encode(bytes)))
 }
 
 /// Whether the header is one of the W3C tracing headers that hold a list of `key=value` pairs.

@@ -73,7 +73,7 @@ fn migrations(steps: &[Step]) -> String {
     let mut text = String::new();
     for step in steps {
         let Step { version, name, up, .. } = step;
-        let checksum: String = step.checksum().iter().map(|byte| format!("{byte:02x}")).collect();
+        let checksum = hex::encode(step.checksum());
 
         // tidy: this text is printed, not executed
         let _ = write!(

@@ -1,6 +1,5 @@
 //! Encodes captured events in the text format of `COPY`, which costs PostgreSQL half as much per row as an `INSERT`.
 
-use std::fmt::Write as _;
 use std::time::{Duration, UNIX_EPOCH};
 
 use outbox_core::rfc3339_micros;
@@ -46,9 +45,7 @@ fn push_bytea(data: &mut String, bytes: Option<&[u8]>) {
     match bytes {
         Some(bytes) => {
             data.push_str(r"\\x");
-            for byte in bytes {
-                let _ = write!(data, "{byte:02x}"); // writing to a String cannot fail
-            }
+            data.push_str(&hex::encode(bytes));
         }
         None => data.push_str(NULL),
     }

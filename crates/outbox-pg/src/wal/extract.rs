@@ -25,18 +25,7 @@ pub(super) enum Unreadable {
 
 /// Decodes the hex output format of `bytea`.
 pub(super) fn bytea(text: &str) -> Option<Vec<u8>> {
-    let hex = text.strip_prefix("\\x")?;
-    let (pairs, remainder) = hex.as_bytes().as_chunks::<2>();
-    if !remainder.is_empty() {
-        return None;
-    }
-
-    let mut bytes = Vec::with_capacity(pairs.len());
-    for &[high, low] in pairs {
-        let byte = char::from(high).to_digit(16)? << 4 | char::from(low).to_digit(16)?;
-        bytes.push(u8::try_from(byte).ok()?);
-    }
-    Some(bytes)
+    hex::decode(text.strip_prefix("\\x")?).ok()
 }
 
 /// Returns the member at `path`, as `json #>> path` does: the text of a string, `None` for `null`, and the exact JSON

@@ -328,7 +328,7 @@ fn name_that_fits(table: &Table, stem: &str, suffix: &str) -> String {
 /// function and of [`name_that_fits`] must therefore never change.
 fn name_with_hash(table: &Table, stem: &str, suffix: &str) -> String {
     let digest = Sha256::new().chain_update(&table.schema).chain_update(b"\0").chain_update(&table.name).finalize();
-    let short_hash: String = digest[..4].iter().map(|byte| format!("{byte:02x}")).collect();
+    let short_hash = hex::encode(&digest[..4]);
     let tail = format!("_{short_hash}{suffix}");
 
     let stem_bytes = stem.floor_char_boundary(MAX_NAME_BYTES - tail.len());

@@ -121,7 +121,7 @@ pub(super) fn create(path: &Path, text: &str) -> Result<(), CommandError> {
 fn random_token() -> Result<String, CommandError> {
     let random = ring::rand::generate::<[u8; 32]>(&SystemRandom::new())
         .map_err(|_| CommandError::Failed("cannot generate a token: the system has no random numbers".to_owned()))?;
-    Ok(random.expose().map(|byte| format!("{byte:02x}")).concat() + "\n")
+    Ok(hex::encode(random.expose()) + "\n")
 }
 
 /// Creates a file that only its owner can read, since it may hold credentials.
