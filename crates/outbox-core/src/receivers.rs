@@ -7,21 +7,106 @@ use parking_lot::Mutex;
 
 use crate::PublishError;
 
-/// How long a topic is taken to keep its receiver. Deleting a receiver discards its backlog anyway.
-const PRESENT_FOR: Duration = Duration::from_secs(60);
-/// How long a topic is taken to have none, so that the requests for one backlog share a lookup.
-const ABSENT_FOR: Duration = Duration::from_secs(1);
 /// The cache is cleared when it holds this many topics.
 const MAX_TOPICS: usize = 10_000;
 
-/// A cache of lookups, by topic.
-#[derive(Debug, Default)]
-pub struct Receivers(Mutex<HashMap<String, Answer>>);
+/// What a lookup says about a receiver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Presence {
+    /// There is one.
+    Present,
+    /// The client may not look, so it assumes that there is one.
+    Hidden,
+    /// The lookup found none.
+    Absent,
+}
 
-#[derive(Debug, Clone, Copy)]
-struct Answer {
-    is_present: bool,
-    expires: Instant,
+impl Presence {
+    /// How long the answer is used without another lookup.
+    const fn lifetime(self) -> Duration {
+        match self {
+            // Deleting a receiver discards its backlog anyway.
+            Self::Present => Duration::from_secs(60),
+            // The broker may log each request that it denies.
+            Self::Hidden => Duration::from_secs(300),
+            // Long enough for the requests of one backlog to share a lookup.
+            Self::Absent => Duration::from_secs(1),
+        }
+    }
+}
+
+/// A cache of lookups, by topic or by a pattern of topics. `T` is a lookup's result.
+#[derive(Debug)]
+pub struct Receivers<T = bool>(Mutex<HashMap<String, Entry<T>>>);
+
+#[derive(Debug, Clone)]
+struct Entry<T> {
+    answer: T,
+    /// When the lookup was made. `None` after [`Receivers::expire`].
+    found_at: Option<Instant>,
+    /// The same, or when a caller last set out to repeat the lookup.
+    renewed_at: Option<Instant>,
+}
+
+/// The result of an earlier lookup.
+#[derive(Debug)]
+pub struct Cached<T> {
+    /// What the lookup returned.
+    pub answer: T,
+    /// What that means for the caller's events.
+    pub presence: Presence,
+    /// If not, the caller should repeat the lookup.
+    pub is_fresh: bool,
+}
+
+impl<T> Default for Receivers<T> {
+    fn default() -> Self {
+        Self(Mutex::default())
+    }
+}
+
+impl<T: Clone> Receivers<T> {
+    /// Returns the last answer, whose lifetime depends on what `judge` finds in it.
+    ///
+    /// An old answer that lets events pass stays fresh for other callers, so that only this one waits for a lookup.
+    pub fn get(&self, topic: &str, now: Instant, judge: impl FnOnce(&T) -> Presence) -> Option<Cached<T>> {
+        let entry = self.0.lock().get(topic)?.clone();
+        let presence = judge(&entry.answer);
+
+        let is_absent = presence == Presence::Absent;
+        let since = if is_absent { entry.found_at } else { entry.renewed_at };
+        let is_fresh = since.is_some_and(|since| now < since + presence.lifetime());
+
+        if !is_fresh
+            && !is_absent
+            && let Some(stored) = self.0.lock().get_mut(topic)
+        {
+            stored.renewed_at = Some(now);
+        }
+        Some(Cached { answer: entry.answer, presence, is_fresh })
+    }
+
+    /// Stores the result of a lookup.
+    pub fn record(&self, topic: &str, answer: T, now: Instant) {
+        let mut entries = self.0.lock();
+        if entries.len() >= MAX_TOPICS {
+            entries.clear();
+        }
+        entries.insert(topic.to_owned(), Entry { answer, found_at: Some(now), renewed_at: Some(now) });
+    }
+
+    /// Makes the next caller repeat the lookup, but keeps the answer in case that fails.
+    pub fn expire(&self, topic: &str) {
+        if let Some(entry) = self.0.lock().get_mut(topic) {
+            entry.found_at = None;
+            entry.renewed_at = None;
+        }
+    }
+
+    /// Forgets a topic that the broker has refused. It may be created again, without its receivers.
+    pub fn forget(&self, topic: &str) {
+        self.0.lock().remove(topic);
+    }
 }
 
 impl Receivers {
@@ -35,48 +120,19 @@ impl Receivers {
         now: Instant,
         lookup: impl Future<Output = Result<bool, PublishError>>,
     ) -> Result<bool, PublishError> {
-        let previous = self.get_and_extend(topic, now);
-        if let Some(answer) = previous
-            && now < answer.expires
-        {
-            return Ok(answer.is_present);
+        let previous = self.get(topic, now, |&has_any| if has_any { Presence::Present } else { Presence::Absent });
+        if let Some(Cached { answer, is_fresh: true, .. }) = previous {
+            return Ok(answer);
         }
 
         match lookup.await {
-            Ok(is_present) => {
-                self.record(topic, is_present, now);
-                Ok(is_present)
+            Ok(has_any) => {
+                self.record(topic, has_any, now);
+                Ok(has_any)
             }
-            Err(_) if previous.is_some_and(|answer| answer.is_present) => Ok(true),
+            Err(_) if previous.is_some_and(|cached| cached.answer) => Ok(true),
             Err(error) => Err(error),
         }
-    }
-
-    /// Forgets a topic that the broker has refused. It may be created again, without its receivers.
-    pub fn forget(&self, topic: &str) {
-        self.0.lock().remove(topic);
-    }
-
-    /// Returns the topic's answer. If a receiver's presence has expired, extends it for other callers, so that only
-    /// this one waits for a lookup.
-    fn get_and_extend(&self, topic: &str, now: Instant) -> Option<Answer> {
-        let mut answers = self.0.lock();
-        let stored = answers.get_mut(topic)?;
-        let answer = *stored;
-        if answer.is_present && answer.expires <= now {
-            stored.expires = now + PRESENT_FOR;
-        }
-        Some(answer)
-    }
-
-    fn record(&self, topic: &str, is_present: bool, now: Instant) {
-        let mut answers = self.0.lock();
-        if answers.len() >= MAX_TOPICS {
-            answers.clear();
-        }
-
-        let lifetime = if is_present { PRESENT_FOR } else { ABSENT_FOR };
-        answers.insert(topic.to_owned(), Answer { is_present, expires: now + lifetime });
     }
 }
 
@@ -119,5 +175,24 @@ mod tests {
 
         receivers.forget("orders");
         assert_eq!(ask(&receivers, start + Duration::from_secs(123), Some(false)), Some(false));
+    }
+
+    #[test]
+    fn renewal_extends_only_an_answer_that_lets_events_pass() {
+        let receivers = Receivers::default();
+        let start = Instant::now();
+        let is_fresh = |seconds, presence| {
+            let cached = receivers.get("orders.>", start + Duration::from_secs(seconds), |_| presence);
+            cached.unwrap().is_fresh
+        };
+        receivers.record("orders.>", "survey", start);
+
+        assert!(is_fresh(299, Presence::Hidden));
+        assert!(!is_fresh(299, Presence::Present));
+        assert!(is_fresh(299, Presence::Present), "only the first caller renews");
+        assert!(!is_fresh(299, Presence::Absent));
+
+        receivers.expire("orders.>");
+        assert!(!is_fresh(299, Presence::Hidden));
     }
 }

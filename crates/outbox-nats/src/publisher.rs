@@ -205,7 +205,7 @@ impl NatsPublisher {
         };
 
         if report.errors().any(|error| error.kind() == ErrorKind::Misconfigured) {
-            self.interest.expire();
+            self.interest.expire(&self.config);
         }
         report
     }

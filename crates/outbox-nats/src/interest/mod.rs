@@ -2,8 +2,7 @@
 //! filter matches their subject.
 //!
 //! One *survey* lists the streams for all of the publisher's subjects, and the consumers of those with interest
-//! retention. Publish calls share it. A call waits for a new one only if it has an event that the survey does not show
-//! to be safe, or if the survey is due for renewal.
+//! retention. Publish calls share it, and [`Receivers`] decides when one of them must take another.
 
 mod survey;
 
@@ -11,8 +10,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use outbox_core::unstable::{Presence, Receivers};
 use outbox_core::{Envelope, ErrorKind, PublishError, Publisher};
-use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use self::survey::Fate;
@@ -21,25 +20,13 @@ use crate::config::NatsConfig;
 use crate::connection::Session;
 use crate::error::unavailable;
 
-/// The age at which a survey is renewed although it shows every event to be safe.
-const RENEW_AFTER: Duration = Duration::from_secs(60);
-/// The same for a user who may not look. The server logs each request that it denies.
-const RENEW_HIDDEN_AFTER: Duration = Duration::from_secs(300);
-/// The timeout of a renewal. It is short, because the API does not respond during elections.
+/// The timeout for renewing a survey that shows every event to be safe. It is short, because the API does not respond
+/// during elections.
 const RENEWAL_TIMEOUT: Duration = Duration::from_millis(250);
-/// How long a survey is believed about a subject without a stream. Another account's stream may capture that subject,
-/// so not every call can wait for a survey.
-const NO_STREAM_FOR: Duration = Duration::from_secs(1);
 
+/// The survey for the publisher's topic.
 #[derive(Default)]
-pub(crate) struct Interest(Mutex<Option<Known>>);
-
-#[derive(Clone)]
-struct Known {
-    survey: Arc<Survey>,
-    renew_at: Instant,
-    no_stream_until: Instant,
-}
+pub(crate) struct Interest(Receivers<Arc<Survey>>);
 
 impl Interest {
     /// Returns the index and error of each event that must not be sent. Any lookup ends by `deadline`.
@@ -55,20 +42,16 @@ impl Interest {
         deadline: Instant,
     ) -> Result<HashMap<usize, PublishError>, PublishError> {
         let now = Instant::now();
-        let known = self.get_and_extend(now);
+        let known = self.0.get(&config.topic, now.into_std(), |survey| presence(survey, publisher, events));
+        let is_safe = known.as_ref().is_some_and(|known| known.presence != Presence::Absent);
 
-        let is_safe = known.as_ref().is_some_and(|known| known.shows_safe(publisher, events, now));
-        if is_safe && known.as_ref().is_some_and(|known| now < known.renew_at) {
-            return Ok(HashMap::new());
-        }
-
-        let deadline = if is_safe { deadline.min(now + RENEWAL_TIMEOUT) } else { deadline };
-        let survey = match (Survey::take(session, config, deadline).await?, known) {
-            (Some(survey), _) => self.record(survey),
-            (None, Some(known)) => known.survey,
-            // An application's client does not report denied requests, so they look like timeouts.
-            (None, None) if !session.sees_denials() => self.record(Survey::Hidden),
-            (None, None) => return Err(unavailable("JetStream did not list its streams; it may have no leader")),
+        let survey = match known {
+            Some(known) if known.is_fresh && is_safe => return Ok(HashMap::new()),
+            Some(known) if known.is_fresh => known.answer,
+            _ => {
+                let deadline = if is_safe { deadline.min(now + RENEWAL_TIMEOUT) } else { deadline };
+                self.renew(session, config, known.map(|known| known.answer), deadline).await?
+            }
         };
 
         let mut held = HashMap::new();
@@ -82,50 +65,42 @@ impl Interest {
     }
 
     /// Makes the next call take a new survey. Call it when a subject has no stream, because one may soon be created.
-    pub(crate) fn expire(&self) {
-        if let Some(known) = &mut *self.0.lock() {
-            known.renew_at = Instant::now();
-            known.no_stream_until = known.renew_at;
-        }
+    pub(crate) fn expire(&self, config: &NatsConfig) {
+        self.0.expire(&config.topic);
     }
 
-    /// Returns what is known. If that is due for renewal, extends it for other calls, so that only this one waits.
-    fn get_and_extend(&self, now: Instant) -> Option<Known> {
-        let mut guard = self.0.lock();
-        let stored = guard.as_mut()?;
-        let known = stored.clone();
-        if stored.renew_at <= now {
-            stored.renew_at = now + lifetime(&stored.survey);
-        }
-        Some(known)
-    }
+    /// Takes and records a survey. Returns the previous one if the API does not respond.
+    async fn renew(
+        &self,
+        session: &Session,
+        config: &NatsConfig,
+        previous: Option<Arc<Survey>>,
+        deadline: Instant,
+    ) -> Result<Arc<Survey>, PublishError> {
+        let survey = match (Survey::take(session, config, deadline).await?, previous) {
+            (Some(survey), _) => Arc::new(survey),
+            (None, Some(previous)) => return Ok(previous),
+            // An application's client does not report denied requests, so they look like timeouts.
+            (None, None) if !session.sees_denials() => Arc::new(Survey::Hidden),
+            (None, None) => return Err(unavailable("JetStream did not list its streams; it may have no leader")),
+        };
 
-    fn record(&self, survey: Survey) -> Arc<Survey> {
-        let now = Instant::now();
-        let renew_at = now + lifetime(&survey);
-        let survey = Arc::new(survey);
-        *self.0.lock() = Some(Known { survey: Arc::clone(&survey), renew_at, no_stream_until: now + NO_STREAM_FOR });
-        survey
+        self.0.record(&config.topic, Arc::clone(&survey), Instant::now().into_std());
+        Ok(survey)
     }
 }
 
-impl Known {
-    /// Whether all these events may be sent. Their subjects are rendered only if the answer depends on them.
-    fn shows_safe(&self, publisher: &dyn Publisher, events: &[Envelope], now: Instant) -> bool {
-        if self.survey.keeps_every_subject() {
-            return true;
-        }
-
-        events.iter().all(|event| match self.survey.fate(&publisher.topic(event)) {
-            Fate::Kept => true,
-            Fate::NoStream => now < self.no_stream_until,
-            Fate::DroppedBy(_) => false,
-        })
+/// Whether the survey shows a receiver for all these events. Their subjects are rendered only if that depends on them.
+///
+/// An event without a stream has none. It is sent all the same, because another account's stream may capture it.
+fn presence(survey: &Survey, publisher: &dyn Publisher, events: &[Envelope]) -> Presence {
+    if matches!(survey, Survey::Hidden) {
+        return Presence::Hidden;
     }
-}
 
-const fn lifetime(survey: &Survey) -> Duration {
-    if matches!(survey, Survey::Hidden) { RENEW_HIDDEN_AFTER } else { RENEW_AFTER }
+    let keeps_all = survey.keeps_every_subject()
+        || events.iter().all(|event| matches!(survey.fate(&publisher.topic(event)), Fate::Kept));
+    if keeps_all { Presence::Present } else { Presence::Absent }
 }
 
 fn no_consumer(stream: &str, subject: &str) -> PublishError {

@@ -7,7 +7,8 @@ use outbox_testkit::publisher_suite::AGGREGATE_TYPE;
 use outbox_testkit::services::nats::Version;
 
 use crate::fixture::{
-    Namespace, arrived_ids, assert_all_ok, error, events, ids, publish, shared_url, test_on_each_version,
+    Namespace, arrived_ids, assert_all_ok, error, events, ids, publish, publish_until_confirmed, shared_url,
+    test_on_each_version,
 };
 
 test_on_each_version!(events_wait_until_a_consumer_matches_their_subject);
@@ -38,14 +39,15 @@ async fn events_wait_until_a_consumer_matches_their_subject(version: Version) {
 
     add_consumer(&namespace, "placed").await;
     assert_eq!(publisher.partly_consumed_streams().await.unwrap(), [namespace.prefix.as_str()]);
+    publish_until_confirmed(&publisher, &batch[0]).await;
     let outcomes = publisher.publish_in_order(&batch).await.into_outcomes(3);
     assert_all_ok(&outcomes[..1]);
     assert_eq!(error(&outcomes[1]).kind(), ErrorKind::Misconfigured);
     assert!(error(&outcomes[2]).is_deferred());
 
     add_consumer(&namespace, "paid").await;
-    for event in batch[1..].chunks(1) {
-        assert_all_ok(&publish(&publisher, event).await);
+    for event in &batch[1..] {
+        publish_until_confirmed(&publisher, event).await;
     }
     assert_eq!(arrived_ids(&namespace.arrived().await), ids(&batch));
 }
