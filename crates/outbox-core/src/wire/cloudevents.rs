@@ -19,7 +19,7 @@ use super::{FORWARDED_HEADER, FormatHeader, Message, all_headers, is_reserved, p
 use crate::{Envelope, Payload, rfc3339_micros};
 
 /// The content type of the structured mode.
-pub const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json; charset=UTF-8";
+pub const STRUCTURED_CONTENT_TYPE: &str = "application/cloudevents+json";
 
 /// The prefix of the headers in which a forwarded event stores its original attributes. HTTP and NATS use it too.
 const STORED_PREFIX: &str = "ce-";

@@ -13,7 +13,7 @@ use ring::digest;
 use super::{ATTRIBUTE_PREFIX, EncodeSettings, Outgoing, WEBHOOK_ID, check_body_size, request_for};
 
 /// <https://github.com/cloudevents/spec/blob/v1.0.2/cloudevents/formats/json-format.md#4-json-batch-format>
-const CLOUDEVENTS_BATCH: &str = "application/cloudevents-batch+json; charset=UTF-8";
+const CLOUDEVENTS_BATCH: &str = "application/cloudevents-batch+json";
 
 /// The headers that a CloudEvent also has as attributes.
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];

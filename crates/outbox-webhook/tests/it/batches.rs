@@ -53,7 +53,7 @@ async fn cloudevents_share_a_request_unless_their_other_headers_differ() {
         assert_eq!(kinds(&publish(&batching(&receiver, format), &events).await), [Ok(()); 3]);
 
         let [first, second] = &receiver.received()[..] else { panic!("{:?}", receiver.received()) };
-        assert_eq!(first.headers["content-type"], "application/cloudevents-batch+json; charset=UTF-8");
+        assert_eq!(first.headers["content-type"], "application/cloudevents-batch+json");
         let elements = elements(first);
         assert_eq!([&elements[0]["id"], &elements[1]["id"]], [&json!(id(&events[0])), &json!(id(&events[1]))]);
         assert_eq!((&elements[1]["data"], &elements[1]["traceparent"]), (&json!({"number": 2}), &json!("00-1")));
