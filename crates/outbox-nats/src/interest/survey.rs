@@ -8,10 +8,10 @@ use tokio::time::Instant;
 
 use crate::config::NatsConfig;
 use crate::connection::{Reply, Session};
-use crate::lenient::{self, list, or_default, strings};
+use crate::lenient::{self, list, or_default, some_if_present, strings};
 use crate::probe::{STREAM_LIST, TEMPORARILY_UNAVAILABLE};
 use crate::request::{RequestOutcome, request};
-use crate::stream_info::{StreamInfo, StreamList};
+use crate::stream_info::{Refusal, StreamInfo, StreamList};
 use crate::topic::{covers, subject_filter};
 
 /// The filter that matches every subject.
@@ -151,12 +151,20 @@ async fn ask<T: DeserializeOwned + Default>(
     };
 
     // Without JetStream, the reply is empty.
-    let Ok(response) = serde_json::from_slice::<Value>(&payload) else { return Ok(Answer::Refused) };
-    Ok(match response.get("error") {
-        None => Answer::Given(lenient::read(&response)),
-        Some(error) if error["err_code"] == TEMPORARILY_UNAVAILABLE => Answer::Missing,
+    let Some(Status { error }) = lenient::parse(&payload) else { return Ok(Answer::Refused) };
+    Ok(match error {
+        None => Answer::Given(lenient::parse(&payload).unwrap_or_default()),
+        Some(refusal) if refusal.err_code == Some(TEMPORARILY_UNAVAILABLE) => Answer::Missing,
         Some(_) => Answer::Refused,
     })
+}
+
+/// The part that all responses have in common.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Status {
+    #[serde(deserialize_with = "some_if_present")]
+    error: Option<Refusal>,
 }
 
 /// The response to `$JS.API.CONSUMER.LIST`.
