@@ -57,8 +57,7 @@ fn parse_url(text: &str) -> Result<Parameters, &'static str> {
         }
     }
 
-    // Read `+` in the query as a space, as sqlx does and libpq does not. Existing configurations depend on that.
-    for pair in query.replace('+', " ").split('&').filter(|pair| !pair.is_empty()) {
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').unwrap_or(("", pair));
         parameters.push((decode(name)?, decode(value)?));
     }

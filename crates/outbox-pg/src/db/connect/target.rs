@@ -242,6 +242,13 @@ mod tests {
     }
 
     #[test]
+    fn plus_in_a_query_is_a_plus() {
+        let target = Target::parse("postgres://a/db?user=app+1&application_name=a+b%20c%2B", None).unwrap();
+        let host = &target.hosts[0];
+        assert_eq!((host.get_username(), host.get_application_name()), ("app+1", Some("a+b c+")));
+    }
+
+    #[test]
     fn rejected_connection_strings_report_a_fix_without_the_password() {
         for (text, remedy) in [
             ("postgres://u:s3cret@a/db,postgres://u:s3cret@b/db", "list the hosts in one"),
