@@ -1,75 +1,38 @@
-//! Caches a client's credentials until they expire, or until the service refuses a request.
+//! Tells the SDK's cache which errors make it load the credentials again.
 //!
-//! The SDK's own cache keeps a key that was revoked for up to 15 minutes, or until its expiry.
+//! By itself, it does so only for an expired token, and keeps a revoked key for up to 15 minutes or until its expiry.
+//! Each interceptor applies to the operation whose error is `E`.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use aws_runtime::static_stability::invalidation::CredentialAuthFailureInterceptor;
 
-use aws_smithy_runtime::client::identity::IdentityCache;
-use aws_smithy_runtime_api::box_error::BoxError;
-use aws_smithy_runtime_api::client::identity::{
-    IdentityFuture, ResolveCachedIdentity, SharedIdentityCache, SharedIdentityResolver,
-};
-use aws_smithy_runtime_api::client::interceptors::Intercept;
-use aws_smithy_runtime_api::client::interceptors::context::BeforeDeserializationInterceptorContextRef;
-use aws_smithy_runtime_api::client::runtime_components::RuntimeComponents;
-use aws_smithy_types::config_bag::ConfigBag;
+use crate::error::UNAUTHENTICATED;
 
-/// Refusals empty the cache at most this often, because loading credentials can take a request or a process.
-const MIN_AGE: Duration = Duration::from_secs(5);
+/// The SDK compares codes as the service spells them, and these have a suffix that `UNAUTHENTICATED` omits.
+const UNAUTHENTICATED_EXCEPTIONS: [&str; 2] = ["UnrecognizedClientException", "InvalidSignatureException"];
+/// Codes for a valid key without permission. SQS can also report a forbidden queue as missing.
+const DENIED: [&str; 7] = [
+    "AccessDenied",
+    "AccessDeniedException",
+    "AuthorizationError",
+    "AWS.SimpleQueueService.NonExistentQueue",
+    "KMS.AccessDeniedException",
+    "KMSAccessDenied",
+    "KmsAccessDenied",
+];
 
-/// Install it as both the identity cache and an interceptor of a client.
-#[derive(Debug, Clone, Default)]
-pub struct CredentialsCache(Arc<Mutex<Generation>>);
-
-#[derive(Debug)]
-struct Generation {
-    cache: SharedIdentityCache,
-    created: Instant,
+/// Reloads credentials that are invalid. For an operation whose permission is optional.
+#[must_use]
+pub fn reload_if_invalid<E>() -> CredentialAuthFailureInterceptor<E> {
+    reload_after(&[])
 }
 
-impl Default for Generation {
-    fn default() -> Self {
-        Self { cache: IdentityCache::lazy().build(), created: Instant::now() }
-    }
+/// Also reloads credentials that lack permission, because the source may have those of another role by now.
+#[must_use]
+pub fn reload_if_refused<E>() -> CredentialAuthFailureInterceptor<E> {
+    reload_after(&DENIED)
 }
 
-impl CredentialsCache {
-    fn generation(&self) -> MutexGuard<'_, Generation> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
-impl ResolveCachedIdentity for CredentialsCache {
-    fn resolve_cached_identity<'a>(
-        &'a self,
-        resolver: SharedIdentityResolver,
-        components: &'a RuntimeComponents,
-        config: &'a ConfigBag,
-    ) -> IdentityFuture<'a> {
-        let cache = self.generation().cache.clone();
-        IdentityFuture::new(async move { cache.resolve_cached_identity(resolver, components, config).await })
-    }
-}
-
-impl Intercept for CredentialsCache {
-    fn name(&self) -> &'static str {
-        "CredentialsCache"
-    }
-
-    fn read_after_transmit(
-        &self,
-        context: &BeforeDeserializationInterceptorContextRef<'_>,
-        _: &RuntimeComponents,
-        _: &mut ConfigBag,
-    ) -> Result<(), BoxError> {
-        // The services refuse credentials with many codes, and with status 400 as well as 403.
-        if context.response().status().is_client_error() {
-            let mut generation = self.generation();
-            if generation.created.elapsed() >= MIN_AGE {
-                *generation = Generation::default();
-            }
-        }
-        Ok(())
-    }
+fn reload_after<E>(more_codes: &[&'static str]) -> CredentialAuthFailureInterceptor<E> {
+    let codes = [&UNAUTHENTICATED[..], &UNAUTHENTICATED_EXCEPTIONS[..], more_codes].concat();
+    CredentialAuthFailureInterceptor::new().invalid_credential_errors(codes)
 }

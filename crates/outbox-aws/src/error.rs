@@ -35,7 +35,7 @@ const FORBIDDEN: [&str; 8] = [
 /// Codes for an unusable KMS key, such as `KmsDisabled`. SNS also returns `NotFound` for a missing topic.
 const UNUSABLE_KEY: [&str; 4] = ["Disabled", "InvalidKeyUsage", "InvalidState", "NotFound"];
 /// Codes for invalid or expired credentials. The state of the destination is unknown until authentication succeeds.
-const UNAUTHENTICATED: [&str; 14] = [
+pub(crate) const UNAUTHENTICATED: [&str; 14] = [
     "InvalidClientTokenId",
     "UnrecognizedClient",
     "SignatureDoesNotMatch",

@@ -2,8 +2,10 @@
 
 use aws_sdk_sns::Client;
 use aws_sdk_sns::config::{BehaviorVersion, Builder, Config, Region, SharedCredentialsProvider};
+use aws_sdk_sns::operation::get_topic_attributes::GetTopicAttributesError;
+use aws_sdk_sns::operation::publish_batch::PublishBatchError;
 use outbox_aws::connection::Overrides;
-use outbox_aws::credentials::CredentialsCache;
+use outbox_aws::credentials::{reload_if_invalid, reload_if_refused};
 use outbox_core::ConfigError;
 
 use crate::config::SnsConfig;
@@ -17,13 +19,12 @@ pub(crate) fn checked_client(
 ) -> Result<Client, Vec<ConfigError>> {
     let parts = config.connection_settings().parts(config.resolve_destination(), credentials, errors)?;
 
-    let cache = CredentialsCache::default();
     let mut settings = Config::builder()
         .behavior_version(BehaviorVersion::latest())
         .region(Region::new(parts.destination.region))
         .credentials_provider(parts.credentials)
-        .identity_cache(cache.clone())
-        .interceptor(cache)
+        .interceptor(reload_if_refused::<PublishBatchError>())
+        .interceptor(reload_if_invalid::<GetTopicAttributesError>())
         .http_client(parts.http_client);
     settings.set_endpoint_url(parts.destination.endpoint);
 

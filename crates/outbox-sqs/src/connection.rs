@@ -2,8 +2,11 @@
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::{BehaviorVersion, Builder, Config, Region, SharedCredentialsProvider};
+use aws_sdk_sqs::operation::get_queue_attributes::GetQueueAttributesError;
+use aws_sdk_sqs::operation::receive_message::ReceiveMessageError;
+use aws_sdk_sqs::operation::send_message_batch::SendMessageBatchError;
 use outbox_aws::connection::Overrides;
-use outbox_aws::credentials::CredentialsCache;
+use outbox_aws::credentials::{reload_if_invalid, reload_if_refused};
 use outbox_core::ConfigError;
 
 use crate::config::SqsConfig;
@@ -18,13 +21,13 @@ pub(crate) fn checked_client(
 ) -> Result<Client, Vec<ConfigError>> {
     let parts = config.connection_settings().parts(config.resolve_destination(), credentials, other_errors)?;
 
-    let cache = CredentialsCache::default();
     let mut settings = Config::builder()
         .behavior_version(BehaviorVersion::latest())
         .region(Region::new(parts.destination.region))
         .credentials_provider(parts.credentials)
-        .identity_cache(cache.clone())
-        .interceptor(cache)
+        .interceptor(reload_if_refused::<SendMessageBatchError>())
+        .interceptor(reload_if_refused::<ReceiveMessageError>())
+        .interceptor(reload_if_invalid::<GetQueueAttributesError>())
         .http_client(parts.http_client);
     settings.set_endpoint_url(parts.destination.endpoint);
 

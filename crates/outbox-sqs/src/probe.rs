@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use aws_sdk_sqs::Client;
 use aws_sdk_sqs::config::Builder;
-use aws_sdk_sqs::operation::get_queue_attributes::GetQueueAttributesOutput;
+use aws_sdk_sqs::operation::get_queue_attributes::{GetQueueAttributesError, GetQueueAttributesOutput};
 use aws_sdk_sqs::types::QueueAttributeName;
+use outbox_aws::credentials::reload_if_refused;
 use outbox_core::PublishError;
 
 use crate::config::SqsConfig;
@@ -32,7 +33,10 @@ impl Probe {
             .get_queue_attributes()
             .queue_url(&config.queue_url)
             .attribute_names(QueueAttributeName::MaximumMessageSize);
-        let sent = Box::pin(request.customize().config_override(self.overrides.clone()).send());
+
+        // The relay publishes nothing while this check fails, so no other request would reload the credentials.
+        let request = request.customize().interceptor(reload_if_refused::<GetQueueAttributesError>());
+        let sent = Box::pin(request.config_override(self.overrides.clone()).send());
         let response = SQS.check(sent, config.request_timeout, "the queue could not be checked").await?;
 
         if let Some(limit) = size_limit(&response) {

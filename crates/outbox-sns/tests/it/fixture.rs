@@ -1,5 +1,6 @@
 //! Test fixtures: a uniquely named topic on the emulator, and a scripted server.
 
+use aws_credential_types::provider::ProvideCredentials;
 use outbox_fixtures::publishing::LONG_TIMEOUT;
 use outbox_fixtures::sns::{self, KEY, Kind, REGION, SECRET};
 use outbox_fixtures::sqs;
@@ -68,8 +69,18 @@ impl Stub {
     }
 
     pub(crate) fn publisher(&self, name: &str) -> SnsPublisher {
-        let arn = format!("arn:aws:sns:{REGION}:123456789012:{name}");
-        SnsPublisher::connect(config(&self.endpoint, &arn)).unwrap()
+        SnsPublisher::connect(self.config(name)).unwrap()
+    }
+
+    pub(crate) fn publisher_with(&self, name: &str, credentials: impl ProvideCredentials + 'static) -> SnsPublisher {
+        let mut config = self.config(name);
+        config.access_key_id = None;
+        config.secret_access_key = None;
+        SnsPublisher::connect_with(config, credentials).unwrap()
+    }
+
+    fn config(&self, name: &str) -> SnsConfig {
+        config(&self.endpoint, &format!("arn:aws:sns:{REGION}:123456789012:{name}"))
     }
 }
 

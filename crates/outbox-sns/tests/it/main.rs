@@ -2,6 +2,7 @@
 
 #![allow(clippy::unwrap_used, reason = "test fixtures may panic like the tests themselves")]
 
+mod auth;
 mod conformance;
 mod fixture;
 mod responses;
