@@ -143,7 +143,7 @@ pub use peers::Peers;
 pub use percent::is_percent_encoded;
 pub use position::{Coverage, Cursor, Deletion, Log, Position, Progress, Span};
 pub use provision::{BrokerObject, KnownUse, ObjectState, Provision, ProvisionError};
-pub use publisher::{Capabilities, IntoPublisher, Outcome, PublishReport, Publisher, Receipt};
+pub use publisher::{Capabilities, IntoPublisher, Outcome, PublishDuration, PublishReport, Publisher, Receipt};
 pub use route_report::{DestinationReport, RefusedEvent, ReportedProblem, RouteReport, SourceReport};
 pub use routes::{Filter, InvalidPattern, InvalidRoutes, MAX_PATTERNS, MAX_ROUTES, Pattern, Routes, Selection};
 pub use secret::{Redactor, SecretSource};

@@ -4,10 +4,14 @@ use std::borrow::Cow;
 use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use async_trait::async_trait;
 
-use crate::{BrokerObject, DestinationStats, Envelope, ErrorKind, Provision, ProvisionError, PublishError};
+use crate::units::format_duration;
+use crate::{
+    BrokerObject, ConfigError, DestinationStats, Envelope, ErrorKind, Provision, ProvisionError, PublishError,
+};
 
 /// Publishes events to one destination.
 ///
@@ -19,7 +23,8 @@ use crate::{BrokerObject, DestinationStats, Envelope, ErrorKind, Provision, Prov
 ///   before sending.
 /// - If the broker deduplicates, it does so by the [send key](Envelope::send_key), never by the event ID. The event ID
 ///   travels in every message.
-/// - It bounds every wait, reconnects automatically and supports concurrent calls.
+/// - It bounds every wait, and declares the sum as its [`PublishDuration`].
+/// - It reconnects automatically and supports concurrent calls.
 /// - An empty batch does no I/O.
 /// - Errors, logs and `Debug` output never contain secrets or payloads.
 ///
@@ -298,7 +303,7 @@ impl Receipt {
     }
 }
 
-/// The ordering guarantees, deduplication support and size limit of a broker.
+/// The ordering guarantees, deduplication support and limits of a publisher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Capabilities {
@@ -335,6 +340,9 @@ pub struct Capabilities {
     /// - The probes of a paused topic start a second apart.
     /// - All slow topics together get only one `max_requests_per_topic`.
     pub topics_are_handlers: bool,
+    /// The longest that one `publish` call can take. A relay is not built unless the route's `publish_timeout` is
+    /// longer. Default `None`: unknown.
+    pub publish_duration: Option<PublishDuration>,
 }
 
 impl Capabilities {
@@ -349,6 +357,7 @@ impl Capabilities {
         max_requests_per_topic: None,
         max_events_per_request: None,
         topics_are_handlers: false,
+        publish_duration: None,
     };
 
     /// Declares that an aggregate's events in one batch arrive in order, and that none is sent after one that fails.
@@ -417,11 +426,48 @@ impl Capabilities {
         self.max_event_bytes = Some(bytes);
         self
     }
+
+    /// Declares the longest that one `publish` call can take. The arguments are the fields of [`PublishDuration`].
+    #[must_use]
+    pub const fn with_publish_duration(mut self, max: Duration, setting: &'static str, formula: &'static str) -> Self {
+        self.publish_duration = Some(PublishDuration { max, setting, formula });
+        self
+    }
 }
 
 impl Default for Capabilities {
     fn default() -> Self {
         Self::CAUTIOUS
+    }
+}
+
+/// The longest that one `publish` call can take, and the publisher's settings that determine it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PublishDuration {
+    /// The sum of the timeouts that one call can run into.
+    pub max: Duration,
+    /// The setting to lower first, such as `confirm_timeout`.
+    pub setting: &'static str,
+    /// The sum in terms of the settings, such as `confirm_timeout + 3 × connect_timeout`.
+    pub formula: &'static str,
+}
+
+impl PublishDuration {
+    /// Requires the publisher to time out before the relay does. Otherwise the relay would cancel a call before it
+    /// learns which events were acknowledged.
+    ///
+    /// # Errors
+    /// The error's field is [`setting`](Self::setting).
+    pub fn check(self, publish_timeout: Duration) -> Result<(), ConfigError> {
+        if self.max < publish_timeout {
+            return Ok(());
+        }
+
+        let max = format_duration(self.max);
+        let limit = format_duration(publish_timeout);
+        let problem = format!("{} ({max}) must be less than publish_timeout ({limit})", self.formula);
+        Err(ConfigError::new(self.setting, problem))
     }
 }
 

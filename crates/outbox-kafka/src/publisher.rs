@@ -232,7 +232,11 @@ impl Publisher for KafkaPublisher {
 
     fn capabilities(&self) -> Capabilities {
         // The cautious default promises neither order within a batch nor deduplication.
-        Capabilities::CAUTIOUS.with_max_event_bytes(self.shared.config.max_payload_bytes())
+        Capabilities::CAUTIOUS.with_max_event_bytes(self.shared.config.max_payload_bytes()).with_publish_duration(
+            self.max_publish_time(),
+            "confirm_timeout",
+            "confirm_timeout + 3 × connect_timeout",
+        )
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {

@@ -27,7 +27,7 @@ use crate::interest::{Interest, Survey};
 use crate::ordered::{BatchState, OrderedCall, safety};
 use crate::probe::{self, SubjectCapture};
 use crate::publisher_streams::PublisherStreams;
-use crate::transmit::Transmitter;
+use crate::transmit::{QUESTION_TIMEOUT, Transmitter};
 
 /// How long to stop listing streams after a failure, because the server logs each request that it refuses.
 const LISTING_BACKOFF: Duration = Duration::from_secs(300);
@@ -262,7 +262,19 @@ impl Publisher for NatsPublisher {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.deduplicating().pipelining_batches().with_max_event_bytes(self.config.max_message_bytes)
+        // A message can wait for `confirm_timeout` twice: for its turn to be sent, and then for its acknowledgement.
+        // If no acknowledgement arrives, the publisher looks up the stream to find out why.
+        let longest = 2 * self.config.confirm_timeout + self.config.connect_timeout + QUESTION_TIMEOUT;
+
+        Capabilities::CAUTIOUS
+            .deduplicating()
+            .pipelining_batches()
+            .with_max_event_bytes(self.config.max_message_bytes)
+            .with_publish_duration(
+                longest,
+                "confirm_timeout",
+                "2 × confirm_timeout + connect_timeout + 2s stream lookup",
+            )
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {

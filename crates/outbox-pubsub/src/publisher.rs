@@ -269,7 +269,12 @@ impl Publisher for PubSubPublisher {
     }
 
     fn capabilities(&self) -> Capabilities {
-        Capabilities::CAUTIOUS.with_max_event_bytes(MAX_MESSAGE_BYTES)
+        // A request waits for a free slot, and then for the response.
+        Capabilities::CAUTIOUS.with_max_event_bytes(MAX_MESSAGE_BYTES).with_publish_duration(
+            2 * self.config.request_timeout,
+            "request_timeout",
+            "2 × request_timeout",
+        )
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {

@@ -111,7 +111,10 @@ impl Publisher for RedisPublisher {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let mut capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
+        // The timeout applies to connecting, and again to the batch.
+        let mut capabilities = Capabilities::CAUTIOUS
+            .with_max_event_bytes(self.config.max_message_bytes)
+            .with_publish_duration(2 * self.config.timeout, "timeout", "2 × timeout");
         if self.config.deduplicates() {
             capabilities = capabilities.deduplicating();
         }

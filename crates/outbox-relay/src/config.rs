@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::units::format_duration;
-use outbox_core::{Capabilities, ConfigError, Envelope, Errors, Filter};
+use outbox_core::{Capabilities, ConfigError, Envelope, Errors, Filter, Publisher};
 
 const MIB: usize = 1024 * 1024;
 
@@ -40,7 +41,8 @@ pub struct RouteConfig {
     /// How long an event may fail [ambiguously](outbox_core::Publisher#blame) before its failures use attempts even
     /// though no other event is accepted. Default 24 hours.
     pub blame_after: Duration,
-    /// How long one publish call may take before its events count as unconfirmed. Default 30 s.
+    /// How long one publish call may take before its events count as unconfirmed. It must exceed the publisher's
+    /// [`PublishDuration`](outbox_core::PublishDuration). Default 30 s.
     pub publish_timeout: Duration,
     /// Maximum interval between probes of an unavailable destination. Default 2 s, so delivery resumes within 5 s of
     /// recovery.
@@ -214,6 +216,13 @@ impl RouteConfig {
         self.check_durations(&mut errors);
 
         if errors.is_empty() { Ok(()) } else { Err(errors.into()) }
+    }
+
+    /// Fails if a call of `publisher` can outlast `publish_timeout`. The error's field is a setting of the publisher.
+    pub(crate) fn check_publisher(&self, publisher: &dyn Publisher) -> Result<(), ConfigError> {
+        // A publisher that panics here does so again when the route runs, which reports the panic as an error.
+        let capabilities = catch_unwind(AssertUnwindSafe(|| publisher.capabilities())).unwrap_or_default();
+        capabilities.publish_duration.map_or(Ok(()), |duration| duration.check(self.publish_timeout))
     }
 
     fn check_name(&self, errors: &mut Vec<ConfigError>) {

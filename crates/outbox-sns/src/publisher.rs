@@ -123,7 +123,10 @@ impl Publisher for SnsPublisher {
     }
 
     fn capabilities(&self) -> Capabilities {
-        let capabilities = Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes);
+        // A request waits for a free slot, and then for the response.
+        let capabilities = Capabilities::CAUTIOUS
+            .with_max_event_bytes(self.config.max_message_bytes)
+            .with_publish_duration(2 * self.config.request_timeout, "request_timeout", "2 × request_timeout");
         if self.config.is_fifo() { capabilities.deduplicating_silently() } else { capabilities }
     }
 

@@ -363,8 +363,14 @@ impl Publisher for WebhookPublisher {
 
     fn capabilities(&self) -> Capabilities {
         let requests = self.config.max_in_flight;
-        let mut capabilities =
-            Capabilities::CAUTIOUS.with_max_event_bytes(self.config.max_message_bytes).with_max_requests(requests);
+        let mut capabilities = Capabilities::CAUTIOUS
+            .with_max_event_bytes(self.config.max_message_bytes)
+            .with_max_requests(requests)
+            .with_publish_duration(
+                self.max_publish_time(),
+                "request_timeout",
+                "request_timeout + connect_timeout + 8s queue wait",
+            );
         capabilities.max_events_per_request = self.config.max_batch_events;
         if !self.is_template() {
             return capabilities;

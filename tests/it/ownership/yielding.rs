@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use outbox_fixtures::subscription::Subscription;
 use outbox_pg::PgConfig;
-use outbox_relay::PgRelay;
+use outbox_relay::{PgRelay, RouteConfig};
 use outbox_testkit::proxy::{FaultProxy, Mode};
 
 use crate::fixtures::commands::{call, expect};
@@ -80,7 +80,9 @@ async fn replica_yields_a_tenant() {
 async fn replica_yields_the_events_of_a_nats_source() {
     let db = Database::shared("yield_source");
     let subscription = Subscription::provision("nats").await;
-    let producer = PgRelay::builder(PgConfig::new(db.url())).publish("orders", subscription.publisher());
+    // The subscription's publisher has long timeouts.
+    let route = RouteConfig::new("orders").with_publish_timeout(Duration::from_secs(300));
+    let producer = PgRelay::builder(PgConfig::new(db.url())).publish(route, subscription.publisher());
     let [_, url] = subscription.urls();
     let config = RelayConfig::new(&db.url()).with("database.schema", "consumer_billing");
     let config = config.with("source.name", "billing").with("source.url", &url);

@@ -272,8 +272,8 @@ impl RelayBuilder {
 
     /// Returns the table that assigns events to the added routes, or all their configuration errors.
     fn validate(&self) -> Result<Routes, Vec<RouteError>> {
-        let configs: Vec<&RouteConfig> = self.routes.iter().map(|added| &added.config).collect();
-        check(&configs)
+        let routes: Vec<_> = self.routes.iter().map(|added| (&added.config, &added.publisher)).collect();
+        check(&routes)
     }
 }
 

@@ -1,21 +1,25 @@
 //! Validates the routes of a relay, each on its own and together.
 
 use std::fmt;
+use std::sync::Arc;
 
-use outbox_core::{InvalidRoutes, Routes};
+use outbox_core::{InvalidRoutes, Publisher, Routes};
 
 use crate::{ConfigError, RouteConfig};
 
-/// Validates the configurations and returns their routes in order, or all errors.
-pub(crate) fn check(configs: &[&RouteConfig]) -> Result<Routes, Vec<RouteError>> {
+/// Validates each configuration with its publisher, and returns their routes in order, or all errors.
+pub(crate) fn check(added: &[(&RouteConfig, &Arc<dyn Publisher>)]) -> Result<Routes, Vec<RouteError>> {
     let mut errors = Vec::new();
-    for (index, config) in configs.iter().enumerate() {
+    for (index, &(config, publisher)) in added.iter().enumerate() {
         if let Err(invalid) = config.validate() {
             errors.extend(invalid.into_iter().map(|error| RouteError { route: Some(index), error }));
         }
+        if let Err(error) = config.check_publisher(publisher.as_ref()) {
+            errors.push(RouteError { route: Some(index), error: ConfigError::new("publish_timeout", error.problem) });
+        }
     }
 
-    let routes = Routes::new(configs.iter().map(|config| (&config.name, config.filter.clone())));
+    let routes = Routes::new(added.iter().map(|(config, _)| (&config.name, config.filter.clone())));
     if let Err(invalid) = &routes {
         for error in invalid {
             let field = if matches!(error, InvalidRoutes::Name { .. }) { "name" } else { "match" };

@@ -137,8 +137,8 @@ impl PgOutboxesBuilder {
     /// # Errors
     /// Names the invalid setting, or every invalid route setting.
     pub fn build(self) -> Result<PgOutboxes, Errors<ConfigError>> {
-        let configs: Vec<&RouteConfig> = self.relay_factory.routes().map(|(config, _)| config).collect();
-        if let Err(route_errors) = check_routes(&configs) {
+        let routes: Vec<_> = self.relay_factory.routes().collect();
+        if let Err(route_errors) = check_routes(&routes) {
             let errors: Vec<ConfigError> = route_errors.into_iter().map(route_error).collect();
             return Err(errors.into());
         }

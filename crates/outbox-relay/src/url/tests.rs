@@ -1,6 +1,9 @@
 //! Tests of URLs, none of which connects.
 
+use std::time::Duration;
+
 use super::publisher;
+use crate::RouteConfig;
 
 const SECRET: &str = "hunterhunter";
 
@@ -57,6 +60,21 @@ async fn url_selects_the_broker_or_names_its_missing_feature() {
                 assert!(!is_enabled && error.to_string().contains(&format!("feature `{feature}`")), "{url}: {error}")
             }
         }
+    }
+}
+
+#[tokio::test]
+async fn publish_duration_of_each_broker_fits_the_default_route() {
+    for (feature, _, url, _) in URLS.into_iter().filter(|(_, is_enabled, ..)| *is_enabled) {
+        let publisher = publisher(&url.replace("&confirm_timeout=2s", "")).unwrap();
+        let duration = publisher.capabilities().publish_duration.unwrap();
+        let documented = match feature {
+            "rabbitmq" | "nats" | "kafka" => 27,
+            "webhook" => 28,
+            _ => 20,
+        };
+        assert_eq!(duration.max, Duration::from_secs(documented), "{feature}");
+        assert_eq!(RouteConfig::new("orders").check_publisher(&*publisher), Ok(()), "{feature}");
     }
 }
 

@@ -31,11 +31,8 @@ topic = "events"
 "#;
 
 #[cfg(feature = "kafka-base")]
-const SUPPORT: Support = Support::Enabled {
-    validate: publisher::validate_timeouts,
-    build: crate::cli::settings::Table::build_publisher,
-    diagnose: Some(publisher::diagnose),
-};
+const SUPPORT: Support =
+    Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: Some(publisher::diagnose) };
 #[cfg(not(feature = "kafka-base"))]
 const SUPPORT: Support = Support::Disabled;
 
@@ -252,27 +249,7 @@ mod publisher {
     use outbox_kafka::{KafkaConfig, KafkaPublisher};
 
     use crate::cli::settings::table::DiagnosticsFuture;
-    use crate::cli::settings::{DestinationSettings, Table, format_duration};
-
-    /// Besides waiting for acknowledgements, a publish call can spend this many connect timeouts: two on connecting and
-    /// opening its session, and one on a request such as that for a topic's metadata.
-    const CONNECT_TIMEOUTS_PER_PUBLISH: u32 = 3;
-
-    /// Requires the publisher to time out before the relay does; otherwise the relay would cancel a call before
-    /// learning which events were acknowledged.
-    pub(super) fn validate_timeouts(table: &Table, destination: &DestinationSettings) -> Result<(), ConfigError> {
-        let connects = table.duration("connect_timeout").saturating_mul(CONNECT_TIMEOUTS_PER_PUBLISH);
-        let worst_case = table.duration("confirm_timeout").saturating_add(connects);
-        if worst_case < destination.route.publish_timeout {
-            return Ok(());
-        }
-
-        let total = format_duration(worst_case);
-        let limit = format_duration(destination.route.publish_timeout);
-        let problem =
-            format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})");
-        Err(ConfigError::new("confirm_timeout", problem))
-    }
+    use crate::cli::settings::{DestinationSettings, Table};
 
     /// For `check --connect`: warns about topics that cannot take several events of an aggregate in one batch.
     pub(super) fn diagnose(table: &Table, destination: &DestinationSettings) -> DiagnosticsFuture {

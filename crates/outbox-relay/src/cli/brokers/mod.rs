@@ -1,4 +1,4 @@
-//! The publisher registry. Each broker's file holds its keys, validation, constructor, `init` template and log targets.
+//! The publisher registry. Each broker's file holds its keys, constructor, `init` template and log targets.
 //!
 //! To add a broker, write its file, list it in [`ALL`] and add a feature of the same name to `Cargo.toml`.
 
@@ -26,6 +26,7 @@ use outbox_pg::queues::Switch;
 
 pub(crate) use self::transforms::Transforms;
 use crate::admin::failure::CommandError;
+use crate::admin::failure::problem::InvalidInput;
 use crate::cli::settings::identity::DestinationKeys;
 use crate::cli::settings::table::{Broker, BuildResult, Support};
 use crate::cli::settings::{DestinationSettings, Outbox, RouteSettings};
@@ -93,7 +94,15 @@ fn connect_one(destination: &DestinationSettings) -> BuildResult {
     let publisher = match destination.broker.support() {
         Support::Enabled { build, .. } => reloading::build(destination, build)?,
         Support::Custom(factory) => {
-            reloading::build(destination, move |table, settings| factory.build(table, &settings.format))?
+            let publisher =
+                reloading::build(destination, move |table, settings| factory.build(table, &settings.format))?;
+
+            // Loading the configuration checks this only for the publishers that it builds: the built-in ones.
+            if let Err(error) = destination.route.check_publisher(&*publisher) {
+                let key = format!("{}.{}", destination.broker.path(), error.field);
+                return Err(CommandError::Config(vec![InvalidInput::new(key, error.problem)]));
+            }
+            publisher
         }
         // Configuration loading has already rejected this case.
         Support::Disabled => {

@@ -37,11 +37,8 @@ max_bytes = "1GiB"
 "#;
 
 #[cfg(feature = "nats")]
-const SUPPORT: Support = Support::Enabled {
-    validate: publisher::validate_timeouts,
-    build: crate::cli::settings::Table::build_publisher,
-    diagnose: Some(publisher::diagnose),
-};
+const SUPPORT: Support =
+    Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: Some(publisher::diagnose) };
 #[cfg(not(feature = "nats"))]
 const SUPPORT: Support = Support::Disabled;
 
@@ -197,32 +194,10 @@ const KEYS: &[Key] = &[
 
 #[cfg(feature = "nats")]
 mod publisher {
-    use outbox_core::ConfigError;
-    use outbox_nats::{NatsPublisher, QUESTION_TIMEOUT as STREAM_LOOKUP_TIMEOUT};
+    use outbox_nats::NatsPublisher;
 
     use crate::cli::settings::table::DiagnosticsFuture;
-    use crate::cli::settings::{DestinationSettings, Table, format_duration};
-
-    /// Requires the publisher to time out before the relay does; otherwise the relay would cancel a call before
-    /// learning which events were acknowledged.
-    pub(super) fn validate_timeouts(table: &Table, destination: &DestinationSettings) -> Result<(), ConfigError> {
-        // A message can wait for `confirm_timeout` twice: for its turn to be sent, and then for its acknowledgement.
-        // If no acknowledgement arrives, the publisher looks up the stream to find out why.
-        let confirms = table.duration("confirm_timeout").saturating_mul(2);
-        let worst_case =
-            confirms.saturating_add(table.duration("connect_timeout")).saturating_add(STREAM_LOOKUP_TIMEOUT);
-        if worst_case < destination.route.publish_timeout {
-            return Ok(());
-        }
-
-        let total = format_duration(worst_case);
-        let limit = format_duration(destination.route.publish_timeout);
-        let problem = format!(
-            "2 × confirm_timeout + connect_timeout + {STREAM_LOOKUP_TIMEOUT:?} stream lookup ({total}) must be less \
-             than publish_timeout ({limit})"
-        );
-        Err(ConfigError::new("confirm_timeout", problem))
-    }
+    use crate::cli::settings::{DestinationSettings, Table};
 
     /// For `check --connect`: warns about a missing stream or consumer, and about streams that cannot take several
     /// events of an aggregate in one batch.

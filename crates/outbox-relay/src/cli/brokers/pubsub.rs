@@ -30,11 +30,8 @@ region = "europe-west1"
 "#;
 
 #[cfg(feature = "pubsub")]
-const SUPPORT: Support = Support::Enabled {
-    validate: requests::validate_timeouts,
-    build: crate::cli::settings::Table::build_publisher,
-    diagnose: Some(diagnose),
-};
+const SUPPORT: Support =
+    Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: Some(diagnose) };
 #[cfg(not(feature = "pubsub"))]
 const SUPPORT: Support = Support::Disabled;
 

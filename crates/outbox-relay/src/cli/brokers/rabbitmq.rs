@@ -38,11 +38,7 @@ on_unroutable = "pause"
 "#;
 
 #[cfg(feature = "rabbitmq")]
-const SUPPORT: Support = Support::Enabled {
-    validate: publisher::validate_timeouts,
-    build: crate::cli::settings::Table::build_publisher,
-    diagnose: None,
-};
+const SUPPORT: Support = Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: None };
 #[cfg(not(feature = "rabbitmq"))]
 const SUPPORT: Support = Support::Disabled;
 
@@ -142,26 +138,3 @@ const KEYS: &[Key] = &[
         "Maximum body size: 1B to 512MiB. Larger events are rejected. Do not exceed the broker's `max_message_size`.",
     ),
 ];
-
-#[cfg(feature = "rabbitmq")]
-mod publisher {
-    use outbox_core::ConfigError;
-
-    use crate::cli::settings::{DestinationSettings, Table, format_duration};
-
-    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
-    /// learning which events were acknowledged.
-    pub(super) fn validate_timeouts(table: &Table, destination: &DestinationSettings) -> Result<(), ConfigError> {
-        let connects = table.duration("connect_timeout").saturating_mul(3);
-        let timeout = table.duration("confirm_timeout").saturating_add(connects);
-        if timeout < destination.route.publish_timeout {
-            return Ok(());
-        }
-
-        let total = format_duration(timeout);
-        let limit = format_duration(destination.route.publish_timeout);
-        let problem =
-            format!("confirm_timeout + 3 × connect_timeout ({total}) must be less than publish_timeout ({limit})");
-        Err(ConfigError::new("confirm_timeout", problem))
-    }
-}

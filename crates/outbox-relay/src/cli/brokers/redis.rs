@@ -32,11 +32,8 @@ stream = "events:{aggregate_type}"
 "#;
 
 #[cfg(feature = "redis")]
-const SUPPORT: Support = Support::Enabled {
-    validate: publisher::validate_timeouts,
-    build: crate::cli::settings::Table::build_publisher,
-    diagnose: Some(publisher::diagnose),
-};
+const SUPPORT: Support =
+    Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: Some(publisher::diagnose) };
 #[cfg(not(feature = "redis"))]
 const SUPPORT: Support = Support::Disabled;
 
@@ -111,26 +108,10 @@ const KEYS: &[Key] = &[
 
 #[cfg(feature = "redis")]
 mod publisher {
-    use outbox_core::ConfigError;
     use outbox_redis::RedisPublisher;
 
     use crate::cli::settings::table::DiagnosticsFuture;
-    use crate::cli::settings::{DestinationSettings, Table, format_duration};
-
-    /// Requires the publisher to time out before the engine does; otherwise the engine would cancel a call before
-    /// learning which events were acknowledged.
-    pub(super) fn validate_timeouts(table: &Table, destination: &DestinationSettings) -> Result<(), ConfigError> {
-        let timeout = table.duration("timeout").saturating_mul(2);
-        if timeout < destination.route.publish_timeout {
-            return Ok(());
-        }
-
-        let total = format_duration(timeout);
-        let limit = format_duration(destination.route.publish_timeout);
-        let problem =
-            format!("2 × timeout ({total}) must be less than publish_timeout ({limit}), to allow for connecting");
-        Err(ConfigError::new("timeout", problem))
-    }
+    use crate::cli::settings::{DestinationSettings, Table};
 
     /// For `check --connect`: returns the publisher's warnings about the server.
     pub(super) fn diagnose(table: &Table, _: &DestinationSettings) -> DiagnosticsFuture {

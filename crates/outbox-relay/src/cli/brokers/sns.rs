@@ -23,11 +23,7 @@ topic_arn = "arn:aws:sns:us-east-1:123456789012:events.fifo"
 "#;
 
 #[cfg(feature = "sns")]
-const SUPPORT: Support = Support::Enabled {
-    validate: requests::validate_timeouts,
-    build: crate::cli::settings::Table::build_publisher,
-    diagnose: None,
-};
+const SUPPORT: Support = Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: None };
 #[cfg(not(feature = "sns"))]
 const SUPPORT: Support = Support::Disabled;
 

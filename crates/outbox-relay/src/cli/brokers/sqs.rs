@@ -24,11 +24,7 @@ queue_url = "https://sqs.us-east-1.amazonaws.com/123456789012/events.fifo"
 "#;
 
 #[cfg(feature = "sqs")]
-const SUPPORT: Support = Support::Enabled {
-    validate: requests::validate_timeouts,
-    build: crate::cli::settings::Table::build_publisher,
-    diagnose: None,
-};
+const SUPPORT: Support = Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: None };
 #[cfg(not(feature = "sqs"))]
 const SUPPORT: Support = Support::Disabled;
 

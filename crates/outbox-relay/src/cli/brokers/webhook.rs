@@ -41,11 +41,8 @@ fn signing_secret() -> String {
 }
 
 #[cfg(feature = "webhook")]
-const SUPPORT: Support = Support::Enabled {
-    validate: publisher::validate_timeouts,
-    build: crate::cli::settings::Table::build_publisher,
-    diagnose: Some(publisher::diagnose),
-};
+const SUPPORT: Support =
+    Support::Enabled { build: crate::cli::settings::Table::build_publisher, diagnose: Some(publisher::diagnose) };
 #[cfg(not(feature = "webhook"))]
 const SUPPORT: Support = Support::Disabled;
 
@@ -190,36 +187,11 @@ const KEYS: &[Key] = &[
 
 #[cfg(feature = "webhook")]
 mod publisher {
-    use std::time::Duration;
-
     use outbox_core::{ConfigError, Errors};
     use outbox_webhook::WebhookPublisher;
 
     use crate::cli::settings::table::DiagnosticsFuture;
-    use crate::cli::settings::{DestinationSettings, Table, format_duration};
-
-    /// The longest that an event waits for its turn while `max_in_flight` requests are in progress.
-    const QUEUE_WAIT: Duration = outbox_webhook::TURN_PATIENCE;
-
-    /// Requires the publisher to time out before the relay does; otherwise the relay would cancel a call before
-    /// learning which events were acknowledged.
-    pub(super) fn validate_timeouts(table: &Table, destination: &DestinationSettings) -> Result<(), ConfigError> {
-        let worst_case = table
-            .duration("request_timeout")
-            .saturating_add(table.duration("connect_timeout"))
-            .saturating_add(QUEUE_WAIT);
-        if worst_case < destination.route.publish_timeout {
-            return Ok(());
-        }
-
-        let total = format_duration(worst_case);
-        let limit = format_duration(destination.route.publish_timeout);
-        let problem = format!(
-            "request_timeout + connect_timeout + {QUEUE_WAIT:?} queue wait ({total}) must be less than \
-             publish_timeout ({limit})"
-        );
-        Err(ConfigError::new("request_timeout", problem))
-    }
+    use crate::cli::settings::{DestinationSettings, Table};
 
     /// For `check --connect`: fails unless the endpoint is reachable and speaks HTTP, which detects a wrong port. It
     /// sends no event, and has no warnings.

@@ -65,13 +65,12 @@ pub(super) fn validate(
     }
 
     let validated = match table.support() {
-        Support::Enabled { validate, build, .. } => {
-            if let Err(error) = validate(table, destination) {
+        // Building the publisher validates its configuration without connecting.
+        Support::Enabled { build, .. } => build(table, destination).map(|publisher| {
+            if let Err(error) = destination.route.check_publisher(&*publisher) {
                 problems.push(Section::at(lookup, scope.path(table.name())).invalid_field(error));
             }
-            // Building the publisher validates its configuration without connecting.
-            build(table, destination).map(drop)
-        }
+        }),
         Support::Custom(factory) => factory.validate(table),
         Support::Disabled => Ok(()),
     };

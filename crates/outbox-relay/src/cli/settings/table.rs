@@ -9,9 +9,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::time::Duration;
 
-use outbox_core::{ConfigError, PublishError, Publisher};
+use outbox_core::{PublishError, Publisher};
 
 use super::identity::{self, DestinationKeys};
 use super::keys::Key;
@@ -99,8 +98,6 @@ pub(crate) trait Factory: fmt::Debug + Sync {
 pub(crate) enum Support {
     /// A built-in broker whose feature is enabled.
     Enabled {
-        /// Validates the table against the settings of its route. The error names a key of the table.
-        validate: fn(&Table, &DestinationSettings) -> Result<(), ConfigError>,
         /// Builds the publisher, which validates its own configuration. It does not connect yet.
         build: fn(&Table, &DestinationSettings) -> BuildResult,
         /// Connects and looks for more problems than a health check finds, for `check --connect`.
@@ -205,16 +202,6 @@ impl Table {
                 .map(|error| InvalidInput::new(self.path.child(&error.field).to_string(), error.problem));
             CommandError::Config(problems.collect())
         })
-    }
-
-    /// The value of a duration key, or zero if it is unset.
-    #[allow(dead_code, reason = "unused if only stdout is compiled in")]
-    pub(crate) fn duration(&self, name: &str) -> Duration {
-        debug_assert!(self.definition.keys.iter().any(|key| key.name == name), "{} has no key {name}", self.path);
-        match self.values.get(name) {
-            Some(Value::Duration(duration)) => *duration,
-            _ => Duration::ZERO,
-        }
     }
 }
 

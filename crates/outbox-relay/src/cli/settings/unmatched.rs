@@ -23,7 +23,7 @@ const REASON: &str = "no route of the consumer matches this type; add it to the 
 const BROKER: &Broker = &Broker {
     name: UNMATCHED,
     messaging_system: UNMATCHED,
-    support: Support::Enabled { validate: |_, _| Ok(()), build: |_, _| Ok(Arc::new(DeadLetterAll)), diagnose: None },
+    support: Support::Enabled { build: |_, _| Ok(Arc::new(DeadLetterAll)), diagnose: None },
     ..Broker::DEFAULTS
 };
 

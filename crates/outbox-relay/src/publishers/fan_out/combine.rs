@@ -2,7 +2,7 @@
 
 use outbox_core::{Capabilities, ErrorKind, PublishError};
 
-/// Returns the guarantees that both destinations give, and the lower of each limit.
+/// Returns the guarantees that both destinations give, the lower of each limit, and the longer publish duration.
 pub(super) fn capabilities(mut one: Capabilities, other: Capabilities) -> Capabilities {
     one.keeps_order_in_batch &= other.keeps_order_in_batch;
     one.deduplicates &= other.deduplicates;
@@ -14,6 +14,9 @@ pub(super) fn capabilities(mut one: Capabilities, other: Capabilities) -> Capabi
     one.max_requests = lower(one.max_requests, other.max_requests);
     one.max_requests_per_topic = lower(one.max_requests_per_topic, other.max_requests_per_topic);
     one.max_events_per_request = lower(one.max_events_per_request, other.max_events_per_request);
+
+    let durations = one.publish_duration.into_iter().chain(other.publish_duration);
+    one.publish_duration = durations.max_by_key(|duration| duration.max);
     one
 }
 

@@ -140,9 +140,10 @@ impl Publisher for HandlerPublisher {
         Some("in-process handler".to_owned())
     }
 
-    /// Promises no order within a batch and no deduplication, and sets no limits.
+    /// Promises no order within a batch and no deduplication.
     fn capabilities(&self) -> Capabilities {
-        Capabilities::CAUTIOUS
+        let longest = self.timeout.saturating_add(PERMIT_TIMEOUT);
+        Capabilities::CAUTIOUS.with_publish_duration(longest, "timeout", "the handler's timeout + 10s permit wait")
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {

@@ -27,6 +27,7 @@ mod on_dead;
 mod ordered_batches;
 mod ownership;
 mod pauses;
+mod publish_duration;
 mod publisher_faults;
 mod readiness;
 mod rebalancing;

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use outbox_core::IntoPublisher as _;
+
 use super::{Formats, Secret, broker, config};
+use crate::HandlerPublisher;
 use crate::cli::settings::{self, Inputs, Needs, Settings};
 
 #[derive(Debug, Default, PartialEq, serde::Deserialize)]
@@ -103,6 +106,23 @@ fn format_reaches_only_a_publisher_that_supports_it() {
     assert!(load(Formats::Plain).unwrap_err()[0].to_string().contains("supports only `plain`"));
     let built = crate::cli::brokers::connect(load(Formats::All).unwrap().destinations()).unwrap_err();
     assert!(format!("{built:?}").contains("built with CloudEvents"), "{built:?}");
+}
+
+#[tokio::test]
+async fn publisher_that_can_outlast_publish_timeout_is_refused() {
+    let build = |_: Config, _| Ok(HandlerPublisher::new(async |_| Ok(())).into_publisher());
+    let brokers = vec![broker("journal", Formats::Plain, Box::new(build)).unwrap()].leak();
+    let connect = |timeout: &str| {
+        let overrides = vec!["route.0.journal.label=a".to_owned(), format!("relay.publish_timeout={timeout}")];
+        let inputs = Inputs { overrides, ..Inputs::default() };
+        let settings = settings::load(&inputs, Needs { database: false, route: true }, brokers).unwrap();
+        crate::cli::brokers::connect(settings.destinations())
+    };
+
+    connect("21s").unwrap();
+    let refused = format!("{:?}", connect("20s").unwrap_err());
+    assert!(refused.contains("route[0].journal.timeout"), "{refused}");
+    assert!(refused.contains("(20s) must be less than publish_timeout (20s)"), "{refused}");
 }
 
 #[test]

@@ -435,7 +435,6 @@ defaults_match_the_publisher! {
         outbox_webhook::WebhookConfig::new("https://x/", "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
 }
 
-/// Cross-key problems and the publisher's own validation errors are reported together.
 #[cfg(all(feature = "rabbitmq", feature = "nats", feature = "sqs"))]
 #[test]
 fn all_broker_table_problems_are_reported_with_their_origins() {
@@ -448,10 +447,16 @@ fn all_broker_table_problems_are_reported_with_their_origins() {
         "rabbitmq]\nurl = 'amqp://u:geheim%zz@h'\nexchange = 'x'\nconfirm_timeout = '1d'\nchannels = 0",
         &[],
         &[
-            "route[0].rabbitmq.confirm_timeout (outbox.toml:7): confirm_timeout + 3 × connect_timeout (86415s) must be less than publish_timeout (30s)",
             "route[0].rabbitmq.channels (outbox.toml:8): must be 1 to 64, got 0",
             "route[0].rabbitmq.confirm_timeout (outbox.toml:7): must be 100ms to 1h, got 24h",
             "route[0].rabbitmq.url (outbox.toml:5): has a `%` that is not followed by two hexadecimal digits; write `%25` for a literal `%`",
+        ],
+    );
+    check(
+        "rabbitmq]\nurl = 'amqp://h'\nexchange = 'x'\nconfirm_timeout = '1m'",
+        &[],
+        &[
+            "route[0].rabbitmq.confirm_timeout (outbox.toml:7): confirm_timeout + 3 × connect_timeout (75s) must be less than publish_timeout (30s)",
         ],
     );
     check(
