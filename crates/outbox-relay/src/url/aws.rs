@@ -1,8 +1,5 @@
 //! The AWS default credential chain, for SQS, SNS, Amazon MSK and RDS.
 
-use std::fmt;
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 use aws_config::Region;
 use aws_config::default_provider::credentials::DefaultCredentialsChain;
 use aws_config::environment::EnvironmentVariableRegionProvider;
@@ -15,19 +12,18 @@ use aws_credential_types::provider::{ProvideCredentials, future};
 use aws_smithy_http_client::tls::{self, rustls_provider::CryptoMode};
 use outbox_core::unstable::{causes, join_causes};
 
-/// Tries the environment, profile, web identity, container and instance metadata, in that order. The chain is built
-/// when the first request is signed, so the relay can start without credentials.
+/// Tries the environment, profile, web identity, container and instance metadata, in that order.
 ///
-/// A chain reads the profile files only once. It is therefore kept only while it provides credentials that expire,
-/// which it renews by itself.
+/// Each load builds a new chain, because a chain reads the profile files only once. The first load is for the first
+/// request, so the relay can start without credentials.
+#[derive(Debug)]
 pub(crate) struct AwsCredentials {
     region: Option<Region>,
-    chain: Mutex<Option<DefaultCredentialsChain>>,
 }
 
 impl AwsCredentials {
-    pub(crate) fn new() -> Self {
-        Self { region: None, chain: Mutex::default() }
+    pub(crate) const fn new() -> Self {
+        Self { region: None }
     }
 
     /// Sets the region for STS requests, unless the environment or the profile has one.
@@ -37,24 +33,6 @@ impl AwsCredentials {
     }
 
     async fn load(&self) -> Result<Credentials, CredentialsError> {
-        let kept = self.kept_chain().take();
-        let chain = match kept {
-            Some(chain) => chain,
-            None => self.build_chain().await,
-        };
-
-        let credentials = chain.provide_credentials().await.map_err(without_secrets)?;
-        if credentials.expiry().is_some() {
-            *self.kept_chain() = Some(chain);
-        }
-        Ok(credentials)
-    }
-
-    fn kept_chain(&self) -> MutexGuard<'_, Option<DefaultCredentialsChain>> {
-        self.chain.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    async fn build_chain(&self) -> DefaultCredentialsChain {
         let provider = tls::Provider::Rustls(CryptoMode::Ring);
         let client = aws_smithy_http_client::Builder::new().tls_provider(provider).build_https();
         let config = ProviderConfig::default().with_http_client(client);
@@ -63,7 +41,8 @@ impl AwsCredentials {
             .or_else(ProfileFileRegionProvider::builder().configure(&config).build())
             .or_else(self.region.clone());
 
-        DefaultCredentialsChain::builder().region(region).configure(config).build().await
+        let chain = DefaultCredentialsChain::builder().region(region).configure(config).build().await;
+        chain.provide_credentials().await.map_err(without_secrets)
     }
 }
 
@@ -87,12 +66,6 @@ fn without_secrets(error: CredentialsError) -> CredentialsError {
     match text.split_once("Stderr:") {
         Some((failure, _)) => CredentialsError::provider_error(format!("{failure}Run `credential_process` to see why")),
         None => CredentialsError::provider_error(text),
-    }
-}
-
-impl fmt::Debug for AwsCredentials {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("AwsCredentials").finish_non_exhaustive()
     }
 }
 
