@@ -3,9 +3,8 @@
 use std::fmt;
 use std::sync::Arc;
 
-use outbox_core::{Envelope, Event, EventId};
+use outbox_core::Envelope;
 use outbox_pg::Outbox;
-use outbox_relay::HandlerError;
 use sqlx::{PgConnection, PgTransaction};
 
 use crate::outbox::HandlerOutbox;
@@ -92,18 +91,6 @@ impl<S> Context<S> {
     /// Returns this service's outbox, to write, schedule or cancel events in the handler's transaction.
     pub fn outbox(&mut self) -> HandlerOutbox<'_> {
         HandlerOutbox { writer: self.outbox.in_transaction(&mut self.tx), causes: &self.events }
-    }
-
-    /// Like `self.outbox().enqueue(event)`, with the error type of a [`HandlerResult`](crate::HandlerResult).
-    ///
-    /// # Errors
-    /// Fails if the event is invalid, the outbox is not migrated or the database fails.
-    #[deprecated(
-        since = "0.1.5",
-        note = "use `cx.outbox().enqueue(event)`, whose error also converts to `anyhow::Error`"
-    )]
-    pub async fn enqueue<E: Event + ?Sized>(&mut self, event: &E) -> Result<EventId, HandlerError> {
-        Ok(self.outbox().enqueue(event).await?)
     }
 }
 

@@ -34,15 +34,6 @@ pub fn psycopg(progress: &dyn Fn(&str)) -> Result<PathBuf> {
     pip("psycopg", &PSYCOPG, progress)
 }
 
-/// Like [`psycopg`], for Python's RabbitMQ client.
-///
-/// # Errors
-/// See [`psycopg`].
-#[deprecated(note = "no example uses this client")]
-pub fn pika(progress: &dyn Fn(&str)) -> Result<PathBuf> {
-    pip("pika", &["pika==1.3.2"], progress)
-}
-
 /// Lints a program that uses psycopg with Ruff, and type-checks it with `mypy --strict`.
 ///
 /// # Errors

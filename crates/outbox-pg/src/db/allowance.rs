@@ -21,7 +21,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::db::deadline;
 
@@ -48,8 +48,6 @@ pub(crate) struct OutboxLimits {
     is_failing: AtomicBool,
     /// A call has timed out waiting for a lock, and no ordinary call has succeeded since.
     has_locked_tables: AtomicBool,
-    /// See [`OutboxLimits::holding`].
-    _store_permit: Option<OwnedSemaphorePermit>,
 }
 
 impl OutboxLimits {
@@ -59,14 +57,7 @@ impl OutboxLimits {
             calls: Semaphore::new(CALLS_PER_OUTBOX),
             is_failing: AtomicBool::new(false),
             has_locked_tables: AtomicBool::new(false),
-            _store_permit: None,
         }
-    }
-
-    /// Holds `permit` until this is dropped. With it, the deprecated `Database::store` limits how many stores
-    /// exist at once.
-    pub(crate) fn holding(self, permit: OwnedSemaphorePermit) -> Self {
-        Self { _store_permit: Some(permit), ..self }
     }
 
     /// Records that a call found the database unavailable. Until one succeeds, the outbox's calls cannot take the

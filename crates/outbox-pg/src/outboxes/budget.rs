@@ -59,8 +59,6 @@ pub struct Budget {
     pub(super) store_limits: Arc<ProcessLimits>,
     /// Counts the routes that poll, in all databases of the process.
     pub(super) pollers: PollerCount,
-    /// Serves only the deprecated methods at the end of this file.
-    turns: Turns,
 }
 
 impl Budget {
@@ -93,7 +91,6 @@ impl Budget {
             beyond_guarantee_limit,
             store_limits,
             pollers: PollerCount::default(),
-            turns: Turns { max: parts.work, free: semaphore(parts.work) },
         })
     }
 
@@ -244,42 +241,11 @@ fn try_acquire(semaphore: &Arc<Semaphore>) -> Option<OwnedSemaphorePermit> {
     Arc::clone(semaphore).try_acquire_owned().ok()
 }
 
-/// The permission to run one relay, for a caller that limits how many relays run at a time.
-/// [`Database::shared_store`](super::Database::shared_store) needs none.
-#[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
-#[derive(Debug)]
-pub struct Turn(pub(super) OwnedSemaphorePermit);
-
-/// The source of the deprecated `Turn`s. They limit no connections.
-#[derive(Debug, Clone)]
-struct Turns {
-    max: usize,
-    free: Arc<Semaphore>,
-}
-
-impl Budget {
-    /// Returns how many [`Turn`]s can exist at once: one per work connection.
-    #[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
-    #[must_use]
-    pub const fn max_turns(&self) -> usize {
-        self.turns.max
-    }
-
-    /// Takes a turn if one is free.
-    #[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
-    #[allow(deprecated, reason = "returns a turn")]
-    #[must_use]
-    pub fn try_turn(&self) -> Option<Turn> {
-        try_acquire(&self.turns.free).map(Turn)
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    #[allow(deprecated, reason = "turns must keep working")]
     fn parts_add_up_to_the_limit_and_listeners_leave_half_of_the_work_connections() {
         for size in SIZES {
             let budget = Budget::new(size).unwrap();
@@ -287,8 +253,6 @@ mod tests {
                 [&budget.short_part, &budget.spare_part, &budget.work_part].map(|part| part.available_permits());
             assert_eq!(parts.iter().sum::<usize>(), budget.size());
             let listeners: Vec<_> = std::iter::from_fn(|| budget.try_listener_permits()).collect();
-            let turns: Vec<_> = std::iter::from_fn(|| budget.try_turn()).collect();
-            assert_eq!(turns.len(), budget.max_turns());
             let [work, extra] =
                 [&budget.work_part, &budget.beyond_guarantee_limit].map(|part| part.available_permits());
             assert!(work >= listeners.len() && listeners.len() >= 2 && (1..work).contains(&extra), "{size}");

@@ -85,21 +85,6 @@ impl Database {
     #[must_use]
     pub fn shared_store(&self, schema: &SchemaName, relay_name: &str) -> PgStore {
         let outbox_limits = OutboxLimits::new(Arc::clone(&self.limits));
-        self.store_with_limits(outbox_limits, schema, relay_name)
-    }
-
-    /// Like [`shared_store`](Self::shared_store), and keeps `turn`, the permission to run a relay, until the store and
-    /// the readers that it has opened are dropped.
-    #[deprecated(since = "0.1.4", note = "use `Database::shared_store`, which needs no turn")]
-    #[allow(deprecated, reason = "takes a turn")]
-    #[must_use]
-    pub fn store(&self, schema: &SchemaName, turn: super::budget::Turn, relay_name: &str) -> PgStore {
-        let super::budget::Turn(permit) = turn;
-        let outbox_limits = OutboxLimits::new(Arc::clone(&self.limits)).holding(permit);
-        self.store_with_limits(outbox_limits, schema, relay_name)
-    }
-
-    fn store_with_limits(&self, outbox_limits: OutboxLimits, schema: &SchemaName, relay_name: &str) -> PgStore {
         let pool = Pool::with_limits(outbox_limits, Arc::clone(&self.connections), schema.clone());
         PgStore::with_pool(pool, &self.config(schema), relay_name.to_owned())
     }
@@ -205,7 +190,7 @@ async fn read_routing_and_backlog(
     conn: &mut PgConnection,
     schema: &SchemaName,
 ) -> Result<(Routing, Vec<routes::Backlog>), QueryError> {
-    let mut read_only_tx = operator::begin_looking(conn, QUERY_TIMEOUT).await?;
+    let mut read_only_tx = operator::begin_read_only(conn, QUERY_TIMEOUT).await?;
     let routing = routes::list(&mut read_only_tx, schema).await?;
     let backlog = routes::backlog(&mut read_only_tx, schema).await?;
     read_only_tx.commit().await?;

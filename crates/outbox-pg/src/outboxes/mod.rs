@@ -14,8 +14,6 @@ mod probe;
 mod remains;
 mod watcher;
 
-#[allow(deprecated, reason = "released API")]
-pub use self::budget::Turn;
 pub use self::budget::{Budget, Reservation};
 pub use self::database::Database;
 pub use self::discovery::{MAX_OUTBOXES, Row};

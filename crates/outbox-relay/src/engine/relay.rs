@@ -193,13 +193,6 @@ impl RelayBuilder {
         self
     }
 
-    /// The earlier form of [`publish`](Self::publish).
-    #[deprecated(since = "0.1.5", note = "use `publish`, which takes the same arguments")]
-    #[must_use]
-    pub fn route(self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
-        self.publish(config, publisher)
-    }
-
     /// Like [`publish`](Self::publish), for a route that uses a custom wake-up source instead of polling.
     #[must_use]
     pub fn route_with_wakeup(

@@ -1,11 +1,10 @@
 //! Configures and assembles a [`PgOutboxes`].
 
 use std::ops::RangeInclusive;
-use std::sync::Arc;
 use std::time::Duration;
 
 use outbox_core::units::format_duration;
-use outbox_core::{ConfigError, Errors, IntoPublisher, Publisher};
+use outbox_core::{ConfigError, Errors, IntoPublisher};
 use outbox_pg::Partition;
 use outbox_pg::outboxes::{Budget, WatcherOptions};
 
@@ -64,13 +63,6 @@ impl PgOutboxesBuilder {
     pub fn publish(mut self, route: impl Into<RouteConfig>, publisher: impl IntoPublisher) -> Self {
         self.relay_factory.add_route(route.into(), publisher.into_publisher());
         self
-    }
-
-    /// The earlier form of [`publish`](Self::publish).
-    #[deprecated(since = "0.1.5", note = "use `publish`, which takes the same arguments")]
-    #[must_use]
-    pub fn route(self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
-        self.publish(config, publisher)
     }
 
     /// Sets the relay's label in `outbox-relay status`. Default `outbox-relay`.

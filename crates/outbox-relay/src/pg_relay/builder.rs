@@ -76,13 +76,6 @@ impl PgRelayBuilder {
         self.route_to(route.into(), Target::Publisher { publisher: publisher.into_publisher(), address: None })
     }
 
-    /// The earlier form of [`publish`](Self::publish).
-    #[deprecated(since = "0.1.5", note = "use `publish`, which takes the same arguments")]
-    #[must_use]
-    pub fn route(self, config: RouteConfig, publisher: Arc<dyn Publisher>) -> Self {
-        self.publish(config, publisher)
-    }
-
     /// Appends a route that sends every event to 1 to 16 destinations, like a [`FanOut`](crate::FanOut). Any of them
     /// can be [queued](Destination::queued).
     ///

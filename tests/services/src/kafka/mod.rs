@@ -25,23 +25,3 @@ pub use crate::process::Detached;
 /// Holds the URL of an existing broker, as `kafka://host:port`. It must be a single node that advertises exactly this
 /// host and port. Tests that stop or reconfigure a broker still start their own.
 pub const URL_VARIABLE: &str = "OUTBOX_TEST_KAFKA_URL";
-
-/// Has no effect: Apache Kafka is a directory of JAR files, not a single executable.
-#[deprecated(note = "use `HOME_VARIABLE`")]
-pub const BIN_VARIABLE: &str = "OUTBOX_TEST_TANSU_BIN";
-
-/// Has no effect: Apache Kafka stores its data on disk and needs no object store.
-#[deprecated(note = "remove it; every `Kafka` keeps its data across restarts")]
-#[derive(Debug)]
-pub struct Objects(());
-
-#[expect(deprecated, reason = "this is the deprecated type's own constructor")]
-impl Objects {
-    /// Starts nothing.
-    ///
-    /// # Errors
-    /// Never fails.
-    pub fn start() -> crate::Result<Self> {
-        Ok(Self(()))
-    }
-}
