@@ -7,12 +7,13 @@
 
 use outbox_core::{Envelope, ErrorKind, Outcome, PublishError, Receipt};
 use outbox_pg::inbox::HandledType;
-use outbox_relay::WAITING_FOR_HANDLER;
 use outbox_relay::source::Admission as _;
 
 use crate::admission::TypeRecord;
 use crate::ignored::find_recorded;
 use crate::skipped::nearest;
+
+const WAITING_FOR_HANDLER: &str = "waiting for a version of the consumer that has the handler";
 
 /// Returns the outcome that makes the relay delete the event, wait for another version or dead-letter the event.
 /// `recorded` has the types of all versions.

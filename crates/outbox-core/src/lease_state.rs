@@ -72,7 +72,8 @@ mod tests {
 
     const RELEASED: &str = concat!(
         r#"{"destination":"0a1b","liveness":"7/1.5/8,9","report":{"destination":"nats","is_ordered":true,"#,
-        r#""keeps_history":false,"published_per_minute":3,"locked":0,"paused_topics":[],"can_deliver":false,"#,
+        r#""keeps_history":false,"published_per_minute":3,"locked":0,"paused_topics":[],"awaits_handler":false,"#,
+        r#""can_deliver":false,"#,
         r#""fault":"refus\u00e9","has_yielded":true},"rank":2,"difference":null,"database_error":null,"breaker":"open","#,
         r#""destination_seconds":5,"destination_error":null,"paused_topics":0,"paused_topic":null,"listener_up":true}"#
     );

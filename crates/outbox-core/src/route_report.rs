@@ -34,27 +34,22 @@ pub struct RouteReport {
     pub locked: u64,
     /// Up to [`MAX_TOPICS`](Self::MAX_TOPICS) paused topics, each with the reason.
     pub paused_topics: Vec<String>,
-    /// Whether the paused topics only wait for another version of a consumer. `None` for releases before 0.1.5.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub awaits_handler: Option<bool>,
+    /// Whether the paused topics only wait for another version of a consumer.
+    pub awaits_handler: bool,
     /// Whole seconds for which every report has had a database error, a paused topic or locked events.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub failing_seconds: Option<u64>,
     /// The problems of the relay's other tasks, such as capture. Only its first route reports them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub problems: Vec<ReportedProblem>,
-    /// The subscription from which the relay fills the outbox. Only its first route reports it.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub source: Option<String>,
-    /// Each subscription. Releases before 0.1.5 do not report it; see [`all_sources`](Self::all_sources).
+    /// The subscriptions from which the relay fills the outbox. Only its first route reports them.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub sources: Vec<SourceReport>,
     /// Each destination of a route that fans out.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub destinations: Vec<DestinationReport>,
-    /// Whether the relay has reached its destination and has no fault. `None` for releases before 0.1.5.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub can_deliver: Option<bool>,
+    /// Whether the relay has reached its destination and has no fault.
+    pub can_deliver: bool,
     /// Why this relay delivers nothing, if another relay might do better.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fault: Option<String>,
@@ -82,20 +77,6 @@ impl RouteReport {
 
     /// The maximum number of entries in [`refused_scheduled`](Self::refused_scheduled).
     pub const MAX_REFUSED: usize = 20;
-
-    /// Returns the state of each subscription from which the relay fills the outbox.
-    #[must_use]
-    pub fn all_sources(&self) -> Vec<SourceReport> {
-        if !self.sources.is_empty() {
-            return self.sources.clone();
-        }
-
-        // Releases before 0.1.5 report one subscription, and list its failure among their other problems.
-        let Some(description) = self.source.clone() else { return Vec::new() };
-        let failure = self.problems.iter().find(|problem| problem.code == "intake_failing");
-        let problem = failure.map(|failure| failure.cause.clone());
-        vec![SourceReport { description, problem, ..SourceReport::default() }]
-    }
 
     /// Serializes to ASCII JSON, like [`Condition::to_json`](crate::Condition::to_json).
     #[must_use]

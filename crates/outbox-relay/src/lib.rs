@@ -130,8 +130,6 @@ pub use pg_relay::{PgRelay, builder::PgRelayBuilder, destination::Destination, h
 pub use publishers::{FanOut, HandlerError, HandlerPublisher, StdoutPublisher, Transform};
 #[cfg(feature = "postgres")]
 pub use service::{Service, shutdown_signal};
-#[doc(hidden)]
-pub use telemetry::problem::WAITING_FOR_HANDLER;
 pub use telemetry::{Counters, DestinationState, Gauges, RouteHealth, RouteStatus, Unrouted};
 pub use wakeup::PollWakeup;
 

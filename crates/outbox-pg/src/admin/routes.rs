@@ -109,8 +109,6 @@ pub struct Member {
     pub name: String,
     /// The relay's version.
     pub version: String,
-    /// Whether the relay obeys pauses. An older version does not, and keeps publishing on a paused route.
-    pub supports_pause: bool,
     /// The relay's latest health report, or the default if it has sent none.
     pub condition: Condition,
     /// The buckets that the relay owns.
@@ -121,7 +119,7 @@ pub struct Member {
     pub is_late: bool,
     /// Whether the relay is waiting for relays with different routes or another address to stop.
     pub is_standby: bool,
-    /// How the relay runs the route. `None` before its first renewal, and for releases before 0.1.2.
+    /// How the relay runs the route. `None` before its first renewal.
     pub report: Option<RouteReport>,
     /// Tells relays with the same name apart.
     pub id: Uuid,
@@ -303,7 +301,6 @@ impl Member {
         let route = row.try_get("route")?;
         let name = row.try_get("name")?;
         let version = row.try_get("version")?;
-        let supports_pause = row.try_get("supports_pause")?;
         let lease_state: Option<&str> = row.try_get("condition")?;
         let buckets: Vec<i16> = row.try_get("buckets")?;
         let renewed = system_time(row.try_get("renewed")?);

@@ -106,20 +106,6 @@ impl InboxQueries {
             Err(error) => Err(store_error("reading the inbox", error)),
         }
     }
-
-    /// Whether a process of this consumer that runs release 0.1.4 has recently received from `subscription`.
-    pub(super) async fn has_untracked_replica(
-        &self,
-        conn: &mut PgConnection,
-        queue: &SchemaName,
-        subscription: &str,
-    ) -> Result<bool, StoreError> {
-        let sql = self.inbox.sql(include_str!("sql/replicas_untracked.sql"));
-        let query = statement::query(AssertSqlSafe(sql)).bind(&*self.consumer).bind(subscription).bind(queue.as_str());
-        let (is_found,) =
-            session::fetch_one(conn, query).await.map_err(|error| store_error("reading the replicas", error))?;
-        Ok(is_found)
-    }
 }
 
 /// Replaces `{schema}` with the queue's schema, and `{inbox}` with that of the inbox.

@@ -254,18 +254,6 @@ impl LocalQueue {
         self.inbox.has_received(conn, within).await
     }
 
-    /// Whether an untracked replica has recently received from `subscription`.
-    ///
-    /// An untracked replica is a process of the consumer that runs release 0.1.4, which does not update the
-    /// [`positions`](Self::positions). Such replicas exist during a rolling upgrade.
-    ///
-    /// # Errors
-    /// Returns the database error.
-    #[doc(hidden)]
-    pub async fn has_untracked_replica(&self, conn: &mut PgConnection, subscription: &str) -> Result<bool, StoreError> {
-        self.inbox.has_untracked_replica(conn, &self.schema, subscription).await
-    }
-
     /// Adds the entries that the inbox lacks, without queueing any event.
     ///
     /// # Errors

@@ -80,7 +80,7 @@ pub(super) async fn register_standby(
 
     let mut state = relay.reports.build_lease_state(route, Condition { difference, ..Condition::default() });
     if !is_substitute && let Some(report) = &mut state.report {
-        report.can_deliver = Some(false);
+        report.can_deliver = false;
     }
 
     let query = statement::query(AssertSqlSafe(&*sql.register_standby))

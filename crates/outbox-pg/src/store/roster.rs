@@ -88,11 +88,11 @@ impl Roster {
         for other in self.others.into_iter().filter(|other| !other.is_overdue) {
             let report = other.state.report.unwrap_or_default();
             match other.other_routes {
-                None => peers.add(&other.state.condition, &report),
+                None => peers.add(&report),
                 Some(fingerprint) => {
                     peers.other_routes_are_active |= other.owns_buckets;
                     let routes = with_other_routes.entry((fingerprint, other.name)).or_default();
-                    routes.push((other.state.condition, report));
+                    routes.push(report);
                 }
             }
         }

@@ -19,7 +19,7 @@ fn relay(database: &Database, address: Option<&str>) -> PgStore {
 fn report(address: Option<&str>) -> RouteReport {
     let mut report = RouteReport::default();
     report.address = address.map(str::to_owned);
-    report.can_deliver = Some(true);
+    report.can_deliver = true;
     report
 }
 
@@ -72,7 +72,7 @@ async fn relay_with_an_outage_has_no_substitute_at_another_address() {
     let production = relay(&database, Some("a"));
     let owned = join(&production).await;
     let mut failing = report(Some("a"));
-    failing.can_deliver = Some(false);
+    failing.can_deliver = false;
     failing.fault = Some("connection refused".to_owned());
     production.set_report("orders", failing);
 

@@ -4,8 +4,7 @@ use outbox_core::{Position, Span};
 use outbox_fixtures::wait::until;
 use outbox_pg::SchemaName;
 use outbox_pg::inbox::{
-    Advance, ConsumerMigrations, Inbox, Jump, JumpKind, LocalQueue, Mark, Replicas, Revision, SchemaClaim,
-    SubscriptionKey,
+    Advance, ConsumerMigrations, Inbox, Jump, JumpKind, LocalQueue, Mark, Revision, SubscriptionKey,
 };
 use sqlx::PgConnection;
 use uuid::Uuid;
@@ -130,21 +129,4 @@ async fn every_jump_is_audited_and_a_certain_gap_stays_certain() {
     let [gap] = queue.positions().gaps(&mut conn).await.unwrap().try_into().unwrap();
     assert_eq!((gap.range().as_str(), gap.is_certain), ("1 to 2", true));
     assert_eq!(number(&mut conn, "SELECT count(DISTINCT action) FROM outbox.audit").await, 2);
-}
-
-#[tokio::test]
-async fn replica_that_claims_only_its_subscription_stores_no_positions() {
-    let (_database, mut conn, queue) = prepared("positions_untracked").await;
-    let claim = SchemaClaim::new(SchemaName::default(), "billing", &["orders"], None);
-
-    let current = Replicas::new(&Inbox::default());
-    current.claim_schema(&mut conn, &claim).await.unwrap();
-    current.claim(&mut conn, "billing", "orders", false).await.unwrap();
-    assert!(!queue.has_untracked_replica(&mut conn, "orders").await.unwrap());
-
-    let former = Replicas::new(&Inbox::default());
-    former.claim(&mut conn, "billing", "orders", false).await.unwrap();
-    former.release(&mut conn).await.unwrap();
-    assert!(queue.has_untracked_replica(&mut conn, "orders").await.unwrap());
-    assert!(!queue.has_untracked_replica(&mut conn, "refunds").await.unwrap());
 }

@@ -110,16 +110,12 @@ impl OutboxFacts<'_> {
             return Diagnosis::new(cause, None);
         };
 
-        // A relay of an older version ignores pauses, so a pause does not explain why its events wait.
-        let owner = self.owner(event, route);
-        if let Some(pause) = self.routing.pause_of(route)
-            && owner.is_none_or(|owner| owner.supports_pause)
-        {
+        if let Some(pause) = self.routing.pause_of(route) {
             let cause = if pause.is_cutover { Cause::CutoverDraining } else { Cause::RoutePaused };
             return Diagnosis::new(cause, Some(&pause.reason));
         }
 
-        match owner {
+        match self.owner(event, route) {
             Some(owner) => self.diagnose_owned(event, route, owner),
             None if self.local.is_tenant() => self.diagnose_in_sleeping_outbox(event, route),
             None => self.diagnose_unowned(route),

@@ -9,8 +9,7 @@ use outbox_pg::routes::Routing;
 use crate::command_line;
 use crate::problems::Subject;
 
-/// The caller's configuration, which may differ from the relays'. It applies only where no relay has reported: none is
-/// running, or they are of a release before 0.1.2.
+/// The caller's configuration, which may differ from the relays'. It applies only where no relay has reported.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct LocalConfig {
     /// Each route's name, and whether it is ordered.

@@ -12,16 +12,12 @@ use super::error::{AdminError, ErrorCode, Result};
 use super::escape::excerpt;
 use super::local::LocalConfig;
 use super::request::{BACKFILL_REASON, RouteChange};
-use super::routes::{RouteChanged, active_routes, outdated_relay_warnings};
+use super::routes::{RouteChanged, active_routes, unaware_relays};
 use crate::command_line::quoted;
 
 /// How long to wait for relays to see a pause. They read it when they renew their lease, every 5 s by default.
 const PAUSE_WAIT: Duration = Duration::from_secs(7);
 const PAUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-
-/// A relay reads the pauses when it renews its lease. A pause is timestamped before it commits, so a renewal within
-/// this margin after that time does not prove that the relay has seen it.
-const COMMIT_MARGIN: Duration = Duration::from_millis(250);
 
 /// Pauses or resumes a route without waiting for its relays.
 pub(super) async fn store_change(
@@ -70,8 +66,7 @@ pub(super) async fn wait_for_relays(database: &mut Database, route: &str) -> Res
         let unaware = unaware_relays(&routing, route);
 
         if unaware.is_empty() || Instant::now() >= deadline {
-            // A relay that is too old to obey a pause is not waited for, but gets a warning too.
-            return Ok([outdated_relay_warnings(&routing, route), unaware].concat());
+            return Ok(unaware);
         }
         sleep(PAUSE_POLL_INTERVAL).await;
     }
@@ -86,20 +81,6 @@ pub(crate) fn describe_unaware_relay(relay: &UnawareRelay) -> String {
         "the memory of relay {name}, which can still send deleted events; run \
          `outbox-relay routes pause {route} --reason deletion`, and then `outbox-relay routes resume {route}`"
     )
-}
-
-/// Warnings for the relays that have not read the route's pause yet.
-fn unaware_relays(routing: &Routing, route: &str) -> Vec<String> {
-    let Some(pause) = routing.pause_of(route) else { return Vec::new() };
-
-    let mut warnings = Vec::new();
-    for member in routing.members.iter().filter(|member| member.route == route && member.supports_pause) {
-        let has_read = member.renewed.duration_since(pause.since).is_ok_and(|age| age > COMMIT_MARGIN);
-        if !has_read {
-            warnings.push(format!("relay {} has not seen the pause yet and may publish until it does", member.name));
-        }
-    }
-    warnings
 }
 
 /// Fails unless the route is active, paused, or in the caller's configuration, which may not be deployed yet.

@@ -9,9 +9,10 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Add as _;
+use std::time::Duration;
 
 use outbox_core::{Filter, RouteReport, Routes, rfc3339_micros};
-use outbox_pg::routes::{Backlog, Member, Routing};
+use outbox_pg::routes::{Backlog, Routing};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -20,6 +21,10 @@ use super::diagnosis::Diagnosis;
 use super::local::reports_of_live_relays;
 use super::response::Count;
 use crate::problems::{Code, Problem, relays};
+
+/// A relay reads the pauses when it renews its lease. A pause is timestamped before it commits, so a renewal within
+/// this margin after that time does not prove that the relay has seen it.
+const COMMIT_MARGIN: Duration = Duration::from_millis(250);
 
 const MAX_UNROUTED_TYPES: usize = 20;
 
@@ -58,7 +63,7 @@ pub(crate) struct Route {
     pub(crate) pause: Option<Pause>,
     /// A delivery problem other than a pause.
     pub(crate) problem: Option<Diagnosis>,
-    /// A warning for each live relay that ignores the route's pause.
+    /// A warning for each live relay that has not seen the route's pause yet.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -97,7 +102,7 @@ pub(crate) struct UnroutedType {
 pub(crate) struct RouteChanged {
     /// `false` if the route was already in the requested state.
     pub(crate) changed: bool,
-    /// A warning for each live relay that ignores the route's pause, and for a reason or actor over 500 characters.
+    /// A warning for each live relay that has not seen the route's pause yet, and for a reason or actor over 500 characters.
     pub(crate) warnings: Vec<String>,
 }
 
@@ -211,12 +216,6 @@ impl Route {
         &self.destinations
     }
 
-    /// Whether a relay is too old to obey the route's pause.
-    pub(crate) const fn has_relay_ignoring_pause(&self) -> bool {
-        // Such a relay is the only thing that a route warns of.
-        !self.warnings.is_empty()
-    }
-
     pub(crate) fn fans_out_to(&self, name: &str) -> bool {
         self.fan_out.iter().any(|destination| destination.name == name)
     }
@@ -227,7 +226,6 @@ impl Route {
             actor: pause.actor.clone(),
             since: rfc3339_micros(pause.since),
         });
-        let warnings = if pause.is_some() { outdated_relay_warnings(routing, name) } else { Vec::new() };
 
         let reports: Vec<&RouteReport> = reports_of_live_relays(routing, name).collect();
         let has_reports = !reports.is_empty();
@@ -255,7 +253,7 @@ impl Route {
             paused_topics: sorted_distinct(reports.iter().flat_map(|report| &report.paused_topics)),
             pause,
             problem: None,
-            warnings,
+            warnings: unaware_relays(routing, name),
         }
     }
 }
@@ -322,16 +320,18 @@ pub(super) fn active_routes(routing: &Routing) -> impl Iterator<Item = (&str, &F
     routing.routes.iter().flat_map(Routes::iter)
 }
 
-/// Warnings for the route's relays that are too old to obey a pause.
-pub(super) fn outdated_relay_warnings(routing: &Routing, route: &str) -> Vec<String> {
-    routing
-        .members
-        .iter()
-        .filter(|member| member.route == route && !member.supports_pause)
-        .map(|Member { name, version, .. }| {
-            format!("relay {name} (version {version}) is too old to pause and keeps publishing; upgrade or stop it")
-        })
-        .collect()
+/// Warnings for the relays that have not read the route's pause yet.
+pub(super) fn unaware_relays(routing: &Routing, route: &str) -> Vec<String> {
+    let Some(pause) = routing.pause_of(route) else { return Vec::new() };
+
+    let mut warnings = Vec::new();
+    for member in routing.members.iter().filter(|member| member.route == route) {
+        let has_read = member.renewed.duration_since(pause.since).is_ok_and(|age| age > COMMIT_MARGIN);
+        if !has_read {
+            warnings.push(format!("relay {} has not seen the pause yet and may publish until it does", member.name));
+        }
+    }
+    warnings
 }
 
 fn per_second(per_minute: u64) -> f64 {

@@ -4,7 +4,6 @@
 
 use std::time::Duration;
 
-use outbox_core::RouteReport;
 use outbox_pg::routes::Routing;
 use outbox_pg::wal::CaptureStatus;
 use outbox_pg::{SchemaName, status};
@@ -65,7 +64,7 @@ impl Status {
             counts.owners.into_iter().map(|row| Owner::new(row, active_fingerprint.as_deref(), &routing)).collect();
 
         let reports = routing.members.iter().filter_map(|member| member.report.as_ref());
-        let subscriptions = Subscription::combine(reports.flat_map(RouteReport::all_sources));
+        let subscriptions = Subscription::combine(reports.flat_map(|report| report.sources.clone()));
 
         Self {
             schema: schema.as_str().to_owned(),

@@ -183,15 +183,14 @@ impl Yielding {
         report.fault = fault.map(|fault| fault.cause.clone());
 
         if let Some(fault) = fault {
-            report.can_deliver = Some(false);
+            report.can_deliver = false;
             report.is_refused = fault.is_refusal();
         } else if self.failed_handler.is_some() {
-            report.can_deliver = Some(false);
+            report.can_deliver = false;
             report.is_refused = true;
         } else {
-            // Until a health check or a publish has completed, the relay does not claim that it can deliver. It must
-            // not report `None`, which peers take for the report of an older release.
-            report.can_deliver = Some(own.is_known);
+            // Until a health check or a publish has completed, the relay does not claim that it can deliver.
+            report.can_deliver = own.is_known;
             report.is_refused = false;
         }
 

@@ -95,11 +95,7 @@ impl Components {
 impl ProblemSource for Components {
     fn complete(&self, report: &mut RouteReport) {
         report.problems = self.problems().into_iter().map(to_reported).collect();
-
-        // `source` is the older field, which has room for only one subscription.
-        let sources: Vec<SourceReport> = self.all.iter().flat_map(|component| component.sources()).collect();
-        report.source = sources.first().map(|source| source.description.clone());
-        report.sources = sources;
+        report.sources = self.all.iter().flat_map(|component| component.sources()).collect();
     }
 }
 

@@ -11,7 +11,7 @@ use outbox_core::{BreakerState, RouteReport};
 use outbox_pg::routes::{Member, Routing};
 
 use crate::RouteStatus;
-use crate::telemetry::problem::{Code, Problem, WAITING_FOR_HANDLER, describe_relay};
+use crate::telemetry::problem::{Code, Problem, describe_relay};
 
 /// Whether a relay has ever run on the outbox. The first one stores the routes, which are unknown until then.
 #[cfg(feature = "admin")]
@@ -111,7 +111,7 @@ fn is_on_trial(routing: &Routing, member: &Member, report: &RouteReport) -> bool
 
 fn paused_topics_problem(routing: &Routing, member: &Member, report: &RouteReport) -> Option<Problem> {
     // A paused route does not probe its topics, so their errors may be out of date.
-    if member.supports_pause && routing.pause_of(&member.route).is_some() {
+    if routing.pause_of(&member.route).is_some() {
         return None;
     }
     // Nor does one whose circuit breaker is open. A broker that is stopping may have reported its topics as missing.
@@ -119,11 +119,7 @@ fn paused_topics_problem(routing: &Routing, member: &Member, report: &RouteRepor
         return None;
     }
     let first = member.condition.paused_topic.as_ref()?;
-
-    // The topics may only be waiting for a version of the consumer that has their handler. Releases before 0.1.5 have
-    // no field for that, and say so only in the text.
-    let awaits_handler = report.awaits_handler.unwrap_or_else(|| first.contains(WAITING_FOR_HANDLER));
-    Some(Problem::of_paused_topics(member.condition.paused_topics, first, awaits_handler))
+    Some(Problem::of_paused_topics(member.condition.paused_topics, first, report.awaits_handler))
 }
 
 /// Returns when a delivery problem began, if the relay has reported that.

@@ -13,14 +13,11 @@ use super::tracker::{Proposal, Tracker};
 #[derive(Debug)]
 pub(super) struct PositionTable {
     subscription: SubscriptionKey,
-    /// Whether a replica of an earlier release has received recently. Such a replica is *untracked*: it stores no
-    /// positions. This is assumed at first, and each checkpoint asks again until the answer is no.
-    has_untracked_replica: bool,
 }
 
 impl PositionTable {
     pub(super) const fn new(subscription: SubscriptionKey) -> Self {
-        Self { subscription, has_untracked_replica: true }
+        Self { subscription }
     }
 
     /// Returns how a batch advances the positions, or `None` if the subscriber reports none.
@@ -32,16 +29,12 @@ impl PositionTable {
     }
 
     pub(super) async fn checkpoint(
-        &mut self,
+        &self,
         queue: &LocalQueue,
         connection: &mut PgConnection,
         tracker: &Tracker,
     ) -> Result<Checkpoint, StoreError> {
         let positions = queue.positions();
-        if self.has_untracked_replica {
-            self.has_untracked_replica = queue.has_untracked_replica(connection, &self.subscription.name).await?;
-        }
-
         let proposal = self.commit_proposal(&positions, connection, tracker).await?;
         let gaps = positions.gaps(connection).await?;
         Ok(Checkpoint { proposal, gaps })
@@ -57,7 +50,7 @@ impl PositionTable {
         // `Positions::revise` calls `decide` between its read and its write, but returns nothing of the result.
         let mut saved_proposal = None;
         let decide = |stored_positions| {
-            let proposal = tracker.propose(stored_positions, self.has_untracked_replica);
+            let proposal = tracker.propose(stored_positions);
             let revision = proposal.revision();
             saved_proposal = Some(proposal);
             revision

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use outbox_core::{
-    Acquisition, Buckets, Condition, Ownership, Peers, Renewal, RouteReport, Routes, Selection, Standing, fair_share,
+    Acquisition, Buckets, Ownership, Peers, Renewal, RouteReport, Routes, Selection, Standing, fair_share,
 };
 use tokio::time::Instant;
 use uuid::Uuid;
@@ -37,7 +37,6 @@ struct Member {
     /// The relay's complete route configuration.
     routes: Routes,
     /// What the relay stored when it joined or last renewed its lease.
-    condition: Condition,
     report: RouteReport,
 }
 
@@ -154,15 +153,7 @@ impl Owners {
         }
         route.free_after_restart(owner);
         let (joined, routes) = (self.joined, selection.routes().clone());
-        let member = Member {
-            lease_end: now + lease,
-            joined,
-            started_at: now,
-            shares_until: None,
-            routes,
-            condition: Condition::default(),
-            report,
-        };
+        let member = Member { lease_end: now + lease, joined, started_at: now, shares_until: None, routes, report };
         route.members.insert(owner, member);
         let joining =
             Ownership { selection: selection.clone(), owner, lease, tokens: BTreeMap::new(), deaths: BTreeMap::new() };
@@ -189,17 +180,10 @@ impl Owners {
         is_member.then_some(route)
     }
 
-    pub(super) fn renew(
-        &mut self,
-        ownership: &Ownership,
-        condition: &Condition,
-        report: RouteReport,
-        now: Instant,
-    ) -> Renewal {
+    pub(super) fn renew(&mut self, ownership: &Ownership, report: RouteReport, now: Instant) -> Renewal {
         let Some(route) = self.member(ownership) else { return Renewal::Lost };
         if let Some(member) = route.members.get_mut(&ownership.owner) {
             member.lease_end = now + ownership.lease;
-            member.condition = condition.clone();
             member.report = report;
             if member.report.has_yielded {
                 member.shares_until = None;
@@ -215,7 +199,7 @@ impl Owners {
         let mut peers = Peers::default();
         for (id, member) in self.routes.get(route).into_iter().flat_map(|route| &route.members) {
             if *id != own && member.lease_end > now {
-                peers.add(&member.condition, &member.report);
+                peers.add(&member.report);
             }
         }
         peers

@@ -288,9 +288,9 @@ impl Store for MemoryStore {
         self.connection.call(Call::TakeMore, |tables, now| tables.owners.take_more(ownership, now)).await
     }
 
-    async fn renew(&self, ownership: &Ownership, condition: &Condition) -> Result<Renewal, StoreError> {
+    async fn renew(&self, ownership: &Ownership, _condition: &Condition) -> Result<Renewal, StoreError> {
         let report = self.connection.report(ownership.route());
-        self.connection.call(Call::Renew, |tables, now| tables.owners.renew(ownership, condition, report, now)).await
+        self.connection.call(Call::Renew, |tables, now| tables.owners.renew(ownership, report, now)).await
     }
 
     async fn give_back(&self, ownership: &Ownership, buckets: Buckets) -> Result<(), StoreError> {

@@ -127,36 +127,6 @@ async fn ordinary_operation_raises_no_gap(broker: &str, options: &str) {
     assert_eq!(service.db.psql(JUMPS), "");
 }
 
-/// A bare subscriber stands in for a replica of 0.1.4, which claims its subscription and stores no positions.
-async fn upgrade_from_a_release_without_positions_raises_no_gap(broker: &str) {
-    let mut service = Service::new(broker, "").await;
-    let mut former = outbox_relay::url::subscriber(&service.url).unwrap();
-    let name = former.subscription().unwrap();
-    service
-        .db
-        .psql(&format!("INSERT INTO inbox.replicas VALUES (gen_random_uuid(), 'source:consumer_billing', '{name}')"));
-    let raw = Connected(service.subscription.clone(), service.subscription.publisher());
-
-    // The second round finds a position that the former release has left behind.
-    for _ in 0..2 {
-        raw.publish_raw("former").await;
-        until("the former release has acknowledged it", async || {
-            let batch = former.receive(100).await.unwrap_or_default();
-            let is_acknowledged = former.acknowledge().await.is_ok();
-            is_acknowledged && batch.iter().any(|message| matches!(message, Delivery::Undecodable(_)))
-        })
-        .await;
-        former.close().await;
-
-        let replica = service.start().await;
-        service.send(10).await;
-        service.expect_all().await;
-        assert_eq!(replica.stop().await, Some(0));
-        former = outbox_relay::url::subscriber(&service.url).unwrap();
-    }
-    assert_eq!(service.db.psql(JUMPS), "");
-}
-
 async fn replica_without_a_database_gives_up_its_share(broker: &str) {
     let mut service = Service::new(broker, "").await;
     let network = FaultProxy::start(service.db.authority()).await.unwrap();

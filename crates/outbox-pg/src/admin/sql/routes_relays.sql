@@ -1,7 +1,7 @@
 -- Called by: routes::list. Lists the live relays and the buckets that they own. A relay renews after a third of its
 -- lease, so it is late once two thirds have passed. It is on standby if its routes are not the active ones.
 -- Index: buckets_pkey (64 rows per relay). Locks: AccessShareLock.
-SELECT r.route, r.name, r.version, r.supports_pause, r.condition::text,
+SELECT r.route, r.name, r.version, r.condition::text,
        ARRAY(SELECT b.bucket FROM {schema}.buckets AS b WHERE b.route = r.route AND b.owner = r.id) AS buckets,
        (extract(epoch FROM coalesce(r.renewed_at, r.started_at)) * 1000000)::bigint AS renewed,
        clock_timestamp() - coalesce(r.renewed_at, r.started_at) > 2 * (r.lease_end - clock_timestamp()) AS is_late,

@@ -48,7 +48,7 @@ use axum::http::header::{
 use axum::http::{StatusCode, Uri};
 use axum::middleware::{from_fn_with_state, map_response};
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::{MethodRouter, any, get, post};
+use axum::routing::{MethodRouter, get, post};
 use axum::{Extension, Router};
 
 use self::layout::Page;
@@ -126,7 +126,6 @@ fn public_routes(directory: &Directory) -> Routes {
     let routes = assets("/ui")
         .route("/", get(async |OriginalUri(uri)| redirect_below(&uri, "ui/")))
         .route("/ui", get(async |OriginalUri(uri)| redirect_below(&uri, "")))
-        .route("/ui/routes/change", any(redirect_old_route_change))
         .route("/ui/login", post(login::sign_in).get(async || Redirect::to("./")))
         .route("/ui/logout", post(login::sign_out));
     if directory.is_single() {
@@ -163,11 +162,6 @@ fn redirect_below(uri: &Uri, path: &str) -> Redirect {
         "" => Redirect::to(&format!("./{path}")),
         last => Redirect::to(&format!("./{last}/{path}")),
     }
-}
-
-/// Redirects `/ui/routes/change`, the address in release 0.1.1, to `/ui/route-change`.
-async fn redirect_old_route_change(uri: Uri) -> Redirect {
-    Redirect::temporary(&format!("../route-change?{}", uri.query().unwrap_or_default()))
 }
 
 async fn not_found() -> Page {

@@ -54,7 +54,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>, par
 
     let body = html! {
         (heading(text(&route.name), routes::filter_cell(&route), actions(&route, &user)))
-        @for warning in &route.warnings { (notice(Tone::Bad, text(warning))) }
+        @for warning in &route.warnings { (notice(Tone::Warn, text(warning))) }
         @if relays_disagree { (notice(Tone::Bad, ADDRESSES_DIFFER)) }
         (card("Delivery", "as the running relays report it", facts(&route)))
         @if !route.fan_out.is_empty() { (fan_out_card(&route)) }

@@ -38,7 +38,7 @@ pub(super) async fn page(call: OutboxCall, Extension(user): Extension<User>) -> 
         (heading("Routes", "Each event goes to the first route that matches.", NO_ACTIONS))
         @for route in &routes.items {
             @for warning in &route.warnings {
-                (notice(Tone::Bad, text(&format!("{}: {warning}", route.name))))
+                (notice(Tone::Warn, text(&format!("{}: {warning}", route.name))))
             }
         }
         .card { (list(&routes, &user)) }
@@ -178,7 +178,7 @@ pub(super) fn state_cell(route: &Route) -> Markup {
 
     html! {
         @if let Some(pause) = &route.pause {
-            (badge(Tone::Warn, if route.has_relay_ignoring_pause() { "Partly paused" } else { "Paused" }))
+            (badge(Tone::Warn, "Paused"))
             small { (text(&pause.reason)) " · " (text(&pause.actor)) ", " (time(&pause.since)) }
         }
         @if let Some(problem) = &route.problem {

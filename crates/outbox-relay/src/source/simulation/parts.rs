@@ -194,7 +194,7 @@ impl Database for SimulatedDatabase {
             let current_log = world.current_log;
             let (tables, server) = world.reached_by(self.replica)?;
             let marks = Marks { rows: tables.marks.clone(), server: server.to_string() };
-            let proposal = tracker.propose(marks, false);
+            let proposal = tracker.propose(marks);
             let revision = proposal.revision();
             for mark in revision.marks {
                 let log = mark.log.as_ref().map_or(current_log, |log| log.parse().unwrap());

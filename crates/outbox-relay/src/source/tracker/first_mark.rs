@@ -20,8 +20,6 @@ pub(super) struct UnmarkedPartition<'a, 'm> {
     /// What the broker holds, by partition.
     pub(super) logs: &'a BTreeMap<String, Log>,
     pub(super) ranges: &'a PendingRanges,
-    /// Whether an old release, which stores messages without moving the marks, has run recently.
-    pub(super) is_upgrading: bool,
     pub(super) conditions: Conditions<'a>,
 }
 
@@ -42,9 +40,8 @@ impl<'a> UnmarkedPartition<'a, '_> {
             return Some(self.first_mark_of_added_partition(first_available));
         }
 
-        // Nothing before `next_to_read` is lost if the subscription is about to be created there, or if an old release
-        // has stored those messages without a mark.
-        if matches!(cursor, Cursor::Missing(_)) || self.is_upgrading {
+        // Nothing before `next_to_read` is lost if the subscription is about to be created there.
+        if matches!(cursor, Cursor::Missing(_)) {
             return Some(self.mark_at(next_to_read));
         }
 

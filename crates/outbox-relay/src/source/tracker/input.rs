@@ -15,6 +15,4 @@ pub(super) struct Input<'a> {
     pub(super) broker: &'a BrokerState,
     /// What the broker has deleted, and where the subscriber continues.
     pub(super) pending: &'a PendingRanges,
-    /// Whether an earlier release, which stores messages without moving the marks, has run recently.
-    pub(super) is_upgrading: bool,
 }

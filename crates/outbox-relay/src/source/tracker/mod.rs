@@ -96,17 +96,8 @@ impl Tracker {
     }
 
     /// Decides how the marks that a checkpoint has just read must change.
-    ///
-    /// `is_upgrading` is whether an earlier release, which moves no marks, has recently received from this
-    /// subscription.
-    pub(super) fn propose(&self, all_marks: Marks, is_upgrading: bool) -> Proposal {
-        let input = Input {
-            all_marks: &all_marks,
-            names: &self.names,
-            broker: &self.broker,
-            pending: &self.pending,
-            is_upgrading,
-        };
+    pub(super) fn propose(&self, all_marks: Marks) -> Proposal {
+        let input = Input { all_marks: &all_marks, names: &self.names, broker: &self.broker, pending: &self.pending };
 
         let decision = match self.last_report {
             // This also detects a recreated or truncated log, whose mark no longer fits the survey. But a mark that

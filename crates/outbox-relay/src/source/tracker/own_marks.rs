@@ -28,9 +28,7 @@ impl<'a> OwnMarks<'a> {
 
         let conditions = Conditions {
             current_server: &input.all_marks.server,
-            // A broker that drops acknowledged messages moves the subscription without moving the marks. So does an
-            // earlier release of this software.
-            expects_subscription_ahead: input.broker.drops_acknowledged || input.is_upgrading,
+            expects_subscription_ahead: input.broker.drops_acknowledged,
         };
 
         Self { input, furthest_marks, conditions }
@@ -79,7 +77,6 @@ impl<'a> OwnMarks<'a> {
             furthest_marks: &self.furthest_marks,
             logs: &self.input.broker.logs,
             ranges: self.input.pending,
-            is_upgrading: self.input.is_upgrading,
             conditions: self.conditions,
         };
         unmarked.first_mark(cursor)

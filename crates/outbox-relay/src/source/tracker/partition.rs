@@ -157,10 +157,8 @@ impl<'a> MarkDraft<'a> {
 pub(super) struct Conditions<'a> {
     /// Identifies the database server. It changes with every restart, failover and restore, and is never empty.
     pub(super) current_server: &'a str,
-    /// Whether it is normal for the subscription to be ahead of the mark. There are two such cases:
-    ///
-    /// - The broker drops acknowledged messages. Such a broker also moves the subscription by itself.
-    /// - A replica still runs an earlier release of this software, which stores messages without moving the mark.
+    /// Whether it is normal for the subscription to be ahead of the mark. A broker that drops acknowledged messages
+    /// moves the subscription by itself.
     pub(super) expects_subscription_ahead: bool,
 }
 

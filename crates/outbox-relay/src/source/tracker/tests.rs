@@ -34,7 +34,7 @@ impl Consumer {
     }
 
     fn checkpoint(&mut self) -> AfterCheckpoint {
-        let proposal = self.tracker.propose(self.marks.clone(), false);
+        let proposal = self.tracker.propose(self.marks.clone());
         let revision = proposal.revision();
         for mark in revision.marks {
             upsert(&mut self.marks, mark);

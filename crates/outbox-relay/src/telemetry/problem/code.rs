@@ -1,14 +1,14 @@
 //! The kinds of problem. Their names are a public contract, which `docs/operations/README.md` lists.
 
 /// Defines [`Code`] and its methods from one table, so that everything about a code stands in one place. Each entry is
-/// `Variant(number) = "name", Severity, "summary", "remedy";`, in which the number is optional.
+/// `Variant = "name", Severity, "summary", "remedy";`.
 macro_rules! codes {
-    ($($variant:ident $(($number:literal))? = $name:literal, $severity:ident, $summary:literal, $remedy:literal;)*) => {
+    ($($variant:ident = $name:literal, $severity:ident, $summary:literal, $remedy:literal;)*) => {
         /// The kind of a problem.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
         #[non_exhaustive]
         pub enum Code {
-            $(#[doc = $summary] $variant $(= $number)?,)*
+            $(#[doc = $summary] $variant,)*
         }
 
         impl Code {
@@ -41,16 +41,14 @@ macro_rules! codes {
             }
 
             /// Returns the position in [`ALL`](Self::ALL).
-            pub(crate) fn rank(self) -> usize {
-                Self::ALL.iter().take_while(|code| **code != self).count()
+            pub(crate) const fn rank(self) -> usize {
+                self as usize
             }
         }
     };
 }
 
-// The entries are ordered by urgency. Users can cast a `Code` to an integer, so a released variant must keep its
-// number. A code that is inserted between others needs an explicit, unused number, and the next entry must state its
-// own.
+// The entries are ordered by urgency.
 codes! {
     DiscoveryFailing = "discovery_failing", Error, "Discovery is failing",
         "Fix the source of outboxes. Those that it listed before are still served.";
@@ -72,17 +70,17 @@ codes! {
     IntakeFailing = "intake_failing", Error, "A source is not receiving",
         "Fix the cause. If a queue, stream or topic is missing, `outbox-relay provision` shows which. Messages wait at \
          the broker unless another replica receives them.";
-    MessagesUndecodable(29) = "messages_undecodable", Error, "Messages cannot be decoded",
+    MessagesUndecodable = "messages_undecodable", Error, "Messages cannot be decoded",
         "`outbox-relay dead-letters list --kind undecodable` lists the messages. Correct the source's `format` or \
          `mapping`, restart it, and then run `outbox-relay dead-letters redrive --kind undecodable`.";
-    MessagesLost(31) = "messages_lost", Error, "Received messages have a gap",
+    MessagesLost = "messages_lost", Error, "Received messages have a gap",
         "`outbox-relay inbox verify --since 24h` finds the missing events, and prints the command that sends them \
          again; add --producer FILE if another service publishes them. Raise the broker's retention. Then run \
          `outbox-relay gaps acknowledge`.";
-    QueueStuck(25) = "queue_stuck", Error, "A former queue cannot be delivered",
+    QueueStuck = "queue_stuck", Error, "A former queue cannot be delivered",
         "Fix the cause, or restore the destination with `queue = true`. Discard the queue's events only if they are \
          not needed.";
-    Stalled(8) = "stalled", Error, "Delivery has stalled",
+    Stalled = "stalled", Error, "Delivery has stalled",
         "`outbox-relay events list` shows the events that wait. Look for a hanging destination or a locked table, and \
          read the relays' logs.";
     Blocked = "blocked", Error, "Blocked events",
@@ -90,49 +88,49 @@ codes! {
          that have only used up their attempts are retried automatically; for the others, run \
          `outbox-relay blocked retry --all`. If an event can never be sent, skip it so that its aggregate can \
          continue.";
-    ScheduledRefused(45) = "scheduled_refused", Error, "A scheduled event is refused",
+    ScheduledRefused = "scheduled_refused", Error, "A scheduled event is refused",
         "Change the constraint or trigger on `events`, correct the row in `scheduled`, or cancel the event. Its \
          aggregate's later scheduled events wait until then, and follow automatically.";
-    UnsafeDatabase(33) = "unsafe_database", Error, "The database can lose or reorder events",
+    UnsafeDatabase = "unsafe_database", Error, "The database can lose or reorder events",
         "Apply the remedy in the cause. Delivery continues meanwhile.";
 
-    Stale(10) = "stale", Warning, "Health is unknown",
+    Stale = "stale", Warning, "Health is unknown",
         "If this persists, run `outbox-relay check --connect`.";
     DiscoveryEmpty = "discovery_empty", Warning, "A source lists no outboxes",
         "Check the patterns, query or list in `[outboxes]`.";
-    RelayYielded(28) = "relay_yielded", Warning, "A relay has yielded",
+    RelayYielded = "relay_yielded", Warning, "A relay has yielded",
         "It cannot deliver, so it leaves its buckets to the other relays. Fix its configuration or network, or roll \
          back. It returns automatically.";
-    RelayLate(12) = "relay_late", Warning, "A relay is late",
+    RelayLate = "relay_late", Warning, "A relay is late",
         "It has missed a lease renewal. If it has crashed, another relay takes over when the lease expires.";
     RowsLocked = "rows_locked", Warning, "Sent rows are locked",
         "End the transaction that locks them, or look for a rejected deletion in the relay's log.";
-    CrashIsolation(35) = "crash_isolation", Warning, "Events are being tested after crashes",
+    CrashIsolation = "crash_isolation", Warning, "Events are being tested after crashes",
         "This ends by itself, and an event that crashes the process fails permanently. If the process was killed, \
          check its memory limit and its time to shut down.";
-    HandlerMissing(23) = "handler_missing", Warning, "Events wait for a handler",
+    HandlerMissing = "handler_missing", Warning, "Events wait for a handler",
         "Finish the deploy. After a rollback, `outbox-relay handlers list` gives the command that turns them into dead \
          letters to redrive later.";
-    IdsShared(30) = "ids_shared", Warning, "Different events share an ID",
+    IdsShared = "ids_shared", Warning, "Different events share an ID",
         "These were kept, but others may be dropped as duplicates. Set the mapping's `event_id` to a unique field or \
          to the position. If the messages have copies of the relay's headers, also set `always = true` there.";
-    LocalQueueFull(37) = "local_queue_full", Warning, "A consumer's local queue is full",
+    LocalQueueFull = "local_queue_full", Warning, "A consumer's local queue is full",
         "Fix the handler, or retry or skip the events that hold it up; `outbox-relay events list` shows why they wait. \
          Receiving then resumes automatically.";
-    NearlyFull(38) = "nearly_full", Warning, "A destination is nearly full",
+    NearlyFull = "nearly_full", Warning, "A destination is nearly full",
         "Raise the route's `max_bytes`, and run `outbox-relay provision --grow`. While it is full, events wait in the \
          outbox.";
-    PossibleGap(36) = "possible_gap", Warning, "Received messages may have a gap",
+    PossibleGap = "possible_gap", Warning, "Received messages may have a gap",
         "`outbox-relay inbox verify --since 24h` finds any missing events, and prints the command that sends them \
          again; add --producer FILE if another service publishes them. Then run `outbox-relay gaps acknowledge`.";
-    PositionsUntracked(32) = "positions_untracked", Warning, "A source's position is not tracked",
+    PositionsUntracked = "positions_untracked", Warning, "A source's position is not tracked",
         "Fix the cause. Until then, events that a database failover loses or that the broker deletes can go unnoticed.";
-    QueueDraining(26) = "queue_draining", Warning, "A former queue is being emptied",
+    QueueDraining = "queue_draining", Warning, "A former queue is being emptied",
         "This ends by itself. If the queue never catches up, pause the route for a moment.";
-    CutoverDraining(46) = "cutover_draining", Warning, "A cut-over waits for the old relay",
+    CutoverDraining = "cutover_draining", Warning, "A cut-over waits for the old relay",
         "All routes wait, so that no event overtakes the old relay's rows. Repeat the cut-over's drain script; when it \
          reports `drained`, delivery resumes.";
-    RoutePaused(14) = "route_paused", Warning, "Route paused",
+    RoutePaused = "route_paused", Warning, "Route paused",
         "Resume the route. Waiting uses no attempts.";
     NoRoute = "no_route", Warning, "Unrouted events",
         "`outbox-relay routes list` shows their types. Add a route for them and restart the relays, or discard them.";
@@ -152,17 +150,17 @@ codes! {
     Lagging = "lagging", Warning, "Delivery is behind",
         "Events are being published. If the backlog does not shrink, look for a slow route with \
          `outbox-relay routes list`.";
-    QueueStranded(27) = "queue_stranded", Warning, "A former queue is not empty",
+    QueueStranded = "queue_stranded", Warning, "A former queue is not empty",
         "Restore the destination to deliver its events. Drop the queue's schema only if they are not needed.";
-    OutboxStranded(34) = "outbox_stranded", Warning, "A removed outbox is not empty",
+    OutboxStranded = "outbox_stranded", Warning, "A removed outbox is not empty",
         "To deliver the events, list the outbox again, or set the renamed consumer's `schema` to the former one. Drop \
          that schema only if its events were moved or are not needed.";
-    ReplicationAtRisk(22) = "replication_at_risk", Warning, "Logical replication is at risk",
+    ReplicationAtRisk = "replication_at_risk", Warning, "Logical replication is at risk",
         "Pause writes, set `publish_via_partition_root` on the publication, and refresh its subscriptions.";
-    ConnectionsScarce(24) = "connections_scarce", Warning, "Too few connections",
+    ConnectionsScarce = "connections_scarce", Warning, "Too few connections",
         "Raise `outboxes.max_connections`. Until then, events arrive later and reconnecting loads the servers.";
 
-    Rebalancing(21) = "rebalancing", Info, "Rebalancing",
+    Rebalancing = "rebalancing", Info, "Rebalancing",
         "A relay has left or joined. The others take its share within seconds.";
 }
 

@@ -35,11 +35,6 @@ const DEFAULT_RELAY: &str = STOCK_NAME;
 /// The text that a route shows as its database error until the database first responds.
 pub(crate) const NOT_CONNECTED_YET: &str = "not connected yet";
 
-/// The reason with which a consumer pauses an event type whose handler only another version of that consumer has.
-/// Releases before 0.1.5 store and recognize only this text, so it must not change.
-#[doc(hidden)]
-pub const WAITING_FOR_HANDLER: &str = "waiting for a version of the consumer that has the handler";
-
 /// Something that delays events or needs an operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]

@@ -22,7 +22,7 @@ enum State {
 impl Subscriptions {
     pub(super) async fn read(admin: &mut AdminService) -> Result<Self, CommandError> {
         let replicas = admin.read_routing().await?.members.into_iter().filter_map(|member| member.report);
-        let reports = replicas.flat_map(|replica| replica.all_sources());
+        let reports = replicas.flat_map(|replica| replica.sources);
 
         let states = group_by_subscription(reports).iter().map(|group| State::of(group)).collect();
         Ok(Self(states))

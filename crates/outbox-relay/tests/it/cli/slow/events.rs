@@ -88,7 +88,7 @@ fn events_show_explains_why_an_event_is_waiting() {
     outbox.sql(
         r#"UPDATE outbox.config_in_force SET routes = '[{"name":"orders","match":{"aggregate_type":["order"]}}]';
            UPDATE outbox.events SET created_at = now() - interval '1 hour';
-           INSERT INTO outbox.relays VALUES (gen_random_uuid(), 'orders', 'old', now() + interval '1 day', '', '0.1.0');
+           INSERT INTO outbox.relays VALUES (gen_random_uuid(), 'orders', 'owner', now() + interval '1 day', '', '0.1.9');
            INSERT INTO outbox.buckets SELECT route, generate_series(0, 63), id FROM outbox.relays"#,
     );
     assert_eq!(
@@ -99,8 +99,6 @@ fn events_show_explains_why_an_event_is_waiting() {
     assert!(outbox.run(&format!("events show {behind}")).stdout.contains(&format!("behind        {head}")));
     assert_eq!(outbox.json("status")["unrouted"], json!({ "rows": 1, "exact": true }));
 
-    assert!(outbox.run("routes pause orders --reason test").stderr.contains("relay old (version 0.1.0) is too old"));
-    assert_eq!(cause(&other), "queued");
     for (field, expected) in [
         ("paused_topic", "topic_paused"),
         ("database_error", "database_error"),
@@ -119,6 +117,7 @@ fn events_show_explains_why_an_event_is_waiting() {
     assert!(outbox.run(&format!("events show {head}")).stdout.contains(&format!("events discard --event-id {head}")));
 
     outbox.sql("UPDATE outbox.relays SET lease_end = now()");
+    assert_eq!(outbox.run("routes pause orders --reason test").code, Some(0));
     assert_eq!(cause(&other), "route_paused");
     outbox.json("routes resume orders");
     assert_eq!(cause(&other), "no_relay");
