@@ -159,22 +159,17 @@ pub trait Store: fmt::Debug + Send + Sync + 'static {
 
     /// Returns whether an operator had paused the route as of the last [`acquire`](Self::acquire) or
     /// [`renew`](Self::renew). Does no I/O. A relay keeps the leases of a paused route but publishes nothing.
-    fn is_paused(&self, _route: &str) -> bool {
-        false
-    }
+    fn is_paused(&self, route: &str) -> bool;
 
     /// Sets the details, such as rates and destinations, that the route's next [`renew`](Self::renew) stores beside its
-    /// health. Does no I/O. The default implementation discards them.
-    fn set_report(&self, _route: &str, _report: RouteReport) {}
+    /// health. Does no I/O.
+    fn set_report(&self, route: &str, report: RouteReport);
 
     /// Returns what the route's last [`renew`](Self::renew) read about the other relays. Does no I/O.
     ///
     /// A relay with a [fault](RouteReport::fault) uses this to decide whether to yield its buckets to them. A relay
-    /// without a fault reads only [`Peers::any_fails`], so the store may leave the rest unset. The default
-    /// implementation reports no other relays, so a relay keeps its share.
-    fn peers(&self, _route: &str) -> Peers {
-        Peers::default()
-    }
+    /// without a fault reads only [`Peers::any_fails`], so the store may leave the rest unset.
+    fn peers(&self, route: &str) -> Peers;
 }
 
 /// An event that the broker has confirmed.

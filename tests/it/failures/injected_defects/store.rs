@@ -5,8 +5,9 @@ use std::time::{Duration, Instant};
 
 use async_trait::async_trait;
 use outbox_core::{
-    Acquisition, Buckets, Claimed, Condition, Confirmed, EventId, Lane, Ownership, Promotion, ReadBatch, ReadRequest,
-    Renewal, RetryState, Routes, Selection, Store, StoreError, SweepPage, WriteBack, WriteBackStatus,
+    Acquisition, Buckets, Claimed, Condition, Confirmed, EventId, Lane, Ownership, Peers, Promotion, ReadBatch,
+    ReadRequest, Renewal, RetryState, RouteReport, Routes, Selection, Store, StoreError, SweepPage, WriteBack,
+    WriteBackStatus,
 };
 use outbox_pg::{PgConfig, PgStore};
 use sqlx::{Connection as _, PgConnection};
@@ -85,6 +86,18 @@ impl FaultyStore {
 
 #[async_trait]
 impl Store for FaultyStore {
+    fn is_paused(&self, route: &str) -> bool {
+        self.inner.is_paused(route)
+    }
+
+    fn set_report(&self, route: &str, report: RouteReport) {
+        self.inner.set_report(route, report);
+    }
+
+    fn peers(&self, route: &str) -> Peers {
+        self.inner.peers(route)
+    }
+
     async fn acquire(&self, route: &Selection, lease: Duration) -> Result<Acquisition, StoreError> {
         self.inner.acquire(route, lease).await
     }

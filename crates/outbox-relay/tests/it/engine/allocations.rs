@@ -12,8 +12,8 @@ use allocation_counter::{measure, opt_out};
 use async_trait::async_trait;
 use outbox_core::{
     Acquisition, Buckets, Capabilities, Condition, Confirmed, Envelope, EventId, Lane, NewEvent, Ownership, Payload,
-    Promotion, PublishError, PublishReport, Publisher, ReadBatch, ReadRequest, Receipt, Renewal, RetryState, Routes,
-    Selection, Store, StoreError, SweepPage, WriteBack, WriteBackStatus,
+    Peers, Promotion, PublishError, PublishReport, Publisher, ReadBatch, ReadRequest, Receipt, Renewal, RetryState,
+    RouteReport, Routes, Selection, Store, StoreError, SweepPage, WriteBack, WriteBackStatus,
 };
 use outbox_fixtures::tier::workload;
 use outbox_relay::{Ordering, Route, RouteConfig};
@@ -43,6 +43,18 @@ type StoreResult<T> = Result<T, StoreError>;
 
 #[async_trait]
 impl Store for Uncounted<MemoryStore> {
+    fn is_paused(&self, route: &str) -> bool {
+        self.0.is_paused(route)
+    }
+
+    fn set_report(&self, route: &str, report: RouteReport) {
+        opt_out(|| self.0.set_report(route, report));
+    }
+
+    fn peers(&self, route: &str) -> Peers {
+        self.0.peers(route)
+    }
+
     async fn acquire(&self, route: &Selection, lease: Duration) -> StoreResult<Acquisition> {
         uncounted(self.0.acquire(route, lease)).await
     }
