@@ -49,16 +49,34 @@ use crate::{
 /// - If that is possible only for some events, return `true` for those from
 ///   [`can_batch_in_order`](Self::can_batch_in_order), and implement [`publish_in_order`](Self::publish_in_order).
 ///
+/// # Wrappers
+/// A publisher that wraps another returns it from [`inner`](Self::inner). The optional methods that concern the
+/// destination as a whole, such as [`address`](Self::address) and [`provision`](Self::provision), then forward to it.
+///
+/// No default passes an event to the inner publisher, because the wrapper may change or withhold events. The default
+/// `publish_in_order` calls the wrapper's own `publish`. To keep the inner publisher's ordered batches, implement
+/// `can_batch_in_order` and `publish_in_order`. Around a fan-out, also implement
+/// [`destination_topics`](Self::destination_topics).
+///
 /// # Cancel safety
 /// A dropped `publish` future leaves the publisher usable; what it had sent may still arrive.
 #[async_trait]
 pub trait Publisher: fmt::Debug + Send + Sync + 'static {
+    /// For a [wrapper](Self#wrappers), returns the publisher that it wraps. Default `None`.
+    fn inner(&self) -> Option<&dyn Publisher> {
+        None
+    }
+
     /// Returns the broker's capabilities, which must not change during the publisher's lifetime.
     fn capabilities(&self) -> Capabilities;
 
     /// Names the destination for operators, such as ``Kafka topic `orders` ``. The text is stored in the database, so
     /// it must contain no secret. Defaults to the name of the type.
     fn describe(&self) -> String {
+        if let Some(inner) = self.inner() {
+            return inner.describe();
+        }
+
         let type_name = std::any::type_name::<Self>();
         let without_generics = type_name.split('<').next().unwrap_or_default();
         let without_modules = without_generics.rsplit("::").next().unwrap_or_default();
@@ -68,16 +86,16 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
     /// Identifies where the events go, such as `kafka a:9092,b:9092 orders`. A relay stands by while other relays send
     /// its route to another address, because each address would get only some of the events.
     ///
-    /// The text is stored and shown, so it must contain no secret. It must not depend on credentials or tuning options,
-    /// and a wrapper must forward it. Default `None`: the relay shares its route with any other.
+    /// The text is stored and shown, so it must contain no secret. It must not depend on credentials or tuning options.
+    /// Default `None`: the relay shares its route with any other.
     fn address(&self) -> Option<String> {
-        None
+        self.inner()?.address()
     }
 
     /// For a fan-out publisher, returns the statistics of each destination. The relay exports them as metrics. The list
-    /// must not change, and a wrapper should forward it. Default: empty.
+    /// must not change. Default: empty.
     fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
-        Vec::new()
+        self.inner().map(Publisher::destination_stats).unwrap_or_default()
     }
 
     /// Returns the topic that an event is sent to. The relay uses it to tell which events a paused topic affects, for
@@ -129,15 +147,17 @@ pub trait Publisher: fmt::Debug + Send + Sync + 'static {
     /// # Errors
     /// Fails if the broker is unreachable or refuses. The error names a missing permission.
     async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        let _ = mode;
-        Ok(Vec::new())
+        match self.inner() {
+            Some(inner) => inner.provision(mode).await,
+            None => Ok(Vec::new()),
+        }
     }
 
     /// Returns a warning for operators if the destination will soon be too full to accept events. It is hidden because
     /// only this project's own adapters use it.
     #[doc(hidden)]
     async fn shortage(&self) -> Option<String> {
-        None
+        self.inner()?.shortage().await
     }
 
     /// Flushes and disconnects. Idempotent. Afterwards, `publish` returns `Unavailable` for every event.

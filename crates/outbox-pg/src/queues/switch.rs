@@ -7,10 +7,7 @@ use std::borrow::Cow;
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-use outbox_core::{
-    BrokerObject, Capabilities, DestinationStats, Envelope, ErrorKind, Provision, ProvisionError, PublishError,
-    PublishReport, Publisher,
-};
+use outbox_core::{Capabilities, Envelope, ErrorKind, PublishError, PublishReport, Publisher};
 
 use super::copier::{CopyOutcome, report};
 use super::handover::Queues;
@@ -74,22 +71,13 @@ enum Routing {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
 impl Publisher for Switch {
+    fn inner(&self) -> Option<&dyn Publisher> {
+        Some(&*self.direct)
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.direct.capabilities()
-    }
-
-    fn describe(&self) -> String {
-        self.direct.describe()
-    }
-
-    fn address(&self) -> Option<String> {
-        self.direct.address()
-    }
-
-    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
-        self.direct.destination_stats()
     }
 
     fn destination_topics(&self, event: &Envelope) -> Vec<String> {
@@ -123,14 +111,6 @@ impl Publisher for Switch {
             Some((_, handle)) if handle.receives_copies() => handle.copier.check().await,
             _ => self.direct.check().await,
         }
-    }
-
-    async fn shortage(&self) -> Option<String> {
-        self.direct.shortage().await
-    }
-
-    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        self.direct.provision(mode).await
     }
 
     async fn close(&self) {

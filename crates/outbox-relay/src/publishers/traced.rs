@@ -5,10 +5,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use async_trait::async_trait;
-use outbox_core::{
-    BrokerObject, Capabilities, DestinationStats, Envelope, Outcome, Provision, ProvisionError, PublishError,
-    PublishReport, Publisher,
-};
+use outbox_core::{Capabilities, Envelope, Outcome, PublishError, PublishReport, Publisher};
 
 /// Publishes through `inner`, within the spans of `tracer`.
 #[derive(Debug)]
@@ -36,18 +33,9 @@ impl<T: Tracer> Traced<T> {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
 impl<T: Tracer> Publisher for Traced<T> {
-    fn describe(&self) -> String {
-        self.inner.describe()
-    }
-
-    fn address(&self) -> Option<String> {
-        self.inner.address()
-    }
-
-    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
-        self.inner.destination_stats()
+    fn inner(&self) -> Option<&dyn Publisher> {
+        Some(&*self.inner)
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -76,14 +64,6 @@ impl<T: Tracer> Publisher for Traced<T> {
 
     async fn check(&self) -> Result<(), PublishError> {
         self.inner.check().await
-    }
-
-    async fn shortage(&self) -> Option<String> {
-        self.inner.shortage().await
-    }
-
-    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        self.inner.provision(mode).await
     }
 
     async fn close(&self) {

@@ -8,8 +8,7 @@ use std::sync::Arc;
 use async_trait::async_trait;
 use outbox_core::unstable::mark_route_headers;
 use outbox_core::{
-    BrokerObject, Capabilities, DestinationStats, Envelope, Headers, IntoPublisher, MessageTemplate, Payload,
-    Provision, ProvisionError, PublishError, PublishReport, Publisher,
+    Capabilities, Envelope, Headers, IntoPublisher, MessageTemplate, Payload, PublishError, PublishReport, Publisher,
 };
 
 use super::handler::{HandlerError, classify};
@@ -139,26 +138,17 @@ impl fmt::Debug for Transform {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
 impl Publisher for Transform {
+    fn inner(&self) -> Option<&dyn Publisher> {
+        Some(&*self.inner)
+    }
+
     fn capabilities(&self) -> Capabilities {
         let mut capabilities = self.inner.capabilities();
         if !self.limits_stored_size {
             capabilities.max_event_bytes = None;
         }
         capabilities
-    }
-
-    fn describe(&self) -> String {
-        self.inner.describe()
-    }
-
-    fn address(&self) -> Option<String> {
-        self.inner.address()
-    }
-
-    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
-        self.inner.destination_stats()
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
@@ -187,15 +177,6 @@ impl Publisher for Transform {
 
     async fn check(&self) -> Result<(), PublishError> {
         self.inner.check().await
-    }
-
-    /// Passes on the inner publisher's warning that its destination will soon be too full to accept events.
-    async fn shortage(&self) -> Option<String> {
-        self.inner.shortage().await
-    }
-
-    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        self.inner.provision(mode).await
     }
 
     async fn close(&self) {

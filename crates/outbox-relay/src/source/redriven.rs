@@ -11,8 +11,8 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 use outbox_core::{
-    BrokerObject, Capabilities, Delivery, DestinationStats, Envelope, ErrorKind, Provision, ProvisionError,
-    PublishError, PublishReport, Publisher, Receipt, StoreError, Undecodable,
+    Capabilities, Delivery, Envelope, ErrorKind, PublishError, PublishReport, Publisher, Receipt, StoreError,
+    Undecodable,
 };
 use outbox_pg::inbox::{HandledType, Incoming, LocalQueue};
 use sqlx::PgConnection;
@@ -174,22 +174,13 @@ fn unavailable(error: StoreError) -> PublishError {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
 impl Publisher for Redecoder {
+    fn inner(&self) -> Option<&dyn Publisher> {
+        Some(&*self.inner)
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.inner.capabilities()
-    }
-
-    fn describe(&self) -> String {
-        self.inner.describe()
-    }
-
-    fn address(&self) -> Option<String> {
-        self.inner.address()
-    }
-
-    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
-        self.inner.destination_stats()
     }
 
     fn topic<'a>(&'a self, event: &'a Envelope) -> Cow<'a, str> {
@@ -220,14 +211,6 @@ impl Publisher for Redecoder {
 
     async fn check(&self) -> Result<(), PublishError> {
         self.inner.check().await
-    }
-
-    async fn shortage(&self) -> Option<String> {
-        self.inner.shortage().await
-    }
-
-    async fn provision(&self, mode: Provision) -> Result<Vec<BrokerObject>, ProvisionError> {
-        self.inner.provision(mode).await
     }
 
     async fn close(&self) {

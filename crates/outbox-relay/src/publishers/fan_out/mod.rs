@@ -187,6 +187,10 @@ impl FanOut {
 #[async_trait]
 #[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
 impl Publisher for FanOut {
+    fn inner(&self) -> Option<&dyn Publisher> {
+        None
+    }
+
     fn capabilities(&self) -> Capabilities {
         self.capabilities
     }

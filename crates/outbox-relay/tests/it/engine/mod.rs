@@ -40,4 +40,5 @@ mod slices;
 mod transform;
 mod unconfirmed;
 mod unresponsive_topics;
+mod wrappers;
 mod yielding;

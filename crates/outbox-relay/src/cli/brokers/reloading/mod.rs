@@ -16,8 +16,8 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use outbox_core::{
-    BrokerObject, Capabilities, DestinationStats, Envelope, ErrorKind, Outcome, Provision, ProvisionError,
-    PublishError, PublishReport, Publisher, Redactor,
+    BrokerObject, Capabilities, Envelope, ErrorKind, Outcome, Provision, ProvisionError, PublishError, PublishReport,
+    Publisher, Redactor,
 };
 use parking_lot::Mutex;
 use tokio::runtime::Handle;
@@ -145,22 +145,14 @@ impl Reloading {
 }
 
 #[async_trait]
-#[deny(clippy::missing_trait_methods, reason = "a default method would hide the inner publisher's")]
 impl Publisher for Reloading {
-    fn describe(&self) -> String {
-        self.initial.describe()
-    }
-
-    fn address(&self) -> Option<String> {
-        self.initial.address()
+    /// The initial publisher may be closed, so every method that needs a connection is implemented here.
+    fn inner(&self) -> Option<&dyn Publisher> {
+        Some(&*self.initial)
     }
 
     fn capabilities(&self) -> Capabilities {
         self.initial.capabilities()
-    }
-
-    fn destination_stats(&self) -> Vec<Arc<DestinationStats>> {
-        self.rotation.current().publisher.destination_stats()
     }
 
     fn destination_topics(&self, event: &Envelope) -> Vec<String> {
